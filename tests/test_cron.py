@@ -1,4 +1,4 @@
-"""When schedules are due, beside BlockQueue's recorded answers and beside a naive walk."""
+"""Cron times, compared with BlockQueue's recorded results and with a naive search."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_fields_are_read_in_the_zone(expression: str, zone: str, expected: str) 
         ("7 7 * * *", "Etc/UTC", "7 7 * * *"),
     ],
 )
-def test_two_ways_to_say_the_same(expression: str, zone: str, same: str) -> None:
+def test_equivalent_expressions_have_the_same_times(expression: str, zone: str, same: str) -> None:
     assert due(expression, zone, "2026-01-01", 40) == due(same, "UTC", "2026-01-01", 40)
 
 
@@ -115,12 +115,12 @@ def test_the_next_time_is_strictly_later() -> None:
     assert cron.after(three) == three + DAY
 
 
-def test_none_where_five_years_have_no_such_day() -> None:
+def test_there_is_no_next_time_if_none_falls_within_five_years() -> None:
     assert Cron.parse("0 0 29 2 *").after(ms("2096-03-01")) is None
 
 
 @pytest.mark.parametrize("zone", ["UTC", "Asia/Tokyo", "America/New_York"])
-def test_none_after_the_last_year_of_the_calendar(zone: str) -> None:
+def test_there_is_no_next_time_after_the_year_9999(zone: str) -> None:
     cron = Cron.parse("0 0 1 1 *", zone)
     assert cron.after(ms("9999-12-30")) is None
     assert cron.after(2**63 - 1) is None
@@ -269,7 +269,7 @@ def test_due_when_a_naive_walk_through_the_year_says_so(zone: str, year: int) ->
         (None, "text"),
     ],
 )
-def test_what_is_not_in_the_dialect_is_refused(expression: str, named: str) -> None:
+def test_strict_parsing_refuses_unsupported_syntax(expression: str, named: str) -> None:
     with pytest.raises(InvalidArgument, match=rf"^cron\b.*{named}"):
         Cron.parse(expression, strict=True)
 
@@ -327,7 +327,7 @@ def test_a_machine_without_zone_data_knows_utc_and_says_what_is_missing() -> Non
         ("30 * * * *", "Europe/Berlin", "2026-10-25T00:00Z", ["10-25 00:30", "10-25 01:30"]),
     ],
 )
-def test_once_runs_a_time_that_clocks_skip_or_repeat_once(expression, zone, start, times):
+def test_with_once_a_skipped_or_repeated_local_time_runs_once(expression, zone, start, times):
     cron, at = Cron.parse(expression, zone), int(datetime.fromisoformat(start).timestamp()) * 1000
     for expected in times:
         at = cron.after(at, once=True)

@@ -86,7 +86,7 @@ def test_every_example_is_run() -> None:
 
 
 @pytest.mark.parametrize("name", TESTED)
-def test_programs(name: str) -> None:
+def test_example_programs_print_the_expected_output(name: str) -> None:
     command = [sys.executable, "-W", "error", str(EXAMPLES / name)]
     ran = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S)
     assert (ran.returncode, ran.stderr) == (0, "")
@@ -106,7 +106,7 @@ def test_the_tutorial_shows_the_shop_as_it_is() -> None:
     assert [part for part in shown if part not in shop] == []
 
 
-def test_the_shop_at_work(start: Start) -> None:
+def test_the_shop_runs_with_two_web_processes_and_a_worker(start: Start) -> None:
     """As in the tutorial: two web processes and a worker."""
     python = partial(start, sys.executable, "-m", PYTHONPATH=str(EXAMPLES), PYTHONUNBUFFERED="1")
     with socket.create_server(("127.0.0.1", 0)) as free:
@@ -177,7 +177,9 @@ def test_the_remote_consumer(mq: mqlite.Embedded, start: Start) -> None:
     ("token", "said"),
     [("mqk_x", "queue 'orders' does not exist"), ("mqk_y", "the bearer token is not valid")],
 )
-def test_the_remote_consumer_ends_with_a_line(token: str, said: str, start: Start) -> None:
+def test_the_remote_consumer_fails_with_a_one_line_error(
+    token: str, said: str, start: Start
+) -> None:
     with mqlite.open(":memory:") as mq, mq.serving(tokens=["mqk_x"]) as url:
         script = str(EXAMPLES / "remote_consumer.py")
         process = start(sys.executable, script, MQLITE_ENDPOINT=url, MQLITE_TOKEN=token)
@@ -245,7 +247,7 @@ def test_the_fastapi_mount(start: Start, tmp_path: Path) -> None:
 @pytest.mark.skipif(
     shutil.which("curl") is None, reason="curl is not here; get it with: apt-get install curl"
 )
-def test_curl(mq: mqlite.Embedded) -> None:
+def test_the_curl_example_runs(mq: mqlite.Embedded) -> None:
     with mq.serving(tokens=["mqk_x"]) as url:
         environment = os.environ | {"MQLITE_ENDPOINT": url, "MQLITE_TOKEN": "mqk_x"}
         command = ["sh", str(EXAMPLES / "curl.sh")]

@@ -1,4 +1,4 @@
-"""What the package shows of itself, and what it says to an option it does not know."""
+"""The package's public names, and its errors for unknown options."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ sys.exit(mqlite.cli.main(["list"]))
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", ["zip", "no stubs", "byte code only"])
-def test_it_runs_however_it_is_deployed(tmp_path: Path, form: str) -> None:
+def test_the_package_runs_in_every_deployment_form(tmp_path: Path, form: str) -> None:
     place = tmp_path / "deployed"
     stripped = shutil.ignore_patterns("*.pyi", "__pycache__")
     shutil.copytree(mqlite.__path__[0], place / "mqlite", ignore=stripped)
@@ -221,7 +221,7 @@ WORDS_OF_OTHERS = {
 }
 
 
-def test_a_class_or_type_has_its_name_to_itself() -> None:
+def test_no_two_classes_or_types_share_a_name() -> None:
     root = Path(mqlite.__file__).parent
     defined = defaultdict(set)
     for file in sorted(root.rglob("*.py")):

@@ -1,4 +1,4 @@
-"""What an editor, a type checker and `help` know of the operations: as much as of any function."""
+"""Operations have full signatures and docstrings for editors, type checkers and `help`."""
 
 from __future__ import annotations
 
@@ -44,7 +44,9 @@ def test_the_operations_are_found() -> None:
 
 @pytest.mark.parametrize("handle", HANDLES)
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_every_handle_shows_signature_and_words(handle: type, name: str) -> None:
+def test_every_handle_has_the_signature_and_docstring_of_each_operation(
+    handle: type, name: str
+) -> None:
     ask = OPERATIONS[name]
     if ask.__module__ == maintenance.__name__ and handle in (mqlite.Client, mqlite.AsyncClient):
         assert not hasattr(handle, name)

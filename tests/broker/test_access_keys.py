@@ -1,4 +1,4 @@
-"""Access keys of a running broker: their life, their end, and when they cannot be read."""
+"""Access keys on a running broker: expiry, revocation and database failures."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_a_key_that_another_connection_revokes_is_refused_by_the_next_request(
         assert status(url, made.token) == 401
 
 
-def test_a_poll_that_was_let_in_may_finish_and_settling_needs_a_key(
+def test_a_poll_survives_the_revocation_of_its_key_but_settling_does_not(
     any_mq: Embedded, serve: str
 ) -> None:
     made = create(any_mq, "listen")
@@ -123,7 +123,7 @@ def test_monitors_need_administrators_and_tokens_of_their_own(mq: Embedded) -> N
 # When the keys cannot be read
 
 
-def test_a_key_table_that_is_gone_lets_nobody_in(
+def test_keys_are_refused_when_the_key_table_is_missing(
     file_mq: Embedded, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     file_mq.create_queue("q")
@@ -141,7 +141,7 @@ def test_a_key_table_that_is_gone_lets_nobody_in(
     assert made.token not in caplog.text
 
 
-def test_a_database_that_does_not_answer_lets_nobody_in(
+def test_keys_are_refused_when_the_database_is_unavailable(
     mq: Embedded, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = create(mq, "manage")
@@ -169,7 +169,7 @@ def test_a_database_that_does_not_answer_lets_nobody_in(
 
 
 @pytest.mark.parametrize("kind", ["memory", "file"])
-def test_a_closed_queue_lets_nobody_in(kind: str, tmp_path: Path) -> None:
+def test_a_key_gets_503_when_the_queue_is_closed(kind: str, tmp_path: Path) -> None:
     mq = mqlite.open(":memory:" if kind == "memory" else tmp_path / "mq.db")
     token = create(mq, "manage").token
     broker = asgi(mq, tokens=TOKENS)
@@ -195,7 +195,7 @@ def post(url: str, method: str, body: bytes | dict[str, Any]) -> Reply:
     return Api(url).post_to(f"{AUTH}{method}", body)
 
 
-def test_the_answers_have_the_documented_fields(url: str, clock: ManualClock) -> None:
+def test_responses_have_the_documented_fields(url: str, clock: ManualClock) -> None:
     id = mqlite.generate_key_id()
     made = post(url, "CreateKey", {"id": id, "name": "n", "permissions": ["listen", "send"]}).json
     assert list(made) == ["key", "token"]
@@ -260,7 +260,7 @@ def test_bad_requests_name_the_field(
     assert post(shared_url, "ListKeys", {}).json == {"keys": []}
 
 
-def test_conflict_and_absence(url: str) -> None:
+def test_a_duplicate_key_id_conflicts_and_an_unknown_one_is_not_found(url: str) -> None:
     key = {"id": "0" * 32, "name": "n", "permissions": ["send"]}
     token = post(url, "CreateKey", key).json["token"]
     reply = post(url, "CreateKey", key)

@@ -1,4 +1,4 @@
-"""Bearer tokens: who is let in, and that no token shows anywhere."""
+"""Bearer tokens: which requests are accepted, and that no token is ever shown."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_everything_else_is_refused(shared_url: str, lines: tuple[str, ...]) -> 
     assert get_with(shared_url, *lines) == b"HTTP/1.1 401 Unauthorized"
 
 
-def test_a_refusal_says_neither_challenge_nor_token(shared_url: str) -> None:
+def test_a_401_has_no_challenge_and_does_not_echo_the_token(shared_url: str) -> None:
     reply = Api(shared_url, "mqk_secret").post("Stats", {"queue": "q"})
     assert (reply.status, reply.code) == (401, "unauthenticated")
     assert "www-authenticate" not in reply.headers
@@ -86,7 +86,9 @@ def test_a_refusal_says_neither_challenge_nor_token(shared_url: str) -> None:
         ("POST", "//", 401),
     ],
 )
-def test_what_is_open_without_a_token(shared_url: str, method: str, path: str, status: int) -> None:
+def test_only_public_paths_are_served_without_a_token(
+    shared_url: str, method: str, path: str, status: int
+) -> None:
     assert Api(shared_url, None).request(method, path).status == status
 
 
@@ -114,7 +116,7 @@ def test_path_and_method_are_checked_after_the_token(
         assert reply.json["message"].startswith("no such path")
 
 
-def test_off_opens_everything(mq: Embedded) -> None:
+def test_tokens_off_disables_authentication(mq: Embedded) -> None:
     with serving(mq, tokens="off") as url:
         assert Api(url, None).post("ListQueues", b"").status == 200
         assert Api(url, "anything").post("ListQueues", b"").status == 200
@@ -128,9 +130,7 @@ def test_off_opens_everything(mq: Embedded) -> None:
         *(["off"], ["mqk_a", " OFF "], ["a b"], ["a\nb"], ["kéy"]),
     ],
 )
-def test_tokens_that_would_lock_out_or_let_in_everybody_are_refused(
-    mq: Embedded, tokens: Tokens
-) -> None:
+def test_invalid_token_settings_are_refused(mq: Embedded, tokens: Tokens) -> None:
     with pytest.raises(InvalidArgument, match="tokens"):
         asgi(mq, tokens=tokens)
 

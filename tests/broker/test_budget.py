@@ -51,7 +51,7 @@ def test_bytes_that_are_being_read_count(mq: Embedded) -> None:
         assert api.post("Send", b" " * 601).status == 503
 
 
-def test_answers_that_nobody_reads_count_before_they_are_made(
+def test_unread_responses_count_against_the_budget_but_block_no_small_ones(
     mq: Embedded, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """And hold up nothing small."""
@@ -88,7 +88,7 @@ def test_answers_that_nobody_reads_count_before_they_are_made(
         eventually(lambda: api.post("Peek", peek).status == 200)
 
 
-def test_a_large_answer_waits_for_others_to_be_taken(mq: Embedded, broker: Broker) -> None:
+def test_a_large_response_waits_until_the_budget_is_free(mq: Embedded, broker: Broker) -> None:
     mq.create_queue("q")
     mq.send("q", b"a" * 100_000)
     other = Reservation(broker.budget)
@@ -101,14 +101,14 @@ def test_a_large_answer_waits_for_others_to_be_taken(mq: Embedded, broker: Broke
         assert len(receiving.result()) == 1
 
 
-def test_an_answer_over_the_whole_budget_is_given_alone(mq: Embedded) -> None:
+def test_a_response_larger_than_the_whole_budget_is_still_sent(mq: Embedded) -> None:
     mq.create_queue("q")
     mq.send("q", b"a" * 100_000)
     with serving(mq, tokens=[TOKEN], limits=Limits(pending_bytes=1000)) as url:
         assert len(Api(url).receive("q")) == 1
 
 
-def test_room_for_an_answer() -> None:
+def test_response_reservations_are_bounded_and_released() -> None:
     budget = RequestBudget(Limits(pending_bytes=800_000))
     first, second = Reservation(budget), Reservation(budget)
     first.reserve(300_000)
@@ -126,7 +126,7 @@ def test_room_for_an_answer() -> None:
     assert budget.response_bytes == 0
 
 
-def test_the_budget_is_given_back() -> None:
+def test_the_budget_is_released_when_requests_end() -> None:
     budget = RequestBudget(Limits(requests=8, pending_bytes=80))
     share = budget.enter(settles=False)
     budget.hold(70, share)

@@ -20,7 +20,7 @@ def linked(page: bytes) -> list[str]:
     return re.findall(r'(?:src|href)="([^"]+)"', page.decode())
 
 
-def test_the_page_is_always_asked_for_and_the_rest_once(shared_url: str) -> None:
+def test_the_page_is_never_cached_and_its_assets_are_immutable(shared_url: str) -> None:
     browser = Api(shared_url, None)
     assert browser.request("GET", "/ui").headers["location"] == "ui/"
     page = browser.request("GET", "/ui/")
@@ -55,16 +55,16 @@ def test_no_other_page_can_use_it_and_nothing_foreign_runs_in_it(shared_url: str
 
 
 @pytest.mark.parametrize("path", ["/ui/x/console.css", "/ui/static", "/ui/../ui/", "/ui//"])
-def test_there_is_nothing_else_below_it(shared_api: Api, path: str) -> None:
+def test_other_paths_below_ui_are_not_found(shared_api: Api, path: str) -> None:
     assert shared_api.request("GET", path).status == 404
 
 
-def test_it_can_be_left_out(mq: Embedded) -> None:
+def test_the_console_can_be_disabled(mq: Embedded) -> None:
     with serving(mq, tokens="off", ui=False) as url:
         assert {Api(url, None).request("GET", path).status for path in ("/ui", "/ui/")} == {404}
 
 
-def test_under_a_prefix(mq: Embedded) -> None:
+def test_the_console_is_served_under_a_prefix(mq: Embedded) -> None:
     with running(Starlette(routes=[Mount("/queue", asgi(mq, tokens="off"))])) as url:
         browser = Api(url, None)
         page = browser.request("GET", "/queue/ui/")
@@ -90,7 +90,7 @@ def test_the_link_on_another_site_opens_it(mq: Embedded) -> None:
         ("*/*", True, None),
     ],
 )
-def test_only_browsers_are_led_from_the_card_to_it(
+def test_only_browsers_are_redirected_from_the_root_to_the_console(
     mq: Embedded, accept: str, ui: bool, location: str | None
 ) -> None:
     with serving(mq, tokens="off", ui=ui) as url:

@@ -304,7 +304,7 @@ def test_deleting_is_fenced_by_the_generation(api: Api) -> None:
     failed(api.post("DeleteQueue", {"name": "q"}), 400, "invalid_argument")
 
 
-def test_status(api: Api) -> None:
+def test_status_describes_the_broker(api: Api) -> None:
     api.ok("Subscribe", topic="t", name="s")
     status = api.ok("Status")
     assert {"version", "schema_version", "ping_ms", "db_size_bytes", "uptime_ms"} <= set(status)
@@ -384,7 +384,7 @@ def test_dedup_conflict(api: Api) -> None:
 
 
 @pytest.mark.parametrize("operation", ["Send", "Schedule"])
-def test_results_tell_a_conflict_from_other_outcomes(api: Api, operation: str) -> None:
+def test_results_distinguish_a_dedup_conflict_from_other_outcomes(api: Api, operation: str) -> None:
     api.ok("CreateQueue", name="d", config={"dedup_window_ms": 60_000})
     first, other = ({"message_id": "m", "body": body} for body in ("AAAA", "BBBB"))
     api.ok("Send", queue="d", messages=[first])
@@ -403,7 +403,7 @@ def test_results_tell_a_conflict_from_other_outcomes(api: Api, operation: str) -
     assert send(results=True) == {"seq_numbers": [], "results": []}
 
 
-def test_results_of_a_topic_tell_a_conflict_from_nobody(api: Api) -> None:
+def test_topic_results_distinguish_a_conflict_from_no_matching_subscription(api: Api) -> None:
     for name, expr in (("a", "subject == 'both'"), ("b", "subject in ['both', 'b']")):
         api.ok("Subscribe", topic="t", name=name, filter={"expr": expr})
     config = {"kind": "subscription", "dedup_window_ms": 60_000}
@@ -421,13 +421,15 @@ def test_results_of_a_topic_tell_a_conflict_from_nobody(api: Api) -> None:
 
 
 @pytest.mark.parametrize("more", [{}, {"results": False}, {"results": None}])
-def test_without_results_the_answer_is_as_it_was(api: Api, more: dict[str, Any]) -> None:
+def test_without_results_the_response_has_only_sequence_numbers(
+    api: Api, more: dict[str, Any]
+) -> None:
     reply = api.post("Send", {"queue": "q", "messages": [{}], **more})
     assert reply.raw == b'{"seq_numbers":[1]}\n'
 
 
 @pytest.mark.parametrize("count", [1, 2])
-def test_with_results_what_concerns_the_call_refuses_it(api: Api, count: int) -> None:
+def test_with_results_an_error_of_the_whole_request_still_fails_it(api: Api, count: int) -> None:
     api.ok("CreateQueue", name="grouped", config={"ordering_mode": "group_fifo"})
     good, bad = {"group_id": "g"}, {}
     messages = [good, bad][-count:]
@@ -436,7 +438,7 @@ def test_with_results_what_concerns_the_call_refuses_it(api: Api, count: int) ->
     assert api.ok("Stats", queue="grouped")["total"] == 0
 
 
-def test_a_long_message_id_is_not_repeated_in_full_in_a_slot(api: Api) -> None:
+def test_a_long_message_id_is_truncated_in_a_batch_error(api: Api) -> None:
     api.ok("CreateQueue", name="d", config={"dedup_window_ms": 60_000})
     sent = [{"message_id": "m" * 10_000, "body": body} for body in ("AAAA", "BBBB")]
     [_, slot] = api.ok("Send", queue="d", messages=sent, results=True)["results"]
@@ -473,7 +475,7 @@ def test_another_body_limit(clock: ManualClock) -> None:
         failed(reply, 413, "message_too_large")
 
 
-def test_what_nobody_foresaw_is_logged_and_not_told(
+def test_an_unexpected_exception_is_logged_and_not_sent_to_the_client(
     api: Api, mq: Embedded, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def broken(*_: object) -> None:

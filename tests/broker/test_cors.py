@@ -18,7 +18,7 @@ PREFLIGHT = {
 
 
 @pytest.mark.parametrize("path", ["/", "/nope", path_of("Send")])
-def test_a_preflight_is_answered_before_authentication(mq: Embedded, path: str) -> None:
+def test_a_preflight_needs_no_authentication(mq: Embedded, path: str) -> None:
     with serving(mq, tokens=[TOKEN], cors="*") as url:
         reply = Api(url, None).request("OPTIONS", path, headers={"Origin": "http://evil"})
     assert (reply.status, reply.raw) == (204, b"")
@@ -28,7 +28,7 @@ def test_a_preflight_is_answered_before_authentication(mq: Embedded, path: str) 
     assert "access-control-allow-credentials" not in reply.headers
 
 
-def test_every_answer_carries_the_origin_verbatim(mq: Embedded) -> None:
+def test_every_response_carries_the_origin_verbatim(mq: Embedded) -> None:
     with serving(mq, tokens=[TOKEN], cors="https://a.example") as url:
         replies = [
             Api(url, None).post("Stats", {}),
@@ -68,6 +68,6 @@ def test_the_documented_setting(value: str | None, auth: bool, origin: str | Non
 
 
 @pytest.mark.parametrize("origin", ["", "a\r\nset-cookie: x", "é", "a\x00"])
-def test_what_cannot_stand_in_a_header_is_refused(origin: str) -> None:
+def test_an_origin_that_is_invalid_in_a_header_is_refused(origin: str) -> None:
     with pytest.raises(InvalidArgument, match="origin"):
         Cors(origin)

@@ -1,4 +1,4 @@
-"""Without authentication: who asks from a page of another site is refused, and nobody else."""
+"""Without authentication, the broker refuses requests from pages of other sites."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_tools_own_pages_and_allowed_ones_are_let_in(url: str, lines: tuple[str,
     assert post(url, path_of("Send"), *lines)[0] == 200
 
 
-def test_a_request_without_a_host_is_no_browsers(url: str) -> None:
+def test_a_request_without_a_host_header_is_allowed(url: str) -> None:
     assert post(url, path_of("Send"), version="1.0")[0] == 200
 
 
@@ -116,7 +116,7 @@ def test_a_request_without_a_host_is_no_browsers(url: str) -> None:
         ),
     ],
 )
-def test_pages_of_others_are_refused_whatever_they_ask_for(
+def test_requests_from_other_sites_are_refused_on_every_path(
     queue: Embedded, url: str, lines: tuple[str, ...], named: str
 ) -> None:
     before = queue.stats("q")
@@ -131,12 +131,12 @@ def test_pages_of_others_are_refused_whatever_they_ask_for(
 
 
 @pytest.mark.parametrize("host", ["e" * 5000, f"[{'::' * 5000}]"])
-def test_a_long_name_is_none_and_not_repeated_whole(url: str, host: str) -> None:
+def test_an_overlong_host_is_refused_and_not_echoed_in_full(url: str, host: str) -> None:
     status, body = post(url, "/", f"Host: {host}")
     assert (status, len(body) < 500) == (403, True)
 
 
-def test_a_host_of_any_name_can_be_allowed_but_no_page(mq: Embedded) -> None:
+def test_a_wildcard_host_does_not_allow_foreign_origins(mq: Embedded) -> None:
     with serving(mq, tokens="off", allowed_hosts=["*"]) as url:
         assert post(url, "/", "Host: whatever.example")[0] == 200
         assert post(url, "/", "Host: a.example", "Origin: http://b.example")[0] == 403
@@ -168,7 +168,7 @@ def test_a_refusal_is_counted_as_a_request_and_not_as_a_login(url: str) -> None:
 @pytest.mark.parametrize(
     "name", ["", " ", "http://queue.example", "queue.example:6754", "*.example", "a b", "é", 5]
 )
-def test_what_is_no_host_name_is_refused(name: str) -> None:
+def test_an_invalid_allowed_host_is_refused(name: str) -> None:
     with pytest.raises(InvalidArgument, match="allowed_hosts takes host names"):
         host_name(name)
 

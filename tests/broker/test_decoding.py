@@ -1,4 +1,4 @@
-"""Strict JSON, over a socket: what is refused, with which code, naming what."""
+"""Strict JSON decoding: which requests are refused, and with which error."""
 
 from __future__ import annotations
 
@@ -52,7 +52,9 @@ from broker.support import Api
         (b'{"queue":"","messages":[{}]}', "queue"),
     ],
 )
-def test_refused(shared_api: Api, body: bytes, said: str) -> None:
+def test_invalid_json_requests_are_refused_with_the_reason(
+    shared_api: Api, body: bytes, said: str
+) -> None:
     reply = shared_api.post("Send", body)
     assert (reply.status, reply.code) == (400, "invalid_argument")
     assert said in reply.json["message"]
@@ -70,7 +72,7 @@ def test_refused(shared_api: Api, body: bytes, said: str) -> None:
         b'{"\\u0071ueue":"q"}',
     ],
 )
-def test_taken(shared_api: Api, body: bytes) -> None:
+def test_valid_json_requests_are_accepted(shared_api: Api, body: bytes) -> None:
     reply = shared_api.post("Send", body)
     assert (reply.status, reply.json) == (200, {"seq_numbers": []})
 
@@ -80,7 +82,7 @@ def test_integers_reach_to_64_bits(shared_api: Api, number: int) -> None:
     assert shared_api.ok("Peek", queue="q", max=number)["messages"] == []
 
 
-def test_what_only_the_broker_sets_is_ignored_on_a_send(shared_api: Api) -> None:
+def test_fields_that_the_broker_sets_are_ignored_on_a_send(shared_api: Api) -> None:
     shared_api.ok("CreateQueue", name="ignored")
     (seq,) = shared_api.ok(
         "Send",
@@ -161,14 +163,14 @@ def test_every_other_operation_needs_an_object_and_a_name(shared_api: Api, opera
 LEASED = ("Complete", "Abandon", "Release", "Reject", "Defer")
 
 
-def test_a_long_name_is_not_answered_in_full(shared_api: Api) -> None:
+def test_a_long_name_is_not_echoed_in_full(shared_api: Api) -> None:
     reply = shared_api.post("Stats", {"queue": "n" * 100_000})
     assert reply.status == 404
     assert len(reply.raw) < 1200
 
 
 @pytest.mark.parametrize("content_type", ["", "text/plain", "application/x-www-form-urlencoded"])
-def test_the_content_type_of_a_request_is_not_looked_at(shared_api: Api, content_type: str) -> None:
+def test_the_content_type_of_a_request_is_ignored(shared_api: Api, content_type: str) -> None:
     headers = {**shared_api.headers, "Content-Type": content_type}
     reply = shared_api.request("POST", "/mqlite.v1.QueueService/Stats", b'{"queue":"q"}', headers)
     assert reply.status == 200

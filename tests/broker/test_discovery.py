@@ -1,4 +1,4 @@
-"""What anybody may ask: the card, pinned, and the health check."""
+"""The public endpoints: the discovery card and the health check."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ def card(url: str) -> Reply:
     return Api(url, None).request("GET", "/")
 
 
-def test_the_card(shared_url: str) -> None:
+def test_the_discovery_card_has_the_documented_fields(shared_url: str) -> None:
     reply = card(shared_url)
     assert reply.status == 200
     assert reply.headers["content-type"] == "application/json"
@@ -143,19 +143,19 @@ def test_the_card_lists_exactly_what_is_served() -> None:
     assert list(BY_PATH) == ENDPOINTS
 
 
-def test_health(shared_url: str) -> None:
+def test_healthz_returns_ok_without_a_token(shared_url: str) -> None:
     reply = Api(shared_url, None).request("GET", "/healthz")
     assert (reply.status, reply.raw) == (200, b"ok")
     assert reply.headers["content-type"].startswith("text/plain")
 
 
-def test_head_answers_without_a_body(shared_url: str) -> None:
+def test_a_head_response_has_no_body(shared_url: str) -> None:
     reply = Api(shared_url, None).request("HEAD", "/")
     assert (reply.status, reply.raw) == (200, b"")
     assert int(reply.headers["content-length"]) == len(card(shared_url).raw)
 
 
-def test_no_answer_names_the_server(shared_url: str) -> None:
+def test_the_response_has_no_server_header(shared_url: str) -> None:
     assert "server" not in card(shared_url).headers
 
 

@@ -1,4 +1,4 @@
-"""What the lookup of an access key costs, and whom it answers."""
+"""Access key lookups: their cost, and how concurrent requests share them."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ async def begun(slow: Slow) -> None:
     await asyncio.sleep(0)
 
 
-def test_requests_of_one_moment_share_a_lookup_and_each_gets_its_own_answer(mq: Embedded) -> None:
+def test_concurrent_requests_share_a_lookup_and_each_gets_its_own_result(mq: Embedded) -> None:
     send, manage = create(mq, "send").token, create(mq, "manage").token
 
     async def run() -> None:
@@ -113,7 +113,7 @@ def test_requests_of_one_moment_share_a_lookup_and_each_gets_its_own_answer(mq: 
     asyncio.run(run())
 
 
-def test_a_request_is_never_answered_by_a_lookup_that_began_before_it(mq: Embedded) -> None:
+def test_a_request_never_uses_a_lookup_that_began_before_it(mq: Embedded) -> None:
     made = create(mq, "send")
 
     async def run() -> None:
@@ -132,7 +132,7 @@ def test_a_request_is_never_answered_by_a_lookup_that_began_before_it(mq: Embedd
     asyncio.run(run())
 
 
-def test_one_that_goes_away_disturbs_no_other(mq: Embedded) -> None:
+def test_a_canceled_request_does_not_affect_others_in_its_lookup(mq: Embedded) -> None:
     token = create(mq, "send").token
 
     async def run() -> None:

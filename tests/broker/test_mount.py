@@ -76,7 +76,7 @@ def test_operations_under_the_prefix(host: str) -> None:
     assert Api(host, None).request("GET", "/").raw == b"home"
 
 
-def test_what_is_open_and_what_is_not(host: str) -> None:
+def test_only_public_paths_under_the_prefix_need_no_token(host: str) -> None:
     anybody = Api(host, None)
     assert anybody.request("GET", "/mq/healthz").raw == b"ok"
     assert anybody.request("GET", "/mq/nope").status == 401
@@ -126,12 +126,14 @@ def test_a_closed_queue_is_unavailable(host: str, mq: Embedded) -> None:
         ("/mqlite/healthz", "/mq", 401),
     ],
 )
-def test_prefixes(mq: Embedded, path: str, prefix: str, status: int) -> None:
+def test_paths_are_resolved_against_the_root_path(
+    mq: Embedded, path: str, prefix: str, status: int
+) -> None:
     scope = {"type": "http", "method": "GET", "path": path, "root_path": prefix, "headers": []}
     assert drive(asgi(mq, tokens=[TOKEN]), scope)[0]["status"] == status
 
 
-def test_a_lifespan_is_answered_where_there_is_one(mq: Embedded) -> None:
+def test_lifespan_events_are_acknowledged(mq: Embedded) -> None:
     events = drive(
         asgi(mq, tokens="off"), {"type": "lifespan"}, "lifespan.startup", "lifespan.shutdown"
     )

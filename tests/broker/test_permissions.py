@@ -158,7 +158,7 @@ def test_without_authentication_all_is_open_but_the_keys(open_gate: Gate, path: 
         (f"{AUTH}Nope", "POST", "unauthenticated", 404),
     ],
 )
-def test_what_is_no_operation(
+def test_unknown_paths_and_methods_need_authentication_first(
     gate: Gate, open_gate: Gate, path: str, method: str, without: Any, known: int
 ) -> None:
     outcomes = {who: gate.outcome(who, path, method) for who in gate.known}
@@ -166,7 +166,7 @@ def test_what_is_no_operation(
     assert {open_gate.outcome(who, path, method) for who in open_gate.known} == {known}
 
 
-def test_only_who_may_send_sends(gate: Gate) -> None:
+def test_a_single_send_needs_the_send_permission(gate: Gate) -> None:
     """A message alone to a queue that is known takes a way of its own through the broker."""
     gate.answer("administrator", f"{ADMIN}CreateQueue", body=b'{"name": "jobs"}')
     body = b'{"queue": "jobs", "messages": [{"body": "eA=="}]}'
@@ -195,7 +195,7 @@ def test_a_refusal_names_the_permission(gate: Gate, open_gate: Gate) -> None:
     assert "authentication" in open_gate.answer("no token", f"{AUTH}ListKeys").json["message"]
 
 
-def test_what_is_wrong_with_a_key_is_not_told(gate: Gate) -> None:
+def test_unknown_expired_and_revoked_keys_get_the_same_response(gate: Gate) -> None:
     replies = {
         gate.answer(who, f"{QUEUE}Stats").raw
         for who in ("a wrong token", "an unknown key", "an expired key", "a revoked key")

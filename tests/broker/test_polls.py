@@ -53,7 +53,7 @@ def test_the_wait_ends_empty_and_is_clamped_to_twenty_seconds(api: Api, clock: M
     assert poll.result() == []
 
 
-def test_a_client_that_goes_away_costs_nothing(api: Api, clock: ManualClock) -> None:
+def test_a_poll_whose_client_disconnects_claims_nothing(api: Api, clock: ManualClock) -> None:
     with connect(api.url) as connection:
         connection.sendall(post_bytes("Receive", POLL))
         eventually(lambda: clock.waiting == 1)
@@ -117,7 +117,7 @@ def when_claimed(mq: Embedded, act: Callable[[], object]) -> None:
 
 
 @BOTH_MODES
-def test_a_stop_does_not_keep_a_poll_from_what_it_has_claimed(
+def test_a_poll_returns_what_it_has_claimed_during_a_shutdown(
     mq: Embedded, clock: ManualClock, mode: int, broker: Broker, made: list[HttpConnection]
 ) -> None:
     with serving(mq, tokens=[TOKEN]) as url:
@@ -132,7 +132,7 @@ def test_a_stop_does_not_keep_a_poll_from_what_it_has_claimed(
 
 @BOTH_MODES
 @pytest.mark.parametrize("wait", [0, 20_000])
-def test_a_client_that_goes_away_when_it_has_won_leaves_the_message(
+def test_a_message_is_released_when_its_client_disconnects_after_the_claim(
     api: Api, mq: Embedded, mode: int, wait: int
 ) -> None:
     body = b'{"queue":"q","wait_time_ms":%d,"receive_mode":%d}' % (wait, mode)
@@ -164,7 +164,7 @@ def are_there_again(mq: Embedded, sent: list[int]) -> None:
 
 
 @BOTH_MODES
-def test_an_answer_that_was_cut_short_leaves_its_messages(
+def test_messages_return_to_the_queue_when_the_client_drops_the_response(
     api: Api, mq: Embedded, mode: int
 ) -> None:
     sent = mq.send_batch("q", [b"a" * 1_000_000] * 12)
@@ -174,7 +174,9 @@ def test_an_answer_that_was_cut_short_leaves_its_messages(
 
 
 @BOTH_MODES
-def test_an_answer_that_a_stop_cuts_off_leaves_its_messages(mq: Embedded, mode: int) -> None:
+def test_messages_return_to_the_queue_when_a_shutdown_cuts_off_the_response(
+    mq: Embedded, mode: int
+) -> None:
     mq.create_queue("q")
     sent = mq.send_batch("q", [b"a" * 1_000_000] * 12)
     with ExitStack() as client:

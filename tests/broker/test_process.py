@@ -160,7 +160,7 @@ def test_many_clients_share_no_message(broker: Process) -> None:
     )
 
 
-def test_what_was_answered_survives_a_kill(broker: Process) -> None:
+def test_acknowledged_operations_survive_a_kill(broker: Process) -> None:
     mq = broker.client()
     mq.create_queue("jobs", lock_duration="1h")
     numbers = [mq.send("jobs", str(number)) for number in range(20)]
@@ -178,9 +178,7 @@ def test_what_was_answered_survives_a_kill(broker: Process) -> None:
     assert len(mq.peek("jobs", max_messages=32)) == 18
 
 
-def test_a_database_that_is_taken_away_is_noticed_and_told_everywhere(
-    broker: Process, tmp_path: Path
-) -> None:
+def test_a_moved_database_is_reported_until_it_is_back(broker: Process, tmp_path: Path) -> None:
     mq, anybody = broker.client(), Api(broker.url, None)
     mq.create_queue("q")
     mq.send("q", "kept")

@@ -1,4 +1,4 @@
-"""The request log: what it says, at which level, and what it never says."""
+"""The request log: its fields, its levels, and what it never contains."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ def test_the_log_goes_on_after_a_handler_that_raised() -> None:
         assert failing.next().path == "/two"
 
 
-def test_what_every_operation_tells(collector: Collector, shared_url: str) -> None:
+def test_each_operation_logs_its_own_fields(collector: Collector, shared_url: str) -> None:
     api = Api(shared_url)
     told = [
         ("CreateQueue", {"name": "lq"}, "status=200 queue=lq"),
@@ -154,7 +154,7 @@ def test_what_every_operation_tells(collector: Collector, shared_url: str) -> No
         assert text.endswith(said)
 
 
-def test_levels(collector: Collector, shared_api: Api) -> None:
+def test_the_log_level_follows_the_status(collector: Collector, shared_api: Api) -> None:
     asked = [
         (("GET", "/"), logging.INFO, "/ status=200"),
         (("GET", "/healthz"), logging.INFO, "/healthz status=200"),
@@ -167,7 +167,9 @@ def test_levels(collector: Collector, shared_api: Api) -> None:
         assert (record.level, text_of(record)) == (level, said)
 
 
-def test_only_an_empty_receive_is_quiet(collector: Collector, shared_url: str) -> None:
+def test_only_an_empty_receive_is_logged_at_debug_level(
+    collector: Collector, shared_url: str
+) -> None:
     api = Api(shared_url)
     api.ok("CreateQueue", name="quiet")
     collector.next()
@@ -182,7 +184,7 @@ def test_only_an_empty_receive_is_quiet(collector: Collector, shared_url: str) -
         assert text_of(record).endswith("queue=quiet msgs=0")
 
 
-def test_errors_tell_the_queue_and_the_code(collector: Collector, shared_api: Api) -> None:
+def test_errors_are_logged_with_queue_and_code(collector: Collector, shared_api: Api) -> None:
     collector.next()
     shared_api.post("Complete", {"queue": "no", "seq_number": 7, "lock_token": "t"})
     record = collector.next()
@@ -191,7 +193,7 @@ def test_errors_tell_the_queue_and_the_code(collector: Collector, shared_api: Ap
     assert text_of(record) == said
 
 
-def test_who_was_refused_is_told_by_address_and_by_the_id_of_the_key(
+def test_a_refused_request_is_logged_with_its_address_and_key_id(
     mq: Embedded, clock: ManualClock
 ) -> None:
     sender, expired, revoked = (create(mq, "send", expires_at=at) for at in (None, "1s", None))
@@ -229,7 +231,7 @@ def test_an_address_of_version_4_is_one_on_a_socket_for_both_versions(mq: Embedd
         )
 
 
-def test_where_the_server_knows_no_address_none_is_told(mq: Embedded) -> None:
+def test_no_peer_is_logged_when_the_address_is_unknown(mq: Embedded) -> None:
     async def ask() -> None:
         async def receive() -> dict[str, Any]:
             return {"type": "http.request"}
@@ -248,7 +250,7 @@ def test_where_the_server_knows_no_address_none_is_told(mq: Embedded) -> None:
     assert text_of(record) == "/own status=401 code=unauthenticated"
 
 
-def test_bodies_properties_and_credentials_are_never_told(
+def test_bodies_properties_and_credentials_are_never_logged(
     collector: Collector, shared_url: str
 ) -> None:
     api = Api(shared_url)
@@ -297,7 +299,9 @@ def test_a_log_that_cannot_keep_up_says_what_it_dropped(caplog: pytest.LogCaptur
     assert "3 request records were dropped" in caplog.text
 
 
-def test_what_nobody_listens_to_is_not_collected(caplog: pytest.LogCaptureFixture) -> None:
+def test_no_records_are_collected_when_the_log_level_is_off(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     log = RequestLog()
     with caplog.at_level(logging.ERROR, LOGGER.name):
         log.add("/own", 200, (), 0.0, False)
@@ -341,7 +345,7 @@ def test_the_formatter_gives_every_request_its_line(
         (3600, "60m0s"),
     ],
 )
-def test_durations(seconds: float, text: str) -> None:
+def test_durations_are_formatted(seconds: float, text: str) -> None:
     assert duration_text(seconds) == text
 
 

@@ -37,7 +37,7 @@ def broker_threads() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name == "mqlite-broker"]
 
 
-def test_serving_ends_with_its_block(mq: Embedded) -> None:
+def test_the_broker_stops_when_the_serving_block_ends(mq: Embedded) -> None:
     before = broker_threads()
     with serving(mq, tokens=[TOKEN]) as url:
         assert Api(url).request("GET", "/healthz").status == 200
@@ -93,7 +93,7 @@ def test_a_request_that_is_being_read_is_finished_before_the_stop(mq: Embedded) 
     assert stopped.is_set()
 
 
-def test_what_does_not_finish_in_time_is_ended(mq: Embedded) -> None:
+def test_an_unfinished_request_does_not_block_the_stop_after_the_grace_period(mq: Embedded) -> None:
     timeouts = Timeouts(grace=0.2)
     with serving(mq, tokens=[TOKEN], timeouts=timeouts) as url:
         stuck = connect(url)
@@ -146,7 +146,9 @@ def test_serve_returns_when_the_queue_is_closed(
     ]
 
 
-def test_the_end_of_a_block_is_told_as_such(mq: Embedded, caplog: pytest.LogCaptureFixture) -> None:
+def test_leaving_the_serving_block_is_logged_as_the_stop_reason(
+    mq: Embedded, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.INFO, "mqlite.broker")
     with serving(mq, tokens=[TOKEN]):
         pass
@@ -164,7 +166,7 @@ def test_an_address_that_is_taken_is_a_clean_error(mq: Embedded) -> None:
 @pytest.mark.parametrize(
     "addr", ["", "localhost", "6754", "h:", "h:x", "h:-1", "h:65536", "::1:80", "h:٣"]
 )
-def test_text_that_is_no_address(mq: Embedded, addr: str) -> None:
+def test_an_invalid_address_is_refused(mq: Embedded, addr: str) -> None:
     with pytest.raises(InvalidArgument, match="addr must be host:port"):
         serve(mq, addr, tokens="off")
 
@@ -186,7 +188,7 @@ def test_no_authentication_is_for_this_machine_only(mq: Embedded, addr: str) -> 
 
 
 @pytest.mark.skipif(not socket.has_ipv6, reason="no IPv6")
-def test_ipv6(mq: Embedded, clock: ManualClock) -> None:
+def test_the_broker_serves_on_ipv6(mq: Embedded, clock: ManualClock) -> None:
     try:
         lifecycle.bind("[::1]:0").close()
     except OSError:

@@ -1,4 +1,4 @@
-"""What a storm of broken and refused requests leaves behind: nothing."""
+"""A storm of broken and refused requests leaks no budget and loses no log record."""
 
 from __future__ import annotations
 
@@ -113,7 +113,9 @@ def url(mq: Embedded, broker: Broker) -> Iterator[str]:
         yield where
 
 
-def test_the_budget_is_whole_again(mq: Embedded, broker: Broker, url: str) -> None:
+def test_the_budget_is_fully_released_after_the_storm(
+    mq: Embedded, broker: Broker, url: str
+) -> None:
     tokens = [TOKEN, TOKEN, TOKEN, "wrong", create(mq, "send").token, "mqk_" + "0" * 64]
     clients = [Client(url, seed, tokens) for seed in range(THREADS)]
     threads = [threading.Thread(target=client.run) for client in clients]

@@ -1,5 +1,4 @@
-"""What travels: which requests are read, which are refused, and answers that come back as the
-results they were made of."""
+"""The wire format: decoding requests, and encoding and decoding responses."""
 
 from __future__ import annotations
 
@@ -93,7 +92,7 @@ def test_unknown_fields_and_other_spellings_are_refused(kind: type[Request[Any]]
         (Send, b'{"messages":[{},{"text":1}]}', "it may have body, message_id"),
     ],
 )
-def test_a_misspelled_field_is_answered_with_the_known_ones(
+def test_the_error_for_a_misspelled_field_lists_the_known_fields(
     kind: type[Request[Any]], body: bytes, known: str
 ) -> None:
     with pytest.raises(InvalidArgument, match=f"unknown field `[a-z_]+`.*: {known}"):
@@ -148,12 +147,14 @@ INFO = QueueInfo(
     ],
     ids=lambda value: getattr(value, "__name__", ""),
 )
-def test_a_result_survives_its_answer(kind: type[responses.ResponseBody[Any]], result: Any) -> None:
+def test_a_result_survives_encoding_and_decoding(
+    kind: type[responses.ResponseBody[Any]], result: Any
+) -> None:
     again = msgspec.json.decode(encode(kind.of(result)), type=kind)
     assert again.result(NOW) == result
 
 
-def test_what_was_refused_by_itself_is_an_error_in_its_slot() -> None:
+def test_a_refused_batch_item_is_an_error_at_its_position() -> None:
     slots = [responses.SlotResult(4), responses.SlotResult(code="already_exists", message="no")]
     first, second = responses.Sent([4, 0], slots).result(NOW)
     assert first == 4
@@ -173,5 +174,5 @@ def test_a_listing_of_a_broker_that_reports_six_fields_can_be_read() -> None:
     )
 
 
-def test_an_answer_is_one_line() -> None:
+def test_an_encoded_response_is_one_line() -> None:
     assert encode(responses.Settled()) == b'{"ok":true}\n'

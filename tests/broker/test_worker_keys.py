@@ -67,7 +67,7 @@ def test_a_credential_reports_only_for_its_own_workers(site):
     assert [each.succeeded for each in site.mq.task_stats()] == [3]
 
 
-def test_a_report_is_no_order_even_with_a_shared_key(site):
+def test_a_draining_heartbeat_is_no_drain_order_even_with_a_shared_key(site):
     shared, _ = site.listener()
     assert not beat(shared, draining=True).drain
     assert site.mq.list_workers()[0].state == "draining"

@@ -8,7 +8,7 @@ import random
 from .storm import Options, run
 
 
-def test_messages_survive_what_befalls_processes_connections_and_the_server() -> None:
+def test_messages_survive_process_connection_and_server_failures() -> None:
     seed = int(os.environ.get("MQLITE_CHAOS_SEED", "0")) or random.SystemRandom().randrange(2**32)
     options = Options(seconds=6, seed=seed, brokers=1, programs=2, pause=0.7, restarts=6)
     problems, summary = run(options)

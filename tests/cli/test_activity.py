@@ -86,7 +86,7 @@ def test_the_console_is_for_this_machine_only(cli: Run, mq):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("store", ["file", "libsql"])
-def test_the_console_runs_beside_an_application(store: str, database: Path):
+def test_the_console_runs_while_an_application_has_the_database_open(store: str, database: Path):
     with libsql.sqlite_server(database.with_name("remote.db")) as server:
         name = server.url if store == "libsql" else str(database)
         command = [sys.executable, "-m", "mqlite", "console", name, "--addr", "127.0.0.1:0"]

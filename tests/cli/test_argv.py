@@ -54,7 +54,7 @@ def test_a_lone_dash_is_positional_and_a_negative_number_is_not() -> None:
 
 
 @pytest.mark.parametrize("spelling", ["-h", "-help", "--help", "--h"])
-def test_help_in_any_spelling(spelling: str) -> None:
+def test_every_spelling_of_the_help_flag_works(spelling: str) -> None:
     with pytest.raises(HelpRequested):
         parse(["orders", spelling], OPTIONS)
 

@@ -1,4 +1,4 @@
-"""`mqlite backup`: a snapshot beside the owner, whole or absent, and a look at one."""
+"""`mqlite backup`: atomic snapshots of a database in use, and their verification."""
 
 from __future__ import annotations
 
@@ -198,7 +198,7 @@ def test_nothing_that_appears_meanwhile_is_overwritten(
         ("{folder}/a\\b.db", "has characters that a checksum file cannot name"),
     ],
 )
-def test_a_target_that_cannot_be(
+def test_an_invalid_target_is_a_one_line_error(
     filled: Path, tmp_path: Path, cli: Run, target: str, problem: str
 ) -> None:
     result = cli("backup", target.format(folder=tmp_path))
@@ -231,7 +231,7 @@ def test_a_source_that_is_no_queue(
     assert list(snapshot.parent.iterdir()) == []
 
 
-def test_a_source_of_another_user(
+def test_an_unreadable_source_is_refused(
     filled: Path, snapshot: Path, cli: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("os.access", lambda path, mode: not Path(path).samefile(filled))
@@ -256,7 +256,7 @@ def test_a_damaged_source_leaves_no_snapshot(filled: Path, snapshot: Path, cli: 
     assert list(snapshot.parent.iterdir()) == []
 
 
-def test_orphans_of_the_queue_fail_it_and_those_of_the_application_are_warned_about(
+def test_orphan_rows_fail_the_backup_only_in_the_queues_tables(
     filled: Path, snapshot: Path, cli: Run
 ) -> None:
     with closing(sqlite3.connect(filled)) as connection:
@@ -279,13 +279,13 @@ def test_orphans_of_the_queue_fail_it_and_those_of_the_application_are_warned_ab
     assert not snapshot.with_name("mq-2.db").exists()
 
 
-def test_a_broker_is_not_asked(snapshot: Path, cli: Run) -> None:
+def test_backup_refuses_an_endpoint(snapshot: Path, cli: Run) -> None:
     result = cli("backup", str(snapshot), "--endpoint", "http://127.0.0.1:1")
     assert result.code == 1
     assert "not through an endpoint" in result.err
 
 
-def test_a_journal_that_sqlite_leaves_on_a_full_disk_is_taken_away(
+def test_a_journal_left_on_a_full_disk_is_removed(
     filled: Path, snapshot: Path, cli: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(_: int) -> None:
@@ -303,7 +303,7 @@ def test_a_journal_that_sqlite_leaves_on_a_full_disk_is_taken_away(
 @pytest.mark.parametrize(
     ("name", "code", "said"), [("SIGINT", 1, "interrupted"), ("SIGTERM", 143, "terminated")]
 )
-def test_interrupted_it_leaves_nothing(
+def test_an_interrupted_backup_leaves_no_file(
     filled: Path, snapshot: Path, name: str, code: int, said: str
 ) -> None:
     program = (
@@ -354,7 +354,7 @@ def test_a_snapshot_is_verified(taken: Path, ok: Ok) -> None:
     assert len(list(taken.parent.iterdir())) == 2
 
 
-def test_a_snapshot_is_verified_beside_a_broker(
+def test_verify_ignores_the_endpoint_in_the_environment(
     taken: Path, ok: Ok, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MQLITE_ENDPOINT", "http://127.0.0.1:1")
@@ -367,7 +367,7 @@ def test_a_changed_snapshot_does_not_match(taken: Path, cli: Run) -> None:
     assert result == (1, "", f"error: {taken} does not match {taken}.sha256\n")
 
 
-def test_a_snapshot_without_its_checksum(taken: Path, cli: Run) -> None:
+def test_verify_fails_without_the_checksum_file(taken: Path, cli: Run) -> None:
     taken.with_name("mq-1.db.sha256").unlink()
     result = cli("backup", "--verify", str(taken))
     assert result == (1, "", f"error: {taken}.sha256: No such file or directory\n")
@@ -382,7 +382,7 @@ def test_a_damaged_snapshot_is_found_under_a_fresh_checksum(taken: Path, cli: Ru
     assert "damaged" in result.err
 
 
-def test_a_snapshot_with_a_log_beside_it_is_refused(taken: Path, cli: Run) -> None:
+def test_a_snapshot_with_a_write_ahead_log_is_refused(taken: Path, cli: Run) -> None:
     taken.with_name("mq-1.db-wal").write_bytes(b"")
     result = cli("backup", "--verify", str(taken))
     assert result.code == 1

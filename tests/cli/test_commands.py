@@ -54,7 +54,7 @@ def test_the_life_of_a_message(ok: Ok) -> None:
     assert ok("list") == "(no queues)\n"
 
 
-def test_a_queue_that_still_holds_messages_says_which_and_what_to_do(
+def test_the_error_for_a_nonempty_queue_lists_its_states_and_remedies(
     cli: Run, mq: mqlite.Embedded
 ) -> None:
     mq.create_queue("q", keep_leases=True)
@@ -124,7 +124,7 @@ def test_every_setting_of_a_queue(ok: Ok, document: Callable[..., Any]) -> None:
     assert entry["keep_leases"] is True
 
 
-def test_what_is_not_named_stays_and_zero_is_the_default(
+def test_omitted_settings_are_kept_and_zero_restores_the_default(
     ok: Ok, document: Callable[..., Any]
 ) -> None:
     words = (
@@ -385,7 +385,7 @@ def test_a_batch_names_what_was_not_stored(cli: Run, ok: Ok, tmp_path: Path) -> 
     assert result.err.startswith("warning: not stored (seq 0): message 2;")
 
 
-def test_what_peek_printed_can_be_sent_again(
+def test_the_output_of_peek_can_be_sent_as_a_batch(
     ok: Ok, document: Callable[..., Any], tmp_path: Path
 ) -> None:
     ok("create-queue", "q")
@@ -441,7 +441,7 @@ def test_a_schedule_time_is_a_time_or_a_duration_from_now() -> None:
 
 
 @pytest.mark.parametrize("kind", [[], ["--full"]])
-def test_vacuum_of_a_new_database_frees_nothing_and_says_so(
+def test_vacuum_reports_sizes_that_add_up(
     ok: Ok, document: Callable[..., Any], kind: list[str]
 ) -> None:
     ok("create-queue", "q")
@@ -471,7 +471,9 @@ def test_doctor_names_what_is_wrong(cli: Run, ok: Ok, document: Callable[..., An
     assert "seq=1" in ok("receive", "q")
 
 
-def test_doctor_says_how_to_go_on_where_it_cannot_mend(cli: Run, ok: Ok, database: Path) -> None:
+def test_doctor_points_to_the_manual_when_it_cannot_repair(
+    cli: Run, ok: Ok, database: Path
+) -> None:
     ok("create-queue", "q")
     ok("send", "q", "a")
     with closing(sqlite3.connect(database, isolation_level=None)) as connection:
@@ -482,7 +484,7 @@ def test_doctor_says_how_to_go_on_where_it_cannot_mend(cli: Run, ok: Ok, databas
     assert cli("doctor", "--repair") == (1, "", refused)
 
 
-def test_doctor_of_no_file(cli: Run, database: Path) -> None:
+def test_doctor_fails_on_a_missing_file_and_does_not_create_it(cli: Run, database: Path) -> None:
     assert cli("doctor") == (1, "", f"error: {database} does not exist\n")
     assert not database.exists()
 
@@ -502,14 +504,14 @@ def test_vacuum_and_doctor_are_local(
     assert cli(command, "--endpoint=").code == 0
 
 
-def test_a_database_that_is_open_elsewhere(cli: Run, mq: mqlite.Embedded) -> None:
+def test_commands_work_on_a_database_that_is_open_elsewhere(cli: Run, mq: mqlite.Embedded) -> None:
     mq.create_queue("q")
     assert "q" in cli("list").out
     assert cli("vacuum").out.startswith("ok")
 
 
 @pytest.mark.slow
-def test_a_list_that_is_watched_is_renewed(tmp_path: Path) -> None:
+def test_list_watch_shows_new_queues(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "mqlite", "list", "--watch"]
     environment = os.environ | {"MQLITE_DB": f"file:{tmp_path / 'watched.db'}"}
     with (

@@ -1,4 +1,4 @@
-"""The configuration file: what is accepted, what it means, and what goes before it."""
+"""The configuration file: validation, meaning and precedence of its settings."""
 
 from __future__ import annotations
 
@@ -170,7 +170,9 @@ def test_the_page_says_why_a_key_has_no_effect() -> None:
         ("- http", "the file must have keys: http"),
     ],
 )
-def test_what_is_not_accepted_is_named_with_its_line(write: Write, line: str, refused: str) -> None:
+def test_an_invalid_setting_is_reported_with_its_line_number(
+    write: Write, line: str, refused: str
+) -> None:
     line += "\nhttp: {driver: pgsql}" if line.startswith("pgsql") else ""
     with pytest.raises(CommandError, match=f"^mqlite.yaml, line 2: {re.escape(refused)}"):
         configuration.read(write(f"# the first line\n{line}"))
@@ -229,7 +231,7 @@ def test_a_secret_is_not_shown(write: Write, monkeypatch: pytest.MonkeyPatch) ->
     assert "hunter2" not in str(refused.value)
 
 
-def test_text_stays_text_whatever_yaml_takes_it_for(write: Write) -> None:
+def test_string_settings_are_not_converted_by_yaml(write: Write) -> None:
     text = "http: {driver: pgsql}\npgsql: {password: 0123, username: no, name: 2024-01-01}"
     said = configuration.read(write(text))
     assert (said.pgsql.password, said.pgsql.username, said.pgsql.name) == (
@@ -239,7 +241,7 @@ def test_text_stays_text_whatever_yaml_takes_it_for(write: Write) -> None:
     )
 
 
-def test_a_flag_goes_before_the_environment_and_that_before_the_file(
+def test_flags_override_the_environment_which_overrides_the_file(
     cli: Run, write: Write, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = write("{http: {host: 0.0.0.0, port: 1, tokens: off}, sqlite: {db_name: q.db}}")
@@ -260,7 +262,7 @@ def test_an_error_names_the_key_that_is_to_blame(cli: Run, write: Write) -> None
     assert cli("serve", "--config", file) == (1, "", refused)
 
 
-def test_the_file_speaks_where_the_environment_is_silent(
+def test_the_file_applies_where_the_environment_sets_nothing(
     write: Write, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     found = settings(write, "maintenance: {dead_letter_retention: 36h}")
@@ -281,12 +283,14 @@ def test_the_file_speaks_where_the_environment_is_silent(
     ("host", "address"),
     [("localhost", "localhost:8080"), ("::1", "[::1]:8080"), ("[::1]", "[::1]:8080")],
 )
-def test_the_address_of_a_host(write: Write, host: str, address: str) -> None:
+def test_the_host_setting_becomes_the_listen_address(write: Write, host: str, address: str) -> None:
     with settings(write, f"http: {{host: '{host}'}}").in_environment():
         assert os.environ["MQLITE_ADDR"] == address
 
 
-def test_a_remote_libsql_database(cli: Run, write: Write, tmp_path: Path) -> None:
+def test_the_file_can_select_a_remote_libsql_database(
+    cli: Run, write: Write, tmp_path: Path
+) -> None:
     with libsql.sqlite_server(tmp_path / "remote.db") as remote:
         remote.token = "token-of-the-database"
         file = write(f"""
@@ -306,7 +310,7 @@ turso: {{url: "{remote.url}?authToken={remote.token}"}}
 
 
 @pytest.mark.slow
-def test_a_queue_on_a_server(cli: Run, write: Write) -> None:
+def test_the_file_can_select_a_postgresql_database(cli: Run, write: Write) -> None:
     """Its words may hold whatever a URL has a meaning for."""
     where = conninfo_to_dict(server())
     file = write(f"""
@@ -334,7 +338,7 @@ pgsql:
 
 
 @pytest.mark.parametrize("missing", ["host", "username", "name"])
-def test_where_a_server_is_must_be_said(write: Write, missing: str) -> None:
+def test_a_missing_postgresql_setting_is_named(write: Write, missing: str) -> None:
     said = {"host": "h", "username": "u", "name": "n"} | {missing: ""}
     with pytest.raises(CommandError, match=f"pgsql.{missing} is missing"):
         read_settings(write(json.dumps({"http": {"driver": "pgsql"}, "pgsql": said})))
@@ -346,7 +350,7 @@ def test_balanced_durability_is_normal_and_dead_letters_are_kept(write: Write) -
         assert set(connect.retention().values()) == {None}
 
 
-def test_a_secret_that_nobody_filled_in_does_not_turn_authentication_off(
+def test_an_empty_tokens_variable_does_not_turn_authentication_off(
     write: Write, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     found = settings(write, "http: {tokens: off}")
@@ -389,7 +393,7 @@ def test_finished_runs_of_schedules_are_kept_as_long_as_the_file_says(write: Wri
 
 
 @pytest.mark.parametrize("bound", ["max_pending_messages: 2", "max_pending_bytes: 1300"])
-def test_no_more_waits_to_be_written_than_the_file_says(write: Write, bound: str) -> None:
+def test_the_file_limits_the_publish_buffer(write: Write, bound: str) -> None:
     found = settings(write, f"writer: {{{bound}}}")
     with mqlite.open(":memory:", **found.options) as mq:
         mq.subscribe("orders", "mail")
@@ -408,7 +412,7 @@ def test_bounds_of_zero_are_the_defaults(write: Write) -> None:
     assert not {"max_pending_messages", "max_pending_bytes"} & found.options.keys()
 
 
-def test_migrate_says_what_it_did(cli: Run, write: Write) -> None:
+def test_migrate_reports_the_applied_migrations(cli: Run, write: Write) -> None:
     file = write("sqlite: {db_name: q.db}")
     made = cli("migrate", "--config", file)
     assert (made.code, made.err) == (0, "")
@@ -418,7 +422,7 @@ def test_migrate_says_what_it_did(cli: Run, write: Write) -> None:
     assert said == {"action": "migrate", "database": "q.db", "applied": []}
 
 
-def test_migrate_refuses_what_it_may_not_touch(cli: Run, database: Path) -> None:
+def test_migrate_refuses_a_database_that_is_in_use(cli: Run, database: Path) -> None:
     with mqlite.open(f"file:{database}"):
         refused = cli("migrate")
     assert (refused.code, refused.out) == (1, "")

@@ -118,7 +118,7 @@ def test_an_empty_token_sends_no_credential(
     assert [request.token for request in home.requests] == [None, "Bearer written"]
 
 
-def test_a_broker_that_is_not_there_is_one_line(cli: Run) -> None:
+def test_an_unreachable_broker_is_a_one_line_error(cli: Run) -> None:
     with stub.serving(stub.empty) as gone:
         url = gone.url
     result = cli("list", "--endpoint", url)
@@ -185,7 +185,7 @@ def test_no_warning_where_the_endpoint_has_a_token_of_its_own(
     assert [request.token for request in other.requests] == ["Bearer written"]
 
 
-def test_a_token_that_cannot_be_sent_is_told_by_where_it_came_from(
+def test_the_error_for_an_invalid_token_names_its_source(
     cli: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     refused = ": a token is printable ASCII without spaces\n"

@@ -1,4 +1,4 @@
-"""`mqlite copy`: what it prints, and on a terminal."""
+"""The output of `mqlite copy`, in a pipe and on a terminal."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def filled(database: Path) -> Path:
     return database
 
 
-def test_it_says_what_it_has_compared(filled: Path, cli: Run) -> None:
+def test_copy_reports_the_verified_row_counts(filled: Path, cli: Run) -> None:
     new = filled.with_name("new.db")
     done = cli("copy", str(filled), f"file:{new}")
     said = f"ok: {filled} -> {new}: every row is equal (queues 1, messages 2000)\n"
@@ -36,7 +36,7 @@ def test_it_says_what_it_has_compared(filled: Path, cli: Run) -> None:
     assert (again["rows"]["messages"], again["rows"]["schedules"]) == (2000, 0)
 
 
-def test_it_shows_its_progress_on_a_terminal(filled: Path) -> None:
+def test_copy_shows_progress_on_a_terminal(filled: Path) -> None:
     ours, theirs = pty.openpty()
     command = [sys.executable, "-m", "mqlite", "copy", str(filled), str(filled.with_name("new.db"))]
     subprocess.run(command, stdout=subprocess.DEVNULL, stderr=theirs, check=True, timeout=60)
@@ -51,7 +51,7 @@ def test_a_file_in_use_is_refused(mq: mqlite.Embedded, database: Path, cli: Run)
     assert "already open" in refused.err
 
 
-def test_it_names_the_tables_that_it_leaves_behind(filled: Path, cli: Run) -> None:
+def test_copy_lists_the_tables_that_it_does_not_copy(filled: Path, cli: Run) -> None:
     with closing(sqlite3.connect(filled)) as db:
         db.executescript('CREATE TABLE orders (n); CREATE TABLE "mqlite_notes" (n)')
     target = filled.with_name("new.db")

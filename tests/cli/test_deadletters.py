@@ -87,7 +87,7 @@ def test_a_long_run_goes_in_chunks() -> None:
     assert asked == [CHUNK, CHUNK, 5]
 
 
-def test_a_call_that_is_cut_short_is_asked_again() -> None:
+def test_an_incomplete_call_is_repeated_for_the_rest() -> None:
     answers = iter([MoveResult(3, complete=False), MoveResult(4)])
     assert in_chunks("moving", lambda count: next(answers), limit=10) == 7
 
@@ -96,7 +96,7 @@ def test_messages_that_die_again_do_not_make_it_endless() -> None:
     assert in_chunks("moving", lambda count: MoveResult(count), limit=7) == 7
 
 
-def test_the_broker_is_asked_for_what_its_contract_has(
+def test_redrive_sends_only_documented_fields_and_the_remaining_count(
     cli: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def behaviour(method: str, body: dict[str, object]) -> stub.Answer:

@@ -1,4 +1,4 @@
-"""`mqlite demo` shows everything that there is to be seen, and touches nobody's queues."""
+"""`mqlite demo` creates examples of every state, and refuses a database with other queues."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from mqlite.clock import SystemClock
 from mqlite.types.jobs import JOB_STATES
 
 
-def test_a_database_with_a_past(ok: Callable[..., str], cli: Run, database: Path) -> None:
+def test_demo_fills_a_database_with_every_state_and_can_be_repeated(
+    ok: Callable[..., str], cli: Run, database: Path
+) -> None:
     began = SystemClock().now()
     assert ok("demo") == "ok: action=demo queues=11\n"
     with mqlite.open(database) as mq:
@@ -39,14 +41,14 @@ def test_a_database_with_a_past(ok: Callable[..., str], cli: Run, database: Path
     assert "'mine'" in cli("demo").err
 
 
-def test_a_broker(ok: Callable[..., str]) -> None:
+def test_demo_fills_a_broker(ok: Callable[..., str]) -> None:
     with mqlite.open(":memory:") as mq, serving(mq, tokens=["secret"]) as url:
         ok("demo", "--endpoint", url, "--token", "secret")
         assert mq.stats("emails").active
         assert mq.stats("payments").locked
 
 
-def test_a_file_that_a_broker_has(
+def test_demo_fills_a_file_that_another_process_has_open(
     process: Callable[..., CompletedProcess[str]], database: Path
 ) -> None:
     with mqlite.open(database) as mq:

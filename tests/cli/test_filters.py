@@ -107,7 +107,7 @@ def test_every_part_of_a_sample(ok: Ok, expr: str, sample: list[str]) -> None:
     assert ok("test-filter", expr, *sample) == "ok: valid, matched\n"
 
 
-def test_a_sample_body_from_elsewhere(
+def test_a_sample_body_can_come_from_a_file_or_standard_input(
     cli: Run, ok: Ok, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / "body"

@@ -1,4 +1,4 @@
-"""What a command does not need it does not load: a short command is over in a moment."""
+"""Commands import only what they need, so that they start quickly."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ print(*sys.modules, file=sys.stderr)
         ("create-queue q", "mqlite.expr mqlite.client mqlite.broker uvicorn"),
     ],
 )
-def test_what_is_not_loaded(words: str, unneeded: str) -> None:
+def test_a_command_does_not_import_modules_that_it_does_not_need(words: str, unneeded: str) -> None:
     program = PROGRAM.format(words=words.split())
     child = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert child.returncode == 0, child.stderr

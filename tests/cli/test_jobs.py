@@ -55,7 +55,7 @@ def test_from_enqueue_to_the_result(ok: Ok, cli: Run, mq: Embedded) -> None:
     assert cli("jobs", "cancel", "a") == (1, "", "error: job a has already completed\n")
 
 
-def test_wait_beside_a_worker_that_has_the_file(ok: Ok, database: Path) -> None:
+def test_wait_returns_the_result_while_a_worker_has_the_file_open(ok: Ok, database: Path) -> None:
     ok("create-queue", "q", "--lock=1h")
     ok("jobs", "enqueue", "q", "x", "--id=a")
     with mqlite.open(database) as mq, ThreadPoolExecutor() as pool:
@@ -64,7 +64,7 @@ def test_wait_beside_a_worker_that_has_the_file(ok: Ok, database: Path) -> None:
         assert waiting.result() == "0\n"
 
 
-def test_what_holds_a_job_back(ok: Ok, mq: Embedded) -> None:
+def test_output_shows_why_a_job_is_waiting(ok: Ok, mq: Embedded) -> None:
     def state(job_id: str, *flags: str) -> object:
         printed = ok("jobs", "enqueue", "q", "x", "--output=json", "--id", job_id, *flags)
         return json.loads(printed)["state"]
@@ -83,7 +83,7 @@ def test_what_holds_a_job_back(ok: Ok, mq: Embedded) -> None:
     ]
 
 
-def test_retries_say_what_becomes_of_dependents(ok: Ok, cli: Run, mq: Embedded) -> None:
+def test_retries_report_canceled_and_restored_dependents(ok: Ok, cli: Run, mq: Embedded) -> None:
     mq.enqueue_batch(mqlite.chain(*(mqlite.job("q", id=id_) for id_ in "abc")))
     for command in (["redrive", "q"], ["bulk", "retry", "--queue=q"]):
         mq.receive("q")[0].reject()
@@ -143,7 +143,7 @@ def test_a_waiting_job_is_shown_and_signaled(ok: Ok, cli: Run, mq: Embedded) -> 
         assert "is already completed" in cli("jobs", "signal", "a", "other").err
 
 
-def test_a_debounce(ok: Ok, mq: Embedded) -> None:
+def test_a_debounced_enqueue_replaces_the_body_of_the_waiting_job(ok: Ok, mq: Embedded) -> None:
     for draft in "ab":
         said = ok("jobs", "enqueue", "q", draft, "--id", draft, "--unique=u", "--debounce=5s")
     assert said == "ok: action=jobs-enqueue id=a state=scheduled duplicate=true\n"
@@ -172,7 +172,9 @@ def test_rate_retention_and_time_to_live(ok: Ok, mq: Embedded, clock: ManualCloc
         (["--after=nobody"], "job 'nobody' does not exist"),
     ],
 )
-def test_what_is_refused(ok: Ok, cli: Run, flags: list[str], problem: str) -> None:
+def test_invalid_enqueue_flags_are_refused_and_create_no_job(
+    ok: Ok, cli: Run, flags: list[str], problem: str
+) -> None:
     ok("create-queue", "q")
     result = cli("jobs", "enqueue", "q", "x", *flags)
     assert (result.code, result.err.count("\n")) == (1, 1)
@@ -192,7 +194,7 @@ def test_lists_are_filtered_and_paged(cli: Run, ok: Ok, mq: Embedded) -> None:
     assert ids("--limit=2", "--before=2") == "a"
 
 
-def test_show_tells_what_has_stopped_a_workflow(ok: Ok, cli: Run, mq: Embedded) -> None:
+def test_show_names_the_failure_that_stopped_a_workflow(ok: Ok, cli: Run, mq: Embedded) -> None:
     a, b, c = (mqlite.job("q", id=job_id) for job_id in "abc")
     mq.enqueue_batch(mqlite.chain([a, b], c))
     mq.receive("q")[0].reject("Bad", "no\x1b[2J\nway")
@@ -218,7 +220,7 @@ def test_show_tells_what_has_stopped_a_workflow(ok: Ok, cli: Run, mq: Embedded) 
     assert cli("jobs", "wait", "a") == (1, "", "error: job a has failed: Bad: no [2J way\n")
 
 
-def test_a_large_step_shows_what_matters(ok: Ok, mq: Embedded) -> None:
+def test_show_abbreviates_a_large_workflow_step(ok: Ok, mq: Embedded) -> None:
     group = [mqlite.job("q", id=f"j{n}", priority=int(n == 500)) for n in range(1001)]
     mq.enqueue_batch(mqlite.chain(group, mqlite.job("q", id="last")))
     mq.receive("q")

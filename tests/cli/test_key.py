@@ -74,7 +74,7 @@ def test_the_secret_is_shown_once_and_on_standard_output(cli: Run) -> None:
 
 
 @pytest.mark.usefixtures("mode")
-def test_the_list_as_text_ends_with_the_command_that_goes_on(ok: Ok) -> None:
+def test_the_text_listing_ends_with_the_command_for_the_next_page(ok: Ok) -> None:
     assert ok("key", "list") == "(no keys)\n"
     for number in range(3):
         id_ = f"{number:032x}"
@@ -150,7 +150,7 @@ def test_an_expiry_beyond_all_dates_is_listed(mq: mqlite.Embedded, ok: Ok) -> No
         ),
     ],
 )
-def test_a_key_that_cannot_be(cli: Run, words: list[str], named: str) -> None:
+def test_invalid_arguments_create_no_key(cli: Run, words: list[str], named: str) -> None:
     result = cli("key", "create", *words)
     assert (result.code, result.out) == (1, "")
     assert named in result.err
@@ -176,7 +176,9 @@ def test_a_key_that_cannot_be(cli: Run, words: list[str], named: str) -> None:
         (["create", "x", "--name", "n", "--permissions", "send"], 1, "; got 1 argument"),
     ],
 )
-def test_misuse(cli: Run, words: list[str], code: int, named: str) -> None:
+def test_wrong_usage_is_reported_with_its_exit_code(
+    cli: Run, words: list[str], code: int, named: str
+) -> None:
     result = cli("key", *words)
     assert result.code == code
     assert named in result.err
@@ -208,7 +210,7 @@ def test_no_key_is_made_for_an_output_that_goes_nowhere(
     assert cli("key", "list").out == "(no keys)\n"
 
 
-def test_a_token_that_could_not_be_printed_is_told_by_its_id(
+def test_the_error_names_the_key_id_if_the_token_cannot_be_printed(
     cli: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def lost() -> None:
@@ -232,7 +234,7 @@ def test_a_token_that_could_not_be_printed_is_told_by_its_id(
         ((500, {"code": "internal", "message": "a bug"}), "a bug"),
     ],
 )
-def test_a_key_that_may_exist_is_asked_for_once_and_told_by_its_id(
+def test_a_creation_with_unknown_outcome_is_not_retried_and_names_the_key_id(
     cli: Run, answer: stub.Answer, problem: str
 ) -> None:
     with stub.serving(lambda method, body: answer) as broker:
@@ -253,7 +255,7 @@ def test_a_key_that_may_exist_is_asked_for_once_and_told_by_its_id(
         (503, {"code": "unavailable", "message": "nothing was written"}),
     ],
 )
-def test_a_key_that_was_refused_is_not_to_be_looked_for(cli: Run, answer: stub.Answer) -> None:
+def test_a_refused_creation_does_not_name_the_key_id(cli: Run, answer: stub.Answer) -> None:
     with stub.serving(lambda method, body: answer) as broker:
         words = ("--name", "n", "--permissions", "send", "--endpoint", broker.url)
         result = cli("key", "create", *words)
@@ -261,7 +263,7 @@ def test_a_key_that_was_refused_is_not_to_be_looked_for(cli: Run, answer: stub.A
     assert "requested key id" not in result.err
 
 
-def test_a_key_that_may_exist_after_ctrl_c_is_told_by_its_id(
+def test_an_interrupted_creation_names_the_key_id(
     cli: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupted(*_: object, **__: object) -> None:
@@ -273,9 +275,7 @@ def test_a_key_that_may_exist_after_ctrl_c_is_told_by_its_id(
     assert result == (1, "", told)
 
 
-def test_where_authentication_is_off_there_is_no_permission_to_ask_for(
-    cli: Run, mq: mqlite.Embedded
-) -> None:
+def test_key_commands_are_refused_when_authentication_is_off(cli: Run, mq: mqlite.Embedded) -> None:
     refused = "error: access keys cannot be managed while authentication is off\n"
     with mq.serving(tokens="off") as url:
         for words in (
@@ -303,12 +303,12 @@ AUTH = serve.Auth(["admin"])
 
 
 @pytest.mark.parametrize("setting", [None, "", "  ", "off", " OFF "])
-def test_no_monitors(setting: str | None) -> None:
+def test_a_blank_setting_means_no_monitor_tokens(setting: str | None) -> None:
     assert serve.monitor_tokens(setting, AUTH) == []
     assert serve.monitor_tokens(setting, serve.Auth("off")) == []
 
 
-def test_monitors() -> None:
+def test_monitor_tokens_are_split_and_trimmed() -> None:
     assert serve.monitor_tokens(" a, ,b ", AUTH) == ["a", "b"]
     assert serve.monitor_tokens("a", serve.broker_auth(None)) == ["a"]
 
@@ -321,13 +321,15 @@ def test_monitors() -> None:
         ("secret", serve.Auth(["a", "secret"]), "must not share"),
     ],
 )
-def test_monitors_that_cannot_be(setting: str, auth: serve.Auth, problem: str) -> None:
+def test_invalid_monitor_tokens_are_refused_without_being_shown(
+    setting: str, auth: serve.Auth, problem: str
+) -> None:
     with pytest.raises(CommandError, match=problem) as refused:
         serve.monitor_tokens(setting, auth)
     assert "secret" not in str(refused.value)
 
 
-def test_they_are_refused_before_the_database_is_opened(
+def test_invalid_monitor_tokens_are_refused_before_the_database_is_opened(
     cli: Run, database: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MQLITE_TOKENS", "same")

@@ -17,7 +17,7 @@ from mqlite.cli import files, messages
         (("serve", "--config"), 256 << 10),
     ],
 )
-def test_a_large_file(cli, tmp_path, words, limit):
+def test_a_file_over_the_limit_is_refused(cli, tmp_path, words, limit):
     path = tmp_path / "large"
     with path.open("wb") as file:
         file.truncate(limit + 1)
@@ -25,7 +25,7 @@ def test_a_large_file(cli, tmp_path, words, limit):
 
 
 @pytest.mark.skipif(not os.path.exists("/dev/zero"), reason="needs an endless device")
-def test_an_endless_file(cli, monkeypatch):
+def test_an_endless_file_is_refused_at_the_limit(cli, monkeypatch):
     monkeypatch.setattr(files, "PIPE_BYTES", 1000)
     assert "over the limit of 1000 bytes" in cli("send", "q", "--batch", "/dev/zero").err
 

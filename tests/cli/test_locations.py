@@ -100,7 +100,7 @@ def test_app_names_a_broker_and_its_token(cli, ok, project):
         ("", "backup out.db", "mq.db"),
     ],
 )
-def test_what_is_refused_creates_no_file(cli, project, source, words, problem):
+def test_a_refused_command_creates_no_file(cli, project, source, words, problem):
     project(source)
     result = cli(*words.split())
     assert (result.code, result.out) == (1, "")

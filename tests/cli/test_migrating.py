@@ -35,7 +35,7 @@ def test_a_configuration_allows_metrics_without_authentication(tmp_path: Path) -
             metrics_setting(None, Auth(["secret"]))
 
 
-def test_the_changed_line_of_the_backup_runbook(database: Path) -> None:
+def test_the_documented_runbook_query_returns_the_schema_version(database: Path) -> None:
     page = (pages.ROOT / "docs/compatibility.md").read_text()
     [select] = re.findall(r'"\$MQ_SNAPSHOT" "(.*)"', page)
     mqlite.open(database).close()

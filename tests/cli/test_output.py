@@ -1,4 +1,4 @@
-"""What a terminal gets to see, and nothing else does."""
+"""Color and progress appear only on a terminal, and values are quoted safely."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Receiving: nothing is acknowledged that nobody could see."""
+"""`mqlite receive` completes a message only if its output could be written."""
 
 from __future__ import annotations
 
@@ -89,7 +89,9 @@ def test_files_and_pipes_are_deliverable(
     assert waiting().total == 0
 
 
-def test_deliverable(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_pipes_and_files_are_deliverable_and_the_null_device_is_not(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     read, write = os.pipe()
     with os.fdopen(read), os.fdopen(write, "w") as pipe:
         monkeypatch.setattr(sys, "stdout", pipe)
@@ -191,9 +193,7 @@ def test_leases_are_renewed_until_settlement_has_returned(
     assert warnings == (0 if knows_renew_batch else 1)
 
 
-def test_a_renewal_that_is_never_answered_does_not_hold_up_the_end(
-    cli: Run, broker: stub.StubBroker
-) -> None:
+def test_a_hanging_renewal_does_not_delay_the_exit(cli: Run, broker: stub.StubBroker) -> None:
     behaviour = broker.behaviour
     assert isinstance(behaviour, FakeBroker)
     behaviour.wait_for_renewal = True
@@ -225,7 +225,7 @@ def test_a_received_message_shows_only_fields_of_the_wire(
     assert not any(name in out for name in extra)
 
 
-def test_an_interrupt_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupt_is_a_one_line_error(monkeypatch: pytest.MonkeyPatch) -> None:
     reached, release = threading.Event(), threading.Event()
 
     def stalled(method: str, body: dict[str, Any]) -> stub.Answer:

@@ -63,7 +63,7 @@ def test_tokens_that_are_set_but_empty_are_warned_about(
 
 
 @pytest.mark.parametrize("name", ["MQLITE_TOKENS", "MQLITE_MONITOR_TOKENS"])
-def test_a_token_that_no_header_can_carry_is_told_by_its_setting(
+def test_the_error_for_an_invalid_token_names_its_variable(
     cli: Run, database: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     monkeypatch.setenv("MQLITE_TOKENS", "fine")
@@ -73,7 +73,7 @@ def test_a_token_that_no_header_can_carry_is_told_by_its_setting(
     assert not database.exists()
 
 
-def test_configured_tokens() -> None:
+def test_the_tokens_setting_is_parsed_and_validated() -> None:
     assert serve.broker_auth(" a, ,b ") == (["a", "b"], "")
     assert serve.broker_auth(" OFF ") == ("off", "")
     with pytest.raises(CommandError, match="MQLITE_TOKENS holds no token"):
@@ -131,7 +131,7 @@ def test_without_auth_a_remote_bind_is_refused_before_the_database_is_opened(
         ),
     ],
 )
-def test_what_cannot_be_had_is_never_ignored(
+def test_an_unusable_setting_is_an_error_and_creates_no_database(
     cli: Run,
     database: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -161,7 +161,7 @@ def test_a_diagnostic_log_in_the_place_of_the_database_is_refused(
     assert list(database.parent.iterdir()) == []
 
 
-def test_metrics_are_served_where_they_are_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_metrics_flag_overrides_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     auth = serve.Auth(["token"])
     for value in ("", " ", "off", "OFF", "false", "0"):
         monkeypatch.setenv("MQLITE_METRICS", value)
@@ -249,7 +249,7 @@ def test_the_broker_says_what_to_type_next_and_stops_on_a_signal(
 
 
 @pytest.mark.parametrize("setting", ["", "off"])
-def test_it_says_where_the_console_is_if_there_is_one(
+def test_the_console_url_is_printed_only_if_the_console_is_enabled(
     monkeypatch: pytest.MonkeyPatch, setting: str
 ) -> None:
     monkeypatch.setenv("MQLITE_UI", setting)
@@ -260,7 +260,7 @@ def test_it_says_where_the_console_is_if_there_is_one(
 
 
 @pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGINT])
-def test_the_log_tells_of_the_start_and_of_the_stop(stop: signal.Signals) -> None:
+def test_start_and_stop_are_logged(stop: signal.Signals) -> None:
     with broker() as (process, printed):
         address = url_of(printed).removeprefix("http://")
         process.send_signal(stop)
@@ -335,7 +335,7 @@ def test_an_address_that_is_in_use(cli: Run) -> None:
     )
 
 
-def test_an_address_that_is_none(cli: Run) -> None:
+def test_an_invalid_address_is_a_one_line_error(cli: Run) -> None:
     result = cli("serve", "--addr", "nonsense")
     assert result.code == 1
     assert result.err.startswith("error: ")

@@ -33,7 +33,7 @@ def run(program: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_it_interrupts_until_the_block_ends() -> None:
+def test_sigterm_raises_keyboard_interrupt_only_inside_the_block() -> None:
     with Sigterm() as sigterm:
         assert not sigterm.received
         with pytest.raises(KeyboardInterrupt):
@@ -42,7 +42,7 @@ def test_it_interrupts_until_the_block_ends() -> None:
     assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
 
 
-def test_the_second_of_two_does_not_end_the_cleaning_up_and_a_third_does() -> None:
+def test_a_second_sigterm_is_ignored_and_a_third_interrupts() -> None:
     with Sigterm():
         with pytest.raises(KeyboardInterrupt):
             terminate()
@@ -52,7 +52,7 @@ def test_the_second_of_two_does_not_end_the_cleaning_up_and_a_third_does() -> No
 
 
 @pytest.mark.parametrize("chosen", [signal.SIG_IGN, lambda number, frame: None])
-def test_what_somebody_else_has_chosen_holds(chosen: signal.Handlers) -> None:
+def test_an_existing_sigterm_handler_is_kept(chosen: signal.Handlers) -> None:
     signal.signal(signal.SIGTERM, chosen)
     with Sigterm() as sigterm:
         terminate()
@@ -60,7 +60,7 @@ def test_what_somebody_else_has_chosen_holds(chosen: signal.Handlers) -> None:
     assert signal.getsignal(signal.SIGTERM) == chosen
 
 
-def test_another_thread_changes_nothing() -> None:
+def test_no_handler_is_installed_outside_the_main_thread() -> None:
     found: list[object] = []
 
     def enter() -> None:
@@ -73,7 +73,7 @@ def test_another_thread_changes_nothing() -> None:
     assert found == [signal.SIG_DFL]
 
 
-def test_a_forked_child_is_no_command_and_ends_as_it_would_have() -> None:
+def test_a_forked_child_dies_of_sigterm_as_usual() -> None:
     program = (
         "import os, signal, sys; from mqlite.cli import Sigterm\n"
         "with Sigterm():\n"

@@ -1,4 +1,4 @@
-"""`mqlite status`: what it shows, and what it says where the database does not answer."""
+"""`mqlite status`, also when the database is damaged or does not respond."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def facts(text: str) -> dict[str, str]:
     return dict(line.split(None, 1) for line in text.splitlines())
 
 
-def test_an_embedded_database(ok: Ok, database: Path) -> None:
+def test_status_describes_an_embedded_database(ok: Ok, database: Path) -> None:
     ok("create-queue", "q")
     ok("subscribe", "t", "s")
     lines = facts(ok("status"))
@@ -51,12 +51,14 @@ def test_an_embedded_database(ok: Ok, database: Path) -> None:
 
 
 @pytest.mark.parametrize("level", ["NORMAL", "FULL", "OFF", "EXTRA"])
-def test_the_durability_in_force(ok: Ok, level: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_shows_the_synchronous_setting(
+    ok: Ok, level: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("MQLITE_SYNC", level)
     assert facts(ok("status"))["synchronous:"] == level
 
 
-def test_the_size_of_the_log(ok: Ok, database: Path) -> None:
+def test_status_shows_the_size_of_the_write_ahead_log(ok: Ok, database: Path) -> None:
     with mqlite.open(database) as mq, mq.serving(tokens="off") as url:
         mq.create_queue("q")
         mq.send_batch("q", [bytes(100_000)] * 20)
@@ -71,7 +73,7 @@ def test_memory_has_no_log(ok: Ok, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "log:" not in facts(ok("status"))
 
 
-def test_a_broker_of_the_go_program(cli: Run) -> None:
+def test_the_status_of_a_go_broker_is_shown(cli: Run) -> None:
     with stub.serving(lambda method, body: (200, UPSTREAM)) as broker:
         assert cli("status", "--endpoint", broker.url).out == (
             "version:       0.3.3\n"
@@ -89,7 +91,7 @@ def test_a_broker_of_the_go_program(cli: Run) -> None:
         assert json.loads(printed) == UPSTREAM
 
 
-def test_a_database_that_does_not_answer_is_a_failure(cli: Run) -> None:
+def test_status_fails_when_the_database_does_not_respond(cli: Run) -> None:
     dead = UPSTREAM | {"ping_ms": -1, "queues": 0, "subscriptions": 0}
     refused = (
         "error: the database /data/mq.db does not respond to a read; see 'The database fails' in"
@@ -121,7 +123,7 @@ def test_a_damaged_file_is_named_with_what_to_do(cli: Run, ok: Ok, database: Pat
 
 
 @pytest.mark.parametrize("reason", ["storage", "disk_full", "read_only", "database_locked"])
-def test_what_fails_because_of_an_open_file_is_told_with_its_name(
+def test_a_storage_error_names_the_database_file(
     cli: Run, database: Path, monkeypatch: pytest.MonkeyPatch, reason: str
 ) -> None:
     def fail(_: mqlite.Embedded) -> None:

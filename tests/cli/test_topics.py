@@ -49,7 +49,7 @@ def test_a_key_makes_a_command_repeatable(cli: Run, ok: Ok) -> None:
     assert canceled.endswith("state=canceled deliveries=0 failures=0 reason=recalled\n")
 
 
-def test_what_nobody_waits_for_is_written_before_the_command_ends(ok: Ok) -> None:
+def test_publish_no_wait_is_written_before_the_command_exits(ok: Ok) -> None:
     ok("subscribe", "t", "s")
     published = json.loads(ok("publish", "t", "x", "--no-wait", "--output", "json"))
     assert published["duplicate"] is None
@@ -81,7 +81,7 @@ def test_failures_and_what_is_done_about_them(cli: Run, ok: Ok, database: Path) 
     assert ok("peek", "q").count("\n") == 1
 
 
-def test_a_send_that_nobody_gets_says_so(ok: Ok, cli: Run) -> None:
+def test_a_send_that_matches_no_subscription_warns(ok: Ok, cli: Run) -> None:
     ok("subscribe", "events", "audit", "--expr", 'subject == "a"')
     assert "not stored" in cli("send", "events", "x").err
     assert cli("send", "events", "x", "--subject", "a").err == ""

@@ -59,7 +59,9 @@ def test_without_a_command_the_commands_are_listed(cli: Run) -> None:
         (("--output", "json", "list"), "the command comes before its flags, got '--output'"),
     ],
 )
-def test_an_unknown_command_is_two_lines(cli: Run, args: tuple[str, ...], problem: str) -> None:
+def test_an_unknown_command_prints_an_error_and_a_hint(
+    cli: Run, args: tuple[str, ...], problem: str
+) -> None:
     assert cli(*args) == (2, "", f"error: {problem}\n'mqlite help' lists the commands\n")
 
 
@@ -98,7 +100,7 @@ def test_data_and_admin_commands_take_the_connection_flags(cli: Run, name: str) 
         (("purge-dlq", "q", "--all=maybe"), "Invalid value for '--all': 'maybe' is not a valid"),
     ],
 )
-def test_a_flag_that_cannot_be_read_is_two_lines(
+def test_an_invalid_flag_prints_an_error_and_a_hint(
     cli: Run, args: tuple[str, ...], problem: str
 ) -> None:
     result = cli(*args)
@@ -146,7 +148,7 @@ def test_exact_arity(cli: Run, args: tuple[str, ...], takes: str) -> None:
         if entry.target and name not in ("send", "publish", "jobs enqueue", "workers drain")
     ],
 )
-def test_every_command_answers_a_wrong_number_of_words_with_its_usage(cli: Run, name: str) -> None:
+def test_every_command_prints_its_usage_for_a_wrong_argument_count(cli: Run, name: str) -> None:
     result = cli(*name.split(), *"abcd")
     assert (result.code, result.out) == (1, "")
     assert result.err.startswith(f"error: usage: mqlite {name} [flags]")
@@ -159,14 +161,16 @@ def test_every_command_answers_a_wrong_number_of_words_with_its_usage(cli: Run, 
         (("receive-deferred", "q"), "--seq n,n"),
     ],
 )
-def test_a_flag_that_is_missing_is_in_the_usage(cli: Run, args: tuple[str, ...], flag: str) -> None:
+def test_a_missing_required_flag_is_named_with_the_usage(
+    cli: Run, args: tuple[str, ...], flag: str
+) -> None:
     result = cli(*args)
     assert (result.code, result.out) == (1, "")
     assert result.err.startswith(f"error: usage: mqlite {args[0]} [flags] <queue>")
     assert result.err.endswith(f" {flag}; {flag.split()[0]} is required\n")
 
 
-def test_a_boolean_with_its_value_apart_is_told_where_it_goes(cli: Run) -> None:
+def test_a_boolean_flag_with_a_separate_value_gets_a_hint(cli: Run) -> None:
     result = cli("create-queue", "q", "--dead-letter-on-expire", "false")
     assert result.code == 1
     assert result.err.endswith("got 2 arguments; a boolean flag takes its value after '='\n")
@@ -210,7 +214,7 @@ def test_a_value_out_of_range_is_refused_naming_what_is_accepted(
         (("abandon", "q", "1", "t", "--delay", "-1s"), "Abandon", {"delay_ms": None}),
     ],
 )
-def test_what_scripts_have_clamped_is_clamped(
+def test_out_of_range_values_that_scripts_rely_on_are_clamped(
     cli: Run,
     monkeypatch: pytest.MonkeyPatch,
     args: tuple[str, ...],
@@ -242,7 +246,7 @@ def test_the_exit_code_of_the_process(
 
 
 @pytest.mark.parametrize("args", [("help",), ("version",), ("list",), ()])
-def test_a_pipe_that_nobody_reads_is_one_line(args: tuple[str, ...]) -> None:
+def test_a_broken_pipe_is_a_one_line_error(args: tuple[str, ...]) -> None:
     read, write = os.pipe()
     os.close(read)
     command = [sys.executable, "-m", "mqlite", *args]
@@ -254,11 +258,11 @@ def test_a_pipe_that_nobody_reads_is_one_line(args: tuple[str, ...]) -> None:
     assert "Exception ignored" not in result.stderr
 
 
-def test_a_sequence_number_of_thousands_of_digits_is_one_line(cli: Run) -> None:
+def test_a_sequence_number_of_thousands_of_digits_is_refused(cli: Run) -> None:
     assert cli("redrive", "q", "--seq", "9" * 5000).err.startswith("error: --seq takes positive")
 
 
-def test_a_scheduled_message_that_nobody_gets_is_warned_about(cli: Run) -> None:
+def test_a_scheduled_message_that_matches_no_subscription_warns(cli: Run) -> None:
     cli("subscribe", "topic", "nothing", "--expr", "false")
     assert cli("schedule", "topic", "x", "--at", "1h").err.startswith("warning: not stored")
 
@@ -268,6 +272,6 @@ def test_trying_a_cron_expression_makes_no_database(cli: Run, database: Path) ->
     assert not database.exists()
 
 
-def test_a_time_zone_of_many_slashes_is_one_line(cli: Run) -> None:
+def test_a_time_zone_of_many_slashes_is_a_one_line_error(cli: Run) -> None:
     result = cli("schedules", "next", "0 3 * * *", "--timezone", "a/" * 490 + "b")
     assert (result.code, result.err.count("\n")) == (1, 1)

@@ -119,14 +119,14 @@ def ended(process: subprocess.Popen[str]) -> tuple[int, str, str]:
         ("tasks:empty", "tasks:empty declares no workers"),
     ],
 )  # fmt: skip
-def test_what_cannot_be_run_is_one_line(cli: Run, app: str, complaint: str) -> None:
+def test_an_app_that_cannot_be_run_is_a_one_line_error(cli: Run, app: str, complaint: str) -> None:
     result = cli("worker", app)
     assert result.code == 1
     assert complaint in result.err
     assert result.err.count("\n") == 1
 
 
-def test_a_process_works_until_it_is_told_to_stop(
+def test_a_worker_finishes_its_running_handler_on_sigterm(
     start: Callable[..., Any], mq: mqlite.Embedded
 ) -> None:
     mq.create_queue("jobs", max_delivery_count=1)
@@ -146,7 +146,7 @@ def test_a_process_works_until_it_is_told_to_stop(
     assert "no good" in err
 
 
-def test_flags_choose_what_is_worked_on_and_what_is_told(
+def test_flags_select_queues_concurrency_and_log_level(
     start: Callable[..., Any], mq: mqlite.Embedded, project: Path
 ) -> None:
     (project / "owner.py").write_text(TASKS + "\nworkers.worker('others')(print)\n")
@@ -175,12 +175,12 @@ def test_flags_choose_what_is_worked_on_and_what_is_told(
     assert ended(process)[2] == ""
 
 
-def test_a_queue_without_a_handler(cli: Run) -> None:
+def test_a_queue_without_a_handler_is_refused(cli: Run) -> None:
     result = cli("worker", "tasks:workers", "--queue", "jops")
     assert result.err == "error: queue 'jops' has no worker; queues with workers: jobs\n"
 
 
-def test_changed_code_is_started_anew(
+def test_reload_restarts_the_worker_when_code_changes(
     start: Callable[..., Any], mq: mqlite.Embedded, project: Path
 ) -> None:
     mq.create_queue("jobs")
@@ -220,7 +220,7 @@ def test_a_handler_that_does_not_end_is_cut_off(
 
 
 @pytest.mark.parametrize("own", [False, True])
-def test_over_a_broker(
+def test_a_worker_runs_against_a_broker(
     start: Callable[..., Any], project: Path, mq: mqlite.Embedded, own: bool
 ) -> None:
     mq.create_queue("jobs")
@@ -325,6 +325,8 @@ def test_several_processes_work_and_each_is_replaced_when_it_dies(
     assert "Traceback" not in err
 
 
-def test_processes_that_do_not_find_the_handlers_end_at_once(start: Callable[..., Any]) -> None:
+def test_child_processes_that_find_no_handlers_exit_with_one_error(
+    start: Callable[..., Any],
+) -> None:
     code, out, err = ended(start("tasks:nothing", "--processes", "2"))
     assert (code, out, err) == (1, "", "error: tasks has no 'nothing'\n")

@@ -38,7 +38,7 @@ class Stalled:
         return 200, self.answer
 
 
-def test_a_closed_client(connect: Connect) -> None:
+def test_a_closed_client_refuses_calls_and_can_be_closed_again(connect: Connect) -> None:
     mq = connect("http://127.0.0.1:1")
     mq.close()
     with pytest.raises(Closed):
@@ -46,7 +46,7 @@ def test_a_closed_client(connect: Connect) -> None:
     mq.close()
 
 
-def test_closing_breaks_off_a_long_poll(connect: Connect) -> None:
+def test_closing_aborts_a_long_poll(connect: Connect) -> None:
     stalled = Stalled({"messages": []})
     with stub.serving(stalled) as broker:
         mq = connect(broker.url)
@@ -60,7 +60,7 @@ def test_closing_breaks_off_a_long_poll(connect: Connect) -> None:
 
 
 @pytest.mark.parametrize("asked", ["RenewBatch", "Renew"])
-def test_closing_breaks_off_a_renewal(connect: Connect, asked: str) -> None:
+def test_closing_aborts_a_renewal(connect: Connect, asked: str) -> None:
     stalled = Stalled({"ok": True})
 
     def behaviour(method: str, body: dict[str, Any]) -> stub.Answer:
@@ -77,7 +77,7 @@ def test_closing_breaks_off_a_renewal(connect: Connect, asked: str) -> None:
     assert broker.methods[-1:] == [asked]
 
 
-def test_closing_waits_for_what_else_is_under_way(connect: Connect) -> None:
+def test_closing_waits_for_other_requests_in_flight(connect: Connect) -> None:
     stalled = Stalled({"moved": 3})
     with stub.serving(stalled) as broker:
         mq = connect(broker.url)
@@ -98,7 +98,9 @@ def test_closing_waits_for_what_else_is_under_way(connect: Connect) -> None:
         closing.result(30)
 
 
-def test_closing_ends_a_pause(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closing_ends_the_pause_before_a_retry(
+    connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(mqlite.client.retries, "FIRST_PAUSE", 60.0)
     cut = threading.Event()
 
@@ -202,7 +204,7 @@ def test_an_async_client_belongs_to_one_loop() -> None:
     assert broker.methods == ["ListQueues"]
 
 
-def test_an_async_client_lends_itself_to_threads() -> None:
+def test_an_async_client_provides_a_blocking_client_for_threads() -> None:
     with stub.serving(stub.empty) as broker:
 
         async def main() -> None:
@@ -306,7 +308,7 @@ def test_a_cancelled_receive_is_undone_when_the_broker_is_back() -> None:
     assert broker.methods == ["Receive", *["CancelReceive"] * 3]
 
 
-def test_closing_does_not_wait_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_closing_stops_waiting_for_an_undo_after_a_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mqlite.client.asynchronous, "_CLEANUP_SECONDS", 0.01)
     behaviour = Cancelled()
 
@@ -319,7 +321,7 @@ def test_closing_does_not_wait_for_ever(monkeypatch: pytest.MonkeyPatch) -> None
         behaviour.release.set()
 
 
-def test_the_same_attempt_is_made_again_only_when_it_is_undone() -> None:
+def test_an_attempt_id_is_reused_only_after_its_canceled_receive_is_undone() -> None:
     behaviour = Cancelled()
 
     async def main(url: str) -> None:
@@ -358,7 +360,7 @@ def test_an_interrupted_receive_is_undone(connect: Connect) -> None:
         assert mq.receive_deferred("q", []) == []
 
 
-def test_a_blocked_loop_notices_what_was_closed_meanwhile() -> None:
+def test_a_connection_closed_while_the_loop_was_blocked_is_replaced() -> None:
     closed = threading.Event()
 
     def script(peer: Peer) -> None:

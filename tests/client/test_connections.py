@@ -1,4 +1,4 @@
-"""Connections that are kept, cut, silent or broken: nothing is done twice, nothing made up."""
+"""Reused, cut, silent and broken connections cause no duplicate work or false result."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_a_connection_is_used_again(connect: Connect) -> None:
     assert (len(peer.connections), len(peer.bodies)) == (1, 3)
 
 
-def test_an_answer_that_closes_the_connection(connect: Connect) -> None:
+def test_a_response_with_connection_close_leads_to_a_new_connection(connect: Connect) -> None:
     last = answer({"queue": "q"}, Connection="close")
 
     def script(peer: Peer) -> None:
@@ -102,7 +102,9 @@ def test_an_idle_connection_that_the_broker_closed_is_replaced(connect: Connect)
 
 @pytest.mark.parametrize("cut", CUTS)
 @pytest.mark.parametrize("call", ONCE)
-def test_what_might_be_done_twice_is_not_sent_again(connect: Connect, call: str, cut: str) -> None:
+def test_a_request_that_is_not_idempotent_is_not_retried(
+    connect: Connect, call: str, cut: str
+) -> None:
     with scripted(lambda peer: peer.cut(after=CUTS[cut])) as peer:
         mq = connect(peer.url)
         with pytest.raises(OutcomeUnknown, match="may or may not have been done"):
@@ -111,7 +113,7 @@ def test_what_might_be_done_twice_is_not_sent_again(connect: Connect, call: str,
 
 
 @pytest.mark.parametrize("call", SETTLES)
-def test_a_settlement_is_repeated_as_the_exact_request(connect: Connect, call: str) -> None:
+def test_a_settlement_is_retried_with_the_identical_request(connect: Connect, call: str) -> None:
     act, success = SETTLES[call]
 
     def script(peer: Peer) -> None:
@@ -125,7 +127,7 @@ def test_a_settlement_is_repeated_as_the_exact_request(connect: Connect, call: s
     assert len(set(peer.bodies)) == 1
 
 
-def test_a_settlement_that_is_never_answered_is_unknown(connect: Connect) -> None:
+def test_a_settlement_without_any_response_has_an_unknown_outcome(connect: Connect) -> None:
     def script(peer: Peer) -> None:
         for _ in range(retries.ATTEMPTS):
             peer.cut()
@@ -137,7 +139,7 @@ def test_a_settlement_that_is_never_answered_is_unknown(connect: Connect) -> Non
     assert len(peer.bodies) == retries.ATTEMPTS
 
 
-def test_no_repeats_where_the_caller_wants_none(connect: Connect) -> None:
+def test_retry_for_zero_disables_retries(connect: Connect) -> None:
     with scripted(lambda peer: peer.cut()) as peer:
         mq = connect(peer.url, retry_for=0)
         with pytest.raises(OutcomeUnknown):
@@ -146,7 +148,7 @@ def test_no_repeats_where_the_caller_wants_none(connect: Connect) -> None:
 
 
 @pytest.mark.parametrize("call", READS)
-def test_a_read_is_repeated(connect: Connect, call: str) -> None:
+def test_a_read_is_retried(connect: Connect, call: str) -> None:
     act, success = READS[call]
 
     def script(peer: Peer) -> None:
@@ -159,7 +161,7 @@ def test_a_read_is_repeated(connect: Connect, call: str) -> None:
     assert len(peer.bodies) == 4
 
 
-def test_a_read_that_is_never_answered_is_unavailable(connect: Connect) -> None:
+def test_a_read_without_any_response_raises_unavailable(connect: Connect) -> None:
     def script(peer: Peer) -> None:
         for _ in range(retries.ATTEMPTS):
             peer.cut()
@@ -173,7 +175,7 @@ def test_a_read_that_is_never_answered_is_unavailable(connect: Connect) -> None:
 
 @pytest.mark.parametrize("mode", ["peek_lock", "receive_and_delete"])
 @pytest.mark.parametrize("attempt_id", ["", "mine"])
-def test_a_receive_is_repeated_under_one_attempt_id(
+def test_a_receive_is_retried_under_one_attempt_id(
     connect: Connect, mode: str, attempt_id: str
 ) -> None:
     message = {"seq_number": 7, "body": "eA=="}
@@ -200,7 +202,7 @@ def test_attempt_ids_differ_from_call_to_call(connect: Connect) -> None:
     assert first != second
 
 
-def test_no_answer_in_time_is_an_answer_lost(connect: Connect) -> None:
+def test_a_response_timeout_means_an_unknown_outcome(connect: Connect) -> None:
     with scripted(lambda peer: peer.hang()) as peer:
         mq = connect(peer.url, timeout="500ms")
         with pytest.raises(OutcomeUnknown, match="timed out waiting for the response"):
@@ -208,7 +210,7 @@ def test_no_answer_in_time_is_an_answer_lost(connect: Connect) -> None:
     assert len(peer.bodies) == 1
 
 
-def test_the_timeout_leaves_a_long_poll_its_time(connect: Connect) -> None:
+def test_the_timeout_does_not_cut_a_long_poll_short(connect: Connect) -> None:
     def script(peer: Peer) -> None:
         connection = peer.accept()
         peer.read(connection)
@@ -224,7 +226,9 @@ def test_the_timeout_leaves_a_long_poll_its_time(connect: Connect) -> None:
     [(ONCE["send"], OutcomeUnknown), (READS["stats"][0], Unavailable)],
     ids=["send", "stats"],
 )
-def test_what_is_not_http(connect: Connect, call: Calls, error: type[MqliteError]) -> None:
+def test_a_response_that_is_not_http_is_an_error(
+    connect: Connect, call: Calls, error: type[MqliteError]
+) -> None:
     with scripted(lambda peer: peer.serve(GARBAGE).close()) as peer:
         mq = connect(peer.url, retry_for=0)
         with pytest.raises(error):
@@ -232,9 +236,7 @@ def test_what_is_not_http(connect: Connect, call: Calls, error: type[MqliteError
 
 
 @pytest.mark.parametrize("length", [10**15, 10**20])
-def test_an_answer_that_claims_more_than_memory_holds_is_lost(
-    connect: Connect, length: int
-) -> None:
+def test_a_huge_content_length_means_an_unknown_outcome(connect: Connect, length: int) -> None:
     claimed = f"HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{{}}".encode()
     with scripted(lambda peer: peer.serve(claimed).close()) as peer:
         mq = connect(peer.url, retry_for=0)
@@ -243,7 +245,7 @@ def test_an_answer_that_claims_more_than_memory_holds_is_lost(
 
 
 @pytest.mark.parametrize("status", ["502 Bad Gateway", "503 Unavailable", "504 Gateway Timeout"])
-def test_a_gateway_does_not_know_what_became_of_a_request(connect: Connect, status: str) -> None:
+def test_a_gateway_error_means_an_unknown_outcome(connect: Connect, status: str) -> None:
     gateway = answer(b"<html>", status)
     with scripted(lambda peer: peer.serve(gateway, gateway, OK)) as peer:
         mq = connect(peer.url)
@@ -262,7 +264,7 @@ def test_a_wait_for_a_job_outlasts_a_restart_of_the_broker(connect: Connect) -> 
         assert connect(peer.url).wait_job("j") == 7
 
 
-def test_an_answer_that_nothing_was_done_is_handed_on(connect: Connect) -> None:
+def test_an_overloaded_response_is_raised_without_a_retry(connect: Connect) -> None:
     overloaded = answer(
         {"code": "unavailable", "message": "too much"}, "503 Unavailable", Retry_After="7"
     )
@@ -277,7 +279,7 @@ def test_an_answer_that_nothing_was_done_is_handed_on(connect: Connect) -> None:
     assert len(peer.bodies) == 4
 
 
-def test_an_outcome_the_broker_does_not_know_is_handed_on(connect: Connect) -> None:
+def test_an_outcome_unknown_response_is_raised_without_a_retry(connect: Connect) -> None:
     unknown = answer({"code": "outcome_unknown", "message": "lost it"}, "503 Unavailable")
     with scripted(lambda peer: peer.serve(unknown, unknown)) as peer:
         mq = connect(peer.url)
@@ -297,7 +299,7 @@ def test_a_redirection_is_not_followed(connect: Connect) -> None:
 
 
 @pytest.mark.parametrize("code", ["not_found", "queue_changed"])
-def test_a_repeated_deletion_that_finds_nothing_has_been_done(connect: Connect, code: str) -> None:
+def test_a_retried_deletion_that_finds_nothing_succeeds(connect: Connect, code: str) -> None:
     gone = answer({"code": code, "message": "gone"}, "404 Not Found")
 
     def script(peer: Peer) -> None:

@@ -1,4 +1,4 @@
-"""What the client makes of answers, and of none."""
+"""How the client handles error responses, older brokers and missing responses."""
 
 from __future__ import annotations
 
@@ -63,7 +63,9 @@ def answering(connect: Connect) -> Iterator[Answering]:
         errors.OutcomeUnknown,
     ],
 )
-def test_every_code_is_its_error(answering: Answering, error: type[MqliteError]) -> None:
+def test_each_error_code_raises_its_own_exception_class(
+    answering: Answering, error: type[MqliteError]
+) -> None:
     mq = answering(error.status, {"code": error.code, "message": "what happened"})
     with pytest.raises(error, match=r"^what happened$") as caught:
         mq.stats("q")
@@ -78,7 +80,7 @@ def test_every_code_is_its_error(answering: Answering, error: type[MqliteError])
         (405, {"code": "unimplemented", "message": "POST only"}),
     ],
 )
-def test_an_operation_the_broker_does_not_have(
+def test_a_missing_operation_raises_unsupported(
     answering: Answering, status: int, envelope: Envelope
 ) -> None:
     with pytest.raises(Unsupported):
@@ -108,7 +110,7 @@ def test_a_field_the_broker_does_not_know_is_named(answering: Answering, message
         mq.send("q", b"x", priority=3)
 
 
-def test_an_older_broker_is_not_told_why_a_delivery_failed(connect: Connect) -> None:
+def test_abandon_is_retried_without_the_error_field_on_an_older_broker(connect: Connect) -> None:
     def older(method: str, body: dict[str, Any]) -> tuple[int, Any]:
         if "error" in body:
             return 400, {"code": "invalid_argument", "message": 'json: unknown field "error"'}
@@ -125,7 +127,7 @@ def test_an_older_broker_is_not_told_why_a_delivery_failed(connect: Connect) -> 
     assert len(broker.requests) == 2
 
 
-def test_an_older_broker_is_asked_for_what_it_knows(connect: Connect) -> None:
+def test_the_client_falls_back_to_requests_that_an_older_broker_supports(connect: Connect) -> None:
     """Of messages it tells no more than it always did, and it is asked for queue after queue."""
     stats = {"active": 2, "total": 2}
 
@@ -152,7 +154,7 @@ def test_an_older_broker_is_asked_for_what_it_knows(connect: Connect) -> None:
     assert (queue.queue, queue.kind, queue.active, queue.retrying) == ("q", "queue", 2, 0)
 
 
-def test_an_unknown_code_is_told(answering: Answering) -> None:
+def test_an_unknown_error_code_appears_in_the_message(answering: Answering) -> None:
     mq = answering(418, {"code": "teapot", "message": "short and stout"})
     with pytest.raises(MqliteError, match=r"short and stout \(code teapot, HTTP status 418\)"):
         mq.stats("q")
@@ -160,7 +162,9 @@ def test_an_unknown_code_is_told(answering: Answering) -> None:
 
 @pytest.mark.parametrize("status", [200, 404, 502])
 @pytest.mark.parametrize("answer", [b"<html>", b"", b"[]", b"\xff", b'{"x":' + b"[" * 9000])
-def test_an_answer_that_is_no_brokers(answering: Answering, status: int, answer: bytes) -> None:
+def test_a_response_that_is_not_from_a_broker_is_an_error(
+    answering: Answering, status: int, answer: bytes
+) -> None:
     with pytest.raises(MqliteError, match=str(status)):
         answering(status, answer).stats("q")
 
@@ -178,7 +182,7 @@ def test_a_send_without_its_number_is_an_error(
         answering(200, {"seq_numbers": numbers}).send("q", b"x")
 
 
-def test_an_empty_batch_may_be_answered_with_null(answering: Answering) -> None:
+def test_null_is_accepted_as_the_result_of_an_empty_batch(answering: Answering) -> None:
     assert answering(200, {"seq_numbers": None}).send_batch("q", []) == []
 
 
@@ -199,7 +203,7 @@ def test_renewing_one_message_reports_its_deadline_or_falls_back(connect: Connec
         assert broker.methods == ["RenewBatch", "Renew"] * 2
 
 
-def test_deleting_looks_the_generation_up_once(connect: Connect) -> None:
+def test_deleting_fetches_the_generation_unless_it_is_given(connect: Connect) -> None:
     entry = {
         "name": "q",
         "kind": "queue",
@@ -275,7 +279,9 @@ def test_a_request_over_the_limit_is_refused_here(connect: Connect) -> None:
         ("http://h", "secret\u00e9"),
     ],
 )
-def test_what_a_client_cannot_use(connect: Connect, endpoint: str, token: str) -> None:
+def test_an_invalid_endpoint_or_token_is_refused(
+    connect: Connect, endpoint: str, token: str
+) -> None:
     with pytest.raises(InvalidArgument) as caught:
         connect(endpoint, token=token)
     if "?" not in endpoint:
@@ -292,12 +298,14 @@ def test_what_a_client_cannot_use(connect: Connect, endpoint: str, token: str) -
         ({"retries": 3}, "expected one of timeout"),
     ],
 )
-def test_options_that_cannot_be(connect: Connect, options: dict[str, Any], field: str) -> None:
+def test_invalid_options_are_refused_by_name(
+    connect: Connect, options: dict[str, Any], field: str
+) -> None:
     with pytest.raises(InvalidArgument, match=field):
         connect("http://h", **options)
 
 
-def test_connecting_talks_to_nobody(connect: Connect) -> None:
+def test_connect_opens_no_connection(connect: Connect) -> None:
     connect("http://127.0.0.1:1")
 
 
@@ -338,7 +346,7 @@ def test_the_token_is_sent(connect: Connect) -> None:
     assert [request.token for request in broker.requests] == ["Bearer one", "Bearer two", None]
 
 
-def test_nobody_listens(connect: Connect) -> None:
+def test_a_refused_connection_raises_unavailable(connect: Connect) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
     with pytest.raises(Unavailable, match=f":{port}: Connection refused") as caught:
@@ -346,7 +354,7 @@ def test_nobody_listens(connect: Connect) -> None:
     assert caught.value.reason == "unreachable"
 
 
-def test_a_name_that_does_not_exist(connect: Connect) -> None:
+def test_an_unknown_host_raises_unavailable(connect: Connect) -> None:
     with pytest.raises(Unavailable, match=r"no-such-host\.invalid"):
         connect("http://no-such-host.invalid").send("q", b"x")
 
@@ -361,13 +369,15 @@ def test_a_batch_without_a_result_for_each_is_an_error(
             settle("q", [(1, "t")])
 
 
-def test_a_refusal_that_quotes_the_caller_says_nothing_of_fields(answering: Answering) -> None:
+def test_quoted_input_in_an_error_is_not_mistaken_for_an_unknown_field(
+    answering: Answering,
+) -> None:
     message = 'unexpected token Identifier("field") (1:9)\n | unknown field `expr`'
     with pytest.raises(InvalidArgument):
         answering(400, {"code": "invalid_argument", "message": message}).test_filter("x")
 
 
-def test_a_time_to_wait_that_nobody_could_mean_is_left_out(connect: Connect) -> None:
+def test_an_absurd_retry_after_header_is_ignored(connect: Connect) -> None:
     body = {"code": "unavailable", "message": "full"}
     full = answer(body, "503 Service Unavailable", Retry_After="9" * 5000)
     with scripted(lambda peer: peer.serve(full)) as peer:

@@ -49,24 +49,24 @@ def test_a_lease_counts_from_before_the_request(connect: Connect) -> None:
     assert received(connect, one, took_ms=700) == BEGAN + 30
 
 
-def test_what_a_long_poll_waited_counts_too(connect: Connect) -> None:
+def test_the_wait_of_a_long_poll_is_added_to_the_deadline(connect: Connect) -> None:
     one = answer({"messages": [leased(lease_ms=30_000)], "waited_ms": 15_000})
     assert received(connect, one, took_ms=15_600, wait=20) == BEGAN + 45
 
 
-def test_without_lease_ms_the_date_of_the_answer_tells(connect: Connect) -> None:
+def test_without_lease_ms_the_deadline_comes_from_the_date_header(connect: Connect) -> None:
     one = answer({"messages": [leased()]}, Date=formatdate(THERE / 1000, usegmt=True))
     # It may have been almost a second later than it says.
     assert received(connect, one) == BEGAN + 29
 
 
-def test_a_lease_that_was_over_by_the_date(connect: Connect) -> None:
+def test_a_lease_that_ended_before_the_date_header_is_already_expired(connect: Connect) -> None:
     one = answer({"messages": [leased()]}, Date=formatdate(THERE / 1000 + 60, usegmt=True))
     assert received(connect, one) == BEGAN
 
 
 @pytest.mark.parametrize("date", ["", "yesterday"])
-def test_without_either_there_is_no_deadline(connect: Connect, date: str) -> None:
+def test_without_lease_ms_or_a_valid_date_there_is_no_deadline(connect: Connect, date: str) -> None:
     one = answer({"messages": [leased()]}, Date=date)
     assert received(connect, one) == 0
 

@@ -1,4 +1,4 @@
-"""The rules of repeating, step by step, with a clock that the test moves."""
+"""The client's retry rules, step by step with a manual clock."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ CALLS = pytest.mark.parametrize("call", [complete, send, stats, poll])
 
 
 @CALLS
-def test_what_did_not_reach_the_broker_is_tried_a_few_times(call: Any) -> None:
+def test_a_failed_connection_is_retried_a_few_times(call: Any) -> None:
     tried = Exchange(call)
     for _ in range(retries.CONNECT_ATTEMPTS - 1):
         tried.again(UNREACHED)
@@ -86,14 +86,14 @@ def test_what_did_not_reach_the_broker_is_tried_a_few_times(call: Any) -> None:
 
 
 @CALLS
-def test_connecting_ends_with_its_time(call: Any) -> None:
+def test_connection_retries_end_at_their_timeout(call: Any) -> None:
     tried = Exchange(call)
     tried.clock.advance(5_000)
     with pytest.raises(Unavailable):
         tried.go(UNREACHED)
 
 
-def test_a_connection_that_is_made_late_is_as_good() -> None:
+def test_a_request_succeeds_after_a_retried_connection() -> None:
     tried = Exchange(complete)
     tried.again(UNREACHED)
     assert tried.ends(OK) is None
@@ -102,7 +102,7 @@ def test_a_connection_that_is_made_late_is_as_good() -> None:
 @pytest.mark.parametrize(
     ("call", "error"), [(complete, OutcomeUnknown), (poll, OutcomeUnknown), (stats, Unavailable)]
 )
-def test_repeats_are_bounded_in_number(call: Any, error: type[MqliteError]) -> None:
+def test_retries_are_bounded_in_number(call: Any, error: type[MqliteError]) -> None:
     tried = Exchange(call)
     for _ in range(retries.ATTEMPTS - 1):
         tried.again(LOST)
@@ -113,7 +113,7 @@ def test_repeats_are_bounded_in_number(call: Any, error: type[MqliteError]) -> N
 @pytest.mark.parametrize(
     ("call", "error"), [(complete, OutcomeUnknown), (poll, OutcomeUnknown), (stats, Unavailable)]
 )
-def test_repeats_are_bounded_in_time(call: Any, error: type[MqliteError]) -> None:
+def test_retries_are_bounded_in_time(call: Any, error: type[MqliteError]) -> None:
     tried = Exchange(call)
     tried.clock.advance(60_000)  # however long the first answer took
     tried.again(LOST)
@@ -123,7 +123,7 @@ def test_repeats_are_bounded_in_time(call: Any, error: type[MqliteError]) -> Non
 
 
 @CALLS
-def test_an_unreachable_broker_leaves_what_was_lost_before_unknown(call: Any) -> None:
+def test_a_lost_response_stays_unknown_if_the_retry_cannot_connect(call: Any) -> None:
     if call is send:
         return
     tried = Exchange(call)
@@ -134,7 +134,7 @@ def test_an_unreachable_broker_leaves_what_was_lost_before_unknown(call: Any) ->
         tried.go(UNREACHED)
 
 
-def test_a_send_is_not_repeated_once_it_may_have_arrived() -> None:
+def test_a_send_is_not_retried_once_it_may_have_arrived() -> None:
     tried = Exchange(send)
     tried.again(UNREACHED)
     with pytest.raises(OutcomeUnknown):
@@ -154,7 +154,7 @@ def test_pauses_grow_and_spread(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(spread) > 1
 
 
-def test_a_repeated_long_poll_waits_for_what_is_left() -> None:
+def test_a_retried_long_poll_waits_only_for_the_remaining_time() -> None:
     tried = Exchange(poll)
     assert json.loads(tried.attempt.body)["wait_time_ms"] == 20_000
     tried.clock.advance(15_000)
@@ -176,18 +176,18 @@ def test_a_repeated_long_poll_waits_for_what_is_left() -> None:
     ],
     ids=["complete", "poll", "redrive", "purge"],
 )
-def test_the_time_for_an_answer_covers_what_the_broker_may_take(call: Any, seconds: int) -> None:
+def test_the_response_timeout_covers_how_long_the_broker_may_take(call: Any, seconds: int) -> None:
     assert Exchange(call).attempt.timeout == seconds
 
 
-def test_closing_breaks_off_what_nobody_has_a_use_for_then() -> None:
+def test_only_long_polls_and_renewals_are_aborted_by_closing() -> None:
     assert Exchange(poll).attempt.breakable
     assert Exchange(lambda: settling.renew_batch("q", [(1, "t")])).attempt.breakable
     assert not Exchange(complete).attempt.breakable
     assert not Exchange(lambda: receiving.receive("q")).attempt.breakable
 
 
-def test_closing_ends_the_repeats_and_says_what_is_known() -> None:
+def test_closing_ends_retries_with_closed_or_outcome_unknown() -> None:
     tried = Exchange(complete)
     tried.go(UNREACHED)
     with pytest.raises(Closed):
@@ -198,14 +198,14 @@ def test_closing_ends_the_repeats_and_says_what_is_known() -> None:
         tried.go(closed())
 
 
-def test_an_answer_is_never_asked_for_again() -> None:
+def test_an_error_response_is_not_retried() -> None:
     tried = Exchange(stats)
     busy = Response(503, {}, b'{"code":"unavailable","message":"busy"}')
     with pytest.raises(Unavailable, match="busy"):
         tried.go(busy)
 
 
-def test_a_lost_lease_found_by_a_repeat_is_the_answer() -> None:
+def test_a_retry_that_finds_the_lease_lost_raises_lock_lost() -> None:
     tried = Exchange(complete)
     tried.again(LOST)
     with pytest.raises(MqliteError, match="gone") as caught:
@@ -214,7 +214,7 @@ def test_a_lost_lease_found_by_a_repeat_is_the_answer() -> None:
 
 
 @pytest.mark.parametrize(("call", "error"), [(complete, OutcomeUnknown), (stats, Unavailable)])
-def test_a_busy_broker_leaves_what_was_lost_before_unknown(
+def test_a_lost_response_stays_unknown_if_the_retry_finds_the_broker_busy(
     call: Any, error: type[Exception]
 ) -> None:
     busy = Response(503, {}, b'{"code":"unavailable","message":"busy"}')

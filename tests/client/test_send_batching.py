@@ -146,7 +146,7 @@ def test_requests_are_bounded_in_bytes() -> None:
     assert sorted(len(bodies) for bodies in requests) == [1, 1, 1]
 
 
-def test_few_requests_are_under_way_at_once() -> None:
+def test_sends_are_batched_while_the_most_requests_are_in_flight() -> None:
     """While they are, what comes gathers for the next. One more would never be answered here."""
     gathered = threading.Event()
 
@@ -211,7 +211,7 @@ def test_order_within_a_task_is_kept() -> None:
         assert own == sorted(own)
 
 
-def test_a_conflict_is_its_senders_only() -> None:
+def test_a_dedup_conflict_fails_only_its_own_send() -> None:
     conflict = DedupConflict("another body")
     numbers, requests = run(
         Store(bad(b"MDAx", conflict)),
@@ -227,7 +227,7 @@ def test_a_conflict_is_its_senders_only() -> None:
     "problem",
     [GroupRequired("no group"), MessageTooLarge("too large"), InvalidArgument("never")],
 )
-def test_after_the_refusal_of_all_each_is_sent_again_alone(problem: MqliteError) -> None:
+def test_after_a_refused_batch_each_send_is_retried_individually(problem: MqliteError) -> None:
     numbers, requests = run(
         Store(bad(b"MDAx", problem)), lambda mq: all_of(*(mq.send("q", text(n)) for n in range(4)))
     )
@@ -244,7 +244,7 @@ def test_after_the_refusal_of_all_each_is_sent_again_alone(problem: MqliteError)
         mqlite.Unauthenticated("who are you?"),
     ],
 )
-def test_what_is_true_of_all_is_told_to_all(problem: MqliteError) -> None:
+def test_an_error_of_the_whole_request_is_raised_to_every_sender(problem: MqliteError) -> None:
     outcomes, requests = run(
         lambda method, body: (problem.status, error(problem)),
         lambda mq: all_of(*(mq.send("q", text(n)) for n in range(4))),
@@ -253,7 +253,7 @@ def test_what_is_true_of_all_is_told_to_all(problem: MqliteError) -> None:
     assert [type(outcome) for outcome in outcomes] == [type(problem)] * 4
 
 
-def test_a_lost_answer_is_unknown_to_all_and_nothing_is_sent_again() -> None:
+def test_a_lost_response_is_an_unknown_outcome_for_all_and_is_not_retried() -> None:
     async def main(url: str) -> list[Any]:
         async with await mqlite.connect_async(url) as mq:
             return await all_of(*(mq.send("q", text(n)) for n in range(4)))
@@ -264,7 +264,7 @@ def test_a_lost_answer_is_unknown_to_all_and_nothing_is_sent_again() -> None:
     assert len(peer.bodies) == 1
 
 
-def test_an_older_broker_is_asked_for_results_once() -> None:
+def test_the_results_field_is_tried_only_once_with_an_older_broker() -> None:
     async def work(mq: mqlite.AsyncClient) -> list[Any]:
         first = await all_of(*(mq.send("q", text(n)) for n in range(3)))
         return first + await all_of(*(mq.send("q", text(n)) for n in range(3, 6)))
@@ -327,7 +327,7 @@ def test_a_bad_argument_is_refused_before_it_joins_the_others() -> None:
 
 
 @pytest.mark.parametrize("queue", ["\udcff", 5, None])
-def test_a_name_that_is_no_text(queue: Any) -> None:
+def test_a_queue_name_that_is_no_string_is_refused_without_a_request(queue: Any) -> None:
     outcomes, requests = run(Store(), lambda mq: all_of(mq.send(queue, b"a"), mq.send(queue, b"b")))
     assert [type(outcome) for outcome in outcomes] == [InvalidArgument] * 2
     assert requests == []
@@ -345,7 +345,7 @@ def test_a_send_that_is_cancelled_before_its_request_is_not_sent() -> None:
     assert requests == [["MDAw", "MDAy"]]
 
 
-def test_nothing_is_kept_of_destinations_that_are_done_with() -> None:
+def test_finished_destinations_are_forgotten() -> None:
     async def work(mq: mqlite.AsyncClient) -> None:
         for ttl in range(1, 20):
             send = asyncio.create_task(mq.send("q", b"x", ttl=ttl))
@@ -359,7 +359,7 @@ def test_nothing_is_kept_of_destinations_that_are_done_with() -> None:
     run(Store(), work)
 
 
-def test_a_send_that_is_cancelled_later_disturbs_nobody() -> None:
+def test_canceling_a_send_in_flight_does_not_affect_its_batch() -> None:
     async def main(peer: Peer) -> list[Any]:
         async with await mqlite.connect_async(peer.url) as mq:
             sends = [asyncio.create_task(mq.send("q", text(n))) for n in range(3)]

@@ -1,4 +1,4 @@
-"""Brokers behind TLS: verified unless the caller says by what else."""
+"""The client verifies TLS certificates, by default or against the caller's authorities."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def broker(authority: trustme.CA) -> Iterator[stub.StubBroker]:
         yield broker
 
 
-def test_a_broker_nobody_vouches_for_is_sent_nothing(
+def test_a_broker_with_an_untrusted_certificate_is_sent_nothing(
     connect: Connect, broker: stub.StubBroker
 ) -> None:
     mq = connect(broker.url, token="secret")

@@ -1,4 +1,4 @@
-"""Whatever people call things and send: it is shown, and does nothing."""
+"""Hostile names and bodies are shown as text and never run."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from mqlite.embedded import Embedded
 EVIL = "<img src=x onerror=alert(1)>'\"/?#%&javascript:alert(2)"
 
 
-def test_no_text_is_ever_more_than_text(tab: Tab, mq: Embedded) -> None:
+def test_html_in_names_and_messages_is_shown_as_text(tab: Tab, mq: Embedded) -> None:
     mq.create_queue(EVIL, max_delivery_count=1)
     mq.subscribe(f"topic {EVIL}", f"of {EVIL}", expr='subject != "<script>alert(3)</script>"')
     mq.create_schedule(f"daily {EVIL}", queue=EVIL, cron="0 0 * * *", body=EVIL)
@@ -42,7 +42,7 @@ def test_no_text_is_ever_more_than_text(tab: Tab, mq: Embedded) -> None:
         expect(tab.page.locator("img, iframe, script:not([type=module])")).to_have_count(0)
 
 
-def test_nor_is_any_text_of_a_job(tab: Tab, mq: Embedded) -> None:
+def test_html_in_job_fields_is_shown_as_text(tab: Tab, mq: Embedded) -> None:
     evil = EVIL.ljust(255, "w")
     mq.create_queue(evil, lock_duration="1h")
     limit = mqlite.limit(evil, concurrency=1)

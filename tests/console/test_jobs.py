@@ -23,7 +23,7 @@ def offers(tab: Tab, *buttons: str) -> None:
     expect(tab.page.locator(".heading button")).to_have_text([*buttons])
 
 
-def test_the_list_is_filtered_and_paged_by_its_address(tab: Tab, mq: Embedded) -> None:
+def test_the_list_is_filtered_and_paged_by_its_url(tab: Tab, mq: Embedded) -> None:
     tab.click("Jobs")
     tab.see("No jobs")
     book(mq)
@@ -81,7 +81,7 @@ def test_a_workflow_goes_on_until_it_is_canceled(tab: Tab, mq: Embedded) -> None
     assert mq.get_job("text").error == "out of print"
 
 
-def test_who_cancels_too_late_is_told(tab: Tab, mq: Embedded) -> None:
+def test_canceling_a_completed_job_is_reported_as_too_late(tab: Tab, mq: Embedded) -> None:
     book(mq)
     tab.go("#/jobs/fetch")
     tab.click("Cancel job")
@@ -212,7 +212,7 @@ def test_a_time_beyond_the_calendar_breaks_no_list(tab: Tab, mq: Embedded) -> No
     tab.see("due in")
 
 
-def test_a_large_workflow_shows_what_matters(tab: Tab, mq: Embedded) -> None:
+def test_a_large_workflow_shows_only_selected_steps(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("q", lock_duration="1h")
     group = [mqlite.job("q", id=f"page {n}", priority=int(n == 500)) for n in range(1001)]
     mq.enqueue_batch(mqlite.chain(group, mqlite.job("q", id="last")))

@@ -44,7 +44,7 @@ def sites(mq: Embedded) -> Iterator[list[str]]:
             thread.join(PATIENCE_S)
 
 
-def test_a_user_who_is_logged_in_can_use_it_and_another_site_cannot(
+def test_a_logged_in_user_can_use_the_console_and_another_site_cannot(
     chromium: Browser, mq: Embedded, sites: list[str]
 ) -> None:
     mq.create_queue("invoices")

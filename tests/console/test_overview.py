@@ -1,4 +1,4 @@
-"""Is it healthy, and what is stuck, why?"""
+"""The overview: whether the broker is healthy, and which queues are stuck and why."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from mqlite.embedded import Embedded
 from mqlite.types.messages import OutMessage
 
 
-def test_it_tells_what_is_stuck_and_why(tab: Tab, mq: Embedded) -> None:
+def test_the_overview_shows_stuck_queues_and_the_cause(tab: Tab, mq: Embedded) -> None:
     expect(tab.see("No queues yet")).to_be_in_viewport()
     tab.check_looks()
     mq.create_queue("orders", max_delivery_count=1)
@@ -32,7 +32,7 @@ def test_it_tells_what_is_stuck_and_why(tab: Tab, mq: Embedded) -> None:
     expect(tab.page).to_have_url(f"{tab.url}/ui/#/queues/orders?state=dead_lettered")
 
 
-def test_it_tells_where_nobody_receives(chromium: Browser) -> None:
+def test_the_overview_shows_queues_without_a_receiver(chromium: Browser) -> None:
     clock = ManualClock()
     with (
         mqlite.open(":memory:", clock=clock) as mq,
@@ -54,7 +54,7 @@ def test_it_tells_where_nobody_receives(chromium: Browser) -> None:
         )
 
 
-def test_the_broker_shows_its_own_work(tab: Tab, mq: Embedded) -> None:
+def test_the_broker_page_shows_maintenance_and_requests(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders")
     tab.go("#/broker")
     expect(tab.page.get_by_role("row").filter(has_text="Expired messages")).to_be_visible()
@@ -63,7 +63,7 @@ def test_the_broker_shows_its_own_work(tab: Tab, mq: Embedded) -> None:
     tab.check_looks()
 
 
-def test_every_task_of_the_maintenance_is_told_in_words(tab: Tab, mq: Embedded) -> None:
+def test_maintenance_tasks_are_shown_by_readable_names(tab: Tab, mq: Embedded) -> None:
     tab.go("#/broker")
     tab.see("Expired leases")
     shown = tab.page.get_by_role("region", name="Maintenance").get_by_role("cell").all_inner_texts()

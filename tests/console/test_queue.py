@@ -69,7 +69,7 @@ def test_a_message_is_sent_found_and_read(tab: Tab, mq: Embedded) -> None:
     tab.check_looks()
 
 
-def test_what_is_received_is_settled(tab: Tab, mq: Embedded) -> None:
+def test_a_received_message_can_be_settled(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders")
     mq.send_batch("orders", [OutMessage(body=b"x")] * 3)
     tab.go("#/queues/orders")
@@ -96,7 +96,7 @@ def test_what_is_received_is_settled(tab: Tab, mq: Embedded) -> None:
     assert states(mq) == {2: "active", 3: "active"}
 
 
-def test_what_is_received_is_renewed_released_and_rejected(tab: Tab, mq: Embedded) -> None:
+def test_a_received_message_can_be_renewed_released_and_rejected(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders", lock_duration="1h")
     mq.send("orders", b"x")
     tab.go("#/queues/orders")

@@ -43,7 +43,7 @@ def test_chosen_queues_are_paused_and_found(tab: Tab, mq: Embedded) -> None:
     assert {info.name for info in mq.list_queues() if info.paused} == {"orders", "exports"}
 
 
-def test_what_is_typed_stays_while_the_page_is_renewed(tab: Tab, mq: Embedded) -> None:
+def test_typed_input_survives_a_refresh(tab: Tab, mq: Embedded) -> None:
     for name in ("orders", "emails"):
         mq.create_queue(name)
     tab.go("#/queues")
@@ -61,7 +61,7 @@ def test_what_is_typed_stays_while_the_page_is_renewed(tab: Tab, mq: Embedded) -
     expect(search).to_have_value("ord")
 
 
-def test_thousands_of_queues_are_no_burden(tab: Tab, mq: Embedded) -> None:
+def test_a_list_of_thousands_of_queues_is_paged_and_searchable(tab: Tab, mq: Embedded) -> None:
     for number in range(10_000):
         mq.create_queue(f"tenant-{number}")
     tab.go("#/queues")

@@ -50,7 +50,7 @@ def test_a_schedule_is_tried_made_and_run(tab: Tab, mq: Embedded) -> None:
     assert mq.list_schedules() == []
 
 
-def test_who_was_slower_is_told_what_has_changed(tab: Tab, mq: Embedded) -> None:
+def test_a_conflicting_edit_shows_what_has_changed(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("reports")
     mq.create_schedule("nightly", queue="reports", cron="0 3 * * *", body=b"\xff", reply_to="me")
     tab.go("#/schedules/reports/nightly")

@@ -60,7 +60,7 @@ def test_a_topic_is_made_filled_and_deleted(tab: Tab, mq: Embedded) -> None:
     assert (mq.list_topics(), mq.list_queues()) == ([], [])
 
 
-def test_a_sample_is_taken_from_what_is_there(tab: Tab, mq: Embedded) -> None:
+def test_the_filter_editor_takes_its_sample_from_stored_messages(tab: Tab, mq: Embedded) -> None:
     mq.subscribe("events", "all")
     mq.subscribe("events", "eu", expr='properties["region"] == "eu"')
     mq.send("events", b"x", group_id="eu", properties={"region": "us"})
@@ -79,7 +79,7 @@ def test_a_sample_is_taken_from_what_is_there(tab: Tab, mq: Embedded) -> None:
     assert mq.list_subscriptions()[1].expr == 'properties["region"] == "eu" || group_id == "eu"'
 
 
-def test_names_and_filters_are_never_more_than_text(tab: Tab, mq: Embedded) -> None:
+def test_html_in_names_and_filters_is_shown_as_text(tab: Tab, mq: Embedded) -> None:
     script = "<img src=x onerror=alert(1)>"
     for number in range(60):
         expr = f'subject == "{script * (number % 9)}" || body_text != "\\u202e"'

@@ -47,7 +47,7 @@ def test_a_silent_worker_is_marked_and_then_removed(world: World, mq: MQ, clock:
     assert mq.list_workers()[0].started_at_ms == clock.now()
 
 
-def test_a_worker_hears_that_it_shall_drain(mq: MQ):
+def test_the_heartbeat_response_carries_the_drain_order(mq: MQ):
     assert not beat(mq).drain
     beat(mq, "w2")
     mq.drain_worker(mq.list_workers()[0])
@@ -193,7 +193,7 @@ def test_the_number_of_tasks_is_bounded(mq: MQ):
     assert (len(found), found["order 0"], found["(other)"]) == (201, 2, 100)
 
 
-def test_a_spare_attempt_is_not_preceded_by_the_last_one(mq):
+def test_the_last_attempt_has_no_maximum_if_the_queue_allows_more(mq):
     mq.create_queue("spare")
     job = mq.enqueue("spare", "x")
     mq.abandon("spare", *mq.receive("spare")[0].lease, attempt=AttemptReport(max_attempts=1))

@@ -218,7 +218,7 @@ def test_receive_deferred_on_an_unknown_queue_is_not_found(mq: MQ) -> None:
         mq.receive_deferred("nowhere", [])
 
 
-def test_status_tells_about_the_store(world: World) -> None:
+def test_status_describes_the_store(world: World) -> None:
     mq = world.mq
     mq.create_queue("a")
     mq.create_queue("b")

@@ -33,7 +33,7 @@ def oks(results: list[SettleResult]) -> list[bool]:
     return [slot.ok for slot in results]
 
 
-def test_complete_batch_answers_in_position_and_replays(mq: MQ) -> None:
+def test_complete_batch_returns_positional_results_and_replays(mq: MQ) -> None:
     held = locked(mq, 5)
     items = [*(message.lease for message in held), (999, NOBODY)]
     for _ in range(2):
@@ -152,7 +152,7 @@ def test_release_batch_of_nothing_and_on_an_unknown_queue(mq: MQ) -> None:
     assert oks(mq.release_batch("nowhere", [(1, NOBODY), (2, "")])) == [False, False]
 
 
-def test_renew_batch_answers_in_position_with_deadlines(world: World) -> None:
+def test_renew_batch_returns_positional_results_with_deadlines(world: World) -> None:
     mq = world.mq
     held = locked(mq, 5)
     world.clock.advance(SECOND)
@@ -181,12 +181,12 @@ def test_renew_batch_takes_512_and_refuses_513(mq: MQ) -> None:
         mq.renew_batch("q", held)
 
 
-def test_renew_batch_counts_blank_tokens_and_looks_at_the_number_first(mq: MQ) -> None:
+def test_renew_batch_checks_its_size_first_and_counts_blank_tokens(mq: MQ) -> None:
     with pytest.raises(mqlite.InvalidArgument):
         mq.renew_batch("nowhere", [(seq, "") for seq in range(513)])
 
 
-def test_renew_batch_looks_at_the_queue_only_for_real_tokens(mq: MQ) -> None:
+def test_renew_batch_checks_the_queue_only_for_nonblank_tokens(mq: MQ) -> None:
     assert mq.renew_batch("nowhere", []) == []
     assert oks(mq.renew_batch("nowhere", [(1, ""), (2, "")])) == [False, False]
     with pytest.raises(mqlite.NotFound):
@@ -202,7 +202,7 @@ def test_renew_batch_after_the_sweep_is_not_ok(world: World) -> None:
 
 
 @IN_ONE_ANSWER
-def test_a_receive_stops_at_32_mib_of_bodies_and_locks_only_what_it_answers(mq: MQ) -> None:
+def test_a_receive_stops_at_32_mib_of_bodies_and_locks_only_what_it_returns(mq: MQ) -> None:
     mq.create_queue("q")
     for number in range(36):
         mq.send("q", bytes([number]) * MIB)
@@ -214,7 +214,7 @@ def test_a_receive_stops_at_32_mib_of_bodies_and_locks_only_what_it_answers(mq: 
 
 
 @IN_ONE_ANSWER
-def test_the_message_that_crosses_32_mib_is_still_answered(mq: MQ) -> None:
+def test_the_message_that_crosses_32_mib_is_still_returned(mq: MQ) -> None:
     mq.create_queue("q")
     mq.send("q", b"x" * (MIB - 1))
     for _ in range(33):
@@ -244,7 +244,7 @@ def test_a_message_over_the_whole_budget_is_delivered_on_its_own(
     assert one(mq, "q").body == b"y"
 
 
-def test_receive_and_delete_keeps_what_it_does_not_answer(mq: MQ) -> None:
+def test_receive_and_delete_keeps_the_messages_beyond_32_mib(mq: MQ) -> None:
     mq.create_queue("q")
     for _ in range(33):
         mq.send("q", b"x" * MIB)

@@ -115,7 +115,7 @@ def test_a_retry_does_not_start_what_has_not_failed(mq: MQ, failing):
     assert mq.stats("later").active == 3
 
 
-def test_what_arrives_meanwhile_is_left_out(mq: MQ, failing, small_steps):
+def test_a_bulk_action_skips_messages_that_arrive_while_it_runs(mq: MQ, failing, small_steps):
     step, deleted = BulkStep(action="delete", queue="mail"), 0
     while not deleted or step.cursor:
         done = mq.do(step)

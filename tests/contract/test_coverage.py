@@ -28,7 +28,7 @@ def test_every_behaviour_names_a_test() -> None:
     assert [behaviour for behaviour, tests in ROWS if "::" not in tests] == []
 
 
-def test_nothing_is_there_twice() -> None:
+def test_no_behavior_or_test_is_listed_twice() -> None:
     behaviours = [behaviour for behaviour, _ in ROWS]
     assert sorted(behaviours) == sorted(set(behaviours))
     assert sorted(NAMED) == sorted(set(NAMED))

@@ -269,7 +269,7 @@ def test_closing_cuts_a_slow_redrive_short_with_what_was_done(world: World) -> N
     assert counts(world.reopen(), "q") == {"active": 1, "dead_lettered": 2}
 
 
-def test_redrive_respects_lines_of_the_target(mq: MQ) -> None:
+def test_redrive_respects_the_fifo_order_of_the_target(mq: MQ) -> None:
     mq.create_queue("source")
     mq.create_queue("target", ordering_mode="strict_fifo")
     mq.send("target", b"0")

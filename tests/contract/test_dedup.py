@@ -24,7 +24,7 @@ def queue(mq: MQ) -> str:
     return "q"
 
 
-def test_a_resend_answers_the_first_number_and_adds_nothing(mq: MQ, queue: str) -> None:
+def test_a_resend_returns_the_first_sequence_number_and_adds_nothing(mq: MQ, queue: str) -> None:
     assert mq.send(queue, b"a", message_id="1") == mq.send(queue, b"a", message_id="1")
     assert counts(mq, queue) == {"active": 1}
 
@@ -117,7 +117,7 @@ def test_an_id_counts_for_its_window_even_when_the_message_is_gone(world: World,
     assert counts(mq, "q") == {}
 
 
-def test_a_duplicate_of_a_scheduled_message_answers_its_number(world: World) -> None:
+def test_a_duplicate_of_a_scheduled_message_returns_its_sequence_number(world: World) -> None:
     mq = world.mq
     mq.create_queue("q", dedup_window="1m")
     seq = mq.send("q", b"a", message_id="1", at=world.at(SECOND))
@@ -140,7 +140,7 @@ def test_a_batch_of_one_conflicts_like_a_single_send(mq: MQ, queue: str) -> None
         mq.send_batch(queue, messages(("1", "other")))
 
 
-def test_repeats_within_a_batch(mq: MQ, queue: str) -> None:
+def test_duplicates_and_conflicts_within_a_batch_are_detected(mq: MQ, queue: str) -> None:
     sent = mq.send_batch(
         queue, messages(("1", "a"), ("1", "a"), ("1", "b"), ("2", "a"), ("1", "a"))
     )
@@ -148,12 +148,12 @@ def test_repeats_within_a_batch(mq: MQ, queue: str) -> None:
     assert bodies(mq.peek(queue)) == [b"a", b"a"]
 
 
-def test_repeats_within_a_batch_of_an_earlier_message(mq: MQ, queue: str) -> None:
+def test_a_batch_is_deduplicated_against_earlier_messages(mq: MQ, queue: str) -> None:
     seq = mq.send(queue, b"a", message_id="1")
     assert mq.send_batch(queue, messages(("1", "a"), ("1", "a"), ("1", "b"))) == [seq, seq, 0]
 
 
-def test_after_a_conflict_in_a_batch_the_first_meaning_still_holds(mq: MQ, queue: str) -> None:
+def test_after_a_conflict_in_a_batch_the_id_keeps_its_original_body(mq: MQ, queue: str) -> None:
     seq = mq.send(queue, b"a", message_id="1")
     assert mq.send_batch(queue, messages(("1", "b"), ("1", "a"), ("1", "b"))) == [0, seq, 0]
 
@@ -169,7 +169,7 @@ def test_ids_belong_to_their_queue(mq: MQ, queue: str) -> None:
     assert mq.send(queue, b"a", message_id="1") != mq.send("other", b"b", message_id="1")
 
 
-def test_a_changed_window_takes_effect_at_once(world: World) -> None:
+def test_a_changed_window_takes_effect_immediately(world: World) -> None:
     mq = world.mq
     mq.create_queue("q", dedup_window="1h")
     first = mq.send("q", b"a", message_id="1")

@@ -107,7 +107,7 @@ def test_a_new_queue_of_a_deleted_name_starts_afresh(world: World) -> None:
         old[0].complete()
 
 
-def test_what_a_deleted_queue_left_behind_goes_with_maintenance(world: World) -> None:
+def test_maintenance_removes_the_rows_of_a_deleted_queue(world: World) -> None:
     mq = world.mq
     mq.create_queue("q", dedup_window="10d", retain_completed="10d")
     mq.create_queue("other", dedup_window="10d")
@@ -121,7 +121,7 @@ def test_what_a_deleted_queue_left_behind_goes_with_maintenance(world: World) ->
     assert world.rows("SELECT name FROM mqlite_queues") == [("other",)]
 
 
-def test_a_paused_queue_gives_nothing_and_takes_everything(world: World) -> None:
+def test_a_paused_queue_accepts_sends_and_settlements_but_delivers_nothing(world: World) -> None:
     mq = world.mq
     mq.create_queue("q", dedup_window="1m")
     mq.send_batch("q", [b"a", b"b", b"c"])

@@ -1,4 +1,4 @@
-"""What is counted, once it is committed."""
+"""Message events are counted once they are committed."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_receive_and_delete_is_counted_apart(world: World, counted: Counted) -> 
     assert counted["q", "delivered"] == 1
 
 
-def test_a_life_is_counted_step_by_step(world: World, counted: Counted) -> None:
+def test_every_event_in_the_life_of_a_message_is_counted(world: World, counted: Counted) -> None:
     mq = world.mq
     mq.send("q", b"a")
     one(mq, "q").abandon()
@@ -93,7 +93,7 @@ def test_a_life_is_counted_step_by_step(world: World, counted: Counted) -> None:
     assert {kind: n for (queue, kind), n in counted.items() if queue == "q"} == expected
 
 
-def test_duplicates_and_conflicts_are_counted_also_where_nobody_is_told(
+def test_duplicates_and_conflicts_are_counted_even_when_no_error_is_raised(
     world: World, counted: Counted
 ) -> None:
     mq = world.mq
@@ -105,7 +105,7 @@ def test_duplicates_and_conflicts_are_counted_also_where_nobody_is_told(
     assert counted["q", "enqueued"] == 2
 
 
-def test_what_is_refused_is_not_counted(world: World, counted: Counted) -> None:
+def test_a_refused_send_is_not_counted(world: World, counted: Counted) -> None:
     mq = world.mq
     mq.create_queue("q", ordering_mode="group_fifo")
     with pytest.raises(mqlite.GroupRequired):

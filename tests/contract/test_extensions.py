@@ -32,7 +32,7 @@ def test_single_claims_follow_priority_too(mq: MQ) -> None:
     assert one(mq, "q").body == b"0"
 
 
-def test_priorities_order_lines_by_their_heads_and_never_inside(mq: MQ) -> None:
+def test_priority_orders_fifo_groups_by_their_heads_but_not_within_a_group(mq: MQ) -> None:
     mq.create_queue("q", ordering_mode="group_fifo")
     mq.send("q", b"a1", group_id="a", priority=1)
     mq.send("q", b"a2", group_id="a", priority=100)
@@ -172,7 +172,7 @@ def test_without_a_maximum_delays_grow_on(world: World) -> None:
     assert delays(world, "x", 16)[16] == 2**15 * SECOND
 
 
-def test_an_abandon_with_its_own_delay_does_not_ask_the_policy(world: World) -> None:
+def test_an_explicit_abandon_delay_overrides_the_retry_policy(world: World) -> None:
     mq = world.mq
     mq.create_queue("q", **POLICY)
     seq = mq.send("q", b"a")
@@ -191,7 +191,7 @@ def test_a_lock_expiry_follows_the_retry_policy(world: World) -> None:
     assert parked.visible_at_ms == world.clock.now() + SECOND
 
 
-def test_a_retry_delay_holds_the_line(world: World) -> None:
+def test_a_retry_delay_blocks_the_fifo_group(world: World) -> None:
     mq = world.mq
     mq.create_queue("q", ordering_mode="group_fifo", **{**POLICY, "retry_jitter": 0})
     for body in (b"1", b"2"):
@@ -202,7 +202,7 @@ def test_a_retry_delay_holds_the_line(world: World) -> None:
     assert one(mq, "q").body == b"1"
 
 
-def test_failures_are_counted_beside_deliveries(world: World) -> None:
+def test_failures_are_counted_separately_from_deliveries(world: World) -> None:
     mq = world.mq
     mq.create_queue("q")
     seq = mq.send("q", b"a")
@@ -263,7 +263,7 @@ def test_finished_deliveries_are_kept_apart_for_as_long_as_the_queue_says(world:
     assert world.rows("SELECT 1 FROM mqlite_payloads") == []
 
 
-def test_what_is_deleted_on_receipt_or_discarded_is_not_kept(world: World) -> None:
+def test_messages_deleted_on_receipt_discarded_or_purged_are_not_retained(world: World) -> None:
     mq = world.mq
     mq.create_queue("q", retain_completed="1h", dead_letter_on_expire=False)
     mq.send("q", b"a")

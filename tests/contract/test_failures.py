@@ -1,5 +1,4 @@
-"""Why deliveries failed: told by whoever gives a message back, kept as long as the message, and
-what describes the dead letter in the end. What an operator does about it."""
+"""The failure history of a message, and redriving, purging or canceling chosen messages."""
 
 from __future__ import annotations
 
@@ -22,7 +21,7 @@ def errors(mq: MQ, queue: str, seq: int = 1) -> list[str]:
     return [failure.error for failure in mq.failures(queue, seq)]
 
 
-def test_every_failure_is_told_the_latest_first(world: World, queue: str) -> None:
+def test_failures_are_listed_newest_first(world: World, queue: str) -> None:
     mq = world.mq
     one(mq, queue).abandon(error="no stock")
     world.clock.advance(SECOND)
@@ -52,7 +51,7 @@ def test_a_lease_that_ends_is_a_failure(world: World, queue: str) -> None:
     assert errors(world.mq, queue) == ["delivery lease expired"] * 3
 
 
-def test_what_is_no_failure_leaves_no_trace(mq: MQ, queue: str) -> None:
+def test_a_snooze_or_release_records_no_failure(mq: MQ, queue: str) -> None:
     one(mq, queue).abandon(snooze=True, error="not yet")
     one(mq, queue).release()
     assert mq.failures(queue, 1) == []
@@ -80,7 +79,7 @@ def test_the_latest_hundred_are_kept(mq: MQ) -> None:
     assert errors(mq, "q") == [str(number) for number in range(101, 1, -1)]
 
 
-def test_a_repeated_request_fails_the_delivery_once(mq: MQ, queue: str) -> None:
+def test_a_retried_abandon_records_one_failure(mq: MQ, queue: str) -> None:
     message = one(mq, queue)
     message.abandon(error="x")
     message.abandon(error="x")
@@ -103,7 +102,7 @@ def test_the_history_lasts_as_long_as_the_message(world: World, queue: str) -> N
     assert world.rows("SELECT * FROM mqlite_failures") == []
 
 
-def test_a_message_is_asked_for_in_its_own_queue(mq: MQ, queue: str) -> None:
+def test_failures_of_a_message_in_another_queue_are_not_found(mq: MQ, queue: str) -> None:
     mq.create_queue("other")
     for name in ("other", "nowhere"):
         with pytest.raises(mqlite.NotFound, match=name):
@@ -131,7 +130,7 @@ def test_chosen_dead_letters_come_back(mq: MQ) -> None:
     ]
 
 
-def test_none_chosen_are_none(mq: MQ, queue: str) -> None:
+def test_an_empty_selection_redrives_and_purges_nothing(mq: MQ, queue: str) -> None:
     dead_letter(mq, queue, b"1")
     before = counts(mq, queue)
     assert mq.redrive(queue, []).count == mq.purge(queue, []).count == 0
@@ -148,7 +147,7 @@ def test_chosen_dead_letters_move_to_another_queue_or_are_deleted(mq: MQ) -> Non
     assert seqs(mq.peek("q")) == numbers[7:]
 
 
-def test_more_than_one_transaction_can_take_is_redriven_too(mq: MQ) -> None:
+def test_a_selection_larger_than_one_transaction_is_redriven(mq: MQ) -> None:
     mq.create_queue("q", max_delivery_count=1)
     numbers = mq.send_batch("q", [b"x"] * 1100)
     while received := mq.receive("q", max_messages=256):
@@ -175,7 +174,7 @@ def test_a_message_is_canceled_in_whatever_state(world: World, mq: MQ, state: st
     assert one(mq, "q").body == b"next"
 
 
-def test_what_is_finished_is_not_canceled(mq: MQ) -> None:
+def test_a_finished_message_cannot_be_canceled(mq: MQ) -> None:
     mq.create_queue("q", retain_completed="1h")
     [dead] = dead_letter(mq, "q", b"a")
     done = mq.send("q", b"b")

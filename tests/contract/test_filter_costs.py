@@ -92,7 +92,9 @@ def held_up(mq: AsyncMQ, gate: Gate, number: int) -> list[asyncio.Task[int]]:
     return [asyncio.create_task(mq.send("slow", LARGE)) for _ in range(number)]
 
 
-def test_who_publishes_to_another_topic_does_not_wait(tmp_path: Path, gate: Gate) -> None:
+def test_a_slow_filter_does_not_delay_a_publish_to_another_topic(
+    tmp_path: Path, gate: Gate
+) -> None:
     async def publish() -> None:
         async with topics(tmp_path) as mq:
             slow = held_up(mq, gate, 40)
@@ -125,9 +127,7 @@ def test_the_wait_for_filters_is_bounded(
     assert gate.begun == 2
 
 
-def test_a_publish_that_is_cancelled_before_its_turn_costs_nothing(
-    tmp_path: Path, gate: Gate
-) -> None:
+def test_a_publish_canceled_while_it_waits_runs_no_filter(tmp_path: Path, gate: Gate) -> None:
     async def publish() -> None:
         async with topics(tmp_path) as mq:
             first, second, third = held_up(mq, gate, 3)

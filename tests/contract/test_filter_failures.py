@@ -53,7 +53,7 @@ def failed(world: World) -> Counter[int]:
     return seen
 
 
-def test_a_filter_that_fails_lets_nothing_through_and_disturbs_nobody(
+def test_a_failing_filter_matches_nothing_and_affects_no_other_subscription(
     world: World, failed: Counter[int], logged: list[logging.LogRecord]
 ) -> None:
     mq = world.mq
@@ -98,7 +98,7 @@ def test_the_failures_of_a_call_are_counted_and_each_kind_logged_once(
         ("body_json.flag", None),
     ],
 )
-def test_what_a_message_holds_is_not_logged(
+def test_message_content_is_not_logged(
     mq: MQ, logged: list[logging.LogRecord], expr: str, error: str | None
 ) -> None:
     mq.subscribe("t", "s", expr=expr)
@@ -107,7 +107,7 @@ def test_what_a_message_holds_is_not_logged(
     assert "secret" not in "".join(record.getMessage() for record in logged)
 
 
-def test_nothing_is_told_of_a_publish_that_failed(
+def test_filter_failures_of_a_failed_publish_are_not_logged_or_counted(
     world: World, failed: Counter[int], logged: list[logging.LogRecord]
 ) -> None:
     mq = world.mq
@@ -119,7 +119,7 @@ def test_nothing_is_told_of_a_publish_that_failed(
     assert (failed, logged) == ({}, [])
 
 
-def test_a_stored_filter_that_compiles_no_more_lets_nothing_through(
+def test_a_stored_filter_that_no_longer_compiles_matches_nothing(
     world: World, logged: list[logging.LogRecord]
 ) -> None:
     world.mq.subscribe("t", "s", expr="true")
@@ -135,7 +135,7 @@ def test_a_stored_filter_that_compiles_no_more_lets_nothing_through(
     assert counts(mq, "s") == {"active": 1}
 
 
-def test_a_failure_nobody_foresaw_lets_nothing_through(
+def test_an_unexpected_exception_in_a_filter_matches_nothing(
     mq: MQ, logged: list[logging.LogRecord], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def matches(self: Filter, sample: object, budget: object = None) -> bool:
@@ -167,7 +167,7 @@ def test_the_work_of_a_call_is_bounded(
     assert [len(mq.peek(name)) for name in ("h1", "h2", "h3", "plain")] == [3, 3, 0, 7]
 
 
-def test_no_message_no_failure(mq: MQ, logged: list[logging.LogRecord]) -> None:
+def test_an_empty_batch_logs_no_filter_failure(mq: MQ, logged: list[logging.LogRecord]) -> None:
     mq.subscribe("t", "s", expr=FAILS)
     assert mq.send_batch("t", []) == []
     assert logged == []
@@ -231,7 +231,7 @@ def test_the_event_loop_does_not_wait_for_long_filters(
     assert len(threads) == 1
 
 
-def test_publishes_of_the_same_moment_are_told_apart(tmp_path: Path) -> None:
+def test_concurrent_publishes_are_routed_independently(tmp_path: Path) -> None:
     async def publish() -> tuple[list[Any], dict[str, list[bytes]], Counter[str]]:
         async with await mqlite.open_async(tmp_path / "mq.db") as mq:
             for name in "ab":

@@ -120,7 +120,9 @@ def test_trying_a_filter(mq: MQ) -> None:
         ("5", None),
     ],
 )
-def test_durations(mq: MQ, text: str, seconds: float | None) -> None:
+def test_duration_parses_valid_text_and_reports_invalid_text(
+    mq: MQ, text: str, seconds: float | None
+) -> None:
     # A literal would be refused at once; a property is looked at when the filter runs.
     expr = f'duration(properties["d"]).Milliseconds() == {round((seconds or 0) * 1000)}'
     result = mq.test_filter(expr, OutMessage(properties={"d": text}))
@@ -128,7 +130,7 @@ def test_durations(mq: MQ, text: str, seconds: float | None) -> None:
     assert bool(result.error) is (seconds is None)
 
 
-def test_what_a_message_does_not_have(mq: MQ) -> None:
+def test_missing_message_fields_read_as_empty(mq: MQ) -> None:
     expr = (
         'properties["x"] == "" && "x" not in properties && len(property_keys) == 0'
         ' && len(subject_parts) == 0 && subject == "" && body_size == 0 && body_text == ""'
@@ -159,7 +161,7 @@ def test_anything_but_a_json_object_reads_as_an_empty_one(
     assert mq.test_filter("body_json.absent > 1", sample).error.startswith("invalid operation: ")
 
 
-def test_a_sample_is_sent_now_and_visible_at_once_unless_it_says_otherwise(world: World) -> None:
+def test_sample_times_default_to_now(world: World) -> None:
     mq = world.mq
     world.clock.set(DAY + 13 * HOUR)
     assert mq.test_filter("enqueued_at.Hour() == 13 && visible_at == enqueued_at", b"").matched

@@ -59,14 +59,14 @@ def test_bodies_are_routed_by_what_they_hold(mq: MQ) -> None:
     assert bodies(mq.peek("urgent")) == [sent[2]]
 
 
-def test_the_number_answered_is_that_of_the_last_accepting_subscription(mq: MQ) -> None:
+def test_send_returns_the_sequence_number_of_the_last_matching_subscription(mq: MQ) -> None:
     mq.subscribe("t", "a")
     mq.subscribe("t", "b", expr=GOLD)
     numbers = mq.send_batch("t", [OutMessage(properties={"tier": "gold"}), OutMessage()])
     assert numbers == [one(mq, "b").seq_number, mq.peek("a")[1].seq_number]
 
 
-def test_a_publish_that_nobody_accepts_stores_nothing(world: World) -> None:
+def test_a_publish_that_matches_no_subscription_stores_nothing(world: World) -> None:
     mq = world.mq
     for name in "ab":
         mq.subscribe("t", name, expr=GOLD)
@@ -82,7 +82,7 @@ def test_an_unknown_name_is_an_error(mq: MQ) -> None:
         mq.send("nowhere", b"x")
 
 
-def test_only_subscriptions_that_accept_a_message_ask_for_its_group(mq: MQ) -> None:
+def test_only_matching_subscriptions_require_a_group(mq: MQ) -> None:
     mq.subscribe("t", "a")
     mq.subscribe("t", "b", expr=GOLD)
     mq.create_queue("b", kind="subscription", ordering_mode="group_fifo")
@@ -116,7 +116,7 @@ def test_a_filter_sees_the_clock_of_the_queue(world: World) -> None:
 
 
 @pytest.mark.parametrize("expr", REFUSED)
-def test_a_bad_filter_is_refused_by_the_words_of_the_language(mq: MQ, expr: str) -> None:
+def test_a_bad_filter_is_refused_with_the_error_of_the_compiler(mq: MQ, expr: str) -> None:
     with pytest.raises(mqlite.InvalidArgument) as refused:
         mq.subscribe("t", "s", expr=expr)
     assert str(refused.value) == REFUSED[expr]
@@ -141,7 +141,7 @@ def test_a_bad_filter_is_refused_by_the_words_of_the_language(mq: MQ, expr: str)
         " or ".join(["true"] * 501),
     ],
 )
-def test_other_bad_filters(mq: MQ, expr: str) -> None:
+def test_other_bad_filters_are_refused_and_create_nothing(mq: MQ, expr: str) -> None:
     with pytest.raises(mqlite.InvalidArgument):
         mq.subscribe("t", "s", expr=expr)
     assert (mq.list_queues(), mq.list_subscriptions()) == ([], [])

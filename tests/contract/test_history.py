@@ -1,4 +1,4 @@
-"""All queues at once: how they are, and how they were."""
+"""Statistics of all queues, now and minute by minute."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from contract.ways import World
 from mqlite.embedded import stats_history
 
 
-def test_all_queues_in_one_look(world: World) -> None:
+def test_list_stats_reports_all_queues(world: World) -> None:
     mq = world.mq
     mq.create_queue("b")
     mq.subscribe("t", "a")
@@ -35,7 +35,7 @@ def test_all_queues_in_one_look(world: World) -> None:
     assert all(getattr(queue, name) == getattr(stats, name) for name in stats.__struct_fields__)
 
 
-def test_what_happened_minute_by_minute(world: World) -> None:
+def test_history_has_a_sample_for_each_minute(world: World) -> None:
     mq = world.mq
     mq.create_queue("q")
     mq.create_queue("idle")
@@ -58,7 +58,9 @@ def test_what_happened_minute_by_minute(world: World) -> None:
     assert mq.history(since_ms=found.at_ms[0]).at_ms == found.at_ms[1:]
 
 
-def test_the_past_has_an_end(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_history_is_bounded_in_samples_and_queues(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(stats_history, "_SAMPLES_PER_QUEUE", 2)
     monkeypatch.setattr(stats_history, "_QUEUES", 1)
     mq = world.mq

@@ -1,4 +1,4 @@
-"""Answers as bytes, where the clients would not see the difference."""
+"""Details of HTTP responses that the Python clients would not notice."""
 
 from __future__ import annotations
 
@@ -35,9 +35,7 @@ def post(world: World) -> Post:
     return post
 
 
-def test_a_plain_message_carries_what_upstream_answers_and_its_lease(
-    world: World, post: Post
-) -> None:
+def test_a_plain_message_has_the_upstream_fields_and_lease_ms(world: World, post: Post) -> None:
     world.mq.create_queue("q")
     world.mq.send("q", b"a")
     [message] = post("QueueService/Receive", queue="q")["messages"]
@@ -72,7 +70,7 @@ def test_a_redriven_row_has_no_visible_time(world: World, post: Post) -> None:
     assert message["state"] == "active"
 
 
-def test_a_single_renewal_answers_ok_alone(world: World, post: Post) -> None:
+def test_a_single_renewal_returns_only_ok(world: World, post: Post) -> None:
     world.mq.create_queue("q")
     world.mq.send("q", b"a")
     message = one(world.mq, "q")
@@ -87,9 +85,7 @@ def test_a_renewal_that_failed_has_no_deadline(world: World, post: Post) -> None
     assert answer == {"results": [{"seq_number": 5, "ok": False}]}
 
 
-def test_complete_and_truncated_appear_only_when_they_say_something(
-    world: World, post: Post
-) -> None:
+def test_complete_and_truncated_are_omitted_by_default(world: World, post: Post) -> None:
     world.mq.create_queue("q")
     assert post("AdminService/Redrive", queue="q") == {"moved": 0}
     assert post("AdminService/Purge", queue="q") == {"purged": 0}

@@ -1,4 +1,4 @@
-"""Many at once: every message to one consumer at a time, none lost, none changed."""
+"""Under concurrency each message has one consumer at a time, and none is lost or changed."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_groups_stay_in_order_under_competing_consumers(world: World) -> None:
     assert seen == expected
 
 
-def test_equal_sends_at_once_collapse_into_one(world: World) -> None:
+def test_concurrent_equal_sends_store_one_message(world: World) -> None:
     world.mq.create_queue("q", dedup_window="1m")
     sent = together(8, lambda _: world.connect().send("q", b"a", message_id="1"))
     assert len(set(sent)) == 1

@@ -1,4 +1,4 @@
-"""Limits per key: how many jobs at a time and in a period, and that keys take turns."""
+"""Concurrency and rate limits per key, and fairness between keys."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_a_long_backlog_takes_turns_with_what_comes_later(world: World, mq: MQ) 
     assert order == "abcabaa"
 
 
-def test_what_waits_for_its_time_or_another_attempt_holds_no_slot(world: World, mq: MQ) -> None:
+def test_a_delayed_or_retrying_job_holds_no_slot(world: World, mq: MQ) -> None:
     later = mq.enqueue("q", limit=ONE, delay="1s")
     failing, third = mq.enqueue("q", limit=ONE), mq.enqueue("q", limit=ONE)
     message = one(mq, "q")
@@ -84,7 +84,7 @@ def test_a_job_that_is_put_off_gives_its_slot_back(world: World, mq: MQ) -> None
     assert states(mq, mq.enqueue("q", unique="u", debounce="1s"), other) == ["scheduled", "queued"]
 
 
-def test_no_limited_job_gets_into_a_line(mq: MQ) -> None:
+def test_limited_jobs_are_refused_in_fifo_groups_and_strict_queues(mq: MQ) -> None:
     mq.create_queue("strict", ordering_mode="strict_fifo")
     mq.enqueue("q", limit=ONE)
     one(mq, "q").reject()
@@ -99,7 +99,7 @@ def test_no_limited_job_gets_into_a_line(mq: MQ) -> None:
     assert [job.state for job in mq.list_jobs()] == ["failed"]
 
 
-def test_who_waited_behind_a_stricter_job_goes_on_when_that_is_canceled(mq: MQ) -> None:
+def test_canceling_a_job_with_a_stricter_limit_unblocks_the_next(mq: MQ) -> None:
     _, strict = mq.enqueue_batch(mqlite.job("q", limit=ONE) for _ in "12")
     lax = mq.enqueue("q", limit=mqlite.limit(ONE.key, concurrency=2))
     mq.cancel_job(strict)

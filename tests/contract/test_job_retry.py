@@ -91,7 +91,7 @@ def test_concurrent_retries_restore_a_step_once(mq: MQ) -> None:
     assert run(mq) == "abc"
 
 
-def test_what_a_user_has_canceled_stays_canceled(mq: MQ) -> None:
+def test_a_retry_does_not_restore_steps_that_a_user_canceled(mq: MQ) -> None:
     mq.enqueue_batch(chain(step("a"), [step("b"), step("c"), step("d")]))
     mq.enqueue_batch([step("e", after="b"), step("f", after="c")])
     mq.cancel_job("b")

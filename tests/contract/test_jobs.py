@@ -31,7 +31,7 @@ def until_awaited(world: World, job: mqlite.Job) -> None:
     eventually(lambda: world.core.store.waiters.waiting(end_of(job.id).channel))
 
 
-def test_a_job_tells_how_far_it_is_and_keeps_its_result(world: World, mq: MQ) -> None:
+def test_a_job_reports_its_progress_and_keeps_its_result(world: World, mq: MQ) -> None:
     job = mq.enqueue("q", json={"file": "a.png"}, delay="5s", subject="shrink", retain="1h")
     due = world.clock.now() + 5 * SECOND
     assert (job.state, job.due_at_ms, job.subject) == ("scheduled", due, "shrink")
@@ -79,7 +79,7 @@ def test_a_batch_keeps_the_results_of_those_whose_leases_hold(mq: MQ) -> None:
     assert [mq.wait_job(job) for job in jobs] == [0, None, None]
 
 
-def test_who_waits_is_woken_by_the_end_of_the_job_or_of_the_time(world: World, mq: MQ) -> None:
+def test_wait_job_ends_with_the_job_or_the_timeout(world: World, mq: MQ) -> None:
     job = mq.enqueue("q")
     waiting = start(mq.wait_job, job, timeout="5s")
     until_awaited(world, job)
@@ -121,7 +121,7 @@ def test_a_failed_job_is_kept_while_it_can_be_redriven(world: World, mq: MQ) -> 
     assert mq.wait_job(job) == "at last"
 
 
-def test_a_job_ends_however_its_message_does(world: World, mq: MQ) -> None:
+def test_a_job_ends_whenever_its_message_ends(world: World, mq: MQ) -> None:
     mq.create_queue("lossy", dead_letter_on_expire=False)
     mq.create_queue("doomed")
     taken = mq.enqueue("q")
@@ -144,7 +144,7 @@ def test_a_job_ends_however_its_message_does(world: World, mq: MQ) -> None:
     assert mq.list_jobs() == []
 
 
-def test_the_first_outcome_is_the_only_one(mq: MQ) -> None:
+def test_the_first_outcome_of_a_job_is_final(mq: MQ) -> None:
     running, done, waiting = (mq.enqueue("q") for _ in range(3))
     first, second = mq.receive("q", max_messages=2)
     second.complete(result=1)
@@ -207,7 +207,7 @@ def test_jobs_are_listed_newest_first(mq: MQ) -> None:
     assert [job.result for job in mq.list_jobs(state="completed")] == [None]
 
 
-def test_what_is_refused_names_its_field_and_leaves_nothing(mq: MQ) -> None:
+def test_invalid_arguments_are_named_and_change_no_job(mq: MQ) -> None:
     mq.enqueue("q")
     message, good = one(mq, "q"), mqlite.job("q")
     deep = msgspec.json.decode("[" * 101 + "]" * 101)
@@ -235,7 +235,7 @@ def test_what_is_refused_names_its_field_and_leaves_nothing(mq: MQ) -> None:
     assert [job.state for job in mq.list_jobs()] == ["running"]
 
 
-def test_a_job_is_done_with_a_message_that_was_deleted_and_comes_back(mq: MQ) -> None:
+def test_a_completed_job_stays_completed_when_its_receive_is_undone(mq: MQ) -> None:
     job = mq.enqueue("q")
     one(mq, "q").abandon()
     one(mq, "q", mode="receive_and_delete", attempt_id="unheard")
@@ -250,7 +250,7 @@ def test_a_job_is_done_with_a_message_that_was_deleted_and_comes_back(mq: MQ) ->
     assert mq.get_job(job) == completed
 
 
-def test_an_id_is_not_free_while_workers_take_it_for_canceled(world: World, mq: MQ) -> None:
+def test_the_id_of_a_canceled_running_job_is_not_reusable_immediately(world: World, mq: MQ) -> None:
     mq.enqueue("q", id="same", retain="1s")
     one(mq, "q")
     mq.cancel_job("same")

@@ -100,7 +100,7 @@ def test_other_permissions_are_refused(mq: MQ, permissions: Any) -> None:
 @pytest.mark.parametrize(
     "name", ["a", "x" * 128, "ü" * 64, "two words", 'q"uote', "line\nbreak", "🐝", "a\u0301"]
 )
-def test_names(mq: MQ, name: str) -> None:
+def test_valid_names_are_kept_unchanged(mq: MQ, name: str) -> None:
     assert create(mq, name=name).key.name == name
     assert mq.list_keys().keys[0].name == name
 
@@ -123,7 +123,7 @@ def test_names_need_not_be_unique(mq: MQ) -> None:
 @pytest.mark.parametrize(
     "id", ["", "0", ID.upper(), ID + "0", f" {ID[1:]}", ID[:-1] + "g", ID[:-1] + "\n", 5, "٣" * 32]
 )
-def test_what_is_no_id_is_refused(mq: MQ, id: Any) -> None:
+def test_an_invalid_id_is_refused(mq: MQ, id: Any) -> None:
     fields: dict[str, Any] = {"name": "worker", "permissions": ["send"]}
     with pytest.raises(InvalidArgument, match=r"\bid\b"):
         mq.create_key(id, **fields)
@@ -146,7 +146,7 @@ def test_an_id_that_is_taken_is_a_conflict_and_shows_no_secret(mq: MQ) -> None:
     assert (key.name, key.permissions) == ("worker", ("send",))
 
 
-def test_of_many_who_want_an_id_one_gets_it(world: World) -> None:
+def test_only_one_concurrent_creation_of_an_id_succeeds(world: World) -> None:
     def attempt(_: int) -> CreatedKey | None:
         try:
             return create(world.mq, ID)
@@ -156,7 +156,7 @@ def test_of_many_who_want_an_id_one_gets_it(world: World) -> None:
     assert len([made for made in together(8, attempt) if made]) == 1
 
 
-def test_expiry(world: World) -> None:
+def test_a_key_stores_its_expiry_time(world: World) -> None:
     in_an_hour = world.clock.now() + 3_600_000
     exactly = world.at(3_600_000)
     assert create(world.mq, expires_at=exactly).key.expires_at_ms == in_an_hour
@@ -207,7 +207,7 @@ def test_a_point_in_time_keeps_its_milliseconds(world: World) -> None:
         assert created.key.expires_at_ms == world.clock.now() + ms
 
 
-def test_revocation_is_for_good_and_can_be_repeated(mq: MQ, clock: ManualClock) -> None:
+def test_revoking_again_keeps_the_first_revocation_time(mq: MQ, clock: ManualClock) -> None:
     create(mq, ID)
     clock.advance(5)
     mq.revoke_key(ID)
@@ -225,7 +225,7 @@ def test_an_unknown_key_cannot_be_revoked(mq: MQ) -> None:
     assert mq.list_keys().keys[0].revoked_at_ms == 0
 
 
-def test_a_revocation_at_the_beginning_of_time_is_one(world: World) -> None:
+def test_a_revocation_at_time_zero_is_still_recorded(world: World) -> None:
     """Zero would say that it is not revoked."""
     create(world.mq, ID)
     world.clock.set(0)

@@ -313,7 +313,7 @@ def test_the_lease_of_a_client_that_is_gone_runs_out(world: World) -> None:
 
 
 @RECLAIMED_ON_OPEN
-def test_the_head_of_a_line_that_was_locked_is_received_first_after_reopening(
+def test_a_locked_group_head_is_received_first_after_reopening(
     world: World,
 ) -> None:
     world.mq.create_queue("q", ordering_mode="group_fifo")

@@ -74,7 +74,7 @@ def test_a_message_abandoned_to_the_limit_is_dead_lettered(mq: MQ) -> None:
     assert dead.dead_letter_description == ""
 
 
-def test_an_abandoned_message_is_there_again_at_once(world: World) -> None:
+def test_an_abandoned_message_is_available_again_immediately(world: World) -> None:
     mq = world.mq
     mq.create_queue("q")
     seq = mq.send("q", "a")
@@ -134,7 +134,7 @@ def test_reject_dead_letters_with_a_default_reason(mq: MQ) -> None:
     assert counts(mq, "q") == {"dead_lettered": 2}
 
 
-def test_reject_does_not_look_at_the_delivery_count(mq: MQ) -> None:
+def test_reject_ignores_the_delivery_count(mq: MQ) -> None:
     mq.create_queue("q", max_delivery_count=10)
     mq.send("q", "a")
     one(mq, "q").reject()
@@ -159,7 +159,7 @@ def test_a_deferred_message_is_hidden_and_comes_back_by_number(world: World) -> 
     assert mq.stats("q").total == 0
 
 
-def test_receive_deferred_skips_what_is_not_deferred_and_keeps_the_order_asked_for(
+def test_receive_deferred_skips_other_states_and_keeps_the_requested_order(
     mq: MQ,
 ) -> None:
     mq.create_queue("q")

@@ -128,7 +128,7 @@ def test_schedules_come_in_pages(mq):
     assert [(each.queue, each.name) for each in first + rest] == names
 
 
-def test_what_was_stored_under_higher_limits_is_still_delivered(world, monkeypatch):
+def test_messages_stored_under_higher_limits_are_still_delivered(world, monkeypatch):
     mq = world.mq
     mq.create_queue("q")
     mq.send("q", subject=WIDE)

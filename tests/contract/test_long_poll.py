@@ -27,7 +27,7 @@ def poll(world: World, queue: str = "q", **how: object) -> Poll:
     return polling
 
 
-def test_a_poll_answers_at_once_what_is_there(mq: MQ) -> None:
+def test_a_poll_returns_a_ready_message_immediately(mq: MQ) -> None:
     mq.create_queue("q")
     mq.send("q", b"a")
     assert one(mq, "q", wait="20s").body == b"a"
@@ -52,7 +52,7 @@ def test_a_poll_ends_empty_at_its_deadline(world: World) -> None:
     assert world.waiting("q") == 0
 
 
-def test_a_poll_on_an_unknown_queue_is_not_found_at_once(mq: MQ) -> None:
+def test_a_poll_on_an_unknown_queue_raises_not_found_immediately(mq: MQ) -> None:
     with pytest.raises(mqlite.NotFound):
         mq.receive("nowhere", wait="20s")
 
@@ -198,7 +198,7 @@ def test_as_many_are_woken_as_messages_became_ready(world: World) -> None:
     assert sorted(p.result()[0].body for p in served) == [b"1", b"2", b"3"]
 
 
-def test_a_claim_that_takes_the_last_ready_message_wakes_nobody(world: World) -> None:
+def test_claiming_the_last_ready_message_wakes_no_receiver(world: World) -> None:
     mq = world.mq
     mq.create_queue("q")
     mq.send_batch("q", [b"1", b"2", b"3"])
@@ -217,7 +217,7 @@ def test_a_batch_of_one_group_wakes_one_receiver(world: World) -> None:
     assert woken == [1]
 
 
-def test_a_send_wakes_by_the_lines_it_opens(world: World) -> None:
+def test_a_send_wakes_one_receiver_per_new_group_or_ungrouped_message(world: World) -> None:
     world.mq.create_queue("q")
     batch = [OutMessage(group_id=group) for group in ("a", "a", "b", "", "")]
     with world.wakes("q") as woken:
@@ -240,7 +240,7 @@ QUIET: dict[str, Act] = {
 
 
 @pytest.mark.parametrize("cause", QUIET)
-def test_what_makes_nothing_ready_wakes_nobody(world: World, cause: str) -> None:
+def test_operations_that_make_nothing_ready_wake_no_receiver(world: World, cause: str) -> None:
     mq = world.mq
     mq.create_queue("other")
     mq.create_queue("q", dedup_window="1h")
@@ -255,7 +255,7 @@ def test_what_makes_nothing_ready_wakes_nobody(world: World, cause: str) -> None
     assert not polling.done()
 
 
-def test_an_abandoned_follower_of_a_redriven_head_wakes_nobody(world: World) -> None:
+def test_an_abandoned_follower_of_a_redriven_head_wakes_no_receiver(world: World) -> None:
     mq = world.mq
     mq.create_queue("q", ordering_mode="group_fifo")
     for body in (b"1", b"2"):
@@ -270,7 +270,7 @@ def test_an_abandoned_follower_of_a_redriven_head_wakes_nobody(world: World) -> 
     assert mq.receive("q") == []
 
 
-def test_a_claim_that_leaves_ready_messages_wakes_the_next(world: World) -> None:
+def test_resuming_a_queue_wakes_a_receiver_for_each_message(world: World) -> None:
     mq = world.mq
     mq.create_queue("q")
     mq.pause_queue("q")

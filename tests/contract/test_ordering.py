@@ -1,4 +1,4 @@
-"""Who blocks whom in the three ordering modes."""
+"""Which messages block which in the three ordering modes."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_strict_fifo_has_one_message_in_flight_whatever_its_group(mq: MQ) -> Non
     assert seqs(received) == sent
 
 
-def test_a_receive_and_delete_batch_holds_several_of_one_line_in_order(mq: MQ) -> None:
+def test_a_receive_and_delete_batch_holds_several_of_one_group_in_order(mq: MQ) -> None:
     mq.create_queue("q", ordering_mode="group_fifo")
     mq.send_batch("q", grouped(("a", "a1"), ("b", "b1"), ("a", "a2"), ("a", "a3"), ("b", "b2")))
     taken = mq.receive("q", max_messages=4, mode="receive_and_delete")
@@ -83,7 +83,7 @@ def test_receive_and_delete_stops_at_a_locked_head(mq: MQ) -> None:
     assert bodies(mq.receive("q", max_messages=9, mode="receive_and_delete")) == [b"b1"]
 
 
-def test_a_deferred_ungrouped_message_blocks_nobody(mq: MQ) -> None:
+def test_a_deferred_ungrouped_message_blocks_no_other(mq: MQ) -> None:
     mq.create_queue("q")
     mq.send_batch("q", [b"1", b"2"])
     one(mq, "q").defer()
@@ -126,7 +126,7 @@ def test_an_expired_head_blocks_until_the_sweep_and_then_comes_first(
 
 
 @pytest.mark.parametrize("mode", ["standard", "group_fifo", "strict_fifo"])
-def test_a_parked_head_holds_its_line(world: World, mode: str) -> None:
+def test_a_head_abandoned_with_a_delay_blocks_its_group(world: World, mode: str) -> None:
     mq = world.mq
     mq.create_queue("q", ordering_mode=mode)
     mq.send_batch("q", grouped(("g", "1"), ("g", "2")))
@@ -191,14 +191,14 @@ def test_an_expired_active_head_is_stepped_over_by_the_claim(
     assert bodies(mq.receive("q", max_messages=10)) == [b"2"]
 
 
-def test_ungrouped_messages_of_a_group_fifo_queue_are_lines_of_their_own(mq: MQ) -> None:
+def test_ungrouped_messages_in_a_group_fifo_queue_do_not_block_each_other(mq: MQ) -> None:
     mq.create_queue("q")
     mq.send_batch("q", grouped(("", "1"), ("", "2"), ("g", "g1"), ("g", "g2")))
     mq.create_queue("q", ordering_mode="group_fifo")
     assert bodies(mq.receive("q", max_messages=10)) == [b"1", b"2", b"g1"]
 
 
-def test_a_queue_that_becomes_strict_lines_up_what_it_holds(mq: MQ) -> None:
+def test_switching_to_strict_fifo_orders_the_existing_messages(mq: MQ) -> None:
     mq.create_queue("q")
     mq.send_batch("q", grouped(("", "1"), ("g", "2"), ("h", "3")))
     locked = one(mq, "q")
@@ -208,7 +208,7 @@ def test_a_queue_that_becomes_strict_lines_up_what_it_holds(mq: MQ) -> None:
     assert bodies(mq.receive("q", max_messages=10)) == [b"2"]
 
 
-def test_a_queue_that_is_strict_no_longer_frees_what_it_holds(mq: MQ) -> None:
+def test_switching_away_from_strict_fifo_unblocks_the_existing_messages(mq: MQ) -> None:
     mq.create_queue("q", ordering_mode="strict_fifo")
     mq.send_batch("q", grouped(("g", "1"), ("g", "2"), ("h", "3"), ("", "4")))
     one(mq, "q")
@@ -216,7 +216,7 @@ def test_a_queue_that_is_strict_no_longer_frees_what_it_holds(mq: MQ) -> None:
     assert bodies(mq.receive("q", max_messages=10)) == [b"3", b"4"]
 
 
-def test_dead_letters_stay_out_of_line_when_the_mode_changes(mq: MQ) -> None:
+def test_dead_letters_block_nothing_after_a_change_of_mode(mq: MQ) -> None:
     mq.create_queue("q", ordering_mode="strict_fifo")
     mq.send_batch("q", grouped(("g", "1"), ("g", "2")))
     one(mq, "q").reject()
@@ -226,7 +226,7 @@ def test_dead_letters_stay_out_of_line_when_the_mode_changes(mq: MQ) -> None:
     assert one(mq, "q").body == b"2"
 
 
-def test_a_redriven_message_goes_to_the_front_of_its_line(mq: MQ) -> None:
+def test_a_redriven_message_goes_to_the_front_of_its_group(mq: MQ) -> None:
     mq.create_queue("q", ordering_mode="group_fifo")
     mq.send_batch("q", grouped(("g", "1"), ("g", "2"), ("g", "3")))
     one(mq, "q").reject()
@@ -265,7 +265,7 @@ def both_out(mq: MQ, deliveries: int) -> list[Message]:
     return [one(mq, "q"), second]
 
 
-def test_a_line_goes_on_when_two_of_it_end_their_last_delivery_at_once(world: World) -> None:
+def test_a_group_continues_when_two_last_deliveries_expire_together(world: World) -> None:
     both_out(world.mq, deliveries=1)
     with world.wakes("q") as woken:
         world.later(30 * SECOND)
@@ -274,12 +274,12 @@ def test_a_line_goes_on_when_two_of_it_end_their_last_delivery_at_once(world: Wo
 
 
 @RECLAIMED_ON_OPEN
-def test_a_line_goes_on_when_two_of_it_lose_their_holder(world: World) -> None:
+def test_a_group_continues_when_two_of_its_leases_are_reclaimed_on_open(world: World) -> None:
     both_out(world.owner, deliveries=1)
     assert one(world.reopen(), "q").body == b"3"
 
 
-def test_receivers_wake_for_a_message_that_is_head_after_the_end_of_another(world: World) -> None:
+def test_a_receiver_wakes_when_a_message_becomes_head_after_another_ends(world: World) -> None:
     both_out(world.mq, deliveries=2)
     with world.wakes("q") as woken:
         world.later(30 * SECOND)
@@ -288,7 +288,9 @@ def test_receivers_wake_for_a_message_that_is_head_after_the_end_of_another(worl
 
 
 @pytest.mark.parametrize("backwards", [False, True])
-def test_a_line_goes_on_when_two_of_it_are_completed_at_once(mq: MQ, backwards: bool) -> None:
+def test_a_group_continues_when_two_of_its_messages_complete_in_one_batch(
+    mq: MQ, backwards: bool
+) -> None:
     held = both_out(mq, deliveries=1)
     assert all(slot.ok for slot in mq.complete_batch("q", held[::-1] if backwards else held))
     assert one(mq, "q").body == b"3"

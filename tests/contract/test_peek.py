@@ -111,7 +111,7 @@ SAID = [
 
 
 @pytest.mark.parametrize("ordering", ["standard", "strict_fifo"])
-def test_searching(mq: MQ, ordering: str) -> None:
+def test_peek_searches_by_fields_and_by_expression(mq: MQ, ordering: str) -> None:
     mq.create_queue("q", ordering_mode=ordering)
     mq.send_batch("q", SAID)
     one(mq, "q").reject()
@@ -139,7 +139,9 @@ def test_a_filter_that_cannot_be_used_is_refused_with_the_place(mq: MQ) -> None:
         mq.peek("q", expr="nonsense == 1")
 
 
-def test_a_search_says_how_far_it_came(mq: MQ, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_bounded_search_reports_where_to_continue(
+    mq: MQ, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(browse, "MAX_EXAMINED", 60)
     mq.create_queue("q")
     mq.send_batch("q", [OutMessage(subject="x" if n in (10, 190) else "") for n in range(1, 201)])
@@ -160,7 +162,7 @@ def test_a_filter_that_takes_too_long_ends_the_page(
     assert pages(mq, expr=expr) == [[1, 2], [3], [], [5]]
 
 
-def test_each_message_says_what_holds_it(world: World) -> None:
+def test_each_message_reports_why_it_is_held(world: World) -> None:
     mq = world.mq
     mq.create_queue("q", max_delivery_count=2)
     due = world.clock.now() + HOUR
@@ -195,7 +197,7 @@ def test_a_paused_topic_holds_the_messages_of_its_subscriptions(mq: MQ) -> None:
     assert mq.peek("s")[0].hold == Hold("topic_paused")
 
 
-def test_each_message_tells_what_failed_last(world: World) -> None:
+def test_each_message_reports_its_last_failure(world: World) -> None:
     mq = world.mq
     mq.create_queue("q", max_delivery_count=2)
     mq.send("q", b"")

@@ -83,7 +83,7 @@ def test_one_conflict_fails_a_batch(mq: MQ) -> None:
     assert counts(mq, "a") == {"active": 1}
 
 
-def test_a_repeat_within_a_batch_is_a_duplicate(mq: MQ) -> None:
+def test_a_repeated_key_within_a_batch_is_a_duplicate(mq: MQ) -> None:
     same = publication(b"x", idempotency_key="k")
     first, second = mq.publish_batch("t", [same, same])
     assert first.message_id == second.message_id
@@ -95,7 +95,7 @@ def test_a_repeat_within_a_batch_is_a_duplicate(mq: MQ) -> None:
         )
 
 
-def test_who_subscribes_later_gets_nothing_of_a_repeat(mq: MQ) -> None:
+def test_a_later_subscription_gets_no_copy_of_a_duplicate(mq: MQ) -> None:
     mq.publish("t", b"x", idempotency_key="k")
     mq.subscribe("t", "late")
     assert mq.publish("t", b"x", idempotency_key="k").duplicate
@@ -170,7 +170,7 @@ def test_a_time_that_has_passed_is_now(world: World, mq: MQ) -> None:
     assert one(mq, "a").body == b"x"
 
 
-def test_what_is_more_urgent_comes_first(mq: MQ) -> None:
+def test_a_higher_priority_is_delivered_first(mq: MQ) -> None:
     mq.publish_batch("t", [b"low", publication(b"high", priority=5)])
     assert bodies(mq.receive("a", max_messages=2)) == [b"high", b"low"]
 
@@ -184,7 +184,7 @@ def test_filters_are_honoured(mq: MQ) -> None:
     assert states(mq, published.message_id) == ["locked", "active"]
 
 
-def test_a_topic_that_nobody_subscribes_to_takes_no_message(mq: MQ) -> None:
+def test_publishing_to_a_topic_without_subscriptions_is_refused(mq: MQ) -> None:
     mq.create_topic("empty")
     mq.create_queue("q")
     for wait in (True, False):
@@ -195,7 +195,7 @@ def test_a_topic_that_nobody_subscribes_to_takes_no_message(mq: MQ) -> None:
                 mq.publish(name, b"x", wait=wait)
 
 
-def test_a_status_tells_how_far_each_subscription_is(world: World, mq: MQ) -> None:
+def test_get_message_reports_the_state_in_each_subscription(world: World, mq: MQ) -> None:
     mq.create_queue("b", kind="subscription", retain_completed="1h")
     published = mq.publish("t", b"x", idempotency_key="k", subject="s")
     one(mq, "a").abandon()
@@ -209,7 +209,7 @@ def test_a_status_tells_how_far_each_subscription_is(world: World, mq: MQ) -> No
     assert (b.subscription, b.state, b.finished_at_ms) == ("b", "completed", world.clock.now())
 
 
-def test_what_is_gone_everywhere_has_no_status(mq: MQ) -> None:
+def test_a_message_completed_in_every_subscription_is_not_found(mq: MQ) -> None:
     published = mq.publish("t", b"x")
     for name in ("a", "b"):
         one(mq, name).complete()
@@ -219,7 +219,7 @@ def test_what_is_gone_everywhere_has_no_status(mq: MQ) -> None:
 
 
 @pytest.mark.parametrize("retain", [0, "1h"])
-def test_a_message_can_be_canceled_whoever_works_on_it(mq: MQ, retain: Any) -> None:
+def test_a_message_can_be_canceled_while_it_is_locked(mq: MQ, retain: Any) -> None:
     mq.create_queue("a", kind="subscription", retain_completed=retain)
     mq.subscribe("t", "c")
     published = mq.publish("t", b"x")
@@ -234,7 +234,7 @@ def test_a_message_can_be_canceled_whoever_works_on_it(mq: MQ, retain: Any) -> N
     assert states(mq, published.message_id) == ["canceled"] * bool(retain) + ["dead_lettered"]
 
 
-def test_no_more_than_a_send_may_hold(mq: MQ) -> None:
+def test_publish_has_the_size_limits_of_send(mq: MQ) -> None:
     assert mq.publish_batch("t", []) == []
     with pytest.raises(mqlite.MessageTooLarge, match="limit is 100000"):
         mq.publish_batch("t", [b""] * 100_001, wait=False)
@@ -292,7 +292,9 @@ def publish_soon(mq: MQ, *messages: Any) -> list[mqlite.Published]:
     return start(mq.publish_batch, "t", messages, wait=False).result()
 
 
-def test_nobody_waits_for_the_writer_and_closing_writes_what_is_left(world: World, mq: MQ) -> None:
+def test_publish_without_wait_does_not_block_and_close_writes_the_buffer(
+    world: World, mq: MQ
+) -> None:
     mq.publish("t", b"first")
     with busy(world):
         told = publish_soon(mq, b"x", b"y")
@@ -334,7 +336,7 @@ def test_closing_ends_where_nothing_can_be_written(
     assert "3 published messages could not be written" in caplog.text
 
 
-def test_a_topic_takes_along_what_is_still_to_be_written(
+def test_deleting_a_topic_drops_its_buffered_messages(
     mq: MQ, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Also where another one has its name by then."""
@@ -351,7 +353,7 @@ def test_a_topic_takes_along_what_is_still_to_be_written(
     assert bodies(mq.receive("a", max_messages=9)) == [b"new"]
 
 
-def test_nothing_is_taken_that_closing_would_not_write(world: World, mq: MQ) -> None:
+def test_publish_without_wait_is_refused_while_closing(world: World, mq: MQ) -> None:
     mq.publish("t", b"known")
     world.core.background.finish()
     with pytest.raises(mqlite.Unavailable) as refused:
@@ -360,7 +362,7 @@ def test_nothing_is_taken_that_closing_would_not_write(world: World, mq: MQ) -> 
     assert counts(mq, "a") == {"active": 1}
 
 
-def test_so_much_may_wait_and_no_more(make_world: Callable[..., World]) -> None:
+def test_the_publish_buffer_is_bounded(make_world: Callable[..., World]) -> None:
     world = make_world(max_pending_messages=3)
     mq = world.mq
     mq.subscribe("t", "a")
@@ -376,7 +378,7 @@ def test_so_much_may_wait_and_no_more(make_world: Callable[..., World]) -> None:
     eventually(lambda: counts(mq, "a") == {"active": 6})
 
 
-def test_a_conflict_that_nobody_waits_for_is_counted_and_logged(
+def test_a_conflict_in_a_buffered_publish_is_counted_and_logged(
     mq: MQ, caplog: pytest.LogCaptureFixture
 ) -> None:
     first = mq.publish("t", b"x", idempotency_key="k")
@@ -389,7 +391,7 @@ def test_a_conflict_that_nobody_waits_for_is_counted_and_logged(
     assert counts(mq, "a") == {"active": 1}
 
 
-def test_what_cannot_be_published_takes_no_other_message_along(
+def test_a_failing_buffered_message_does_not_fail_the_others(
     world: World, mq: MQ, caplog: pytest.LogCaptureFixture
 ) -> None:
     mq.create_queue("a", kind="subscription", ordering_mode="group_fifo")
@@ -403,7 +405,7 @@ def test_what_cannot_be_published_takes_no_other_message_along(
     eventually(lambda: "1 messages were not published to 't'" in caplog.text)
 
 
-def test_who_passes_a_message_on_under_its_id_does_not_hide_it(mq: MQ) -> None:
+def test_forwarding_a_message_under_its_id_does_not_break_deduplication(mq: MQ) -> None:
     """Wherever the queue stands that it is passed on to."""
     mq.create_queue("before")
     mq.subscribe("u", "late")
@@ -414,7 +416,7 @@ def test_who_passes_a_message_on_under_its_id_does_not_hide_it(mq: MQ) -> None:
     assert mq.publish("u", b"x", idempotency_key="k").duplicate
 
 
-def test_a_canceled_message_is_told_though_nothing_of_it_is_kept(mq: MQ) -> None:
+def test_cancel_message_returns_the_deliveries_even_if_none_is_retained(mq: MQ) -> None:
     published = mq.publish("t", b"x", at=SECOND)
     answered = mq.cancel_message("t", published.message_id, reason="why")
     assert [(each.subscription, each.state, each.reason) for each in answered] == [
@@ -425,7 +427,7 @@ def test_a_canceled_message_is_told_though_nothing_of_it_is_kept(mq: MQ) -> None
         mq.get_message("t", published.message_id)
 
 
-def test_what_was_published_unwaited_is_written_as_it_was_though_nobody_closes(
+def test_buffered_messages_are_written_unchanged_at_exit_without_close(
     tmp_path: Path,
 ) -> None:
     program = """if True:

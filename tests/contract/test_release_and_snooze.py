@@ -44,14 +44,14 @@ def test_a_release_keeps_the_deliveries_and_failures_of_before(mq: MQ, queue: st
     assert (again.delivery_count, again.failure_count) == (2, 1)
 
 
-def test_a_release_does_not_ask_the_retry_policy(mq: MQ) -> None:
+def test_a_release_ignores_the_retry_policy(mq: MQ) -> None:
     mq.create_queue("q", **RETRIES)
     mq.send("q", b"a")
     one(mq, "q").release()
     assert counts(mq, "q") == {"active": 1}
 
 
-def test_what_was_deferred_is_active_after_a_release(mq: MQ, queue: str) -> None:
+def test_a_deferred_message_is_active_after_a_release(mq: MQ, queue: str) -> None:
     message = one(mq, queue)
     message.defer()
     [fetched] = mq.receive_deferred(queue, [message.seq_number])
@@ -93,7 +93,7 @@ def test_a_release_wakes_one_receiver(world: World, queue: str) -> None:
     assert bodies(waiting.result()) == [b"a"]
 
 
-def test_a_release_behind_its_line_wakes_nobody(mq: MQ, world: World) -> None:
+def test_releasing_a_message_behind_its_group_head_wakes_no_receiver(mq: MQ, world: World) -> None:
     """A redriven message went to the front of the line while its follower was held."""
     mq.create_queue("q", ordering_mode="strict_fifo")
     mq.send_batch("q", [b"1", b"2"])
@@ -144,7 +144,7 @@ def test_a_snooze_without_a_delay_follows_the_retry_policy(world: World) -> None
     assert counts(mq, "q") == {"scheduled": 1}
 
 
-def test_a_snooze_holds_the_line(world: World) -> None:
+def test_a_snooze_blocks_a_strict_fifo_queue(world: World) -> None:
     mq = world.mq
     mq.create_queue("q", ordering_mode="strict_fifo")
     mq.send_batch("q", [b"1", b"2"])
@@ -175,7 +175,7 @@ def test_a_snooze_is_not_compared_with_a_maximum_that_was_lowered(mq: MQ) -> Non
     assert counts(mq, "q") == {"active": 1}
 
 
-def test_where_deliveries_count_a_snooze_can_be_one_too_many(mq: MQ, queue: str) -> None:
+def test_a_snooze_can_exceed_the_delivery_limit_when_deliveries_count(mq: MQ, queue: str) -> None:
     for _ in range(2):
         one(mq, queue).abandon(snooze=True)
     one(mq, queue).abandon(delay="1h", snooze=True)
@@ -198,7 +198,7 @@ def test_a_snooze_is_true_or_false(mq: MQ, queue: str) -> None:
         one(mq, queue).abandon(snooze="yes")  # type: ignore[arg-type]
 
 
-def test_who_abandons_hears_whether_it_was_the_last_time(mq: MQ) -> None:
+def test_abandon_returns_whether_it_was_the_last_delivery(mq: MQ) -> None:
     mq.create_queue("q", max_delivery_count=2)
     mq.send("q", "a")
     answers = [mq.abandon("q", *one(mq, "q").lease) for _ in range(2)]

@@ -117,7 +117,9 @@ def test_a_schedule_keeps_all_that_is_set(mq: MQ) -> None:
         ({"colour": "red"}, "colour"),
     ],
 )
-def test_what_is_wrong_is_named_and_nothing_created(mq: MQ, wrong: dict, told: str) -> None:
+def test_an_invalid_argument_is_named_and_creates_no_schedule(
+    mq: MQ, wrong: dict, told: str
+) -> None:
     with pytest.raises(mqlite.InvalidArgument, match=told):
         mq.create_schedule("job", queue="reports", **{"cron": HOURLY} | wrong)
     assert mq.list_schedules() == []
@@ -211,7 +213,7 @@ def test_history_goes_with_its_schedule(world: World, mq: MQ) -> None:
 # Running
 
 
-def test_it_runs_at_each_of_its_times(world: World, mq: MQ) -> None:
+def test_a_schedule_runs_at_each_of_its_times(world: World, mq: MQ) -> None:
     start = world.clock.now()
     mq.create_schedule("job", queue="reports", cron="*/20 * * * *", body="report", subject="s")
     for _ in range(3):
@@ -226,7 +228,7 @@ def test_it_runs_at_each_of_its_times(world: World, mq: MQ) -> None:
     assert due == [HOUR, 40 * MINUTE, 20 * MINUTE]
 
 
-def test_it_runs_at_the_time_that_clocks_of_its_zone_show(world: World, mq: MQ) -> None:
+def test_the_next_run_follows_the_time_zone_of_the_schedule(world: World, mq: MQ) -> None:
     made = mq.create_schedule("job", queue="reports", cron="30 3 * * *", timezone="Asia/Kolkata")
     next_run = made.next_run_at
     assert isinstance(next_run, datetime)
@@ -338,7 +340,7 @@ def test_after_downtime_the_policy_decides(
 
 
 @pytest.mark.parametrize("policy", ["fire_once", "skip"])
-def test_a_clock_that_is_set_back_repeats_nothing(world: World, mq: MQ, policy: str) -> None:
+def test_a_clock_that_is_set_back_repeats_no_run(world: World, mq: MQ, policy: str) -> None:
     settings: dict = {"cron": HOURLY, "misfire_policy": policy}
     mq.create_schedule("job", queue="reports", **settings)
     world.later(HOUR)
@@ -409,7 +411,7 @@ def test_run_now_leaves_the_times_as_they_are(world: World, mq: MQ) -> None:
     assert finish(mq) == ["x"]
 
 
-def test_force_runs_beside_the_run_before(mq: MQ) -> None:
+def test_a_forced_run_may_overlap_the_previous_one(mq: MQ) -> None:
     mq.create_schedule("job", queue="reports", cron=HOURLY)
     assert mq.run_schedule("job").status == "running"
     assert mq.run_schedule("job").status == "skipped"
@@ -417,7 +419,7 @@ def test_force_runs_beside_the_run_before(mq: MQ) -> None:
     assert len(finish(mq)) == 2
 
 
-def test_run_now_at_the_very_time_of_a_run_takes_none_away(world: World, mq: MQ) -> None:
+def test_a_manual_run_at_a_scheduled_time_does_not_replace_that_run(world: World, mq: MQ) -> None:
     mq.create_schedule("job", queue="reports", cron=HOURLY)
     world.clock.advance(HOUR)
     mq.run_schedule("job")
@@ -446,7 +448,7 @@ def test_a_clock_that_was_wrong_for_a_while_silences_no_schedule(world: World, m
         assert mq.stats("reports").active == messages
 
 
-def test_one_that_was_made_while_the_clock_was_ahead_comes_back(world: World, mq: MQ) -> None:
+def test_a_schedule_created_while_the_clock_was_ahead_still_runs(world: World, mq: MQ) -> None:
     world.clock.advance(1000 * HOUR)
     mq.create_schedule("job", queue="reports", cron=HOURLY)
     world.later(-1000 * HOUR)

@@ -99,7 +99,7 @@ class Model(pydantic.BaseModel):
     ],
     ids=["dict", "dataclass", "pydantic", "null"],
 )
-def test_what_is_sent_as_json(mq: MQ, value: object, text: str) -> None:
+def test_the_json_argument_sets_body_and_content_type(mq: MQ, value: object, text: str) -> None:
     mq.create_queue("q")
     mq.subscribe("t", "s")
     mq.send("q", json=value, subject="s")
@@ -178,14 +178,14 @@ def test_an_unknown_queue_is_not_found_before_groups_are_checked(mq: MQ) -> None
         mq.send_batch("nowhere", [b"a", b"b"])
 
 
-def test_an_empty_send_answers_nothing_but_looks_at_the_queue(mq: MQ) -> None:
+def test_an_empty_batch_returns_nothing_but_checks_the_queue(mq: MQ) -> None:
     mq.create_queue("q")
     assert mq.send_batch("q", []) == []
     with pytest.raises(mqlite.NotFound):
         mq.send_batch("nowhere", [])
 
 
-def test_a_batch_answers_a_number_for_each_message_in_order(mq: MQ) -> None:
+def test_a_batch_returns_a_sequence_number_for_each_message_in_order(mq: MQ) -> None:
     mq.create_queue("q")
     sent = mq.send_batch("q", [b"a", "b", OutMessage(body=b"c")])
     assert sent == [1, 2, 3]

@@ -17,7 +17,9 @@ from mqlite.stores.sqlite import SqliteStore
 SENDERS = 10
 
 
-def test_nobody_waits_for_others_because_one_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_sends_of_a_refused_batch_are_retried_concurrently(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Each is sent again by itself, and none after another: a wait for the writer, which is
     bounded, would be as many waits."""
     waiting: list[Waiter] = []
@@ -46,7 +48,7 @@ def test_nobody_waits_for_others_because_one_is_refused(monkeypatch: pytest.Monk
     assert at_once == list(range(SENDERS + 1))
 
 
-def test_who_is_not_cancelled_with_the_others_has_sent() -> None:
+def test_a_send_succeeds_when_the_rest_of_its_batch_is_canceled() -> None:
     async def send() -> list[int | BaseException]:
         async with await mqlite.open_async(":memory:") as mq:
             await mq.create_queue("q")
@@ -63,7 +65,7 @@ def test_who_is_not_cancelled_with_the_others_has_sent() -> None:
     assert [first, after] == [2, 3]
 
 
-def test_what_is_sent_when_every_task_is_cancelled() -> None:
+def test_sends_succeed_after_every_task_was_canceled() -> None:
     """As `asyncio.run` does it at its end, when tasks have something to say about theirs."""
 
     async def sender(mq: mqlite.AsyncEmbedded) -> int:
@@ -96,7 +98,7 @@ if sys.version_info >= (3, 12):
 
 
 @pytest.mark.parametrize("factory", TASK_FACTORIES)
-def test_a_loop_that_makes_tasks_in_its_own_way(
+def test_sends_are_batched_with_a_custom_task_factory(
     factory: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     operations = 0

@@ -36,7 +36,7 @@ def test_a_topic_that_a_subscription_made_goes_with_its_last_one(mq: MQ) -> None
     assert names(mq) == []
 
 
-def test_creating_it_makes_it_stay(mq: MQ) -> None:
+def test_create_topic_makes_an_implicit_topic_permanent(mq: MQ) -> None:
     mq.subscribe("t", "s")
     [before] = mq.list_topics()
     mq.create_topic("t")
@@ -83,7 +83,7 @@ def test_a_subscription_may_be_paused_by_itself(mq: MQ) -> None:
     assert one(mq, "a").body == b"1"
 
 
-def test_who_waits_at_a_paused_topic_is_woken_when_it_is_resumed(world: World) -> None:
+def test_resuming_a_topic_wakes_its_receivers(world: World) -> None:
     mq = world.mq
     mq.subscribe("t", "a")
     mq.pause_topic("t")

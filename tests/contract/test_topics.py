@@ -31,7 +31,7 @@ def test_every_subscription_gets_a_copy(mq: MQ) -> None:
         assert counts(mq, name) == {}
 
 
-def test_the_number_answered_is_that_of_the_last_subscription_by_name(mq: MQ) -> None:
+def test_send_returns_the_sequence_number_of_the_last_subscription_by_name(mq: MQ) -> None:
     for name in ("b", "a", "c"):
         mq.subscribe("t", name)
     seq = mq.send("t", b"x")
@@ -209,7 +209,7 @@ def test_a_backing_queue_made_beforehand_is_adopted_with_its_settings(mq: MQ) ->
     assert counts(mq, "s") == {"active": 1}
 
 
-def test_a_topic_can_feed_on_after_a_subscription_is_added(mq: MQ) -> None:
+def test_a_new_subscription_gets_only_later_messages(mq: MQ) -> None:
     mq.subscribe("t", "a")
     mq.send("t", b"1")
     mq.subscribe("t", "b")

@@ -81,7 +81,7 @@ def test_a_duration_schedules_from_now(world: World) -> None:
     assert peeked(mq, "q", seq).visible_at_ms == world.clock.now() + 90 * SECOND
 
 
-def test_messages_due_at_once_come_by_number(world: World) -> None:
+def test_messages_that_fall_due_together_come_in_sequence_order(world: World) -> None:
     mq = world.mq
     mq.create_queue("q")
     later = mq.send("q", b"later", at=world.at(2 * SECOND))
@@ -292,7 +292,7 @@ def test_expiry_stays_as_it_was_at_the_send(world: World) -> None:
     assert peeked(mq, "q", seq).expires_at_ms == ends
 
 
-def test_expiry_promotes_the_followers_of_a_head(world: World) -> None:
+def test_an_expired_head_unblocks_its_group(world: World) -> None:
     mq = world.mq
     mq.create_queue("q", ordering_mode="group_fifo")
     mq.send("q", b"1", group_id="g", ttl="5s")
@@ -339,7 +339,7 @@ def test_many_fall_due_in_one_pass(world: World) -> None:
     assert counts(mq, "q") == {"active": 5 * 256}
 
 
-def test_what_is_scheduled_is_delivered_now(world: World) -> None:
+def test_deliver_now_activates_scheduled_messages(world: World) -> None:
     """Also a retry; and a time to live counts from now."""
     mq = world.mq
     mq.create_queue("q")

@@ -88,7 +88,7 @@ def test_a_redrive_does_not_run_a_job_that_was_replaced(world: World, mq: MQ, ta
     assert states(mq, older, newer) == ["canceled", "scheduled"]
 
 
-def test_a_job_that_was_replaced_stands_in_for_no_call(world: World, mq: MQ) -> None:
+def test_a_superseded_job_does_not_hold_its_unique_key(world: World, mq: MQ) -> None:
     mq.enqueue("q", unique="u", debounce="1s")
     world.later(SECOND)
     one(mq, "q")

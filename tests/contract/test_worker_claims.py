@@ -1,4 +1,4 @@
-"""What workers ask of a queue: a wait on many queues, a bound on last deliveries, and their own leases."""
+"""Queue operations for workers: waiting on many queues, last deliveries, and leases."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def test_a_canceled_job_holds_its_limit_for_its_worker(world: World, worker_dies
 
 
 @pytest.mark.parametrize("name", ["12", "1e3", "a\\b", "é"])
-def test_names_that_look_like_numbers_or_need_escapes(world: World, name: str) -> None:
+def test_numeric_and_escaped_names_work_for_queues_and_jobs(world: World, name: str) -> None:
     mq = world.mq
     mq.create_queue(name)
     mq.enqueue(name, id=name)

@@ -60,7 +60,7 @@ def test_a_job_waits_for_others_then_its_time_then_a_slot(world: World, mq: MQ) 
     assert states(mq, late, mq.enqueue("q", after=first)) == ["limited", "queued"]
 
 
-def test_neither_the_life_of_a_job_nor_its_inputs_end_while_it_waits(world: World, mq: MQ) -> None:
+def test_a_blocked_job_does_not_expire_and_keeps_its_inputs(world: World, mq: MQ) -> None:
     *_, last = mq.enqueue_batch(chain([job("q"), job("q")], job("q", ttl="1s")))
     one(mq, "q").complete(result="old")
     world.later(2 * DAY)
@@ -73,7 +73,7 @@ def test_neither_the_life_of_a_job_nor_its_inputs_end_while_it_waits(world: Worl
     assert (mq.list_jobs(), world.rows("SELECT * FROM mqlite_dependencies")) == ([], [])
 
 
-def test_what_follows_a_duplicate_follows_the_job_that_stands_in(mq: MQ) -> None:
+def test_a_successor_of_a_duplicate_depends_on_the_existing_job(mq: MQ) -> None:
     holder = mq.enqueue("q", unique="u")
     _, follower = mq.enqueue_batch(chain(job("q", unique="u"), job("q")))
     assert mq.get_job(follower).after == [holder.id]
@@ -111,7 +111,7 @@ def test_the_time_a_job_was_blocked_is_not_the_age_of_its_queue(world: World, mq
     assert mq.get_job(second).enqueued_at_ms == second.enqueued_at_ms
 
 
-def test_a_long_chain_is_canceled_and_the_one_beside_it_is_not(mq: MQ) -> None:
+def test_canceling_a_long_chain_spares_a_parallel_chain(mq: MQ) -> None:
     root = mq.enqueue("q")
     doomed, spared = (
         mq.enqueue_batch(chain(job("q", after=root), *(job("q") for _ in range(39)))) for _ in "12"

@@ -57,7 +57,7 @@ def test_no_run_is_lost_or_repeated(scheduled: Path, chance: random.Random) -> N
 
 
 @pytest.mark.parametrize("moment", ["UPDATE mqlite_schedules", "COMMIT"])
-def test_killed_in_the_midst_of_a_run(moment: str, scheduled: Path) -> None:
+def test_a_kill_during_a_run_loses_or_repeats_no_run(moment: str, scheduled: Path) -> None:
     with Child("run_schedules", scheduled, moment) as child:
         child.hear_until_held()
         child.kill()
@@ -68,7 +68,7 @@ def test_killed_in_the_midst_of_a_run(moment: str, scheduled: Path) -> None:
     check(scheduled, child)
 
 
-def test_each_time_comes_once_however_many_processes_see_to_it(chance: random.Random) -> None:
+def test_each_run_happens_once_among_several_processes(chance: random.Random) -> None:
     """Three of them on one server; now and then one is killed while it does so."""
     url = postgres.fresh_schema()
     schedule(url)

@@ -40,7 +40,7 @@ def test_no_lock_outlives_its_holder(database: Path, chance: random.Random) -> N
             assert [m.seq_number for m in mq.peek("q", max_messages=1000)] == seqs
 
 
-def test_every_orphaned_lock_is_reclaimed_at_once(database: Path) -> None:
+def test_every_orphaned_lock_is_reclaimed_on_open(database: Path) -> None:
     fill(database, 400)
     with Child("hold_locks", database, "with all locks") as child:
         child.hear_until_held()

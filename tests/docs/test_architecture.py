@@ -13,11 +13,11 @@ PACKAGE = pages.ROOT / "src" / "mqlite"
 NAMED = sorted(set(re.findall(r"(?<![\w/.])\w[\w/]*(?:/|\.py)(?!\w)", pages.text(PAGE))))
 
 
-def test_the_page_names_the_rooms() -> None:
+def test_the_page_names_every_package() -> None:
     rooms = {f"{part.name}/" for part in PACKAGE.iterdir() if (part / "__init__.py").exists()}
     assert rooms <= set(NAMED)
 
 
 @pytest.mark.parametrize("name", NAMED)
-def test_what_the_page_names_is_there(name: str) -> None:
+def test_every_path_on_the_page_exists(name: str) -> None:
     assert (PACKAGE / name).exists() or (pages.ROOT / name).exists()

@@ -94,7 +94,7 @@ def test_fields_of_jobs() -> None:
     assert {name for kind in (Job, OutJob, Limit) for name in kind.__struct_fields__} <= {*named}
 
 
-def test_errors() -> None:
+def test_the_error_table_lists_every_error() -> None:
     table = {
         (int(row[0]), pages.quoted(row[1])[0]) for row in pages.rows(pages.section(PAGE, "Errors"))
     }

@@ -1,4 +1,4 @@
-"""What the user is told."""
+"""The error messages of the expression language."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_a_mistyped_name_gets_the_nearest_as_a_last_line(source: str, meant: str
         assert error.hint == last == f'did you mean "{meant}"?'
 
 
-def test_nothing_is_near_to_a_name_of_few_letters() -> None:
+def test_a_very_short_name_gets_no_suggestion() -> None:
     assert nearest("ab", ["abc", "b"]) is None
     assert nearest("LEN", ["len"]) == "len"
 
@@ -68,7 +68,7 @@ def test_nothing_is_near_to_a_name_of_few_letters() -> None:
         ("5 % 0 == 1", ExprTypeError),
     ],
 )
-def test_refusals_say_what_kind_they_are(source: str, kind: type[ExprError]) -> None:
+def test_each_compile_error_has_the_expected_class(source: str, kind: type[ExprError]) -> None:
     assert type(refused(source)) is kind
 
 
@@ -78,7 +78,7 @@ def test_a_filter_must_be_boolean() -> None:
     assert caught.value.line is None
 
 
-def test_failures_name_the_place() -> None:
+def test_a_runtime_error_reports_its_position() -> None:
     program = compile("first[0] == 1", Env({"first": STRING.__class__("any", "unknown")}))
     with pytest.raises(ExprRuntimeError) as caught:
         program.run({"first": []})
@@ -86,7 +86,7 @@ def test_failures_name_the_place() -> None:
     assert "index out of range: 0 (array length is 0)" in str(caught.value)
 
 
-def test_an_error_on_an_empty_line_has_nothing_to_show() -> None:
+def test_an_error_in_an_empty_source_shows_no_excerpt() -> None:
     error = refused("")
     assert str(error) == error.message == "unexpected token EOF"
 
@@ -100,7 +100,7 @@ def test_an_error_on_an_empty_line_has_nothing_to_show() -> None:
         ("upper(nope, 1)", (1, 7)),
     ],
 )
-def test_arguments_are_checked_as_they_are_asked_for(
+def test_the_first_argument_error_is_reported_at_its_position(
     source: str, position: tuple[int, int]
 ) -> None:
     error = refused(source)
@@ -121,7 +121,7 @@ def test_arguments_are_checked_as_they_are_asked_for(
         "body_json.f(max(), concat(), median())",
     ],
 )
-def test_where_the_reference_does_not_check_it_fails_later(source: str) -> None:
+def test_unchecked_calls_fail_at_run_time_as_in_the_reference(source: str) -> None:
     """Nothing is known of what is called, so its arguments are not looked at."""
     with pytest.raises(ExprRuntimeError):
         compile(source, MESSAGE_ENV).run(FilterInput(body=b'{"l": [1]}').values())
@@ -135,7 +135,7 @@ def test_messages_can_be_logged_whatever_they_quote() -> None:
     assert str(caught.value).encode()
 
 
-def test_text_that_no_bytes_stand_for_is_no_danger() -> None:
+def test_lone_surrogates_do_not_crash_a_filter() -> None:
     sample = FilterInput(subject="\ud800.x", properties={"\udfff": "\ud800"})
     for source in (
         'subject[1:] contains "x"',

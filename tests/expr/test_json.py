@@ -1,4 +1,4 @@
-"""The two readers of JSON text are one."""
+"""The two JSON parsers agree."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whatever the kinds of values that meet at run time: a result, or an error of the language."""
+"""Any combination of operand types gives a result or an expression error."""
 
 from __future__ import annotations
 

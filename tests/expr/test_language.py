@@ -43,7 +43,7 @@ def run(source: str, env: Env = MESSAGE_ENV) -> Any:
         ("true ? nil : 1", None),
     ],
 )  # fmt: skip
-def test_values(source: str, result: Any) -> None:
+def test_expressions_evaluate_to_the_expected_values(source: str, result: Any) -> None:
     assert run(source) == result
 
 
@@ -59,9 +59,7 @@ def test_values(source: str, result: Any) -> None:
         (-MAX_INT, MAX_INT, []),
     ],
 )
-def test_ranges_go_round_the_end_of_the_integers(
-    first: int, last: int, elements: list[int]
-) -> None:
+def test_ranges_wrap_around_at_64_bits(first: int, last: int, elements: list[int]) -> None:
     """As the reference's do; their size is cut to 64 bits likewise."""
     numbers = f"let start = {first}; let numbers = start..{last}; "
     assert list(run(f"{numbers}numbers")) == elements
@@ -93,7 +91,7 @@ def test_groups_keep_keys_of_different_types_apart() -> None:
         ('date("02 Jan 06 15:04 GMT+3")', "2006-01-02 15:04:00 +0300 GMT+3"),
     ],
 )
-def test_dates(source: str, text: str) -> None:
+def test_valid_dates_are_parsed(source: str, text: str) -> None:
     assert run(f"{source}.String()") == text
 
 
@@ -110,7 +108,7 @@ def test_dates(source: str, text: str) -> None:
         'timezone("../etc/passwd")',
     ],
 )
-def test_no_dates(source: str) -> None:
+def test_invalid_dates_are_runtime_errors(source: str) -> None:
     with pytest.raises(ExprRuntimeError):
         run(source)
 
@@ -126,12 +124,12 @@ def test_the_plain_language_has_its_own_duration() -> None:
 
 
 @pytest.mark.parametrize("pattern", [r"[(?<é>]x", r"\Q(?<é>\C\E", r"(?<a>é)", r"(?P<n>a)(?P<n>b)"])
-def test_patterns(pattern: str) -> None:
+def test_valid_patterns_compile(pattern: str) -> None:
     regex.compile(pattern)
 
 
 @pytest.mark.parametrize("pattern", ["(?P<é>a)", r"é\C", r"[\C]", r"[[:alpha:]é]\C", "a\udc80"])
-def test_no_patterns(pattern: str) -> None:
+def test_invalid_patterns_are_refused(pattern: str) -> None:
     with pytest.raises(regex.PatternError, match="error parsing regexp"):
         regex.compile(pattern)
 
@@ -149,7 +147,7 @@ def test_no_patterns(pattern: str) -> None:
         "sum(body_json.m)",
     ],
 )
-def test_the_elements_of_a_map_cannot_be_looked_at(source: str) -> None:
+def test_iterating_over_a_map_is_a_runtime_error(source: str) -> None:
     with pytest.raises(ExprRuntimeError):
         run(source)
 

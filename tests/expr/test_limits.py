@@ -1,4 +1,4 @@
-"""Nothing that is written or sent can cost more than it may."""
+"""The cost of every filter and every body is bounded."""
 
 from __future__ import annotations
 
@@ -128,12 +128,12 @@ def test_json_may_nest_as_deep_as_the_reference_allows() -> None:
         run('fromJSON(repeat("[", 10001) + repeat("]", 10001))')
 
 
-def test_keys_do_not_nest_without_end() -> None:
+def test_deeply_nested_map_keys_are_an_error() -> None:
     with pytest.raises(ExprRuntimeError, match="unhashable"):
         run("reduce(1..2000, (fromPairs([[#acc, 1]]) | toPairs())[0], 1)")
 
 
-def test_the_memory_budget_is_each_evaluation_s_own() -> None:
+def test_each_evaluation_has_its_own_memory_budget() -> None:
     budget = Budget()
     program = compile(f"len(1..{MEMORY_BUDGET - 1})", MESSAGE_ENV)
     for _ in range(3):
@@ -191,7 +191,7 @@ def test_filters_are_limited_in_nodes() -> None:
         "[1].append(2)",
     ],
 )
-def test_there_is_no_way_to_python(source: str) -> None:
+def test_expressions_cannot_reach_python_internals(source: str) -> None:
     with pytest.raises(ExprError):
         run(source)
 
@@ -199,7 +199,7 @@ def test_there_is_no_way_to_python(source: str) -> None:
 @pytest.mark.parametrize(
     ("function", "start", "digit"), [("int", "", "0"), ("float", "", "1"), ("float", "0x", "1")]
 )
-def test_what_is_almost_a_number_is_refused_without_backtracking(
+def test_an_almost_valid_number_is_refused_without_backtracking(
     function: str, start: str, digit: str
 ) -> None:
     """In quadratic time this takes hours, and holds the interpreter's lock."""

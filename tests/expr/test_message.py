@@ -44,7 +44,7 @@ def test_a_blank_filter_matches_everything(source: str) -> None:
         ("seconds(body_json.amount) == minutes(2.5 * 1 == 2.5 ? 2 : 3) + seconds(30)", True),
     ],
 )
-def test_matching(source: str, matched: bool) -> None:
+def test_filters_match_a_sample_order_as_expected(source: str, matched: bool) -> None:
     assert compile_filter(source).matches(ORDER, Budget()) is matched
 
 
@@ -66,7 +66,7 @@ def test_the_body_is_read_only_for_filters_that_mention_it(monkeypatch: Any) -> 
     assert compile_filter("$env.body_json.a == nil").matches(sample)
 
 
-def test_a_mention_that_the_optimiser_removes_is_none() -> None:
+def test_a_name_that_the_optimizer_removes_is_not_read() -> None:
     assert "body_json" not in names(compile_filter("false && body_json.a.b"))
     assert "body_json" in names(compile_filter("body_json.a != nil"))
 
@@ -80,7 +80,7 @@ def names(filter: Filter) -> frozenset[str]:
     "body",
     [b"", b"[1]", b"{", b'{"a": 1} x', b'{"a": 1e400}', b'{"a": NaN}'],
 )
-def test_anything_but_an_object_is_an_empty_one(body: bytes) -> None:
+def test_a_body_that_is_no_json_object_reads_as_an_empty_one(body: bytes) -> None:
     sample = FilterInput(body=body)
     assert compile_filter("len(body_json) == 0").matches(sample)
 
@@ -93,7 +93,7 @@ def test_broken_text_stays_bytes() -> None:
     )
 
 
-def test_a_failure_is_an_error_of_ours() -> None:
+def test_evaluation_failures_raise_expr_runtime_error() -> None:
     with pytest.raises(ExprRuntimeError, match="index out of range: 5"):
         compile_filter("subject_parts[5] == 'x'").matches(ORDER)
     with pytest.raises(ExprRuntimeError, match=r"bool\(float64\)"):
@@ -122,7 +122,7 @@ def test_a_body_that_nests_too_deep_to_be_read_fast_costs_work() -> None:
     ],
     ids=["float", "date", "timezone"],
 )
-def test_text_that_python_chokes_on_is_an_error_of_the_language(source: str, text: str) -> None:
+def test_text_that_python_cannot_convert_raises_an_expression_error(source: str, text: str) -> None:
     with pytest.raises(ExprRuntimeError):
         compile_filter(source).matches(FilterInput(subject=text))
 

@@ -46,19 +46,19 @@ def golden() -> dict[str, list[dict[str, object]]]:
     return groups
 
 
-def test_no_group_is_forgotten(golden: dict[str, list[dict[str, object]]]) -> None:
+def test_every_group_of_vectors_is_tested(golden: dict[str, list[dict[str, object]]]) -> None:
     assert sorted(golden) == sorted(GROUPS)
 
 
 @pytest.mark.parametrize("group", GROUPS)
-def test_golden(golden: dict[str, list[dict[str, object]]], group: str) -> None:
+def test_golden_vectors_pass(golden: dict[str, list[dict[str, object]]], group: str) -> None:
     assert list(vectors.failures(golden[group])) == []
 
 
-def test_time() -> None:
+def test_time_vectors_pass() -> None:
     assert list(vectors.failures(vectors.read("expr_time.jsonl"))) == []
 
 
-def test_messages() -> None:
+def test_message_vectors_pass() -> None:
     found = vectors.read("expr_message.jsonl")
     assert list(vectors.failures(found, vectors.check_message)) == []

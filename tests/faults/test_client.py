@@ -1,5 +1,4 @@
-"""The clients and a real broker process: killed under load, cut off, slow, with another idea of
-the time. Nothing is lost, nothing is reported that did not happen."""
+"""Clients report true outcomes when a real broker is killed, cut off, slow or has clock skew."""
 
 from __future__ import annotations
 
@@ -163,7 +162,7 @@ def test_settlements_while_the_broker_is_killed(broker: BrokerProcess, connect: 
 
 
 @pytest.mark.parametrize("cut", [0, 30, -5])
-def test_an_answer_cut_off_by_the_network(
+def test_only_a_send_has_an_unknown_outcome_when_the_response_is_cut_off(
     broker: BrokerProcess, connect: Connect, cut: int
 ) -> None:
     with proxy(broker.url) as between:
@@ -180,7 +179,9 @@ def test_an_answer_cut_off_by_the_network(
         assert mq.stats("q").total == 0
 
 
-def test_receive_and_delete_survives_a_lost_answer(broker: BrokerProcess, connect: Connect) -> None:
+def test_receive_and_delete_survives_a_lost_response(
+    broker: BrokerProcess, connect: Connect
+) -> None:
     with proxy(broker.url) as between:
         mq = connect(between.url)
         mq.send_batch("q", ["a", "b"])
@@ -189,7 +190,9 @@ def test_receive_and_delete_survives_a_lost_answer(broker: BrokerProcess, connec
         assert [message.text for message in messages] == ["a", "b"]
 
 
-def test_an_answer_delayed_past_the_lease(broker: BrokerProcess, connect: Connect) -> None:
+def test_a_message_received_after_its_lease_cannot_be_settled(
+    broker: BrokerProcess, connect: Connect
+) -> None:
     """The message that comes too late says so, and settles nothing."""
     with proxy(broker.url) as between, mqlite.connect(broker.url, token=TOKEN) as direct:
         mq = connect(between.url)

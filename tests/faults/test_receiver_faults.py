@@ -1,5 +1,4 @@
-"""Receivers and a real broker process: killed under load, cut off, slow, with another idea of the
-time. Nothing is lost, nothing is counted as settled that was not, nobody works on unaware."""
+"""Receivers lose no message when a real broker is killed, cut off, slow or has clock skew."""
 
 from __future__ import annotations
 
@@ -59,7 +58,7 @@ def test_a_broker_killed_under_load(
 
 
 @pytest.mark.parametrize("cut", [0, 20, 100_000], ids=["before", "in", "after"])
-def test_a_connection_cut_around_the_answer_to_a_completion(
+def test_a_completion_survives_a_connection_cut_during_its_response(
     broker: BrokerProcess, connect: Connect, cut: int
 ) -> None:
     with proxy(broker.url) as between:
@@ -79,7 +78,7 @@ def test_a_connection_cut_around_the_answer_to_a_completion(
         assert mq.stats("q").total == 0
 
 
-def test_an_answer_delayed_past_the_lease_is_not_worked_on(
+def test_a_message_received_after_its_lease_is_not_handled(
     broker: BrokerProcess, connect: Connect
 ) -> None:
     with proxy(broker.url) as between:
@@ -102,7 +101,7 @@ def test_an_answer_delayed_past_the_lease_is_not_worked_on(
         assert consumer.errors == [LockLost]
 
 
-def test_what_a_broken_off_poll_had_claimed_is_handed_back(
+def test_messages_claimed_by_an_aborted_poll_are_released(
     broker: BrokerProcess, connect: Connect
 ) -> None:
     with proxy(broker.url) as between:
@@ -142,7 +141,7 @@ def test_clocks_an_hour_apart(database: Path, connect: Connect, shift_ms: int) -
         assert consumer.reports == []
 
 
-def test_a_handler_is_told_while_the_broker_is_gone(
+def test_a_handler_learns_of_its_lost_lease_while_the_broker_is_down(
     broker: BrokerProcess, connect: Connect
 ) -> None:
     async def handle(message: Any) -> None:

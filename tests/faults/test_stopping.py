@@ -49,7 +49,7 @@ class Load:
             self.received += [base64.b64decode(each["body"]) for each in reply.json["messages"]]
 
 
-def test_what_receive_and_delete_took_was_answered(broker: BrokerProcess) -> None:
+def test_receive_and_delete_loses_no_message_when_the_broker_stops(broker: BrokerProcess) -> None:
     for _ in range(STOPS):
         load = Load(broker.url)
         clients = [start(load.receive) for _ in range(16)] + [start(load.send) for _ in range(4)]

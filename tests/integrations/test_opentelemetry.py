@@ -118,7 +118,7 @@ def test_batches_carry_the_context_and_the_callers_objects_do_not(mq: MQ, spans:
     assert spans["enqueue q"].attributes["messaging.mqlite.job.id"] == job.id
 
 
-def test_a_repeat_in_another_trace_is_a_duplicate(mq: MQ) -> None:
+def test_a_resend_in_another_trace_is_a_duplicate(mq: MQ) -> None:
     mq.create_queue("q", dedup_window="1m")
     assert mq.send("q", BODY, message_id="m") == mq.send("q", BODY, message_id="m")
     mq.subscribe("t", "s")
@@ -131,7 +131,7 @@ def test_a_repeat_in_another_trace_is_a_duplicate(mq: MQ) -> None:
     assert sender_of(*mq.peek("s"))
 
 
-def test_also_with_a_propagator_that_the_queue_does_not_know(memory: MQ) -> None:
+def test_deduplication_works_with_an_unknown_propagator(memory: MQ) -> None:
     class Other(TraceContextTextMapPropagator):
         _TRACEPARENT_HEADER_NAME = "x-trace"
 
@@ -220,7 +220,9 @@ def test_a_batch_is_a_trace_of_its_own_with_links(memory: Any, spans: Spans) -> 
         (mqlite.Snooze, "TypeError", "abandon"),
     ],
 )
-def test_outcomes(memory: Any, spans: Spans, answer: Any, error: Any, settlement: str) -> None:
+def test_spans_show_the_outcome_of_the_handler(
+    memory: Any, spans: Spans, answer: Any, error: Any, settlement: str
+) -> None:
     memory.enqueue("q", BODY)
     testing.drain(memory, "q", lambda message: answer)
     assert spans.names == ["enqueue q", "receive q", "process q", f"{settlement} q"]
@@ -229,7 +231,7 @@ def test_outcomes(memory: Any, spans: Spans, answer: Any, error: Any, settlement
     assert trace.get_current_span() is trace.INVALID_SPAN
 
 
-def test_requests_that_fail(memory: MQ, spans: Spans) -> None:
+def test_failed_requests_set_the_error_type_of_their_span(memory: MQ, spans: Spans) -> None:
     for request in (memory.send, memory.receive):
         with pytest.raises(mqlite.NotFound):
             request("none")
@@ -238,7 +240,9 @@ def test_requests_that_fail(memory: MQ, spans: Spans) -> None:
     assert errors == [f"mqlite.errors.{name}" for name in ("NotFound", "NotFound", "LockLost")]
 
 
-def test_a_context_of_the_senders_own_stays_also_a_broken_one(memory: Any, spans: Spans) -> None:
+def test_a_trace_context_set_by_the_sender_is_kept_even_if_invalid(
+    memory: Any, spans: Spans
+) -> None:
     memory.send("q", BODY, properties={"traceparent": "broken"})
     assert memory.peek("q")[0].properties == {"traceparent": "broken"}
     assert testing.drain(memory, "q", lambda message: None).completed == 1
@@ -259,7 +263,7 @@ def test_a_tracer_that_fails_stops_no_work(memory: Any, caplog: Any) -> None:
     caplog.clear()
 
 
-def test_twice_is_once_and_can_be_undone(memory: MQ, spans: Spans) -> None:
+def test_instrument_is_idempotent_and_can_be_undone(memory: MQ, spans: Spans) -> None:
     instrument(spans.provider)
     memory.send("q")
     uninstrument()
@@ -268,7 +272,7 @@ def test_twice_is_once_and_can_be_undone(memory: MQ, spans: Spans) -> None:
     assert memory.peek("q")[1].properties == {}
 
 
-def test_nothing_is_imported_unasked() -> None:
+def test_integrations_are_not_imported_by_default() -> None:
     program = """
 import sys
 from mqlite import testing

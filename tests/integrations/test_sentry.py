@@ -119,7 +119,7 @@ def test_an_older_sdk_is_refused_with_the_version_to_install(
         importlib.import_module("mqlite.integrations.sentry")
 
 
-def test_a_repeat_in_another_trace_is_a_duplicate(mq: MQ) -> None:
+def test_a_resend_in_another_trace_is_a_duplicate(mq: MQ) -> None:
     mq.subscribe("t", "s")
     for duplicate in (False, True):
         sentry_sdk.new_trace()
@@ -127,7 +127,7 @@ def test_a_repeat_in_another_trace_is_a_duplicate(mq: MQ) -> None:
     assert mq.peek("s")[0].properties.keys() == {"sentry-trace", "baggage"}
 
 
-def test_a_decision_is_no_event_but_its_cause_is(memory: Any, sentry: Sentry) -> None:
+def test_a_raised_reject_is_no_event_but_its_cause_is(memory: Any, sentry: Sentry) -> None:
     def handler(caused: bool) -> None:
         raise mqlite.Reject() from (OSError() if caused else None)
 
@@ -175,7 +175,7 @@ def test_a_canceled_job_is_no_event(sentry: Sentry) -> None:
     assert (sentry.events, sentry.span("process q")["status"]) == ([], "ok")
 
 
-def test_local_variables_on_request_and_never_ours(memory: Any, sentry: Sentry) -> None:
+def test_local_variables_are_opt_in_and_exclude_mqlite_frames(memory: Any, sentry: Sentry) -> None:
     sentry.init(MqliteIntegration(local_variables=True))
     memory.send("q", json="shown")
     testing.drain(memory, "q", fail, type=str)
@@ -187,7 +187,7 @@ def test_local_variables_on_request_and_never_ours(memory: Any, sentry: Sentry) 
     assert sentry.errors == ["KeyError", "NotFound"]
 
 
-def test_a_client_without_the_integration_hears_nothing(memory: Any, sentry: Sentry) -> None:
+def test_a_client_without_the_integration_gets_no_events(memory: Any, sentry: Sentry) -> None:
     sentry.init()
     memory.send("q")
     assert memory.peek("q")[0].properties == {}

@@ -61,17 +61,17 @@ def interrupt_everywhere(
 
 
 @pytest.mark.parametrize("name", [*OPERATIONS, *WITHIN])
-def test_it_leaves_the_queue_usable(scene: Scene, name: str) -> None:
+def test_an_interrupted_operation_leaves_the_queue_usable(scene: Scene, name: str) -> None:
     interrupt_everywhere(scene, (OPERATIONS | WITHIN)[name])
 
 
 @pytest.mark.parametrize("name", RARE)
-def test_so_does_what_takes_long(scene: Scene, name: str) -> None:
+def test_an_interrupted_slow_operation_leaves_the_queue_usable(scene: Scene, name: str) -> None:
     interrupt_everywhere(scene, RARE[name], every=7)
 
 
 @pytest.mark.parametrize("name", [*OPERATIONS, *WITHIN])
-def test_so_it_does_interrupted_twice(scene: Scene, name: str) -> None:
+def test_an_operation_interrupted_twice_leaves_the_queue_usable(scene: Scene, name: str) -> None:
     interrupt_everywhere(scene, (OPERATIONS | WITHIN)[name], twice=True, every=2)
 
 
@@ -81,7 +81,7 @@ def test_a_client_leaves_its_broker_usable(scene: Scene, name: str) -> None:
         interrupt_everywhere(scene, OPERATIONS[name], every=3)
 
 
-def test_a_message_that_is_there_wakes_who_waits(path: Path) -> None:
+def test_a_committed_send_wakes_a_receiver_even_if_it_is_interrupted(path: Path) -> None:
     """Also where its sender was interrupted after the commit."""
     point = 0
     interrupted = True
@@ -102,7 +102,7 @@ def test_a_message_that_is_there_wakes_who_waits(path: Path) -> None:
 
 
 @pytest.mark.parametrize("again", range(2, 12, 2))
-def test_a_claim_that_waited_for_its_turn_is_undone_interrupted_twice(
+def test_a_claim_that_waited_for_the_writer_is_undone_when_interrupted_twice(
     scene: Scene, again: int
 ) -> None:
     def hold_the_turn(held: threading.Event, interrupts: Interrupts) -> None:
@@ -157,7 +157,7 @@ def test_the_end_of_its_block_closes_it(path: Path) -> None:
     assert point > 50
 
 
-def test_a_stack_enters_and_ends_what_a_with_statement_does(path: Path) -> None:
+def test_queues_and_transactions_work_with_exit_stack(path: Path) -> None:
     for _ in range(2):
         with ExitStack() as stack:
             mq = stack.enter_context(mqlite.open(path))
@@ -171,7 +171,7 @@ def test_a_stack_enters_and_ends_what_a_with_statement_does(path: Path) -> None:
                 tx.execute("DROP TABLE orders")
 
 
-def test_a_transaction_beside_the_owner_frees_the_file(path: Path) -> None:
+def test_an_interrupted_transaction_of_a_second_handle_frees_the_write_lock(path: Path) -> None:
     """Also while the traceback is kept, as a notebook keeps it."""
 
     def transact() -> None:

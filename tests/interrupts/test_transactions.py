@@ -34,7 +34,7 @@ def database(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("again", [0, 1])
-def test_it_ends_whole_wherever_it_is_interrupted(
+def test_an_interrupted_transaction_is_atomic(
     database: str, again: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def send_two() -> None:

@@ -1,4 +1,4 @@
-"""On a SQLite with the WAL-reset bug: who is warned about, and who is not."""
+"""On a SQLite with the WAL-reset bug, unprepared connections cause a warning."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_an_unprepared_connection_is_warned_about_once(
 
 
 @pytest.mark.parametrize("way", ["join", "outbox"])
-def test_an_unprepared_connection_that_sends_is_too(
+def test_a_send_on_an_unprepared_connection_warns(
     mq: mqlite.Embedded, raw: sqlite3.Connection, caplog: pytest.LogCaptureFixture, way: str
 ) -> None:
     with raw:
@@ -63,7 +63,7 @@ def test_an_unprepared_connection_that_sends_is_too(
     assert warned(mq, caplog)
 
 
-def test_prepared_ones_are_not(
+def test_prepared_connections_do_not_warn(
     mq: mqlite.Embedded, path: Path, resources: ExitStack, caplog: pytest.LogCaptureFixture
 ) -> None:
     for connect in (
@@ -82,7 +82,7 @@ def test_prepared_ones_are_not(
         assert not warned(mq, caplog)
 
 
-def test_a_process_known_to_prepare_is_trusted_with_what_tells_nothing(
+def test_a_send_with_autocheckpoint_off_stops_warnings_until_it_is_on_again(
     mq: mqlite.Embedded, raw: sqlite3.Connection, caplog: pytest.LogCaptureFixture
 ) -> None:
     # As another process would; this one knows of no prepared connection.
@@ -118,7 +118,7 @@ def test_a_rollback_is_no_commit(
     assert not warned(mq, caplog)
 
 
-def test_a_sqlite_without_the_bug_says_nothing(
+def test_a_sqlite_without_the_bug_does_not_warn(
     mq: mqlite.Embedded,
     raw: sqlite3.Connection,
     caplog: pytest.LogCaptureFixture,
@@ -130,7 +130,7 @@ def test_a_sqlite_without_the_bug_says_nothing(
     assert not warned(mq, caplog)
 
 
-def test_what_was_known_of_a_connection_goes_with_it(path: Path, mq: mqlite.Embedded) -> None:
+def test_a_closed_connection_is_forgotten(path: Path, mq: mqlite.Embedded) -> None:
     gc.collect()
     before = len(caller_connections._states)
     for _ in range(3):

@@ -55,7 +55,7 @@ def test_rollback_leaves_nothing(
     assert enqueued(mq, counted) == 1
 
 
-def test_what_comes_after_a_transaction_is_not_in_it(mq: mqlite.Embedded, caller: Caller) -> None:
+def test_consecutive_transactions_are_independent(mq: mqlite.Embedded, caller: Caller) -> None:
     with caller.transaction():
         caller.join(mq).send("q", b"first")
     with suppress(Undo), caller.transaction():
@@ -164,7 +164,9 @@ def test_settlements_become_true_with_the_commit(mq: mqlite.Embedded, caller: Ca
     assert states() == {"active": 2, "scheduled": 1, "deferred": 1, "dead_lettered": 1}
 
 
-def test_a_settlement_wakes_who_waits_for_its_line(mq: mqlite.Embedded, caller: Caller) -> None:
+def test_a_settlement_wakes_a_receiver_of_the_next_fifo_message(
+    mq: mqlite.Embedded, caller: Caller
+) -> None:
     mq.create_queue("line", ordering_mode="strict_fifo", lock_duration="10m")
     mq.send_batch("line", [b"first", b"second"])
     [first] = mq.receive("line")

@@ -1,4 +1,4 @@
-"""What `mqlite.outbox` asks of the file, and what it leaves for the owner."""
+"""`mqlite.outbox`: what it requires of the file, and sending while the queue is closed."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_another_schema_is_named_with_what_to_do(
             mqlite.outbox(connection)
 
 
-def test_it_needs_no_owner(closed: Path) -> None:
+def test_an_outbox_works_while_the_queue_is_closed(closed: Path) -> None:
     with closing(sqlite3.connect(closed)) as connection:
         with connection:
             mqlite.outbox(connection).send("q", b"early", at="+1h")
@@ -64,7 +64,7 @@ def test_it_needs_no_owner(closed: Path) -> None:
         assert mq.stats("q").scheduled == 1
 
 
-def test_the_next_owner_tells_what_happened_meanwhile(closed: Path) -> None:
+def test_the_next_open_processes_the_effects_of_outbox_sends(closed: Path) -> None:
     with closing(sqlite3.connect(closed)) as connection, connection:
         mqlite.outbox(connection).send_batch("q", [b"a", b"b"])
     with mqlite.open(closed) as mq:

@@ -147,7 +147,7 @@ def test_an_owner_at_rest_notices_a_commit_of_another_process(
     assert [message.body for message in mq.receive("orders", wait="20s")] == [b"2"]
 
 
-def test_what_was_sent_while_nobody_owned_the_queue_is_there_and_told(
+def test_sends_to_a_closed_queue_are_stored_and_processed_on_open(
     database: Path, processes: ExitStack
 ) -> None:
     sender = Process("sender.py", "sqlite3", database, 1, 9)

@@ -33,7 +33,7 @@ def topic(mq: mqlite.Embedded) -> str:
     return "t"
 
 
-def test_what_is_published_comes_with_the_commit(
+def test_a_publish_takes_effect_with_the_commit(
     mq: mqlite.Embedded, caller: Caller, topic: str
 ) -> None:
     with suppress(Undo), joined(mq, caller) as tx:

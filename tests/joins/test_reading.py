@@ -1,4 +1,4 @@
-"""On prepared connections a transaction that has only read holds up nobody, and can still write."""
+"""On a prepared connection, a transaction that has only read blocks no writer and can write."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def is_locked(other: sqlite3.Connection) -> bool:
 
 
 @pytest.mark.parametrize("mode", PREPARED.values(), indirect=True, ids=list(PREPARED))
-def test_who_reads_holds_up_nobody_and_can_still_write(
+def test_a_reading_transaction_blocks_no_writer_and_can_still_write(
     mq: mqlite.Embedded, caller: Caller, other: sqlite3.Connection
 ) -> None:
     ways: dict[str, Callable[[], object]] = {
@@ -73,7 +73,7 @@ def test_who_reads_holds_up_nobody_and_can_still_write(
 
 
 @pytest.mark.slow
-def test_processes_write_beside_those_who_read_for_long(
+def test_processes_write_during_long_reading_transactions(
     mq: mqlite.Embedded, path: Path, resources: ExitStack
 ) -> None:
     mq.create_queue("orders")
@@ -112,7 +112,7 @@ def test_sqlalchemy_can_lock_before_it_reads(engine: Any, other: sqlite3.Connect
 
 
 @pytest.mark.skipif(bool(NO_AUTOCOMMIT), reason=NO_AUTOCOMMIT)
-def test_so_it_is_where_the_driver_begins_by_itself(
+def test_a_reading_transaction_can_write_when_the_driver_begins_it(
     path: Path, mq: mqlite.Embedded, resources: ExitStack
 ) -> None:
     engine = alchemy_engine(path, resources, configured=True, autocommit=False)
@@ -132,7 +132,7 @@ def test_so_it_is_where_the_driver_begins_by_itself(
         "REPLACE INTO orders VALUES (1)",
     ],
 )
-def test_all_that_writes_is_in_the_transaction(
+def test_every_writing_statement_is_in_the_transaction(
     engine: Any, other: sqlite3.Connection, sql: str
 ) -> None:
     before = "\n".join(other.iterdump())
@@ -144,13 +144,15 @@ def test_all_that_writes_is_in_the_transaction(
 
 
 @pytest.mark.parametrize("sql", ["WITH one AS (SELECT 1) SELECT * FROM one", "PRAGMA user_version"])
-def test_what_reads_takes_no_lock(engine: Any, other: sqlite3.Connection, sql: str) -> None:
+def test_a_reading_statement_takes_no_lock(
+    engine: Any, other: sqlite3.Connection, sql: str
+) -> None:
     with engine.begin() as connection:
         connection.exec_driver_sql(sql)
         write_on(other)
 
 
-def test_rows_that_are_still_being_read_hinder_nobody(
+def test_an_open_cursor_blocks_no_writer(
     engine: Any, mq: mqlite.Embedded, other: sqlite3.Connection
 ) -> None:
     other.execute("INSERT INTO orders VALUES (1), (2), (3)")
@@ -191,7 +193,7 @@ def test_django_keeps_its_own_ways(
     assert connection.disable_constraint_checking()
 
 
-def test_django_locks_at_once_where_its_settings_say_so(
+def test_django_locks_at_begin_in_immediate_transaction_mode(
     path: Path, mq: mqlite.Embedded, resources: ExitStack, other: sqlite3.Connection
 ) -> None:
     caller = django_caller(path, resources, configured=True, transaction_mode="IMMEDIATE")

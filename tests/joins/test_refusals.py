@@ -1,4 +1,4 @@
-"""What cannot be joined is refused by name, at once."""
+"""Connections that cannot be joined are refused immediately, with the reason."""
 
 from __future__ import annotations
 
@@ -63,7 +63,9 @@ def test_another_library_below_sqlalchemy_is_named(
     ],
     ids=lambda what: type(what).__name__,
 )
-def test_what_is_no_connection_is_named(join: Callable[[Any], Any], what: Any) -> None:
+def test_an_object_that_is_no_connection_is_refused_by_type(
+    join: Callable[[Any], Any], what: Any
+) -> None:
     with pytest.raises(mqlite.InvalidArgument, match=type(what).__name__):
         join(what)
 

@@ -1,4 +1,4 @@
-"""A call that waits for a lock of its own thread's ends at its deadline, and is told the cure."""
+"""A call that waits for its own thread's lock times out with an error that names the fix."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ CALLS: dict[str, Callable[[mqlite.Embedded], Any]] = {
 }
 
 
-def test_every_call_is_told_the_cure(mq: mqlite.Embedded, path: Path) -> None:
+def test_the_timeout_of_every_call_explains_the_fix(mq: mqlite.Embedded, path: Path) -> None:
     mq.send("q", b"waits")  # an empty receive needs no lock
     with closing(sqlite3.connect(path, isolation_level=None)) as raw:
         raw.execute("BEGIN IMMEDIATE")
@@ -52,7 +52,7 @@ def test_every_call_is_told_the_cure(mq: mqlite.Embedded, path: Path) -> None:
     assert [queue.name for queue in mq.list_queues()] == ["q"]
 
 
-def test_so_is_every_task_of_a_loop_whose_thread_writes(path: Path) -> None:
+def test_the_timeout_of_every_async_call_explains_the_fix(path: Path) -> None:
     async def in_async_transaction(mq: mqlite.AsyncEmbedded) -> None:
         async with mq.transaction() as tx:
             await tx.send("q", b"never")
@@ -80,7 +80,7 @@ def test_so_is_every_task_of_a_loop_whose_thread_writes(path: Path) -> None:
 
 
 @pytest.mark.parametrize("mode", MODES, indirect=True, ids=lambda mode: mode.name)
-def test_after_a_join_too(mq: mqlite.Embedded, caller: Caller) -> None:
+def test_the_timeout_explains_the_fix_after_a_join_too(mq: mqlite.Embedded, caller: Caller) -> None:
     with caller.transaction():
         caller.join(mq).send("q", b"joined")
         with pytest.raises(mqlite.Unavailable, match=CURE):

@@ -59,7 +59,7 @@ def waits(connection: psycopg.Connection[Any] | psycopg.AsyncConnection[Any]) ->
 
 
 @pytest.mark.parametrize("mode", servers.RARE, ids=lambda mode: mode.name)
-def test_every_other_way_joins_too(
+def test_the_other_connection_types_can_join(
     mq: mqlite.Embedded, path: str, resources: ExitStack, mode: Mode
 ) -> None:
     caller = mode.connect(path, resources)
@@ -95,7 +95,7 @@ def test_filters_apply_in_the_callers_transaction(
     assert [message.body for message in mq.peek("gold")] == [b"1", b"1"]
 
 
-def test_another_process_wakes_who_waits(
+def test_a_send_from_another_process_wakes_a_receiver(
     mq: mqlite.Embedded, path: str, resources: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wakeups, "_POLL_S", 3600.0)  # nothing but a notification tells of it
@@ -145,7 +145,9 @@ def test_a_higher_isolation_level_is_refused_by_name(
     assert bodies(mq) == []
 
 
-def test_what_cannot_be_joined_says_why(mq: mqlite.Embedded, connect: Connect) -> None:
+def test_an_unusable_transaction_is_refused_with_the_reason(
+    mq: mqlite.Embedded, connect: Connect
+) -> None:
     connection = connect(autocommit=True)
     joined = mq.join(connection)
     with pytest.raises(mqlite.InvalidArgument, match=r"connection\.transaction"):
@@ -171,7 +173,7 @@ def test_what_cannot_be_joined_says_why(mq: mqlite.Embedded, connect: Connect) -
     assert bodies(mq) == [b"at last"]
 
 
-def test_an_outbox_finds_its_tables_or_says_where_it_looked(
+def test_an_outbox_reports_a_missing_or_outdated_schema(
     mq: mqlite.Embedded, connect: Connect
 ) -> None:
     connection = connect()
@@ -223,9 +225,7 @@ def test_transactions_that_send_to_a_group_take_turns(
     assert head.body == b"1"
 
 
-def test_transactions_that_wait_for_each_other_are_told(
-    groups: mqlite.Embedded, connect: Connect
-) -> None:
+def test_a_deadlock_raises_transaction_conflict(groups: mqlite.Embedded, connect: Connect) -> None:
     first, second = connect(), connect()
     for connection in (first, second):
         connection.execute("SET LOCAL deadlock_timeout = '20ms'")

@@ -1,4 +1,4 @@
-"""What the caller set on its connection neither disturbs us nor is disturbed by us."""
+"""The caller's connection settings do not affect the queue, which leaves them unchanged."""
 
 from __future__ import annotations
 

@@ -68,7 +68,9 @@ def test_an_outermost_savepoint_rolls_back_alone(
     assert orders(engine) == 1
 
 
-def test_a_join_before_the_savepoint_is_one_too(mq: mqlite.Embedded, caller: Alchemy) -> None:
+def test_a_join_made_before_a_savepoint_rolls_back_with_the_transaction(
+    mq: mqlite.Embedded, caller: Alchemy
+) -> None:
     with suppress(Undo), caller.transaction():
         joined = mq.join(caller.handle)
         with caller.nested():

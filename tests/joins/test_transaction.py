@@ -68,7 +68,9 @@ def test_sql_sends_and_settlements_commit_together(
     assert (counted["enqueued"], counted["completed"]) == (1, 1)
 
 
-def test_a_savepoint_takes_its_part_along(mq: mqlite.Embedded, counted: Counter[str]) -> None:
+def test_rollback_to_a_savepoint_undoes_only_its_sends(
+    mq: mqlite.Embedded, counted: Counter[str]
+) -> None:
     receivers = [waiting_receiver(mq) for _ in range(2)]
     with mq.transaction() as tx:
         tx.send("q", b"before")
@@ -117,7 +119,7 @@ def test_a_statement_that_fails_behind_a_savepoint_undoes_itself(mq: mqlite.Embe
     assert bodies(mq) == [b"before", b"after"]
 
 
-def test_nothing_is_told_of_a_transaction_with_savepoints_that_is_rolled_back(
+def test_a_rolled_back_transaction_with_savepoints_counts_no_events(
     mq: mqlite.Embedded, counted: Counter[str]
 ) -> None:
     with suppress(Undo), mq.transaction() as tx:
@@ -147,7 +149,7 @@ MEANWHILE: dict[str, Callable[[mqlite.Embedded], Any]] = {
 
 
 @pytest.mark.parametrize("call", MEANWHILE.values(), ids=MEANWHILE)
-def test_what_is_not_on_it_is_refused_at_once(
+def test_calls_on_the_queue_are_refused_inside_a_transaction(
     mq: mqlite.Embedded, call: Callable[[mqlite.Embedded], Any]
 ) -> None:
     with mq.transaction() as tx:
@@ -183,7 +185,7 @@ def end_by_sql(mq: mqlite.Embedded, end: str) -> None:
         tx.send("q", b"never")
 
 
-def test_ending_it_by_sql_is_found_out(mq: mqlite.Embedded) -> None:
+def test_commit_or_rollback_by_sql_is_detected(mq: mqlite.Embedded) -> None:
     for end in ("/* hidden */ COMMIT", "-- hidden\nROLLBACK"):
         with pytest.raises(mqlite.TransactionClosed):
             end_by_sql(mq, end)
@@ -192,7 +194,7 @@ def test_ending_it_by_sql_is_found_out(mq: mqlite.Embedded) -> None:
 
 
 @pytest.mark.parametrize("path", ["file"], indirect=True)  # nobody waits for one on a server
-def test_a_long_one_is_shown_to_others(
+def test_a_long_transaction_is_logged_and_shown_in_the_status(
     mq: mqlite.Embedded, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(explicit, "LONG_S", 0.0)
@@ -212,7 +214,7 @@ async def opened(path: Path | str) -> AsyncIterator[mqlite.AsyncEmbedded]:
         yield mq
 
 
-def test_an_async_one_commits_or_not(path: Path | str, row: str) -> None:
+def test_an_async_transaction_commits_or_rolls_back(path: Path | str, row: str) -> None:
     async def scenario() -> None:
         async with opened(path) as mq:
             told: Counter[str] = Counter()
@@ -241,7 +243,7 @@ def test_an_async_one_commits_or_not(path: Path | str, row: str) -> None:
     asyncio.run(scenario())
 
 
-def test_every_settlement_commits_with_an_async_one(path: Path | str) -> None:
+def test_every_settlement_commits_with_an_async_transaction(path: Path | str) -> None:
     async def scenario() -> None:
         async with opened(path) as mq:
             await mq.send_batch("q", [b"done", b"bad", b"later", b"unused", b"snooze"])
@@ -278,7 +280,7 @@ MEANWHILE_ASYNC: dict[str, Callable[[mqlite.AsyncEmbedded], Awaitable[Any]]] = {
 
 
 @pytest.mark.parametrize("call", MEANWHILE_ASYNC.values(), ids=MEANWHILE_ASYNC)
-def test_what_is_not_on_an_async_one_is_refused_at_once(
+def test_calls_on_the_queue_are_refused_inside_an_async_transaction(
     path: Path | str, call: Callable[[mqlite.AsyncEmbedded], Awaitable[Any]]
 ) -> None:
     async def scenario() -> None:

@@ -32,7 +32,9 @@ def test_the_examples_hold_every_argument() -> None:
 
 
 @pytest.mark.parametrize(("tool", "argument"), REQUIRED)
-def test_missing(stub: StubBroker, stub_agent: Agent, tool: str, argument: str) -> None:
+def test_a_missing_argument_is_refused(
+    stub: StubBroker, stub_agent: Agent, tool: str, argument: str
+) -> None:
     arguments = {name: value for name, value in EXAMPLES[tool].items() if name != argument}
     answer = stub_agent.call(tool, **arguments)
     assert answer.code == "invalid_argument"
@@ -41,7 +43,9 @@ def test_missing(stub: StubBroker, stub_agent: Agent, tool: str, argument: str) 
 
 
 @pytest.mark.parametrize(("tool", "argument"), EVERY, ids=lambda part: getattr(part, "name", part))
-def test_mistyped(stub: StubBroker, stub_agent: Agent, tool: str, argument: Argument) -> None:
+def test_an_argument_of_the_wrong_type_is_refused(
+    stub: StubBroker, stub_agent: Agent, tool: str, argument: Argument
+) -> None:
     for value in WRONG[argument.kind.type]:
         if value is None and not argument.required:
             continue
@@ -52,7 +56,9 @@ def test_mistyped(stub: StubBroker, stub_agent: Agent, tool: str, argument: Argu
 
 
 @pytest.mark.parametrize("tool", EXAMPLES)
-def test_unknown(stub: StubBroker, stub_agent: Agent, tool: str) -> None:
+def test_an_unknown_argument_is_refused_with_the_known_ones(
+    stub: StubBroker, stub_agent: Agent, tool: str
+) -> None:
     answer = stub_agent.call(tool, **EXAMPLES[tool], quuee="q")
     assert answer.code == "invalid_argument"
     assert "unknown argument 'quuee'" in answer.text
@@ -85,7 +91,7 @@ def test_mistyped_items(
     ],
 )
 @pytest.mark.parametrize("value", ["ACTIVE", "dead", "created_asc", "mqk_secret"])
-def test_a_word_of_no_vocabulary(
+def test_a_value_outside_the_choices_is_refused(
     stub: StubBroker, stub_agent: Agent, tool: str, argument: str, words: str, value: str
 ) -> None:
     answer = stub_agent.call(tool, **{**EXAMPLES[tool], argument: value})
@@ -93,7 +99,7 @@ def test_a_word_of_no_vocabulary(
     assert stub.requests == []
 
 
-def test_a_permission_that_there_is_not(stub: StubBroker, stub_agent: Agent) -> None:
+def test_an_unknown_permission_is_refused(stub: StubBroker, stub_agent: Agent) -> None:
     wanted = {**EXAMPLES["create_key"], "permissions": ["send", "monitor"]}
     answer = stub_agent.call("create_key", **wanted)
     said = "permissions[1] must be one of send, listen, manage"
@@ -101,7 +107,7 @@ def test_a_permission_that_there_is_not(stub: StubBroker, stub_agent: Agent) -> 
     assert stub.requests == []
 
 
-def test_a_refused_value_is_not_repeated(stub_agent: Agent) -> None:
+def test_a_refused_value_is_not_echoed(stub_agent: Agent) -> None:
     answer = stub_agent.call("complete", queue="q", seq_number="secret", lock_token=["secret"])
     assert answer.failed
     assert "secret" not in answer.text

@@ -111,13 +111,13 @@ def test_create_queue_does_not_take_another_s_name(mq: Embedded, agent: Agent) -
         assert agent.call("create_queue", name=name).code == "name_conflict"
 
 
-def test_list_queues_is_the_broker_s_own_answer(mq: Embedded, agent: Agent) -> None:
+def test_list_queues_returns_the_settings_from_the_broker(mq: Embedded, agent: Agent) -> None:
     mq.create_queue("q", lock_duration="7s")
     [entry] = agent.ok("list_queues")["queues"]
     assert (entry["name"], entry["lock_duration_ms"]) == ("q", 7000)
 
 
-def test_what_only_the_broker_checks(agent: Agent) -> None:
+def test_errors_that_only_the_broker_detects_are_passed_on(agent: Agent) -> None:
     assert agent.call("create_queue", name="").code == "invalid_argument"
     assert agent.call("receive", queue="nowhere").code == "not_found"
     assert agent.call("redrive", queue="nowhere", max=-1).code == "invalid_argument"
@@ -133,7 +133,7 @@ def test_without_the_right_token(url: str, token: str) -> None:
         assert "mqk_" not in answer.text
 
 
-def test_a_broker_that_is_absent() -> None:
+def test_an_unreachable_broker_is_reported_as_unavailable() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
     answer = Agent(url).call("send", queue="q", body="x")
@@ -143,7 +143,7 @@ def test_a_broker_that_is_absent() -> None:
     assert TOKEN not in answer.text
 
 
-def test_a_broker_that_is_restarted(mq: Embedded) -> None:
+def test_tools_work_again_after_the_broker_restarts(mq: Embedded) -> None:
     with serving(mq, tokens=[TOKEN]) as url:
         agent = Agent(url)
         agent.ok("create_queue", name="q")

@@ -1,4 +1,4 @@
-"""What a tool asks the broker, and what becomes of its answer."""
+"""The request that each tool sends to the broker, and how it returns the response."""
 
 from __future__ import annotations
 
@@ -79,7 +79,9 @@ REQUESTS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("tool", EXAMPLES)
-def test_the_request(stub: StubBroker, stub_agent: Agent, tool: str) -> None:
+def test_each_tool_sends_the_expected_request(
+    stub: StubBroker, stub_agent: Agent, tool: str
+) -> None:
     assert stub_agent.ok(tool, **EXAMPLES[tool]) is not None
     assert stub.last == (f"/mqlite.v1.{ROUTES[tool]}", f"Bearer {TOKEN}", REQUESTS[tool])
 
@@ -93,7 +95,7 @@ def test_the_request(stub: StubBroker, stub_agent: Agent, tool: str) -> None:
         if not argument.required and argument.name not in {"all", *NOT_SENT}
     ],
 )
-def test_what_is_left_out_is_not_sent(
+def test_omitted_arguments_are_not_sent(
     stub: StubBroker, stub_agent: Agent, tool: str, argument: str
 ) -> None:
     if (tool, argument) == ("purge", "max"):
@@ -122,13 +124,15 @@ def test_without_a_token_no_credential_is_sent(stub: StubBroker) -> None:
     assert stub.last.token is None
 
 
-def test_the_answer_is_the_broker_s_to_the_byte(stub: StubBroker, stub_agent: Agent) -> None:
+def test_the_response_of_the_broker_is_passed_on_byte_for_byte(
+    stub: StubBroker, stub_agent: Agent
+) -> None:
     raw = b'{"queue" :"q", "more": "\\u20ac", "n": 12345678901234567890}\n'
     stub.behaviour = lambda *_: (200, raw)
     assert stub_agent.call("stats", queue="q") == (False, raw.decode())
 
 
-def test_an_unknown_tool(stub: StubBroker, stub_agent: Agent) -> None:
+def test_an_unknown_tool_is_refused(stub: StubBroker, stub_agent: Agent) -> None:
     answer = stub_agent.call("delete_queue", name="q")
     assert answer.code == "invalid_argument"
     assert "'delete_queue'" in answer.text
@@ -149,7 +153,9 @@ def test_an_unknown_tool(stub: StubBroker, stub_agent: Agent) -> None:
         (503, "unavailable"),
     ],
 )
-def test_a_refusal(stub: StubBroker, stub_agent: Agent, status: int, code: str) -> None:
+def test_an_error_response_is_passed_on_with_its_code(
+    stub: StubBroker, stub_agent: Agent, status: int, code: str
+) -> None:
     raw = b'{"code":"%s","message":"so it is"}' % code.encode()
     stub.behaviour = lambda *_: (status, raw + b"\n")
     answer = stub_agent.call("complete", **LEASE)
@@ -177,7 +183,7 @@ def test_an_operation_that_the_broker_lacks(stub: StubBroker, stub_agent: Agent,
         (404, b'{"code":"no code","message":""}'),
     ],
 )
-def test_an_endpoint_that_is_no_broker(
+def test_an_endpoint_that_is_no_broker_is_reported_with_its_response(
     stub: StubBroker, stub_agent: Agent, status: int, page: bytes
 ) -> None:
     stub.behaviour = lambda *_: (status, page)
@@ -189,7 +195,7 @@ def test_an_endpoint_that_is_no_broker(
 
 @pytest.mark.parametrize("tool", ["stats", "create_queue"])
 @pytest.mark.parametrize("status", [200, 400])
-def test_an_answer_too_deep_to_read(
+def test_a_response_nested_too_deeply_is_a_short_internal_error(
     stub: StubBroker, stub_agent: Agent, status: int, tool: str
 ) -> None:
     depth = 2_000_000  # since Python 3.14 only the size of the stack limits it
@@ -199,7 +205,7 @@ def test_an_answer_too_deep_to_read(
     assert len(answer.text) < 5000
 
 
-def test_a_list_that_is_none_is_cut_too(stub: StubBroker, stub_agent: Agent) -> None:
+def test_a_large_malformed_queue_list_is_truncated(stub: StubBroker, stub_agent: Agent) -> None:
     stub.behaviour = lambda *_: (200, {"x": "y" * 100_000})
     assert len(stub_agent.call("create_queue", name="q").text) < 5000
 
@@ -234,14 +240,14 @@ def test_a_gateway_that_fails_a_write(stub: StubBroker, stub_agent: Agent, tool:
     [b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n{}" % 10**20, b"x" * 60_000 + b"\r\n"],
     ids=["a length that no memory has", "a long line"],
 )
-def test_what_is_not_http_is_an_answer_lost_and_cut(answer: bytes) -> None:
+def test_a_response_that_is_not_http_is_a_short_unknown_outcome_error(answer: bytes) -> None:
     with peers.scripted(lambda peer: peer.serve(answer).close()) as peer:
         failed = Agent(peer.url).call("send", queue="q", body="")
     assert failed.code == "outcome_unknown"
     assert len(failed.text) < 5000
 
 
-def test_a_failed_creation_tells_the_key_s_id(stub: StubBroker, stub_agent: Agent) -> None:
+def test_a_failed_creation_reports_the_key_id(stub: StubBroker, stub_agent: Agent) -> None:
     stub.behaviour = lambda *_: (502, b"bad gateway")
     answer = stub_agent.call("create_key", **EXAMPLES["create_key"])
     assert answer.code == "outcome_unknown"
@@ -249,25 +255,25 @@ def test_a_failed_creation_tells_the_key_s_id(stub: StubBroker, stub_agent: Agen
     assert answer.text.count("error:") == 1
 
 
-def test_what_is_no_key_id_is_not_repeated(stub: StubBroker, stub_agent: Agent) -> None:
+def test_an_invalid_key_id_is_not_echoed(stub: StubBroker, stub_agent: Agent) -> None:
     stub.behaviour = lambda *_: (400, {"code": "invalid_argument", "message": "id is bad"})
     answer = stub_agent.call("create_key", **{**EXAMPLES["create_key"], "id": "mqk_secret"})
     assert answer.code == "invalid_argument"
     assert "mqk_secret" not in answer.text
 
 
-def test_create_queue_asks_what_is_there_first(stub: StubBroker, stub_agent: Agent) -> None:
+def test_create_queue_lists_the_queues_first(stub: StubBroker, stub_agent: Agent) -> None:
     stub_agent.ok("create_queue", name="q")
     assert stub.methods == ["ListQueues", "CreateQueue"]
 
 
-def test_create_queue_of_a_queue_that_is_there(stub: StubBroker, stub_agent: Agent) -> None:
+def test_create_queue_leaves_an_existing_queue_alone(stub: StubBroker, stub_agent: Agent) -> None:
     stub.behaviour = lambda *_: (200, {"queues": [{"name": "q", "kind": "queue"}]})
     assert stub_agent.ok("create_queue", name="q") == {}
     assert stub.methods == ["ListQueues"]
 
 
-def test_a_list_of_queues_that_is_none(stub: StubBroker, stub_agent: Agent) -> None:
+def test_a_malformed_queue_list_is_an_internal_error(stub: StubBroker, stub_agent: Agent) -> None:
     stub.behaviour = lambda *_: (200, {"queues": 7})
     assert stub_agent.call("create_queue", name="q").code == "internal"
     assert len(stub.requests) == 1
@@ -279,14 +285,14 @@ def test_no_queues_may_be_null(stub: StubBroker, stub_agent: Agent) -> None:
     assert stub.methods == ["ListQueues", "CreateQueue"]
 
 
-def test_a_broker_that_does_not_answer() -> None:
+def test_a_timeout_is_unavailable_for_reads_and_unknown_for_writes() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         agent = Agent(f"http://127.0.0.1:{listener.getsockname()[1]}", timeout="50ms")
         assert agent.call("stats", queue="q").code == "unavailable"
         assert agent.call("complete", **LEASE).code == "outcome_unknown"
 
 
-def test_the_default_patience_covers_the_longest_poll(stub: StubBroker) -> None:
+def test_the_default_timeout_covers_the_longest_poll(stub: StubBroker) -> None:
     longest_poll_ms = 20_000
     assert Agent(stub.url).broker.target.timeouts.response_ms == 30_000 > longest_poll_ms
 

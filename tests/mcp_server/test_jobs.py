@@ -1,4 +1,4 @@
-"""Jobs, as an agent has them done and does them."""
+"""An agent enqueues, runs and inspects jobs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a host is told of the server before any call."""
+"""The list of tools, with their schemas and annotations."""
 
 from __future__ import annotations
 
@@ -109,7 +109,9 @@ def test_the_tools_are_those_of_mqlite(listed: dict[str, Tool]) -> None:
 
 
 @pytest.mark.parametrize("name", DOCUMENTED)
-def test_the_schema(listed: dict[str, Tool], name: str) -> None:
+def test_each_input_schema_matches_the_documented_arguments(
+    listed: dict[str, Tool], name: str
+) -> None:
     schema = listed[name].input_schema
     required, optional = DOCUMENTED[name]
     assert list(schema["properties"]) == required + optional
@@ -170,7 +172,9 @@ def test_arrays_and_closed_vocabularies(listed: dict[str, Tool]) -> None:
         ("open_world_hint", set()),
     ],
 )
-def test_hints(listed: dict[str, Tool], hint: str, names: set[str]) -> None:
+def test_tools_have_the_expected_annotation_hints(
+    listed: dict[str, Tool], hint: str, names: set[str]
+) -> None:
     assert {name for name, tool in listed.items() if getattr(tool.annotations, hint)} == names
 
 

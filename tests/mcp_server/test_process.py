@@ -85,7 +85,7 @@ def running(url: str) -> Iterator[Process]:
             popen.kill()
 
 
-def test_a_session(mq: Embedded, url: str, tmp_path: Path) -> None:
+def test_a_full_session_works_and_leaks_no_token(mq: Embedded, url: str, tmp_path: Path) -> None:
     settings = {"MQLITE_ENDPOINT": f" {url}/ ", "MQLITE_TOKEN": TOKEN}
     server = StdioServerParameters(command=COMMAND[0], args=COMMAND[1:], env=settings)
 
@@ -133,14 +133,14 @@ def test_an_oversized_request_is_skipped(url: str) -> None:
         assert "over the limit of 33554432 bytes" in process.end()[1]
 
 
-def test_the_end_of_input_ends_it(url: str) -> None:
+def test_the_process_exits_at_the_end_of_input(url: str) -> None:
     with running(url) as process:
         assert process.greet()["serverInfo"]["name"] == "mqlite-mcp"
         assert process.end() == ("", "")
         assert process.popen.returncode == 0
 
 
-def test_no_input_at_all(url: str) -> None:
+def test_the_process_exits_cleanly_on_empty_input(url: str) -> None:
     with running(url) as process:
         assert process.end(PATIENCE_S) == ("", "")
         assert process.popen.returncode == 0
@@ -176,14 +176,14 @@ def test_many_long_polls_do_not_silence_the_protocol(mq: Embedded, url: str) -> 
 
 @pytest.mark.skipif(os.name == "nt", reason="a signal of POSIX")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_signal_ends_it_at_once(url: str, number: signal.Signals) -> None:
+def test_a_signal_ends_the_process(url: str, number: signal.Signals) -> None:
     with running(url) as process:
         process.greet()
         process.popen.send_signal(number)
         assert process.popen.wait(PATIENCE_S) == -number
 
 
-def test_what_cannot_be_understood_is_refused_and_not_logged(url: str) -> None:
+def test_invalid_requests_are_refused_and_not_logged(url: str) -> None:
     with running(url) as process:
         process.greet()
         process.write("no JSON, and a secret\n\n[1]\n")
@@ -211,7 +211,7 @@ def test_what_cannot_be_understood_is_refused_and_not_logged(url: str) -> None:
         ("HTTP://host:1", "HTTP://host:1"),
     ],
 )
-def test_the_endpoint(setting: str, endpoint: str) -> None:
+def test_the_endpoint_setting_is_parsed(setting: str, endpoint: str) -> None:
     assert endpoint_setting(setting) == endpoint
 
 
@@ -249,7 +249,7 @@ def test_a_token_that_cannot_be_sent(monkeypatch: pytest.MonkeyPatch, token: str
     assert ended.stderr == "error: MQLITE_TOKEN: a token is printable ASCII without spaces\n"
 
 
-def test_the_command_takes_nothing(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_command_takes_no_arguments(capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["mcp", "http://127.0.0.1:6754"]) == 1
     assert "usage: mqlite mcp [flags]; got 1 argument" in capsys.readouterr().err
 
@@ -268,7 +268,7 @@ def test_without_the_extra_or_with_an_older_sdk(
     assert err.count("\n") == 1
 
 
-def test_the_program_of_its_own(
+def test_the_mqlite_mcp_entry_point_works(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     [entry] = entry_points(group="console_scripts", name="mqlite-mcp")
@@ -277,7 +277,7 @@ def test_the_program_of_its_own(
     assert "MQLITE_ENDPOINT" in capsys.readouterr().err
 
 
-def test_other_commands_do_not_pay_for_it() -> None:
+def test_other_commands_do_not_import_mcp() -> None:
     program = (
         "import sys; from mqlite.cli import main; main(['version']);"
         " print(sorted({'mcp', 'anyio', 'pydantic'} & sys.modules.keys()))"

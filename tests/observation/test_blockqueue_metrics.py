@@ -54,7 +54,7 @@ def test_anonymous_metrics_are_refused_with_authentication(mq: mqlite.Embedded) 
         mqlite.asgi(mq, tokens=["secret"], metrics="anonymous")
 
 
-def test_the_publish_buffer(mq: mqlite.Embedded, path: Path) -> None:
+def test_the_publish_buffer_has_metrics(mq: mqlite.Embedded, path: Path) -> None:
     mq.subscribe("events", "billing")
     with mq.serving(tokens="off", metrics="anonymous") as url:
         with closing(sqlite3.connect(path)) as db:

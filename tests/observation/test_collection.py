@@ -1,4 +1,4 @@
-"""Counting the queues: where that fails, it is told apart from an empty queue."""
+"""A failure to count the queues is distinguished from empty queues."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_queues_that_cannot_be_counted_are_unavailable_not_empty(world: World) -
     assert gauges(found).active == 1
 
 
-def test_before_a_first_success_there_is_none(
+def test_the_last_success_time_is_zero_before_the_first_success(
     reopen: Callable[..., mqlite.Embedded], path: Path
 ) -> None:
     mq = reopen()
@@ -76,7 +76,7 @@ def test_inside_a_transaction_the_handle_is_refused(mq: mqlite.Embedded) -> None
 
 
 @pytest.mark.file("breaks the file from outside")
-def test_a_status_without_counts_is_one_nevertheless(world: World) -> None:
+def test_status_warns_when_queues_cannot_be_counted(world: World) -> None:
     world.mq.create_queue("q")
     with broken(world.path, "mqlite_queues"):
         status = world.mq.status()

@@ -25,7 +25,7 @@ def database(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return path
 
 
-def test_the_database_of_the_environment(
+def test_observe_reads_the_database_from_the_environment(
     database: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with mqlite.open(database) as mq:
@@ -47,7 +47,7 @@ def test_a_pipe_gets_json_and_a_terminal_the_summary(
     assert capsys.readouterr().out.startswith("observed:")
 
 
-def test_a_broker_by_the_token_of_a_monitor(
+def test_observe_reads_a_broker_with_a_monitor_token(
     database: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with (

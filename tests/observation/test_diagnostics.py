@@ -122,7 +122,7 @@ def test_requests_and_other_log_lines_stay_out(file: Path, keep: Any, mq: mqlite
     assert records(file) == []
 
 
-def test_failures_of_one_kind_are_told_of_once_a_second(
+def test_failures_of_one_kind_are_logged_once_a_second(
     file: Path, keep: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     now = 100.0
@@ -157,7 +157,7 @@ def test_the_file_is_private_and_added_to(file: Path, keep: Any) -> None:
     ]
 
 
-def test_it_rotates_and_keeps_three_archives(
+def test_the_file_rotates_and_keeps_three_archives(
     file: Path, keep: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(diagnostics, "MAX_BYTES", 1000)
@@ -177,7 +177,7 @@ def test_it_rotates_and_keeps_three_archives(
         assert stat.S_IMODE(each.stat().st_mode) == 0o600
 
 
-def test_the_documented_size() -> None:
+def test_the_size_and_archive_count_are_as_documented() -> None:
     assert (diagnostics.MAX_BYTES, diagnostics.ARCHIVES) == (4 * 1024 * 1024, 3)
 
 
@@ -258,9 +258,7 @@ def test_a_database_in_memory_has_no_files(file: Path) -> None:
 
 
 @pytest.mark.parametrize("archive", ["", ".1", ".2", ".3"])
-def test_a_file_that_holds_something_else_is_neither_added_to_nor_renamed(
-    file: Path, archive: str
-) -> None:
+def test_a_file_or_archive_with_other_content_is_refused(file: Path, archive: str) -> None:
     other = file.with_name(file.name + archive)
     for content in (b"SQLite format 3\0", b"text\n", b"{}\n", b'{"events":[]}', b'{ "event":1}'):
         other.write_bytes(content)
@@ -275,7 +273,7 @@ def test_an_archive_that_would_be_the_database_is_refused(file: Path) -> None:
     assert refused(file, database) == f"{database} is a file of the database {database}"
 
 
-def test_what_a_full_disk_took_of_a_record_is_a_log(file: Path, keep: Any) -> None:
+def test_a_log_with_a_truncated_record_is_appended_to(file: Path, keep: Any) -> None:
     file.write_bytes(b'{"ev')
     close = keep()
     report(FailureLog(LOGGER), ValueError("x"))
@@ -297,7 +295,7 @@ def test_a_refusal_does_not_end_the_locks_of_an_open_database(tmp_path: Path) ->
     assert "database is locked" in other.stderr
 
 
-def test_a_disk_that_fails_is_warned_about_once_a_streak(
+def test_consecutive_write_failures_are_warned_about_once(
     file: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     full = True
@@ -325,7 +323,7 @@ def test_a_disk_that_fails_is_warned_about_once_a_streak(
     assert len(records(file)) == 1
 
 
-def test_the_broker_keeps_the_file_it_is_told_to(tmp_path: Path, file: Path) -> None:
+def test_the_broker_writes_the_configured_diagnostic_log(tmp_path: Path, file: Path) -> None:
     database = tmp_path / "mq.db"
     environment = {name: value for name, value in os.environ.items() if "MQLITE" not in name}
     environment |= {"MQLITE_DB": f"file:{database}", "MQLITE_DIAGNOSTIC_LOG": str(file)}
@@ -357,7 +355,7 @@ def test_bytes_of_a_file_name_that_are_no_text_stop_nothing(file: Path, keep: An
     ]
 
 
-def test_a_file_that_was_moved_away_is_begun_anew(file: Path) -> None:
+def test_a_file_that_was_moved_away_is_created_again(file: Path) -> None:
     moved = file.with_name("moved")
     log = RotatingFile(file)
     log.write(b"1\n")
@@ -384,7 +382,7 @@ def test_a_folder_that_is_gone_is_an_error_until_it_is_back(tmp_path: Path) -> N
     assert file.read_bytes() == b"kept\n"
 
 
-def test_archives_lie_beside_the_file_and_not_beside_a_link_to_it(
+def test_archives_are_placed_next_to_the_target_of_a_symlink(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(diagnostics, "MAX_BYTES", 300)
@@ -416,7 +414,7 @@ def test_a_file_that_cannot_be_made_private_is_not_kept_open(
     assert psutil.Process().num_fds() == before
 
 
-def test_two_that_keep_one_file_share_its_archives(
+def test_two_writers_of_one_file_share_its_archives(
     file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(diagnostics, "MAX_BYTES", 100)

@@ -36,7 +36,7 @@ def test_a_replay_adds_nothing(world: World) -> None:
     assert events(mq.observe()) == expected
 
 
-def test_what_is_refused_adds_nothing(world: World) -> None:
+def test_a_refused_operation_adds_no_events(world: World) -> None:
     mq = world.mq
     mq.create_queue("q", ordering_mode="group_fifo")
     with pytest.raises(mqlite.GroupRequired):
@@ -48,7 +48,7 @@ def test_what_is_refused_adds_nothing(world: World) -> None:
     assert ended(found)["write", "rejected", "application"] == 2
 
 
-def test_a_member_that_fails_inside_a_transaction_takes_its_effects_along(
+def test_a_failed_operation_inside_a_transaction_adds_no_events(
     mq: mqlite.Embedded,
 ) -> None:
     mq.create_queue("q", dedup_window="1h")
@@ -191,7 +191,7 @@ def _used_and_deleted(mq: mqlite.Embedded, queue: str) -> None:
     mq.delete_queue(queue)
 
 
-def test_a_look_during_a_deletion_finds_each_count_once() -> None:
+def test_counts_never_decrease_in_snapshots_during_deletions() -> None:
     meter = EffectMeter(dict.fromkeys(range(3000), "q").get)
     looks: list[int] = []
     deleting = threading.Event()
@@ -212,7 +212,7 @@ def test_a_look_during_a_deletion_finds_each_count_once() -> None:
     assert looks == sorted(looks)
 
 
-def test_a_look_that_knows_of_fewer_queues_shows_the_counts_all_the_same() -> None:
+def test_a_snapshot_includes_the_counts_of_queues_that_it_does_not_list() -> None:
     meter = EffectMeter(lambda queue_id: None)
     meter.count(Event("enqueued", 1))
     for live in ({1: "q"}, {}):

@@ -28,7 +28,7 @@ def test_passes_are_counted(mq: mqlite.Embedded, clock: ManualClock) -> None:
     assert not found.enabled  # by an injected clock nothing runs by itself
 
 
-def test_a_task_without_a_pass_has_none(mq: mqlite.Embedded) -> None:
+def test_a_task_that_has_not_run_reports_never(mq: mqlite.Embedded) -> None:
     found = task(mq.observe(), "retention")
     assert found.diagnostics is not None
     assert (found.diagnostics.outcome, found.diagnostics.last_run_at_ms) == ("never", 0)

@@ -170,7 +170,7 @@ def test_the_five_old_families_are_views_of_the_new(
     assert found["mqlite_rpc_duration_seconds_count{rpc=QueueService/Send}"] == 0
 
 
-def test_what_can_happen_is_zero_before_it_does(scrape: Callable[[], dict[str, Any]]) -> None:
+def test_series_start_at_zero(scrape: Callable[[], dict[str, Any]]) -> None:
     found = scrape()
     for name in (
         "mqlite_rpc_requests_total{code=queue_changed,rpc=AdminService/DeleteQueue}",
@@ -186,7 +186,7 @@ def test_what_can_happen_is_zero_before_it_does(scrape: Callable[[], dict[str, A
         assert found[name] == 0, name
 
 
-def test_a_failing_database_leaves_the_gauges_out_and_the_counters_in(
+def test_a_failing_database_omits_gauges_and_keeps_counters(
     mq: mqlite.Embedded, path: Path, scrape: Callable[[], dict[str, Any]]
 ) -> None:
     mq.send("q", b"x")
@@ -201,7 +201,7 @@ def test_a_failing_database_leaves_the_gauges_out_and_the_counters_in(
     assert found["mqlite_collection_status{error_code=,state=available}"] == 1
 
 
-def test_what_cannot_be_measured_is_left_out() -> None:
+def test_sizes_that_cannot_be_measured_are_omitted() -> None:
     with mqlite.open(":memory:", clock=ManualClock()) as mq:
         names = {sample.name for sample in _samples(exposition(mq.observe()))}
     assert "mqlite_storage_size_available" in names
@@ -247,7 +247,7 @@ def test_a_line_break_cannot_begin_a_sample() -> None:
     assert written([family]) == b'# HELP g A gauge.\n# TYPE g gauge\ng{queue="a\\nb"} 1\n'
 
 
-def test_a_long_family_leaves_the_interpreter_to_senders_now_and_then(
+def test_rendering_a_long_family_yields_to_other_threads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     breaks: list[float] = []
@@ -262,7 +262,7 @@ def test_a_long_family_leaves_the_interpreter_to_senders_now_and_then(
     assert len(long) == 2 + 3 * SLICE + 1
 
 
-def test_who_may_scrape(mq: mqlite.Embedded, url: str) -> None:
+def test_only_administrators_and_monitors_may_scrape(mq: mqlite.Embedded, url: str) -> None:
     keys = {
         name: mq.create_key(identifier * 32, name=name, permissions=permissions).token
         for identifier, name, permissions in (
@@ -282,13 +282,13 @@ def test_who_may_scrape(mq: mqlite.Embedded, url: str) -> None:
     assert Api(url, MONITOR).post("Stats", {"queue": "q"}).status == 403
 
 
-def test_without_being_asked_for_there_are_none(mq: mqlite.Embedded) -> None:
+def test_metrics_are_off_by_default(mq: mqlite.Embedded) -> None:
     with serving(mq, tokens=[ADMIN]) as url:
         assert Api(url, ADMIN).request("GET", "/metrics").status == 404
         assert "metrics" not in Api(url, None).request("GET", "/").json
 
 
-def test_the_discovery_card_names_them(url: str) -> None:
+def test_the_discovery_card_names_the_metrics_path(url: str) -> None:
     assert Api(url, None).request("GET", "/").json["metrics"] == "/metrics"
 
 

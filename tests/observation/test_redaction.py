@@ -1,4 +1,4 @@
-"""What is taken out of the text of an error before it is kept."""
+"""Secrets are redacted from error texts before these are stored."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from mqlite.observation.reporting import MAX_CHARS, redacted
         ("_http://u:p@h -http://u:p@h", "_[url] -[url]"),
     ],
 )
-def test_what_looks_like_a_secret_is_taken_out(text: str, kept: str) -> None:
+def test_secrets_are_redacted(text: str, kept: str) -> None:
     assert redacted(text) == kept
 
 

@@ -67,7 +67,7 @@ def test_requests_are_counted_by_operation_and_code(api: Api) -> None:
     assert answered(observed(api).http)["AdminService/Observe", "ok"] == 1
 
 
-def test_what_is_no_operation_is_no_label(api: Api) -> None:
+def test_unknown_paths_add_no_labels(api: Api) -> None:
     for path in ("/", "/healthz", "/nowhere", "/mqlite.v1.QueueService/Made%20up"):
         api.request("POST", path)
     exchange(api.url, b"nonsense\r\n\r\n")
@@ -158,7 +158,7 @@ def test_credentials_are_counted_once_a_request(
     }
 
 
-def test_a_key_store_that_fails_lets_nobody_in_and_is_told_apart(
+def test_a_failing_key_store_refuses_keys_and_counts_a_backend_error(
     api: Api, mq: mqlite.Embedded
 ) -> None:
     sender = mq.create_key("1" * 32, name="s", permissions=["send"])
@@ -171,7 +171,7 @@ def test_a_key_store_that_fails_lets_nobody_in_and_is_told_apart(
     assert authenticated(observed(api).http)["backend_error"] == 1
 
 
-def test_what_the_caller_may_do_is_told(api: Api, mq: mqlite.Embedded) -> None:
+def test_the_access_level_of_the_caller_is_reported(api: Api, mq: mqlite.Embedded) -> None:
     manager = mq.create_key("1" * 32, name="m", permissions=["manage"])
     assert observed(api).access == "manage"
     assert observed(Api(api.url, manager.token)).access == "manage"

@@ -1,4 +1,4 @@
-"""One form: written down in a golden file, decoded strictly, the same every way."""
+"""The observation format: its golden file and strict decoding, for every kind of handle."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from observation.golden import GOLDEN, TOKEN, golden, observed
 ENGINE = Path(mqlite.__file__).parent / "engine"
 
 
-def test_the_golden_file() -> None:
+def test_an_observation_matches_the_golden_file() -> None:
     meant = "if this is meant: PYTHONPATH=tests python tests/observation/golden.py"
     assert golden(observed()) == GOLDEN.read_text(), meant
 
@@ -36,7 +36,7 @@ def test_the_golden_file_is_an_observation() -> None:
     assert json.loads(msgspec.json.encode(decode(text))) == json.loads(text)
 
 
-def test_every_way_shows_the_same(world: World) -> None:
+def test_every_kind_of_handle_returns_the_same_observation(world: World) -> None:
     mq = world.mq
     mq.create_queue("q")
     mq.send("q", b"x")
@@ -49,7 +49,7 @@ def test_every_way_shows_the_same(world: World) -> None:
     assert decode(msgspec.json.encode(shown)) == shown
 
 
-def test_what_is_new_is_let_through() -> None:
+def test_unknown_fields_and_values_are_accepted() -> None:
     newer = json.loads(GOLDEN.read_bytes())
     newer["more"] = newer["collection"]["more"] = 1
     newer["maintenance"].append(deepcopy(newer["maintenance"][0]) | {"task": "more"})
@@ -176,7 +176,7 @@ WRONG: dict[str, tuple[Callable[[Any], None], str]] = {
 
 
 @pytest.mark.parametrize("wrong", WRONG)
-def test_an_observation_at_odds_with_itself_is_refused(wrong: str) -> None:
+def test_an_inconsistent_observation_is_refused(wrong: str) -> None:
     change, problem = WRONG[wrong]
     whole = json.loads(GOLDEN.read_bytes())
     change(whole)
@@ -185,17 +185,19 @@ def test_an_observation_at_odds_with_itself_is_refused(wrong: str) -> None:
 
 
 @pytest.mark.parametrize("text", [b"", b"null", b"[]", b"{}", b"\xff", b'{"a":' * 100_000])
-def test_what_is_no_observation_is_refused(text: bytes) -> None:
+def test_a_malformed_observation_is_refused(text: bytes) -> None:
     with pytest.raises(ValueError, match="the observation is malformed"):
         decode(text)
 
 
-def test_one_that_is_too_large_is_refused_before_it_is_read() -> None:
+def test_an_oversized_observation_is_refused_before_it_is_decoded() -> None:
     with pytest.raises(ValueError, match="the limit is 33554432"):
         decode(b" " * (decoding.MAX_BYTES + 1))
 
 
-def test_a_client_says_what_is_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_client_names_the_invalid_field_of_an_observation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     with mqlite.open(":memory:", clock=ManualClock()) as mq, serving(mq, tokens=[TOKEN]) as url:
         monkeypatch.setattr("mqlite.broker.monitoring.Monitoring.observe", _nothing)
         with mqlite.Client(url, token=TOKEN) as client, pytest.raises(MqliteError, match="sampled"):
@@ -206,7 +208,7 @@ async def _nothing(self: Any, rights: Any) -> msgspec.Struct:
     return Done()
 
 
-def test_every_effect_of_the_engine_has_its_word() -> None:
+def test_every_engine_event_is_in_the_list_of_events() -> None:
     sources = "".join(file.read_text() for file in ENGINE.rglob("*.py"))
     named = set(re.findall(r'Event\("(\w+)"', sources))
     assert len(named) > 15

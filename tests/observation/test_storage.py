@@ -49,7 +49,7 @@ def test_a_rollback_adds_nothing_and_is_a_rejected_transaction(mq: mqlite.Embedd
     assert operation(found, "write").count == operation(before, "write").count
 
 
-def test_a_group_that_is_run_again_counts_once_and_tells_of_its_retries(path: Path) -> None:
+def test_a_retried_group_commit_counts_once_and_reports_its_retries(path: Path) -> None:
     async def run() -> mqlite.observation.schema.Observation:
         async with await mqlite.open_async(path, clock=ManualClock()) as mq:
             for name in "abc":
@@ -81,7 +81,7 @@ def _fail_whole_transactions(path: Path, subject: str) -> None:
         )
 
 
-def test_a_lock_that_somebody_else_holds_is_an_error_with_retries(
+def test_a_lock_held_by_another_connection_is_an_error_with_retries(
     mq: mqlite.Embedded, path: Path
 ) -> None:
     with locked(path), pytest.raises(Unavailable):
@@ -151,7 +151,7 @@ def test_a_queue_in_memory_has_one_connection_and_no_file() -> None:
     assert found.runtime.wal_size_bytes is None
 
 
-def test_a_queue_on_a_file_tells_its_size(mq: mqlite.Embedded, path: Path) -> None:
+def test_a_queue_on_a_file_reports_its_size(mq: mqlite.Embedded, path: Path) -> None:
     found = mq.observe()
     sizes = [path.with_name(path.name + end).stat().st_size for end in ("", "-wal", "-shm")]
     assert found.backend == "local file"
@@ -175,7 +175,7 @@ def test_a_database_in_use_is_probed_for_a_moment_only(monkeypatch: pytest.Monke
         assert start(mq.core.store.probe).result().ping_s is None
 
 
-def test_files_that_somebody_took_away_have_no_size(mq: mqlite.Embedded, path: Path) -> None:
+def test_deleted_files_have_no_size(mq: mqlite.Embedded, path: Path) -> None:
     for file in path.parent.glob(f"{path.name}*"):
         file.unlink()
     runtime = mq.observe().runtime

@@ -1,4 +1,4 @@
-"""Totals are what a random workload did, by what its answers and a look at the queue said."""
+"""Event totals match a random workload's own record of what it did."""
 
 from __future__ import annotations
 
@@ -212,7 +212,7 @@ STEPS = st.lists(
 
 @settings(max_examples=80, deadline=None)
 @given(STEPS)
-def test_totals_are_what_was_done(steps: list[tuple[Any, str, int]]) -> None:
+def test_event_totals_match_a_random_workload(steps: list[tuple[Any, str, int]]) -> None:
     clock = ManualClock()
     with mqlite.open(":memory:", clock=clock) as mq:
         work = Workload(mq, clock)

@@ -1,4 +1,4 @@
-"""The deployment files, parsed and held against the code: ports, paths, settings, patience."""
+"""The deployment files agree with the code on ports, paths, settings and timeouts."""
 
 from __future__ import annotations
 
@@ -175,7 +175,7 @@ def test_kustomize_reads_the_manifests() -> None:
 # The others
 
 
-def test_fly() -> None:
+def test_the_fly_configuration_matches_the_broker() -> None:
     settings = tomllib.loads((ROOT / "fly.toml").read_text())
     [mount] = settings["mounts"]
     assert settings["env"]["MQLITE_DB"].startswith(f"file:{mount['destination']}/")
@@ -185,7 +185,7 @@ def test_fly() -> None:
     assert (ROOT / settings["build"]["dockerfile"]).exists()
 
 
-def test_compose() -> None:
+def test_the_compose_file_matches_the_broker_and_prometheus() -> None:
     folder = OPS / "observability"
     stack = yaml.safe_load((folder / "compose.yaml").read_text())
     broker = stack["services"]["broker"]
@@ -208,7 +208,7 @@ def seconds(text: str) -> int:
     return int(text.removesuffix("s"))
 
 
-def test_everybody_waits_longer_than_the_broker_takes_to_stop() -> None:
+def test_every_stop_timeout_exceeds_the_shutdown_time_of_the_broker() -> None:
     stack = yaml.safe_load((OPS / "observability/compose.yaml").read_text())
     unit = (OPS / "systemd/mqlite.service").read_text()
     timeout = re.search(r"^TimeoutStopSec=(\d+)$", unit, re.MULTILINE)

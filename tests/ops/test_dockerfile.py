@@ -54,7 +54,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return target
 
 
-def test_what_is_built_starts_answers_its_health_check_and_can_install_no_more(
+def test_the_build_starts_passes_its_health_check_and_has_no_pip(
     installed: Path, tmp_path: Path
 ) -> None:
     last = dict(instructions())

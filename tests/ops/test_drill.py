@@ -133,7 +133,9 @@ def test_every_message_acknowledged_before_is_there_with_its_body(
         assert found[seq] == f"{number} {i} " + "x" * 500
 
 
-def test_it_is_one_moment_of_every_sender(drill: Drill, mq: mqlite.Embedded) -> None:
+def test_the_snapshot_has_no_gaps_in_any_senders_messages(
+    drill: Drill, mq: mqlite.Embedded
+) -> None:
     senders: dict[str, list[int]] = {}
     for message in messages(mq, "load"):
         number, i, _ = message.text.split(" ")
@@ -169,7 +171,7 @@ def test_leases_are_reclaimed_by_rule(drill: Drill, mq: mqlite.Embedded) -> None
             mq.complete("states", *drill.states[name])
 
 
-def test_a_queue_that_keeps_its_leases_keeps_them(drill: Drill, mq: mqlite.Embedded) -> None:
+def test_keep_leases_preserves_leases_across_the_restore(drill: Drill, mq: mqlite.Embedded) -> None:
     assert mq.stats("kept").locked == 1
     mq.complete("kept", *drill.states["kept"])
 
@@ -185,7 +187,7 @@ def test_deferred_work_dead_letters_keys_and_filters_go_on(
     assert mq.send("events", "here", subject="eu") > 0
 
 
-def test_nothing_is_wrong_with_it(mq: mqlite.Embedded) -> None:
+def test_the_restored_queue_has_no_problems_or_warnings(mq: mqlite.Embedded) -> None:
     assert mq.examine() == []
     assert mq.status().warnings == []
 

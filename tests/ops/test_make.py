@@ -1,4 +1,4 @@
-"""`make serve`: the broker to play with, for the user who started it and nobody else."""
+"""`make serve` runs a local broker whose database only its own user can read."""
 
 from __future__ import annotations
 

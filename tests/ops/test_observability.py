@@ -71,7 +71,7 @@ def test_unknown_names_and_values_are_noticed() -> None:
 
 
 @pytest.mark.slow
-def test_the_rules_are_rules() -> None:
+def test_promtool_accepts_the_rules() -> None:
     promtool("check", "rules", "--lint=all", "--lint-fatal", RULES)
 
 
@@ -93,7 +93,7 @@ def test_every_alert_is_seen_to_fire(alert: str) -> None:
 
 
 @pytest.mark.parametrize("alert", alerts())
-def test_an_alert_asks_for_what_is_exposed(alert: str) -> None:
+def test_alerts_use_only_exposed_metrics(alert: str) -> None:
     assert unknown(alerts()[alert]["expr"]) == []
 
 
@@ -112,7 +112,7 @@ def test_an_alert_says_what_to_do(alert: str) -> None:
 
 
 @pytest.mark.slow
-def test_the_scrape_job() -> None:
+def test_the_scrape_job_is_valid_and_uses_a_bearer_token() -> None:
     promtool("check", "config", "--syntax-only", FOLDER / "prometheus/prometheus.yml")
     [job] = yaml.safe_load((FOLDER / "prometheus/prometheus.yml").read_text())["scrape_configs"]
     assert job["job_name"] == "mqlite"

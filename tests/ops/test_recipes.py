@@ -1,4 +1,4 @@
-"""The recipes of the pages, held against what they speak of: files, secrets, images, users."""
+"""The documented recipes agree with the files, secrets, images and users that they name."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_a_command_on_the_file_works_also_with_an_endpoint_in_the_environment(pa
     assert [line for line in found if not re.search("--endpoint=|--app |--db ", line)] == []
 
 
-def test_commands_on_the_file_are_looked_for() -> None:
+def test_the_pattern_for_file_commands_matches_the_manual() -> None:
     assert len([line for line in commands(OPERATIONS) if NEEDS_THE_FILE.search(line)]) > 5
 
 

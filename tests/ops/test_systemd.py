@@ -94,7 +94,7 @@ def test_the_user_of_the_units_is_one_that_is_made(tmp_path: Path) -> None:
     assert f"Creating user '{user}'" in done.stderr
 
 
-def test_both_services_keep_the_file_from_others_and_mean_the_same_one() -> None:
+def test_both_services_use_the_same_user_permissions_and_database() -> None:
     for name in ("User", "UMask", "StateDirectoryMode"):
         assert settings("mqlite.service", name) == settings("mqlite-backup.service", name) != []
     database = "MQLITE_DB=file:/var/lib/mqlite/mq.db"

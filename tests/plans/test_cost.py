@@ -1,4 +1,4 @@
-"""What an operation costs does not depend on how many messages lie beside it.
+"""An operation's cost, in SQLite VM steps, does not depend on the number of stored messages.
 
 The word SEARCH in a plan proves nothing: here the steps that SQLite takes are counted.
 """
@@ -257,7 +257,7 @@ CASES: dict[str, tuple[Prepare, Act]] = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_the_cost_is_that_beside_nothing(
+def test_the_cost_does_not_grow_with_the_number_of_messages(
     case: str, beside_many: Database, nearly_empty: Database
 ) -> None:
     few, many = (database.cost(*CASES[case]) for database in (nearly_empty, beside_many))
@@ -265,7 +265,7 @@ def test_the_cost_is_that_beside_nothing(
     assert many <= few * FACTOR + SLACK, f"{many} steps instead of {few}"
 
 
-def test_the_next_job_of_a_key_is_found_without_a_look_at_those_that_wait(
+def test_finding_the_next_job_of_a_key_does_not_scan_the_waiting_jobs(
     nearly_empty: Database,
 ) -> None:
     limit = mqlite.limit("customer", concurrency=1, rate=10)

@@ -44,7 +44,7 @@ BATCHES = {
 
 @pytest.mark.parametrize("again", [False, True])
 @pytest.mark.parametrize("kind", BATCHES)
-def test_a_batch_of_ten_times_the_jobs(kind: str, again: bool) -> None:
+def test_the_cost_of_a_batch_is_linear_in_its_jobs(kind: str, again: bool) -> None:
     def cost(size: int) -> int:
         def batch():
             return [each for n in range(size) for each in BATCHES[kind](n)]
@@ -55,7 +55,7 @@ def test_a_batch_of_ten_times_the_jobs(kind: str, again: bool) -> None:
     assert cost(300) <= 12 * cost(30)
 
 
-def test_canceling_ten_times_the_branches() -> None:
+def test_the_cost_of_canceling_is_linear_in_the_branches() -> None:
     def cost(size: int) -> int:
         jobs = [first := job("q0")]
         for _ in range(size):

@@ -1,4 +1,4 @@
-"""What the console asks for takes as many steps with ten times the jobs."""
+"""The console's queries take the same number of steps with ten times the jobs."""
 
 from __future__ import annotations
 

@@ -1,5 +1,4 @@
-"""No operation asks one thing after another for each message: on a server in another place each
-statement is a journey."""
+"""No operation runs a statement per message, since each is a round trip on a server."""
 
 from __future__ import annotations
 

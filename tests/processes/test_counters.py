@@ -41,7 +41,7 @@ def test_a_brokers_metrics_and_charts_include_other_processes(mq, other):
         assert sum(client.history().enqueued) == 50
 
 
-def test_counters_begin_at_zero_when_nobody_had_the_file_open(path, other):
+def test_counters_begin_at_zero_when_no_process_had_the_file_open(path, other):
     first = other().open()
     first.run("mq.create_queue('q'); mq.send('q', 'x')")
     first.kill()

@@ -19,7 +19,7 @@ gc.collect()
 """
 
 
-def test_what_a_dropped_handle_has_published_is_written_at_exit(path):
+def test_buffered_messages_of_a_dropped_handle_are_written_at_exit(path):
     subprocess.run([sys.executable, "-c", PUBLISH_AND_DROP, path], check=True, timeout=PATIENCE_S)
     with mqlite.open(path) as mq:
         assert mq.stats("s").active == 5000

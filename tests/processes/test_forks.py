@@ -71,7 +71,7 @@ def test_the_childs_handle_works(path: Path, second: bool) -> None:
 
 
 @forks
-def test_an_async_one_too(path: Path) -> None:
+def test_an_async_handle_works_in_the_child(path: Path) -> None:
     with mqlite.open(path) as first:
         first.create_queue("q")
         mq = asyncio.run(mqlite.open_async(path))
@@ -101,7 +101,9 @@ mq.close()
 @forks
 @pytest.mark.parametrize("parent", ["closes", "dies"])
 @pytest.mark.parametrize("fork", ["Python", "C"])
-def test_a_child_whose_parent_is_gone_spoils_nobodys_log(path, other, fork, parent) -> None:
+def test_a_child_whose_parent_is_gone_does_not_damage_the_write_ahead_log(
+    path, other, fork, parent
+) -> None:
     """A fork in C, as uWSGI makes, runs no hook: the child has the parent's connections until its
     first call, and must not take them for the last ones then."""
     os.mkfifo(go := f"{path}.go")
@@ -146,7 +148,7 @@ def test_a_fork_while_a_thread_waits_for_the_write_lock(mq, other, monkeypatch) 
 
 
 @forks
-def test_a_child_inherits_no_lock_that_somebody_has_at_that_moment(path: Path) -> None:
+def test_a_child_inherits_no_lock_that_another_thread_holds(path: Path) -> None:
     def send() -> None:
         while not over.is_set():
             mq.send("busy", "x")
@@ -202,7 +204,7 @@ def test_a_queue_in_memory_stays_with_the_parent() -> None:
 
 
 @forks
-def test_the_child_of_a_caller_gets_its_own_answers(path: Path) -> None:
+def test_a_forked_caller_gets_its_own_replies(path: Path) -> None:
     def call() -> None:
         assert mq.call("q", timeout=PATIENCE_S) == 42
 

@@ -1,4 +1,4 @@
-"""Who may open a file next to whom, and what lies next to it."""
+"""Which processes may open a file together, and its companion files."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from patience import PATIENCE_S, eventually
 from smalldisk import on_small_disk
 
 
-def test_fifty_processes_open_a_new_file_at_once(path, other):
+def test_fifty_processes_open_a_new_file_concurrently(path, other):
     starter = other()
     starter.run(
         "import mqlite.embedded\n"
@@ -57,7 +57,7 @@ def test_exclusive_use_is_refused_next_to_others_and_refuses_them(mq, path, othe
     mqlite.open(path).close()
 
 
-def test_share_is_a_truth_value(path):
+def test_share_must_be_a_boolean(path):
     with pytest.raises(mqlite.InvalidArgument, match="share must be True or False"):
         mqlite.open(path, share="no")
 

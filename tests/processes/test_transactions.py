@@ -38,7 +38,7 @@ def test_a_joined_transaction_settles_and_sends(path: Path) -> None:
         assert mq.stats("q").total == 1
 
 
-def test_an_async_one_does_too(path: Path) -> None:
+def test_an_async_joined_transaction_settles_and_sends(path: Path) -> None:
     async def scenario() -> None:
         async with await mqlite.open_async(path) as mq, aiosqlite.connect(path) as connection:
             await mq.send("q", "incoming")
@@ -70,7 +70,7 @@ def transaction(_: Path, mq: mqlite.Embedded) -> None:
 
 
 @pytest.mark.parametrize("send", [outbox, joined, transaction])
-def test_a_receiver_is_told_of_a_commit(
+def test_a_commit_wakes_a_receiver(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, send: Callable[[Path, mqlite.Embedded], None]
 ) -> None:
     """It does not wait until it looks by itself."""
@@ -85,7 +85,7 @@ def test_a_receiver_is_told_of_a_commit(
                 assert [message.text for message in waiting.result()] == ["x"]
 
 
-def test_one_is_never_made_on_a_file_that_is_gone(path: Path) -> None:
+def test_a_transaction_is_refused_when_the_file_is_gone(path: Path) -> None:
     with mqlite.open(path) as mq:
         with mq.transaction() as tx:
             tx.send("q", "kept")
@@ -99,7 +99,7 @@ def test_one_is_never_made_on_a_file_that_is_gone(path: Path) -> None:
         assert mq.stats("q").total == 1
 
 
-def test_after_close_there_are_none(path: Path) -> None:
+def test_transactions_and_joins_are_refused_after_close(path: Path) -> None:
     mq = mqlite.open(path)
     mq.close()
     mq.close()

@@ -1,4 +1,4 @@
-"""Processes wake each other directly. The regular looks are switched off, since they hide faults."""
+"""Processes wake each other directly. Polling is off here, since it would hide lost wake-ups."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_a_batch_wakes_as_many_receivers(no_polling, mq, other):
     assert sorted(each.result(15)[0].text for each in receivers) == list("abcde")
 
 
-def test_a_short_time_to_live_is_heard_of(no_polling, mq, other):
+def test_a_short_ttl_set_by_another_process_expires_promptly(no_polling, mq, other):
     """Its pass runs only every 10 s by itself."""
     mq.receive("q")
     eventually(lambda: mq.core.store.deadlines.earliest("expiry"))
@@ -78,7 +78,7 @@ def test_a_suspended_receiver_holds_up_neither_senders_nor_receivers(no_polling,
     assert len(receiving.result(15)) == 1
 
 
-def test_a_lost_wake_up_is_made_up_for(mq, other):
+def test_a_receiver_gets_the_message_despite_a_lost_wake_up(mq, other):
     sender = other().open()
     sender.run("mq.core.store.waiters.notify_others = None")
     receiving = waiting(mq, mq.receive, "q", wait="20s")

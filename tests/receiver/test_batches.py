@@ -66,7 +66,7 @@ def test_a_batch_waits_to_be_full_but_no_longer_than_it_may(world: World) -> Non
     assert (message.text, message.state, message.delivery_count) == ("e", "active", 0)
 
 
-def test_single_messages_fail(world: World) -> None:
+def test_each_message_of_a_batch_has_its_own_outcome(world: World) -> None:
     async def handle(messages: list[Any]) -> list[Any]:
         await call(messages[4].reject, "Settled")
         return [None, Abandon(error="not now"), Reject("Broken"), ValueError("odd"), None, None]
@@ -82,7 +82,7 @@ def test_single_messages_fail(world: World) -> None:
     assert (dead["rejected"], dead["settled"]) == ("Broken", "Settled")
 
 
-def test_a_handler_that_raises_has_failed_for_all_and_that_is_told_once(world: World) -> None:
+def test_a_raising_handler_fails_the_whole_batch_and_is_reported_once(world: World) -> None:
     async def handle(messages: list[Any]) -> None:
         raise ValueError("no connection")
 
@@ -121,7 +121,7 @@ def test_the_leases_of_a_batch_are_renewed_and_it_times_out_as_a_whole(world: Wo
     driven.stop()
 
 
-def test_typed_batches_are_without_what_does_not_fit() -> None:
+def test_a_typed_batch_omits_and_rejects_invalid_bodies() -> None:
     def handle(orders: list[Order], messages: list[mqlite.Delivery]) -> list[int]:
         seen.append((orders, [message.text for message in messages]))
         return [order.id for order in orders]
@@ -148,7 +148,7 @@ def test_a_list_of_another_length_is_a_mistake() -> None:
     assert "a list of 1 for 2 messages" in str(reports[0])
 
 
-def test_each_caller_gets_the_answer_to_his_message() -> None:
+def test_each_caller_gets_the_reply_to_its_own_message() -> None:
     async def main() -> list[Any]:
         async with await mqlite.open_async(":memory:") as mq:
             await mq.create_queue("squares")

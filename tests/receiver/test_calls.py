@@ -1,4 +1,4 @@
-"""Who calls gets what the handler returns, or hears that it has failed; nothing stays behind."""
+"""`mq.call` returns the handler's result or raises its failure, and leaves no reply queue."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def inboxes(world: World) -> list[str]:
     return [name for name in names if name.startswith(PREFIX)]
 
 
-def test_a_call_answers_what_the_handler_returns(world: World) -> None:
+def test_a_call_returns_the_result_of_the_handler(world: World) -> None:
     mq = world.mq
     Driven(world, shrink, concurrency=10)
     assert mq.call("q", json=10) == {"width": 5}
@@ -73,7 +73,7 @@ def test_a_call_answers_what_the_handler_returns(world: World) -> None:
         mq.call("q", json=10, type=int)
 
 
-def test_nobody_begins_to_work_for_who_waits_no_longer(world: World) -> None:
+def test_a_call_that_timed_out_is_not_delivered(world: World) -> None:
     waiting = start(world.mq.call, "q", "1", timeout="5s")
     eventually(lambda: world.mq.stats("q").active == 1)
     world.later(5000)
@@ -82,7 +82,7 @@ def test_nobody_begins_to_work_for_who_waits_no_longer(world: World) -> None:
     assert world.mq.stats("q").active == 0
 
 
-def test_the_queue_of_the_answers_goes_when_nobody_calls(world: World) -> None:
+def test_an_idle_reply_queue_is_deleted(world: World) -> None:
     world.mq.create_queue(OF_THE_DEAD)
     world.mq.create_queue(OF_OTHERS)
     world.mq.send(OF_OTHERS)
@@ -103,7 +103,7 @@ def test_the_queue_of_the_answers_goes_when_nobody_calls(world: World) -> None:
     assert len(inboxes(world)) == 2
 
 
-def test_who_begins_to_call_beside_others_is_not_cleaned_up(
+def test_a_reply_queue_that_another_caller_deletes_is_created_again(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One of them lists the queues after ours was made, and before there is a message in it."""
@@ -124,7 +124,7 @@ def test_who_begins_to_call_beside_others_is_not_cleaned_up(
 
 
 @pytest.mark.parametrize("way", ["sync", "http", "http_async"])
-def test_closing_tells_who_waits_and_leaves_nothing(world: World) -> None:
+def test_closing_fails_waiting_calls_and_deletes_the_reply_queue(world: World) -> None:
     async def handle(message: Any) -> None:
         await gate.passed()
 
@@ -141,7 +141,7 @@ def test_closing_tells_who_waits_and_leaves_nothing(world: World) -> None:
 
 
 @pytest.mark.parametrize("way", ["sync"])
-def test_others_than_callers_get_answers_that_say_something(world: World) -> None:
+def test_a_plain_reply_to_gets_only_replies_other_than_none(world: World) -> None:
     mq: Any = world.mq
     mq.create_queue("answers")
     for text in ("silent", "loud"):
@@ -152,7 +152,7 @@ def test_others_than_callers_get_answers_that_say_something(world: World) -> Non
 
 
 @pytest.mark.parametrize("settlement", ["reject", "abandon"])
-def test_a_caller_hears_of_a_dead_letter_that_the_handler_makes_itself(
+def test_a_call_fails_when_the_handler_dead_letters_its_message(
     world: World, settlement: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def handle(message: Any) -> None:
@@ -167,7 +167,7 @@ def test_a_caller_hears_of_a_dead_letter_that_the_handler_makes_itself(
 
 @pytest.mark.parametrize("way", ["sync"])
 @pytest.mark.parametrize("handle", [lambda message: 1 / 0, lambda message: message.reject()])
-def test_a_drain_tells_the_caller_of_a_dead_letter(world: World, handle: Any) -> None:
+def test_a_call_fails_when_drain_dead_letters_its_message(world: World, handle: Any) -> None:
     mq: Any = world.mq
     answer = start(mq.call, "q", "text")
     eventually(lambda: mq.stats("q").active == 1)
@@ -177,7 +177,7 @@ def test_a_drain_tells_the_caller_of_a_dead_letter(world: World, handle: Any) ->
 
 
 @pytest.mark.parametrize("way", ["sync"])
-def test_a_call_goes_on_when_the_inbox_of_another_is_deleted_as_it_looks(world: World) -> None:
+def test_a_call_survives_the_concurrent_deletion_of_another_reply_queue(world: World) -> None:
     class OtherCaller:
         def requesting(self, call: hooks.Requesting) -> nullcontext[None]:
             if isinstance(call.request, Peek):
@@ -197,7 +197,7 @@ def test_a_call_goes_on_when_the_inbox_of_another_is_deleted_as_it_looks(world: 
 
 
 @pytest.mark.parametrize("way", ["sync"])
-def test_a_queue_of_the_program_is_not_taken_for_one_that_was_left(world: World) -> None:
+def test_an_application_queue_is_not_deleted_as_a_stale_reply_queue(world: World) -> None:
     world.mq.create_queue("replies.orders")
     Driven(world, shrink)
     world.mq.call("q", json=1)

@@ -73,7 +73,7 @@ def test_groups_stay_in_order(world: World) -> None:
     assert seen == [str(n) for n in range(20)]
 
 
-def test_a_lasting_failure_is_told_and_ends_the_run(world: World) -> None:
+def test_a_permanent_error_is_reported_and_ends_the_run(world: World) -> None:
     async def handle(message: Any) -> None:
         pass
 
@@ -97,7 +97,7 @@ def test_closing_the_queue_ends_the_run(world: World) -> None:
 
 
 @pytest.mark.parametrize("way", ["sync"])
-def test_a_passing_failure_is_ridden_out(
+def test_a_transient_error_is_retried(
     world: World, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def handle(message: Any) -> None:

@@ -126,7 +126,7 @@ def test_a_function_need_not_take_the_message(world: World) -> None:
     assert seen == ["ran"]
 
 
-def test_mistakes_are_told_where_they_are_written() -> None:
+def test_invalid_cron_declarations_are_refused_immediately() -> None:
     for mistake in ({"cron": "* * * *"}, {"timezone": "Mars"}, {"colour": "red"}):
         with pytest.raises(InvalidArgument):
             declared(**mistake)

@@ -20,7 +20,7 @@ def queue(world: World) -> None:
     world.mq.create_queue("q", lock_duration="10m")
 
 
-def test_what_runs_may_finish(world: World) -> None:
+def test_running_handlers_finish_after_stop(world: World) -> None:
     async def handle(message: Any) -> None:
         await gate.passed()
 
@@ -39,7 +39,7 @@ def test_what_runs_may_finish(world: World) -> None:
     assert (late.text, late.state, late.delivery_count) == ("too late", "active", 0)
 
 
-def test_an_idle_receiver_stops_at_once(world: World) -> None:
+def test_an_idle_receiver_stops_immediately(world: World) -> None:
     async def handle(message: Any) -> None:
         pass
 
@@ -52,7 +52,7 @@ def test_an_idle_receiver_stops_at_once(world: World) -> None:
 
 
 @pytest.mark.parametrize("hurry", [False, True], ids=["time is up", "abandoned"])
-def test_what_does_not_finish_is_handed_back_uncounted(world: World, hurry: bool) -> None:
+def test_unfinished_messages_are_released_uncounted(world: World, hurry: bool) -> None:
     async def handle(message: Any) -> None:
         held.append(message)
         try:

@@ -1,4 +1,4 @@
-"""What may be a handler, what its answer stands for, and what runs it."""
+"""Which callables are handlers, what their results mean, and what runs them."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ REFUSED: list[tuple[Any, dict[str, Any], str]] = [
 
 
 @pytest.mark.parametrize(("handler", "options", "complaint"), REFUSED)
-def test_what_cannot_handle_any_message_is_refused_before_one_is_claimed(
+def test_an_invalid_handler_is_refused_before_any_claim(
     mq: mqlite.Embedded, handler: Any, options: Any, complaint: str
 ) -> None:
     with pytest.raises(InvalidArgument, match=complaint):
@@ -78,14 +78,14 @@ def test_what_cannot_handle_any_message_is_refused_before_one_is_claimed(
 
 
 @pytest.mark.parametrize("handler", [lambda *all: None, lambda message, n=1: None, print, str])
-def test_what_can_be_called_with_a_message_is_a_handler(
+def test_any_callable_that_takes_a_message_is_a_handler(
     mq: mqlite.Embedded, handler: Callable[..., Any]
 ) -> None:
     assert drain(mq, "q", handler).completed == 1
 
 
 @pytest.mark.parametrize("unfinished", [generator, async_generator, process])
-def test_work_that_was_only_promised_is_not_done(
+def test_returning_a_coroutine_or_generator_is_a_failure(
     mq: mqlite.Embedded, async_mq: mqlite.AsyncEmbedded, unfinished: Callable[[Any], Any]
 ) -> None:
     async def handle(message: Any) -> Any:
@@ -133,7 +133,7 @@ class Aside(Defer):
         (Aside(), "deferred", "deferred"),
     ],
 )
-def test_an_outcome_of_ones_own_is_what_it_derives_from(
+def test_a_subclass_of_an_outcome_acts_like_its_base(
     mq: mqlite.Embedded, outcome: Outcome, counted: str, state: str
 ) -> None:
     def handle(message: Any) -> None:
@@ -166,7 +166,7 @@ def test_a_message_whose_handler_cancels_its_task_is_dead_lettered_in_the_end(
     assert receiver.counts == mqlite.Counts(abandoned=2)
 
 
-def test_a_loop_that_runs_tasks_at_once(
+def test_a_receiver_works_with_an_eager_task_factory(
     mq: mqlite.Embedded, async_mq: mqlite.AsyncEmbedded
 ) -> None:
     """As with `asyncio.eager_task_factory`: a handler can have ended before its task is known."""
@@ -195,7 +195,7 @@ def test_a_loop_that_runs_tasks_at_once(
     assert receiver.counts == mqlite.Counts(completed=1)
 
 
-def test_a_system_short_of_threads_is_served_by_those_it_grants(
+def test_a_receiver_works_with_fewer_threads_than_requested(
     mq: mqlite.Embedded, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begin = threading.Thread.start
@@ -214,7 +214,7 @@ def test_a_system_short_of_threads_is_served_by_those_it_grants(
     assert running.result(10)
 
 
-def test_a_system_without_a_thread_ends_the_run_and_hands_back(
+def test_the_run_fails_and_releases_its_message_if_no_thread_can_start(
     mq: mqlite.Embedded, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begin = threading.Thread.start
@@ -233,7 +233,7 @@ def test_a_system_without_a_thread_ends_the_run_and_hands_back(
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_what_a_thread_of_the_handlers_settles_is_waited_for(
+def test_a_settlement_in_another_thread_of_the_handler_is_waited_for(
     mq: mqlite.Embedded, monkeypatch: pytest.MonkeyPatch, fails: bool
 ) -> None:
     class Returned(Complete):

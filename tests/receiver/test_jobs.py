@@ -1,4 +1,4 @@
-"""Handlers of jobs: what they return is kept, and they are told when their job is canceled."""
+"""Job handlers: their results are stored, and they are notified of cancellation."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_results_pass_from_step_to_step(world: World, caplog: pytest.LogCaptureF
 
 
 @pytest.mark.parametrize("draining", [False, True])
-def test_a_running_handler_is_told_of_its_cancellation(world: World, draining: bool) -> None:
+def test_a_running_handler_is_notified_of_its_cancellation(world: World, draining: bool) -> None:
     """The clock stands still: it is not by a renewal."""
     world.mq.create_queue("q")
     gate, given, interrupted = Gate(), {}, []
@@ -96,7 +96,7 @@ def test_a_result_that_cannot_be_kept_fails_the_job_without_another_attempt(answ
 
 
 @pytest.mark.parametrize("way", ["sync", "async"])
-def test_an_answer_whose_own_code_raises_as_it_is_encoded_stops_no_worker(world: World) -> None:
+def test_a_result_that_raises_during_encoding_stops_no_worker(world: World) -> None:
     class Unfinished(tzinfo):
         """Its methods raise NotImplementedError."""
 

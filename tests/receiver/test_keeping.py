@@ -135,7 +135,7 @@ def test_the_reported_deadline_is_followed(queue: Queue) -> None:
         assert not message.lost
 
 
-def test_a_lost_lease_is_told_and_followed_no_longer(queue: Queue) -> None:
+def test_a_lost_lease_is_marked_and_no_longer_renewed(queue: Queue) -> None:
     queue.lost = {2}
     with queue.keeping(queue.messages(3)) as messages:
         queue.clock.advance(11_000)
@@ -166,7 +166,7 @@ def test_a_failed_renewal_is_tried_again_while_the_lease_lasts(queue: Queue) -> 
     assert [type(error) for error in told] == [Unavailable]
 
 
-def test_what_lasts_is_told_once(queue: Queue) -> None:
+def test_a_permanent_error_is_reported_once(queue: Queue) -> None:
     queue.failure = NotFound("gone")
     told: list[BaseException] = []
     with queue.keeping(queue.messages(), on_error=lambda error, _: told.append(error)):
@@ -194,7 +194,7 @@ def test_a_lease_that_arrived_spent_is_renewed_to_make_sure(queue: Queue) -> Non
         eventually(lambda: not message.lost)
 
 
-def test_a_broker_without_batches_is_asked_one_by_one_for_good(
+def test_a_broker_without_renew_batch_gets_single_renewals_from_then_on(
     queue: Queue, caplog: pytest.LogCaptureFixture
 ) -> None:
     queue.failure = Unsupported("no such path")
@@ -208,7 +208,7 @@ def test_a_broker_without_batches_is_asked_one_by_one_for_good(
     assert [record.levelno for record in caplog.records] == [logging.WARNING]
 
 
-def test_a_renewal_by_hand_at_such_a_broker_is_no_settlement(queue: Queue) -> None:
+def test_a_manual_renewal_works_without_renew_batch(queue: Queue) -> None:
     queue.failure = Unsupported("no such path")
     with queue.keeping(queue.messages()) as [message]:
         message.renew()
@@ -233,7 +233,7 @@ def test_a_lease_of_unknown_length_is_renewed_every_second(queue: Queue) -> None
         assert not message.lost
 
 
-def test_messages_are_of_one_queue(queue: Queue) -> None:
+def test_messages_from_several_queues_are_refused(queue: Queue) -> None:
     received = [*queue.messages(queue="a"), *queue.messages(queue="b")]
     with (
         pytest.raises(InvalidArgument, match="from one queue, got messages from a, b"),

@@ -1,4 +1,4 @@
-"""Leases are kept while handlers run, and a lost one is told."""
+"""Leases are renewed while handlers run, and lost leases are reported."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ def test_a_renewal_that_found_the_file_locked_is_retried_in_real_time(
     eventually(lambda: locked_until(world) == world.clock.now() + LOCK_MS)
 
 
-def test_a_lease_that_runs_out_is_told(world: World) -> None:
+def test_an_expired_lease_is_signaled_to_the_handler(world: World) -> None:
     """Async handlers are cancelled, sync ones can see it; none can settle."""
 
     async def handle(message: Any) -> Any:
@@ -164,7 +164,7 @@ def test_a_lease_that_runs_out_is_told(world: World) -> None:
     assert only(world).delivery_count == 1
 
 
-def test_a_lease_taken_by_others_is_told_at_the_next_renewal(world: World) -> None:
+def test_a_lease_ended_elsewhere_is_reported_at_the_next_renewal(world: World) -> None:
     async def handle(message: Any) -> None:
         held.append(message)
         try:
@@ -189,7 +189,7 @@ def test_a_lease_taken_by_others_is_told_at_the_next_renewal(world: World) -> No
     assert driven.counts.completed == 0
 
 
-def test_the_outcome_of_a_stolen_message_is_dropped_and_told(world: World) -> None:
+def test_the_outcome_after_a_lost_lease_is_dropped_and_reported(world: World) -> None:
     async def handle(message: Any) -> None:
         held.append(message)
         await gate.passed()
@@ -310,7 +310,7 @@ def test_a_deadline_passes_while_the_renewal_hangs(
 
 
 @pytest.mark.parametrize("way", ["sync"])
-def test_a_renewal_that_hangs_beyond_the_end_is_nobodys_concern(
+def test_a_renewal_that_fails_after_the_stop_is_not_reported(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def renew_batch(*args: Any) -> list[RenewResult]:
@@ -338,7 +338,7 @@ def test_a_renewal_that_hangs_beyond_the_end_is_nobodys_concern(
 
 
 @pytest.mark.parametrize("way", ["sync"])
-def test_all_handlers_are_told_before_a_slow_error_handler(world: World) -> None:
+def test_all_leases_are_marked_lost_before_a_slow_error_handler_returns(world: World) -> None:
     def on_error(error: BaseException, message: Any) -> None:
         reported.set()
         go_on.wait(PATIENCE_S)

@@ -54,7 +54,7 @@ OUTCOMES = [
 
 @pytest.mark.parametrize("raised", [False, True], ids=["returned", "raised"])
 @pytest.mark.parametrize(("outcome", "state", "counted"), OUTCOMES, ids=lambda v: str(v))
-def test_outcomes(
+def test_each_returned_or_raised_outcome_settles_the_message(
     world: World, outcome: Any, state: str | None, counted: str, raised: bool
 ) -> None:
     async def handle(message: Any) -> Any:
@@ -68,7 +68,7 @@ def test_outcomes(
     assert driven.reports == []
 
 
-def test_only_a_failure_counts_as_one(world: World) -> None:
+def test_abandons_and_exceptions_count_as_failures_and_snoozes_do_not(world: World) -> None:
     decided = [Snooze("1s"), Abandon("1s"), ValueError("no"), Complete()]
 
     async def handle(message: Any) -> Any:
@@ -126,7 +126,7 @@ def test_raising_abandons_by_the_queues_policy_until_it_is_dead_lettered(world: 
     ],
     ids=["text", "quoted", "surrogate", "long", "abandon"],
 )
-def test_why_a_handler_failed_is_told(world: World, raised: Exception, told: str) -> None:
+def test_the_error_of_a_handler_is_recorded(world: World, raised: Exception, told: str) -> None:
     async def handle(message: Any) -> Any:
         raise raised
 
@@ -159,7 +159,7 @@ def test_a_backoff_that_fails_leaves_it_to_the_queue(world: World) -> None:
 
 
 @pytest.mark.parametrize("fails", [False, True])
-def test_what_a_handler_settles_is_left_alone(world: World, fails: bool) -> None:
+def test_a_message_that_the_handler_settled_is_not_settled_again(world: World, fails: bool) -> None:
     async def handle(message: Any) -> Any:
         await call(message.defer)
         if fails:
@@ -194,7 +194,7 @@ def test_a_failed_settlement_leaves_the_message_to_the_receiver(world: World) ->
     assert only(world).dead_letter_reason == "still mine"
 
 
-def test_errors_are_told_with_their_message(world: World) -> None:
+def test_errors_are_reported_with_their_message(world: World) -> None:
     async def handle(message: Any) -> Any:
         raise problem
 
@@ -240,7 +240,9 @@ def test_a_failure_is_logged_with_its_job_and_task(caplog):
     assert "handler failed: message 1 of 'q' (job 100%s, 'divide'): division" in caplog.text
 
 
-def test_the_log_tells_the_life_of_a_job(world: World, caplog: pytest.LogCaptureFixture) -> None:
+def test_the_log_records_the_start_and_outcome_of_each_delivery(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
     async def handle(message: Any) -> Any:
         if message.text == "the body":
             raise ValueError("no good")
@@ -298,7 +300,7 @@ def test_a_settled_message_is_freed_without_the_cycle_collector(world: World) ->
 
 
 @pytest.mark.parametrize("way", ["sync"])
-def test_an_impossible_delay_is_told_and_stops_nothing(world: World) -> None:
+def test_an_impossible_delay_is_reported_and_stops_nothing(world: World) -> None:
     async def handle(message: Any) -> Any:
         if message.text == "the body":
             return Abandon((2**63 - 1) // 1000)

@@ -182,6 +182,8 @@ class Opaque:
 
 
 @pytest.mark.parametrize("kind", [Opaque, list[Opaque], int | Opaque])
-def test_a_type_that_cannot_be_decoded_is_refused_at_once(mq: mqlite.Embedded, kind: Any) -> None:
+def test_a_type_that_cannot_be_decoded_is_refused_at_declaration(
+    mq: mqlite.Embedded, kind: Any
+) -> None:
     with pytest.raises(InvalidArgument, match="type cannot be decoded from JSON"):
         mq.worker("q", type=kind)(print)

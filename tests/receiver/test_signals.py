@@ -62,7 +62,7 @@ def test_a_second_signal_abandons(mq: mqlite.Embedded) -> None:
     assert mq.peek("q")[0].delivery_count == 0
 
 
-def test_an_event_loop_drains_if_asked_to() -> None:
+def test_an_async_receiver_drains_on_sigterm_with_handle_signals() -> None:
     async def handle(message: mqlite.AsyncDelivery) -> None:
         os.kill(os.getpid(), signal.SIGTERM)
         await asyncio.sleep(0.05)
@@ -80,7 +80,7 @@ def test_an_event_loop_drains_if_asked_to() -> None:
     assert signal.getsignal(signal.SIGTERM) == before
 
 
-def test_other_threads_and_whoever_declines_leave_signals_alone(mq: mqlite.Embedded) -> None:
+def test_no_signal_handler_is_set_in_other_threads_or_when_disabled(mq: mqlite.Embedded) -> None:
     def look(message: mqlite.Delivery) -> None:
         seen.append(signal.getsignal(signal.SIGINT))
         receiver.stop()

@@ -235,7 +235,7 @@ def test_a_worker_without_a_free_slot_passes_its_wake_ups_on(queues):
         assert [place.woken for place in others] == [True] * len(queues)
 
 
-def test_a_store_that_cannot_listen_is_asked_every_50_ms(monkeypatch):
+def test_a_store_that_cannot_listen_is_polled_every_50_ms(monkeypatch):
     with mqlite.open(":memory:", clock=mqlite.ManualClock()) as mq:
         mq.create_queue("q")
         executor, pool, waiters = Executor(mq.clock), PoolSettings(), mq.core.store.waiters

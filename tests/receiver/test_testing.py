@@ -40,7 +40,7 @@ def test_handlers_run_here_and_one_after_the_other(mq: mqlite.Embedded) -> None:
     assert seen == [("one", threading.main_thread()), ("two", threading.main_thread())]
 
 
-def test_time_moves_when_told(mq: mqlite.Embedded, mq_clock: ManualClock) -> None:
+def test_later_advances_the_clock(mq: mqlite.Embedded, mq_clock: ManualClock) -> None:
     seen: list[str] = []
     mq.create_queue("q")
     mq.send("q", "later", at="1h")
@@ -52,7 +52,7 @@ def test_time_moves_when_told(mq: mqlite.Embedded, mq_clock: ManualClock) -> Non
     assert mq_clock.now() - before == 3_600_000
 
 
-def test_what_an_outbox_sends_is_due_when_time_was_moved(
+def test_scheduled_outbox_sends_follow_the_test_clock(
     file_mq: mqlite.Embedded, mq_path: Path
 ) -> None:
     file_mq.create_queue("q")
@@ -66,7 +66,7 @@ def test_what_an_outbox_sends_is_due_when_time_was_moved(
     assert drain(file_mq, "q", print).completed == 1
 
 
-def test_a_point_in_time_is_meant_as_today(mq: mqlite.Embedded) -> None:
+def test_the_test_clock_starts_at_the_real_time(mq: mqlite.Embedded) -> None:
     mq.create_queue("q")
     mq.send("q", "later", at=datetime.now(UTC) + timedelta(hours=1))
     assert drain(mq, "q", print).completed == 0
@@ -74,7 +74,7 @@ def test_a_point_in_time_is_meant_as_today(mq: mqlite.Embedded) -> None:
     assert drain(mq, "q", print).completed == 1
 
 
-def test_what_is_due_at_once_comes_again_until_it_is_dead_lettered(mq: mqlite.Embedded) -> None:
+def test_drain_redelivers_a_failing_message_until_it_is_dead_lettered(mq: mqlite.Embedded) -> None:
     mq.create_queue("q", max_delivery_count=3)
     mq.send("q", "poison")
     reports: list[Any] = []
@@ -106,7 +106,7 @@ def test_a_handler_can_take_too_long(mq: mqlite.Embedded) -> None:
     assert mq.stats("q").active == 1
 
 
-def test_coroutine_functions(async_mq: mqlite.AsyncEmbedded) -> None:
+def test_drain_async_runs_async_and_plain_handlers(async_mq: mqlite.AsyncEmbedded) -> None:
     async def main() -> None:
         async def handle(message: mqlite.AsyncDelivery) -> None:
             await async_mq.send("done", message.text)
@@ -129,7 +129,7 @@ def test_a_coroutine_function_is_refused_by_the_sync_helpers(mq: mqlite.Embedded
         drain(mq, "q", handle)
 
 
-def test_workers_are_worked_until_nothing_is_due(mq: mqlite.Embedded) -> None:
+def test_work_runs_all_workers_until_nothing_is_due(mq: mqlite.Embedded) -> None:
     for queue in ("a", "b"):
         mq.create_queue(queue)
 
@@ -147,7 +147,9 @@ def test_workers_are_worked_until_nothing_is_due(mq: mqlite.Embedded) -> None:
     assert (counts["a"].completed, counts["b"].completed) == (3, 2)
 
 
-def test_workers_of_a_registry(mq: mqlite.Embedded, async_mq: mqlite.AsyncEmbedded) -> None:
+def test_work_async_runs_the_workers_of_a_registry(
+    mq: mqlite.Embedded, async_mq: mqlite.AsyncEmbedded
+) -> None:
     workers = Workers()
 
     @workers.worker("q")
@@ -159,7 +161,9 @@ def test_workers_of_a_registry(mq: mqlite.Embedded, async_mq: mqlite.AsyncEmbedd
     assert asyncio.run(work_async(async_mq, workers))["q"].completed == 1
 
 
-def test_there_have_to_be_workers(mq: mqlite.Embedded, async_mq: mqlite.AsyncEmbedded) -> None:
+def test_work_without_workers_is_refused(
+    mq: mqlite.Embedded, async_mq: mqlite.AsyncEmbedded
+) -> None:
     mq.worker("q")(print)
     with pytest.raises(InvalidArgument, match="there are no workers"):
         work(mq, Workers())
@@ -213,7 +217,9 @@ def test_a_handler_that_wants_to_exit_abandons_its_message(
     assert (message.state, message.failure_count) == ("active", 2)
 
 
-def test_the_wrong_kind_of_handle_is_told_the_right_function(mq: Any, async_mq: Any) -> None:
+def test_the_error_for_the_wrong_kind_of_handle_names_the_right_function(
+    mq: Any, async_mq: Any
+) -> None:
     workers = Workers()
     workers.worker("q")(print)
     for advice, mistake in {

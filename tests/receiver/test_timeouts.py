@@ -1,4 +1,4 @@
-"""A handler that takes longer than its `timeout` has failed, and holds up nobody."""
+"""A handler that exceeds its `timeout` fails and does not block other messages."""
 
 from __future__ import annotations
 

@@ -193,7 +193,7 @@ def test_a_worker_refuses_what_its_type_would_change(mq, kind, value, why):
         (Decimal, Decimal("NaN")),
     ],
 )
-def test_a_conversion_that_the_type_asks_for_is_no_change(mq, kind, value):
+def test_a_conversion_to_the_declared_type_is_accepted(mq, kind, value):
     mq.worker("q", type=kind)(print).send(mq, value)
     assert work(mq)["q"].completed == 1
 

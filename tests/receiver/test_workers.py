@@ -31,7 +31,7 @@ class Fraction:
         (mqlite.AsyncMQ, (mqlite.AsyncEmbedded, mqlite.AsyncClient)),
     ],
 )
-def test_what_every_handle_has_is_in_the_protocol(
+def test_the_protocol_has_the_public_names_that_all_handles_share(
     protocol: type, handles: tuple[type, type]
 ) -> None:
     assert public(handles[0]) & public(handles[1]) == public(protocol)
@@ -97,7 +97,7 @@ def test_workers_of_an_async_queue(world: World) -> None:
 
 
 @pytest.mark.parametrize("way", ["sync"])
-def test_one_that_fails_stops_all(world: World) -> None:
+def test_one_failing_worker_stops_all_workers(world: World) -> None:
     workers = Workers()
     world.mq.create_queue("there")
     workers.worker("there")(print)
@@ -107,7 +107,7 @@ def test_one_that_fails_stops_all(world: World) -> None:
 
 
 @pytest.mark.parametrize("way", ["sync", "http", "async", "http_async"])
-def test_a_declared_handler_is_sent_to(world: World) -> None:
+def test_a_declared_handler_has_send_and_send_batch(world: World) -> None:
     mq: Any = world.mq
     mq.create_queue("orders")
     workers = Workers()
@@ -131,7 +131,7 @@ def test_a_declared_handler_is_sent_to(world: World) -> None:
 
 
 @pytest.mark.parametrize("way", ["sync", "async"])
-def test_a_declared_handler_answers_what_it_is_declared_to(world: World) -> None:
+def test_calling_a_declared_handler_returns_its_declared_type(world: World) -> None:
     mq: Any = world.mq
     mq.create_queue("numbers")
     workers = Workers()
@@ -162,7 +162,7 @@ async def declared(message: mqlite.AsyncDelivery) -> None:
     """What it does."""
 
 
-def test_a_declared_handler_stays_what_it_was() -> None:
+def test_a_declared_handler_keeps_its_docstring_and_can_be_pickled() -> None:
     assert inspect.iscoroutinefunction(declared)
     assert inspect.getdoc(declared) == "What it does."
     assert pickle.loads(pickle.dumps(declared)) is declared
@@ -181,7 +181,7 @@ def test_options_are_checked_where_they_are_written() -> None:
 
 
 @pytest.mark.parametrize("way", ["sync"])
-def test_no_workers(world: World) -> None:
+def test_running_without_workers_is_refused(world: World) -> None:
     with pytest.raises(InvalidArgument, match="no workers"):
         world.mq.run_workers()
 
@@ -201,7 +201,7 @@ def test_a_coroutine_function_needs_an_async_queue(world: World) -> None:
 
 
 @pytest.mark.parametrize("way", ["sync"])
-def test_a_function_that_answers_a_coroutine_has_failed(world: World) -> None:
+def test_a_plain_function_that_returns_a_coroutine_has_failed(world: World) -> None:
     async def handle(message: Any) -> None:
         pass
 
@@ -243,7 +243,7 @@ def test_the_callers_context_is_the_handlers(world: World) -> None:
     assert seen == ["acme", "acme"]
 
 
-def test_an_on_error_that_nobody_would_await_is_refused() -> None:
+def test_an_async_on_error_callback_is_refused() -> None:
     async def on_error(error: BaseException, message: Any) -> None: ...
 
     with pytest.raises(InvalidArgument, match="on_error must be a plain function"):

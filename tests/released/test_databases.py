@@ -103,7 +103,7 @@ def test_the_recording_has_every_state(notes: dict[str, Any]) -> None:
     assert states == {"active", "locked", "deferred", "scheduled", "dead_lettered"}
 
 
-def test_messages_go_on(
+def test_recorded_messages_can_be_received_and_settled(
     mq: mqlite.Embedded, clock: mqlite.ManualClock, notes: dict[str, Any]
 ) -> None:
     assert mq.send("orders", "new") > notes["last"]
@@ -167,7 +167,7 @@ def test_keys_keep_their_permissions(mq: mqlite.Embedded, notes: dict[str, Any])
             client.send("paused", "x")
 
 
-def test_jobs_and_schedules_go_on(
+def test_recorded_jobs_and_schedules_continue(
     mq: mqlite.Embedded, clock: mqlite.ManualClock, notes: dict[str, Any]
 ) -> None:
     if "running" not in notes:  # that release had neither, so add them to its database
@@ -186,7 +186,7 @@ def test_jobs_and_schedules_go_on(
     assert drained(mq, "ticks") == ["nightly", *interval]
 
 
-def test_tasks_go_on(mq: mqlite.Embedded, notes: dict[str, Any]) -> None:
+def test_recorded_tasks_continue(mq: mqlite.Embedded, notes: dict[str, Any]) -> None:
     if "tasks" not in notes:  # that release had none, so add them to its database
         mq.create_queue("ticks")
         notes = filling.tasks(mq)

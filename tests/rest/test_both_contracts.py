@@ -1,4 +1,4 @@
-"""What one contract makes, the other one has: a client of each on the same broker."""
+"""A `/v1` client and an mqlite client share topics and messages on one broker."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def client(url: str) -> Iterator[MQ]:
         yield connected
 
 
-def test_what_v1_publishes_an_mqlite_client_receives(rest: Rest, client: MQ) -> None:
+def test_an_mqlite_client_receives_messages_published_by_v1(rest: Rest, client: MQ) -> None:
     rest.create("orders", "billing")
     id_ = rest.publish("orders", "héllo", headers={"a": "b"}, correlation_id="c", priority=7)
     [message] = client.receive("orders/billing")
@@ -42,7 +42,9 @@ def test_what_v1_publishes_an_mqlite_client_receives(rest: Rest, client: MQ) -> 
 
 
 @pytest.mark.parametrize("message_id", ["", "7", "order-7", "0123456789" * 4, "A" * 36])
-def test_what_an_mqlite_client_sends_v1_claims(rest: Rest, client: MQ, message_id: str) -> None:
+def test_v1_claims_messages_sent_by_an_mqlite_client(
+    rest: Rest, client: MQ, message_id: str
+) -> None:
     rest.create("orders", "billing")
     client.subscribe("orders", "archive")
     fields: Any = {"message_id": message_id, "subject": "s", "properties": {"a": "b"}}
@@ -125,7 +127,7 @@ def test_pauses_hold_on_both_sides(rest: Rest, client: MQ) -> None:
     assert len(client.receive("orders/billing")) == 1
 
 
-def test_what_one_side_deletes_is_gone_on_the_other(rest: Rest, client: MQ) -> None:
+def test_deletions_apply_to_both_contracts(rest: Rest, client: MQ) -> None:
     rest.create("orders", "billing", "shipping")
     assert rest.ask("DELETE", "/topics/orders/subscribers/billing").status == 204
     with pytest.raises(NotFound):
@@ -152,7 +154,7 @@ def test_names_that_mqlite_made_can_be_addressed(rest: Rest, client: MQ, topic: 
     assert rest.ask("DELETE", path).status == 204
 
 
-def test_what_v1_made_keeps_its_ways_under_an_mqlite_client(
+def test_an_update_by_an_mqlite_client_keeps_v1_settings(
     rest: Rest, client: MQ, mq: Embedded, clock: ManualClock
 ) -> None:
     """An mqlite client that gives settings it knows does not reset those it does not know."""
@@ -172,7 +174,7 @@ def test_what_v1_made_keeps_its_ways_under_an_mqlite_client(
 
 
 @pytest.mark.parametrize("again", ["replay", "redrive"])
-def test_what_is_delivered_again_is_visible_since_then(
+def test_a_redriven_delivery_is_visible_from_the_time_of_the_redrive(
     rest: Rest, mq: Embedded, clock: ManualClock, again: str
 ) -> None:
     rest.create("orders", "billing", max_attempts=1)
@@ -201,7 +203,7 @@ def test_no_delivery_is_shown_as_visible_before_it_was_published(rest: Rest, cli
     assert claimed["visible_at"] == claimed["created_at"]
 
 
-def test_what_a_deleted_subscriber_held_is_no_duplicate(rest: Rest, mq: Embedded) -> None:
+def test_deliveries_of_a_deleted_subscriber_cause_no_duplicate(rest: Rest, mq: Embedded) -> None:
     """Also before maintenance has taken it away."""
     rest.create("orders", "billing")
     id_ = rest.publish("orders", "x", idempotency_key="k")
@@ -216,7 +218,7 @@ def test_what_a_deleted_subscriber_held_is_no_duplicate(rest: Rest, mq: Embedded
     assert [each["message"] for each in rest.claim("orders", "billing")] == ["y"]
 
 
-def test_what_a_deleted_subscriber_held_holds_up_no_schedule(rest: Rest, mq: Embedded) -> None:
+def test_deliveries_of_a_deleted_subscriber_block_no_schedule(rest: Rest, mq: Embedded) -> None:
     rest.create("orders", "billing", "shipping")
     mq.create_schedule("nightly", queue="orders", cron="0 3 * * *")
     mq.run_schedule("nightly")

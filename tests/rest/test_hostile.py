@@ -1,4 +1,4 @@
-"""Requests that nobody sends by mistake: refused at little cost, and never with a 500."""
+"""Hostile requests are refused cheaply, and never with a 500."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_texts_may_quote_as_much_json_as_they_like(rest: Rest) -> None:
     ],
     ids=lambda body: repr(body[:20]),
 )
-def test_nonsense_is_a_short_problem(rest: Rest, body: str | bytes) -> None:
+def test_a_malformed_body_gets_a_short_problem_response(rest: Rest, body: str | bytes) -> None:
     refused = rest.api.request("POST", "/v1/topics/orders/messages", body)
     assert (refused.status, refused.code) == (400, "validation_error")
     assert len(refused.raw) < 2000
@@ -87,7 +87,7 @@ CURSORS: list[Any] = [
 
 
 @pytest.mark.parametrize("cursor", CURSORS, ids=lambda cursor: repr(cursor[:20]))
-def test_a_cursor_that_the_broker_has_not_made(rest: Rest, cursor: str | bytes) -> None:
+def test_a_forged_cursor_is_refused(rest: Rest, cursor: str | bytes) -> None:
     text = urlsafe_b64encode(cursor if isinstance(cursor, bytes) else cursor.encode()).decode()
     lists = ["/topics", "/topics/orders/subscribers", "/topics/orders/schedules"]
     for path in (*lists, f"{BILLING}/messages", f"{BILLING}/dlq"):
@@ -111,11 +111,11 @@ def test_a_query_of_many_parameters_is_refused(rest: Rest) -> None:
         "/topics/" * 999,
     ],
 )
-def test_a_path_that_leads_nowhere(rest: Rest, path: str) -> None:
+def test_an_unknown_path_is_not_found(rest: Rest, path: str) -> None:
     assert rest.ask("GET", path).status == 404
 
 
-def test_a_schedule_takes_no_longer_than_it_says(rest: Rest) -> None:
+def test_an_oversized_cron_expression_or_time_zone_is_refused(rest: Rest) -> None:
     for wrong in ({"cron": "0 0 1 1 " + "1," * MIB + "1"}, {"timezone": "A" * MIB}):
         refused = rest.ask(
             "POST", "/topics/orders/schedules", {"name": "a", "cron": "0 0 1 1 *", **wrong}
@@ -139,7 +139,7 @@ def test_a_client_that_goes_away_while_it_waits_leaves_the_message(
     assert delivery["delivery_count"] == 1
 
 
-def test_a_client_that_goes_away_when_it_has_won_leaves_the_message(
+def test_a_message_is_released_when_its_client_disconnects_after_the_claim(
     rest: Rest, mq: Embedded
 ) -> None:
     rest.publish("orders")
@@ -190,6 +190,6 @@ def test_a_publish_means_the_same_however_it_arrives(
     assert answered in exchange(url, before + publishing(target, *headers, b"Connection: close"))
 
 
-def test_lists_in_lists_count_as_values(rest: Rest) -> None:
+def test_nested_lists_count_toward_the_limit_on_values(rest: Rest) -> None:
     body = "[" + ",".join(["[" * 100 + "]" * 100] * 3000) + "]"
     assert rest.api.request("POST", "/v1/topics/orders/messages/batch", body).status == 413

@@ -24,7 +24,7 @@ def page_lengths(rest, path, key):
     return [len(page[key]) for page in pages]
 
 
-def test_schedules(rest):
+def test_a_page_of_schedules_is_bounded_in_bytes(rest):
     for name in "abcdef":
         rest.post(
             "/topics/orders/schedules", {"name": name, "cron": "0 3 * * *", "headers": HEADERS}
@@ -32,7 +32,7 @@ def test_schedules(rest):
     assert page_lengths(rest, "/topics/orders/schedules", "schedules") == [4, 2]
 
 
-def test_deliveries(rest):
+def test_a_page_of_deliveries_is_bounded_in_bytes(rest):
     for _ in range(6):
         rest.publish("orders", headers=HEADERS)
     path = f"{subscriber_path('orders', 'billing')}/messages"

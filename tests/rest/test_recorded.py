@@ -31,7 +31,7 @@ def program() -> ModuleType:
 
 
 @pytest.mark.parametrize("area", SCENARIOS)
-def test_the_answers_are_those_recorded(area: str, program: ModuleType, open_url: str) -> None:
+def test_responses_match_the_recordings(area: str, program: ModuleType, open_url: str) -> None:
     asked = [each for each in SCENARIOS[area] if not each["name"].startswith(SLOW)]
     with ThreadPoolExecutor(program.PARALLEL) as pool:
         outcomes = pool.map(lambda each: program.replay(each, urlsplit(open_url), {}), asked)
@@ -60,9 +60,7 @@ class MovedTime:
     ids=lambda scenario: scenario["name"],
 )
 @pytest.mark.parametrize("store", STORES)
-def test_what_happens_on_the_minute_is_what_was_recorded(
-    scenario: dict[str, Any], store: str
-) -> None:
+def test_scheduled_scenarios_match_the_recordings(scenario: dict[str, Any], store: str) -> None:
     clock = ManualClock()
     with mqlite.open(located(store), clock=clock) as mq, serving(mq, tokens="off") as url:
         program = recorded.runner("recorded_minutes", time=MovedTime(clock, mq))

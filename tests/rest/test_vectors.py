@@ -63,7 +63,7 @@ def test_the_id_of_a_message_with_a_key(rest: Rest) -> None:
     assert rest.publish("orders", idempotency_key="k1") == KEYED_ID
 
 
-def test_a_cursor(rest: Rest) -> None:
+def test_a_cursor_matches_that_of_blockqueue(rest: Rest) -> None:
     rest.create("returns", "w")
     assert rest.get("/topics?limit=1")["next_cursor"] == CURSOR
     [rest_of_them] = rest.get(f"/topics?cursor={CURSOR}")["topics"]

@@ -1,4 +1,4 @@
-"""A queue that is moved into another database is the same queue there, whatever comes between."""
+"""Copying a queue to another database keeps every row, even if the copy is interrupted."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ def fill(database: str | Path, clock: ManualClock) -> list[mqlite.Message]:
 
 
 @pytest.mark.slow
-def test_by_way_of_a_server_every_row_comes_back(file: Path, clock: ManualClock) -> None:
+def test_a_copy_to_postgresql_and_back_keeps_every_row(file: Path, clock: ManualClock) -> None:
     held, again, done = fill(file, clock)
     before = file.read_bytes()
     server, back = postgres.fresh_schema(), file.with_name("new.db")
@@ -132,7 +132,9 @@ def test_by_way_of_a_server_every_row_comes_back(file: Path, clock: ManualClock)
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["to a server", "from a server", "between files"])
 @forks
-def test_killed_at_any_point_it_goes_on(way: str, file: Path, clock: ManualClock) -> None:
+def test_a_copy_resumes_after_being_killed_at_any_point(
+    way: str, file: Path, clock: ManualClock
+) -> None:
     fill(file, clock)
     with mqlite.open(file, clock=clock) as mq:
         mq.send_batch("plain", [b"%d" % number for number in range(4000)])
@@ -199,7 +201,9 @@ def joinable(database: str) -> Any:
     return psycopg.connect(**parse_location(database).parameters)
 
 
-def test_what_has_not_ended_is_no_queue(file: Path, target: str, clock: ManualClock) -> None:
+def test_an_unfinished_copy_cannot_be_used_as_a_queue(
+    file: Path, target: str, clock: ManualClock
+) -> None:
     fill(file, clock)
     break_off(file, target, "comparing mqlite_runs")
     for use in (mqlite.open, examine, lambda queue: copy(queue, file.with_name("third.db"))):
@@ -217,7 +221,7 @@ def test_what_has_not_ended_is_no_queue(file: Path, target: str, clock: ManualCl
     mqlite.open(target).close()
 
 
-def test_what_the_source_has_done_meanwhile_is_copied_too(
+def test_a_resumed_copy_includes_changes_to_the_source(
     file: Path, target: str, clock: ManualClock
 ) -> None:
     held, _, _ = fill(file, clock)
@@ -241,7 +245,7 @@ def test_a_queue_is_not_copied_over_another(file: Path, target: str, clock: Manu
         assert [queue.name for queue in mq.list_queues()] == ["here"]
 
 
-def test_what_is_in_use_is_neither_source_nor_target(
+def test_a_database_in_use_is_refused_as_source_or_target(
     file: Path, target: str, clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(servers, "_TIMEOUT_S", 0.1)
@@ -256,7 +260,9 @@ def test_what_is_in_use_is_neither_source_nor_target(
 
 
 @pytest.mark.parametrize("kind", ["file", "server"])
-def test_nobody_else_writes_to_the_source(kind: str, file: Path, clock: ManualClock) -> None:
+def test_the_source_is_locked_against_writes_during_a_copy(
+    kind: str, file: Path, clock: ManualClock
+) -> None:
     """Not even an application that does so without owning it."""
     source = str(file) if kind == "file" else postgres.fresh_schema()
     with mqlite.open(source, clock=clock) as mq:
@@ -281,7 +287,7 @@ def test_nobody_else_writes_to_the_source(kind: str, file: Path, clock: ManualCl
 
 
 @pytest.mark.slow
-def test_what_a_server_cannot_store_is_named(file: Path, clock: ManualClock) -> None:
+def test_a_row_that_postgresql_cannot_store_is_named(file: Path, clock: ManualClock) -> None:
     server = postgres.fresh_schema()
     with mqlite.open(file, clock=clock) as mq:
         mq.create_queue("q")
@@ -310,7 +316,7 @@ def test_text_that_is_not_utf_8_is_named_and_not_shown(file: Path, clock: Manual
 
 
 @pytest.mark.parametrize("what", ["missing", "empty", "from an earlier version"])
-def test_what_is_no_source_leaves_no_target(
+def test_an_invalid_source_creates_no_target(
     what: str, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if what == "empty":

@@ -1,5 +1,4 @@
-"""What happens on the way to a libSQL server: what may be done again is, the rest is told honestly, and
-the credential stays where it is."""
+"""The libSQL store: round trips, retries, unknown outcomes, limits and the token."""
 
 from __future__ import annotations
 
@@ -72,7 +71,7 @@ def cut_commit(server: HranaServer) -> None:
     server.interfere = cut
 
 
-def test_what_is_done_all_day_is_one_round_trip(server: HranaServer, mq: mqlite.Embedded) -> None:
+def test_common_operations_take_one_round_trip(server: HranaServer, mq: mqlite.Embedded) -> None:
     def trips(work: Callable[..., Any], *arguments: Any, **named: Any) -> int:
         before = len(server.asked)
         found.append(work(*arguments, **named))
@@ -90,7 +89,7 @@ def test_what_is_done_all_day_is_one_round_trip(server: HranaServer, mq: mqlite.
     assert trips(mq.receive("q")[0].abandon) == 2
 
 
-def test_who_comes_back_a_moment_later_travels_along() -> None:
+def test_callers_that_arrive_during_the_pause_join_the_batch() -> None:
     """Callers that were answered together come back one by one."""
     sizes: list[int] = []
     coming = [3, 1]
@@ -123,7 +122,7 @@ def test_who_comes_back_a_moment_later_travels_along() -> None:
     assert sizes == [1, 3, 3]
 
 
-def test_a_send_whose_answer_is_cut_anywhere_is_unknown_and_made_once(
+def test_a_send_with_a_cut_response_has_an_unknown_outcome_and_is_stored_once(
     server: HranaServer, mq: mqlite.Embedded
 ) -> None:
     sizes: list[int] = []
@@ -136,7 +135,7 @@ def test_a_send_whose_answer_is_cut_anywhere_is_unknown_and_made_once(
     assert mq.stats("q").active == 2 + sizes[0]
 
 
-def test_a_settlement_whose_answer_is_cut_anywhere_is_made_again(
+def test_a_settlement_with_a_cut_response_is_retried(
     server: HranaServer, mq: mqlite.Embedded
 ) -> None:
     sizes: list[int] = []
@@ -150,7 +149,9 @@ def test_a_settlement_whose_answer_is_cut_anywhere_is_made_again(
     assert mq.stats("q").total == 0
 
 
-def test_what_is_put_back_comes_back_once(server: HranaServer, mq: mqlite.Embedded) -> None:
+def test_a_retried_undo_restores_a_message_only_once(
+    server: HranaServer, mq: mqlite.Embedded
+) -> None:
     """Also where somebody else has taken it before that is said again."""
     store, others = mq.core.store, []
     undoing = undo_claims.undo(store.run(receive.claim("q", 1, mode="receive_and_delete")))
@@ -169,7 +170,7 @@ def test_what_is_put_back_comes_back_once(server: HranaServer, mq: mqlite.Embedd
     assert mq.stats("q").total == 0
 
 
-def test_what_would_do_more_when_repeated_is_made_once(
+def test_operations_that_are_not_idempotent_are_not_retried(
     server: HranaServer, mq: mqlite.Embedded
 ) -> None:
     mq.subscribe("news", "me")
@@ -191,7 +192,7 @@ def test_what_would_do_more_when_repeated_is_made_once(
             mq.release("me", *message_lease)
 
 
-def test_what_may_have_been_done_is_not_said_to_be_undone(
+def test_retries_that_time_out_after_a_commit_report_an_unknown_outcome(
     server: HranaServer, mq: mqlite.Embedded
 ) -> None:
     """Though it is repeated, for as long as there is time."""
@@ -220,7 +221,7 @@ def test_a_transaction_whose_stream_expires_begins_again(
     assert mq.stats("lines").active == 1
 
 
-def test_what_did_not_reach_the_server_is_sent_again(
+def test_a_request_that_did_not_reach_the_server_is_retried(
     server: HranaServer, mq: mqlite.Embedded
 ) -> None:
     store: Any = mq.core.store
@@ -236,7 +237,7 @@ def test_what_did_not_reach_the_server_is_sent_again(
     assert mq.stats("q").active == 2
 
 
-def test_a_database_is_opened_whichever_answer_is_lost(tmp_path: Path) -> None:
+def test_opening_survives_a_lost_response(tmp_path: Path) -> None:
     for number in range(2):
         lost = iter([None] * number + [b""])
         with libsql.sqlite_server(tmp_path / f"{number}.db") as server:
@@ -245,7 +246,7 @@ def test_a_database_is_opened_whichever_answer_is_lost(tmp_path: Path) -> None:
                 assert (next(lost, None), mq.examine()) == (None, [])
 
 
-def test_what_says_what_shall_be_so_is_said_again(server: HranaServer, mq: mqlite.Embedded) -> None:
+def test_idempotent_admin_operations_are_retried(server: HranaServer, mq: mqlite.Embedded) -> None:
     for say, *names in (
         (mq.create_queue, "new"),
         (mq.pause_queue, "new"),
@@ -261,7 +262,7 @@ def test_what_says_what_shall_be_so_is_said_again(server: HranaServer, mq: mqlit
     assert mq.receive("me")[0].text == "x"
 
 
-def test_leases_left_behind_end_once_though_that_is_not_acknowledged(
+def test_leftover_leases_end_once_even_if_the_commit_response_is_lost(
     server: HranaServer, mq: mqlite.Embedded
 ) -> None:
     mq.receive("q")
@@ -272,7 +273,7 @@ def test_leases_left_behind_end_once_though_that_is_not_acknowledged(
 
 
 @pytest.mark.parametrize("status", [502, 504])
-def test_a_gateway_that_gives_up_leaves_open_what_was_done(
+def test_a_gateway_error_means_an_unknown_outcome(
     server: HranaServer, mq: mqlite.Embedded, status: int
 ) -> None:
     gateway = f"HTTP/1.1 {status} Sorry\r\nContent-Length: 4\r\n\r\noops".encode()
@@ -283,7 +284,7 @@ def test_a_gateway_that_gives_up_leaves_open_what_was_done(
     assert mq.stats("q").active == 2
 
 
-def test_the_token_comes_from_the_environment_and_is_shown_to_nobody(
+def test_the_token_comes_from_the_environment_and_is_never_shown(
     server: HranaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server.token = "the-token-of-the-database"
@@ -328,7 +329,7 @@ def test_a_url_holds_no_credential_and_is_not_repeated(url: str) -> None:
         ("http://127.0.0.2", b""),
     ],
 )
-def test_a_server_may_send_on_to_itself_only(
+def test_a_stream_follows_a_base_url_only_to_its_own_server(
     server: HranaServer, monkeypatch: pytest.MonkeyPatch, onward: str, heard: bytes
 ) -> None:
     """The next request of the stream goes there then, as it says."""
@@ -366,11 +367,11 @@ def test_a_server_may_send_on_to_itself_only(
         ("https://db.example@elsewhere", None),
     ],
 )
-def test_where_the_token_of_a_server_may_go(url: str, onward: str | None) -> None:
+def test_only_base_urls_of_the_same_server_get_the_token(url: str, onward: str | None) -> None:
     assert parse_location("libsql://db.example").onward(url) == onward
 
 
-def test_what_is_no_libsql_server_is_told(tmp_path: Path) -> None:
+def test_the_error_for_a_broker_url_suggests_connect(tmp_path: Path) -> None:
     with (
         mqlite.open(tmp_path / "q.db") as broker,
         broker.serving(tokens=["a-token-for-this"]) as url,
@@ -379,7 +380,7 @@ def test_what_is_no_libsql_server_is_told(tmp_path: Path) -> None:
         mqlite.open(url)
 
 
-def test_what_the_server_does_itself_is_refused(mq: mqlite.Embedded) -> None:
+def test_vacuum_and_join_are_refused(mq: mqlite.Embedded) -> None:
     with pytest.raises(mqlite.MqliteError, match="its server"):
         mq.vacuum()
     with pytest.raises(mqlite.InvalidArgument, match=r"mq\.transaction"):
@@ -425,7 +426,7 @@ def test_a_transaction_that_was_idle_for_too_long_is_gone(
 
 
 @pytest.mark.parametrize("after", ["one", "two"])
-def test_a_transaction_that_the_server_ends_unasked_is_gone_whole(
+def test_a_transaction_that_the_server_ends_is_rolled_back_entirely(
     server: HranaServer, mq: mqlite.Embedded, after: str
 ) -> None:
     """An answer without a baton says so. What comes next must not be written by itself."""
@@ -496,7 +497,7 @@ def test_nothing_is_sent_to_a_queue_that_is_deleted_meanwhile(
     assert mq.examine() == []
 
 
-def test_what_is_too_much_for_one_answer_comes_in_several(
+def test_a_result_too_large_for_one_response_is_read_in_several(
     server: HranaServer, mq: mqlite.Embedded
 ) -> None:
     """A server answers 10 MB at most."""
@@ -593,7 +594,7 @@ def test_the_reason_of_an_http_error_is_reported(server: HranaServer, mq: mqlite
 
 
 @pytest.mark.parametrize("started", [libsql.sqlite_server, libsql.turso_server])
-def test_by_way_of_a_server_every_row_comes_back(
+def test_a_copy_to_libsql_and_back_keeps_every_row(
     started: Callable[[Path], AbstractContextManager[HranaServer]],
     tmp_path: Path,
     clock: ManualClock,
@@ -607,7 +608,7 @@ def test_by_way_of_a_server_every_row_comes_back(
         assert examine(server.url) == []
 
 
-def test_a_probe_that_is_refused_is_no_unforeseen_failure(
+def test_a_refused_probe_is_logged_as_a_storage_failure(
     server: HranaServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     with mqlite.open(server.url, clock=ManualClock()) as mq:
@@ -617,7 +618,7 @@ def test_a_probe_that_is_refused_is_no_unforeseen_failure(
     assert "Traceback" not in caplog.text
 
 
-def test_a_copy_tells_what_the_server_does_not_accept(server: HranaServer, path: Path) -> None:
+def test_a_copy_reports_the_error_of_the_server(server: HranaServer, path: Path) -> None:
     mqlite.open(path).close()
     libsql.rows(server.url, "CREATE TABLE mqlite_queues (other TEXT)")
     with pytest.raises(mqlite.Unavailable, match="mqlite_queues already exists"):
@@ -641,7 +642,7 @@ def test_executemany_counts_all_its_rows(mq: mqlite.Embedded) -> None:
         assert tx.executemany("INSERT INTO own VALUES (?)", [(1,), (2,)]).rowcount == 2
 
 
-def test_large_deliveries_are_listed_in_several_answers(mq: mqlite.Embedded) -> None:
+def test_large_deliveries_are_listed_in_several_responses(mq: mqlite.Embedded) -> None:
     mq.subscribe("t", "s")
     sent = mq.send_batch("s", [bytes(1_000_000)] * 9)
     listing = deliveries.list_deliveries("t", "s", dead=False, before=100, limit=100)
@@ -649,7 +650,7 @@ def test_large_deliveries_are_listed_in_several_answers(mq: mqlite.Embedded) -> 
     assert [each.message.seq_number for each in listed] == sent[::-1]
 
 
-def test_receivers_wake_for_a_send_whose_answer_was_lost(
+def test_receivers_wake_for_a_send_whose_response_was_lost(
     server: HranaServer, mq: mqlite.Embedded
 ) -> None:
     mq.receive("q")
@@ -660,7 +661,7 @@ def test_receivers_wake_for_a_send_whose_answer_was_lost(
         assert place.woken
 
 
-def test_what_falls_due_is_looked_for_after_an_answer_was_lost(
+def test_a_message_expires_on_time_after_its_send_response_was_lost(
     server: HranaServer, mq: mqlite.Embedded
 ) -> None:
     cut_commit(server)

@@ -81,7 +81,9 @@ def test_a_read_only_token_is_refused_without_a_retry(server: HranaServer, mq: m
         assert visitor.stats("q").total == 0
 
 
-def test_a_transaction_that_another_process_waits_for_is_gone_whole(server, mq: mqlite.Embedded):
+def test_a_transaction_ended_for_a_waiting_process_is_rolled_back_entirely(
+    server, mq: mqlite.Embedded
+):
     def write() -> None:
         with mq.transaction() as tx:
             tx.send("q", "never")

@@ -24,7 +24,9 @@ def poll(mq: mqlite.Embedded, clock: ManualClock, **how: Any) -> Running[list[mq
     return polling
 
 
-def test_one_that_is_cancelled_before_its_turn(path: Path, clock: ManualClock) -> None:
+def test_a_receiver_canceled_before_its_claim_passes_on_the_wake_up(
+    path: Path, clock: ManualClock
+) -> None:
     async def scenario() -> None:
         async with await mqlite.open_async(path, clock=clock) as queue:
             mq = queue.blocking()
@@ -43,7 +45,7 @@ def test_one_that_is_cancelled_before_its_turn(path: Path, clock: ManualClock) -
 
 
 @pytest.mark.parametrize("mode", ["peek_lock", "receive_and_delete"], ids=["replayed", "refused"])
-def test_one_whose_attempt_was_answered_meanwhile(
+def test_a_receiver_whose_attempt_is_replayed_passes_on_the_wake_up(
     path: Path, clock: ManualClock, mode: str
 ) -> None:
     with mqlite.open(path, clock=clock) as mq:

@@ -28,7 +28,7 @@ def woken(places: list[ThreadWaiter]) -> list[bool]:
     return [place.woken for place in places]
 
 
-def test_as_many_wake_as_became_ready_in_order_of_waiting(waiters: Waiters) -> None:
+def test_one_receiver_wakes_per_ready_message_in_order_of_waiting(waiters: Waiters) -> None:
     places = [waiters.join(1) for _ in range(4)]
     other = waiters.join(2)
     waiters.ready(1, 2)
@@ -38,7 +38,7 @@ def test_as_many_wake_as_became_ready_in_order_of_waiting(waiters: Waiters) -> N
     assert not other.woken
 
 
-def test_one_that_finds_nothing_keeps_its_place(waiters: Waiters) -> None:
+def test_a_receiver_that_finds_nothing_keeps_its_place(waiters: Waiters) -> None:
     places = [waiters.join(1) for _ in range(3)]
     waiters.ready(1, 1)
     places[0].wait(FAR)
@@ -46,7 +46,7 @@ def test_one_that_finds_nothing_keeps_its_place(waiters: Waiters) -> None:
     assert woken(places) == [True, False, False]
 
 
-def test_what_becomes_ready_between_claim_and_wait_is_noticed(waiters: Waiters) -> None:
+def test_a_wake_up_between_claim_and_wait_is_not_lost(waiters: Waiters) -> None:
     with waiters.join(1) as place:
         waiters.ready(1, 1)
         place.wait(FAR)
@@ -54,7 +54,7 @@ def test_what_becomes_ready_between_claim_and_wait_is_noticed(waiters: Waiters) 
     assert waiters.waiting(1) == 0
 
 
-def test_one_that_leaves_passes_its_wake_up_on(waiters: Waiters) -> None:
+def test_a_receiver_that_leaves_passes_on_its_wake_up(waiters: Waiters) -> None:
     with waiters.join(1):
         second = waiters.join(1)
         waiters.ready(1, 1)
@@ -62,7 +62,7 @@ def test_one_that_leaves_passes_its_wake_up_on(waiters: Waiters) -> None:
     assert second.woken
 
 
-def test_others_are_told_of_what_nobody_here_waits_for(waiters: Waiters) -> None:
+def test_unused_wake_ups_are_forwarded_to_other_processes(waiters: Waiters) -> None:
     told: list[int] = []
     waiters.notify_others = told.append
     with waiters.join(1) as place:
@@ -85,7 +85,7 @@ def test_deletion_wakes_all_of_the_queue(waiters: Waiters) -> None:
     assert waiters.waiting(1) == 1
 
 
-def test_closing_wakes_all_and_lets_nobody_in(waiters: Waiters) -> None:
+def test_closing_wakes_all_receivers_and_refuses_new_ones(waiters: Waiters) -> None:
     place = waiters.join(1)
     waiters.close()
     with pytest.raises(Closed):
@@ -106,7 +106,7 @@ def test_time_ends_a_wait(waiters: Waiters, clock: ManualClock) -> None:
         assert not place.woken
 
 
-def test_tasks_and_threads_wait_in_one_line(waiters: Waiters, clock: ManualClock) -> None:
+def test_tasks_and_threads_share_one_order_of_waiting(waiters: Waiters, clock: ManualClock) -> None:
     async def scenario() -> None:
         with waiters.join_async(1) as first, waiters.join(1) as second:
             task = asyncio.ensure_future(first.wait(FAR))

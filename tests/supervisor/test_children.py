@@ -27,7 +27,7 @@ def test_a_child_is_replaced_after_its_jobs_whatever_they_leave_behind(site):
     eventually(lambda: not alive(pids[0]))
 
 
-def test_a_leaking_child_is_replaced_and_a_devouring_job_fails(site):
+def test_a_leaking_child_is_replaced_and_a_job_over_the_memory_limit_fails(site):
     site.mq.create_queue("q", max_delivery_count=1)
     names = [f"n{number}" for number in range(8)]
     for name in names:
@@ -61,7 +61,7 @@ def test_a_job_is_not_killed_for_what_earlier_jobs_have_leaked(site):
         ("--grace=soon", "--grace"),
     ],
 )
-def test_a_bad_flag_is_one_line(site, flag, complaint):
+def test_a_bad_flag_is_a_one_line_error(site, flag, complaint):
     assert site.start(flag).wait(PATIENCE_S) == 1
     assert complaint in site.log
     assert site.log.count("\n") == 1
@@ -133,7 +133,7 @@ def test_a_worker_waits_for_its_queue(site, others):
 
 
 @pytest.mark.parametrize("flags", [(), ("--in-process",)])
-def test_hooks(site, flags):
+def test_hooks_run_around_children_and_jobs(site, flags):
     site.declare({"q": {}}, hooks=True)
     site.mq.create_queue("q", max_delivery_count=1)
     for action in ("return", "raise", "stop"):

@@ -34,7 +34,7 @@ def count() -> int:
 
 @pytest.mark.parametrize("store", ["postgres", "http"])
 @pytest.mark.parametrize("flags", [(), ("--in-process",)])
-def test_settings_that_the_application_loads(site, flags):
+def test_settings_that_the_application_loads_are_used(site, flags):
     site.mq.create_queue("q")
     site.move_settings_to_file(DOTENV)
     site.start(*flags, app="shop:workers")
@@ -53,7 +53,7 @@ def test_variables_of_the_driver_that_the_application_loads(site, roles):
     assert site.finished("a").state == "completed"
 
 
-def test_a_replacement_with_another_database_takes_the_supervisor_along(site):
+def test_the_supervisor_restarts_when_a_new_child_uses_another_database(site):
     site.mq.create_queue("q")
     site.move_settings_to_file(DOTENV)
     site.start("--max-jobs-per-child", "1", app="shop:workers")

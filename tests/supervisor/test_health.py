@@ -71,7 +71,7 @@ def test_an_application_that_starts_slowly_has_longer():
     assert not watch.problem(70_000)
 
 
-def test_a_killed_worker_fails_the_check_at_once(site):
+def test_a_killed_worker_fails_the_check_immediately(site):
     site.mq.create_queue("q")
     worker = site.start()
     eventually(lambda: states(site) == ["running"])
@@ -86,7 +86,7 @@ def test_a_killed_worker_fails_the_check_at_once(site):
 
 
 @pytest.mark.parametrize("mark", ["", "another-container:1"])
-def test_a_process_that_cannot_be_seen_from_here_is_not_taken_for_killed(site, mark):
+def test_a_process_that_is_not_visible_is_not_reported_as_killed(site, mark):
     pid = max(psutil.pids()) + 100_000
     report = WorkerReport(id="w", host=socket.gethostname(), pid=pid, process_mark=mark)
     site.mq.do(Heartbeat(worker=report))

@@ -38,7 +38,7 @@ def test_the_bound_holds_over_all_queues_and_concurrency_for_each(site, flags):
 
 
 @both_executors
-def test_strict_order(site, flags):
+def test_strict_order_empties_the_first_queue_first(site, flags):
     site.declare({"low": {}, "high": {}})
     fill(site, ["low", "high"], 100)
     site.start("--max-running=1", "--strict-order", "--queue=high", "--queue=low", *flags)
@@ -46,7 +46,7 @@ def test_strict_order(site, flags):
     assert site.names("began") == ["high"] * 100 + ["low"] * 100
 
 
-def test_weights(site):
+def test_queues_are_served_in_proportion_to_their_weights(site):
     site.declare({"a": {}, "b": {}})
     fill(site, "ab", 100)
     site.start("--max-running=1", "--weight=a=3")

@@ -26,7 +26,7 @@ def test_a_hung_job_and_its_descendants_are_killed_before_its_retry(site):
 
 
 @pytest.mark.parametrize(("action", "awaited"), [("cooperate", False), ("sleep", True)])
-def test_a_handler_that_stops_when_asked_keeps_its_process(site, action, awaited):
+def test_a_handler_that_stops_on_timeout_keeps_its_process(site, action, awaited):
     site.mq.create_queue("q", max_delivery_count=1)
     site.enqueue(action, "a")
     site.enqueue("return", "next")

@@ -198,7 +198,7 @@ def test_a_wrong_call_of_a_decorated_task_is_refused(app, function):
         task.enqueue(DAY, "two")
 
 
-def test_what_cannot_run_as_a_job_is_refused(app):
+def test_generators_and_unreadable_signatures_are_refused_as_tasks(app):
     def pages():
         yield 1
 

@@ -23,7 +23,7 @@ def parameters(url):
 @pytest.mark.parametrize(
     "wrap", [str, make_url, SecretStr, TypeAdapter(PostgresDsn).validate_python]
 )
-def test_the_forms_of_a_url(wrap):
+def test_every_form_of_a_url_gives_the_same_parameters(wrap):
     url = wrap(f"{TEXT}?prepared_statement_cache_size=0&ssl=require&command_timeout=5")
     assert parameters(url) == LOGIN | {"sslmode": "require"}
 

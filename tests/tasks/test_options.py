@@ -135,7 +135,7 @@ def test_a_chain_passes_typed_results_and_runs_its_failure_task(app):
     assert total.using(after=price.using(delay="1h").enqueue("4")).enqueue().result() == 4
 
 
-def test_a_task_knows_its_context(app):
+def test_current_task_gives_the_id_attempt_and_progress(app):
     @app.task(retries=2)
     def work():
         context = mqlite.current_task()

@@ -34,7 +34,7 @@ def test_a_signal_is_sent_when_its_session_commits(app, waiter):
     assert (waiting.result(), new.result()) == ("first", "early")
 
 
-def test_an_async_session_sends_it_too(waiter):
+def test_a_signal_is_sent_when_its_async_session_commits(waiter):
     async def approve():
         engine = create_async_engine("sqlite+aiosqlite://")
         try:

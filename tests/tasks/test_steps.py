@@ -121,7 +121,7 @@ def test_a_task_group_finishes_the_step_that_was_started_with_a_wait(app):
     assert (job.result(), calls) == (None, ["begun", "ended"])
 
 
-def test_parking_never_reaches_the_worker(app):
+def test_a_parking_signal_in_an_exception_group_does_not_reach_the_worker(app):
     @app.around_job
     def hook(message):
         current_task().sleep("in a hook", "1s")

@@ -63,7 +63,7 @@ class TestTheFixture:
         assert job.status().state == "scheduled"
 
     @pytest.mark.parametrize("result", [mqlite.Reject("no"), object()])
-    def test_so_does_a_job_that_fails_without_an_error(self, mqlite_app, result):
+    def test_a_job_that_fails_without_an_exception_fails_the_test(self, mqlite_app, result):
         mqlite_app.task(name="t")(lambda: result).enqueue()
         with pytest.raises(mqlite.JobFailed):
             testing.work(mqlite_app)

@@ -33,7 +33,7 @@ from mqlite.transport.endpoint import parse_endpoint, same_endpoint, without_cre
         ("MQLITE://Host", "http://Host:6754", ""),
     ],
 )
-def test_what_an_endpoint_dials(text: str, base_url: str, token: str) -> None:
+def test_an_endpoint_parses_to_a_base_url_and_token(text: str, base_url: str, token: str) -> None:
     assert parse_endpoint(text) == (base_url, token)
 
 
@@ -42,7 +42,7 @@ def test_what_an_endpoint_dials(text: str, base_url: str, token: str) -> None:
     ["", "h", "h:6754", "ftp://h", "http://", "mqlite://", "mqlite://tok@", "http://:80",
      "mqlite://h:port", "http://h:99999", "http://[::1", "http://h/ x", "http://h\nx"],
 )  # fmt: skip
-def test_what_is_no_endpoint(text: str) -> None:
+def test_an_invalid_endpoint_is_refused(text: str) -> None:
     with pytest.raises(InvalidArgument, match="invalid endpoint"):
         parse_endpoint(text)
 
@@ -115,7 +115,7 @@ def test_a_parsed_endpoint_does_not_show_its_token() -> None:
         ("mqlite://h?tls=true", "mqlites://h"),
     ],
 )
-def test_spellings_of_the_same_broker(one: str, other: str) -> None:
+def test_spellings_of_one_broker_are_the_same_endpoint(one: str, other: str) -> None:
     assert same_endpoint(one, other)
 
 
@@ -134,7 +134,7 @@ def test_spellings_of_the_same_broker(one: str, other: str) -> None:
         ("nonsense", "nonsense"),
     ],
 )
-def test_different_brokers(one: str, other: str) -> None:
+def test_different_brokers_are_different_endpoints(one: str, other: str) -> None:
     assert not same_endpoint(one, other)
 
 
@@ -147,7 +147,7 @@ def test_different_brokers(one: str, other: str) -> None:
         ("nonsense", "nonsense"),
     ],
 )
-def test_taking_the_credentials_out(text: str, stripped: str) -> None:
+def test_credentials_are_stripped_from_an_endpoint(text: str, stripped: str) -> None:
     assert without_credentials(text) == stripped
 
 
@@ -180,7 +180,7 @@ def test_an_endpoint_that_is_refused_is_not_shown_with_what_may_be_secret(text: 
 
 
 @pytest.mark.parametrize("host", ["a" * 64, "h..example", f"h.{'a' * 64}.example"])
-def test_a_host_no_name_server_can_be_asked_for_is_refused(host: str) -> None:
+def test_an_invalid_host_name_is_refused(host: str) -> None:
     with pytest.raises(InvalidArgument, match="bad host or port"):
         mqlite.connect(f"http://{host}")
 
@@ -193,7 +193,9 @@ def test_a_host_no_name_server_can_be_asked_for_is_refused(host: str) -> None:
         ("http://h", b"secret", "token must be text, got bytes"),
     ],
 )
-def test_what_is_no_text_is_refused(endpoint: Any, token: Any, complaint: str) -> None:
+def test_an_endpoint_or_token_that_is_no_string_is_refused(
+    endpoint: Any, token: Any, complaint: str
+) -> None:
     with pytest.raises(InvalidArgument, match=complaint):
         mqlite.connect(endpoint, token=token)
 
@@ -207,6 +209,6 @@ def test_a_token_that_no_header_can_carry_is_refused(token: str) -> None:
         mqlite.asgi(mq, tokens=["good", f"a{token}b"])
 
 
-def test_the_token_of_an_endpoint_is_held_to_the_same() -> None:
+def test_a_token_inside_an_endpoint_is_validated_too() -> None:
     with pytest.raises(InvalidArgument, match=r"^token: a token is printable"):
         mqlite.connect("mqlite://a%20b@h")

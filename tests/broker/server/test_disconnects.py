@@ -1,4 +1,4 @@
-"""A busy connection ends: its client leaves, or the broker is stopped."""
+"""Requests on a busy connection when the client disconnects or the broker stops."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_a_receive_whose_client_has_left_before_it_is_read_is_undone(running: Ru
         eventually(lambda: mq.stats("q").active == 1)
 
 
-def test_a_send_that_crosses_a_sigterm_is_answered(running: Running) -> None:
+def test_a_send_during_a_sigterm_shutdown_gets_its_response(running: Running) -> None:
     process, url = running
     assert process.stdout is not None
     send = post_bytes("Send", b'{"queue": "q", "messages": [{}]}')

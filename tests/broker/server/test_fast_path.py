@@ -1,4 +1,4 @@
-"""Sends that are answered without a task of their own, beside the same ones with it."""
+"""Sends that the broker handles without an asyncio task behave like those with one."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def token(request: pytest.FixtureRequest, mq: Embedded) -> str:
         (b"[" * 100_000, 400),
     ],
 )
-def test_both_ways_give_the_same_answer(
+def test_the_fast_path_and_the_normal_path_give_the_same_response(
     queues: Api, token: str, request_: dict[str, Any] | bytes, status: int
 ) -> None:
     request = whole(request_, CLOSE, token=token)
@@ -103,7 +103,7 @@ def test_both_ways_give_the_same_answer(
     assert without_what_differs(in_two(queues.url, request)) == without_what_differs(answer)
 
 
-def test_who_may_not_send_is_refused(queues: Api, mq: Embedded) -> None:
+def test_a_token_without_the_send_permission_is_refused(queues: Api, mq: Embedded) -> None:
     for token, status in (
         ("wrong", b"401"),
         (generate_token(), b"401"),
@@ -115,9 +115,7 @@ def test_who_may_not_send_is_refused(queues: Api, mq: Embedded) -> None:
         assert without_what_differs(in_two(queues.url, request)) == without_what_differs(answer)
 
 
-def test_a_key_is_refused_from_the_request_after_its_revocation_on(
-    queues: Api, mq: Embedded
-) -> None:
+def test_a_revoked_key_is_refused_from_the_next_request_on(queues: Api, mq: Embedded) -> None:
     made = create(mq, "send")
     with connect(queues.url) as connection:
         connection.sendall(whole(GOOD, token=made.token))
@@ -144,7 +142,7 @@ def test_no_task_is_made(queues: Api, token: str, made: list[HttpConnection]) ->
 
 
 @pytest.mark.parametrize("request_", [GOOD, {"queue": "q", "messages": [{}, {}]}])
-def test_nothing_is_done_twice(
+def test_falling_back_to_the_normal_path_repeats_no_work(
     queues: Api, token: str, request_: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What needs a task after all goes on where it is."""
@@ -164,7 +162,7 @@ def test_nothing_is_done_twice(
     assert done == ["identify", *(["look up"] if token != TOKEN else []), "decode"]
 
 
-def test_pipelined_sends_are_answered_in_order(queues: Api) -> None:
+def test_pipelined_sends_get_their_responses_in_order(queues: Api) -> None:
     stats = post_bytes("Stats", b'{"queue":"q"}')
     sent = whole(GOOD) + whole(GOOD) + stats + whole(GOOD, CLOSE)
     bodies = re.findall(rb"\{.*\}\n", exchange(queues.url, sent))
@@ -175,7 +173,7 @@ def test_pipelined_sends_are_answered_in_order(queues: Api) -> None:
     assert last["seq_numbers"] == [number + 2]
 
 
-def test_the_client_says_when_the_connection_ends(queues: Api) -> None:
+def test_the_connection_closes_after_http_1_0_or_connection_close(queues: Api) -> None:
     old = whole(GOOD, "Connection: keep-alive").replace(b" HTTP/1.1", b" HTTP/1.0", 1)
     for request in (old, whole(GOOD, CLOSE)):
         answer = exchange(queues.url, request)
@@ -183,7 +181,7 @@ def test_the_client_says_when_the_connection_ends(queues: Api) -> None:
         assert b"\r\nconnection: close\r\n" in answer
 
 
-def test_a_body_in_chunks_whose_trailer_says_nothing(queues: Api) -> None:
+def test_the_trailer_of_a_chunked_body_is_ignored(queues: Api) -> None:
     chunked = b"%x\r\n%b\r\n0\r\nAuthorization: Bearer wrong\r\n\r\n"
     body = json.dumps(GOOD).encode()
     request = whole(chunked % (len(body), body), "Transfer-Encoding: chunked", CLOSE)
@@ -207,7 +205,9 @@ def test_bodies_of_every_size_in_several_parts(queues: Api) -> None:
     assert queues.ok("Stats", queue="q")["active"] == 5
 
 
-def test_a_send_behind_answers_that_nobody_takes(queues: Api, made: list[HttpConnection]) -> None:
+def test_pipelined_sends_stay_in_order_while_the_client_reads_no_responses(
+    queues: Api, made: list[HttpConnection]
+) -> None:
     queues.send("q", b"x" * 150_000)
     peek = post_bytes("Peek", b'{"queue":"q"}')
     with connect(queues.url) as connection:
@@ -219,7 +219,7 @@ def test_a_send_behind_answers_that_nobody_takes(queues: Api, made: list[HttpCon
     assert numbers == sorted(set(numbers), key=int)
 
 
-def test_a_client_that_leaves_is_not_missed(queues: Api) -> None:
+def test_a_send_is_stored_although_its_client_disconnects(queues: Api) -> None:
     for _ in range(20):
         with connect(queues.url) as connection:
             connection.sendall(whole(GOOD))
@@ -227,7 +227,7 @@ def test_a_client_that_leaves_is_not_missed(queues: Api) -> None:
     assert exchange(queues.url, whole(GOOD, CLOSE)).startswith(b"HTTP/1.1 200 ")
 
 
-def test_one_that_is_refused_by_itself_does_not_concern_the_others(queues: Api) -> None:
+def test_a_refused_send_does_not_affect_concurrent_sends(queues: Api) -> None:
     request = {"queue": "once", "messages": [{"message_id": "m", "body": "Yg=="}]}
     other = {"queue": "once", "messages": [{"message_id": "n", "body": "Yg=="}]}
     with connect(queues.url) as one, connect(queues.url) as two:
@@ -237,7 +237,7 @@ def test_one_that_is_refused_by_itself_does_not_concern_the_others(queues: Api) 
         assert read_all(two).startswith(b"HTTP/1.1 200 ")
 
 
-def test_a_record_that_fails_does_not_concern_the_others(
+def test_a_failure_of_the_request_log_does_not_affect_other_sends(
     queues: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As where the request log gets no thread for its timer."""
@@ -267,7 +267,7 @@ def test_the_limit_of_a_request_holds(mq: Embedded) -> None:
         assert exchange(url, whole(larger, CLOSE)).startswith(b"HTTP/1.1 413 ")
 
 
-def test_what_was_counted_is_given_back(mq: Embedded) -> None:
+def test_finished_requests_release_their_budget(mq: Embedded) -> None:
     mq.create_queue("once", dedup_window="1m")
     limits = Limits(requests=2, pending_bytes=1024)
     with serving(mq, tokens="off", limits=limits) as url:
@@ -298,7 +298,7 @@ def test_a_header_that_is_sent_again_is_not_read_again(
         assert connection.recv(65536).startswith(b"HTTP/1.1 401 ")
 
 
-def test_headers_that_take_turns_keep_their_own_path_and_rights(queues: Api) -> None:
+def test_alternating_headers_keep_their_own_path_and_permissions(queues: Api) -> None:
     send = whole(GOOD)
     receive = whole({"queue": "q"}).replace(b"/Send ", b"/Receive ")
     turns = [
@@ -328,7 +328,7 @@ FORGED = HEADER.replace(b"Authorization: Bearer mqk_test\r\n", b"") + b"\r\n\r\n
         ([whole(GOOD)], whole(GOOD).replace(b"Length: ", b"Length: +"), [200, 400]),
     ],
 )
-def test_only_a_whole_header_is_taken_for_the_same(
+def test_header_caching_is_not_confused_by_split_requests(
     queues: Api, made: list[HttpConnection], parts: list[bytes], then: bytes, statuses: list[int]
 ) -> None:
     """However requests are cut apart, each is answered as it would be alone."""
@@ -345,7 +345,7 @@ def test_only_a_whole_header_is_taken_for_the_same(
     assert [*map(int, found)] == statuses
 
 
-def test_publications_of_one_round_succeed_and_fail_each_alone(mq: Embedded) -> None:
+def test_batched_publications_succeed_or_fail_independently(mq: Embedded) -> None:
     """Too large is told at once, the missing group when they are written."""
     mq.create_queue("a", kind="subscription", ordering_mode="group_fifo")
     mq.subscribe("t", "a")
@@ -370,7 +370,7 @@ def test_publications_of_one_round_succeed_and_fail_each_alone(mq: Embedded) -> 
     assert sorted(message.body for message in mq.peek("a")) == [b"1", b"2", b"4", b"known"]
 
 
-def test_a_connection_that_has_the_broker_to_itself_gets_the_same_answers(queues: Api) -> None:
+def test_a_single_connection_gets_the_same_responses_as_alternating_ones(queues: Api) -> None:
     asked = [
         GOOD,
         {"queue": "grouped", "messages": [{}]},
@@ -394,7 +394,7 @@ def test_a_connection_that_has_the_broker_to_itself_gets_the_same_answers(queues
     [(whole(GOOD, token="wrong"), b"401"), (whole(b"{"), b"400")],
     ids=["token", "body"],
 )
-def test_a_long_pipeline_of_what_is_refused_at_once(
+def test_a_long_pipeline_of_refused_requests_gets_every_response(
     api: Api, refused: bytes, status: bytes
 ) -> None:
     answers = exchange(api.url, refused * 500 + whole(GOOD, CLOSE))

@@ -1,4 +1,4 @@
-"""Bytes that are sent to harm the broker, or those who share it."""
+"""Hostile HTTP traffic harms neither the broker nor its other clients."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def chunked(*trailer: bytes) -> bytes:
     return b"%x\r\n%s\r\n0\r\n%s\r\n" % (len(BODY), BODY, lines)
 
 
-def test_a_trailer_does_not_say_who_calls(api: Api) -> None:
+def test_an_authorization_trailer_does_not_authenticate(api: Api) -> None:
     trailer = b"Authorization: Bearer " + TOKEN.encode()
     sent = post_bytes("Send", chunked(trailer), CHUNKED, "Connection: close", token="wrong")
     anonymous = sent.replace(b"Authorization: Bearer wrong\r\n", b"")
@@ -62,7 +62,7 @@ def test_a_refusal_reaches_a_client_that_goes_on_sending(shared_url: str) -> Non
 
 
 @pytest.mark.parametrize("more", [(), ("Connection: close",)])
-def test_who_may_not_call_reads_so_behind_a_large_body(
+def test_a_bad_token_gets_401_even_with_a_large_body(
     shared_url: str, more: tuple[str, ...]
 ) -> None:
     with connect(shared_url) as connection:
@@ -71,7 +71,7 @@ def test_who_may_not_call_reads_so_behind_a_large_body(
 
 
 @pytest.mark.parametrize("sends", [True, False])
-def test_a_client_that_was_refused_and_stays_is_cut_off(
+def test_a_refused_client_that_keeps_its_connection_is_disconnected(
     mq: Embedded, made: list[HttpConnection], monkeypatch: pytest.MonkeyPatch, sends: bool
 ) -> None:
     linger, request = (60, 0.2) if sends else (0.05, 60)
@@ -101,7 +101,7 @@ def test_many_offers_to_upgrade_are_declined_one_after_the_other(
     assert not caplog.records
 
 
-def test_a_connection_that_was_answered_early_does_not_stay(mq: Embedded) -> None:
+def test_a_connection_refused_before_its_body_arrived_is_closed(mq: Embedded) -> None:
     head, _, body = post_bytes("Send", BODY, token="wrong").partition(b"\r\n\r\n")
     with (
         serving(mq, tokens=[TOKEN], timeouts=Timeouts(idle=0.1)) as url,
@@ -113,7 +113,7 @@ def test_a_connection_that_was_answered_early_does_not_stay(mq: Embedded) -> Non
         assert not connection.recv(65536)
 
 
-def test_a_reader_that_leaves_little_unread_is_dropped_too(
+def test_a_stalled_reader_is_dropped_even_with_little_unread_data(
     mq: Embedded, made: list[HttpConnection]
 ) -> None:
     """It takes a part of an answer, and is told of a close as little as of the rest."""

@@ -54,7 +54,7 @@ def refused(answer: bytes, status: int, said: str) -> None:
         b"POST / HTTP/1.1\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n",
     ],
 )
-def test_malformed_http_is_answered_in_the_envelope(shared_url: str, sent: bytes) -> None:
+def test_malformed_http_gets_the_json_error_envelope(shared_url: str, sent: bytes) -> None:
     refused(exchange(shared_url, sent), 400, "not valid HTTP")
 
 
@@ -67,13 +67,13 @@ def test_a_malformed_body_ends_the_request(api: Api) -> None:
     refused(exchange(api.url, sent), 400, "not valid HTTP")
 
 
-def test_what_was_asked_before_the_malformed_part_is_answered_first(api: Api) -> None:
+def test_valid_requests_before_a_malformed_one_get_their_responses_first(api: Api) -> None:
     answer = exchange(api.url, STATS + STATS + b"nonsense\r\n\r\n")
     assert answer.count(b"HTTP/1.1 200 OK") == 2
     refused(answer[answer.index(b"HTTP/1.1 400") :], 400, "not valid HTTP")
 
 
-def test_pipelined_requests_are_answered_in_order(api: Api) -> None:
+def test_pipelined_requests_are_handled_in_order(api: Api) -> None:
     sent = b"".join(
         post_bytes("Send", b'{"queue":"q","messages":[{"subject":"%d"}]}' % number)
         for number in range(50)
@@ -84,7 +84,7 @@ def test_pipelined_requests_are_answered_in_order(api: Api) -> None:
     assert subjects == [str(number) for number in range(50)]
 
 
-def test_pipelined_requests_are_read_no_faster_than_they_are_answered(api: Api) -> None:
+def test_pipelined_requests_are_parsed_no_faster_than_they_are_handled(api: Api) -> None:
     """Parsed, a request takes sixty times its size, and to send one takes no token."""
 
     def parsed() -> int:
@@ -154,7 +154,7 @@ def test_a_declared_length_above_the_limit_is_refused_before_the_body_is_there(a
     assert b"HTTP/1.1 413" in received
 
 
-def test_continue_is_answered_when_the_body_is_wanted(api: Api) -> None:
+def test_expect_100_continue_gets_an_interim_response(api: Api) -> None:
     body = b'{"queue":"q"}'
     head = post_bytes("Stats", body, "Expect: 100-continue", "Connection: close")[: -len(body)]
     with connect(api.url) as connection:
@@ -210,7 +210,7 @@ def test_slow_requests_are_ended(mq: Embedded, sent: bytes, status: int, said: s
         refused(exchange(url, sent), status, said)
 
 
-def test_a_slow_second_header_is_ended_after_the_first_answer(mq: Embedded) -> None:
+def test_a_slow_second_header_times_out_after_the_first_response(mq: Embedded) -> None:
     with serving(mq, tokens=[TOKEN], timeouts=Timeouts(header=0.5)) as url:
         answer = exchange(url, b"GET /healthz HTTP/1.1\r\n\r\nGET /")
     assert answer.startswith(b"HTTP/1.1 200")
@@ -236,7 +236,7 @@ def test_a_body_that_never_ends_is_cut_off_after_the_refusal(mq: Embedded) -> No
 
 
 @pytest.mark.slow
-def test_a_reader_that_takes_nothing_counts_and_is_dropped(
+def test_a_stalled_reader_counts_against_the_budget_and_is_dropped(
     mq: Embedded, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(budget, "_MAX_WAIT_SECONDS", 0.01)
@@ -256,7 +256,7 @@ def test_a_reader_that_takes_nothing_counts_and_is_dropped(
     assert len(answer) < length
 
 
-def test_a_connection_that_came_too_late_to_be_told_of_the_stop(
+def test_a_connection_that_missed_the_shutdown_is_closed_after_its_next_request(
     mq: Embedded, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Kept alive, it would keep the broker as long as its client goes on asking."""
@@ -273,7 +273,7 @@ def test_a_connection_that_came_too_late_to_be_told_of_the_stop(
     assert (status, headers["connection"]) == (503, "close")
 
 
-def test_answers_and_errors_never_carry_a_charset(shared_api: Api) -> None:
+def test_content_types_never_carry_a_charset(shared_api: Api) -> None:
     for reply in (
         shared_api.post("ListQueues", b""),
         shared_api.post("Stats", {"queue": "no"}),
@@ -282,7 +282,7 @@ def test_answers_and_errors_never_carry_a_charset(shared_api: Api) -> None:
         assert reply.headers["content-type"] == "application/json"
 
 
-def test_the_limits_and_deadlines_of_a_broker_by_itself() -> None:
+def test_default_limits_and_timeouts() -> None:
     timeouts = Timeouts()
     assert (timeouts.header, timeouts.request, timeouts.idle) == (10, 60, 120)
     assert Limits().request_bytes == 32 * MIB

@@ -50,7 +50,7 @@ def test_priorities_order_a_queue(make_site, order, expected):
 
 
 @pytest.mark.parametrize(("strategy", "expected"), [("round_robin", "bab"), ("priority", "bba")])
-def test_queues_take_turns_or_keep_their_order(make_site, strategy, expected):
+def test_the_queue_order_strategy_is_followed(make_site, strategy, expected):
     site = make_site(broker_transport_options={"queue_order_strategy": strategy})
     for queue in "abb":
         site.task("add").apply_async((1, 2), queue=queue)
@@ -74,7 +74,7 @@ def test_prefetch_bounds_the_claims_and_closing_returns_them(make_site):
 
 
 @pytest.mark.slow
-def test_what_was_claimed_ahead_returns_when_tasks_become_slow(make_site):
+def test_prefetched_messages_are_released_when_tasks_become_slow(make_site):
     site, taken = make_site(), []
     site.mq.create_queue("q")
     site.mq.send_batch("q", [b"x"] * 2000)

@@ -1,5 +1,4 @@
-"""A server that restarts, refuses, or goes away in the middle of a call: what may be done again is,
-and nothing is told that is not so."""
+"""When the server restarts or disconnects, only safe calls are retried, and errors are true."""
 
 from __future__ import annotations
 
@@ -86,7 +85,7 @@ def mq(wire: Wire) -> Iterator[Any]:
         yield mq
 
 
-def test_a_settlement_is_repeated(mq: Any, wire: Wire) -> None:
+def test_a_settlement_is_retried_after_a_cut_connection(mq: Any, wire: Wire) -> None:
     [message] = mq.receive("q")
     wire.cut = b"DELETE FROM"  # which commits by itself
     message.complete()
@@ -94,7 +93,9 @@ def test_a_settlement_is_repeated(mq: Any, wire: Wire) -> None:
     assert mq.stats("q").total == 1
 
 
-def test_a_claim_is_repeated_and_the_first_comes_back_with_its_lease(mq: Any, wire: Wire) -> None:
+def test_a_claim_is_retried_and_the_lost_claim_returns_when_its_lease_ends(
+    mq: Any, wire: Wire
+) -> None:
     wire.cut = COMMIT
     assert [message.text for message in mq.receive("q")] == ["b"]
     assert mq.stats("q").locked == 2
@@ -103,7 +104,7 @@ def test_a_claim_is_repeated_and_the_first_comes_back_with_its_lease(mq: Any, wi
     assert [message.text for message in mq.receive("q")] == ["a"]
 
 
-def test_a_send_is_repeated_where_duplicates_are_found(mq: Any, wire: Wire) -> None:
+def test_a_send_is_retried_if_the_queue_detects_duplicates(mq: Any, wire: Wire) -> None:
     wire.cut = COMMIT
     first = mq.send("once", "x", message_id="1")
     assert wire.cut is None
@@ -111,14 +112,14 @@ def test_a_send_is_repeated_where_duplicates_are_found(mq: Any, wire: Wire) -> N
     assert mq.stats("once").total == 1
 
 
-def test_of_a_send_nobody_knows(mq: Any, wire: Wire) -> None:
+def test_a_send_with_a_lost_commit_response_has_an_unknown_outcome(mq: Any, wire: Wire) -> None:
     wire.cut = b"INSERT INTO"  # which commits by itself
     with pytest.raises(OutcomeUnknown):
         mq.send("q", "c")
     assert mq.stats("q").total == 3
 
 
-def test_what_was_deleted_for_a_receiver_that_never_got_it_comes_back(mq: Any, wire: Wire) -> None:
+def test_a_receive_and_delete_with_an_unknown_outcome_is_undone(mq: Any, wire: Wire) -> None:
     wire.cut = COMMIT
     with pytest.raises(OutcomeUnknown):
         mq.receive("q", mode="receive_and_delete")
@@ -126,7 +127,7 @@ def test_what_was_deleted_for_a_receiver_that_never_got_it_comes_back(mq: Any, w
     assert [message.text for message in mq.receive("q", max_messages=2)] == ["a", "b"]
 
 
-def test_what_is_cut_before_its_commit_is_done_again(mq: Any, wire: Wire) -> None:
+def test_a_transaction_cut_before_its_commit_is_retried(mq: Any, wire: Wire) -> None:
     wire.cut = b"INSERT INTO"
     mq.send("groups", "x", group_id="1")
     assert wire.cut is None
@@ -185,7 +186,7 @@ def test_a_server_that_takes_no_writes_for_a_moment_is_waited_for() -> None:
         assert [message.text for message in mq.receive("q")] == ["y"]
 
 
-def test_a_server_without_connections_says_so() -> None:
+def test_a_reached_connection_limit_is_reported_as_overloaded() -> None:
     with administrator() as control:
         control.execute("CREATE ROLE crowd LOGIN CONNECTION LIMIT 0")
     with pytest.raises(Unavailable, match="reached its connection limit") as refused:
@@ -193,7 +194,7 @@ def test_a_server_without_connections_says_so() -> None:
     assert refused.value.reason == "overloaded"
 
 
-def test_a_full_disk_is_told_and_over_when_there_is_room(tmp_path: Path) -> None:
+def test_a_full_disk_is_reported_until_space_is_freed(tmp_path: Path) -> None:
     server = postgres.folder()
     disk = server / "small"
     disk.mkdir()
@@ -223,7 +224,7 @@ def test_a_full_disk_is_told_and_over_when_there_is_room(tmp_path: Path) -> None
         subprocess.run(["umount", str(disk)], check=True)
 
 
-def test_publications_that_were_gathered_are_not_repeated(mq: Any, wire: Wire) -> None:
+def test_batched_publications_with_an_unknown_outcome_are_not_retried(mq: Any, wire: Wire) -> None:
     async def publish() -> list[Any]:
         requests = [Publish(topic="t", messages=[mqlite.Publication()]) for _ in range(3)]
         sends = [dispatch_async(mq.core, request) for request in requests]
@@ -239,7 +240,7 @@ def test_publications_that_were_gathered_are_not_repeated(mq: Any, wire: Wire) -
     assert ids == {message.message_id for message in mq.peek("s")[1:]}
 
 
-def test_who_does_not_know_whether_it_is_published_knows_by_which_ids(mq: Any, wire: Wire) -> None:
+def test_a_publish_with_an_unknown_outcome_reports_its_message_ids(mq: Any, wire: Wire) -> None:
     mq.subscribe("t", "s")
     mq.publish("t", "the name is known now")
     for bodies in (["x"], ["x", "y"]):
@@ -250,7 +251,7 @@ def test_who_does_not_know_whether_it_is_published_knows_by_which_ids(mq: Any, w
             assert mq.get_message("t", id_).deliveries
 
 
-def test_what_is_published_in_the_background_is_written_once(
+def test_buffered_publications_are_written_once_after_a_cut_commit(
     mq: Any, wire: Wire, caplog: pytest.LogCaptureFixture
 ) -> None:
     mq.subscribe("t", "s")
@@ -264,7 +265,7 @@ def test_what_is_published_in_the_background_is_written_once(
     assert "not published" not in caplog.text
 
 
-def test_publications_of_threads_that_were_merged_are_not_repeated(mq: Any, wire: Wire) -> None:
+def test_batched_publications_of_threads_are_not_retried(mq: Any, wire: Wire) -> None:
     mq.subscribe("t", "s")
     mq.publish("t", "the name is known now")
     together = threading.Barrier(32)
@@ -290,7 +291,7 @@ def test_the_system_gives_up_on_a_server_that_acknowledges_nothing(mq: Any) -> N
 
 
 @pytest.mark.parametrize("password", ["hunter2%ff", "hunter2\udcff"], ids=["escaped", "raw"])
-def test_a_password_that_is_no_utf8_is_refused_unseen(password: str) -> None:
+def test_a_password_that_is_not_utf8_is_refused_without_being_shown(password: str) -> None:
     with pytest.raises(mqlite.InvalidArgument, match="%25") as refused:
         mqlite.open(f"postgresql://app:{password}@127.0.0.1:1/app")
     assert "hunter2" not in repr(refused.value)

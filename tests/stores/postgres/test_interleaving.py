@@ -1,4 +1,4 @@
-"""Somebody else gets in between two steps of an operation, or two operations of a plan."""
+"""Another transaction commits between two steps of an operation or plan."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def overtaken(
 
 
 @pytest.mark.parametrize("beside_a_young_one", [False, True])
-def test_a_letter_that_dies_during_the_retention_pass_stays(
+def test_a_message_dead_lettered_during_the_retention_pass_is_kept(
     mq: mqlite.Embedded, clock: ManualClock, beside_a_young_one: bool
 ) -> None:
     mq.send("q", "old")
@@ -153,7 +153,7 @@ def test_a_message_that_changes_its_state_is_listed_once(mq: mqlite.Embedded, li
             message.abandon(delay="1h")
 
 
-def test_a_long_change_of_names_is_not_restarted_for_ever(clock: ManualClock) -> None:
+def test_a_long_catalog_change_is_not_restarted_forever(clock: ManualClock) -> None:
     """Another process changes the catalog's version during each attempt, unless it has to wait."""
     operation = topics.create_with_subscribers("big", {"a": QueueConfig()})
     bump = """

@@ -71,7 +71,7 @@ def test_priorities_keep_their_order(mq):
     assert [each.text for each in mq.receive("q", max_messages=9)] == ["9", "5", "2", "0", "-3"]
 
 
-def test_an_old_message_that_is_abandoned_comes_back_at_once(mq):
+def test_an_old_message_that_is_abandoned_is_redelivered_immediately(mq):
     mq.send("q", "old")
     [old] = mq.receive("q")
     churn(mq)

@@ -91,7 +91,7 @@ def test_a_held_key_blocks_only_writers_of_its_own_kind(mq, own, kind) -> None:
             WRITES[kind](mq.join(other))
 
 
-def test_a_duplicate_holds_nothing(mq, own) -> None:
+def test_an_uncommitted_duplicate_does_not_lock_its_unique_key(mq, own) -> None:
     mq.enqueue("q", unique="k")
     assert mq.join(own).enqueue("q", unique="k").duplicate
     mq.receive("q")[0].complete()
@@ -201,7 +201,7 @@ def test_a_worker_does_not_wait_to_settle_a_job_that_is_being_canceled(mq, own) 
         assert refused.value.reason == "open_transaction"
 
 
-def test_a_worker_completes_the_rest_of_a_batch_and_hears_of_a_commit(url: str) -> None:
+def test_a_worker_completes_the_rest_of_a_batch_and_is_woken_by_a_commit(url: str) -> None:
     with mqlite.open(url) as mq, connect() as own, mqlite.open(url) as web:
         mq.create_queue("q")
         mq.create_queue("limited")

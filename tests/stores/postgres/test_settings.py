@@ -109,7 +109,7 @@ def test_a_job_can_be_read_in_any_transaction():
         assert joined.run(job_tracking.get_job(job.id)).state == job.state
 
 
-def test_doctor_repairs_stuck_groups_and_limits_beside_a_receiver(cli, monkeypatch):
+def test_doctor_repairs_stuck_groups_and_limits_while_the_queue_is_open(cli, monkeypatch):
     url = postgres.fresh_schema()
     with mqlite.open(url) as mq:
         mq.create_queue("q")

@@ -31,7 +31,7 @@ def mq(url, clock):
 
 @pytest.mark.parametrize("body", [b"small", b"large" * 10_000], ids=len)
 @pytest.mark.parametrize("method", ["send", "enqueue"])
-def test_it_takes_one_round_trip(mq, url, monkeypatch, method, body):
+def test_a_single_send_or_enqueue_takes_one_round_trip(mq, url, monkeypatch, method, body):
     asked, execute = [], psycopg.RawCursor.execute
     with monkeypatch.context() as patch:
         patch.setattr(

@@ -1,4 +1,4 @@
-"""What is PostgreSQL's own: several transactions at once, and an address with a password."""
+"""Behavior specific to PostgreSQL: concurrent transactions, query plans and passwords."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from plans.hot import HOT, ROWID
 from plans.statements import declared
 
 
-def test_a_context_is_held_to_its_transaction_while_others_have_theirs() -> None:
+def test_in_transaction_is_still_raised_while_another_context_has_a_transaction() -> None:
     with mqlite.open(postgres.fresh_schema()) as mq:
         mq.create_queue("q")
         with mq.transaction():
@@ -59,7 +59,7 @@ def test_a_connection_that_was_interrupted_is_not_used_again() -> None:
         assert mq.send("q", "x")
 
 
-def test_no_error_tells_the_password(caplog: pytest.LogCaptureFixture) -> None:
+def test_no_error_shows_the_password(caplog: pytest.LogCaptureFixture) -> None:
     url = "postgresql://app:hunter2@127.0.0.1:1/db"
     with caplog.at_level(0), pytest.raises(mqlite.Unavailable) as refused:
         mqlite.open(url)
@@ -83,7 +83,7 @@ def test_every_statement_of_the_engine_is_one_of_postgresql() -> None:
     assert refused == {}
 
 
-def test_what_runs_for_each_message_looks_at_no_other() -> None:
+def test_hot_statements_scan_no_other_messages() -> None:
     """Whatever the server has learned: a plan is made once for all values, and may read a whole table
     where it expects many rows."""
     url = postgres.fresh_schema()
@@ -130,7 +130,7 @@ def _generic_plan(connection: psycopg.Connection, text: str) -> list[tuple[str]]
     return plan
 
 
-def test_what_is_selected_from_a_selection_names_it() -> None:
+def test_every_subquery_in_from_has_an_alias() -> None:
     """PostgreSQL requires that before version 16."""
     unnamed = [
         name
@@ -146,7 +146,7 @@ def _behind_parentheses(text: str) -> str:
     return text[next(at for at, depth in enumerate(depths) if not depth) + 1 :]
 
 
-def test_no_process_is_refused_by_what_a_name_stood_for_before() -> None:
+def test_a_stale_cached_name_causes_no_refusal_in_another_process() -> None:
     url = postgres.fresh_schema()
     with mqlite.open(url) as here, mqlite.open(url) as there:
         here.create_queue("q", ordering_mode="group_fifo")
@@ -204,7 +204,7 @@ def test_a_queue_stays_while_a_transaction_sends_to_it() -> None:
             deletion.result()
 
 
-def test_who_has_a_line_does_not_wait_for_its_messages() -> None:
+def test_a_transaction_with_a_group_lock_does_not_deadlock_with_a_completion() -> None:
     """Who holds one may wait for the line."""
     url = postgres.fresh_schema()
     waiting = """SELECT count(*) FROM pg_stat_activity
@@ -224,7 +224,7 @@ def test_who_has_a_line_does_not_wait_for_its_messages() -> None:
         assert [message.body for message in mq.receive("q")] == [b"last"]
 
 
-def test_who_has_to_wait_for_a_second_lock_gives_up_the_first() -> None:
+def test_a_send_blocked_on_a_group_lock_is_stored_once_after_the_commit() -> None:
     """A key of duplicate detection, and then the line."""
     url = postgres.fresh_schema()
     waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted"
@@ -238,7 +238,7 @@ def test_who_has_to_wait_for_a_second_lock_gives_up_the_first() -> None:
         assert mq.stats("q").total == 2
 
 
-def test_a_receive_of_what_was_published_for_a_time_is_undone(clock: ManualClock) -> None:
+def test_a_receive_of_a_delayed_publication_can_be_undone(clock: ManualClock) -> None:
     with mqlite.open(postgres.fresh_schema(), clock=clock) as mq:
         mq.subscribe("t", "q")
         mq.publish("t", "x", delay="1s")
@@ -267,7 +267,7 @@ def test_a_connection_that_was_lost_is_forgotten(clock: ManualClock) -> None:
         eventually(forgotten)  # once the transaction's thread has ended
 
 
-def test_who_waits_for_a_job_is_woken_without_a_notification() -> None:
+def test_a_job_waiter_is_woken_without_a_notification() -> None:
     url = postgres.fresh_schema()
     with mqlite.open(url) as mq:
         mq.create_queue("q")
@@ -331,7 +331,7 @@ left_open.__enter__()
 """
 
 
-def test_what_was_published_is_written_at_an_exit_inside_a_transaction() -> None:
+def test_buffered_messages_are_written_at_an_exit_inside_a_transaction() -> None:
     url = postgres.fresh_schema()
     command = [sys.executable, "-c", EXIT_IN_A_TRANSACTION, url]
     subprocess.run(command, check=True, timeout=PATIENCE_S)

@@ -101,7 +101,7 @@ def test_every_kind_of_send_wakes_a_receiver(schema, listening):
         assert_wakes(receiver, short_lived)
 
 
-def test_a_send_or_a_result_is_not_heard_by_the_receivers_of_other_queues(listening, monkeypatch):
+def test_receivers_of_other_queues_get_no_notification_of_a_send_or_result(listening, monkeypatch):
     def notifies(connection, **options):
         for each in original(connection, **options):
             heard.append((connection.info.backend_pid, each.payload))

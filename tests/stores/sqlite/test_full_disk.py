@@ -23,7 +23,7 @@ from smalldisk import on_small_disk
         "a_limit_of_file_sizes_is_a_full_disk",
     ],
 )
-def test_on_a_full_disk(tmp_path: Path, scenario: str) -> None:
+def test_each_full_disk_scenario_passes(tmp_path: Path, scenario: str) -> None:
     disk = tmp_path / "disk"
     program = [sys.executable, str(Path(__file__).with_name("filling.py")), str(disk), scenario]
     ended = subprocess.run(
@@ -45,7 +45,7 @@ def test_on_a_full_disk(tmp_path: Path, scenario: str) -> None:
         ("disk", "rejection", 100, "purge and retention"),
     ],
 )
-def test_what_workers_have_stored_on_a_full_disk_can_be_deleted(
+def test_finished_jobs_can_be_deleted_on_a_full_disk(
     tmp_path: Path, limit: str, ending: str, size: int, way_out: str
 ) -> None:
     disk = tmp_path / "disk"

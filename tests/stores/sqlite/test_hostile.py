@@ -1,4 +1,4 @@
-"""What an adversary found: each of these once stopped the queue, or lied about it."""
+"""Hostile uses that once stopped the queue or made it report false results."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SECOND = 1000
 SLOW = "WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x+1 FROM c WHERE x<300000) SELECT count(*) FROM c"
 
 
-def test_a_transaction_cancelled_twice_still_gives_the_writer_back(path: Path) -> None:
+def test_a_transaction_canceled_twice_still_releases_the_writer_lock(path: Path) -> None:
     async def run() -> int:
         async with await mqlite.open_async(path) as mq:
             await mq.create_queue("q")

@@ -87,7 +87,9 @@ def test_a_broken_rule_is_named_and_mended(
         ),
     ],
 )
-def test_what_is_lost_stays_named(mq: mqlite.Embedded, path: Path, sql: str, says: str) -> None:
+def test_unrepairable_damage_is_still_reported_after_a_repair(
+    mq: mqlite.Embedded, path: Path, sql: str, says: str
+) -> None:
     spoil(path, sql)
     before = mq.examine()
     assert any(says in problem for problem in before)
@@ -95,7 +97,7 @@ def test_what_is_lost_stays_named(mq: mqlite.Embedded, path: Path, sql: str, say
     assert mq.examine() == before
 
 
-def test_a_repair_wakes_who_waits_for_the_line(mq: mqlite.Embedded, path: Path) -> None:
+def test_a_repair_wakes_the_receivers_of_a_stuck_group(mq: mqlite.Embedded, path: Path) -> None:
     spoil(path, "UPDATE mqlite_messages SET head = 0 WHERE line = 'h'")
     woken: list[int] = []
     mq.core.store.waiters.ready = lambda _, number: woken.append(number)  # type: ignore[method-assign]
@@ -155,7 +157,7 @@ def test_a_damaged_file_is_named_and_not_written_to(mq: mqlite.Embedded, path: P
             mq.repair()
 
 
-def test_to_examine_changes_nothing(mq: mqlite.Embedded, path: Path, tmp_path: Path) -> None:
+def test_examine_does_not_change_the_file(mq: mqlite.Embedded, path: Path, tmp_path: Path) -> None:
     """Not even what opening would: the lease of a process that is gone. And nothing is left."""
     mq.core.store.vacuum()
     alone = tmp_path / "alone"

@@ -68,9 +68,7 @@ def test_a_plan_runs_its_operations_and_pauses(store: SqliteStore, clock: Manual
     assert driven.result() == (3, True)
 
 
-def test_a_stopped_plan_answers_with_what_it_has_done(
-    store: SqliteStore, clock: ManualClock
-) -> None:
+def test_a_stopped_plan_returns_its_partial_result(store: SqliteStore, clock: ManualClock) -> None:
     stop, done = Stop(threading.Event()), []
     driven = start(lambda: drive(moving(done), store.run, clock, stop))
     eventually(lambda: clock.waiting == 1)
@@ -78,7 +76,7 @@ def test_a_stopped_plan_answers_with_what_it_has_done(
     assert driven.result() == (1, False)
 
 
-def test_a_stopped_plan_that_does_not_mind_is_canceled(
+def test_a_plan_that_does_not_handle_the_stop_raises_canceled(
     store: SqliteStore, clock: ManualClock
 ) -> None:
     def plan() -> Plan[None]:
@@ -91,7 +89,9 @@ def test_a_stopped_plan_that_does_not_mind_is_canceled(
     assert store.run(bodies()) == []
 
 
-def test_an_operations_error_is_the_plans(store: SqliteStore, clock: ManualClock) -> None:
+def test_a_plan_can_catch_the_error_of_its_operation(
+    store: SqliteStore, clock: ManualClock
+) -> None:
     def plan() -> Plan[str]:
         try:
             yield failing(NotFound("no"))
@@ -102,7 +102,7 @@ def test_an_operations_error_is_the_plans(store: SqliteStore, clock: ManualClock
     assert drive(plan(), store.run, clock, Stop(threading.Event())) == "handled"
 
 
-def test_a_plan_for_a_task(store: SqliteStore, clock: ManualClock) -> None:
+def test_a_plan_runs_and_stops_in_an_async_task(store: SqliteStore, clock: ManualClock) -> None:
     async def scenario() -> None:
         stop, done = Stop(asyncio.Event()), []
         driven = asyncio.ensure_future(drive_async(moving(done), store.run_async, clock, stop))
@@ -115,7 +115,7 @@ def test_a_plan_for_a_task(store: SqliteStore, clock: ManualClock) -> None:
     asyncio.run(scenario())
 
 
-def test_deadlines_are_unknown_until_a_pass_has_looked() -> None:
+def test_deadlines_are_unknown_until_a_pass_has_checked_them() -> None:
     deadlines, sooner = Deadlines(), []
     deadlines.on_sooner = lambda: sooner.append(True)
     deadlines.note("lock", 50)
@@ -206,7 +206,7 @@ def test_a_pass_runs_when_work_falls_due_long_before_its_cadence() -> None:
     background.maintenance.stop()
 
 
-def test_a_pass_runs_at_its_cadence_and_when_asked() -> None:
+def test_a_pass_runs_at_its_interval_and_on_request() -> None:
     background = Background(10, None)
     eventually(lambda: background.runs >= 3)
     background.maintenance.stop()
@@ -237,7 +237,7 @@ def test_effects_survive_the_database() -> None:
             decode(text)
 
 
-def test_foreign_commits_are_noticed_and_told(
+def test_effects_of_other_connections_commits_are_published(
     store: SqliteStore, path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     told: list[Event] = []
@@ -262,7 +262,7 @@ def test_foreign_commits_are_noticed_and_told(
     other.close()
 
 
-def test_effects_left_by_a_crash_are_told_on_open(path: Path) -> None:
+def test_effects_left_by_a_crash_are_consumed_on_open(path: Path) -> None:
     SqliteStore(path).close()
     other = foreign(path)
     other.execute(INSERT_EFFECTS, (encode([Changed("q")]),))
@@ -272,7 +272,7 @@ def test_effects_left_by_a_crash_are_told_on_open(path: Path) -> None:
     store.close()
 
 
-def test_a_foreign_commit_is_noticed_by_itself(path: Path) -> None:
+def test_a_commit_of_another_connection_is_noticed_automatically(path: Path) -> None:
     store = SqliteStore(path)
     store.maintain_with([])
     store.start()

@@ -56,7 +56,7 @@ def test_other_schemes_are_refused_by_name(database: str) -> None:
         SqliteStore(database)
 
 
-def test_what_a_killed_process_left_half_written_is_undone(path: Path) -> None:
+def test_a_rollback_journal_left_by_a_killed_process_is_rolled_back(path: Path) -> None:
     """As at the moment at which the file is made: it has no write-ahead log yet."""
     writing = path.with_name("writing.db")
     with closing(sqlite3.connect(writing, isolation_level=None)) as connection:
@@ -84,13 +84,13 @@ def test_what_a_killed_process_left_half_written_is_undone(path: Path) -> None:
         "no/x",
     ],
 )
-def test_what_names_no_database_is_refused(database: str) -> None:
+def test_an_invalid_database_name_is_refused(database: str) -> None:
     with pytest.raises(InvalidArgument):
         SqliteStore(database)
 
 
 @pytest.mark.parametrize("spelling", ["{0}", "{0}/", "file:{0}"])
-def test_a_folder_is_answered_with_a_file_in_it(tmp_path: Path, spelling: str) -> None:
+def test_the_error_for_a_directory_suggests_a_file_in_it(tmp_path: Path, spelling: str) -> None:
     with pytest.raises(InvalidArgument, match=rf"a directory.*such as '{tmp_path}/mq\.db'"):
         SqliteStore(spelling.format(tmp_path))
 
@@ -117,7 +117,7 @@ def test_spellings_of_one_file(path: Path, monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.parametrize("spelling", ["mq.db", "sub/../mq.db", "link/mq.db", "file:mq.db?x=1"])
-def test_a_second_owner_is_refused_at_once(
+def test_a_second_owner_is_refused_under_any_spelling_of_the_path(
     store: SqliteStore, path: Path, spelling: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(path.parent)
@@ -153,7 +153,7 @@ def test_memory_is_private() -> None:
     two.close()
 
 
-def test_what_was_committed_is_there_again(path: Path) -> None:
+def test_committed_data_survives_reopening(path: Path) -> None:
     first = SqliteStore(path)
     first.run(put(b"kept"))
     first.close()
@@ -201,7 +201,7 @@ def test_a_file_with_the_applications_tables_is_fine(path: Path) -> None:
     other.close()
 
 
-def test_much_free_room_that_is_kept_is_told_with_a_cure(path: Path) -> None:
+def test_much_unreclaimed_space_gives_a_warning_that_suggests_vacuum(path: Path) -> None:
     other = foreign(path)
     other.execute("CREATE TABLE big (x)")
     store = SqliteStore(path)
@@ -275,7 +275,7 @@ def altered_table(connection: sqlite3.Connection) -> None:
     ],
 )
 @pytest.mark.parametrize("log", ["log", "no log"])
-def test_what_is_not_ours_to_open_stays_as_it_is(
+def test_a_file_with_a_schema_mismatch_is_left_unchanged(
     path: Path, spoil: Callable[[sqlite3.Connection], None], says: str, log: str
 ) -> None:
     SqliteStore(path).close()
@@ -447,7 +447,9 @@ def test_a_forked_child_is_refused(store: SqliteStore) -> None:
         ((3, 54, 1), False),
     ],
 )
-def test_which_sqlite_has_the_log_reset_bug(version: tuple[int, int, int], affected: bool) -> None:
+def test_sqlite_versions_with_the_wal_reset_bug_are_recognized(
+    version: tuple[int, int, int], affected: bool
+) -> None:
     assert has_log_reset_bug(version) is affected
 
 
@@ -462,7 +464,7 @@ def test_opening_waits_for_another_connection(path: Path) -> None:
     other.close()
 
 
-def test_who_was_interrupted_in_its_own_log_can_still_close(path: Path) -> None:
+def test_close_works_while_an_interrupted_logging_handler_holds_its_lock(path: Path) -> None:
     handler = logging.StreamHandler(io.StringIO())
     root = logging.getLogger()
     level = root.level

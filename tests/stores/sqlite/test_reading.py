@@ -1,4 +1,4 @@
-"""Reads: beside the writer, bounded, and unable to write."""
+"""Reads run concurrently with the writer, are bounded in number, and cannot write."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from patience import PATIENCE_S
 from stores.toys import bodies, held, put
 
 
-def test_reads_run_beside_a_busy_writer(store: SqliteStore) -> None:
+def test_reads_run_while_the_writer_is_busy(store: SqliteStore) -> None:
     store.run(put(b"committed"))
 
     async def read() -> list[bytes]:
@@ -33,7 +33,7 @@ def test_reads_run_beside_a_busy_writer(store: SqliteStore) -> None:
         assert asyncio.run(read()) == [b"committed"]
 
 
-def test_what_reads_cannot_write(store: SqliteStore) -> None:
+def test_a_read_operation_cannot_write(store: SqliteStore) -> None:
     operation = put(b"never")
     operation.reads = True
     with pytest.raises(Unavailable) as refused:

@@ -68,7 +68,9 @@ def test_use_after_the_end_is_refused(any_store: SqliteStore) -> None:
     any_store.run(put(b"the writer is free"))
 
 
-def test_the_context_that_holds_one_is_refused_at_once(any_store: SqliteStore) -> None:
+def test_a_context_with_an_open_transaction_cannot_use_the_store_directly(
+    any_store: SqliteStore,
+) -> None:
     tx = any_store.begin()
     for use in (
         lambda: any_store.run(put(b"x")),
@@ -96,13 +98,13 @@ def test_other_contexts_wait(any_store: SqliteStore) -> None:
     assert any_store.run(bodies()) == [b"mine", b"other"]
 
 
-def test_it_can_be_ended_from_another_context(any_store: SqliteStore) -> None:
+def test_a_transaction_can_be_committed_from_another_context(any_store: SqliteStore) -> None:
     tx = any_store.begin()
     start(tx.commit).result()
     any_store.run(put(b"x"))
 
 
-def test_an_error_that_ends_it_is_told(any_store: SqliteStore) -> None:
+def test_commit_fails_after_an_error_has_ended_the_transaction(any_store: SqliteStore) -> None:
     def lose() -> Steps[None]:
         yield Statement(Sql.write("ROLLBACK"))
         raise NotFound("cause")
@@ -115,7 +117,7 @@ def test_an_error_that_ends_it_is_told(any_store: SqliteStore) -> None:
     any_store.run(put(b"x"))
 
 
-def test_one_for_a_task(any_store: SqliteStore) -> None:
+def test_an_async_transaction_commits_and_rolls_back(any_store: SqliteStore) -> None:
     async def scenario() -> None:
         tx = await any_store.begin_async()
         waiting = asyncio.ensure_future(asyncio.to_thread(lambda: None))
@@ -153,7 +155,9 @@ def test_a_task_cancelled_while_it_begins_leaves_the_writer_free(any_store: Sqli
     any_store.run(put(b"free"))
 
 
-def test_a_task_that_is_late_and_cancelled_gives_back_no_turn(any_store: SqliteStore) -> None:
+def test_a_timed_out_and_canceled_task_does_not_release_the_writer_lock(
+    any_store: SqliteStore,
+) -> None:
     async def scenario() -> None:
         async def first() -> None:
             with pytest.raises(Unavailable):
@@ -173,7 +177,7 @@ def test_a_task_that_is_late_and_cancelled_gives_back_no_turn(any_store: SqliteS
     any_store.run(put(b"free"))
 
 
-def test_a_long_one_is_logged_and_shown(
+def test_a_long_transaction_is_logged_and_shown_in_the_status(
     any_store: SqliteStore, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(explicit, "LONG_S", 0.0)
@@ -186,7 +190,7 @@ def test_a_long_one_is_logged_and_shown(
     assert caplog.text.count("transaction has been open") == 1
 
 
-def test_close_refuses_wakes_waits_and_releases(path: Path) -> None:
+def test_close_refuses_new_work_finishes_admitted_work_and_frees_the_file(path: Path) -> None:
     store = SqliteStore(path)
     place = store.waiters.join(1)
     poll = start(place.wait, 2**62)
@@ -237,7 +241,7 @@ def test_close_waits_for_a_transaction_but_not_for_ever(path: Path) -> None:
     again.close()
 
 
-def test_close_from_many_threads(path: Path) -> None:
+def test_close_is_safe_from_many_threads(path: Path) -> None:
     before = threading.active_count()
     store = SqliteStore(path)
     asyncio.run(store.run_async(put(b"x")))
@@ -247,7 +251,7 @@ def test_close_from_many_threads(path: Path) -> None:
     eventually(lambda: threading.active_count() == before)
 
 
-def test_readers_finish_before_it_closes(path: Path) -> None:
+def test_close_waits_for_running_reads(path: Path) -> None:
     store = SqliteStore(path)
     entered, go_on = threading.Event(), threading.Event()
 

@@ -38,7 +38,7 @@ def mq(earlier: Path) -> Iterator[Embedded]:
         yield opened
 
 
-def test_messages_go_on_where_they_were(mq: Embedded) -> None:
+def test_messages_keep_their_state_across_the_upgrade(mq: Embedded) -> None:
     assert mq.send("orders", "behind", group_id="g", message_id="behind") == 3
     assert mq.receive("orders") == []
     mq.receive("orders", attempt_id="locked")[0].complete()
@@ -51,7 +51,7 @@ def test_messages_go_on_where_they_were(mq: Embedded) -> None:
 @pytest.mark.parametrize(
     ("attempt", "mode"), [("locked", "peek_lock"), ("taken", "receive_and_delete")]
 )
-def test_a_receive_is_repeated_across_the_upgrade(
+def test_a_receive_is_replayed_across_the_upgrade(
     mq: Embedded, attempt: str, mode: ReceiveMode
 ) -> None:
     for _ in range(2):
@@ -59,7 +59,7 @@ def test_a_receive_is_repeated_across_the_upgrade(
         assert message.text == attempt
 
 
-def test_a_completion_is_repeated_across_the_upgrade(earlier: Path) -> None:
+def test_a_completion_is_replayed_across_the_upgrade(earlier: Path) -> None:
     digest = blake2b(msgpack.encode((1, 9, "token", "completed")), digest_size=16).digest()
     with closing(sqlite3.connect(earlier)) as connection, connection:
         connection.execute("INSERT INTO mqlite_receipts VALUES (9, ?, ?)", (digest, WRITTEN_AT + 1))
@@ -101,7 +101,7 @@ def test_an_upgrade_that_fails_at_its_end_leaves_the_file_to_the_earlier_version
         assert list(connection.iterdump()) == before
 
 
-def test_the_log_tells_of_an_upgrade_and_of_no_other_opening(
+def test_only_an_open_that_upgrades_logs_an_upgrade(
     earlier: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING, "mqlite")

@@ -98,7 +98,7 @@ def copy(source: Path, target: str) -> dict[str, int]:
     return factory.copy(str(source), target, lambda said: None).rows
 
 
-def test_clients_go_on_where_they_were(tmp_path: Path, target: str) -> None:
+def test_clients_can_continue_after_the_import(tmp_path: Path, target: str) -> None:
     old = Upstream(tmp_path / "go.db")
     old.queue("orders", lock_duration_ms=60_000, dedup_window_ms=HOUR, dlq_max_count=-7)
     old.queue("eu", kind="subscription", default_ttl_ms=-1)
@@ -198,7 +198,7 @@ def test_clients_go_on_where_they_were(tmp_path: Path, target: str) -> None:
 
 
 @pytest.mark.parametrize("mode", ["standard", "strict_fifo"])
-def test_lines_are_kept(mode: str, tmp_path: Path) -> None:
+def test_fifo_order_is_kept(mode: str, tmp_path: Path) -> None:
     old = Upstream(tmp_path / "go.db", without="access_keys")
     old.queue("q", ordering_mode=mode)
     old.message("q", "dead", "dead_lettered", group_id="a")
@@ -234,7 +234,7 @@ def test_another_version_is_refused(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_what_cannot_be_read_is_named(
+def test_an_unreadable_row_is_named_in_the_error(
     table: str, values: dict[str, str], named: str, tmp_path: Path
 ) -> None:
     rows: dict[str, dict[str, Any]] = {
@@ -256,7 +256,7 @@ def test_what_cannot_be_read_is_named(
         copy(old.path, str(tmp_path / "new.db"))
 
 
-def test_while_its_program_runs_it_is_refused(tmp_path: Path) -> None:
+def test_a_file_that_the_go_program_has_open_is_refused(tmp_path: Path) -> None:
     old = Upstream(tmp_path / "go.db")
     with open(f"{old.path}.lock", "w") as held:
         fcntl.flock(held, fcntl.LOCK_EX)  # as the Go program does

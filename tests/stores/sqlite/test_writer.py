@@ -1,4 +1,4 @@
-"""Turns at the writer: who is cancelled, interrupted or late, and what is refused."""
+"""The write queue: canceled, interrupted and timed-out callers, and overload."""
 
 from __future__ import annotations
 
@@ -38,7 +38,9 @@ def test_a_cancelled_task_that_waits_writes_nothing(any_store: SqliteStore) -> N
     assert any_store.run(bodies()) == [b"next"]
 
 
-def test_a_result_nobody_waits_for_is_given_back(any_store: SqliteStore) -> None:
+def test_the_result_of_a_canceled_call_goes_to_the_abandoned_callback(
+    any_store: SqliteStore,
+) -> None:
     back: list[Any] = []
     started, go_on = threading.Event(), threading.Event()
 
@@ -63,7 +65,9 @@ def test_a_result_nobody_waits_for_is_given_back(any_store: SqliteStore) -> None
     assert back == ["lease"]
 
 
-def test_a_result_for_a_closed_loop_is_given_back(any_store: SqliteStore) -> None:
+def test_the_result_for_a_closed_loop_goes_to_the_abandoned_callback(
+    any_store: SqliteStore,
+) -> None:
     back: list[Any] = []
     started, go_on = threading.Event(), threading.Event()
 
@@ -88,7 +92,7 @@ def test_a_result_for_a_closed_loop_is_given_back(any_store: SqliteStore) -> Non
 
 @pytest.mark.skipif(sys.platform == "win32", reason="a waiting thread is not interrupted there")
 @pytest.mark.parametrize("started", [False, True])
-def test_an_interrupted_thread_leaves_the_line_or_gives_back(
+def test_an_interrupted_thread_leaves_the_write_queue_or_abandons_its_result(
     any_store: SqliteStore, started: bool
 ) -> None:
     back: list[Any] = []
@@ -169,7 +173,7 @@ def test_another_connection_that_holds_the_file_is_waited_for(
     other.close()
 
 
-def test_a_full_line_refuses_sends_before_settles(path: Any) -> None:
+def test_a_full_write_queue_refuses_sends_before_settlements(path: Any) -> None:
     store = SqliteStore(path, max_pending=4, max_pending_bytes=1000)
 
     async def scenario() -> None:

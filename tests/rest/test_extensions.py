@@ -1,4 +1,4 @@
-"""What `/v1` does better than BlockQueue, or besides."""
+"""Where `/v1` improves on BlockQueue or adds to it."""
 
 from __future__ import annotations
 
@@ -91,13 +91,13 @@ def test_an_id_may_be_written_in_any_way(rest: Rest, written: object) -> None:
     assert rest.get(f"/topics/orders/messages/{written(id_)}")["id"] == id_
 
 
-def test_head_answers_as_get_without_the_body(rest: Rest) -> None:
+def test_head_responds_like_get_without_the_body(rest: Rest) -> None:
     head, got = (rest.ask(method, "/topics") for method in ("HEAD", "GET"))
     assert (head.status, head.raw) == (200, b"")
     assert head.headers["content-length"] == str(len(got.raw))
 
 
-def test_what_is_not_there_is_a_problem_too(rest: Rest) -> None:
+def test_unknown_paths_and_methods_get_problem_responses(rest: Rest) -> None:
     for path in (
         "/nothing",
         "/topics/orders/nothing",
@@ -114,7 +114,7 @@ def test_what_is_not_there_is_a_problem_too(rest: Rest) -> None:
     assert other.headers["allow"] == "GET, POST, HEAD"
 
 
-def test_a_conflict_says_which(rest: Rest) -> None:
+def test_each_conflict_has_its_own_reason(rest: Rest) -> None:
     id_ = rest.publish("orders", "a", idempotency_key="k")
     [delivery] = rest.claim("orders", "billing")
     assert rest.settle(BILLING, delivery, "ack").status == 200
@@ -158,7 +158,7 @@ def test_a_time_that_cannot_be_written_is_refused(rest: Rest) -> None:
         {"delay": "300000000h"},
     ],
 )
-def test_a_message_that_is_refused(rest: Rest, message: object) -> None:
+def test_an_invalid_message_is_refused_and_not_buffered(rest: Rest, message: object) -> None:
     path = "/topics/orders/messages" + ("/batch" if isinstance(message, list) else "")
     for query in ("", "?wait_for=commit"):
         refused = rest.api.request("POST", f"/v1{path}{query}", json.dumps(message))
@@ -171,7 +171,9 @@ def test_a_request_that_is_too_large(rest: Rest) -> None:
     assert (refused.status, refused.code) == (413, "validation_error")
 
 
-def test_a_nack_for_at_once(rest: Rest, clock: ManualClock, mq: Embedded) -> None:
+def test_a_nack_with_a_1_ms_delay_is_redelivered_after_it(
+    rest: Rest, clock: ManualClock, mq: Embedded
+) -> None:
     rest.publish("orders")
     [delivery] = rest.claim("orders", "billing")
     rest.settle(BILLING, delivery, "nack", retry_delay="1ms")
@@ -187,7 +189,7 @@ def test_the_longest_names_have_options_too(rest: Rest) -> None:
     assert rest.get(path)["option"]["max_attempts"] == 7
 
 
-def test_options_leave_alone_what_only_mqlite_knows(rest: Rest, mq: Embedded) -> None:
+def test_a_v1_update_keeps_settings_that_only_mqlite_has(rest: Rest, mq: Embedded) -> None:
     mq.subscribe("orders", "line")
     mq.create_queue("line", kind="subscription", ordering_mode="strict_fifo")
     assert rest.ask("PUT", subscriber_path("orders", "line"), {"max_attempts": 7}).status == 200

@@ -1,4 +1,4 @@
-"""A receive whose caller has gone before it heard the answer is as if it had never been."""
+"""A receive is undone if its caller is gone before the result arrives."""
 
 from __future__ import annotations
 
@@ -46,7 +46,9 @@ def leave(world: World, call: Callable[[Any], Awaitable[object]]) -> None:
 @MODES
 @pytest.mark.parametrize("wait", [0, 20])
 @pytest.mark.parametrize("attempt_id", ["", "mine"])
-def test_the_messages_are_there_again(world: World, mode: str, wait: int, attempt_id: str) -> None:
+def test_an_undone_receive_restores_its_messages_unchanged(
+    world: World, mode: str, wait: int, attempt_id: str
+) -> None:
     mq = world.mq
     mq.create_queue("q", max_delivery_count=1)
     sent = [mq.send("q", b"a" * size, priority=-size // 1000, ttl="1h") for size in (1, 5000)]
@@ -62,7 +64,7 @@ def test_the_messages_are_there_again(world: World, mode: str, wait: int, attemp
 
 
 @MODES
-def test_a_waiting_receiver_gets_what_another_did_not_hear_of(world: World, mode: str) -> None:
+def test_a_waiting_receiver_gets_the_message_of_an_undone_receive(world: World, mode: str) -> None:
     mq = world.mq
     mq.create_queue("q")
     mq.send("q", b"a")
@@ -71,7 +73,7 @@ def test_a_waiting_receiver_gets_what_another_did_not_hear_of(world: World, mode
 
 
 @MODES
-def test_a_group_goes_on_in_its_order(world: World, mode: str) -> None:
+def test_an_undone_receive_keeps_the_group_order(world: World, mode: str) -> None:
     mq = world.mq
     mq.create_queue("q", ordering_mode="group_fifo")
     for body in (b"1", b"2"):
@@ -81,7 +83,7 @@ def test_a_group_goes_on_in_its_order(world: World, mode: str) -> None:
     assert bodies(mq.receive("q", max_messages=2, mode="receive_and_delete")) == [b"1", b"2"]
 
 
-def test_deferred_messages_are_set_aside_again(world: World) -> None:
+def test_an_undone_receive_deferred_defers_its_messages_again(world: World) -> None:
     mq = world.mq
     mq.create_queue("q")
     mq.send("q", b"a")
@@ -105,7 +107,7 @@ def undo(world: World, claimed: engine.ClaimedMessages) -> int:
     return world.core.store.run(undoing)
 
 
-def test_what_was_deleted_comes_back_into_its_line(world: World) -> None:
+def test_an_undone_receive_and_delete_restores_the_fifo_order(world: World) -> None:
     """Its follower may have been claimed meanwhile, as when a dead letter is redriven."""
     mq = world.mq
     mq.create_queue("q", ordering_mode="strict_fifo")
@@ -119,7 +121,7 @@ def test_what_was_deleted_comes_back_into_its_line(world: World) -> None:
     assert mq.receive("q") == []
 
 
-def test_time_to_live_goes_on_meanwhile(world: World) -> None:
+def test_a_message_can_expire_before_its_receive_is_undone(world: World) -> None:
     mq = world.mq
     mq.create_queue("q")
     mq.send("q", b"a", ttl="1m")
@@ -130,7 +132,7 @@ def test_time_to_live_goes_on_meanwhile(world: World) -> None:
     assert counts(mq, "q") == {"dead_lettered": 1}
 
 
-def test_nothing_comes_back_into_a_queue_that_was_deleted(world: World) -> None:
+def test_an_undo_restores_nothing_to_a_deleted_queue(world: World) -> None:
     mq = world.mq
     mq.create_queue("q")
     mq.send("q", b"a")
@@ -141,7 +143,7 @@ def test_nothing_comes_back_into_a_queue_that_was_deleted(world: World) -> None:
     assert mq.stats("q").total == 0
 
 
-def test_who_retries_the_attempt_keeps_what_the_first_try_gives_back(world: World) -> None:
+def test_a_receive_is_not_undone_once_a_retry_has_replayed_it(world: World) -> None:
     mq = world.mq
     mq.create_queue("q")
     mq.send("q", b"a")
@@ -152,9 +154,7 @@ def test_who_retries_the_attempt_keeps_what_the_first_try_gives_back(world: Worl
 
 
 @MODES
-def test_who_was_answered_first_keeps_what_a_cancelled_repeat_was_answered(
-    world: World, mode: str
-) -> None:
+def test_canceling_a_replay_does_not_undo_the_original_receive(world: World, mode: str) -> None:
     """Somebody else's repeat, that is: the client's own ones were not heard of."""
     mq = world.mq
     mq.create_queue("q")
@@ -169,7 +169,7 @@ def test_who_was_answered_first_keeps_what_a_cancelled_repeat_was_answered(
     assert mq.stats("q").active == 1
 
 
-def test_duplicates_are_known_while_a_message_is_away(world: World) -> None:
+def test_duplicates_are_detected_before_a_receive_and_delete_is_undone(world: World) -> None:
     mq = world.mq
     mq.create_queue("q", dedup_window="1h")
     sent = mq.send("q", b"a", message_id="m")
@@ -179,7 +179,7 @@ def test_duplicates_are_known_while_a_message_is_away(world: World) -> None:
     assert mq.stats("q").total == 1
 
 
-def test_a_claim_that_is_refused_room_claims_nothing(world: World) -> None:
+def test_a_claim_without_response_budget_claims_nothing(world: World) -> None:
     def full(size: int) -> None:
         assert size == 3
         raise Canceled

@@ -80,7 +80,7 @@ def test_every_endpoint_with_every_credential(gate: Gate, endpoint: RestEndpoint
     }
 
 
-def test_a_refusal_is_a_problem(gate: Gate) -> None:
+def test_a_refusal_is_a_problem_json_response(gate: Gate) -> None:
     nobody = gate.answer("no token", "GET", "/topics?limit=1")
     assert nobody.headers["content-type"] == "application/problem+json"
     assert (nobody.json["title"], nobody.json["instance"]) == ("Unauthorized", "/v1/topics")
@@ -89,7 +89,7 @@ def test_a_refusal_is_a_problem(gate: Gate) -> None:
     assert "listen" in sender.json["detail"]
 
 
-def test_only_who_may_manage_sees_the_receipts_of_others(gate: Gate) -> None:
+def test_listing_receipt_tokens_needs_the_manage_permission(gate: Gate) -> None:
     rest = Rest(gate.url, TOKEN)
     rest.create("orders", "billing")
     rest.publish("orders")
@@ -121,7 +121,7 @@ def test_without_authentication_pages_of_other_sites_are_refused(
     assert Api(open_url, None).request("GET", "/v1/topics", None, {}).status == 200
 
 
-def test_what_is_no_endpoint_asks_for_a_token_too(gate: Gate) -> None:
+def test_unknown_paths_and_methods_need_a_token_too(gate: Gate) -> None:
     for path, method, status in (("/nothing", "GET", 404), ("/topics", "PATCH", 405)):
         assert gate.answer("no token", method, path).status == 401
         assert gate.answer("monitor", method, path).status == status

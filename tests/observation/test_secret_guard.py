@@ -1,4 +1,4 @@
-"""The guard of secrets sees them where they must not be, and fails the run."""
+"""The test suite's guard detects leaked secrets and fails the run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""No filter takes longer than its budget allows, whatever it asks of whatever body."""
+"""No filter runs longer than its time budget, on any body."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def use_up(seconds: float) -> None:
         pass
 
 
-def test_the_time_of_a_full_collection_is_no_filters_doing() -> None:
+def test_a_full_garbage_collection_is_not_charged_to_the_budget() -> None:
     budget = Budget(seconds=ALLOWED_S)
     budget.check_clock()
     gc.collect()
@@ -154,7 +154,7 @@ def test_a_pattern_is_cut_short(pattern: str) -> None:
 @pytest.mark.parametrize(
     "pattern", ["order-[0-9]+", "(((a{10}){10}){10})+b", r"[\w.-]{1,64}@[a-z.-]{1,255}[.][a-z]{2,}"]
 )
-def test_what_a_text_does_not_make_expensive_is_found_out(pattern: str, found: bool) -> None:
+def test_cheap_patterns_finish_on_a_large_body(pattern: str, found: bool) -> None:
     end = "a" * 1000 + "b order-1 joe@example.org"
     body = "a" * 1_000_000 + (end if found else "")
     sample = FilterInput(body=body.encode())

@@ -1,4 +1,4 @@
-"""Single operations that come together, which PostgreSQL runs as one."""
+"""Concurrent single operations are batched into one transaction."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def transactions(url: str, table: str) -> int:
     return int(number)
 
 
-def test_each_of_many_threads_is_told_its_own_number(url: str, mq: mqlite.Embedded) -> None:
+def test_each_of_many_threads_gets_its_own_sequence_number(url: str, mq: mqlite.Embedded) -> None:
     before = transactions(url, "mqlite_messages")
     sent = together(mq, lambda index: (mq.send("q", b"%d" % index), b"%d" % index), _SENDING)
     assert transactions(url, "mqlite_messages") == before + _SENDING + 1
@@ -88,7 +88,9 @@ def test_a_message_that_cannot_be_sent_fails_alone(mq: mqlite.Embedded) -> None:
     assert mq.stats("groups").total == 1 + CALLERS - len(refused)
 
 
-def test_claims_and_completions_of_threads(url: str, mq: mqlite.Embedded) -> None:
+def test_claims_and_completions_of_threads_share_transactions(
+    url: str, mq: mqlite.Embedded
+) -> None:
     mq.send_batch("q", [b"x"] * (CALLERS - 3))
     claimed = together(mq, lambda index: mq.receive("q"))
     # Those who went alone may have come too late for a message.
@@ -116,9 +118,7 @@ def test_a_queue_that_is_paused_and_deleted_elsewhere(url: str, mq: mqlite.Embed
 
 
 @pytest.mark.parametrize("tasks", [False, True])
-def test_only_who_needs_a_line_that_somebody_holds_waits_for_it(
-    mq: mqlite.Embedded, tasks: bool
-) -> None:
+def test_only_the_send_to_a_locked_group_waits(mq: mqlite.Embedded, tasks: bool) -> None:
     ended: list[int] = []
 
     def send(index: int) -> None:
@@ -167,7 +167,7 @@ def test_claims_that_are_cancelled_on_their_way_are_undone(mq: mqlite.Embedded) 
     assert {each.delivery_count for each in mq.peek("q", state="active")} == {0}
 
 
-def test_who_leaves_while_others_are_in_the_way_has_no_result_to_give_back() -> None:
+def test_a_canceled_caller_of_a_contended_operation_has_nothing_to_undo() -> None:
     began, left, given_back = threading.Event(), threading.Event(), []
 
     def run(*_: object) -> None:

@@ -75,7 +75,7 @@ def test_a_batch_may_mix_jobs_and_chains(app):
     assert [job.status().state for job in jobs] == ["queued", "queued", "blocked"]
 
 
-def test_the_methods_of_other_libraries_name_ours(app):
+def test_method_names_of_other_libraries_get_a_hint_to_enqueue(app):
     task = app.task(name="t")(lambda: None)
     for name in ("delay", "send", "apply_async"):
         with pytest.raises(AttributeError, match=r"use task\..*enqueue\("):

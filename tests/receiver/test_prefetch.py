@@ -1,4 +1,4 @@
-"""Messages are fetched ahead of handlers that are quick, and given back when these get slow."""
+"""Messages are prefetched for fast handlers, and released when the handlers slow down."""
 
 from __future__ import annotations
 
@@ -30,7 +30,9 @@ def slow_after(number: int, gate: Gate, seen: list[str]) -> Any:
 
 
 @pytest.mark.parametrize("mode", ["standard", "strict_fifo"])
-def test_what_waits_behind_a_slow_handler_is_given_back_uncounted(world: World, mode: str) -> None:
+def test_messages_prefetched_behind_a_slow_handler_are_released_uncounted(
+    world: World, mode: str
+) -> None:
     gate, seen = Gate(), list[str]()
     world.mq.create_queue("q", ordering_mode=mode)
     texts = [str(number) for number in range(2 * QUICK)]
@@ -52,7 +54,7 @@ def test_what_waits_behind_a_slow_handler_is_given_back_uncounted(world: World, 
     assert driven.reports == []
 
 
-def test_what_waits_for_a_handler_is_given_back_at_once_when_it_stops(world: World) -> None:
+def test_prefetched_messages_are_released_immediately_on_stop(world: World) -> None:
     gate, seen = Gate(), list[str]()
     world.mq.create_queue("q")
     world.mq.send_batch("q", ["work"] * 2 * QUICK)

@@ -1,4 +1,4 @@
-"""Joins beside everything else that the owner does."""
+"""Joined transactions with topics, groups, scheduling, group commit, deletion and closing."""
 
 from __future__ import annotations
 
@@ -48,7 +48,9 @@ def test_long_bodies_and_big_batches(mq: mqlite.Embedded, caller: Caller) -> Non
     assert [len(body) for body in bodies(mq)[:99]] == [n * 40 for n in range(1, 100)]
 
 
-def test_lines_and_priorities(mq: mqlite.Embedded, caller: Caller) -> None:
+def test_joined_sends_respect_fifo_groups_and_priorities(
+    mq: mqlite.Embedded, caller: Caller
+) -> None:
     mq.create_queue("lines", ordering_mode="group_fifo", lock_duration="10m")
     mq.send("lines", b"a1", group_id="a")
     [held] = mq.receive("lines")

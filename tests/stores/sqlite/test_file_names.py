@@ -1,4 +1,4 @@
-"""One file under several names: it is owned itself, and is used by one name at a time."""
+"""A file with several names has one owner, and is used under one name at a time."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_a_file_has_one_owner_under_all_its_names(path: Path, other: Path) -> No
 
 
 @linux
-def test_a_file_that_is_moved_away_takes_its_owner_along(path: Path) -> None:
+def test_a_moved_file_stays_locked_by_its_owner(path: Path) -> None:
     with mqlite.open(path):
         moved = path.rename(path.with_name("moved.db"))
         with pytest.raises(mqlite.DatabaseLocked, match="moved"):
@@ -67,7 +67,7 @@ def test_a_file_that_is_moved_away_takes_its_owner_along(path: Path) -> None:
 
 
 @linux
-def test_a_log_that_a_crash_left_beside_one_name_is_missed_by_the_other(
+def test_a_file_is_refused_while_a_crash_log_exists_under_its_other_name(
     path: Path, other: Path
 ) -> None:
     program(f"{OPEN} mq.send('q', 'last'); import os; os.kill(os.getpid(), 9)", path)
@@ -92,7 +92,7 @@ def test_a_connection_by_another_name_is_not_joined(path: Path, other: Path) -> 
 
 
 @linux
-def test_nor_does_it_send(path: Path, other: Path) -> None:
+def test_an_outbox_on_a_connection_by_another_name_is_refused(path: Path, other: Path) -> None:
     with (
         mqlite.open(path),
         closing(sqlite3.connect(other)) as connection,
@@ -184,7 +184,7 @@ os.read(0, 1)
         owner.communicate()
 
 
-def test_what_is_printed_to_a_closed_stream_does_not_go_into_the_file(path: Path) -> None:
+def test_writes_to_closed_standard_streams_do_not_reach_the_file(path: Path) -> None:
     with mqlite.open(path) as mq:
         mq.create_queue("q")
     text = f"""import os

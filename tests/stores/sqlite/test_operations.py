@@ -47,7 +47,7 @@ class Thrown(BaseException):
     """Like KeyboardInterrupt, but none that asyncio treats in its own way."""
 
 
-def test_every_step_is_answered(any_store: SqliteStore) -> None:
+def test_every_kind_of_step_gets_its_result(any_store: SqliteStore) -> None:
     def steps() -> Steps[list[Any]]:
         answers: list[Any] = [(yield NOW)]
         answers.append((yield Statement(Sql.no_lock("SELECT ?, 'text', x'00'"), (1,))))
@@ -77,7 +77,7 @@ def test_every_step_is_answered(any_store: SqliteStore) -> None:
     ]
 
 
-def test_names_are_remembered_until_they_change(any_store: SqliteStore) -> None:
+def test_names_are_cached_until_they_change(any_store: SqliteStore) -> None:
     def look() -> Steps[list[Any]]:
         return [(yield Resolve("q")), (yield QueueById(7))]
 
@@ -97,7 +97,7 @@ def test_names_are_remembered_until_they_change(any_store: SqliteStore) -> None:
     assert any_store.run(Operation("look", look))[1].paused
 
 
-def test_a_rollback_forgets_what_changed_in_it(any_store: SqliteStore) -> None:
+def test_a_rollback_forgets_the_names_that_it_cached(any_store: SqliteStore) -> None:
     def create_and_fail() -> Steps[None]:
         yield Statement(
             Sql.write(
@@ -149,9 +149,7 @@ def test_a_listener_that_fails_does_not_fail_the_caller(
     assert "listener" in caplog.text
 
 
-def test_a_claim_about_the_future_is_checked_after_the_commit(
-    any_store: SqliteStore, clock: Any
-) -> None:
+def test_a_lease_is_rechecked_after_the_commit(any_store: SqliteStore, clock: Any) -> None:
     class Lease:
         def recheck(self, now: int) -> str:
             return f"at {now}"
@@ -225,7 +223,7 @@ def test_members_run_again_when_their_transaction_is_lost(any_store: SqliteStore
     assert any_store.run(bodies()) == [b"first", b"last"]
 
 
-def test_a_full_disk_is_told_apart_and_reading_goes_on(store: SqliteStore) -> None:
+def test_a_full_disk_has_its_own_reason_and_reads_still_work(store: SqliteStore) -> None:
     def limit(pages: int) -> Operation[Any]:
         def steps() -> Steps[Any]:
             return (yield Statement(Sql.write(f"PRAGMA max_page_count = {pages}")))
@@ -257,7 +255,7 @@ def test_a_full_disk_is_told_apart_and_reading_goes_on(store: SqliteStore) -> No
     assert store.run(put(b"x" * 1_000_000)) == [3]
 
 
-def test_a_file_that_cannot_be_written_is_told_apart(store: SqliteStore) -> None:
+def test_an_unwritable_file_is_reported_as_read_only(store: SqliteStore) -> None:
     def query_only(on: str) -> Operation[None]:
         def steps() -> Steps[None]:
             yield Statement(Sql.write(f"PRAGMA query_only = {on}"))
@@ -293,12 +291,12 @@ def test_a_big_operation_runs_alone(any_store: SqliteStore) -> None:
     asyncio.run(scenario())
 
 
-def test_work_left_behind_runs_for_nobody(any_store: SqliteStore) -> None:
+def test_a_posted_operation_runs_without_a_waiting_caller(any_store: SqliteStore) -> None:
     any_store.post(put(b"left behind"))
     eventually(lambda: any_store.run(bodies()) == [b"left behind"])
 
 
-def test_a_lease_that_ends_during_the_commit_fails_nobody_else(store: SqliteStore) -> None:
+def test_a_lease_that_ends_during_the_commit_fails_no_other_operation(store: SqliteStore) -> None:
     def renew() -> Steps[Renewal]:
         yield from ()
         return Renewal(1, True, store.clock.now())
@@ -325,12 +323,12 @@ def test_an_event_loop_that_has_ended_is_forgotten(store: SqliteStore) -> None:
     assert first() is None
 
 
-def test_what_undoes_a_receive_runs_however_late_its_turn_comes(store: SqliteStore) -> None:
+def test_a_posted_operation_runs_even_after_its_timeout(store: SqliteStore) -> None:
     store.post(put(b"put back"), timeout=0)
     assert store.run(bodies(reads=False)) == [b"put back"]
 
 
-def test_a_savepoint_does_not_let_a_send_into_the_reserve(store: SqliteStore) -> None:
+def test_a_savepoint_does_not_let_a_send_use_the_disk_reserve(store: SqliteStore) -> None:
     transaction, send = store.begin(), put(b"x")
     send.size = 2**62
     try:

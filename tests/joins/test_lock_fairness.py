@@ -1,4 +1,4 @@
-"""An ORM with a timeout of 5 s beside a saturated queue is never told that the file is locked."""
+"""An ORM with a 5 s timeout gets the write lock while the queue is saturated."""
 
 from __future__ import annotations
 
@@ -76,10 +76,10 @@ def beside(path: Path, callers: Sequence[partial[Caller]], *, least: int, pause:
     assert sending.result() > SENDERS
 
 
-def test_busy_callers_get_their_turn(path: Path) -> None:
+def test_busy_callers_get_the_write_lock(path: Path) -> None:
     beside(path, CALLERS, least=2, pause=0.0)
 
 
 @pytest.mark.parametrize("connect", CALLERS, ids=["sqlalchemy", "session", "django", "sqlite3"])
-def test_a_caller_that_was_long_silent_gets_its_turn(path: Path, connect: partial[Caller]) -> None:
+def test_a_caller_that_was_idle_gets_the_write_lock(path: Path, connect: partial[Caller]) -> None:
     beside(path, [connect], least=2, pause=1.3)

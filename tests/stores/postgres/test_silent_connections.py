@@ -1,4 +1,4 @@
-"""A call on a connection that has gone silent ends, and one that the server works on does not."""
+"""A call on a silent connection times out, but one that the server is working on does not."""
 
 import select
 import socket

@@ -1,4 +1,4 @@
-"""Deletions wait for writers without a shared row lock, also beside the previous release."""
+"""Deletions wait for writers without a shared row lock, also those of the previous release."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A database that is taken away while it is open: nothing is acknowledged into it any more."""
+"""Once an open database is moved, deleted or replaced, no more writes are acknowledged."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def refused(call: Callable[[], object]) -> bool:
 
 
 @pytest.mark.parametrize("harm", HARMS.values(), ids=HARMS)
-def test_everything_is_refused_and_said_once(
+def test_every_call_is_refused_and_the_error_is_logged_once(
     mq: mqlite.Embedded, path: Path, harm: Harm, caplog: pytest.LogCaptureFixture
 ) -> None:
     [message] = mq.receive("q")
@@ -141,7 +141,7 @@ def test_everything_is_refused_and_said_once(
     assert [each.levelno for each in said if "failure" not in each.message] == [logging.ERROR]
 
 
-def test_it_is_noticed_without_being_asked(path: Path) -> None:
+def test_a_deleted_file_is_detected_in_the_background(path: Path) -> None:
     with mqlite.open(path) as mq:
         mq.create_queue("q")
         mq.create_queue("empty")
@@ -152,7 +152,7 @@ def test_it_is_noticed_without_being_asked(path: Path) -> None:
         assert refused(polling.result)
 
 
-def test_what_comes_back_is_used_again(mq: mqlite.Embedded, path: Path) -> None:
+def test_a_file_that_is_moved_back_is_used_again(mq: mqlite.Embedded, path: Path) -> None:
     moved = path.rename(beside(path, ".old"))
     mq.maintain()
     assert refused(lambda: mq.send("q", "x"))
@@ -163,7 +163,9 @@ def test_what_comes_back_is_used_again(mq: mqlite.Embedded, path: Path) -> None:
     assert mq.status().warnings == []
 
 
-def test_an_open_transaction_does_not_commit(mq: mqlite.Embedded, path: Path) -> None:
+def test_an_open_transaction_does_not_commit_to_a_moved_file(
+    mq: mqlite.Embedded, path: Path
+) -> None:
     transaction = mq.transaction()
     tx = transaction.__enter__()
     tx.send("q", "lost")
@@ -175,7 +177,7 @@ def test_an_open_transaction_does_not_commit(mq: mqlite.Embedded, path: Path) ->
     assert mq.stats("q").total == 1
 
 
-def test_nothing_is_joined(mq: mqlite.Embedded, path: Path) -> None:
+def test_joins_and_outboxes_are_refused_on_a_deleted_file(mq: mqlite.Embedded, path: Path) -> None:
     with closing(sqlite3.connect(path)) as connection:
         path.unlink()
         mq.maintain()
@@ -183,7 +185,7 @@ def test_nothing_is_joined(mq: mqlite.Embedded, path: Path) -> None:
         assert refused(lambda: mqlite.outbox(connection))
 
 
-def test_the_old_log_does_not_spoil_what_was_put_in_place(mq: mqlite.Embedded, path: Path) -> None:
+def test_the_old_log_does_not_damage_a_replaced_database(mq: mqlite.Embedded, path: Path) -> None:
     replace(path)
     mq.maintain()
     # What a crash would leave from here on.
@@ -198,7 +200,7 @@ linux = pytest.mark.skipif("file overwritten" not in HARMS, reason="only Linux c
 @linux
 @pytest.mark.parametrize("harm", ["log emptied", "log cut short"])
 @pytest.mark.parametrize("after", [0, 1, 50])
-def test_a_log_with_holes_does_not_get_into_the_file(
+def test_a_damaged_log_is_not_checkpointed_into_the_file(
     mq: mqlite.Embedded, path: Path, harm: str, after: int
 ) -> None:
     """Also where what is written before it is noticed makes the log long again."""
@@ -218,12 +220,14 @@ def test_a_log_with_holes_does_not_get_into_the_file(
 
 
 @linux
-def test_a_checkpoint_looks_first(mq: mqlite.Embedded, path: Path) -> None:
+def test_a_checkpoint_refuses_a_truncated_write_ahead_log(mq: mqlite.Embedded, path: Path) -> None:
     halve(beside(path, "-wal"))
     assert refused(insight.housekeeper(mq.core.store).checkpoint)
 
 
-def test_what_sqlite_does_itself_is_no_harm(mq: mqlite.Embedded, path: Path) -> None:
+def test_checkpoints_and_vacuums_are_not_mistaken_for_damage(
+    mq: mqlite.Embedded, path: Path
+) -> None:
     with closing(sqlite3.connect(path)) as other:
         other.execute("CREATE TABLE mine (x)")
         for size in (1, 100_000, 10):
@@ -243,7 +247,9 @@ def test_what_sqlite_does_itself_is_no_harm(mq: mqlite.Embedded, path: Path) -> 
 
 
 @linux
-def test_nor_what_was_copied_over_the_file(mq: mqlite.Embedded, path: Path) -> None:
+def test_the_old_log_does_not_damage_a_database_copied_over_the_file(
+    mq: mqlite.Embedded, path: Path
+) -> None:
     overwrite(path)
     mq.send("q", "lost")
     mq.maintain()
@@ -254,7 +260,7 @@ def test_nor_what_was_copied_over_the_file(mq: mqlite.Embedded, path: Path) -> N
 
 
 @pytest.mark.parametrize("part", ["-wal", "-shm"])
-def test_without_its_log_the_file_has_everything(
+def test_closing_saves_all_data_when_a_companion_file_was_deleted(
     mq: mqlite.Embedded, path: Path, part: str
 ) -> None:
     beside(path, part).unlink()
@@ -265,7 +271,7 @@ def test_without_its_log_the_file_has_everything(
         assert again.examine() == []
 
 
-def test_a_moved_file_has_everything_too(mq: mqlite.Embedded, path: Path) -> None:
+def test_closing_saves_all_data_to_a_moved_file(mq: mqlite.Embedded, path: Path) -> None:
     moved = path.rename(beside(path, ".old"))
     mq.maintain()
     mq.close()

@@ -1,4 +1,4 @@
-"""Operations that an event loop's thread runs itself, and when it leaves them to the writer's."""
+"""When an event loop runs an operation itself, and when it uses the writer thread."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def log_copied(store: SqliteStore) -> Iterator[None]:
     ],
 )
 @pytest.mark.parametrize("alone", [False, True])
-def test_who_runs_an_operation(
+def test_each_kind_of_operation_runs_on_the_expected_thread(
     alone: bool,
     store: SqliteStore,
     prepared: Callable[[SqliteStore], AbstractContextManager[None]],
@@ -92,7 +92,7 @@ def test_a_commit_that_waits_for_the_disk_holds_up_no_loop(path: Path) -> None:
     store.close()
 
 
-def test_what_comes_together_is_one_transaction_of_the_writer(store: SqliteStore) -> None:
+def test_concurrent_operations_run_on_the_writer_thread(store: SqliteStore) -> None:
     async def scenario() -> list[str]:
         await store.run_async(put(b"the log has begun"))
         return await asyncio.gather(*[store.run_async(where()) for _ in range(3)])
@@ -100,7 +100,9 @@ def test_what_comes_together_is_one_transaction_of_the_writer(store: SqliteStore
     assert asyncio.run(scenario()) == [WRITER] * 3
 
 
-def test_a_loop_that_is_held_up_again_and_again_gives_up(store: SqliteStore) -> None:
+def test_a_loop_that_stalls_repeatedly_hands_writes_to_the_writer_thread(
+    store: SqliteStore,
+) -> None:
     """As by a slow disk."""
 
     async def scenario() -> list[str]:
@@ -111,7 +113,7 @@ def test_a_loop_that_is_held_up_again_and_again_gives_up(store: SqliteStore) -> 
     assert (first, last) == (HERE, WRITER)
 
 
-def test_a_single_stall_is_no_reason_to_give_up() -> None:
+def test_only_three_stalls_in_a_row_stop_inline_writes() -> None:
     stalls = StallDetector()
     for seconds in (1.0, 1.0, 0.0, 1.0, 1.0):
         stalls.took(seconds)
@@ -120,7 +122,7 @@ def test_a_single_stall_is_no_reason_to_give_up() -> None:
     assert stalls.expected
 
 
-def test_others_have_their_turn_between_two_operations(store: SqliteStore) -> None:
+def test_other_tasks_run_between_two_inline_operations(store: SqliteStore) -> None:
     async def scenario() -> None:
         rounds = 0
 
@@ -140,7 +142,7 @@ def test_others_have_their_turn_between_two_operations(store: SqliteStore) -> No
     asyncio.run(scenario())
 
 
-def test_what_fails_at_once_leaves_nothing(store: SqliteStore) -> None:
+def test_a_failed_inline_operation_writes_nothing(store: SqliteStore) -> None:
     def failing() -> Steps[Any]:
         yield Insert(INTO_PAYLOADS, PAYLOAD, [(b"never",)])
         yield Statement(Sql.write("INSERT INTO nowhere VALUES (1)"))
@@ -159,7 +161,7 @@ def test_what_fails_at_once_leaves_nothing(store: SqliteStore) -> None:
     assert store.run(bodies()) == [b"first"]
 
 
-def test_its_deadline_is_that_of_the_wait_for_another(store: SqliteStore) -> None:
+def test_an_inline_operation_times_out_while_another_connection_writes(store: SqliteStore) -> None:
     other = foreign(Path(str(store.location.path)))
 
     async def scenario() -> None:

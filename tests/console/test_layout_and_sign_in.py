@@ -1,4 +1,4 @@
-"""What surrounds all pages, and who gets in."""
+"""The layout around all pages, and signing in."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from mqlite.embedded import Embedded
 from mqlite.types.keys import generate_key_id
 
 
-def test_a_token_is_asked_for_and_forgotten(guarded: Tab) -> None:
+def test_sign_in_needs_a_valid_token_and_sign_out_forgets_it(guarded: Tab) -> None:
     guarded.see("Sign in")
     guarded.check_looks()
     guarded.fill("Token", "wrong")
@@ -33,7 +33,7 @@ def test_a_token_is_asked_for_and_forgotten(guarded: Tab) -> None:
     assert guarded.page.evaluate("sessionStorage.length") == 0
 
 
-def test_a_monitor_may_look(guarded: Tab) -> None:
+def test_a_monitor_can_sign_in(guarded: Tab) -> None:
     guarded.fill("Token", MONITOR)
     guarded.click("Sign in")
     guarded.see("No queues yet")
@@ -49,14 +49,14 @@ def test_a_key_that_is_revoked_ends_the_session(guarded: Tab, mq: Embedded) -> N
     guarded.see("You are signed out: the bearer token is not valid")
 
 
-def test_a_key_that_may_not_look_is_told_so(guarded: Tab, mq: Embedded) -> None:
+def test_a_key_without_the_permission_gets_an_explanation(guarded: Tab, mq: Embedded) -> None:
     made = mq.create_key(generate_key_id(), name="sender", permissions=["send"])
     guarded.fill("Token", made.token)
     guarded.click("Sign in")
     guarded.see("this needs the permission manage, or the token of a monitor")
 
 
-def test_what_cannot_be_renewed_is_marked_as_old(tab: Tab, mq: Embedded) -> None:
+def test_data_that_cannot_be_refreshed_is_marked_as_stale(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders")
     tab.renew()
     tab.see("orders")
@@ -70,7 +70,7 @@ def test_what_cannot_be_renewed_is_marked_as_old(tab: Tab, mq: Embedded) -> None
     expect(tab.page.get_by_text("Showing data from")).to_have_count(0)
 
 
-def test_another_broker_can_be_looked_at(guarded: Tab) -> None:
+def test_the_console_can_sign_in_to_another_broker(guarded: Tab) -> None:
     with (
         mqlite.open(":memory:") as other,
         serving(other, tokens=[ADMINISTRATOR], cors=guarded.url) as url,
@@ -84,7 +84,7 @@ def test_another_broker_can_be_looked_at(guarded: Tab) -> None:
 
 
 @pytest.mark.parametrize("url", ["queue:6754", "file:///etc/passwd", "http://me:secret@queue"])
-def test_what_is_no_url_of_a_broker_is_told(guarded: Tab, url: str) -> None:
+def test_an_invalid_broker_url_is_reported(guarded: Tab, url: str) -> None:
     guarded.page.get_by_text("Another broker").click()
     guarded.fill("URL", url)
     guarded.click("Sign in")
@@ -93,7 +93,7 @@ def test_what_is_no_url_of_a_broker_is_told(guarded: Tab, url: str) -> None:
     )
 
 
-def test_times_are_those_of_the_broker(tab: Tab, mq: Embedded) -> None:
+def test_relative_times_use_the_clock_of_the_broker(tab: Tab, mq: Embedded) -> None:
     """Also if the browser's clock is an hour off."""
     mq.create_queue("orders")
     mq.send("orders", "hello", at="40m")
@@ -102,7 +102,7 @@ def test_times_are_those_of_the_broker(tab: Tab, mq: Embedded) -> None:
     tab.see("in 39 min")
 
 
-def test_a_dialog_is_left_with_its_page(tab: Tab, mq: Embedded) -> None:
+def test_a_dialog_closes_on_navigation(tab: Tab, mq: Embedded) -> None:
     """What it would do stands nowhere on the page that is there then."""
     mq.create_queue("orders")
     tab.go("#/queues")
@@ -113,7 +113,9 @@ def test_a_dialog_is_left_with_its_page(tab: Tab, mq: Embedded) -> None:
     expect(tab.page.get_by_role("dialog")).to_have_count(0)
 
 
-def test_it_works_in_another_application(chromium: Browser, mq: Embedded) -> None:
+def test_the_console_works_when_mounted_in_another_application(
+    chromium: Browser, mq: Embedded
+) -> None:
     mounted = Starlette(routes=[Mount("/queue", asgi(mq, tokens="off"))])
     with running(mounted) as url, Tab.opened(chromium, f"{url}/queue") as tab:
         tab.see("No queues yet")

@@ -1,4 +1,4 @@
-"""A receive that is retried under the same attempt id answers its first batch."""
+"""A receive that is retried under the same attempt id returns its first batch."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from contract.ways import RECLAIMED_ON_OPEN, World
 from mqlite.queue import MQ
 
 
-def test_a_retry_answers_the_same_batch_and_another_id_claims_the_next(mq: MQ) -> None:
+def test_a_retry_returns_the_same_batch_and_another_id_claims_the_next(mq: MQ) -> None:
     mq.create_queue("q")
     mq.send_batch("q", [b"a", b"b"])
     first = one(mq, "q", attempt_id="one")
@@ -33,7 +33,7 @@ def test_a_replay_ignores_the_retrys_size(mq: MQ) -> None:
     assert len(mq.receive("q", max_messages=256, attempt_id="x")) == 2
 
 
-def test_a_replay_asks_for_the_same_mode(mq: MQ) -> None:
+def test_a_replay_with_another_mode_is_refused(mq: MQ) -> None:
     mq.create_queue("q")
     mq.send_batch("q", [b"a", b"b"])
     one(mq, "q", attempt_id="locked")
@@ -45,7 +45,7 @@ def test_a_replay_asks_for_the_same_mode(mq: MQ) -> None:
     assert counts(mq, "q") == {"locked": 1}
 
 
-def test_a_replay_keeps_the_first_order(mq: MQ) -> None:
+def test_a_replay_keeps_the_original_order(mq: MQ) -> None:
     mq.create_queue("q")
     for priority in (1, 3, 2):
         mq.send("q", b"%d" % priority, priority=priority)
@@ -53,7 +53,7 @@ def test_a_replay_keeps_the_first_order(mq: MQ) -> None:
     assert bodies(mq.receive("q", max_messages=3, attempt_id="x")) == [b"3", b"2", b"1"]
 
 
-def test_a_replay_leaves_out_what_is_no_longer_held(mq: MQ) -> None:
+def test_a_replay_omits_settled_messages(mq: MQ) -> None:
     mq.create_queue("q")
     sent = mq.send_batch("q", [b"%d" % n for n in range(5)])
     held = mq.receive("q", max_messages=5, attempt_id="x")
@@ -107,7 +107,7 @@ def test_a_replay_shows_the_present_deadline(world: World) -> None:
     assert again.lease_ms == 29 * SECOND
 
 
-def test_an_empty_answer_is_not_recorded(mq: MQ) -> None:
+def test_an_empty_result_is_not_recorded(mq: MQ) -> None:
     mq.create_queue("q")
     assert mq.receive("q", attempt_id="x") == []
     mq.send("q", b"a")
@@ -188,7 +188,7 @@ def test_bodies_are_recorded_only_where_the_rows_are_gone(world: World) -> None:
     assert sizes["taken"] > 10_000
 
 
-def test_a_replay_is_answered_by_a_paused_queue(mq: MQ) -> None:
+def test_a_replay_works_on_a_paused_queue(mq: MQ) -> None:
     mq.create_queue("q")
     mq.send_batch("q", [b"a", b"b"])
     one(mq, "q", attempt_id="x")

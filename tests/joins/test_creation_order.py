@@ -24,7 +24,7 @@ from .modes import Aiosqlite, Caller, alchemy_caller, async_alchemy_caller, djan
     ],
     ids=["sqlalchemy", "sqlalchemy-async", "django", "aiosqlite"],
 )
-def test_the_queue_comes_to_an_application_at_work(
+def test_the_queue_can_be_added_to_a_file_that_an_application_is_using(
     path: Path, resources: ExitStack, connect: Callable[[Path, ExitStack], Caller]
 ) -> None:
     caller = connect(path, resources)
@@ -41,7 +41,7 @@ def test_the_queue_comes_to_an_application_at_work(
 
 
 @pytest.mark.slow
-def test_an_unprepared_application_in_a_transaction_is_told_what_to_do(path: Path) -> None:
+def test_open_explains_the_fix_when_an_unprepared_application_holds_the_lock(path: Path) -> None:
     with closing(sqlite3.connect(path)) as connection:
         connection.execute("CREATE TABLE orders (id INTEGER)")
         connection.execute("INSERT INTO orders VALUES (1)")

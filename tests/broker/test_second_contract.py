@@ -1,4 +1,4 @@
-"""A second contract beside the first: what each says of itself."""
+"""A second HTTP API on the same broker has its own response format and is counted too."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def url(mq: Embedded, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
         yield where
 
 
-def test_each_answers_and_refuses_in_its_own_way(api: Api) -> None:
+def test_each_contract_has_its_own_response_and_error_format(api: Api) -> None:
     api.send("q", b"x")
     reply = api.request("GET", "/other/count")
     assert (reply.status, reply.raw) == (202, b"1")

@@ -1,5 +1,4 @@
-"""PostgreSQL as its operator sees it: whose time it is, what a role must be allowed to do, and who
-is in the way."""
+"""PostgreSQL for operators: clocks, role privileges, URLs and blocking sessions."""
 
 from __future__ import annotations
 
@@ -52,7 +51,7 @@ def test_brokers_whose_clocks_are_wrong_agree() -> None:
         assert [message.text for message in here.receive("q", wait="20s")] == ["y"]
 
 
-def test_a_role_that_may_only_work_needs_somebody_to_migrate(
+def test_a_restricted_role_works_once_the_owner_has_migrated(
     cli: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As the documentation sets it up."""
@@ -83,7 +82,7 @@ def test_a_role_that_may_only_work_needs_somebody_to_migrate(
         assert mq.stats("q").total == 0
 
 
-def test_the_status_names_who_keeps_dead_rows_alive() -> None:
+def test_the_status_names_the_session_that_keeps_dead_rows_alive() -> None:
     with mqlite.open(postgres.fresh_schema()) as mq, psycopg.connect(postgres.server()) as report:
         report.execute("SET application_name = 'monthly report'")
         report.execute("DECLARE rows CURSOR FOR SELECT generate_series(1, 10)")
@@ -149,7 +148,7 @@ def test_a_url_has_all_that_libpq_takes() -> None:
     assert location.parameters["application_name"] == "a+b"
 
 
-def test_the_server_knows_who_is_connected() -> None:
+def test_connections_set_an_application_name() -> None:
     with mqlite.open(postgres.fresh_schema()) as mq:
         mq.create_queue("q")
         [(names,)] = postgres.rows(

@@ -1,4 +1,4 @@
-"""`mqlite_send`, the function in a PostgreSQL database: what it writes is what the queue would write."""
+"""The PostgreSQL function `mqlite_send` writes the same rows as the queue's own send."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ FIELDS: dict[str, Any] = {
     ],
     ids=["plain", "every field", "apart", "groups", "strict"],
 )
-def test_it_writes_what_the_queue_writes(
+def test_the_function_writes_the_same_message_as_send(
     mq: mqlite.Embedded,
     connection: psycopg.Connection[Any],
     settings: dict[str, Any],
@@ -106,7 +106,7 @@ def test_it_writes_what_the_queue_writes(
     assert ours.body == theirs.body == (body.encode() if isinstance(body, str) else body)
 
 
-def test_null_is_what_was_left_out(
+def test_a_null_argument_means_omitted(
     mq: mqlite.Embedded, connection: psycopg.Connection[Any]
 ) -> None:
     """A trigger hands on columns of its table as they are."""
@@ -129,7 +129,9 @@ def alike(message: MessageData) -> dict[str, Any]:
     return fields
 
 
-def test_it_knows_duplicates(mq: mqlite.Embedded, connection: psycopg.Connection[Any]) -> None:
+def test_the_function_detects_duplicates(
+    mq: mqlite.Embedded, connection: psycopg.Connection[Any]
+) -> None:
     mq.create_queue("once", dedup_window="1h")
     sent = mq.send("once", b"x", message_id="1")
     assert call(connection, "once", "x", message_id="1") == sent
@@ -141,7 +143,7 @@ def test_it_knows_duplicates(mq: mqlite.Embedded, connection: psycopg.Connection
         call(connection, "once", "y", message_id="1")
 
 
-def test_it_takes_its_place_in_line(
+def test_the_function_keeps_fifo_order(
     mq: mqlite.Embedded, connection: psycopg.Connection[Any], path: str
 ) -> None:
     mq.create_queue("groups", ordering_mode="group_fifo")
@@ -158,7 +160,9 @@ def test_it_takes_its_place_in_line(
     assert message.body == b"1"
 
 
-def test_a_topic_without_filters(mq: mqlite.Embedded, connection: psycopg.Connection[Any]) -> None:
+def test_the_function_sends_to_a_topic_only_if_it_has_no_filters(
+    mq: mqlite.Embedded, connection: psycopg.Connection[Any]
+) -> None:
     for name in ("one", "two"):
         mq.subscribe("events", name)
     call(connection, "events", "x")
@@ -186,7 +190,7 @@ def test_a_topic_without_filters(mq: mqlite.Embedded, connection: psycopg.Connec
         ("q", {"properties": json.dumps(dict.fromkeys(range(2001), ""))}, "2000 keys"),
     ],
 )
-def test_what_it_refuses(
+def test_the_function_refuses_invalid_arguments(
     mq: mqlite.Embedded,
     connection: psycopg.Connection[Any],
     queue: str,
@@ -199,13 +203,13 @@ def test_what_it_refuses(
         call(connection, queue, body, **options)
 
 
-def test_it_works_at_read_committed_only(connection: psycopg.Connection[Any]) -> None:
+def test_the_function_requires_read_committed(connection: psycopg.Connection[Any]) -> None:
     connection.isolation_level = psycopg.IsolationLevel.SERIALIZABLE
     with pytest.raises(psycopg.errors.FeatureNotSupported, match="READ COMMITTED"):
         call(connection, "q", "x")
 
 
-def test_opening_the_queue_brings_it_up_to_date(
+def test_opening_the_queue_recreates_the_function(
     connection: psycopg.Connection[Any], path: str
 ) -> None:
     connection.execute(
