@@ -49,11 +49,11 @@ def cycle_through(start: str, edges: dict[str, set[str]]) -> list[str]:
     return []
 
 
-def test_no_package_is_part_of_an_import_cycle(graph: grimp.ImportGraph) -> None:
-    cycles = [
-        cycle_through(package, sibling_imports(graph, package.rpartition(".")[0]))
-        for package in packages(graph)[1:]
-    ]
+def test_no_package_or_module_is_part_of_an_import_cycle(graph: grimp.ImportGraph) -> None:
+    cycles = []
+    for package in packages(graph):
+        edges = sibling_imports(graph, package)
+        cycles += [cycle_through(child, edges) for child in graph.find_children(package)]
     assert [" -> ".join(cycle) for cycle in cycles if cycle] == []
 
 

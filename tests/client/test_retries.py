@@ -125,7 +125,7 @@ def test_retries_are_bounded_in_time(call: Any, error: type[MqliteError]) -> Non
 @CALLS
 def test_a_lost_response_stays_unknown_if_the_retry_cannot_connect(call: Any) -> None:
     if call is send:
-        return
+        pytest.skip("a send is not retried after a lost response")
     tried = Exchange(call)
     tried.again(LOST)
     tried.again(UNREACHED)

@@ -19,7 +19,7 @@ def test_a_key_is_made_used_and_revoked(guarded: Tab, mq: Embedded) -> None:
     guarded.see("No access keys")
     guarded.click("New key")
     guarded.fill("Name", "<b>shop</b>")
-    guarded.page.get_by_label("May").select_option("Send messages")
+    guarded.page.get_by_label("Permissions").select_option("Send messages")
     guarded.answer("Create key")
     token = guarded.see("mqk_").inner_text()
     guarded.page.keyboard.press("Escape")  # which would take it away unseen

@@ -45,9 +45,9 @@ def test_the_overview_shows_queues_without_a_receiver(chromium: Browser) -> None
         clock.advance(600_000)
         mq.send("orders", b"x")
         tab.renew()
-        tab.see("nobody receives")
+        tab.see("no receiver")
         expect(tab.page.get_by_role("listitem")).to_have_text(
-            ["emailsnobody receives2 ready, the oldest sent 10 min ago"]
+            ["emailsno receiver2 ready, the oldest sent 10 min ago"]
         )
         expect(tab.page.get_by_role("img", name="Backlog")).to_have_accessible_name(
             "Backlog: ready 3"

@@ -25,7 +25,7 @@ def test_a_queue_is_made_with_its_settings(tab: Tab, mq: Embedded) -> None:
     tab.see("This must be a duration")
     tab.fill("Longest retry delay", "2h")
     tab.click("Create")
-    tab.see("orders is there")
+    tab.see("orders was created")
     config = mq.list_queues()[0].config
     assert (config.lock_duration_ms, config.ordering_mode) == (90_000, "group_fifo")
     assert config.retry_max_delay_ms == 7_200_000

@@ -21,3 +21,18 @@ def test_the_page_names_every_package() -> None:
 @pytest.mark.parametrize("name", NAMED)
 def test_every_path_on_the_page_exists(name: str) -> None:
     assert (PACKAGE / name).exists() or (pages.ROOT / name).exists()
+
+
+def test_every_use_of_interpreter_internals_is_listed() -> None:
+    internal = re.compile(
+        r"\b(sys|asyncio|subprocess)\._[a-z]|^ *import _[a-z]|\bsetswitchinterval\(", re.MULTILINE
+    )
+    users = {
+        file.relative_to(PACKAGE).as_posix()
+        for file in PACKAGE.rglob("*.py")
+        if internal.search(file.read_text("utf-8"))
+    }
+    listed = set(re.findall(r"`([\w/]+\.py)`", pages.text("docs/dependencies.md")))
+    assert "runtime/interrupts.py" in users
+    assert users - listed == set()
+    assert [name for name in listed if not (PACKAGE / name).exists()] == []

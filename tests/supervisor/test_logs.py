@@ -68,9 +68,9 @@ def test_records_of_children_and_supervisor_reach_the_applications_handler(site,
         "- working on default",
         "talk started message 1",
         "talk abandoned message 1",
-        "talk dead-lettered message 1",
+        "talk job failed: message 1",
         "- a process exited with code 9",
-        "die dead-lettered message 2",
+        "die job failed: message 2",
     ):
         eventually(lambda: expected in own(site))  # noqa: B023
 
@@ -90,7 +90,7 @@ def test_a_filter_drops_the_lines_of_jobs(site):
 def test_json_has_the_job_also_in_a_tasks_own_lines(site, setup, flags):
     worker = start(site, setup, "--log-format", "json", "--output", "json", *flags)
     run(site, "talk", "talk_async")
-    eventually(lambda: "dead-lettered" in site.log)
+    eventually(lambda: "job failed" in site.log)
     records = [*map(json.loads, lines(site.folder / "log"))]
     assert site.stop(worker) == 0
 
@@ -100,7 +100,7 @@ def test_json_has_the_job_also_in_a_tasks_own_lines(site, setup, flags):
 
     both = [["talk", "talk", "default", 1], ["talk", "talk", "default", 2]]
     assert jobs("plain") == jobs("started message 1") == both
-    assert jobs("dead-lettered") == both[1:]
+    assert jobs("job failed") == both[1:]
     assert [job[2] for job in jobs("own")] == ["mine", "mine"]
     assert jobs("awaited") == [["talk_async", "talk_async", "default", 1]]
     assert jobs("working on")[0] == [None] * 4

@@ -78,9 +78,9 @@ _log: Final = logging.getLogger(__name__)
 )
 @option("--processes", type=Integer(1, 1000), help="number of child processes")
 @option("--max-running", type=Integer(1, MAX_CONCURRENCY), help="concurrent handlers per process")
-@flag("--strict-order", help="with --max-running: take queues in the order of --queue")
+@flag("--strict-order", help="with an App or --max-running: take queues in the order of --queue")
 @option(
-    "--weight", "weights", multiple=True, metavar="queue=n", help="a queue's share of --max-running"
+    "--weight", "weights", multiple=True, metavar="queue=n", help="a queue's share of the slots"
 )
 @option(
     "--grace", metavar="duration", help="time for a job to stop after its timeout or cancellation"

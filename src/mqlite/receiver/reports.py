@@ -146,9 +146,8 @@ class Reporter:
         self.log(logging.INFO, "%s was canceled", self._describe(message), message=message)
 
     def dead_lettered(self, message: BaseMessage, why: str) -> None:
-        self.log(
-            logging.WARNING, "dead-lettered %s: %s", self._describe(message), why, message=message
-        )
+        text = "job failed: %s: %s" if message.job_id else "dead-lettered %s: %s"
+        self.log(logging.WARNING, text, self._describe(message), why, message=message)
 
     def _describe(self, message: BaseMessage) -> str:
         task = f", {message.subject[:255]!r}" if message.subject else ""

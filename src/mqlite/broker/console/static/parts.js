@@ -126,7 +126,7 @@ async function copy(text, button) {
 
 /** Shows a brief notification. Warnings, errors and notifications with buttons stay longer. */
 export function notify(text, tone = "good") {
-  const box = document.getElementById("told");
+  const box = document.getElementById("toasts");
   const toast = h("p", { class: tone }, text);
   box.append(toast);
   box.hidePopover?.();

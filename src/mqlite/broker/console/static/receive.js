@@ -63,7 +63,7 @@ const abandon = (lease) =>
     { name: "error", label: "What went wrong" },
     { name: "delay_ms", label: "Retry after", kind: "duration", value: 0, half: true, hint: "0: the queue's setting" },
     { name: "snooze", label: "Do not count it as a failure", kind: "check" },
-  ], "Given back");
+  ], "Abandoned");
 
 const reject = (lease, isJob) =>
   settle("Reject", "Reject", lease, [

@@ -33,7 +33,7 @@ const FIELDS = [
   { name: "lock_duration_ms", label: "Lock duration", kind: "duration", hint: "then others get the message", half: true },
   { name: "ordering_mode", label: "Ordering", kind: "choice", options: ORDERS, half: true },
   { name: "max_delivery_count", label: "Max deliveries", kind: "number", hint: "then it is a dead letter", half: true },
-  { name: "max_counts", label: "Counted are", kind: "choice", options: [["deliveries", "All deliveries"], ["failures", "Those that failed"]], half: true },
+  { name: "max_counts", label: "The limit counts", kind: "choice", options: [["deliveries", "All deliveries"], ["failures", "Failed deliveries"]], half: true },
   { name: "retry_initial_delay_ms", label: "Retry delay", kind: "duration", half: true },
   { name: "default_ttl_ms", label: "Time to live", kind: "duration", hint: "0: unlimited", half: true },
   { name: "retry_max_delay_ms", label: "Longest retry delay", kind: "duration", half: true, more: true },
@@ -79,7 +79,7 @@ export const createQueue = () =>
       done(_, { name }) {
         close();
         location.hash = href("queues", name);
-        return `${name} is there`;
+        return `${name} was created`;
       },
       cancel: () => close(),
     }),

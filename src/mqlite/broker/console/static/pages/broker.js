@@ -123,7 +123,7 @@ function maintenance(page, { maintenance }) {
       { name: "lag", label: "Behind", number: true, wide: true, value: (task) => task.lag_seconds ?? 0, cell: (task) => (task.lag_seconds ? duration(task.lag_seconds * 1000) : "–") },
       { name: "runs", label: "Runs", number: true, wide: true, value: ({ runs }) => runs.success, cell: ({ runs }) => brief(runs.success) },
       { name: "errors", label: "Failed", number: true, value: ({ runs }) => runs.error, cell: ({ runs }) => count(runs.error) },
-      { name: "mean", label: "Takes", number: true, wide: true, value: (task) => mean(task.duration_seconds) ?? 0, cell: (task) => shown(mean(task.duration_seconds)) },
+      { name: "mean", label: "Mean time", number: true, wide: true, value: (task) => mean(task.duration_seconds) ?? 0, cell: (task) => shown(mean(task.duration_seconds)) },
     ],
   });
 }
@@ -149,9 +149,9 @@ function storage(page, { storage }) {
 
 function requests(page, { http, started_at_ms }) {
   const rows = http.handlers.map(({ rpc, duration_seconds }) => {
-    const answered = http.requests.filter((each) => each.rpc === rpc && each.count);
-    const failed = answered.filter(({ code }) => code !== "ok");
-    const total = answered.reduce((sum, { count }) => sum + count, 0);
+    const served = http.requests.filter((each) => each.rpc === rpc && each.count);
+    const failed = served.filter(({ code }) => code !== "ok");
+    const total = served.reduce((sum, { count }) => sum + count, 0);
     return { rpc, duration_seconds, total, failed };
   });
   const minutes = Math.max(1, (now() - started_at_ms) / 60000);
@@ -164,7 +164,7 @@ function requests(page, { http, started_at_ms }) {
     columns: [
       { name: "rpc", label: "Operation", value: ({ rpc }) => rpc, cell: ({ rpc }) => h("span", { title: rpc }, rpc.split("/").at(-1)) },
       { name: "total", label: "Requests", number: true, value: ({ total }) => total, cell: ({ total }) => count(total) },
-      { name: "rate", label: "A minute", number: true, wide: true, value: ({ total }) => total, cell: ({ total }) => brief(total / minutes) },
+      { name: "rate", label: "Per minute", number: true, wide: true, value: ({ total }) => total, cell: ({ total }) => brief(total / minutes) },
       { name: "mean", label: "Mean", number: true, value: (each) => mean(each.duration_seconds) ?? 0, cell: (each) => shown(mean(each.duration_seconds)) },
       { name: "most", label: "p99", number: true, wide: true, value: (each) => percentile(each.duration_seconds, 0.99) ?? 0, cell: (each) => atMost(percentile(each.duration_seconds, 0.99), each.duration_seconds) },
       { name: "failed", label: "Refused", plain: true, cell: ({ failed }) => failed.map(({ code, count }) => [h("span.quiet", `${code} ${brief(count)}`), " "]) },

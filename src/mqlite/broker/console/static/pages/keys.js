@@ -50,7 +50,7 @@ const statusText = (key) => [
 const COLUMNS = [
   { name: "name", label: "Name", value: ({ name }) => name },
   { name: "state", label: "State", value: state, cell: statusText },
-  { name: "permissions", label: "May", value: ({ permissions }) => permissions.join(", ") },
+  { name: "permissions", label: "Permissions", value: ({ permissions }) => permissions.join(", ") },
   { name: "created", label: "Created", number: true, value: (key) => key.created_at_ms, cell: (key) => time(key.created_at_ms) },
   { name: "expires", label: "Expires", number: true, wide: true, value: (key) => key.expires_at_ms || Infinity, cell: (key) => time(key.expires_at_ms) },
   { name: "id", label: "Id", plain: true, wide: true, value: ({ id }) => id, cell: ({ id }) => copyable(id, h("code", id.slice(0, 8), "…")) },
@@ -84,7 +84,7 @@ const create = () =>
     return form(self.part("form"), {
       fields: [
         { name: "name", label: "Name", hint: "Its owner or purpose" },
-        { name: "permissions", label: "May", kind: "choice", value: "send,listen", options: PERMISSIONS, half: true },
+        { name: "permissions", label: "Permissions", kind: "choice", value: "send,listen", options: PERMISSIONS, half: true },
         { name: "expires_at_ms", label: "Expires", kind: "time", hint: "Empty: never", half: true },
       ],
       request: ({ permissions, ...values }) =>

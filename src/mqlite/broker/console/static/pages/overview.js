@@ -78,8 +78,8 @@ function problems({ queue, active, locked, dead_lettered, paused, topic_paused, 
   const waits = `${count(active)} ready, the oldest sent ${duration(age)} ago`;
   const add = (tone, what, why, weight, state) => found.push({ queue, tone, what, why, weight, state });
   if (paused || topic_paused) add("warn", paused ? "paused" : "topic paused", active ? waits : "nothing waits", active);
-  else if (active && !locked && age > SLOW_MS) add("bad", "nobody receives", waits, active);
-  else if (active && age > 3 * SLOW_MS) add("warn", "falls behind", waits, active);
+  else if (active && !locked && age > SLOW_MS) add("bad", "no receiver", waits, active);
+  else if (active && age > 3 * SLOW_MS) add("warn", "falling behind", waits, active);
   if (dead_lettered) add("bad", `${count(dead_lettered)} failed`, error, dead_lettered, "dead_lettered");
   return found;
 }

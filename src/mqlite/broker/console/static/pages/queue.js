@@ -60,7 +60,7 @@ async function remove({ name, generation }, topic, total) {
     danger: true,
     type: name,
     request: topic ? request("AdminService/Unsubscribe", { topic, ...body }) : request("AdminService/DeleteQueue", body),
-    done: `${name} is gone`,
+    done: `${name} was deleted`,
   });
   if (gone) location.hash = href("queues");
 }
