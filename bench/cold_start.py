@@ -1,6 +1,6 @@
 """How long a new process takes to send one message, beside one that does nothing.
 
-    python -m bench.cold_start [--rounds 21] [--revision d760b04]
+    python -m bench.cold_start [--rounds 21] [--revision REVISION]
 
 The file (WAL, NORMAL) and its queue exist, and bytecode is cached, as after an installation.
 """

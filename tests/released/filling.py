@@ -12,6 +12,7 @@ from decimal import Decimal
 from typing import Any
 
 import mqlite
+from mqlite import testing
 
 WRITTEN_AT = 1_800_000_000_000
 LONG_ID = "long-" * 60
@@ -33,6 +34,8 @@ def fill(mq: Any) -> dict[str, Any]:
         schedules(mq)
     if hasattr(mqlite, "App"):
         notes |= tasks(mq)
+    if hasattr(mq, "list_steps"):
+        notes |= flows(mq)
     with mq.transaction() as tx:
         tx.send("orders", "from a transaction")
     mq.create_queue("deleted")
@@ -67,6 +70,8 @@ def contents(mq: Any) -> Any:
         found["failure groups"] = mq.failure_groups()
         found["values"] = mq.get_values(["checkpoint"])
         found["items"] = mq.list_items("checkpoint")
+    if hasattr(mq, "list_steps"):
+        found["steps"] = {id_: mq.list_steps(id_) for id_ in found["jobs"]}
     return _plain(found)
 
 
@@ -215,6 +220,42 @@ def tasks(mq: Any) -> dict[str, Any]:
     mq.set_value("checkpoint", b"\0\xff", ttl="30d")
     mq.append_item("checkpoint", b"first", id="1")
     return {"tasks": {"handler": handler.id, "waiting": double.enqueue(*arguments).id}}
+
+
+def declare_flows(mq: Any, calls: list[str]) -> tuple[Any, Any, Any]:
+    """An app, a task with every kind of step, and a task that fails while `calls` has "broken"."""
+    app = mqlite.App(mq, queue="flows", retries=0)
+
+    @app.task(name="part")
+    def part(number: int) -> int:
+        if number < 0 and "broken" in calls:
+            raise ValueError("broken")
+        return 2 * number
+
+    @app.task(name="flow")
+    def flow() -> list[Any]:
+        task = mqlite.current_task()
+        task.step("charge", calls.append, "charge")
+        if task.restore("row") is None:
+            task.checkpoint("row", len(calls))
+        parts = task.gather("parts", [part.job(1), part.job(2)])
+        approval = task.wait_signal("approved")
+        task.sleep("pause", "1h")
+        return [task.restore("row"), parts, approval]
+
+    return app, flow, part
+
+
+def flows(mq: Any) -> dict[str, Any]:
+    """A job that waits for a signal, one that sleeps, and a failed chain with a canceled step."""
+    app, flow, part = declare_flows(mq, ["broken"])
+    with testing.open_app(app, mq):
+        flow.using(id="signaled").enqueue().signal("approved", "early")
+        testing.work(app)
+        flow.using(id="unsignaled").enqueue()
+        failed, canceled = app.enqueue_batch(mqlite.chain(part.job(-1), part.job(5)))
+        testing.work(app)
+    return {"flows": {"failed": failed.id, "canceled": canceled.id}}
 
 
 def schedules(mq: Any) -> None:

@@ -33,10 +33,11 @@ _COMMANDS = f"""
     send q x; receive q --delete; pause q; resume q
     key create --name n --permissions send --id {_KEY}; key list
     key revoke --id {_KEY}; jobs enqueue q x --id j; jobs list; jobs show j; attempts j
-    task-stats; jobs cancel j; workers list; send q x; receive q --no-ack; reject q LEASE
+    jobs signal j go 1; task-stats; jobs cancel j; workers list; send q x; receive q --no-ack; reject q LEASE
     failure-groups; bulk retry --queue q; bulk cancel --queue q; bulk delete --queue q
     schedules create c x --queue q --cron '0 3 * * *'; schedules list; schedules run c
     schedules runs c; schedules pause c; schedules resume c; schedules delete c
+    create-queue f; jobs enqueue f x --id k; receive f --no-ack; reject f LEASE; jobs retry k
     topics create u; subscribe u v; publish u x; message u ID; cancel-message u ID; topics list
     topics pause u; topics resume u; topics delete u; status; observe; unsubscribe t s
 """

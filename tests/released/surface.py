@@ -32,22 +32,23 @@ DOCUMENTED = {
     "mqlite.expr.types": "STRING STRINGS",
     "mqlite.observation.decoding": "decode",
     "mqlite.testing": (
-        "ManualClock drain drain_async later open_app open_file open_memory work work_async"
+        "ManualClock drain drain_async enqueued later open_app open_file open_memory work work_async"
     ),
 }
 IMPORTABLE = {
+    "mqlite.integrations.alembic": "include_name include_object",
     "mqlite.integrations.celery": "transaction",
-    "mqlite.integrations.django": "task_options",
+    "mqlite.integrations.django": "asignal job signal task_options",
     "mqlite.integrations.django.backend": "MqliteBackend",
     "mqlite.integrations.opentelemetry": "instrument uninstrument",
     "mqlite.integrations.sentry": "MqliteIntegration",
-    "mqlite.testing.fixtures": "async_mq mq mq_clock",
+    "mqlite.testing.fixtures": "async_mq file_mq mq mq_clock mq_path mqlite_app task_queue",
 }
 """Documented names that are built on other libraries; only their import paths are recorded."""
 _CONSTRUCTED = {
     *("Abandon", "AsyncClient", "Client", "Complete", "Counts", "Defer", "Env", "Limit", "Limits"),
     *("ManualClock", "OutJob", "OutMessage", "Publication", "Reject", "Snooze", "Timeouts"),
-    *("App", "AttemptReport", "Workers"),
+    *("App", "AttemptReport", "Retry", "Workers"),
 }
 """Classes that programs instantiate. The constructors of the others are internal."""
 _INTERNAL = re.compile(

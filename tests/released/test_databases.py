@@ -195,3 +195,18 @@ def test_recorded_tasks_continue(mq: mqlite.Embedded, notes: dict[str, Any]) -> 
         assert double.get_job(notes["tasks"]["waiting"]).result() == "2.20 on 2027-01-15"
         assert alert.get_job(notes["tasks"]["handler"]).result() == ["broken"]
         assert mq.append_item("checkpoint", b"first", id="1") == 1
+
+
+def test_flows_go_on(mq: mqlite.Embedded, notes: dict[str, Any]) -> None:
+    if "flows" not in notes:  # that release had none, so add them to its database
+        notes = filling.flows(mq)
+    calls: list[str] = []
+    app, *_ = filling.declare_flows(mq, calls)
+    with testing.open_app(app, mq):
+        app.get_job("unsignaled").signal("approved", "late")
+        assert app.get_job("unsignaled").result() == [3, [2, 4], "late"]
+        assert app.get_job("signaled").result() == [2, [2, 4], "early"]
+        assert calls == []
+        assert mq.get_job(notes["flows"]["canceled"]).state == "canceled"
+        app.get_job(notes["flows"]["failed"]).retry()
+        assert app.get_job(notes["flows"]["canceled"]).result() == 10
