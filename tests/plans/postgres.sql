@@ -3,7 +3,10 @@
 -- admission.ACTIVATE (write, waits)
     UPDATE mqlite_messages SET state = 'active', standby = $1, sort_at = greatest(sort_at, $2) WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($3::text::jsonb)::bigint));
 
--- admission.DELETE_FREE (advisory, waits, locks named)
+-- admission.DEFER (write, waits)
+UPDATE mqlite_messages SET state = 'deferred', standby = 0 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- admission.DELETE_EXPIRED_SLOTS (advisory, waits, locks named)
     DELETE FROM mqlite_slots WHERE limit_key = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND free_at <= $2;
 
 -- admission.DELETE_SLOTS (write, waits)
@@ -21,7 +24,7 @@ DELETE FROM mqlite_slots WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text
 -- admission.MOVE_AHEAD (write, waits)
 UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
--- admission.SELECT_FIRST (no_lock, of_jobs)
+-- admission.SELECT_BEST (no_lock, of_jobs)
     SELECT seq, queue_id, priority, concurrency, rate, per_ms, missed, (SELECT queue_id FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' ORDER BY queue_id LIMIT 1),
            (SELECT queue_id FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' ORDER BY queue_id DESC LIMIT 1)
       FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' ORDER BY priority DESC, seq LIMIT 1;
@@ -31,12 +34,6 @@ UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE seq = ANY (ARRAY(SELECT j
       FROM mqlite_messages AS m
      WHERE queue_id = $1 AND state = 'active' AND head = 1 AND priority = $2 AND sort_at > 0
      ORDER BY sort_at, seq LIMIT 64;
-
--- admission.SELECT_NEXT (no_lock, of_jobs)
-SELECT seq, queue_id, priority, concurrency, rate, per_ms, missed FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' ORDER BY priority DESC, seq LIMIT nullif($2::bigint, -1);
-
--- admission.SELECT_NEXT_IN (no_lock, of_jobs)
-SELECT seq, queue_id, priority, concurrency, rate, per_ms, missed FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' AND queue_id = $2 ORDER BY priority DESC, seq LIMIT nullif($3::bigint, -1);
 
 -- admission.SELECT_NEXT_QUEUES (no_lock, of_jobs)
     WITH RECURSIVE firsts AS (
@@ -62,8 +59,11 @@ SELECT seq, queue_id, priority, concurrency, rate, per_ms, missed FROM mqlite_jo
            min(CASE WHEN seq IS NOT NULL THEN queue_id END), max(CASE WHEN seq IS NOT NULL THEN queue_id END)
       FROM mqlite_slots WHERE limit_key = $1;
 
--- admission.SET_ASIDE (write, waits)
-UPDATE mqlite_messages SET state = 'deferred', standby = 0 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+-- admission.SELECT_WAITING (no_lock, of_jobs)
+SELECT seq, queue_id, priority, concurrency, rate, per_ms, missed FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' ORDER BY priority DESC, seq LIMIT nullif($2::bigint, -1);
+
+-- admission.SELECT_WAITING_IN_QUEUE (no_lock, of_jobs)
+SELECT seq, queue_id, priority, concurrency, rate, per_ms, missed FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' AND queue_id = $2 ORDER BY priority DESC, seq LIMIT nullif($3::bigint, -1);
 
 -- admission.SET_PHASE (write, waits, of_jobs)
 UPDATE mqlite_jobs SET phase = $1, missed = $2 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($3::text::jsonb)::bigint));
@@ -299,7 +299,7 @@ SELECT id, name FROM mqlite_queues WHERE id >= $1 AND +deleted_at IS NULL ORDER 
 -- canceled_steps.DELETE (write, waits)
 DELETE FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id + 0 = 0 RETURNING payload_id;
 
--- canceled_steps.KEEP (write, waits)
+-- canceled_steps.KEEP_MESSAGES (write, waits)
     INSERT INTO mqlite_finished (
         seq, queue_id, outcome, finished_at, delivery_count, failure_count, enqueued_at, visible_at,
         ttl_ms, group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body)
@@ -315,7 +315,7 @@ DELETE FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_t
      JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND d.place >= 0 AND a.phase || '' IN ('failed', 'canceled');
 
--- canceled_steps.SELECT_INVOLVED (no_lock, of_jobs)
+-- canceled_steps.SELECT_KEPT_OR_PREDECESSOR (no_lock, of_jobs)
     SELECT job_id, workflow FROM mqlite_jobs AS j
      WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND (
     (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = j.seq AND f.queue_id + 0 = 0) IS NOT NULL
@@ -447,7 +447,7 @@ SELECT call_id FROM mqlite_checkpoints WHERE job_id = $1 AND name = $2 AND kind 
            c.saved_at, c.due_at, c.children, c.fatal, c.value
       FROM mqlite_checkpoints AS c WHERE c.id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
--- chunks.SELECT_HEAVY (no_lock, of_jobs)
+-- chunks.SELECT_IF_TOO_LARGE (no_lock, of_jobs)
 SELECT 1 WHERE (SELECT coalesce(sum(body_size), 0) FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))) > 33554432 OR (SELECT coalesce(sum(body_size), 0) FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint))) > 33554432 OR (SELECT 1 FROM mqlite_failures WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($3::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_dependencies AS d ON d.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($4::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_dependencies AS d ON d.after_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($5::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($6::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT coalesce(sum(length(c.value)), 0) FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($7::text::jsonb)::bigint))) > 33554432;
 
 -- content.DROP_PAYLOAD (write, waits)
@@ -536,6 +536,11 @@ UPDATE mqlite_messages SET state = 'active' WHERE seq = $1;
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($4::text::jsonb)::bigint))
     RETURNING expires_at;
 
+-- delayed.LOCK_SCHEDULED (for_update, waits)
+    SELECT seq, head, job_id FROM mqlite_messages
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 AND state || '' = 'scheduled'
+ FOR UPDATE;
+
 -- delayed.NEXT_DUE (no_lock)
     SELECT visible_at FROM mqlite_messages WHERE state = 'scheduled' ORDER BY visible_at LIMIT 1;
 
@@ -543,11 +548,6 @@ UPDATE mqlite_messages SET state = 'active' WHERE seq = $1;
     SELECT seq, queue_id, head, job_id FROM mqlite_messages
      WHERE state = 'scheduled' AND visible_at <= $1 ORDER BY visible_at LIMIT nullif($2::bigint, -1)
  FOR UPDATE SKIP LOCKED;
-
--- delayed.SELECT_THESE_SCHEDULED (for_update, waits)
-    SELECT seq, head, job_id FROM mqlite_messages
-     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 AND state || '' = 'scheduled'
- FOR UPDATE;
 
 -- deliveries.EXTEND (write, waits)
     UPDATE mqlite_messages SET locked_until = least(locked_until + $1, $2)
@@ -903,14 +903,14 @@ SELECT q.id, q.name FROM mqlite_queues AS q WHERE q.deleted_at IS NULL AND ((SEL
         traceback)
     VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10);
 
+-- failure_history.MESSAGE_EXISTS (no_lock)
+    SELECT 1 FROM mqlite_messages WHERE seq = $1 AND queue_id = $2
+    UNION ALL SELECT 1 FROM mqlite_finished WHERE seq = $3 AND queue_id = $4;
+
 -- failure_history.SELECT_FAILURES (no_lock)
     SELECT id, failure_count, delivery_count, failed_at, error, error_type, location, traceback
       FROM mqlite_failures
      WHERE seq = $1 AND id < $2 AND rejected < 2 ORDER BY id DESC LIMIT nullif($3::bigint, -1);
-
--- failure_history.SELECT_MESSAGE (no_lock)
-    SELECT 1 FROM mqlite_messages WHERE seq = $1 AND queue_id = $2
-    UNION ALL SELECT 1 FROM mqlite_finished WHERE seq = $3 AND queue_id = $4;
 
 -- fifo.COUNT_READY (no_lock)
     SELECT count(*) FROM (
@@ -982,7 +982,7 @@ UPDATE mqlite_messages SET line = group_id, head = CASE WHEN group_id IS NULL TH
         RETURNING seq AS place, state)
     SELECT state, name FROM first LEFT JOIN promoted USING (place);
 
--- fifo.SELECT_SEVERAL_TAKEN (advisory, waits, locks group_send)
+-- fifo.SELECT_NONEMPTY_LINES (advisory, waits, locks group_send)
     SELECT place.name FROM jsonb_array_elements_text($1::text::jsonb) AS place (name)
      CROSS JOIN LATERAL (
         SELECT 1 FROM mqlite_messages WHERE queue_id = $2 AND (hashtextextended(line, 0) = hashtextextended(place.name, 0) AND line = place.name) LIMIT 1) AS taken;
@@ -1017,11 +1017,6 @@ DELETE FROM mqlite_finished WHERE seq = $1;
            group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body
       FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($4::text::jsonb)::bigint));
 
--- finished.SELECT_KEYED (no_lock)
-    SELECT seq FROM mqlite_messages
-     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND
-    (SELECT p.fingerprint FROM mqlite_payloads AS p WHERE p.id = payload_id) IS NOT NULL;
-
 -- finished.SELECT_OF_QUEUE (skip_locked)
     SELECT seq, payload_id FROM mqlite_finished
      WHERE queue_id = $1 ORDER BY finished_at LIMIT nullif($2::bigint, -1)
@@ -1034,19 +1029,24 @@ DELETE FROM mqlite_finished WHERE seq = $1;
        AND f.finished_at <= $1 - coalesce(nullif(q.retain_completed_ms, 0), 86400000)
      WHERE q.deleted_at IS NULL LIMIT nullif($2::bigint, -1);
 
--- follow_up_runner.DELETE (advisory, waits, locks named)
+-- finished.SELECT_WITH_IDEMPOTENCY_KEY (no_lock)
+    SELECT seq FROM mqlite_messages
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND
+    (SELECT p.fingerprint FROM mqlite_payloads AS p WHERE p.id = payload_id) IS NOT NULL;
+
+-- follow_up_runner.LOCK_AND_DELETE (advisory, waits, locks named)
     DELETE FROM mqlite_follow_ups
      WHERE id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND length(CAST($2 AS TEXT)) > 0
     RETURNING kind, queue_id, name;
 
--- follow_up_runner.SELECT_FIRST (no_lock)
+-- follow_up_runner.SELECT_EARLIEST (no_lock)
     SELECT id, queue_id, name, due_at FROM mqlite_follow_ups
      WHERE due_at >= 0 ORDER BY due_at LIMIT nullif($1::bigint, -1);
 
 -- follow_ups.INSERT (write, waits)
 INSERT INTO mqlite_follow_ups (kind, queue_id, name, due_at) VALUES ($1, $2, $3, $4);
 
--- follow_ups.TRY_ALONE (no_lock)
+-- follow_ups.TRY_PASS_LOCK (no_lock)
 SELECT pg_try_advisory_xact_lock('mqlite_follow_ups'::regclass::oid::int4, 0);
 
 -- inventory.COUNT_LOCKED (no_lock)
@@ -1242,10 +1242,10 @@ UPDATE mqlite_slots SET free_at = $1 + per_ms WHERE seq = ANY (ARRAY(SELECT json
     SELECT j.job_id FROM mqlite_jobs AS j JOIN mqlite_messages AS m ON m.seq = j.seq
      WHERE j.queue_name = $1 AND m.queue_id = $2 AND j.limit_key <> '' LIMIT 1;
 
--- job_limits.SELECT_FREE_FIRST (no_lock)
+-- job_limits.SELECT_NEXT_TO_EXPIRE (no_lock)
     SELECT limit_key, free_at FROM mqlite_slots WHERE free_at IS NOT NULL ORDER BY free_at LIMIT nullif($1::bigint, -1);
 
--- job_limits.SELECT_HELD (no_lock)
+-- job_limits.SELECT_ON_HOLD (no_lock)
 SELECT seq, limit_key FROM mqlite_slots WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND seq IS NOT NULL AND free_at + 0 > 0;
 
 -- job_limits.VACATE (write, waits)
@@ -1262,6 +1262,15 @@ UPDATE mqlite_jobs SET result = $1 WHERE seq = $2 AND forget_at = 0;
     SELECT coalesce(sum(body_size), 0) FROM mqlite_messages
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND 0 = (SELECT retain_completed_ms FROM mqlite_queues WHERE id = queue_id);
 
+-- job_retention.DELETE_JOB_ROWS[0] (write, waits, of_jobs)
+DELETE FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) RETURNING seq, step;
+
+-- job_retention.DELETE_JOB_ROWS[1] (write, waits)
+DELETE FROM mqlite_dependencies WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
+
+-- job_retention.DELETE_JOB_ROWS[2] (write, waits)
+DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
+
 -- job_retention.EXTEND_IF_NEEDED (write, waits, of_jobs)
     UPDATE mqlite_jobs SET forget_at = $1
      WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb))) AND ((SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq) IS NOT NULL OR (
@@ -1271,26 +1280,17 @@ UPDATE mqlite_jobs SET result = $1 WHERE seq = $2 AND forget_at = 0;
          WHERE d.after_id = mqlite_jobs.job_id LIMIT 1) IS NOT NULL)
     RETURNING job_id;
 
--- job_retention.FORGET[0] (write, waits, of_jobs)
-DELETE FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) RETURNING seq, step;
+-- job_retention.LOCK_FINISHED (skip_locked, of_jobs)
+    SELECT job_id FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND forget_at + 0 > 0 AND lease_until <= $2
+ FOR UPDATE SKIP LOCKED;
 
--- job_retention.FORGET[1] (write, waits)
-DELETE FROM mqlite_dependencies WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
-
--- job_retention.FORGET[2] (write, waits)
-DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
-
--- job_retention.POSTPONE (write, waits, of_jobs)
-UPDATE mqlite_jobs SET forget_at = $1 WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)));
-
--- job_retention.SELECT_OLD (skip_locked, of_jobs)
+-- job_retention.SELECT_EXPIRED (skip_locked, of_jobs)
     SELECT seq, job_id FROM mqlite_jobs
      WHERE forget_at > 0 AND forget_at <= $1 ORDER BY forget_at LIMIT nullif($2::bigint, -1)
  FOR UPDATE SKIP LOCKED;
 
--- job_retention.SELECT_SETTLED (skip_locked, of_jobs)
-    SELECT job_id FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND forget_at + 0 > 0 AND lease_until <= $2
- FOR UPDATE SKIP LOCKED;
+-- job_retention.SET_FORGET_AT (write, waits, of_jobs)
+UPDATE mqlite_jobs SET forget_at = $1 WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)));
 
 -- job_retry.RESTORE_JOBS (write, waits, of_jobs)
     UPDATE mqlite_jobs
@@ -1360,15 +1360,15 @@ SELECT seq FROM mqlite_jobs WHERE followed + step > 0 AND workflow = (SELECT w.w
 -- job_state.CLEAR_PROGRESS (write, waits, of_jobs)
 UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) RETURNING limit_key;
 
+-- job_state.CLEAR_PROGRESS_OF_ONE (write, waits, of_jobs)
+UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = $1 RETURNING seq, limit_key;
+
+-- job_state.COPY_ATTEMPTS (write, waits, of_jobs)
+UPDATE mqlite_jobs SET attempts = $1, arguments = $2 WHERE seq = $3;
+
 -- job_state.COUNT_DOWN (write, waits, of_jobs)
     UPDATE mqlite_jobs SET waiting_for = waiting_for - $1 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint))
     RETURNING seq, waiting_for, phase, if_failed;
-
--- job_state.DECIDE (write, waits, of_jobs)
-    UPDATE mqlite_jobs
-       SET phase = CASE WHEN waiting_for > 0 THEN 'blocked'
-                        WHEN limit_key <> '' THEN 'limited' ELSE 'open' END
-     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) RETURNING seq, phase, limit_key;
 
 -- job_state.END (write, waits, of_jobs)
     UPDATE mqlite_jobs SET phase = $1, error = $2, finished_at = $3, forget_at = $4 + retain_ms,
@@ -1385,14 +1385,11 @@ UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = ANY (ARRAY(SELECT jso
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($10::text::jsonb)::bigint)) AND forget_at = 0
     RETURNING seq, job_id, queue_name, limit_key, followed, lease_until, parked_in, awaited;
 
--- job_state.KEEP_ATTEMPTS (write, waits, of_jobs)
-UPDATE mqlite_jobs SET attempts = $1, arguments = $2 WHERE seq = $3;
-
--- job_state.KEEP_UNTIL (write, waits, of_jobs)
+-- job_state.EXTEND_RETENTION (write, waits, of_jobs)
 UPDATE mqlite_jobs SET forget_at = greatest(forget_at, $1) WHERE seq = $2;
 
--- job_state.POSTPONE (write, waits, of_jobs)
-UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = $1 RETURNING seq, limit_key;
+-- job_state.LOCK_MESSAGES (skip_locked)
+SELECT queue_id, seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq FOR UPDATE SKIP LOCKED;
 
 -- job_state.REOPEN (write, waits, of_jobs)
     UPDATE mqlite_jobs
@@ -1401,24 +1398,27 @@ UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = $1 RETURNING seq, lim
            debounce_key = CASE WHEN queue_id = $2 THEN debounce_key ELSE '' END
      WHERE job_id = $4;
 
+-- job_state.RESET_AFTER_FAILURE (write, waits, of_jobs)
+    UPDATE mqlite_jobs SET progress = 0, note = '', error = $1 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint)) RETURNING seq, limit_key;
+
 -- job_state.RESTART_AGE (write, waits)
     UPDATE mqlite_messages
        SET enqueued_at = $1, sort_at = greatest(sort_at, $2),
            expires_at = CASE WHEN ttl_ms > 0 THEN greatest(visible_at, $3) + ttl_ms ELSE 0 END
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($4::text::jsonb)::bigint)) RETURNING expires_at;
 
--- job_state.RETRY (write, waits, of_jobs)
-    UPDATE mqlite_jobs SET progress = 0, note = '', error = $1 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint)) RETURNING seq, limit_key;
-
 -- job_state.SELECT_FOLLOWERS (no_lock, of_jobs)
     SELECT j.seq, d.after_id FROM mqlite_dependencies AS d JOIN mqlite_jobs AS j ON j.job_id = d.job_id
      WHERE d.after_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND j.waiting_for > 0
        AND j.if_failed BETWEEN $2 AND $3;
 
--- job_state.SELECT_MESSAGES (skip_locked)
-SELECT queue_id, seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq FOR UPDATE SKIP LOCKED;
+-- job_state.SELECT_PENDING_DEPENDENCIES (no_lock, of_jobs)
+    SELECT d.after_id, d.job_id FROM mqlite_jobs AS j
+     JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
+     WHERE j.workflow = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))
+       AND j.followed + j.step > 0 AND j.waiting_for > 0 AND j.if_failed = 0;
 
--- job_state.SELECT_PROGRESS (no_lock, of_jobs)
+-- job_state.SELECT_PREDECESSOR_STATES (no_lock, of_jobs)
     SELECT seq, waiting_for - (SELECT count(*)
       FROM mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE d.job_id = mqlite_jobs.job_id
@@ -1431,7 +1431,7 @@ SELECT queue_id, seq, line, payload_id, failure_count, dead_lettered_at, job_id 
                  ORDER BY d.place LIMIT 1) END
       FROM mqlite_jobs WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND waiting_for > 0;
 
--- job_state.SELECT_UNNEEDED (no_lock, of_jobs)
+-- job_state.SELECT_UNNEEDED_HANDLERS (no_lock, of_jobs)
     SELECT seq FROM mqlite_jobs WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND (
         SELECT a.seq FROM mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
          WHERE d.job_id = mqlite_jobs.job_id AND a.phase || '' = 'failed' LIMIT 1) IS NULL;
@@ -1439,17 +1439,17 @@ SELECT queue_id, seq, line, payload_id, failure_count, dead_lettered_at, job_id 
 -- job_state.SELECT_WAITING (no_lock, of_jobs)
 SELECT seq FROM mqlite_jobs WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND waiting_for > 0;
 
--- job_state.SELECT_WAITS_OF_WORKFLOWS (no_lock, of_jobs)
-    SELECT d.after_id, d.job_id FROM mqlite_jobs AS j
-     JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
-     WHERE j.workflow = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))
-       AND j.followed + j.step > 0 AND j.waiting_for > 0 AND j.if_failed = 0;
-
 -- job_state.SELECT_WORKFLOWS (no_lock, of_jobs)
 SELECT DISTINCT workflow FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
 
 -- job_state.SET_ERROR (write, waits, of_jobs)
 UPDATE mqlite_jobs SET error = $1 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint));
+
+-- job_state.SET_PHASE_WHEN_DUE (write, waits, of_jobs)
+    UPDATE mqlite_jobs
+       SET phase = CASE WHEN waiting_for > 0 THEN 'blocked'
+                        WHEN limit_key <> '' THEN 'limited' ELSE 'open' END
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) RETURNING seq, phase, limit_key;
 
 -- job_tracking.COUNT_CHILDREN (no_lock, of_jobs)
     SELECT count(*) FROM mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
@@ -1552,7 +1552,7 @@ UPDATE mqlite_keys SET revoked_at = $1 WHERE id = $2;
         AND pg_try_advisory_xact_lock('mqlite_messages'::regclass::oid::int4, 1024 + (hashtextextended(queue_id || E'\n' || line, 0) & 1023)::int))) ORDER BY locked_until LIMIT nullif($2::bigint, -1)
  FOR UPDATE SKIP LOCKED;
 
--- lease_expiry.SELECT_EXPIRED_PLAIN (skip_locked)
+-- lease_expiry.SELECT_EXPIRED_EXCEPT_WORKERS (skip_locked)
     SELECT queue_id, seq, line, payload_id, failure_count, dead_lettered_at, job_id, delivery_count, message_id, head FROM mqlite_messages
      WHERE state = 'locked' AND locked_until <= $1 AND NOT substr(lock_token, 24, 1) = 'w'
      AND (line IS NULL OR (pg_try_advisory_xact_lock_shared('mqlite_messages'::regclass::oid::int4, (hashtextextended(queue_id || E'\n' || line, 0) & 1023)::int)
@@ -2319,7 +2319,7 @@ SELECT data FROM mqlite_value_items WHERE key = $1 AND place > $2 ORDER BY place
 -- stored_values.SELECT_ITEM_SIZES (no_lock)
 SELECT length(data) FROM mqlite_value_items WHERE key = $1 AND place > $2 ORDER BY place LIMIT nullif($3::bigint, -1);
 
--- stored_values.SELECT_PLACE (no_lock)
+-- stored_values.SELECT_POSITION (no_lock)
 SELECT place FROM mqlite_value_items WHERE key = $1 AND item_id = $2;
 
 -- stored_values.SELECT_SIZES (no_lock)
@@ -2515,7 +2515,7 @@ UPDATE mqlite_subscriptions SET expr = $1, updated_at = $2 WHERE queue_id = $3;
     SELECT expires_at FROM mqlite_messages
      WHERE expires_at > 0 AND state <> 'dead_lettered' ORDER BY expires_at LIMIT 1;
 
--- ttl_expiry.REPRIEVE (write, waits, of_jobs)
+-- ttl_expiry.POSTPONE_IF_RUNNING (write, waits, of_jobs)
     UPDATE mqlite_messages SET expires_at = $1
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint)) AND state || '' = 'locked'
        AND 0 = (SELECT j.expire_running FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq)
@@ -2596,19 +2596,19 @@ UPDATE mqlite_jobs SET debounce_key = $1 WHERE seq = $2;
     UPDATE mqlite_jobs SET phase = 'open' WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))
     RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq);
 
--- waits.DELETE_ORPHANS (write, waits, of_jobs)
-    DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND (
-        SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = mqlite_checkpoints.job_id) IS NULL;
-
--- waits.END_TTL (write, waits)
+-- waits.CLEAR_TTL (write, waits)
     UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND (
     SELECT c.id FROM mqlite_checkpoints AS c
      WHERE c.job_id = mqlite_messages.job_id AND c.kind <> 'signal' LIMIT 1) IS NOT NULL;
 
+-- waits.DELETE_ORPHANS (write, waits, of_jobs)
+    DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND (
+        SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = mqlite_checkpoints.job_id) IS NULL;
+
 -- waits.LOCK_MESSAGES (skip_locked)
 SELECT queue_id, expires_at, seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq FOR UPDATE SKIP LOCKED;
 
--- waits.SELECT_ABANDONED (no_lock, of_jobs)
+-- waits.SELECT_ABANDONED_CHILDREN (no_lock, of_jobs)
     SELECT a.seq, p.job_id FROM mqlite_jobs AS p
      JOIN mqlite_dependencies AS d ON d.job_id = p.job_id
      JOIN mqlite_jobs AS a ON a.job_id = d.after_id
@@ -2617,7 +2617,14 @@ SELECT queue_id, expires_at, seq, line, payload_id, failure_count, dead_lettered
         SELECT o.seq FROM mqlite_dependencies AS e JOIN mqlite_jobs AS o ON o.job_id = e.job_id
          WHERE e.after_id = a.job_id AND e.place + 0 < 0 AND o.forget_at + 0 = 0 LIMIT 1) IS NULL;
 
--- waits.SELECT_OVER (no_lock, of_jobs)
+-- waits.SELECT_PARENTS (no_lock)
+    SELECT job_id FROM mqlite_dependencies
+     WHERE after_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND place + 0 < 0;
+
+-- waits.SELECT_UNFINISHED (no_lock, of_jobs)
+SELECT seq, job_id FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND forget_at + 0 = 0;
+
+-- waits.SELECT_WITH_ENDED_WAIT (no_lock, of_jobs)
     SELECT j.seq FROM mqlite_jobs AS j
      JOIN mqlite_messages AS m ON m.seq = j.seq
      JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
@@ -2632,13 +2639,6 @@ SELECT queue_id, expires_at, seq, line, payload_id, failure_count, dead_lettered
     WHERE d.job_id = c.job_id
       AND d.place >= c.id * -10000 AND d.place < c.id * -10000 + c.children AND a.forget_at + 0 = 0 ORDER BY d.place DESC LIMIT 1) IS NULL
     ELSE 1 = 0 END;
-
--- waits.SELECT_PARENTS (no_lock)
-    SELECT job_id FROM mqlite_dependencies
-     WHERE after_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND place + 0 < 0;
-
--- waits.SELECT_UNFINISHED (no_lock, of_jobs)
-SELECT seq, job_id FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND forget_at + 0 = 0;
 
 -- waits.UNSCHEDULE (write, waits)
 UPDATE mqlite_messages SET state = 'deferred', visible_at = $1, sort_at = 0 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint));

@@ -252,7 +252,7 @@ def _in_chunks(change: Callable[[list[int]], Steps[T]], seqs: list[int]) -> Plan
 
     results, size = [], len(seqs)
     while seqs:
-        (handled, changed), size = yield from chunks.fitting(chunk, size)
+        (handled, changed), size = yield from chunks.run_shrinking(chunk, size)
         results.append(changed)
         seqs = seqs[handled:]
     return results
@@ -262,7 +262,7 @@ def _in_chunks(change: Callable[[list[int]], Steps[T]], seqs: list[int]) -> Plan
 def bulk_chunk(change: Callable[[list[int]], Steps[T]], seqs: list[int]) -> Steps[tuple[int, T]]:
     """Applies `change` to as many of `seqs` as fit into one transaction. Returns that number and
     the result."""
-    handled = yield from chunks.affordable(seqs)
+    handled = yield from chunks.count_that_fits(seqs)
     return handled, (yield from change(seqs[:handled]))
 
 

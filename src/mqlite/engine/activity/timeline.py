@@ -108,7 +108,9 @@ def attempts(
     if not (jobs or messages):
         raise NotFound(f"queue {queue_name!r} has no message {seq}")
     reports = [
-        *map(failure_history.reported, [row[4] for row in failed] + [row[-1] for row in jobs])
+        *map(
+            failure_history.report_from_json, [row[4] for row in failed] + [row[-1] for row in jobs]
+        )
     ]
     max_attempts = next((report.max_attempts for report in reports if report.max_attempts), 0)
     # A job with a subject may belong to a task, because a task stores its name there. If any worker
@@ -118,18 +120,20 @@ def attempts(
     for rejected, deliveries, failures, at, timing, *texts in failed:
         if rejected in OUTCOMES:
             if uncounted:
-                report = failure_history.reported(timing)
+                report = failure_history.report_from_json(timing)
                 timeline.add(OUTCOMES[rejected], deliveries, failures, at, report).error = texts[0]
             continue
         outcome: AttemptOutcome = "rejected" if rejected else "failed"
         reported = texts[0] if rejected else None
         before = failures if rejected else failures - 1
-        each = timeline.add(outcome, deliveries, before, at, failure_history.reported(timing))
+        each = timeline.add(
+            outcome, deliveries, before, at, failure_history.report_from_json(timing)
+        )
         each.error, each.error_type, each.location, each.traceback = texts
     for _, _, _, phase, deliveries, at, lease_until, timing in jobs:
         if phase == "completed" or (phase == "canceled" and lease_until):
             failures = min(failures, deliveries - 1)  # a redrive resets the counts
-            timeline.add(phase, deliveries, failures, at, failure_history.reported(timing))
+            timeline.add(phase, deliveries, failures, at, failure_history.report_from_json(timing))
             return timeline.attempts
     for state, deliveries, failures, at, reason, description in messages:
         if state == "locked" and queue is not None:

@@ -8,7 +8,7 @@ import msgspec
 
 from mqlite.engine.messages import browse
 from mqlite.engine.state import delayed, lease_expiry, ttl_expiry
-from mqlite.engine.state.fifo import count
+from mqlite.engine.state.fifo import count_sql
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Row, Statement, Steps, operation
 from mqlite.types.messages import STATES
@@ -33,8 +33,8 @@ COUNT_PAGE: Final = Sql.no_lock(f"""
     SELECT q.id, q.name, q.kind, q.deleted_at, q.paused,
            (SELECT count(*) FROM mqlite_messages
              WHERE queue_id = q.id AND failure_count > 0 AND state <> 'dead_lettered'),
-           {count("active", "q.id")}, {count("deferred", "q.id")},
-           {count("scheduled", "q.id")}, {count("dead_lettered", "q.id")},
+           {count_sql("active", "q.id")}, {count_sql("deferred", "q.id")},
+           {count_sql("scheduled", "q.id")}, {count_sql("dead_lettered", "q.id")},
            {_OLDEST_ACTIVE}
       FROM mqlite_queues AS q WHERE q.id > ? ORDER BY q.id LIMIT ?
 """)

@@ -160,7 +160,7 @@ def update(queue: Queue, config: QueueConfig) -> Steps[None]:
     if strict != queue.strict:
         yield from fifo.reorder(queue.id, strict=strict)
         if strict:
-            yield from job_limits.check_none(queue)
+            yield from job_limits.check_no_limited_jobs(queue)
 
 
 @operation()

@@ -18,7 +18,7 @@ from mqlite.engine.filters import usable
 from mqlite.engine.names import check_name, check_present
 from mqlite.engine.schedules import schedules
 from mqlite.engine.sizes import check_text
-from mqlite.engine.state.fifo import count
+from mqlite.engine.state.fifo import count_sql
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     NOW,
@@ -57,7 +57,7 @@ UPDATE_EXPR: Final = Sql.write(
 )
 DELETE_SUBSCRIPTION: Final = Sql.write("DELETE FROM mqlite_subscriptions WHERE queue_id = ?")
 COUNT_UNFINISHED: Final = Sql.no_lock(f"""
-    SELECT {count("active")} + {count("scheduled")} + {count("deferred")}, {count("locked")}
+    SELECT {count_sql("active")} + {count_sql("scheduled")} + {count_sql("deferred")}, {count_sql("locked")}
 """)
 SELECT_SUBSCRIPTIONS: Final = Sql.no_lock("""
     SELECT s.topic, q.name, s.expr FROM mqlite_subscriptions AS s

@@ -156,7 +156,7 @@ def save(
     if expires_at and in_caller:
         yield from follow_ups.record("waits", [job_id])
     elif expires_at:
-        yield Many(waits.END_TTL, [(json.dumps([seq]),)])
+        yield Many(waits.CLEAR_TTL, [(json.dumps([seq]),)])
     return bool(stored)
 
 

@@ -126,7 +126,7 @@ def _enqueue(wanted: Sequence[OutJob], max_bytes: int, call_id: int) -> Steps[li
         queues[name] = yield from existing_queue(name)
     new, stand_ins, replaced = yield from unique_jobs.screen(unused, queues, now)
     yield from _insert(new, queues, now, call_id)
-    yield from superseded.retire(replaced)
+    yield from superseded.cancel_after_enqueue(replaced)
     ids = [stand_ins.get(job.id, job.id) for job in wanted]
     found = yield from job_tracking.find(ids)
     # Another transaction has deleted a finished job since its id was read.
@@ -193,7 +193,7 @@ def _insert(
         yield Many(HOLD_EXPIRY, [(json.dumps(waiting),)])
     if followed:
         yield Many(INSERT_DEPENDENCY, [(j.id, *each) for j in new for each in enumerate(j.after)])
-    yield from job_state.fall_due(held)
+    yield from job_state.mark_due(held)
     decided = [s for s, job in jobs.items() if job.if_failed and not positions[job.id].waiting_for]
     yield from removal.remove_canceled((yield from job_state.cancel_unneeded(decided)))
     lost = {id_ for id_, position in earlier.items() if position.phase in ("failed", "canceled")}

@@ -197,7 +197,7 @@ def _lock_groups(steps: Collection[CanceledStep]) -> Steps[dict[int, Queue]]:
     for queue_id in sorted(groups):
         if (queue := (yield QueueById(queue_id))) is not None:
             queues[queue_id] = queue
-            yield from fifo.heads(queue_id, [*map(queue.line_of, groups[queue_id])])
+            yield from fifo.head_flags(queue_id, [*map(queue.line_of, groups[queue_id])])
     return queues
 
 
@@ -255,7 +255,7 @@ def _restore(steps: Sequence[CanceledStep], queues: dict[int, Queue]) -> Steps[N
             yield Due(ACTIVATION_DUE, min(times))
         yield Event("restored", queue_id, len(some))
         lines = {queue.line_of(step.group_id) for step in some}
-        yield from fifo.enter(queue_id, {line for line in lines if line is not None})
+        yield from fifo.correct_heads(queue_id, {line for line in lines if line is not None})
     yield Many(RESTORE_JOBS, [(json.dumps([step.seq for step in steps]),)])
     yield from canceled_steps.drop([step.seq for step in steps])
 

@@ -158,7 +158,9 @@ def _candidates(wanted: JobFilter, before: int, size: int, *, narrow: bool) -> S
             ids = [queue.id] if queue else []
         else:
             ids = [row[0] for row in (yield Statement(SELECT_QUEUES))]
-        places = [browse.SELECT_LATEST[place] for place in fifo.places((_OPEN[wanted.state],))]
+        places = [
+            browse.SELECT_LATEST[place] for place in fifo.index_ranges((_OPEN[wanted.state],))
+        ]
         if ids:
             sources.append(
                 tuple(Statement(s, (id_, before - 1, size)) for id_ in ids for s in places)

@@ -136,7 +136,7 @@ def _park(
         yield from lease_expiry.release(queue, [(seq, token)], now)
     else:
         yield from _set_aside(queue, seq, wait_id, due_at, now)
-    yield receipts.receipt(seq, request, now)
+    yield receipts.insert_step(seq, request, now)
 
 
 def clear_fatal_waits(ids: Collection[str]) -> Steps[dict[int, dict[str, int]]]:
@@ -168,7 +168,7 @@ def _set_aside(queue: Queue, seq: int, wait_id: int, due_at: int, now: int) -> S
     # toward a rate limit.
     yield from job_limits.vacate(dict(keys))
     yield Many(PARK_MESSAGE, [("scheduled" if due_at else "deferred", due_at or now, seq)])
-    yield from superseded.cancel_replaced([seq])
+    yield from superseded.cancel_if_superseded([seq])
     yield Event("released", queue.id)
     if due_at:
         yield Due(ACTIVATION_DUE, due_at)

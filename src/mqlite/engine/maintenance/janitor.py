@@ -149,7 +149,7 @@ def clear_deleted_queue(limit: int = CHUNK) -> Steps[int]:
     queue_id = found[0][0]
     share = max(limit // len(_UNLOCKED), 1)
     held = yield Statement(SELECT_OF_QUEUE, (queue_id, share) * len(_UNLOCKED))
-    if held := held[: (yield from chunks.affordable([row[0] for row in held]))]:
+    if held := held[: (yield from chunks.count_that_fits([row[0] for row in held]))]:
         yield from removal.discard([MessageRef(*row) for row in held])
         return len(held)
     removed = yield from finished.clear(queue_id, limit)

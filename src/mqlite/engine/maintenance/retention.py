@@ -73,7 +73,7 @@ def retain(engine: Bounds) -> Plan[None]:
         left, size = CHUNKS_PER_PASS * CHUNK if last else 0, CHUNK
         while left > 0:
             chunk = partial(delete_up_to, queue.id, last)
-            (deleted, more), size = yield from chunks.fitting(chunk, size)
+            (deleted, more), size = yield from chunks.run_shrinking(chunk, size)
             left = left - deleted if more else 0
 
 
@@ -104,7 +104,7 @@ def find_excess(queue: Queue, bounds: Bounds) -> Steps[int]:
 def delete_up_to(queue_id: int, last: int, limit: int = CHUNK) -> Steps[tuple[int, bool]]:
     """Deletes a chunk of the oldest dead letters. Returns how many, and whether more may follow."""
     rows = yield Statement(SELECT_DEAD_UP_TO, (queue_id, last, limit))
-    number = yield from chunks.affordable([row[0] for row in rows])
+    number = yield from chunks.count_that_fits([row[0] for row in rows])
     if number:
         yield from removal.remove(queue_id, [MessageRef(*row) for row in rows[:number]])
         yield Event("retention_deleted", queue_id, number)

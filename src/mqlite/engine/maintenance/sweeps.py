@@ -107,11 +107,11 @@ def _forget_finished() -> Plan[None]:
 def _clear_deleted_queues() -> Plan[None]:
     removed, size = 1, janitor.CHUNK
     while removed:
-        removed, size = yield from chunks.fitting(janitor.clear_deleted_queue, size)
+        removed, size = yield from chunks.run_shrinking(janitor.clear_deleted_queue, size)
 
 
 def _exhaust(chunk: Callable[[int], Operation[int]], size: int) -> Plan[None]:
     """Runs one chunk after another, until a chunk handles fewer rows than its limit."""
     found = size
     while found >= size:
-        found, size = yield from chunks.fitting(chunk, size)
+        found, size = yield from chunks.run_shrinking(chunk, size)

@@ -21,7 +21,7 @@ from mqlite.engine.content import ReserveMemory
 from mqlite.engine.names import check_present
 from mqlite.engine.sizes import LISTED_SIZE, listed_size_of, page, portions
 from mqlite.engine.state import failure_causes, job_state, removal
-from mqlite.engine.state.fifo import IN_STATE, count, places
+from mqlite.engine.state.fifo import IN_STATE, count_sql, index_ranges
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Plan, Row, Statement, Steps, Work, operation
 from mqlite.types.integers import MAX_INT64
@@ -92,8 +92,8 @@ SELECT_FAILED: Final = Sql.no_lock(f"""
     SELECT m.seq, {failure_causes.COLUMNS} FROM mqlite_messages AS m {failure_causes.LATEST_FAILURE}
      WHERE m.seq IN (SELECT value FROM json_each(?))
 """)
-COUNT: Final = {state: Sql.no_lock(f"SELECT {count(state)}") for state in STATES}
-COUNT_ALL: Final = Sql.no_lock(f"SELECT {', '.join(map(count, STATES))}")
+COUNT: Final = {state: Sql.no_lock(f"SELECT {count_sql(state)}") for state in STATES}
+COUNT_ALL: Final = Sql.no_lock(f"SELECT {', '.join(map(count_sql, STATES))}")
 """Counts all states in one statement. Between two statements, a message could change its state and
 be missed by both."""
 OLDEST: Final = {
@@ -101,7 +101,7 @@ OLDEST: Final = {
     SELECT enqueued_at FROM mqlite_messages
      WHERE queue_id = ? AND {IN_STATE[place]} ORDER BY {SEQ[place]} LIMIT 1
     """)
-    for place in places(("active", "locked"))
+    for place in index_ranges(("active", "locked"))
 } | {
     "next job": Sql.no_lock("""
     SELECT CASE WHEN job_id <> '' THEN enqueued_at END FROM mqlite_messages
@@ -157,7 +157,7 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
         if self.failing:
             kinds = {"dead_lettered" if s == "dead_lettered" else "retrying" for s in self.states}
             return [(place, "") for place in FAILING if place in kinds]
-        states = [(place, "") for place in places(self.states)]
+        states = [(place, "") for place in index_ranges(self.states)]
         if self.group_id and not queue.strict:
             # A dead letter has left its FIFO group, so the "line" source does not find it.
             dead = [place for place in states if place[0] == "dead_lettered"]

@@ -228,7 +228,7 @@ def _move(
     try:
         while more and (not limit or moved < limit):
             wanted = min(size, limit - moved) if limit else size
-            done, fitted = yield from chunks.fitting(partial(chunk, scope, after), wanted)
+            done, fitted = yield from chunks.run_shrinking(partial(chunk, scope, after), wanted)
             size = fitted if fitted < wanted else size
             moved, after, more = moved + done.number, done.after, done.more
             left = tuple(dict.fromkeys((*left, *done.still_canceled)))[:MAX_LISTED]
@@ -309,7 +309,7 @@ def _select(queue: Queue, scope: Scope, after: int, limit: int) -> Steps[Selecte
         found = yield Statement(SELECT_THESE_DEAD, (json.dumps(seqs), queue.id))
         last = seqs[-1] if seqs else scope.last
     found.sort()
-    if (number := (yield from chunks.affordable([row[0] for row in found]))) < len(found):
+    if (number := (yield from chunks.count_that_fits([row[0] for row in found]))) < len(found):
         found, last = found[:number], found[number - 1][0]
     in_scope = [row for row in found if row[0] <= scope.last and row[REF_WIDTH] < scope.before]
     return _selected(in_scope, Chunk(len(in_scope), last, last < scope.last))
@@ -367,7 +367,7 @@ def _move_to_queue(target: Queue, selected: Selected) -> Steps[Collection[str]]:
     ungrouped = 0 if strict else len(selected.refs) - selected.grouped
     yield from _enter(target, selected, ungrouped)
     yield from job_state.reopen(target, {id_: seq for id_, seq in copies if id_})
-    yield from failure_history.forget_all(selected.refs)
+    yield from failure_history.forget_if_failed(selected.refs)
     yield from superseded.cancel(replaced)
     return replaced
 
@@ -375,7 +375,7 @@ def _move_to_queue(target: Queue, selected: Selected) -> Steps[Collection[str]]:
 def _enter(queue: Queue, selected: Selected, ungrouped: int) -> Steps[None]:
     if ungrouped:
         yield Ready(queue.id, ungrouped)
-    yield from fifo.enter(queue.id, {""} if queue.strict else selected.groups)
+    yield from fifo.correct_heads(queue.id, {""} if queue.strict else selected.groups)
 
 
 def _seqs(selected: Selected) -> str:

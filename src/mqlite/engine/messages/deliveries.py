@@ -370,7 +370,7 @@ def list_deliveries(
     newest first; and whether there are more. A page ends at 32 MiB. Raises NotFound, and any error
     from `reserve`."""
     queue = yield from backing_queue(topic, subscription)
-    places = fifo.places(("dead_lettered",) if dead else (*WAITING, "locked"))
+    places = fifo.index_ranges(("dead_lettered",) if dead else (*WAITING, "locked"))
     sources = [(place, "") for place in places]
     seqs = yield from browse.find_seqs(queue, sources, before - 1, limit + 1, newest=True)
     rows, number = yield from browse.read_page(SELECT_LISTED, seqs[:limit], reserve)

@@ -32,7 +32,7 @@ _GIVEN: Final = "((SELECT ?1::text::jsonb) -> seq::text ->> {})"
 
 
 def _completed(result: str, timing: str) -> str:
-    return job_state.set_ended("'completed'", "''", "?3", "0", "0", "?4", result, timing)
+    return job_state.end_assignments("'completed'", "''", "?3", "0", "0", "?4", result, timing)
 
 
 COMPLETE: Final = Sql.write(
@@ -93,15 +93,17 @@ def complete(
             given[lease[0]] = lease[1], result.decode() or None, timing
     if not given:
         return []
-    keeps = yield from job_state.keeps_arguments(len(given))
+    keeps = yield from job_state.keep_arguments_flag(len(given))
     statement = Statement(COMPLETE, (json.dumps(given), queue.id, now, keeps))
     combines = yield COMBINES
     rows = yield Last(statement) if combines else statement
     done = [(seq, given[seq][0]) for seq, _ in rows]
     if done and not combines:
         digests = [(seq, receipts.digest(queue.id, seq, token, "completed")) for seq, token in done]
-        yield Many(receipts.INSERT_RECEIPT, [receipts.row(*each, now) for each in digests])
-        yield removal.delete_numbers([seq for seq, _ in done])
+        yield Many(
+            receipts.INSERT_RECEIPT, [receipts.insert_parameters(*each, now) for each in digests]
+        )
+        yield removal.delete_by_seq([seq for seq, _ in done])
     for _, job_id in rows:
         yield job_state.end_of(job_id)
     return done

@@ -323,7 +323,7 @@ def _limit_last_deliveries(
     last = [
         place
         for place, message in enumerate(claimed)
-        if retries.was_last(queue, message.delivery_count, message.failure_count, 1)
+        if retries.was_last_delivery(queue, message.delivery_count, message.failure_count, 1)
     ]
     if len(last) > max_last:
         yield from lease_expiry.release(queue, claimed.leases()[last[max_last] :], now)
@@ -427,12 +427,12 @@ def _take(
         refs = [MessageRef(*row[restoring.WIDTH : -1]) for row in rows]
         deleted = [restoring.taken(row) for row in rows]
         yield from restoring.keep_keys(queue, deleted, refs, now)
-        yield from removal.gone(queue.id, refs)
+        yield from removal.clean_up_after_delete(queue.id, refs)
         if of_jobs := [each.message for each in deleted if each.message.job_id]:
             kept = [
                 (m.delivery_count, m.body[: MAX_ARGUMENT_BYTES + 1], m.seq_number) for m in of_jobs
             ]
-            yield Many(job_state.KEEP_ATTEMPTS, kept)
+            yield Many(job_state.COPY_ATTEMPTS, kept)
             yield from removal.end_jobs(refs, "completed")
         taken.taken += deleted
         taken.extend(each.message for each in deleted)

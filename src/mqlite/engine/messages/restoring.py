@@ -111,7 +111,7 @@ def restore(queue: Queue, messages: Sequence[Taken]) -> Steps[int]:
         yield Due(EXPIRY_DUE, min(deadlines))
     if free := in_lines.count(None):
         yield Ready(queue.id, free)
-    yield from fifo.enter(queue.id, {line for line in in_lines if line is not None})
+    yield from fifo.correct_heads(queue.id, {line for line in in_lines if line is not None})
     return len(messages)
 
 

@@ -319,7 +319,7 @@ def insert(
     ready = len(rows)
     if in_lines:
         places = [queue.line_of(message.group_id) for message in messages]
-        heads = yield from fifo.heads(queue.id, places)
+        heads = yield from fifo.head_flags(queue.id, places)
         ready = sum(heads)
         rows = [
             row + place for row, place in zip(rows, zip(places, heads, strict=True), strict=True)
@@ -339,7 +339,9 @@ def insert_jobs(jobs: Sequence[JobMessage], contents: Sequence[Content]) -> Step
         lines[job.queue.id].append(job.queue.line_of(job.message.group_id))
     places = {}
     for queue_id, of_queue in sorted(lines.items()):
-        places[queue_id] = zip(of_queue, (yield from fifo.heads(queue_id, of_queue)), strict=True)
+        places[queue_id] = zip(
+            of_queue, (yield from fifo.head_flags(queue_id, of_queue)), strict=True
+        )
     rows: list[Row] = []
     batches: dict[tuple[int, SendTimes], tuple[Queue, Row, list[int]]] = {}
     for (queue, message, times, job_id), stored in zip(jobs, contents, strict=True):

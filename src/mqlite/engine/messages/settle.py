@@ -67,7 +67,7 @@ def complete(
         rows: list[Row] = yield Statement(SELECT_HELD, (seq, queue.id, token, now))
         if not rows:
             if not receipts.is_completed(
-                (yield from receipts.known([seq], now)), queue.id, seq, token
+                (yield from receipts.load([seq], now)), queue.id, seq, token
             ):
                 raise lock_lost(seq)
             return
@@ -77,7 +77,7 @@ def complete(
             queue, [ref], "completed", reports={seq: report} if report else None, results=short
         )
     yield Event("completed", queue.id)
-    yield receipts.receipt(seq, request, now)
+    yield receipts.insert_step(seq, request, now)
 
 
 @operation(settles=True, brief=True)
@@ -116,7 +116,7 @@ def abandon(
         report=report,
     )
     yield Event(outcome, queue.id)
-    yield receipts.receipt(seq, request, now)
+    yield receipts.insert_step(seq, request, now)
     return due is None
 
 
@@ -134,7 +134,7 @@ def release(queue_name: str, seq: int, token: str, delay_ms: int = 0) -> Steps[N
     if not released:
         yield from _require_receipt(seq, request, now)
         return
-    yield receipts.receipt(seq, request, now)
+    yield receipts.insert_step(seq, request, now)
 
 
 @operation(settles=True, brief=True)
@@ -165,7 +165,7 @@ def reject(
         queue.id, [fifo.ref(row)], reason, description=description or None, at=now
     )
     yield Event("rejected", queue.id)
-    yield receipts.receipt(seq, request, now)
+    yield receipts.insert_step(seq, request, now)
 
 
 @operation(settles=True, brief=True)
@@ -180,9 +180,9 @@ def defer(queue_name: str, seq: int, token: str) -> Steps[None]:
         return
     yield Many(DEFER, [(seq,)])
     if fifo.ref(row).job_id:
-        yield from superseded.cancel_replaced([seq])
+        yield from superseded.cancel_if_superseded([seq])
     yield Event("deferred", queue.id)
-    yield receipts.receipt(seq, request, now)
+    yield receipts.insert_step(seq, request, now)
 
 
 def lock_lost(seq: int) -> LockLost:

@@ -60,7 +60,7 @@ messages.
 RECORD: Final = Sql.write(
     f"""
     INSERT INTO mqlite_receipts (seq, digest, expires_at)
-    SELECT m.seq, {receipts.COMPLETED}, ?3 + {receipts.LIFETIME_MS} {_SIMPLE_HELD} {receipts.ON_CONFLICT_EXTEND}
+    SELECT m.seq, {receipts.COMPLETION_DIGEST}, ?3 + {receipts.LIFETIME_MS} {_SIMPLE_HELD} {receipts.ON_CONFLICT_EXTEND}
     """,
     postgres="SELECT 1",
 )
@@ -113,14 +113,14 @@ def complete_batch(
             held = yield from _finish_held(queue, rest, results, reports, now)
             kept += held
             if simple + len(held) < len(chunk):
-                known = yield from receipts.known([seq for seq, _ in rest], now)
+                known = yield from receipts.load([seq for seq, _ in rest], now)
                 others = set(rest).difference(held)
                 lost |= {
                     each for each in others if not receipts.is_completed(known, queue.id, *each)
                 }
     if kept:
         yield Event("completed", queue.id, len(kept))
-        rows = [receipts.row(each[0], _request(queue, each), now) for each in kept]
+        rows = [receipts.insert_parameters(each[0], _request(queue, each), now) for each in kept]
         yield Last(Many(receipts.INSERT_RECEIPT, rows))
     return [SettleResult(lease[0], lease not in lost) for lease in leases]
 
@@ -170,11 +170,11 @@ def release_batch(queue_name: str, leases: Sequence[Lease]) -> Steps[list[Settle
     released = {row[:2] for row in found if row[:2] in wanted}
     known: set[Row] = set()
     if len(released) < len(wanted):
-        known = yield from receipts.known(seqs, now)
+        known = yield from receipts.load(seqs, now)
         yield from job_limits.end_hold([seq for token, seq in wanted if is_marked(token)])
     if released:
         yield from release(queue, [(seq, token) for token, seq in released], now)
-        rows = [receipts.row(each[1], wanted[each], now) for each in released]
+        rows = [receipts.insert_parameters(each[1], wanted[each], now) for each in released]
         yield Last(Many(receipts.INSERT_RECEIPT, rows))
     done = released | {each for each, digest in wanted.items() if (digest, each[1]) in known}
     return [SettleResult(seq, (token, seq) in done) for seq, token in leases]

@@ -79,7 +79,7 @@ def put_back(queue_id: int, taken: Sequence[Taken], token: str) -> Steps[int]:
     existing = {seq for (seq,) in (yield Statement(SELECT_EXISTING, (seqs,)))}
     deleted = [each for each in taken if each.message.seq_number not in existing]
     restored = (yield from restoring.restore(queue, deleted)) if deleted else 0
-    yield receipts.receipt(seq, request, now)
+    yield receipts.insert_step(seq, request, now)
     return restored
 
 

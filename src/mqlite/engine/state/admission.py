@@ -10,8 +10,20 @@ ordinary claim does no work for limits. Until the job starts, it can lose the sl
   the mark calls `standbys.take_over`. The jobs that hold the slots get the same mark, because the
   worker may prefer a standby's queue.
 
-The functions here handle all keys together. They yield tuples of statements, which the PostgreSQL
-store merges into one.
+Each function handles many keys together, by yielding tuples of statements that the PostgreSQL store
+merges into one.
+
+Terms:
+- key: a limit key. A `KeyState` holds what this transaction knows about one.
+- waiting job: a job in the phase "limited". Its message is deferred, unless it is a standby.
+- `sort_at`: a time that orders the messages of equal priority in a queue.
+- `seq`: the sequence number of a job's message, which is also the key of the job's row.
+- follow-up: work that is recorded now and run after the commit; see `state/follow_ups.py`.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `IN_CALLER` is true inside an application's own PostgreSQL transaction, which may
+stay open for long and so must not lock rows that others need. After the commit, `Ready` wakes
+receivers. In SQL, no-ops such as `|| ''` keep the planner from choosing a worse index.
 """
 
 from __future__ import annotations
@@ -35,48 +47,58 @@ limit."""
 _SEARCH_DEPTH: Final = 64
 """How many messages at the front of a queue are searched for the `_JOBS_AHEAD` jobs."""
 
-_THESE: Final = "seq IN (SELECT value FROM json_each(?))"
-_WAITING: Final = "seq, queue_id, priority, concurrency, rate, per_ms, missed"
-_OF_KEY: Final = "FROM mqlite_jobs WHERE limit_key = ?1 AND phase = 'limited'"
-_TAKEN: Final = "CASE WHEN seq IS NOT NULL THEN {} END"
+_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
+_WAITING_COLUMNS: Final = "seq, queue_id, priority, concurrency, rate, per_ms, missed"
+"""The columns of a `WaitingJob`."""
+_FROM_WAITING: Final = "FROM mqlite_jobs WHERE limit_key = ?1 AND phase = 'limited'"
+"""The waiting jobs of the key `?1`."""
+_IF_OCCUPIED: Final = "CASE WHEN seq IS NOT NULL THEN {} END"
+"""SQL for a column of a slot, or NULL if the slot's attempt has ended."""
 
-DELETE_FREE: Final = Sql.advisory(
+DELETE_EXPIRED_SLOTS: Final = Sql.advisory(
     """
     DELETE FROM mqlite_slots WHERE limit_key IN (SELECT value FROM json_each(?)) AND free_at <= ?
     """,
     key=LockKey((), each=0, kind="named"),
 )
+"""Locks the keys in a JSON list, and deletes their slots that have expired by the given time."""
 SELECT_USAGE: Final = Sql.no_lock(f"""
-    SELECT count(seq), count(*), min({_TAKEN.format("priority")}),
-           min({_TAKEN.format("queue_id")}), max({_TAKEN.format("queue_id")})
+    SELECT count(seq), count(*), min({_IF_OCCUPIED.format("priority")}),
+           min({_IF_OCCUPIED.format("queue_id")}), max({_IF_OCCUPIED.format("queue_id")})
       FROM mqlite_slots WHERE limit_key = ?1
 """)
-SELECT_FIRST: Final = Sql.no_lock(f"""
-    SELECT {_WAITING}, (SELECT queue_id {_OF_KEY} ORDER BY queue_id LIMIT 1),
-           (SELECT queue_id {_OF_KEY} ORDER BY queue_id DESC LIMIT 1)
-      {_OF_KEY} ORDER BY priority DESC, seq LIMIT 1
+"""Selects for a key: the number of slots that jobs hold, the number of all slots, and the holders'
+lowest priority, lowest queue id and highest queue id."""
+SELECT_BEST: Final = Sql.no_lock(f"""
+    SELECT {_WAITING_COLUMNS}, (SELECT queue_id {_FROM_WAITING} ORDER BY queue_id LIMIT 1),
+           (SELECT queue_id {_FROM_WAITING} ORDER BY queue_id DESC LIMIT 1)
+      {_FROM_WAITING} ORDER BY priority DESC, seq LIMIT 1
 """)
-SELECT_NEXT: Final = Sql.no_lock(
-    f"SELECT {_WAITING} {_OF_KEY} ORDER BY priority DESC, seq LIMIT ?2"
+"""Selects a key's best waiting job, followed by the lowest and highest queue id of all its waiting
+jobs."""
+SELECT_WAITING: Final = Sql.no_lock(
+    f"SELECT {_WAITING_COLUMNS} {_FROM_WAITING} ORDER BY priority DESC, seq LIMIT ?2"
 )
-SELECT_NEXT_IN: Final = Sql.no_lock(
-    f"SELECT {_WAITING} {_OF_KEY} AND queue_id = ?2 ORDER BY priority DESC, seq LIMIT ?3"
+"""Selects the best `?2` waiting jobs of a key."""
+SELECT_WAITING_IN_QUEUE: Final = Sql.no_lock(
+    f"SELECT {_WAITING_COLUMNS} {_FROM_WAITING} AND queue_id = ?2 ORDER BY priority DESC, seq LIMIT ?3"
 )
-_FIRST_AFTER: Final = f"""
-    SELECT {_WAITING} {_OF_KEY} AND queue_id > {{}} ORDER BY queue_id, priority DESC, seq LIMIT 1
+"""Selects the best `?3` waiting jobs of a key in the queue `?2`."""
+_BEST_OF_NEXT_QUEUE: Final = f"""
+    SELECT {_WAITING_COLUMNS} {_FROM_WAITING} AND queue_id > {{}} ORDER BY queue_id, priority DESC, seq LIMIT 1
 """
 SELECT_NEXT_QUEUES: Final = Sql.no_lock(
-    _FIRST_AFTER.format("?2"),
+    _BEST_OF_NEXT_QUEUE.format("?2"),
     postgres=f"""
     WITH RECURSIVE firsts AS (
-        ({_FIRST_AFTER.format("?2")})
+        ({_BEST_OF_NEXT_QUEUE.format("?2")})
         UNION ALL
-        SELECT next.* FROM firsts, LATERAL ({_FIRST_AFTER.format("firsts.queue_id")}) AS next)
+        SELECT next.* FROM firsts, LATERAL ({_BEST_OF_NEXT_QUEUE.format("firsts.queue_id")}) AS next)
     SELECT * FROM firsts
     """,
 )
-"""Selects the best waiting job of the next queue by id. On PostgreSQL it covers all further queues;
-the SQLite text cannot, because Turso has no recursive queries."""
+"""Selects a key's best waiting job in the first queue whose id is above `?2`. On PostgreSQL it
+covers all further queues too; the SQLite text cannot, because Turso has no recursive queries."""
 SELECT_UNSTARTED: Final = Sql.no_lock("""
     SELECT j.priority, -j.seq, j.queue_id, j.queue_name, s.kept_until,
            (SELECT m.standby FROM mqlite_messages AS m WHERE m.seq = s.seq)
@@ -85,9 +107,11 @@ SELECT_UNSTARTED: Final = Sql.no_lock("""
         SELECT m.delivery_count FROM mqlite_messages AS m
          WHERE m.seq = s.seq AND m.state || '' = 'active')
 """)
+"""Selects a key's `UnstartedJob` rows. A slot stores the job's delivery count in `attempts`, so the
+job has not started while the two are equal."""
 LOCK_WAITING: Final = Sql.skip_locked(f"""
     SELECT seq, state, sort_at, delivery_count FROM mqlite_messages
-     WHERE {_THESE} AND state || '' IN ('deferred', 'active')
+     WHERE {_SEQ_IN_LIST} AND state || '' IN ('deferred', 'active')
 """)
 SELECT_FRONT: Final = Sql.no_lock(f"""
     SELECT seq, sort_at, (SELECT j.limit_key FROM mqlite_jobs AS j WHERE j.seq = m.seq)
@@ -95,23 +119,34 @@ SELECT_FRONT: Final = Sql.no_lock(f"""
      WHERE queue_id = ?1 AND state = 'active' AND head = 1 AND priority = ?2 AND sort_at > 0
      ORDER BY sort_at, seq LIMIT {_SEARCH_DEPTH}
 """)
-MOVE_AHEAD: Final = Sql.write(f"UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE {_THESE}")
-ACTIVATE: Final = Sql.write(f"""
-    UPDATE mqlite_messages SET state = 'active', standby = ?, sort_at = max(sort_at, ?) WHERE {_THESE}
-""")
-SET_STANDBY: Final = Sql.write(f"UPDATE mqlite_messages SET standby = ? WHERE {_THESE}")
-SET_ASIDE: Final = Sql.write(
-    f"UPDATE mqlite_messages SET state = 'deferred', standby = 0 WHERE {_THESE}"
+"""Selects the first claimable messages of the queue `?1` with the priority `?2`, each with its
+job's limit key."""
+MOVE_AHEAD: Final = Sql.write(
+    f"UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE {_SEQ_IN_LIST}"
 )
-SET_PHASE: Final = Sql.write(f"UPDATE mqlite_jobs SET phase = ?, missed = ? WHERE {_THESE}")
+ACTIVATE: Final = Sql.write(f"""
+    UPDATE mqlite_messages SET state = 'active', standby = ?, sort_at = max(sort_at, ?) WHERE {_SEQ_IN_LIST}
+""")
+"""Makes messages active. Parameters: the standby mark, a minimum `sort_at`, and the sequence
+numbers."""
+SET_STANDBY: Final = Sql.write(f"UPDATE mqlite_messages SET standby = ? WHERE {_SEQ_IN_LIST}")
+DEFER: Final = Sql.write(
+    f"UPDATE mqlite_messages SET state = 'deferred', standby = 0 WHERE {_SEQ_IN_LIST}"
+)
+SET_PHASE: Final = Sql.write(f"UPDATE mqlite_jobs SET phase = ?, missed = ? WHERE {_SEQ_IN_LIST}")
 INSERT_SLOT: Final = Sql.write("""
     INSERT INTO mqlite_slots (limit_key, seq, per_ms, attempts, queue_id, priority, kept_until)
     VALUES (?, ?, ?, ?, ?, ?, ?)
 """)
-DELETE_SLOTS: Final = Sql.write(f"DELETE FROM mqlite_slots WHERE {_THESE} AND seq IS NOT NULL")
+DELETE_SLOTS: Final = Sql.write(
+    f"DELETE FROM mqlite_slots WHERE {_SEQ_IN_LIST} AND seq IS NOT NULL"
+)
 
 
 class WaitingJob(NamedTuple):
+    """A job that needs a slot. Its limit allows `concurrency` jobs at a time, and `rate` attempts
+    in `per_ms`; 0 means unlimited."""
+
     seq: int
     queue_id: int
     priority: int
@@ -119,18 +154,21 @@ class WaitingJob(NamedTuple):
     rate: int
     per_ms: int
     missed: int
+    """1 if a worker tried to claim the job while it had no slot; see `RESERVED_MS`."""
 
 
 class UnstartedJob(NamedTuple):
-    """A job that has a slot but has not started. Sorting puts the job that should lose its slot
-    first at the front."""
+    """A job that has a slot but has not started. These tuples sort by lowest priority and then by
+    newest, which is the order in which jobs lose their slots."""
 
     priority: int
     negative_seq: int
     queue_id: int
     queue_name: str
     kept_until: int
+    """Until this time, the slot is reserved for the workers of the job's queue."""
     marked: int
+    """1 if the job's message has the standby mark."""
 
     @property
     def seq(self) -> int:
@@ -138,17 +176,20 @@ class UnstartedJob(NamedTuple):
 
 
 class KeyState:
-    """The slots of one key, and the best job that waits for one."""
+    """The slots of one key, and the best job that waits for one. It is built from a row of
+    `SELECT_USAGE` and a row of `SELECT_BEST`."""
 
     def __init__(self, name: str, usage: Row, first: Row) -> None:
         self.name = name
-        self.taken: int = usage[0]
+        self.occupied: int = usage[0]
+        """The number of slots that jobs hold now."""
         self.recent: int = usage[1]
-        """The slots that count toward a rate limit: those that are taken, and those whose attempts
-        ended within the period."""
+        """The number of slots that count toward a rate limit: those that jobs hold now, and those
+        whose attempts ended within the period."""
         self.lowest_priority: int | None = usage[2]
         self.spans_queues = len({*usage[3:], *first[-2:]} - {None}) > 1
-        self.next: WaitingJob | None = WaitingJob(*first[:-2])
+        """Whether the key's slot holders and waiting jobs are in more than one queue."""
+        self.best_waiting: WaitingJob | None = WaitingJob(*first[:-2])
         self.skipped: set[int] = set()
         """The jobs that were skipped because another transaction has locked them."""
 
@@ -156,19 +197,22 @@ class KeyState:
         """Returns how many slots are free, according to the limit that this job was enqueued
         with."""
         by_rate = job.rate - self.recent if job.rate else MAX_LIMIT
-        return min((job.concurrency or MAX_LIMIT) - self.taken, by_rate)
+        return min((job.concurrency or MAX_LIMIT) - self.occupied, by_rate)
 
     def fitting(self, jobs: Sequence[WaitingJob]) -> Sequence[WaitingJob]:
         """Returns the longest prefix of `jobs` for which there are free slots."""
-        full = (number for number, job in enumerate(jobs) if self.free_for(job) <= number)
-        return jobs[: next(full, len(jobs))]
+        indexes_without_slot = (
+            index for index, job in enumerate(jobs) if self.free_for(job) <= index
+        )
+        return jobs[: next(indexes_without_slot, len(jobs))]
 
-    def count(self, slots: int) -> None:
-        self.taken += slots
+    def add_occupied(self, slots: int) -> None:
+        """Updates the counts after slots were given out or, if `slots` is negative, taken away."""
+        self.occupied += slots
         self.recent += slots
 
 
-_JobsOfKeys = Sequence[tuple[KeyState, WaitingJob]]
+_KeysAndJobs = Sequence[tuple[KeyState, WaitingJob]]
 
 
 def admit(
@@ -180,17 +224,17 @@ def admit(
     positions in their queues. `claiming` is the id of the queue that the caller is claiming from;
     its jobs keep their slots.
     """
-    if not (wanted := sorted({*names})):
+    if not (sorted_names := sorted({*names})):
         return
     if (yield IN_CALLER):
-        yield from follow_ups.record("limit", wanted)
+        yield from follow_ups.record("limit", sorted_names)
         return
-    keys = yield from lock_keys(wanted)
-    yield from _fill(keys, in_place)
+    keys = yield from lock_keys(sorted_names)
+    yield from _fill_free_slots(keys, in_place)
     while not claiming and (displaced := (yield from _displace(keys))):
-        yield from _fill(displaced, in_place)
-    spanning = [key for key in keys if key.next and key.spans_queues]
-    yield from _add_standbys(spanning, in_place, claiming)
+        yield from _fill_free_slots(displaced, in_place)
+    multi_queue_keys = [key for key in keys if key.best_waiting and key.spans_queues]
+    yield from _add_standbys(multi_queue_keys, in_place, claiming)
     yield from follow_ups.retry("limit", [key.name for key in keys if key.skipped])
 
 
@@ -198,9 +242,9 @@ def lock_keys(names: Sequence[str]) -> Steps[list[KeyState]]:
     """Locks the keys, deletes their expired slots, and returns the state of each key that has a
     waiting job."""
     now: int = yield NOW
-    yield Many(DELETE_FREE, [(json.dumps(names), now)])
-    firsts = yield tuple(Statement(SELECT_FIRST, (name,)) for name in names)
-    waiting = {name: rows[0] for name, rows in zip(names, firsts, strict=True) if rows}
+    yield Many(DELETE_EXPIRED_SLOTS, [(json.dumps(names), now)])
+    best_jobs = yield tuple(Statement(SELECT_BEST, (name,)) for name in names)
+    waiting = {name: rows[0] for name, rows in zip(names, best_jobs, strict=True) if rows}
     usages = yield from select_each(SELECT_USAGE, [(name,) for name in waiting])
     return [
         KeyState(name, usage, first)
@@ -213,185 +257,212 @@ def select_each(sql: Sql, parameters: Sequence[Row]) -> Steps[list[list[Row]]]:
     return (yield tuple(Statement(sql, each) for each in parameters)) if parameters else []
 
 
-def _fill(keys: Sequence[KeyState], in_place: Collection[int]) -> Steps[None]:
-    """Gives out the free slots, and sets each key's `next` to the best job that got none."""
-    while sizes := {
-        key: free + len(key.skipped) + 1
+def _fill_free_slots(keys: Sequence[KeyState], in_place: Collection[int]) -> Steps[None]:
+    """Gives out the free slots, and sets each key's `best_waiting` to the best job that got no slot."""
+    # Read one job for each free slot, plus the skipped jobs, plus one to become `best_waiting`.
+    while read_limits := {
+        key: free_slots + len(key.skipped) + 1
         for key in keys
-        if key.next and (free := key.free_for(key.next)) > 0
+        if key.best_waiting and (free_slots := key.free_for(key.best_waiting)) > 0
     }:
-        found = yield from select_each(
-            SELECT_NEXT, [(key.name, size) for key, size in sizes.items()]
+        row_lists = yield from select_each(
+            SELECT_WAITING, [(key.name, read_limit) for key, read_limit in read_limits.items()]
         )
         chosen: list[tuple[KeyState, WaitingJob]] = []
-        for key, rows in zip(sizes, found, strict=True):
+        for key, rows in zip(read_limits, row_lists, strict=True):
             jobs = [WaitingJob(*row) for row in rows if row[0] not in key.skipped]
-            fitting = key.fitting(jobs[:-1] if len(rows) == sizes[key] else jobs)
+            fitting = key.fitting(jobs[:-1] if len(rows) == read_limits[key] else jobs)
             chosen += [(key, job) for job in fitting]
-            key.next = jobs[len(fitting)] if len(fitting) < len(jobs) else None
+            key.best_waiting = jobs[len(fitting)] if len(fitting) < len(jobs) else None
         yield from give_slots(chosen, in_place)
 
 
-def give_slots(chosen: _JobsOfKeys, in_place: Collection[int]) -> Steps[None]:
-    deliveries = yield from _activate(chosen, in_place, standby=False)
+def give_slots(chosen: _KeysAndJobs, in_place: Collection[int]) -> Steps[None]:
+    """Activates the chosen jobs and records their slots. A job that another transaction has locked
+    gets no slot. For `in_place`, see `admit`."""
+    delivery_counts = yield from _activate(chosen, in_place, standby=False)
     now: int = yield NOW
     slots = []
     for key, job in chosen:
-        if job.seq in deliveries:
-            key.count(1)
+        if job.seq in delivery_counts:
+            key.add_occupied(1)
             if key.lowest_priority is None or job.priority < key.lowest_priority:
                 key.lowest_priority = job.priority
-            slot = (job.per_ms, deliveries[job.seq], job.queue_id, job.priority)
-            slots.append((key.name, job.seq, *slot, job.missed and now + RESERVED_MS))
+            job_columns = (job.per_ms, delivery_counts[job.seq], job.queue_id, job.priority)
+            reserved_until = now + RESERVED_MS if job.missed else 0
+            slots.append((key.name, job.seq, *job_columns, reserved_until))
     if slots:
-        yield Many(SET_PHASE, [("open", 0, json.dumps([*deliveries]))])
+        yield Many(SET_PHASE, [("open", 0, json.dumps([*delivery_counts]))])
         yield Many(INSERT_SLOT, slots)
 
 
 def _activate(
-    chosen: _JobsOfKeys, in_place: Collection[int], *, standby: bool
+    chosen: _KeysAndJobs, in_place: Collection[int], *, standby: bool
 ) -> Steps[dict[int, int]]:
     """Makes the messages of these jobs active, except those that another transaction has locked.
     Returns the delivery counts of the messages that it could lock, by sequence number."""
     if not chosen:
         return {}
     rows = yield Statement(LOCK_WAITING, (json.dumps([job.seq for _, job in chosen]),))
-    found = {seq: (state, sort_at) for seq, state, sort_at, _ in rows}
-    staying: list[int] = []
-    moving: dict[tuple[int, int], dict[int, int]] = defaultdict(dict)
-    ready: Counter[int] = Counter()
+    locked_messages = {seq: (state, sort_at) for seq, state, sort_at, _ in rows}
+    keep_position: list[int] = []
+    to_reposition: dict[tuple[int, int], dict[int, int]] = defaultdict(dict)
+    ready_by_queue: Counter[int] = Counter()
     for key, job in chosen:
-        if job.seq not in found:
+        if job.seq not in locked_messages:
             key.skipped.add(job.seq)
             continue
-        state, sort_at = found[job.seq]
+        state, sort_at = locked_messages[job.seq]
         if state == "active" and standby:
             continue
-        ready[job.queue_id] += 1
+        ready_by_queue[job.queue_id] += 1
         if state == "active" or job.seq in in_place:
-            staying.append(job.seq)
+            keep_position.append(job.seq)
         else:
-            moving[job.queue_id, job.priority][job.seq] = sort_at
-    places = yield from _places(moving)
-    if staying:
-        places[0] += staying
-    if places:
-        yield Many(ACTIVATE, [(int(standby), at, json.dumps(seqs)) for at, seqs in places.items()])
-    for queue_id, number in ready.items():
+            to_reposition[job.queue_id, job.priority][job.seq] = sort_at
+    by_sort_at = yield from _entry_positions(to_reposition)
+    if keep_position:
+        # A minimum `sort_at` of 0 leaves the position unchanged.
+        by_sort_at[0] += keep_position
+    if by_sort_at:
+        yield Many(
+            ACTIVATE,
+            [(int(standby), minimum, json.dumps(seqs)) for minimum, seqs in by_sort_at.items()],
+        )
+    for queue_id, number in ready_by_queue.items():
         yield Ready(queue_id, number)
     return {seq: deliveries for seq, _, _, deliveries in rows}
 
 
-def _places(moving: dict[tuple[int, int], dict[int, int]]) -> Steps[dict[int, list[int]]]:
-    """Decides where jobs that have waited for a slot enter their queues. `moving` has their current
-    `sort_at`, by queue and priority. The result maps each new minimum `sort_at` to the jobs that
-    get it.
+def _entry_positions(
+    to_reposition: dict[tuple[int, int], dict[int, int]],
+) -> Steps[dict[int, list[int]]]:
+    """Decides where jobs that have waited for a slot enter their queues.
 
-    At their original positions, a key's backlog would keep all later jobs waiting. At the end of
-    the queue, each of its jobs would wait for a whole backlog of other jobs. So a job enters behind
-    the first `_JOBS_AHEAD` jobs without a limit, and behind any limited jobs before the next such job.
+    `to_reposition` is `{(queue id, priority): {seq: current sort_at}}`. The result maps each new
+    minimum `sort_at` to the sequence numbers that get it.
+
+    If these jobs kept their original positions, a key's backlog would delay all later jobs. If they
+    went to the end, each would wait for the whole queue. So they enter just ahead of the first job
+    without a limit that follows `_JOBS_AHEAD` other such jobs.
     """
     now: int = yield NOW
-    places: dict[int, list[int]] = defaultdict(list)
-    tied: list[int] = []
-    fronts = yield from select_each(SELECT_FRONT, [*moving])
-    for jobs, front in zip(moving.values(), fronts, strict=True):
-        plain = [index for index, (_, _, limit_key) in enumerate(front) if not limit_key]
-        at = now
-        if len(plain) > _JOBS_AHEAD:
-            at = min(front[plain[_JOBS_AHEAD]][1], now)
+    by_sort_at: dict[int, list[int]] = defaultdict(list)
+    tied_seqs: list[int] = []
+    fronts = yield from select_each(SELECT_FRONT, [*to_reposition])
+    for jobs, front in zip(to_reposition.values(), fronts, strict=True):
+        unlimited_indexes = [
+            index for index, (_, _, limit_key) in enumerate(front) if not limit_key
+        ]
+        entry_at = now
+        if len(unlimited_indexes) > _JOBS_AHEAD:
+            entry_at = min(front[unlimited_indexes[_JOBS_AHEAD]][1], now)
             # The jobs of one batch have the same `sort_at`, and the waiting job would win that tie
             # because it is older. So move the jobs that should precede it ahead by 1 ms.
-            if min(jobs.values()) <= at:
-                tied += [seq for seq, sort_at, _ in front[: plain[_JOBS_AHEAD]] if sort_at == at]
-        places[at] += jobs
-    if tied:
-        rows = yield Statement(LOCK_WAITING, (json.dumps(tied),))
+            if min(jobs.values()) <= entry_at:
+                tied_seqs += [
+                    seq
+                    for seq, sort_at, _ in front[: unlimited_indexes[_JOBS_AHEAD]]
+                    if sort_at == entry_at
+                ]
+        by_sort_at[entry_at] += jobs
+    if tied_seqs:
+        rows = yield Statement(LOCK_WAITING, (json.dumps(tied_seqs),))
         yield Many(MOVE_AHEAD, [(json.dumps([row[0] for row in rows]),)])
-    return places
+    return by_sort_at
 
 
 def unstarted_jobs(keys: Sequence[KeyState]) -> Steps[list[list[UnstartedJob]]]:
-    found = yield from select_each(SELECT_UNSTARTED, [(key.name,) for key in keys])
-    return [sorted(UnstartedJob(*row) for row in rows) for rows in found]
+    """Returns each key's unstarted jobs, in the order in which they lose their slots."""
+    row_lists = yield from select_each(SELECT_UNSTARTED, [(key.name,) for key in keys])
+    return [sorted(UnstartedJob(*row) for row in rows) for rows in row_lists]
 
 
 def evict(
     losers: Sequence[tuple[KeyState, UnstartedJob]], *, standby: bool
 ) -> Steps[list[KeyState]]:
-    """Takes the slots away from these jobs, unless a concurrent claim has started them. Returns the
-    keys that gained a free slot."""
+    """Takes the slots away from these jobs, unless a concurrent claim has started them. The jobs
+    become standbys if `standby` is set, and are deferred otherwise. Returns the keys that gained a
+    free slot."""
     if not losers:
         return []
     rows = yield Statement(LOCK_WAITING, (json.dumps([job.seq for _, job in losers]),))
     evicted = {seq for seq, state, _, _ in rows if state == "active"}
     for key, job in losers:
         if job.seq in evicted:
-            key.count(-1)
+            key.add_occupied(-1)
         else:
             key.skipped.add(job.seq)
     if evicted:
         seqs = json.dumps([*evicted])
-        yield Many(SET_STANDBY, [(1, seqs)]) if standby else Many(SET_ASIDE, [(seqs,)])
+        yield Many(SET_STANDBY, [(1, seqs)]) if standby else Many(DEFER, [(seqs,)])
         yield Many(SET_PHASE, [("limited", 0, seqs)])
         yield Many(DELETE_SLOTS, [(seqs,)])
     return [*dict.fromkeys(key for key, job in losers if job.seq in evicted)]
 
 
 def _displace(keys: Sequence[KeyState]) -> Steps[list[KeyState]]:
-    """Frees the slots of unstarted jobs for waiting jobs of higher priority."""
+    """Frees the slots of unstarted jobs for waiting jobs of higher priority. Returns the keys that
+    gained a free slot."""
     keys = [
         key
         for key in keys
-        if key.next and key.lowest_priority is not None and key.next.priority > key.lowest_priority
+        if key.best_waiting
+        and key.lowest_priority is not None
+        and key.best_waiting.priority > key.lowest_priority
     ]
     unstarted = {
-        key: free
+        key: evictable
         for key, jobs in zip(keys, (yield from unstarted_jobs(keys)), strict=True)
-        if (free := [job for job in jobs if job.seq not in key.skipped])
+        if (evictable := [job for job in jobs if job.seq not in key.skipped])
     }
-    sizes = [(key.name, len(jobs) + len(key.skipped)) for key, jobs in unstarted.items()]
-    found = yield from select_each(SELECT_NEXT, sizes)
+    read_limits = [(key.name, len(jobs) + len(key.skipped)) for key, jobs in unstarted.items()]
+    row_lists = yield from select_each(SELECT_WAITING, read_limits)
     losers = []
-    for (key, jobs), rows in zip(unstarted.items(), found, strict=True):
+    for (key, jobs), rows in zip(unstarted.items(), row_lists, strict=True):
         waiting = (WaitingJob(*row) for row in rows if row[0] not in key.skipped)
         pairs = zip(jobs, waiting, strict=False)
-        losers += [(key, job) for job, other in pairs if other.priority > job.priority]
+        losers += [(key, job) for job, challenger in pairs if challenger.priority > job.priority]
     return (yield from evict(losers, standby=False))
 
 
-def best_of_queues(keys: Sequence[KeyState]) -> Steps[_JobsOfKeys]:
+def best_of_queues(keys: Sequence[KeyState]) -> Steps[_KeysAndJobs]:
     """Returns the best waiting job of each queue, for each key."""
     best: list[tuple[KeyState, WaitingJob]] = []
-    after = dict.fromkeys(keys, 0)
-    while after:
-        found = yield from select_each(
-            SELECT_NEXT_QUEUES, [(key.name, id_) for key, id_ in after.items()]
+    last_queue_ids = dict.fromkeys(keys, 0)
+    while last_queue_ids:
+        row_lists = yield from select_each(
+            SELECT_NEXT_QUEUES, [(key.name, id_) for key, id_ in last_queue_ids.items()]
         )
-        more = [
-            (key, WaitingJob(*row)) for key, rows in zip(after, found, strict=True) for row in rows
+        next_jobs = [
+            (key, WaitingJob(*row))
+            for key, rows in zip(last_queue_ids, row_lists, strict=True)
+            for row in rows
         ]
-        best += more
-        after = {key: job.queue_id for key, job in more}
+        best += next_jobs
+        last_queue_ids = {key: job.queue_id for key, job in next_jobs}
     return best
 
 
 def _add_standbys(
     keys: Sequence[KeyState], in_place: Collection[int], claiming: int
 ) -> Steps[None]:
-    """Makes a queue's best waiting job a standby, if an unstarted job in another queue holds a slot
-    that it could use."""
+    """Makes each queue's best waiting job a standby, if it could use a slot that an unstarted job
+    in another queue holds. The holders of these keys are marked too, except in the `claiming`
+    queue."""
     unstarted = {
         key: jobs for key, jobs in zip(keys, (yield from unstarted_jobs(keys)), strict=True) if jobs
     }
-    holding = Counter((key, job.queue_id) for key, jobs in unstarted.items() for job in jobs)
+    holders_by_queue = Counter(
+        (key, job.queue_id) for key, jobs in unstarted.items() for job in jobs
+    )
     chosen = []
     for key, job in (yield from best_of_queues([*unstarted])):
-        in_other_queues = len(unstarted[key]) - holding[key, job.queue_id]
-        if in_other_queues and key.free_for(job) + in_other_queues > 0:
+        slots_in_other_queues = len(unstarted[key]) - holders_by_queue[key, job.queue_id]
+        if slots_in_other_queues and key.free_for(job) + slots_in_other_queues > 0:
             chosen.append((key, job))
     yield from _activate(chosen, in_place, standby=True)
-    contested = (job for key in {key for key, _ in chosen} for job in unstarted[key])
-    if seqs := [job.seq for job in contested if not job.marked and job.queue_id != claiming]:
+    holders = (job for key in {key for key, _ in chosen} for job in unstarted[key])
+    if seqs := [job.seq for job in holders if not job.marked and job.queue_id != claiming]:
         rows = yield Statement(LOCK_WAITING, (json.dumps(seqs),))
         yield Many(SET_STANDBY, [(1, json.dumps([row[0] for row in rows if row[1] == "active"]))])

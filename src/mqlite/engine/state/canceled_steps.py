@@ -3,6 +3,18 @@
 A *step* is a job that was enqueued to run after other jobs. Its message is stored in
 `mqlite_finished` with the queue id 0. That protects its payload from the maintenance of every
 release, and no queue lists it or applies its retention to it.
+
+Terms:
+- predecessor: a job that a step runs after. A row of `mqlite_dependencies` links the step
+  (`job_id`) to it (`after_id`), with a `place` of 0 or more.
+- `seq`: the sequence number of a job's message, which is also the key of the job's row.
+- payload: a separate row for a message's body and properties, if they are large or shared.
+- workflow: a set of jobs connected by dependencies. `followed + step > 0` means that a job has a
+  follower or a predecessor; the index of workflows covers only such jobs.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. In SQL, no-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse
+index.
 """
 
 from __future__ import annotations
@@ -17,7 +29,7 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Many, Statement, Steps, operation
 
 _CHUNK: Final = 500
-_THESE: Final = "seq IN (SELECT value FROM json_each(?))"
+_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 IS_KEPT: Final = """
     (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = {}.seq AND f.queue_id + 0 = 0) IS NOT NULL
 """
@@ -28,24 +40,28 @@ SELECT_CAUSES: Final = Sql.no_lock(f"""
       FROM mqlite_jobs AS j
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
      CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-     WHERE j.{_THESE} AND d.place >= 0 AND a.phase || '' IN ('failed', 'canceled')
+     WHERE j.{_SEQ_IN_LIST} AND d.place >= 0 AND a.phase || '' IN ('failed', 'canceled')
 """)
-KEEP: Final = Sql.write(f"""
+"""For each given step and each of its failed or canceled predecessors, selects both sequence
+numbers, and 1 if the predecessor failed or was itself canceled by a failure."""
+KEEP_MESSAGES: Final = Sql.write(f"""
     INSERT INTO mqlite_finished (
         seq, queue_id, outcome, finished_at, delivery_count, failure_count, enqueued_at, visible_at,
         ttl_ms, {columns.SENT})
     SELECT seq, 0, 'canceled', ?, 0, 0, enqueued_at, visible_at, ttl_ms, {columns.SENT}
-      FROM mqlite_messages WHERE {_THESE}
+      FROM mqlite_messages WHERE {_SEQ_IN_LIST}
 """)
+"""Copies messages to `mqlite_finished`. Parameters: the time and the sequence numbers."""
 DELETE: Final = Sql.write(
-    f"DELETE FROM mqlite_finished WHERE {_THESE} AND queue_id + 0 = 0 RETURNING payload_id"
+    f"DELETE FROM mqlite_finished WHERE {_SEQ_IN_LIST} AND queue_id + 0 = 0 RETURNING payload_id"
 )
-SELECT_INVOLVED: Final = Sql.no_lock(f"""
+SELECT_KEPT_OR_PREDECESSOR: Final = Sql.no_lock(f"""
     SELECT job_id, workflow FROM mqlite_jobs AS j
      WHERE job_id IN (SELECT value FROM json_each(?)) AND ({IS_KEPT.format("j")} OR (
         SELECT n.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS n ON n.job_id = d.job_id
          WHERE d.after_id = j.job_id AND {IS_KEPT.format("n")} LIMIT 1) IS NOT NULL)
 """)
+"""Selects each given job that is a kept step, or a direct predecessor of a kept step."""
 SELECT_RETRYABLE: Final = Sql.no_lock("""
     SELECT j.seq FROM mqlite_jobs AS j
      WHERE j.workflow = ?1 AND j.followed + j.step > 0
@@ -60,23 +76,25 @@ SELECT_ORPHANS: Final = Sql.no_lock("""
 
 
 def keep(seqs: Sequence[int]) -> Steps[None]:
-    """Keeps the messages of those steps that depend, directly or indirectly, on a failed job. Call
-    it after the steps are canceled and before their messages are deleted."""
+    """Keeps the message of each of these steps that depends, directly or indirectly, on a failed
+    job. Call it after the steps are canceled and before their messages are deleted."""
     if not seqs:
         return
     followers: dict[int, list[int]] = defaultdict(list)
     pending = []
-    for seq, before, by_failure in (yield Statement(SELECT_CAUSES, (json.dumps(seqs),))):
-        followers[before].append(seq)
-        if by_failure:
+    for seq, predecessor, caused_by_failure in (
+        yield Statement(SELECT_CAUSES, (json.dumps(seqs),))
+    ):
+        followers[predecessor].append(seq)
+        if caused_by_failure:
             pending.append(seq)
-    kept = set()
+    to_keep = set()
     while pending:
-        kept.add(seq := pending.pop())
+        to_keep.add(seq := pending.pop())
         pending += followers.pop(seq, ())
-    if kept:
+    if to_keep:
         now: int = yield NOW
-        yield Many(KEEP, [(now, json.dumps([*kept]))])
+        yield Many(KEEP_MESSAGES, [(now, json.dumps([*to_keep]))])
 
 
 def drop(seqs: Sequence[int]) -> Steps[None]:
@@ -86,15 +104,17 @@ def drop(seqs: Sequence[int]) -> Steps[None]:
         yield from content.drop([payload_id for (payload_id,) in rows])
 
 
-def needed(ids: Collection[str]) -> Steps[set[str]]:
+def needed_for_retry(ids: Collection[str]) -> Steps[set[str]]:
     """Returns the ids of the finished jobs that a retry may need, either to restore them or as
     inputs of a restored step."""
-    rows = (yield Statement(SELECT_INVOLVED, (json.dumps([*ids]),))) if ids else []
+    rows = (yield Statement(SELECT_KEPT_OR_PREDECESSOR, (json.dumps([*ids]),))) if ids else []
     if not (workflows := [*{workflow for _, workflow in rows}]):
         return set()
-    found = yield tuple(Statement(SELECT_RETRYABLE, (workflow,)) for workflow in workflows)
-    retryable = {workflow for workflow, jobs in zip(workflows, found, strict=True) if jobs}
-    return {id_ for id_, workflow in rows if workflow in retryable}
+    row_lists = yield tuple(Statement(SELECT_RETRYABLE, (workflow,)) for workflow in workflows)
+    retryable_workflows = {
+        workflow for workflow, jobs in zip(workflows, row_lists, strict=True) if jobs
+    }
+    return {id_ for id_, workflow in rows if workflow in retryable_workflows}
 
 
 @operation()

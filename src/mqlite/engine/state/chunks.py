@@ -2,6 +2,12 @@
 
 A chunk must not hold the write lock for long, and must fit into the space that a full disk has left
 for the write-ahead log.
+
+Terms:
+- `seq`: a message's sequence number, the key of its row.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction.
 """
 
 from __future__ import annotations
@@ -17,50 +23,60 @@ from mqlite.errors import Unavailable
 T = TypeVar("T")
 
 MAX_BYTES: Final = 32 * 1024 * 1024
+"""The most bytes of message bodies, or of checkpoint values, that a chunk may have."""
 MAX_RELATED: Final = 4_000
-"""The most related rows of each kind that a chunk may have: failures, predecessors, followers or
-checkpoints."""
-_DIVISOR: Final = 4
+"""The most rows of each kind that may belong to a chunk's messages and jobs: recorded failures,
+links to the jobs before and after them, and saved checkpoints."""
+_SHRINK_FACTOR: Final = 4
 
-_THESE: Final = "seq IN (SELECT value FROM json_each(?))"
+_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 _DEPENDENCIES: Final = "mqlite_jobs AS j CROSS JOIN mqlite_dependencies AS d ON d.{} = j.job_id"
-_STEPS: Final = "mqlite_jobs AS j CROSS JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id"
-_MEASURES: Final = [
+"""Joins each job to its dependency rows. Format it with "job_id" for the jobs before it, or
+"after_id" for the jobs after it."""
+_CHECKPOINTS: Final = "mqlite_jobs AS j CROSS JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id"
+_LIMIT_CHECKS: Final = [
     *(
-        f"(SELECT coalesce(sum(body_size), 0) FROM {table} WHERE {_THESE}) > {MAX_BYTES}"
+        f"(SELECT coalesce(sum(body_size), 0) FROM {table} WHERE {_SEQ_IN_LIST}) > {MAX_BYTES}"
         for table in ("mqlite_messages", "mqlite_finished")
     ),
     *(
-        f"(SELECT 1 FROM {rows} WHERE {_THESE} LIMIT 1 OFFSET {MAX_RELATED}) IS NOT NULL"
-        for rows in ("mqlite_failures", *map(_DEPENDENCIES.format, ("job_id", "after_id")), _STEPS)
+        f"(SELECT 1 FROM {rows} WHERE {_SEQ_IN_LIST} LIMIT 1 OFFSET {MAX_RELATED}) IS NOT NULL"
+        for rows in (
+            "mqlite_failures",
+            *map(_DEPENDENCIES.format, ("job_id", "after_id")),
+            _CHECKPOINTS,
+        )
     ),
-    f"(SELECT coalesce(sum(length(c.value)), 0) FROM {_STEPS} WHERE {_THESE}) > {MAX_BYTES}",
+    f"(SELECT coalesce(sum(length(c.value)), 0) FROM {_CHECKPOINTS} WHERE {_SEQ_IN_LIST}) > {MAX_BYTES}",
 ]
-SELECT_HEAVY: Final = Sql.no_lock(f"SELECT 1 WHERE {' OR '.join(_MEASURES)}")
+"""One SQL condition for each limit, true if the chunk exceeds it. Each takes the chunk's sequence
+numbers as a JSON list."""
+SELECT_IF_TOO_LARGE: Final = Sql.no_lock(f"SELECT 1 WHERE {' OR '.join(_LIMIT_CHECKS)}")
+"""Returns a row if the chunk exceeds any limit."""
 
 
-def affordable(seqs: Sequence[int]) -> Steps[int]:
+def count_that_fits(seqs: Sequence[int]) -> Steps[int]:
     """Returns how many of these messages or jobs, counted from the first, one transaction may
     handle. That is at least one, unless there are none."""
-    if len(seqs) < 2 or not (yield _is_heavy(seqs)):
+    if len(seqs) < 2 or not (yield _select_if_too_large(seqs)):
         return len(seqs)
-    number = 1  # Search upwards, because measuring a chunk costs more the larger it is.
-    while not (yield _is_heavy(seqs[: 2 * number])) and 2 * number < len(seqs):
-        number *= 2
-    return number
+    count = 1  # Search upwards, because a large chunk is slow to measure.
+    while not (yield _select_if_too_large(seqs[: 2 * count])) and 2 * count < len(seqs):
+        count *= 2
+    return count
 
 
-def _is_heavy(seqs: Sequence[int]) -> Statement:
-    return Statement(SELECT_HEAVY, [json.dumps(seqs)] * len(_MEASURES))
+def _select_if_too_large(seqs: Sequence[int]) -> Statement:
+    return Statement(SELECT_IF_TOO_LARGE, [json.dumps(seqs)] * len(_LIMIT_CHECKS))
 
 
-def fitting(chunk: Callable[[int], Operation[T]], size: int) -> Plan[tuple[T, int]]:
+def run_shrinking(make_chunk: Callable[[int], Operation[T]], size: int) -> Plan[tuple[T, int]]:
     """Runs a chunk of this size, and retries with smaller sizes while the disk is too full. Returns
     the result and the size that worked, with which the caller should continue."""
     while True:
         try:
-            return (yield chunk(size)), size
+            return (yield make_chunk(size)), size
         except Unavailable as error:
             if error.reason != "disk_full" or size == 1:
                 raise
-        size = max(size // _DIVISOR, 1)
+        size = max(size // _SHRINK_FACTOR, 1)

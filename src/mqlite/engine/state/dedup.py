@@ -3,6 +3,9 @@
 The key is the message id, or the body's digest if there is no id. The window starts at the first
 accepted send, and a suppressed duplicate does not extend it. A message with a known key but another
 body is a *conflict*. Only the body is compared, as in Go mqlite.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. After the commit, `Event` updates a metric.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import msgspec
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.names import MAX_INDEXED_CHARS, key_of
-from mqlite.engine.state.fifo import listed
+from mqlite.engine.state.fifo import json_batches
 from mqlite.engine.statements import LockKey, Sql
 from mqlite.engine.steps import Event, Many, Row, Statement, Steps
 from mqlite.runtime.lazy_imports import hashlib
@@ -27,6 +30,9 @@ SELECT_KNOWN: Final = Sql.advisory(
     """,
     key=LockKey((0, 1), kind="dedup"),
 )
+"""Finds a key that was sent after the given time. On PostgreSQL, it first takes a lock named after
+parameters 0 and 1, the queue id and the key, so that two senders cannot both find the key
+unused."""
 SELECT_SEVERAL_KNOWN: Final = Sql.advisory(
     """
     SELECT key, body_digest, seq FROM mqlite_dedup
@@ -34,6 +40,7 @@ SELECT_SEVERAL_KNOWN: Final = Sql.advisory(
     """,
     key=LockKey((0,), each=1, kind="dedup"),
 )
+"""The same for a JSON list of keys, with a lock for each."""
 REMEMBER: Final = Sql.write("""
     INSERT INTO mqlite_dedup (queue_id, key, body_digest, seq, seen_at) VALUES (?, ?, ?, ?, ?)
     ON CONFLICT (queue_id, key) DO UPDATE
@@ -51,6 +58,7 @@ class Screened(msgspec.Struct):
     """Maps each duplicate within the call to the index of the original."""
     conflicts: set[int] = set()
     keys: dict[int, tuple[str, bytes]] = {}
+    """The key and body digest of the first acceptable message with each key, by index."""
 
 
 def screen(
@@ -64,31 +72,35 @@ def screen(
     identities = {index: _identify(messages[index]) for index in indexes}
     keys = {key for key, _ in identities.values()}
     # Up to migration 2, a long id was stored unchanged instead of as a digest, so look for both.
-    long = {id_ for index in indexes if len(id_ := messages[index].message_id) > MAX_INDEXED_CHARS}
-    known = yield from _known(queue, keys | long, now - window)
-    for id_ in long & known.keys():
-        known.setdefault(key_of(id_), known[id_])
-    first: dict[str, int] = {}
+    long_ids = {
+        id_ for index in indexes if len(id_ := messages[index].message_id) > MAX_INDEXED_CHARS
+    }
+    stored = yield from _load_stored_keys(queue, keys | long_ids, now - window)
+    for id_ in long_ids & stored.keys():
+        stored.setdefault(key_of(id_), stored[id_])
+    first_index: dict[str, int] = {}
     for index, (key, digest) in identities.items():
-        if key in first:
-            same = screened.keys[first[key]][1] == digest
-            if not same:
+        if key in first_index:
+            # An earlier message of this call has the same key.
+            same_body = screened.keys[first_index[key]][1] == digest
+            if not same_body:
                 screened.conflicts.add(index)
-            elif first[key] in screened.known:
-                screened.known[index] = screened.known[first[key]]
+            elif first_index[key] in screened.known:
+                screened.known[index] = screened.known[first_index[key]]
             else:
-                screened.repeats[index] = first[key]
+                screened.repeats[index] = first_index[key]
             continue
-        if key in known and known[key][0] != digest:
+        stored_digest, stored_seq = stored.get(key, (digest, 0))
+        if stored_digest != digest:
             screened.conflicts.add(index)
             continue
-        first[key] = index
+        first_index[key] = index
         screened.keys[index] = key, digest
-        if key in known:
-            screened.known[index] = known[key][1]
+        if key in stored:
+            screened.known[index] = stored_seq
         else:
             screened.new.append(index)
-    yield from _report(queue, screened)
+    yield from _count_events(queue, screened)
     return screened
 
 
@@ -98,19 +110,22 @@ def _identify(message: OutMessage) -> tuple[str, bytes]:
     return key_of(message.message_id) or digest.hexdigest(), digest.digest()
 
 
-def _known(queue: Queue, keys: set[str], since: int) -> Steps[dict[str, tuple[bytes, int]]]:
+def _load_stored_keys(
+    queue: Queue, keys: set[str], since: int
+) -> Steps[dict[str, tuple[bytes, int]]]:
     """Returns the body digest and sequence number of each key that was sent after `since`."""
-    found: list[Row] = []
-    for some in listed(keys):
-        if len(some) == 1:
-            found += yield Statement(SELECT_KNOWN, (queue.id, some[0], since))
+    rows: list[Row] = []
+    for batch in json_batches(keys):
+        if len(batch) == 1:
+            rows += yield Statement(SELECT_KNOWN, (queue.id, batch[0], since))
         else:
-            found += yield Statement(SELECT_SEVERAL_KNOWN, (queue.id, json.dumps(some), since))
-    return {key: (digest, seq) for key, digest, seq in found}
+            rows += yield Statement(SELECT_SEVERAL_KNOWN, (queue.id, json.dumps(batch), since))
+    return {key: (digest, seq) for key, digest, seq in rows}
 
 
 def remember(queue: Queue, screened: Screened, seqs: dict[int, int], now: int) -> Steps[None]:
-    """Records the keys of the new messages. Call it in the transaction that stores them."""
+    """Records the keys of the new messages. Call it in the transaction that stores them. `seqs`
+    maps their indexes to their sequence numbers."""
     if screened.keys and screened.new:
         yield Many(
             REMEMBER,
@@ -118,7 +133,7 @@ def remember(queue: Queue, screened: Screened, seqs: dict[int, int], now: int) -
         )
 
 
-def _report(queue: Queue, screened: Screened) -> Steps[None]:
+def _count_events(queue: Queue, screened: Screened) -> Steps[None]:
     duplicates = len(screened.known) + len(screened.repeats)
     if duplicates:
         yield Event("deduplicated", queue.id, duplicates)

@@ -1,4 +1,15 @@
-"""Makes scheduled and delayed messages active when they are due."""
+"""Makes scheduled and delayed messages active when they are due.
+
+Terms:
+- `line`, `head`: a message's FIFO group, and whether it is first there, as it must be to be
+  claimed. A message without a group counts as a head; a strict queue is one group.
+- chunk: the rows that one transaction handles. Chunks are small, so that other writers never wait
+  long.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. After the commit, `Ready` wakes receivers, `Due` sets a maintenance timer and
+`Event` updates a metric.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +43,7 @@ SELECT_DUE: Final = Sql.skip_locked("""
 NEXT_DUE: Final = Sql.no_lock("""
     SELECT visible_at FROM mqlite_messages WHERE state = 'scheduled' ORDER BY visible_at LIMIT 1
 """)
-SELECT_THESE_SCHEDULED: Final = Sql.for_update("""
+LOCK_SCHEDULED: Final = Sql.for_update("""
     SELECT seq, head, job_id FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'scheduled'
 """)
@@ -43,6 +54,9 @@ DELIVER_NOW: Final = Sql.write("""
      WHERE seq IN (SELECT value FROM json_each(?))
     RETURNING expires_at
 """)
+"""Makes messages active ahead of time, and restarts their time to live. Parameters: the current
+time, the new `sort_at` (their position in the queue), the current time again, and the sequence
+numbers."""
 ACTIVATE: Final = Sql.write("UPDATE mqlite_messages SET state = 'active' WHERE seq = ?")
 
 
@@ -52,16 +66,16 @@ def activate(limit: int = CHUNK) -> Steps[int]:
     now: int = yield NOW
     rows = yield Statement(SELECT_DUE, (now, limit))
     if rows:
-        yield Many(ACTIVATE, [(row[0],) for row in rows])
-        yield from job_state.fall_due([row[0] for row in rows if row[3]])
-        for queue_id, count in Counter(row[1] for row in rows).items():
+        yield Many(ACTIVATE, [(seq,) for seq, *_ in rows])
+        yield from job_state.mark_due([seq for seq, _, _, job_id in rows if job_id])
+        for queue_id, count in Counter(id_ for _, id_, _, _ in rows).items():
             yield Event("activated", queue_id, count)
-        for queue_id, count in Counter(row[1] for row in rows if row[2]).items():
+        for queue_id, count in Counter(id_ for _, id_, head, _ in rows if head).items():
             yield Ready(queue_id, count)
     if len(rows) < limit:
-        following = yield Statement(NEXT_DUE)
-        if following:
-            yield Due(ACTIVATION_DUE, follow_ups.next_pass(following[0][0], now))
+        next_due = yield Statement(NEXT_DUE)
+        if next_due:
+            yield Due(ACTIVATION_DUE, follow_ups.next_pass(next_due[0][0], now))
     return len(rows)
 
 
@@ -71,14 +85,14 @@ def deliver_now(queue_name: str, seqs: Iterable[int]) -> Steps[int]:
     Returns how many. Raises NotFound."""
     queue = yield from existing_queue(queue_name)
     now: int = yield NOW
-    found = yield Statement(SELECT_THESE_SCHEDULED, (json.dumps([*seqs]), queue.id))
-    if found:
-        chosen = json.dumps([row[0] for row in found])
-        rows = yield Statement(DELIVER_NOW, (now, queue.sort_at(now), now, chosen))
-        yield from job_state.fall_due([row[0] for row in found if row[2]])
-        yield Event("activated", queue.id, len(found))
-        if ends := [row[0] for row in rows if row[0]]:
-            yield Due(EXPIRY_DUE, min(ends))
-        if ready := sum(row[1] for row in found):
+    scheduled = yield Statement(LOCK_SCHEDULED, (json.dumps([*seqs]), queue.id))
+    if scheduled:
+        seqs_json = json.dumps([seq for seq, _, _ in scheduled])
+        rows = yield Statement(DELIVER_NOW, (now, queue.sort_at(now), now, seqs_json))
+        yield from job_state.mark_due([seq for seq, _, job_id in scheduled if job_id])
+        yield Event("activated", queue.id, len(scheduled))
+        if expiry_times := [expires_at for (expires_at,) in rows if expires_at]:
+            yield Due(EXPIRY_DUE, min(expiry_times))
+        if ready := sum(head for _, head, _ in scheduled):
             yield Ready(queue.id, ready)
-    return len(found)
+    return len(scheduled)

@@ -1,4 +1,8 @@
-"""Derives the cause of a message's latest failure, which determines its failure group."""
+"""Derives the cause of a message's latest failure, which determines its failure group.
+
+A *failure group* is the set of dead letters and retrying messages with the same queue, subject,
+error type and location in the code. A *redrive* makes a dead letter active again.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +24,8 @@ LATEST_FAILURE: Final = """
         SELECT l.id FROM mqlite_failures AS l WHERE l.seq = m.seq AND l.rejected < 2
          ORDER BY l.id DESC LIMIT 1)
 """
+"""Joins the latest failure `f` of the message `m`. `rejected` is 0 for a failed delivery and 1 for
+a rejection; higher values mark runs that did not count as attempts."""
 COLUMNS: Final = f"""
     m.state, m.failure_count, m.dead_lettered_at, m.dead_letter_reason,
     substr(m.dead_letter_description, 1, {ERROR_CHARS}), f.failed_at, f.rejected,
@@ -28,7 +34,10 @@ COLUMNS: Final = f"""
 """The select list for a message `m` that is joined with `LATEST_FAILURE`."""
 
 _EXCEPTION: Final = re.compile(r"((?:\w+\.)*[A-Z]\w*)(?::|$)")
-_VARYING: Final = re.compile(r"\b[\w-]*\d[\w-]*")
+"""Matches an exception's name, such as `ValueError` or `json.JSONDecodeError`, before a colon or
+the end."""
+_WORD_WITH_DIGIT: Final = re.compile(r"\b[\w-]*\d[\w-]*")
+"""Matches a word with a digit in it, such as a number or an id."""
 
 
 class Cause(NamedTuple):
@@ -40,42 +49,64 @@ class Cause(NamedTuple):
     at: int
 
     def group_id(self, queue: str, subject: str) -> str:
+        """Returns the id of the failure group."""
         return _digest(queue, subject[:MAX_TASK_CHARS], self.error_type, self.location)
 
 
 def cause(row: Row) -> Cause | None:
     """Returns the cause in a row of `COLUMNS`, or None if the message is neither a dead letter nor
     retrying."""
-    state, failures, dead_at, reason, description, at, rejected, error, error_type, location = row
-    dead = state == "dead_lettered"
-    if not (dead or failures):
+    (
+        state,
+        failure_count,
+        dead_at,
+        reason,
+        description,
+        failed_at,
+        rejected,
+        error,
+        error_type,
+        location,
+    ) = row
+    is_dead = state == "dead_lettered"
+    if not (is_dead or failure_count):
         return None
-    if not dead or reason == MAX_DELIVERIES or (rejected and at == dead_at and error_type):
+    # The recorded failure is the cause if the message is still retrying, has used up its
+    # deliveries, or was dead-lettered by that very rejection. Otherwise only the dead letter's
+    # reason is known.
+    if (
+        not is_dead
+        or reason == MAX_DELIVERIES
+        or (rejected and failed_at == dead_at and error_type)
+    ):
         error = error or description or ""
-        error_type = error_type or _type_in(error) or reason or ""
+        error_type = error_type or _derive_error_type(error) or reason or ""
         return Cause(
-            error_type, location or "", error or reason or "", dead_at if dead else at or 0
+            error_type,
+            location or "",
+            error or reason or "",
+            dead_at if is_dead else (failed_at or 0),
         )
     error = f"{reason}: {description}" if description else reason
-    named = _type_in(description or "") if reason == APP_REQUESTED else ""
-    return Cause(named or _type_in(reason), "", error[:ERROR_CHARS], dead_at)
+    described_type = _derive_error_type(description or "") if reason == APP_REQUESTED else ""
+    return Cause(described_type or _derive_error_type(reason), "", error[:ERROR_CHARS], dead_at)
 
 
 def last_error(row: Row) -> tuple[str, int]:
     """Returns the text and time of the latest failure in a row of `COLUMNS`, even if it precedes a
     redrive."""
-    *_, at, _, error, _, _ = row
-    return error or "", at or 0
+    *_, failed_at, _, error, _, _ = row
+    return error or "", failed_at or 0
 
 
 @lru_cache(1024)
-def _type_in(error: str) -> str:
+def _derive_error_type(error: str) -> str:
     """Derives an error type from an error's text, for failures whose worker reported none. It is
     the exception name that starts the text, or else the first line with numbers and ids replaced by
     "#"."""
     line = error.strip().partition("\n")[0]
-    found = _EXCEPTION.match(line)
-    return (found[1] if found else _VARYING.sub("#", line[: 2 * _TYPE_CHARS]))[:_TYPE_CHARS]
+    match = _EXCEPTION.match(line)
+    return (match[1] if match else _WORD_WITH_DIGIT.sub("#", line[: 2 * _TYPE_CHARS]))[:_TYPE_CHARS]
 
 
 @lru_cache(1024)

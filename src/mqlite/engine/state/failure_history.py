@@ -1,4 +1,16 @@
-"""Records why deliveries of a message failed. Claims and successful settlements do not read it."""
+"""Records why deliveries of a message failed. Claims and successful settlements do not read it.
+
+The `rejected` column is 0 for a failed delivery and 1 for a rejection. Higher values mark runs that
+did not count as attempts, and are not listed here; see `activity/uncounted_starts.py`.
+
+Terms:
+- `AttemptReport`: what a worker reports about one attempt, such as its timing and traceback.
+- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+- disk reserve: the last free space, which is kept so that consumers can still settle messages.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +34,7 @@ KEPT: Final = 100
 SMALL_BYTES: Final = 256
 """A settlement may store this many bytes even on a full disk. It is about the size of a message's
 row."""
-_CUT: Final = "…[truncated]"
+_TRUNCATION_MARK: Final = "…[truncated]"
 LEASE_EXPIRED: Final = "delivery lease expired"
 
 INSERT_FAILURE: Final = Sql.write(
@@ -38,15 +50,18 @@ DELETE_OLDEST: Final = Sql.write("""
     DELETE FROM mqlite_failures WHERE seq = ? AND rejected < 2 AND id <= (
         SELECT id FROM mqlite_failures WHERE seq = ? AND rejected < 2 ORDER BY id DESC LIMIT 1 OFFSET ?)
 """)
+"""Deletes all but a message's newest failures. Parameters: its sequence number (twice), and how
+many to keep."""
 SELECT_FAILURES: Final = Sql.no_lock("""
     SELECT id, failure_count, delivery_count, failed_at, error, error_type, location, traceback
       FROM mqlite_failures
      WHERE seq = ? AND id < ? AND rejected < 2 ORDER BY id DESC LIMIT ?
 """)
-SELECT_MESSAGE: Final = Sql.no_lock("""
+MESSAGE_EXISTS: Final = Sql.no_lock("""
     SELECT 1 FROM mqlite_messages WHERE seq = ? AND queue_id = ?
     UNION ALL SELECT 1 FROM mqlite_finished WHERE seq = ? AND queue_id = ?
 """)
+"""Returns a row if the queue has this message, live or retained."""
 UNUSED: Final = """
     NOT EXISTS (SELECT 1 FROM mqlite_messages AS m WHERE m.seq = mqlite_failures.seq)
     AND NOT EXISTS (SELECT 1 FROM mqlite_finished AS f WHERE f.seq = mqlite_failures.seq)
@@ -64,7 +79,7 @@ def failures(queue_name: str, seq: int) -> Steps[list[Failure]]:
     """Returns the recorded failures of a live or retained message, newest first. Raises
     NotFound."""
     queue = yield from existing_queue(queue_name)
-    if not (yield Statement(SELECT_MESSAGE, (seq, queue.id) * 2)):
+    if not (yield Statement(MESSAGE_EXISTS, (seq, queue.id) * 2)):
         raise NotFound(f"queue {queue_name!r} has no message {seq}")
     return (yield from read(seq, MAX_INT64, KEPT))
 
@@ -75,7 +90,10 @@ def shortened(text: str, max_bytes: int = MAX_ERROR_BYTES) -> str:
     text = text[: max_bytes + 1].replace("\0", "\ufffd")
     if len(text) * 4 <= max_bytes or len(text.encode()) <= max_bytes:
         return text
-    return text.encode()[: max_bytes - len(_CUT.encode())].decode(errors="ignore") + _CUT
+    return (
+        text.encode()[: max_bytes - len(_TRUNCATION_MARK.encode())].decode(errors="ignore")
+        + _TRUNCATION_MARK
+    )
 
 
 def fit_to_disk(text: str, max_bytes: int = MAX_ERROR_BYTES) -> Steps[str]:
@@ -96,11 +114,11 @@ def record(
     *,
     rejected: bool = False,
 ) -> Steps[None]:
-    """Records a failure of each message; `failed` pairs it with its delivery count. A rejection
-    does not increase the failure count."""
-    details = "", "", "", ""
+    """Records a failure of each message. `failed` has pairs of a message and its delivery count. A
+    rejection does not increase the failure count."""
+    report_columns = "", "", "", ""
     if report is not None:
-        details = (
+        report_columns = (
             json.dumps(timing(report)),
             shortened(report.error_type, MAX_NAME_BYTES),
             shortened(report.location, MAX_NAME_BYTES),
@@ -116,33 +134,36 @@ def record(
                 now,
                 error,
                 int(rejected),
-                *details,
+                *report_columns,
             )
             for ref, deliveries in failed
         ],
     )
-    if full := [
+    # A redriven message's failure count has restarted, so its history may be longer than that
+    # count.
+    if to_trim := [
         (ref.seq, ref.seq, KEPT)
         for ref, _ in failed
         if ref.failure_count >= KEPT or ref.dead_lettered_at
     ]:
-        yield Many(DELETE_OLDEST, full)
+        yield Many(DELETE_OLDEST, to_trim)
 
 
 def timing(report: AttemptReport) -> Row:
-    """Returns the fields of a report that are stored as a JSON array."""
-    worker = _plain(report.worker[:MAX_NAME_BYTES])
+    """Returns a report's worker, waiting time, running time, attempt number and maximum attempts,
+    which are stored as a JSON array."""
+    worker = _printable_ascii(report.worker[:MAX_NAME_BYTES])
     return worker, report.waited_ms, report.ran_ms, report.number, report.max_attempts
 
 
 @lru_cache(maxsize=64)
-def _plain(name: str) -> str:
+def _printable_ascii(name: str) -> str:
     """Escapes the name to printable ASCII, which PostgreSQL can parse as JSON in every database
     encoding."""
     return name if name.isascii() and name.isprintable() else name.encode("unicode_escape").decode()
 
 
-def reported(stored: str | None) -> AttemptReport:
+def report_from_json(stored: str | None) -> AttemptReport:
     """Rebuilds a report from the JSON of `timing`. Returns an empty report if nothing was
     stored."""
     if not stored:
@@ -153,9 +174,9 @@ def reported(stored: str | None) -> AttemptReport:
     )
 
 
-def read(seq: int, before: int, limit: int) -> Steps[list[Failure]]:
-    """Returns a message's latest failures with ids below `before`, newest first."""
-    rows: list[Row] = yield Statement(SELECT_FAILURES, (seq, before, limit))
+def read(seq: int, before_id: int, limit: int) -> Steps[list[Failure]]:
+    """Returns a message's latest failures with ids below `before_id`, newest first."""
+    rows: list[Row] = yield Statement(SELECT_FAILURES, (seq, before_id, limit))
     return [Failure(*row) for row in rows]
 
 
@@ -165,6 +186,6 @@ def forget(seqs: Sequence[int]) -> Steps[None]:
         yield Many(DELETE_FAILURES, [(json.dumps(seqs),)])
 
 
-def forget_all(refs: Sequence[MessageRef]) -> Steps[None]:
-    """Calls `forget` for those of the messages that have ever failed."""
+def forget_if_failed(refs: Sequence[MessageRef]) -> Steps[None]:
+    """Calls `forget` for each of the messages that has ever failed."""
     yield from forget([ref.seq for ref in refs if ref.failed])

@@ -1,9 +1,21 @@
 """Maintains the FIFO order of message groups and strict queues.
 
 The messages of a group, or all messages of a strict queue, form a *line*, named in the `line`
-column. Only the line's `head` can be claimed, so a claim never reads blocked messages. A non-empty
-line has exactly one head: the message with its smallest sequence number, in any live state. It can
-be without a head only while a follow-up is pending (see `follow_ups`).
+column. Only a line's first message, its *head* (`head = 1`), can be claimed, so a claim never reads
+blocked messages. A message outside any line has a NULL `line` and counts as a head.
+
+A non-empty line has exactly one head: its message with the smallest sequence number (`seq`). The
+only exception is while a *follow-up* is pending, which is work that a transaction has recorded to
+be run after its commit; see `follow_ups`.
+
+On PostgreSQL, the `Sql.advisory` statements first lock each line. Their `LockKey` gives the indexes
+of the parameters that name the lock, which are the queue id and the line; `each` is the index of a
+JSON list of lines.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `IN_CALLER` is true inside an application's own PostgreSQL transaction, which may
+stay open for long and so must not lock rows that others need. After the commit, `Ready` wakes
+receivers.
 """
 
 from __future__ import annotations
@@ -32,9 +44,12 @@ _PG_PROMOTE: Final = """
         RETURNING seq AS place, state)
     SELECT state, name FROM first LEFT JOIN promoted USING (place)
 """
-"""Returns a NULL state for a message that another transaction has locked. Waiting for it would be
-unsafe: that transaction may be waiting for our lock on the line, or may be an application's long
-transaction."""
+"""The PostgreSQL text of `PROMOTE` and `PROMOTE_SEVERAL`. It finds each line's first message, locks
+it if it is not yet the head, and promotes it. Returns the message's state and the line.
+
+The state is NULL if another transaction has locked the message. Waiting would be unsafe: that
+transaction may be waiting for our lock on the line, or may be an application's long transaction.
+"""
 PROMOTE: Final = Sql.advisory(
     """
     UPDATE mqlite_messages SET head = 1
@@ -45,6 +60,8 @@ PROMOTE: Final = Sql.advisory(
     key=LockKey((0, 1), kind="engine"),
     postgres=_PG_PROMOTE.format(lines="(SELECT $2::text)"),
 )
+"""Makes a line's first message its head, and returns its state if that changed anything. The second
+column only matches the PostgreSQL text. Parameters: the queue id and the line."""
 PROMOTE_SEVERAL: Final = Sql.advisory(
     """
     UPDATE mqlite_messages SET head = 1
@@ -57,6 +74,7 @@ PROMOTE_SEVERAL: Final = Sql.advisory(
     key=LockKey((0,), each=1, kind="engine"),
     postgres=_PG_PROMOTE.format(lines="jsonb_array_elements_text($2::text::jsonb)"),
 )
+"""The same for a JSON list of lines."""
 DEMOTE: Final = Sql.advisory(
     """
     UPDATE mqlite_messages SET head = 0
@@ -75,15 +93,20 @@ DEMOTE: Final = Sql.advisory(
            FOR UPDATE NOWAIT)
     """,
 )
-"""NOWAIT prevents a deadlock: we hold the line's lock, and the transaction that has locked the head
-may be waiting for it."""
+"""Clears `head` on a line's head if the line now has an older message. Parameters: the queue id and
+the line.
+
+NOWAIT prevents a deadlock: we hold the line's lock, and the transaction that has locked the head
+may be waiting for it.
+"""
 SELECT_TAKEN: Final = Sql.advisory(
     """
     SELECT line FROM mqlite_messages WHERE queue_id = ? AND line = ? ORDER BY seq LIMIT 1
     """,
     key=LockKey((0, 1), kind="group_send"),
 )
-SELECT_SEVERAL_TAKEN: Final = Sql.advisory(
+"""Returns the line's name if it has any message."""
+SELECT_NONEMPTY_LINES: Final = Sql.advisory(
     """
     SELECT value FROM json_each(?) WHERE (
         SELECT seq FROM mqlite_messages WHERE queue_id = ? AND line = value
@@ -96,8 +119,8 @@ SELECT_SEVERAL_TAKEN: Final = Sql.advisory(
         SELECT 1 FROM mqlite_messages WHERE queue_id = $2 AND line = place.name LIMIT 1) AS taken
     """,
 )
-"""The PostgreSQL text uses a lateral join, because with EXISTS the planner scans all messages if it
-expects many matches."""
+"""The same for a JSON list of lines. The PostgreSQL text uses a lateral join, because with EXISTS
+the planner scans all messages if it expects many matches."""
 COUNT_READY: Final = Sql.no_lock("""
     SELECT count(*) FROM (
         SELECT 1 FROM mqlite_messages
@@ -105,53 +128,67 @@ COUNT_READY: Final = Sql.no_lock("""
          ORDER BY priority DESC, sort_at, seq LIMIT ?
     ) AS ready
 """)
+"""Counts a queue's claimable messages, up to a limit."""
 IN_STATE: Final[dict[str, str]] = {
     "active": "state = 'active' AND head = 1 AND priority = 0 AND sort_at = 0",
     "aside": "state = 'active' AND (head = 0 OR priority <> 0 OR sort_at <> 0)",
     **{state: f"state = '{state}'" for state in STATES if state != "active"},
 }
-"""For each state, the SQL condition under which an index returns a queue's messages in sequence
-order.
+"""The SQL conditions for reading a queue's messages by state. Each matches one index range, which
+is in sequence order.
 
-Active messages need two conditions. Most are already in that order in the index for claims. The
-others, under the key `aside`, use a second index, which thus stays small.
+The keys are the states, except that active messages are split in two. "active" has the ordinary
+ones, which the index for claims already holds in that order. "aside" has those that are behind a
+head, or have a priority or a sort time; a second, small index holds them.
 """
 TO_STRICT: Final = tuple(
-    Sql.exclusive(f"UPDATE mqlite_messages SET line = '', head = 0 WHERE queue_id = ? AND {found}")
-    for place, found in IN_STATE.items()
-    if place != "dead_lettered"
+    Sql.exclusive(
+        f"UPDATE mqlite_messages SET line = '', head = 0 WHERE queue_id = ? AND {condition}"
+    )
+    for index_range, condition in IN_STATE.items()
+    if index_range != "dead_lettered"
 )
+"""Puts all of a queue's messages, except dead letters, into the single line ''. There is one
+statement for each index range."""
 FROM_STRICT: Final = tuple(
     Sql.exclusive(f"""UPDATE mqlite_messages SET line = group_id, head = CASE WHEN group_id IS NULL THEN 1 ELSE 0 END
-         WHERE queue_id = ? AND {found}""")
-    for place, found in IN_STATE.items()
-    if place != "dead_lettered"
+         WHERE queue_id = ? AND {condition}""")
+    for index_range, condition in IN_STATE.items()
+    if index_range != "dead_lettered"
 )
+"""The reverse: puts each message into the line of its group, if it has one."""
 PROMOTE_ALL: Final = Sql.write("""
     UPDATE mqlite_messages SET head = 1
      WHERE seq IN (SELECT min(seq) FROM mqlite_messages
                     WHERE queue_id = ? AND line IS NOT NULL GROUP BY line)
 """)
+"""Makes the first message of each of a queue's lines its head."""
 
 _MAX_WOKEN: Final = 10_000
+"""The most receivers that `wake` wakes."""
 
 
-def places(states: Collection[str]) -> list[str]:
+def index_ranges(states: Collection[str]) -> list[str]:
     """Returns the keys of `IN_STATE` that cover these states."""
-    return [place for place in IN_STATE if ("active" if place == "aside" else place) in states]
+    return [
+        index_range
+        for index_range in IN_STATE
+        if ("active" if index_range == "aside" else index_range) in states
+    ]
 
 
-def count(state: str, queue: str = "?1") -> str:
-    """Returns the SQL expression that counts a queue's messages in a state."""
+def count_sql(state: str, queue: str = "?1") -> str:
+    """Returns the SQL expression that counts a queue's messages in a state. `queue` is SQL for the
+    queue's id."""
     return " + ".join(
-        f"(SELECT count(*) FROM mqlite_messages WHERE queue_id = {queue} AND {IN_STATE[place]})"
-        for place in places((state,))
+        f"(SELECT count(*) FROM mqlite_messages WHERE queue_id = {queue} AND {IN_STATE[index_range]})"
+        for index_range in index_ranges((state,))
     )
 
 
 class MessageRef(NamedTuple):
-    """The columns that are needed to remove a message and update the rows that depend on it: its
-    line, payload, failure history and job."""
+    """The columns that are needed to remove a message and to update the rows that depend on it: its
+    line, its separately stored body (`payload_id`), its failure history and its job."""
 
     seq: int
     line: str | None
@@ -162,8 +199,8 @@ class MessageRef(NamedTuple):
 
     @property
     def failed(self) -> bool:
-        """Whether the message may have a failure history. A redrive resets `failure_count`, but
-        keeps the history and `dead_lettered_at`."""
+        """Whether the message may have a failure history. Redriving a dead letter resets
+        `failure_count`, but keeps the history and `dead_lettered_at`."""
         return bool(self.failure_count or self.dead_lettered_at)
 
 
@@ -177,66 +214,67 @@ def ref(row: Row) -> MessageRef:
     return MessageRef(*row[:REF_WIDTH])
 
 
-def leave(queue_id: int, lines: Iterable[str | None]) -> Steps[None]:
-    """Makes the first remaining message of each line its head, after messages have left these
-    lines.
+def promote_heads(queue_id: int, lines: Iterable[str | None]) -> Steps[None]:
+    """Makes the first remaining message of each line its head. Call it after removing messages from
+    these lines; None stands for no line, and is ignored.
 
-    This does not rely on whether the removed messages were heads when the caller read them, because
-    another removal may have changed that since.
+    It checks every line, even if the removed message was not the head when the caller read it.
+    Another removal may have promoted that message since.
     """
-    left = {line for line in lines if line is not None}
-    if left and (yield IN_CALLER):
-        yield from follow_ups.record("group", left, queue_id)
+    names = {line for line in lines if line is not None}
+    if names and (yield IN_CALLER):
+        yield from follow_ups.record("group", names, queue_id)
         return
-    ready = 0
-    for some in listed(left):
-        if len(some) == 1:  # a JSON list of one takes five times as long
-            promoted = yield Statement(PROMOTE, (queue_id, some[0]))
+    claimable = 0
+    for batch in json_batches(names):
+        if len(batch) == 1:  # a JSON list of one takes five times as long
+            promoted = yield Statement(PROMOTE, (queue_id, batch[0]))
         else:
-            promoted = yield Statement(PROMOTE_SEVERAL, (queue_id, json.dumps(some)))
-        ready += sum([state == "active" for state, _ in promoted])
-        if held := [line for state, line in promoted if state is None]:
-            yield from follow_ups.retry("group", held, queue_id)
-    if ready:
-        yield Ready(queue_id, ready)
+            promoted = yield Statement(PROMOTE_SEVERAL, (queue_id, json.dumps(batch)))
+        claimable += sum([state == "active" for state, _ in promoted])
+        if locked_lines := [line for state, line in promoted if state is None]:
+            yield from follow_ups.retry("group", locked_lines, queue_id)
+    if claimable:
+        yield Ready(queue_id, claimable)
 
 
-def listed(texts: Collection[str]) -> Iterable[list[str]]:
+def json_batches(texts: Collection[str]) -> Iterable[list[str]]:
     """Splits texts into lists to pass as JSON. SQLite truncates a JSON string at a NUL, so a text
     with a NUL gets a list of its own, which callers bind as a plain parameter."""
-    if len(texts) > 1 and (cut := [text for text in texts if "\0" in text]):
-        return [*([text] for text in cut), [text for text in texts if "\0" not in text]]
+    if len(texts) > 1 and (with_nul := [text for text in texts if "\0" in text]):
+        return [*([text] for text in with_nul), [text for text in texts if "\0" not in text]]
     return [[*texts]] if texts else []
 
 
-def heads(queue_id: int, places: Sequence[str | None]) -> Steps[list[int]]:
-    """Returns 1 for each new message that will be a head, and 0 for the others. `places` has the
-    line of each message, in order. A message without a line always counts as a head."""
-    taken: set[str] = set()
-    for some in listed({line for line in places if line is not None}):
-        if len(some) == 1:
-            found = yield Statement(SELECT_TAKEN, (queue_id, some[0]))
+def head_flags(queue_id: int, lines: Sequence[str | None]) -> Steps[list[int]]:
+    """Returns the `head` column, 1 or 0, for messages that are about to be inserted. `lines` has
+    the line of each message, in order. On PostgreSQL, it also locks these lines until the
+    commit."""
+    nonempty_lines: set[str] = set()
+    for batch in json_batches({line for line in lines if line is not None}):
+        if len(batch) == 1:
+            rows = yield Statement(SELECT_TAKEN, (queue_id, batch[0]))
         else:
-            found = yield Statement(SELECT_SEVERAL_TAKEN, (json.dumps(some), queue_id))
-        taken.update(line for (line,) in found)
+            rows = yield Statement(SELECT_NONEMPTY_LINES, (json.dumps(batch), queue_id))
+        nonempty_lines.update(line for (line,) in rows)
     # The earlier messages may be removed by transactions that cannot see the new ones yet, so check
     # the heads again after the commit.
-    if taken and (yield IN_CALLER):
-        yield from follow_ups.record("group", taken, queue_id)
+    if nonempty_lines and (yield IN_CALLER):
+        yield from follow_ups.record("group", nonempty_lines, queue_id)
     is_head: list[int] = []
-    for line in places:
-        is_head.append(0 if line in taken else 1)
+    for line in lines:
+        is_head.append(0 if line in nonempty_lines else 1)
         if line is not None:
-            taken.add(line)
+            nonempty_lines.add(line)
     return is_head
 
 
-def enter(queue_id: int, lines: Collection[str]) -> Steps[None]:
+def correct_heads(queue_id: int, lines: Collection[str]) -> Steps[None]:
     """Corrects the heads of these lines, after messages were put back into them with `head = 0`.
     Such a message may be older than the current head."""
     if lines:
         yield Many(DEMOTE, [(queue_id, line) for line in lines])
-        yield from leave(queue_id, lines)
+        yield from promote_heads(queue_id, lines)
 
 
 def reorder(queue_id: int, *, strict: bool) -> Steps[None]:

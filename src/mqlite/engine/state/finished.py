@@ -3,6 +3,15 @@ never depend on these rows.
 
 A message that was published with an idempotency key is retained in every queue, because a repeated
 publish finds the key through it.
+
+Terms:
+- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+- payload: a separate row for a message's body and properties, if they are large or shared.
+- chunk: the rows that one transaction handles. Chunks are small, so that other writers never wait
+  long.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -23,14 +32,15 @@ KEY_RETAINED_MS: Final = 24 * 3600 * 1000
 """How long a message with an idempotency key is retained in a queue without
 `retain_completed_ms`."""
 
-KEYED: Final = """
+HAS_IDEMPOTENCY_KEY: Final = """
     (SELECT p.fingerprint FROM mqlite_payloads AS p WHERE p.id = payload_id) IS NOT NULL
 """
-"""The SQL condition that a message was published with a key. It avoids EXISTS, which newer versions
-of SQLite turn into a join that can scan every message with a payload."""
-SELECT_KEYED: Final = Sql.no_lock(f"""
+"""The SQL condition that a message was published with an idempotency key, in which case its payload
+has a fingerprint. It avoids EXISTS, which newer versions of SQLite turn into a join that can scan
+every message with a payload."""
+SELECT_WITH_IDEMPOTENCY_KEY: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
-     WHERE seq IN (SELECT value FROM json_each(?)) AND {KEYED}
+     WHERE seq IN (SELECT value FROM json_each(?)) AND {HAS_IDEMPOTENCY_KEY}
 """)
 
 RETAIN: Final = Sql.write(
@@ -45,6 +55,8 @@ RETAIN: Final = Sql.write(
     """,
     diagnostics=True,
 )
+"""Copies messages to `mqlite_finished`. Parameters: the outcome, the reason, the time and the
+sequence numbers."""
 SELECT_RETAINED_TOO_LONG: Final = Sql.no_lock(f"""
     SELECT f.seq, f.payload_id FROM mqlite_queues AS q
       JOIN mqlite_finished AS f
@@ -52,6 +64,7 @@ SELECT_RETAINED_TOO_LONG: Final = Sql.no_lock(f"""
        AND f.finished_at <= ? - coalesce(nullif(q.retain_completed_ms, 0), {KEY_RETAINED_MS})
      WHERE q.deleted_at IS NULL LIMIT ?
 """)
+"""Selects the messages whose retention has expired. Parameters: the current time and a limit."""
 SELECT_OF_QUEUE: Final = Sql.skip_locked("""
     SELECT seq, payload_id FROM mqlite_finished
      WHERE queue_id = ? ORDER BY finished_at LIMIT ?
@@ -67,24 +80,32 @@ def retain(
     *,
     keys_only: bool = False,
 ) -> Steps[list[MessageRef]]:
-    """Copies messages that are about to be deleted to `mqlite_finished`, and returns those that it
-    did not copy. With `keys_only`, or if the queue retains nothing, it copies only messages with an
-    idempotency key."""
-    kept = {ref.seq for ref in refs}
+    """Copies messages that are about to be deleted to `mqlite_finished`, and returns the messages
+    that it did not copy.
+
+    If the queue retains nothing, or `keys_only` is set, it copies only the messages that have an
+    idempotency key.
+    """
+    to_retain = {ref.seq for ref in refs}
     if keys_only or not queue.config.retain_completed_ms:
-        shared = [ref.seq for ref in refs if ref.payload_id is not None]
-        rows = (yield Statement(SELECT_KEYED, (json.dumps(shared),))) if shared else []
-        kept = {seq for (seq,) in rows}
-    if kept:
+        with_payload = [ref.seq for ref in refs if ref.payload_id is not None]
+        rows = (
+            (yield Statement(SELECT_WITH_IDEMPOTENCY_KEY, (json.dumps(with_payload),)))
+            if with_payload
+            else []
+        )
+        to_retain = {seq for (seq,) in rows}
+    if to_retain:
         now: int = yield NOW
-        yield Many(RETAIN, [(outcome, reason, now, json.dumps(sorted(kept)))])
-    return [ref for ref in refs if ref.seq not in kept]
+        yield Many(RETAIN, [(outcome, reason, now, json.dumps(sorted(to_retain)))])
+    return [ref for ref in refs if ref.seq not in to_retain]
 
 
 @operation()
 def forget(limit: int = CHUNK) -> Steps[int]:
-    """Deletes a chunk of messages whose retention has expired. Returns how many, or `limit` if it
-    left some for the next chunk."""
+    """Deletes a chunk of messages whose retention has expired, and returns how many. If the rows
+    were too large for one transaction, it returns `limit`, so that the caller runs another
+    chunk."""
     now: int = yield NOW
     rows = yield Statement(SELECT_RETAINED_TOO_LONG, (now, limit))
     deleted = (yield from _delete(rows)) if rows else 0
@@ -97,7 +118,9 @@ def clear(queue_id: int, limit: int) -> Steps[int]:
 
 
 def _delete(rows: list[Row]) -> Steps[int]:
-    rows = rows[: (yield from chunks.affordable([seq for seq, _ in rows]))]
+    """Deletes as many of the messages as fit into one transaction, and returns how many. Each row
+    is a sequence number and a payload id."""
+    rows = rows[: (yield from chunks.count_that_fits([seq for seq, _ in rows]))]
     yield Many(DELETE, [(seq,) for seq, _ in rows])
     yield from failure_history.forget([seq for seq, _ in rows])
     yield from content.drop([payload_id for _, payload_id in rows])

@@ -1,5 +1,15 @@
-"""Runs follow-ups: work that a transaction recorded to be done after its commit; see
-`follow_ups`."""
+"""Runs *follow-ups*: work that a transaction recorded to be done after its commit.
+
+Each has a kind and a name, which is that of a FIFO group, a limit key or a job.
+`follow_ups.FollowUpKind` says what each kind does. Only a group's follow-up has a `queue_id`.
+
+Terms:
+- chunk: the rows that one transaction handles. Chunks are small, so that other writers never wait
+  long.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. After the commit, `Due` sets a maintenance timer.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +32,11 @@ from mqlite.engine.steps import NOW, SLOT_DUE, Due, Statement, Steps, operation
 
 CHUNK: Final = 500
 
-SELECT_FIRST: Final = Sql.no_lock("""
+SELECT_EARLIEST: Final = Sql.no_lock("""
     SELECT id, queue_id, name, due_at FROM mqlite_follow_ups
      WHERE due_at >= 0 ORDER BY due_at LIMIT ?
 """)
-DELETE: Final = Sql.advisory(
+LOCK_AND_DELETE: Final = Sql.advisory(
     """
     DELETE FROM mqlite_follow_ups
      WHERE id IN (SELECT value FROM json_each(?)) AND length(CAST(? AS TEXT)) > 0
@@ -34,37 +44,53 @@ DELETE: Final = Sql.advisory(
     """,
     key=LockKey((), each=1, kind="named"),
 )
-"""Takes follow-ups, and locks all their groups and keys together, in a fixed order. So it waits for
-any other operation that is running the same follow-ups, and a claim that comes next sees their
-results."""
+"""Deletes follow-ups by id, and returns them. The second parameter is a JSON list of lock names,
+which the store locks first on PostgreSQL; the SQL mentions it only so that it can be bound.
+
+So this waits for any other operation that is running the same follow-ups, and a claim that comes
+next sees their results.
+"""
 
 
 @operation()
 def run_due(limit: int = CHUNK, *, waits: bool = False) -> Steps[int]:
     """Runs a chunk of due follow-ups, and returns how many. If another process is already running
-    them, it returns 0, unless `waits` is set."""
+    follow-ups, it returns 0, or with `waits` it waits for that process."""
     now: int = yield NOW
-    rows = yield Statement(SELECT_FIRST, (limit,))
-    due = [row for row in rows if row[-1] <= now]
+    rows = yield Statement(SELECT_EARLIEST, (limit,))
+    due = [row for row in rows if row[-1] <= now]  # the last column is `due_at`
     if len(due) < len(rows):
+        # Follow-ups share their maintenance timer with the slots of limits.
         yield Due(SLOT_DUE, rows[len(due)][-1])
     if not due:
         return 0
-    if not (waits or (yield from follow_ups.is_alone())):
+    if not (waits or (yield from follow_ups.try_pass_lock())):
         return 0
-    locks = [f"{queue_id}\n{name}" if queue_id else name for _, queue_id, name, _ in due]
-    taken = yield Statement(DELETE, (json.dumps([row[0] for row in due]), json.dumps(locks)))
-    groups: dict[int, set[str]] = defaultdict(set)
-    names: dict[str, set[str]] = defaultdict(set)
-    for kind, queue_id, name in taken:
-        (groups[queue_id] if kind == "group" else names[kind]).add(name)
-    yield from superseded.retire(names["superseded"])
-    yield from removal.remove_canceled((yield from workflows.link(names["link"])))
-    yield from removal.remove_canceled((yield from job_state.update_followers(names["followers"])))
-    yield from removal.remove_canceled((yield from job_state.cancel_children(names["waits"])))
-    yield from job_state.wake(names["waits"] | (yield from job_waits.parents_of(names["waits"])))
-    yield from job_waits.delete_orphans(names["waits"])
-    for queue_id, lines in groups.items():
-        yield from fifo.leave(queue_id, lines)
-    yield from admission.admit(names["limit"])
+    lock_names = [f"{queue_id}\n{name}" if queue_id else name for _, queue_id, name, _ in due]
+    deleted = yield Statement(
+        LOCK_AND_DELETE, (json.dumps([row[0] for row in due]), json.dumps(lock_names))
+    )
+    groups_by_queue: dict[int, set[str]] = defaultdict(set)
+    names_by_kind: dict[str, set[str]] = defaultdict(set)
+    for kind, queue_id, name in deleted:
+        if kind == "group":
+            groups_by_queue[queue_id].add(name)
+        else:
+            names_by_kind[kind].add(name)
+    yield from superseded.cancel_after_enqueue(names_by_kind["superseded"])
+    # Each of the next three calls may cancel jobs, and returns their messages for removal.
+    yield from removal.remove_canceled((yield from workflows.link(names_by_kind["link"])))
+    yield from removal.remove_canceled(
+        (yield from job_state.update_followers(names_by_kind["followers"]))
+    )
+    yield from removal.remove_canceled(
+        (yield from job_state.cancel_children(names_by_kind["waits"]))
+    )
+    yield from job_state.wake(
+        names_by_kind["waits"] | (yield from job_waits.parents_of(names_by_kind["waits"]))
+    )
+    yield from job_waits.delete_orphans(names_by_kind["waits"])
+    for queue_id, lines in groups_by_queue.items():
+        yield from fifo.promote_heads(queue_id, lines)
+    yield from admission.admit(names_by_kind["limit"])
     return len(due)

@@ -6,6 +6,12 @@ also record one instead of waiting for a row that another transaction has locked
 
 A follow-up only names what to examine, so running one twice is harmless. `follow_up_runner` runs
 them.
+
+Follow-ups run in the same maintenance pass that frees the slots of job limits, and so use its
+timer, `SLOT_DUE`.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. After the commit, `Due` sets a maintenance timer.
 """
 
 from __future__ import annotations
@@ -34,14 +40,17 @@ RETRY_MS: Final = 50
 INSERT: Final = Sql.write(
     "INSERT INTO mqlite_follow_ups (kind, queue_id, name, due_at) VALUES (?, ?, ?, ?)"
 )
-TRY_ALONE: Final = Sql.no_lock(
+TRY_PASS_LOCK: Final = Sql.no_lock(
     "SELECT 1",
     postgres="SELECT pg_try_advisory_xact_lock('mqlite_follow_ups'::regclass::oid::int4, 0)",
 )
+"""Tries to take that pass's lock, and returns whether it did. With a single writer it always
+succeeds."""
 
 
 def record(kind: FollowUpKind, names: Iterable[str], queue_id: int = 0, at: int = 0) -> Steps[None]:
-    """Records follow-ups that are due right after the commit, or `at` a later time."""
+    """Records a follow-up for each name. They are due right after the commit, or at the time `at`
+    if that is given. Only a FIFO group needs a `queue_id`."""
     if rows := [(kind, queue_id, name, at) for name in dict.fromkeys(names)]:
         yield Many(INSERT, rows)
         yield Due(SLOT_DUE, at or (yield NOW))
@@ -50,27 +59,27 @@ def record(kind: FollowUpKind, names: Iterable[str], queue_id: int = 0, at: int 
 def retry(kind: FollowUpKind, names: Iterable[str], queue_id: int = 0) -> Steps[None]:
     """Records follow-ups that are due after `RETRY_MS`, for rows that another transaction has
     locked."""
-    if held := [*names]:
+    if locked_names := [*names]:
         now: int = yield NOW
-        yield from record(kind, held, queue_id, now + RETRY_MS)
+        yield from record(kind, locked_names, queue_id, now + RETRY_MS)
 
 
-def is_alone() -> Steps[bool]:
+def try_pass_lock() -> Steps[bool]:
     """Tries to take the lock of the maintenance pass for follow-ups and slots. If another process
     has it, this schedules a retry and returns False.
 
     All processes are notified of the same work, and would delay settlements if they all waited for
     its locks.
     """
-    [(alone,)] = yield Statement(TRY_ALONE)
-    if not alone:
+    [(acquired,)] = yield Statement(TRY_PASS_LOCK)
+    if not acquired:
         now: int = yield NOW
         yield Due(SLOT_DUE, now + RETRY_MS)
-    return bool(alone)
+    return bool(acquired)
 
 
 def next_pass(due: int, now: int) -> int:
-    """Returns when a pass should run again, given the `due` time of its earliest remaining work.
-    Overdue work was skipped because another transaction has locked it, so the pass pauses instead
-    of spinning."""
+    """Returns when a maintenance pass should run again, given the `due` time of its earliest
+    remaining work. If that work is overdue, the pass has skipped it because another transaction has
+    locked it, so the pass pauses instead of spinning."""
     return due if due > now else now + RETRY_MS

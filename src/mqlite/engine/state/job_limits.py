@@ -1,14 +1,18 @@
 """Frees the slots of concurrency and rate limits; `admission` gives them out.
 
-Each attempt of a limited job needs a *slot* of its limit key. Until it has one, its message is
-deferred.
+Each attempt of a limited job needs a *slot* of its limit key, which is a row of `mqlite_slots`.
+Until the job has a slot, its message is deferred. A slot is in one of three states:
 
-For a rate limit, a slot stays taken for one period after its attempt has ended. If the period
-started when the slot was given out, all jobs admitted while no worker was running could start
-simultaneously.
+- In use: `seq` is the job's sequence number, and `free_at` is NULL.
+- Vacated: `seq` is NULL, and the slot expires at `free_at`. For a rate limit, that is one period
+  (`per_ms`) after the attempt has ended. If the period began when the slot was given out, all jobs
+  admitted while no worker was running could start simultaneously.
+- On hold: both are set. The job was canceled while running, and keeps the slot until its worker has
+  stopped it. The worker's renewals postpone `free_at`.
 
-A job that is canceled while it runs *holds* its slot until the worker has stopped it. Such a slot
-has both a `seq` and a `free_at`, which the worker's renewals postpone.
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. After the commit, `Due` sets a maintenance timer. In SQL, no-ops such as `+ 0`
+keep the planner from choosing a worse index.
 """
 
 from __future__ import annotations
@@ -33,22 +37,26 @@ VACATE: Final = Sql.write("""
      WHERE seq IN (SELECT value FROM json_each(?)) AND seq IS NOT NULL
     RETURNING free_at
 """)
-_THESE: Final = "seq IN (SELECT value FROM json_each(?)) AND seq IS NOT NULL"
+"""Vacates the slots of jobs. Parameters: the current time and the sequence numbers. If the
+message's delivery count still equals the slot's `attempts`, the attempt never started, and the slot
+expires immediately."""
+_SLOT_OF_LISTED_JOB: Final = "seq IN (SELECT value FROM json_each(?)) AND seq IS NOT NULL"
 HOLD: Final = Sql.write(f"""
     UPDATE mqlite_slots SET free_at = per_ms + (
             SELECT m.locked_until FROM mqlite_messages AS m WHERE m.seq = mqlite_slots.seq)
-     WHERE {_THESE} AND (
+     WHERE {_SLOT_OF_LISTED_JOB} AND (
             SELECT m.seq FROM mqlite_messages AS m
              WHERE m.seq = mqlite_slots.seq AND {held_by_worker("m.")}) IS NOT NULL
     RETURNING seq, free_at
 """)
+"""Puts slots on hold until the job's lease ends, if a worker has that lease."""
 EXTEND_HOLD: Final = Sql.write(
-    f"UPDATE mqlite_slots SET free_at = ? + per_ms WHERE {_THESE} AND free_at + 0 > 0"
+    f"UPDATE mqlite_slots SET free_at = ? + per_ms WHERE {_SLOT_OF_LISTED_JOB} AND free_at + 0 > 0"
 )
-SELECT_HELD: Final = Sql.no_lock(
-    f"SELECT seq, limit_key FROM mqlite_slots WHERE {_THESE} AND free_at + 0 > 0"
+SELECT_ON_HOLD: Final = Sql.no_lock(
+    f"SELECT seq, limit_key FROM mqlite_slots WHERE {_SLOT_OF_LISTED_JOB} AND free_at + 0 > 0"
 )
-SELECT_FREE_FIRST: Final = Sql.no_lock("""
+SELECT_NEXT_TO_EXPIRE: Final = Sql.no_lock("""
     SELECT limit_key, free_at FROM mqlite_slots WHERE free_at IS NOT NULL ORDER BY free_at LIMIT ?
 """)
 SELECT_ANY_LIMITED: Final = Sql.no_lock("""
@@ -57,57 +65,58 @@ SELECT_ANY_LIMITED: Final = Sql.no_lock("""
 """)
 
 
-def vacate(keys: Mapping[int, str]) -> Steps[None]:
-    """Frees the slots of these jobs, and admits the next jobs. `keys` maps sequence numbers to
-    limit keys. An attempt that never started does not count toward a rate."""
-    if not (seqs := [seq for seq, key in keys.items() if key]):
+def vacate(limit_keys: Mapping[int, str]) -> Steps[None]:
+    """Frees the slots of these jobs, and admits the next jobs. `limit_keys` maps sequence numbers
+    to limit keys; a job with an empty key has no limit, and is ignored."""
+    if not (seqs := [seq for seq, key in limit_keys.items() if key]):
         return
     now: int = yield NOW
     rows = yield Statement(VACATE, (now, json.dumps(seqs)))
-    if later := [free_at for (free_at,) in rows if free_at > now]:
-        yield Due(SLOT_DUE, min(later))
-    yield from admission.admit(keys[seq] for seq in seqs)
+    if future_expiries := [free_at for (free_at,) in rows if free_at > now]:
+        yield Due(SLOT_DUE, min(future_expiries))
+    yield from admission.admit(limit_keys[seq] for seq in seqs)
 
 
-def hold(keys: Mapping[int, str]) -> Steps[dict[int, str]]:
-    """Holds the slots of those canceled jobs that a worker is still running. Returns the `keys` of
-    the other jobs."""
-    if not (seqs := [seq for seq, key in keys.items() if key]):
+def hold(limit_keys: Mapping[int, str]) -> Steps[dict[int, str]]:
+    """Takes canceled jobs, and puts their slots on hold if a worker is still running them. Returns
+    the entries of `limit_keys` for the other limited jobs, whose slots the caller must vacate."""
+    if not (seqs := [seq for seq, key in limit_keys.items() if key]):
         return {}
-    held = dict((yield Statement(HOLD, (json.dumps(seqs),))))
-    if held:
-        yield Due(SLOT_DUE, min(held.values()))
-    return {seq: keys[seq] for seq in seqs if seq not in held}
+    free_at_by_seq = dict((yield Statement(HOLD, (json.dumps(seqs),))))
+    if free_at_by_seq:
+        yield Due(SLOT_DUE, min(free_at_by_seq.values()))
+    return {seq: limit_keys[seq] for seq in seqs if seq not in free_at_by_seq}
 
 
 def extend_hold(seqs: Sequence[int], until: int) -> Steps[None]:
-    """Extends the hold on the slots of any canceled jobs among these, which their worker is still
-    running."""
+    """Extends the hold on these jobs' slots, because their worker is still running them. Slots that
+    are not on hold are unchanged."""
     if seqs:
         yield Many(EXTEND_HOLD, [(until, json.dumps(seqs))])
 
 
 def end_hold(seqs: Sequence[int]) -> Steps[None]:
-    """Frees the held slots of any canceled jobs among these, which their worker has now stopped."""
+    """Frees the slots of these jobs if they are on hold, because their worker has now stopped
+    them."""
     if seqs:
-        yield from vacate(dict((yield Statement(SELECT_HELD, (json.dumps(seqs),)))))
+        yield from vacate(dict((yield Statement(SELECT_ON_HOLD, (json.dumps(seqs),)))))
 
 
 @operation()
 def free_slots(limit: int = CHUNK) -> Steps[int]:
     """Gives the slots whose `free_at` has passed to waiting jobs, and returns how many it found."""
     now: int = yield NOW
-    rows = yield Statement(SELECT_FREE_FIRST, (limit,))
-    keys = [key for key, free_at in rows if free_at <= now]
-    if keys and not (yield from follow_ups.is_alone()):
+    rows = yield Statement(SELECT_NEXT_TO_EXPIRE, (limit,))
+    due_keys = [key for key, free_at in rows if free_at <= now]
+    if due_keys and not (yield from follow_ups.try_pass_lock()):
         return 0
-    yield from admission.admit(keys)
-    if len(keys) < len(rows):
-        yield Due(SLOT_DUE, rows[len(keys)][1])
-    return len(keys)
+    yield from admission.admit(due_keys)
+    if len(due_keys) < len(rows):
+        yield Due(SLOT_DUE, rows[len(due_keys)][1])
+    return len(due_keys)
 
 
-def check_none(queue: Queue) -> Steps[None]:
+def check_no_limited_jobs(queue: Queue) -> Steps[None]:
     """Raises InvalidArgument if a strict FIFO queue has a limited job. That job could hold the slot
     that a job ahead of it waits for, which would be a deadlock."""
     if found := (yield Statement(SELECT_ANY_LIMITED, (queue.name, queue.id))):

@@ -1,4 +1,15 @@
-"""Deletes finished jobs, unless a retry or a dependent job may still need them."""
+"""Deletes finished jobs, unless a retry or a dependent job may still need them.
+
+Terms:
+- step: a job that runs after other jobs. A failure cancels the steps after it, and retrying the
+  failed job restores them.
+- `forget_at`: when a finished job may be deleted. It is 0 while the job is unfinished.
+- chunk: the rows that one transaction handles. Chunks are small, so that other writers never wait
+  long.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. In SQL, no-ops such as `+ 0` keep the planner from choosing a worse index.
+"""
 
 from __future__ import annotations
 
@@ -12,46 +23,51 @@ from mqlite.engine.steps import NOW, Many, Statement, Steps, operation
 
 CHUNK: Final = 500
 _EXTENSION_MS: Final = 3600 * 1000
+"""How much longer a job is kept if it is still needed."""
 
-SELECT_OLD: Final = Sql.skip_locked("""
+SELECT_EXPIRED: Final = Sql.skip_locked("""
     SELECT seq, job_id FROM mqlite_jobs
      WHERE forget_at > 0 AND forget_at <= ? ORDER BY forget_at LIMIT ?
 """)
-_NAMED: Final = "job_id IN (SELECT value FROM json_each(?))"
+_ID_IN_LIST: Final = "job_id IN (SELECT value FROM json_each(?))"
 EXTEND_IF_NEEDED: Final = Sql.write(f"""
     UPDATE mqlite_jobs SET forget_at = ?
-     WHERE {_NAMED} AND ((SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq) IS NOT NULL OR (
+     WHERE {_ID_IN_LIST} AND ((SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq) IS NOT NULL OR (
         SELECT m.seq FROM mqlite_dependencies AS d
          CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
          CROSS JOIN mqlite_messages AS m ON m.seq = j.seq
          WHERE d.after_id = mqlite_jobs.job_id LIMIT 1) IS NOT NULL)
     RETURNING job_id
 """)
-POSTPONE: Final = Sql.write(f"UPDATE mqlite_jobs SET forget_at = ? WHERE {_NAMED}")
-# The addition keeps newer versions of SQLite from scanning the index of finished jobs.
-SELECT_SETTLED: Final = Sql.skip_locked(f"""
-    SELECT job_id FROM mqlite_jobs WHERE {_NAMED} AND forget_at + 0 > 0 AND lease_until <= ?
+"""Sets a new `forget_at` for each given job that still has a message (a dead letter), or that a job
+with a message depends on. Returns their ids."""
+SET_FORGET_AT: Final = Sql.write(f"UPDATE mqlite_jobs SET forget_at = ? WHERE {_ID_IN_LIST}")
+LOCK_FINISHED: Final = Sql.skip_locked(f"""
+    SELECT job_id FROM mqlite_jobs WHERE {_ID_IN_LIST} AND forget_at + 0 > 0 AND lease_until <= ?
 """)
-FORGET: Final = (
-    Sql.write(f"DELETE FROM mqlite_jobs WHERE {_NAMED} RETURNING seq, step"),
-    Sql.write(f"DELETE FROM mqlite_dependencies WHERE {_NAMED}"),
-    Sql.write(f"DELETE FROM mqlite_checkpoints WHERE {_NAMED}"),
+"""Locks the given jobs if they are finished. It excludes a job that was canceled while running,
+until its lease would have ended."""
+DELETE_JOB_ROWS: Final = (
+    Sql.write(f"DELETE FROM mqlite_jobs WHERE {_ID_IN_LIST} RETURNING seq, step"),
+    Sql.write(f"DELETE FROM mqlite_dependencies WHERE {_ID_IN_LIST}"),
+    Sql.write(f"DELETE FROM mqlite_checkpoints WHERE {_ID_IN_LIST}"),
 )
 
 
 @operation()
 def forget_jobs(limit: int = CHUNK) -> Steps[int]:
-    """Deletes a chunk of jobs whose retention has expired. Returns how many expired jobs it
-    examined, or `limit` if it left some for the next chunk.
+    """Deletes a chunk of jobs whose retention has expired, and returns how many it examined. If the
+    rows were too large for one transaction, it returns `limit`, so that the caller runs another
+    chunk.
 
     A job is kept while it can be retried or restored, or while a dependent job may still read its
     result.
     """
     now: int = yield NOW
-    old = yield Statement(SELECT_OLD, (now, limit))
-    number = yield from chunks.affordable([seq for seq, _ in old])
-    yield from _forget({id_ for _, id_ in old[:number]}, now, spare_steps=True)
-    return limit if number < len(old) else number
+    expired = yield Statement(SELECT_EXPIRED, (now, limit))
+    count = yield from chunks.count_that_fits([seq for seq, _ in expired])
+    yield from _delete_unless_needed({id_ for _, id_ in expired[:count]}, now, spare_steps=True)
+    return limit if count < len(expired) else count
 
 
 def delete_finished(ids: Sequence[str], *, spare_steps: bool = False) -> Steps[int]:
@@ -62,19 +78,23 @@ def delete_finished(ids: Sequence[str], *, spare_steps: bool = False) -> Steps[i
     it.
     """
     now: int = yield NOW
-    rows = (yield Statement(SELECT_SETTLED, (json.dumps(ids), now))) if ids else []
-    return (yield from _forget({id_ for (id_,) in rows}, now, spare_steps=spare_steps))
+    rows = (yield Statement(LOCK_FINISHED, (json.dumps(ids), now))) if ids else []
+    return (
+        yield from _delete_unless_needed({id_ for (id_,) in rows}, now, spare_steps=spare_steps)
+    )
 
 
-def _forget(ids: set[str], now: int, *, spare_steps: bool) -> Steps[int]:
-    if spare_steps and (needed := (yield from canceled_steps.needed(ids))):
-        yield Many(POSTPONE, [(now + _EXTENSION_MS, json.dumps([*needed]))])
-        ids = ids - needed
+def _delete_unless_needed(ids: set[str], now: int, *, spare_steps: bool) -> Steps[int]:
+    """Deletes these jobs with their related rows, except for jobs that are still needed. Returns
+    how many it deleted."""
+    if spare_steps and (needed_ids := (yield from canceled_steps.needed_for_retry(ids))):
+        yield Many(SET_FORGET_AT, [(now + _EXTENSION_MS, json.dumps([*needed_ids]))])
+        ids = ids - needed_ids
     if not ids:
         return 0
-    kept = yield Statement(EXTEND_IF_NEEDED, (now + _EXTENSION_MS, json.dumps([*ids])))
-    gone = json.dumps([*ids - {id_ for (id_,) in kept}])
-    deleted, *_ = yield tuple(Statement(sql, (gone,)) for sql in FORGET)
-    yield from canceled_steps.drop([seq for seq, step in deleted if step])
+    extended = yield Statement(EXTEND_IF_NEEDED, (now + _EXTENSION_MS, json.dumps([*ids])))
+    ids_json = json.dumps([*ids - {id_ for (id_,) in extended}])
+    deleted, *_ = yield tuple(Statement(sql, (ids_json,)) for sql in DELETE_JOB_ROWS)
+    yield from canceled_steps.drop([seq for seq, is_step in deleted if is_step])
     yield from failure_history.forget([seq for seq, _ in deleted])
     return len(deleted)

@@ -1,12 +1,33 @@
-"""Updates a job in the same transaction as its message, and starts or cancels its *followers*, the
-jobs that come after it.
+"""Updates a job in the same transaction as its message, and starts or cancels the jobs that depend
+on it.
 
-A job's `phase` is "open", "blocked" (by other jobs or a wait), "limited" (it needs a slot) or one
-of `ENDINGS`. With concurrent writers, only a transaction that has locked the job's message may
-change it. A *failure handler* (`if_failed`) is a follower that runs only if a predecessor failed.
+With concurrent writers, only a transaction that has locked the job's message may change the job.
+When a finished job's receive-and-delete is undone, its sequence number reappears as a plain
+message.
 
-A job is finished if it has a `forget_at`. Its sequence number can then still reappear as a plain
-message, if a receive-and-delete is undone.
+Terms:
+- `phase`: "open" (the job is in the state of its message), "blocked" (it waits for other jobs or a
+  signal), "limited" (it needs a slot), or one of `ENDINGS`.
+- follower, predecessor: a job that runs after another, and that other job. A row of
+  `mqlite_dependencies` links them, as `job_id` and `after_id`. `waiting_for` counts the
+  predecessors that still block a job.
+- failure handler (`if_failed`): a follower that runs only if a predecessor failed.
+- parked: a job that has paused to wait for a time, a signal or its *children*, which are jobs that
+  it enqueued; see `waits`.
+- `seq`: the sequence number of a job's message, which is also the key of the job's row.
+- `forget_at`: when a finished job may be deleted. It is 0 while the job is unfinished.
+- slot: a job's share of a concurrency or rate limit. Jobs with the same limit key compete for its
+  slots.
+- follow-up: work that is recorded now and run after the commit; see `state/follow_ups.py`.
+- workflow: a set of jobs connected by dependencies. `followed + step > 0` means that a job has a
+  follower or a predecessor; the index of workflows covers only such jobs.
+- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `IN_CALLER` is true inside an application's own PostgreSQL transaction, which may
+stay open for long and so must not lock rows that others need. After the commit, `Ready` wakes
+receivers and `Due` sets a maintenance timer. In SQL, no-ops such as `+ 0` and `|| ''` keep the
+planner from choosing a worse index.
 """
 
 from __future__ import annotations
@@ -44,51 +65,56 @@ from mqlite.types.limits import MAX_WAIT_MS
 _MAX_DEPTH: Final = 16
 """A cancellation follows this many levels of followers one by one. Beyond that, reading the whole
 workflow is cheaper."""
-_KEYED_ROWS: Final = 48
-"""The most jobs whose results and reports share a JSON parameter. SQLite searches it linearly for
-each row."""
-_SPARE_BYTES: Final = 16 * 1024 * 1024
-"""With less free disk space than this, ending jobs drop their arguments, so that they free
-space."""
+_MAX_JOBS_PER_JSON: Final = 48
+"""The most jobs whose results and reports are passed in one JSON object, which SQLite searches
+linearly for each row."""
+_LOW_SPACE_BYTES: Final = 16 * 1024 * 1024
+"""If less disk space than this is free, a job's arguments are not kept when it ends, so that ending
+it frees space."""
 
 Ending = Literal["completed", "failed", "canceled"]
 ENDINGS: Final = get_args(Ending)
 RefsByQueue = dict[int, list[MessageRef]]
+"""The messages of canceled jobs, by queue id. A caller that gets these must delete them, with
+`removal.remove_canceled`."""
 
 _ORDINARY, _FAILURE_HANDLERS, _BOTH_KINDS = (0, 0), (1, 1), (0, 1)
-"""Kinds of followers, as ranges of the `if_failed` column."""
+"""Which followers to select, as bounds for `if_failed BETWEEN ? AND ?`."""
 
 PHASE: Final = """(
     SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0)"""
-"""SQL for the phase of a message's unfinished job. A blocked or limited job's message is deferred,
-unless the job is a standby; see `admission`."""
-_THESE: Final = "seq IN (SELECT value FROM json_each(?))"
-_OF_MESSAGE: Final = "(SELECT m.{} FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq)"
+"""SQL for the phase of a message's job; NULL unless it has an unfinished job."""
+_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
+_MESSAGE_COLUMN: Final = "(SELECT m.{} FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq)"
+"""SQL for a column of the job's message; format it with the column's name."""
 ARGUMENTS: Final = f"""(
     SELECT substr({content.BODY}, 1, {MAX_ARGUMENT_BYTES + 1})
       FROM mqlite_messages AS b WHERE b.seq = {{}}.seq)"""
 """SQL for the beginning of a job's body; format it with the job's table alias. The extra byte
 reveals whether the body was cut."""
-DECIDE: Final = Sql.write(f"""
+SET_PHASE_WHEN_DUE: Final = Sql.write(f"""
     UPDATE mqlite_jobs
        SET phase = CASE WHEN waiting_for > 0 THEN 'blocked'
                         WHEN limit_key <> '' THEN 'limited' ELSE 'open' END
-     WHERE {_THESE} RETURNING seq, phase, limit_key
+     WHERE {_SEQ_IN_LIST} RETURNING seq, phase, limit_key
 """)
+"""Sets the phase of due jobs, according to whether they must still wait for a predecessor or a
+slot."""
 ACTIVATE: Final = Sql.write(f"""
-    UPDATE mqlite_messages SET state = 'active' WHERE {_THESE} AND state = 'deferred'
+    UPDATE mqlite_messages SET state = 'active' WHERE {_SEQ_IN_LIST} AND state = 'deferred'
     RETURNING queue_id, head
 """)
-RETRY: Final = Sql.write(
+RESET_AFTER_FAILURE: Final = Sql.write(
     f"""
-    UPDATE mqlite_jobs SET progress = 0, note = '', error = ? WHERE {_THESE} RETURNING seq, limit_key
+    UPDATE mqlite_jobs SET progress = 0, note = '', error = ? WHERE {_SEQ_IN_LIST} RETURNING seq, limit_key
     """,
     diagnostics=True,
 )
+"""Clears the progress of jobs whose attempt has failed, and stores the error."""
 CLEAR_PROGRESS: Final = Sql.write(
-    f"UPDATE mqlite_jobs SET progress = 0, note = '' WHERE {_THESE} RETURNING limit_key"
+    f"UPDATE mqlite_jobs SET progress = 0, note = '' WHERE {_SEQ_IN_LIST} RETURNING limit_key"
 )
-POSTPONE: Final = Sql.write(
+CLEAR_PROGRESS_OF_ONE: Final = Sql.write(
     "UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = ? RETURNING seq, limit_key"
 )
 REOPEN: Final = Sql.write("""
@@ -98,114 +124,145 @@ REOPEN: Final = Sql.write("""
            debounce_key = CASE WHEN queue_id = ?2 THEN debounce_key ELSE '' END
      WHERE job_id = ?4
 """)
-KEEP_ATTEMPTS: Final = Sql.write("UPDATE mqlite_jobs SET attempts = ?, arguments = ? WHERE seq = ?")
+"""Makes a failed job unfinished again. Parameters: its message's sequence number, queue id and
+queue name, and the job's id."""
+COPY_ATTEMPTS: Final = Sql.write("UPDATE mqlite_jobs SET attempts = ?, arguments = ? WHERE seq = ?")
 """Copies the delivery count and arguments to a job whose message is deleted before `END` runs."""
-_KEYED: Final = """json_extract(?, '$."' || seq || '"')"""
+_JSON_ENTRY_OF_JOB: Final = """json_extract(?, '$."' || seq || '"')"""
+"""SQL for the job's entry in a parameter that is a JSON object keyed by sequence number."""
 
 
-def set_ended(
+def end_assignments(
     phase: str,
     error: str,
     now: str,
     canceled: str,
-    failed: str,
-    keeps: str,
+    not_completed: str,
+    keep_flag: str,
     result: str,
     timing: str,
 ) -> str:
-    """Returns the SQL assignments that end a job; each argument is an SQL expression. `failed` is 1
-    for a canceled job too, and `keeps` is the result of `keeps_arguments`."""
+    """Returns the SET clause that ends a job. Each argument is an SQL expression:
+
+    - `canceled`: 1 if the job is canceled. If it was running, `lease_until` then records when its
+      lease ends, so that its worker can be notified until that time.
+    - `not_completed`: 1 if it failed or is canceled. Its unique key is then saved for a retry.
+    - `keep_flag`: the result of `keep_arguments_flag`.
+    - `timing`: the last attempt's report as JSON; see `failure_history.timing`.
+
+    `awaited` is above 0 if a parent waits for the job, and only then is it incremented. That marks
+    this end as one that wakes the parents.
+    """
     return f"""phase = {phase}, error = {error}, finished_at = {now}, forget_at = {now} + retain_ms,
            unique_key = '', awaited = awaited + min(awaited, 1), waiting_for = 0,
-           attempts = coalesce({_OF_MESSAGE.format("delivery_count")}, attempts),
+           attempts = coalesce({_MESSAGE_COLUMN.format("delivery_count")}, attempts),
            lease_until = CASE WHEN {canceled} = 1
-                              THEN coalesce({_OF_MESSAGE.format("locked_until")}, 0) ELSE 0 END,
-           former_key = CASE WHEN {failed} = 1 THEN unique_key ELSE '' END,
-           arguments = CASE WHEN keep_arguments = {keeps}
+                              THEN coalesce({_MESSAGE_COLUMN.format("locked_until")}, 0) ELSE 0 END,
+           former_key = CASE WHEN {not_completed} = 1 THEN unique_key ELSE '' END,
+           arguments = CASE WHEN keep_arguments = {keep_flag}
                             THEN coalesce({ARGUMENTS.format("mqlite_jobs")}, arguments) END,
            result = coalesce({result}, result), last_attempt = {timing}"""
 
 
 END: Final = Sql.write(
     f"""
-    UPDATE mqlite_jobs SET {set_ended("?", "?", "?", "?", "?", "?", f"CAST({_KEYED} AS BLOB)", _KEYED)}
-     WHERE {_THESE} AND forget_at = 0
+    UPDATE mqlite_jobs SET {end_assignments("?", "?", "?", "?", "?", "?", f"CAST({_JSON_ENTRY_OF_JOB} AS BLOB)", _JSON_ENTRY_OF_JOB)}
+     WHERE {_SEQ_IN_LIST} AND forget_at = 0
     RETURNING seq, job_id, queue_name, limit_key, followed, lease_until, parked_in, awaited
     """,
     diagnostics=True,
 )
-SET_ERROR: Final = Sql.write(f"UPDATE mqlite_jobs SET error = ? WHERE {_THESE}", diagnostics=True)
-KEEP_UNTIL: Final = Sql.write("UPDATE mqlite_jobs SET forget_at = max(forget_at, ?) WHERE seq = ?")
+"""Ends unfinished jobs, and returns the fields of `_EndedJob`. Parameters: the phase, the error, the
+time (twice), the three flags of `end_assignments`, the results and the timings as JSON objects keyed by
+sequence number, and the list of sequence numbers."""
+SET_ERROR: Final = Sql.write(
+    f"UPDATE mqlite_jobs SET error = ? WHERE {_SEQ_IN_LIST}", diagnostics=True
+)
+EXTEND_RETENTION: Final = Sql.write(
+    "UPDATE mqlite_jobs SET forget_at = max(forget_at, ?) WHERE seq = ?"
+)
 SELECT_FOLLOWERS: Final = Sql.no_lock("""
     SELECT j.seq, d.after_id FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
      WHERE d.after_id IN (SELECT value FROM json_each(?)) AND j.waiting_for > 0
        AND j.if_failed BETWEEN ? AND ?
 """)
-SELECT_UNNEEDED: Final = Sql.no_lock(f"""
-    SELECT seq FROM mqlite_jobs WHERE {_THESE} AND (
+"""Selects the waiting followers of the given job ids, each with the id of that predecessor."""
+SELECT_UNNEEDED_HANDLERS: Final = Sql.no_lock(f"""
+    SELECT seq FROM mqlite_jobs WHERE {_SEQ_IN_LIST} AND (
         SELECT a.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
          WHERE d.job_id = mqlite_jobs.job_id AND a.phase || '' = 'failed' LIMIT 1) IS NULL
 """)
-"""The `|| ''` keeps the planner from reading all failed jobs."""
+"""Selects the given failure handlers that have no failed predecessor."""
 SELECT_WORKFLOWS: Final = Sql.no_lock(
     "SELECT DISTINCT workflow FROM mqlite_jobs WHERE job_id IN (SELECT value FROM json_each(?))"
 )
-SELECT_WAITS_OF_WORKFLOWS: Final = Sql.no_lock("""
+SELECT_PENDING_DEPENDENCIES: Final = Sql.no_lock("""
     SELECT d.after_id, d.job_id FROM mqlite_jobs AS j
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
      WHERE j.workflow IN (SELECT value FROM json_each(?))
        AND j.followed + j.step > 0 AND j.waiting_for > 0 AND j.if_failed = 0
 """)
-SELECT_MESSAGES: Final = Sql.skip_locked(
-    f"SELECT queue_id, {REF} FROM mqlite_messages WHERE {_THESE} ORDER BY seq"
+"""Selects the predecessor's and the follower's id for each dependency of a waiting job in these
+workflows, except for failure handlers."""
+LOCK_MESSAGES: Final = Sql.skip_locked(
+    f"SELECT queue_id, {REF} FROM mqlite_messages WHERE {_SEQ_IN_LIST} ORDER BY seq"
 )
-_BEFORE: Final = """
+_FROM_PREDECESSORS: Final = """
       FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE d.job_id = mqlite_jobs.job_id
 """
-SELECT_PROGRESS: Final = Sql.no_lock(f"""
-    SELECT seq, waiting_for - (SELECT count(*) {_BEFORE} AND a.forget_at + 0 = 0),
+"""Joins the predecessors `a` of the outer query's job."""
+SELECT_PREDECESSOR_STATES: Final = Sql.no_lock(f"""
+    SELECT seq, waiting_for - (SELECT count(*) {_FROM_PREDECESSORS} AND a.forget_at + 0 = 0),
            CASE WHEN if_failed = 0 THEN (
-                SELECT a.phase || ' ' || a.job_id {_BEFORE} AND a.phase || '' IN ('failed', 'canceled')
+                SELECT a.phase || ' ' || a.job_id {_FROM_PREDECESSORS} AND a.phase || '' IN ('failed', 'canceled')
                  ORDER BY d.place LIMIT 1) END
-      FROM mqlite_jobs WHERE {_THESE} AND waiting_for > 0
+      FROM mqlite_jobs WHERE {_SEQ_IN_LIST} AND waiting_for > 0
 """)
-"""Selects, for each waiting job, how many predecessors have ended but are still counted in
-`waiting_for`, and the first predecessor that failed or was canceled."""
+"""Selects three columns for each waiting job: its sequence number; how many predecessors have ended
+but are still counted in `waiting_for`; and "<phase> <id>" of the first predecessor that failed or
+was canceled. The last is NULL if there is none, and for a failure handler."""
 SELECT_WAITING: Final = Sql.no_lock(
-    f"SELECT seq FROM mqlite_jobs WHERE {_THESE} AND waiting_for > 0"
+    f"SELECT seq FROM mqlite_jobs WHERE {_SEQ_IN_LIST} AND waiting_for > 0"
 )
 COUNT_DOWN: Final = Sql.write(f"""
-    UPDATE mqlite_jobs SET waiting_for = waiting_for - ? WHERE {_THESE}
+    UPDATE mqlite_jobs SET waiting_for = waiting_for - ? WHERE {_SEQ_IN_LIST}
     RETURNING seq, waiting_for, phase, if_failed
 """)
 RESTART_AGE: Final = Sql.write(f"""
     UPDATE mqlite_messages
        SET enqueued_at = ?, sort_at = max(sort_at, ?),
            expires_at = CASE WHEN ttl_ms > 0 THEN max(visible_at, ?) + ttl_ms ELSE 0 END
-     WHERE {_THESE} RETURNING expires_at
+     WHERE {_SEQ_IN_LIST} RETURNING expires_at
 """)
 """When a job is unblocked, its message's age, position in the queue and time to live start anew."""
 
 
-class _Ended(NamedTuple):
+class _EndedJob(NamedTuple):
+    """A job that has just ended."""
+
     seq: int
     job_id: str
     queue_name: str
     limit_key: str
     followed: int
+    """1 if it has followers."""
     lease_until: int
+    """When its lease would have ended, if it was canceled while running; otherwise 0."""
     parked_in: int
+    """The id of the wait that it was last parked in, or 0. Only a job that was parked has
+    children."""
     awaited: int
+    """Above 0 if a parent waits for it."""
 
 
 class _Follower(NamedTuple):
-    """A waiting job whose message we have locked. `after` has the ids of its predecessors among the
-    jobs being processed."""
+    """A waiting job whose message this transaction has locked. `predecessor_ids` has only the
+    predecessors that were passed to `_lock_followers`."""
 
     queue_id: int
     ref: MessageRef
-    after: list[str]
+    predecessor_ids: list[str]
 
 
 def end_of(job_id: str) -> Signal:
@@ -218,36 +275,38 @@ def interruption_in(queue_name: str) -> Signal:
     return Signal.of(f"queue {queue_name}", rare=True)
 
 
-def fall_due(seqs: Sequence[int]) -> Steps[list[int]]:
-    """Handles jobs that have become due. It defers those that must wait for other jobs or for a
-    slot, and returns the rest."""
+def mark_due(seqs: Sequence[int]) -> Steps[list[int]]:
+    """Sets the phases of jobs that have become due, and returns the jobs that are ready to run. The
+    messages of the others are deferred, and limited jobs get any free slots."""
     if not seqs:
         return []
-    rows = yield Statement(DECIDE, (json.dumps(seqs),))
-    if held := [seq for seq, phase, _ in rows if phase != "open"]:
-        yield Many(admission.SET_ASIDE, [(json.dumps(held),)])
-        yield from admission.admit((key for _, phase, key in rows if phase == "limited"), {*held})
+    rows = yield Statement(SET_PHASE_WHEN_DUE, (json.dumps(seqs),))
+    if waiting := [seq for seq, phase, _ in rows if phase != "open"]:
+        yield Many(admission.DEFER, [(json.dumps(waiting),)])
+        yield from admission.admit(
+            (key for _, phase, key in rows if phase == "limited"), {*waiting}
+        )
     return [seq for seq, phase, _ in rows if phase == "open"]
 
 
 def retry(due_now: Mapping[int, bool], error: str) -> Steps[None]:
     """Prepares jobs for another attempt, which needs a new slot. `due_now` maps each sequence
     number to whether that attempt is due immediately."""
-    rows = yield Statement(RETRY, (error, json.dumps([*due_now])))
+    rows = yield Statement(RESET_AFTER_FAILURE, (error, json.dumps([*due_now])))
     yield from job_limits.vacate(dict(rows))
-    yield from fall_due([seq for seq, key in rows if key and due_now[seq]])
+    yield from mark_due([seq for seq, limit_key in rows if limit_key and due_now[seq]])
 
 
 def release(seqs: Sequence[int]) -> Steps[None]:
     """Resets jobs that were released and are claimable again. They keep their slots, but other jobs
     may now displace them."""
     rows = yield Statement(CLEAR_PROGRESS, (json.dumps(seqs),))
-    yield from admission.admit(key for (key,) in rows if key)
+    yield from admission.admit(limit_key for (limit_key,) in rows if limit_key)
 
 
-def postpone(seq: int) -> Steps[None]:
+def release_later(seq: int) -> Steps[None]:
     """Resets a job that was released with a delay, and frees its slot."""
-    yield from job_limits.vacate(dict((yield Statement(POSTPONE, (seq,)))))
+    yield from job_limits.vacate(dict((yield Statement(CLEAR_PROGRESS_OF_ONE, (seq,)))))
 
 
 def reopen(queue: Queue, seqs: Mapping[str, int]) -> Steps[None]:
@@ -256,16 +315,17 @@ def reopen(queue: Queue, seqs: Mapping[str, int]) -> Steps[None]:
     if seqs:
         yield Many(REOPEN, [(seq, queue.id, queue.name, id_) for id_, seq in seqs.items()])
         if queue.strict:
-            yield from job_limits.check_none(queue)
-        yield from fall_due([*seqs.values()])
-        handlers = yield from _followers(seqs, _FAILURE_HANDLERS)
-        yield from _count_down({each.ref.seq: -len(each.after) for each in handlers})
+            yield from job_limits.check_no_limited_jobs(queue)
+        yield from mark_due([*seqs.values()])
+        # Failure handlers have counted these jobs as ended, and must now wait for them again.
+        handlers = yield from _lock_followers(seqs, _FAILURE_HANDLERS)
+        yield from _count_down({each.ref.seq: -len(each.predecessor_ids) for each in handlers})
 
 
-def keeps_arguments(jobs: int) -> Steps[int]:
+def keep_arguments_flag(job_count: int) -> Steps[int]:
     """Returns the value to compare the `keep_arguments` column with when this many jobs end: 1
     normally, or -1, which matches no job, if disk space is low."""
-    return 1 if (yield HasSpace(_SPARE_BYTES + jobs * MAX_ARGUMENT_BYTES)) else -1
+    return 1 if (yield HasSpace(_LOW_SPACE_BYTES + job_count * MAX_ARGUMENT_BYTES)) else -1
 
 
 def end(
@@ -276,95 +336,108 @@ def end(
     results: Mapping[int, str] | None = None,
     depth: int = 0,
 ) -> Steps[RefsByQueue]:
-    """Ends the jobs that are still unfinished, and starts or cancels their followers. Returns the
-    messages of the jobs that this cancels, by queue id; the caller must remove them."""
-    ended = yield from _record(seqs, ending, error, reports, results)
-    followed = [job.job_id for job in ended if job.followed]
+    """Ends the jobs, unless they have already finished, and starts or cancels their followers.
+    Returns the messages of the other jobs that this cancels.
+
+    `reports` and `results` are keyed by sequence number. `depth` counts the recursive calls through
+    `cancel_children`.
+    """
+    ended = yield from _mark_ended(seqs, ending, error, reports, results)
+    followed_ids = [job.job_id for job in ended if job.followed]
     canceled: RefsByQueue = {}
-    if followed and (yield IN_CALLER):
-        yield from follow_ups.record("followers", followed)
+    if followed_ids and (yield IN_CALLER):
+        yield from follow_ups.record("followers", followed_ids)
     elif ending == "completed":
-        canceled = yield from _unblock(followed, _BOTH_KINDS)
+        canceled = yield from _unblock(followed_ids, _BOTH_KINDS)
     else:
-        canceled = yield from _cancel_followers({id_: _reason(ending, id_) for id_ in followed})
+        canceled = yield from _cancel_followers(
+            {id_: _cancel_reason(ending, id_) for id_ in followed_ids}
+        )
     if ending == "canceled" and (parents := [job.job_id for job in ended if job.parked_in]):
-        _merged(canceled, (yield from cancel_children(parents, depth)))
+        _merge_into(canceled, (yield from cancel_children(parents, depth)))
     # Limit keys are locked last, as in an enqueue, because other jobs of the key wait from here
     # until the commit.
-    keys = {job.seq: job.limit_key for job in ended}
+    limit_keys = {job.seq: job.limit_key for job in ended}
+    # A job that was canceled while running keeps its slot until its worker has stopped it.
     if any(job.lease_until for job in ended):
-        keys = yield from job_limits.hold(keys)
-    yield from job_limits.vacate(keys)
+        limit_keys = yield from job_limits.hold(limit_keys)
+    yield from job_limits.vacate(limit_keys)
     return canceled
 
 
 def cancel_children(ids: Collection[str], depth: int = 0) -> Steps[RefsByQueue]:
-    """Cancels the children of those jobs that are canceled. Returns the messages to remove, as
-    `end` does."""
+    """Cancels the children of each of these jobs that is canceled, and returns their messages.
+    Beyond `_MAX_DEPTH` generations, a follow-up continues."""
     if depth == _MAX_DEPTH or (yield IN_CALLER):
         yield from follow_ups.record("waits", ids)
         return {}
     children = yield from waits.abandoned_children(ids)
     seqs = [ref.seq for refs in children.values() for ref in refs]
-    more = yield from end(seqs, "canceled", "its parent was canceled", depth=depth + 1)
-    return _merged(children, more)
+    descendants = yield from end(seqs, "canceled", "its parent was canceled", depth=depth + 1)
+    return _merge_into(children, descendants)
 
 
 def wake(ids: Collection[str]) -> Steps[bool]:
-    """Resumes those of the jobs that are parked in a wait that is over. Returns whether there were
-    any."""
-    if seqs := (yield from waits.take_woken(ids)):
+    """Resumes each of these jobs that is parked and whose wait has ended. Returns whether any job
+    was resumed."""
+    if seqs := (yield from waits.lock_resumable(ids)):
         yield from _start(dict.fromkeys(seqs, "blocked"))
     return bool(seqs)
 
 
-def _reason(ending: str, cause: str) -> str:
-    how = "has failed" if ending == "failed" else "was canceled"
-    return f"it comes after job {cause}, which {how}"
+def _cancel_reason(ending: str, predecessor_id: str) -> str:
+    """Returns the error for a follower that is canceled because its predecessor did not
+    complete."""
+    outcome = "has failed" if ending == "failed" else "was canceled"
+    return f"it comes after job {predecessor_id}, which {outcome}"
 
 
 def _cancel_followers(reasons: Mapping[str, str]) -> Steps[RefsByQueue]:
-    """Cancels all direct and indirect followers of jobs that have just failed or were canceled.
-    `reasons` maps each job's id to the error for its followers.
+    """Cancels all direct and indirect followers of jobs that have just failed or were canceled, and
+    returns their messages. `reasons` maps each job's id to the error for its followers.
 
-    It also starts the failure handlers that this unblocks. Returns the messages to remove, as `end`
-    does.
+    Failure handlers are not canceled with them; those that no longer wait are started.
     """
     canceled: RefsByQueue = defaultdict(list)
-    over, depth = [*reasons], 0
-    while followers := (yield from _followers(reasons, _ORDINARY)):
+    ended_ids, depth = [*reasons], 0
+    while followers := (yield from _lock_followers(reasons, _ORDINARY)):
         for follower in followers:
             canceled[follower.queue_id].append(follower.ref)
-        reasons = yield from _cancel({each.ref.seq: reasons[each.after[0]] for each in followers})
-        over += reasons
+        reasons = yield from _cancel(
+            {each.ref.seq: reasons[each.predecessor_ids[0]] for each in followers}
+        )
+        ended_ids += reasons
         depth += 1
         if reasons and depth == _MAX_DEPTH:
             reasons = yield from _with_descendants(reasons)
-    return _merged(canceled, (yield from _unblock(over, _FAILURE_HANDLERS)))
+    return _merge_into(canceled, (yield from _unblock(ended_ids, _FAILURE_HANDLERS)))
 
 
 def _cancel(reasons: Mapping[int, str]) -> Steps[dict[str, str]]:
-    """Cancels waiting jobs, given their reasons by sequence number. Returns the reasons of those
-    that have followers, by job id."""
+    """Cancels waiting jobs; `reasons` maps their sequence numbers to their errors. Returns the
+    input for the next level: the error of each canceled job that has followers, by job id."""
     by_reason: dict[str, list[int]] = defaultdict(list)
     for seq, reason in reasons.items():
         by_reason[reason].append(seq)
+    # One call ends all the jobs with the first reason, and the other reasons are corrected after
+    # it.
     first, *others = by_reason
-    ended = yield from _record([*reasons], "canceled", first)
+    ended = yield from _mark_ended([*reasons], "canceled", first)
     if others:
         yield Many(SET_ERROR, [(reason, json.dumps(by_reason[reason])) for reason in others])
     return {job.job_id: reasons[job.seq] for job in ended if job.followed}
 
 
-def _merged(canceled: RefsByQueue, more: RefsByQueue) -> RefsByQueue:
-    for queue_id, refs in more.items():
+def _merge_into(canceled: RefsByQueue, extra: RefsByQueue) -> RefsByQueue:
+    """Adds the `extra` messages to `canceled`, in place, and returns `canceled`."""
+    for queue_id, refs in extra.items():
         canceled.setdefault(queue_id, []).extend(refs)
     return canceled
 
 
 def update_followers(ids: Collection[str]) -> Steps[RefsByQueue]:
-    """Recounts the followers of jobs that have ended or were redriven. Returns the messages to
-    remove, as `end` does."""
+    """Calls `recount` for the followers of jobs that have ended or were redriven. Returns the
+    messages of the jobs that this cancels."""
     rows = (yield Statement(SELECT_FOLLOWERS, (json.dumps([*ids]), *_BOTH_KINDS))) if ids else []
     canceled, skipped = yield from recount([*{seq for seq, _ in rows}])
     yield from follow_ups.retry("followers", (id_ for seq, id_ in rows if seq in skipped))
@@ -372,17 +445,24 @@ def update_followers(ids: Collection[str]) -> Steps[RefsByQueue]:
 
 
 def recount(seqs: Sequence[int]) -> Steps[tuple[RefsByQueue, set[int]]]:
-    """Starts or cancels these jobs, according to the current states of their predecessors. Returns
-    the messages to remove, as `end` does, and the jobs that were skipped because another
-    transaction has locked them."""
+    """Recomputes `waiting_for` from the current phases of each job's predecessors, and starts or
+    cancels the job accordingly.
+
+    Returns the messages of the canceled jobs, and the sequence numbers of the jobs that were
+    skipped because another transaction has locked them.
+    """
     waiting = (yield Statement(SELECT_WAITING, (json.dumps(seqs),))) if seqs else []
     if not waiting:
         return {}, set()
-    rows = yield Statement(SELECT_MESSAGES, (json.dumps([seq for (seq,) in waiting]),))
-    messages = {row[1]: (row[0], MessageRef(*row[1:])) for row in rows}
-    progress = yield Statement(SELECT_PROGRESS, (json.dumps([*messages]),))
-    to_cancel = {seq: _reason(*cause.split(" ", 1)) for seq, _, cause in progress if cause}
-    counted = yield from _count_down({seq: n for seq, n, cause in progress if n and not cause})
+    rows = yield Statement(LOCK_MESSAGES, (json.dumps([seq for (seq,) in waiting]),))
+    messages = {ref[0]: (queue_id, MessageRef(*ref)) for queue_id, *ref in rows}
+    predecessor_states = yield Statement(SELECT_PREDECESSOR_STATES, (json.dumps([*messages]),))
+    to_cancel = {
+        seq: _cancel_reason(*cause.split(" ", 1)) for seq, _, cause in predecessor_states if cause
+    }
+    updated_jobs = yield from _count_down(
+        {seq: ended for seq, ended, cause in predecessor_states if ended and not cause}
+    )
     reasons = (yield from _cancel(to_cancel)) if to_cancel else {}
     canceled: RefsByQueue = defaultdict(list)
     for queue_id, ref in map(messages.__getitem__, to_cancel):
@@ -390,18 +470,18 @@ def recount(seqs: Sequence[int]) -> Steps[tuple[RefsByQueue, set[int]]]:
     if (yield IN_CALLER):
         yield from follow_ups.record("followers", reasons)
     else:
-        _merged(canceled, (yield from _cancel_followers(reasons)))
-    _merged(canceled, (yield from _start_free(counted)))
+        _merge_into(canceled, (yield from _cancel_followers(reasons)))
+    _merge_into(canceled, (yield from _start_unblocked(updated_jobs)))
     return canceled, {seq for (seq,) in waiting} - messages.keys()
 
 
 def cancel_unneeded(handlers: Sequence[int]) -> Steps[RefsByQueue]:
-    """Takes failure handlers whose predecessors have all ended, and cancels those for which none
-    failed. Returns the messages to remove, as `end` does."""
-    rows = (yield Statement(SELECT_UNNEEDED, (json.dumps(handlers),))) if handlers else []
+    """Cancels each of these failure handlers that has no failed predecessor, and returns the
+    messages of the canceled jobs. All their predecessors must have ended."""
+    rows = (yield Statement(SELECT_UNNEEDED_HANDLERS, (json.dumps(handlers),))) if handlers else []
     if not (seqs := [seq for (seq,) in rows]):
         return {}
-    messages = yield Statement(SELECT_MESSAGES, (json.dumps(seqs),))
+    messages = yield Statement(LOCK_MESSAGES, (json.dumps(seqs),))
     canceled = yield from end(seqs, "canceled", NOT_NEEDED)
     for queue_id, *ref in messages:
         canceled.setdefault(queue_id, []).append(MessageRef(*ref))
@@ -414,104 +494,117 @@ def _with_descendants(reasons: Mapping[str, str]) -> Steps[dict[str, str]]:
     rows = yield Statement(SELECT_WORKFLOWS, (json.dumps([*reasons]),))
     workflows = json.dumps([workflow for (workflow,) in rows])
     followers: dict[str, list[str]] = defaultdict(list)
-    for after_id, job_id in (yield Statement(SELECT_WAITS_OF_WORKFLOWS, (workflows,))):
+    for after_id, job_id in (yield Statement(SELECT_PENDING_DEPENDENCIES, (workflows,))):
         followers[after_id].append(job_id)
-    found, pending = {**reasons}, [*reasons]
+    all_reasons, pending = {**reasons}, [*reasons]
     while pending:
         id_ = pending.pop()
         for follower in followers.pop(id_, ()):
-            found.setdefault(follower, found[id_])
+            all_reasons.setdefault(follower, all_reasons[id_])
             pending.append(follower)
-    return found
+    return all_reasons
 
 
-def _record(
+def _mark_ended(
     seqs: Sequence[int],
     ending: Ending,
     error: str,
     reports: Mapping[int, AttemptReport] | None = None,
     results: Mapping[int, str] | None = None,
-) -> Steps[list[_Ended]]:
+) -> Steps[list[_EndedJob]]:
+    """Writes the end of these jobs, and returns the jobs that were still unfinished. It notifies
+    the callers, workers and parents that wait for them, but does not handle followers or slots."""
     if not seqs:
         return []
     now: int = yield NOW
-    keeps = yield from keeps_arguments(len(seqs))
-    flags = int(ending == "canceled"), int(ending != "completed"), keeps
+    keep_flag = yield from keep_arguments_flag(len(seqs))
+    flags = int(ending == "canceled"), int(ending != "completed"), keep_flag
     reports, results = reports or {}, results or {}
-    size = _KEYED_ROWS if reports or results else len(seqs)
+    batch_size = _MAX_JOBS_PER_JSON if reports or results else len(seqs)
     statements = []
-    for at in range(0, len(seqs), size):
-        some = seqs[at : at + size]
-        timings = {seq: failure_history.timing(reports[seq]) for seq in some if seq in reports}
-        kept = {seq: results[seq] for seq in some if seq in results}
-        keyed = [msgspec.json.encode(each).decode() for each in (kept, timings, some)]
-        statements.append(Statement(END, (ending, error, now, now, *flags, *keyed)))
-    found = [(yield statements[0])] if len(statements) == 1 else (yield tuple(statements))
-    ended = [_Ended(*row) for row in sorted(chain.from_iterable(found))]
+    for start in range(0, len(seqs), batch_size):
+        batch = seqs[start : start + batch_size]
+        timings = {seq: failure_history.timing(reports[seq]) for seq in batch if seq in reports}
+        batch_results = {seq: results[seq] for seq in batch if seq in results}
+        json_parameters = [
+            msgspec.json.encode(each).decode() for each in (batch_results, timings, batch)
+        ]
+        statements.append(Statement(END, (ending, error, now, now, *flags, *json_parameters)))
+    row_lists = [(yield statements[0])] if len(statements) == 1 else (yield tuple(statements))
+    ended = [_EndedJob(*row) for row in sorted(chain.from_iterable(row_lists))]
     for job in ended:
         yield end_of(job.job_id)
         if job.lease_until:
             yield interruption_in(job.queue_name)
             # Keep the canceled job until the workers' long polls have ended. Until then, they would
             # mistake a new job with the same id for the canceled one.
-            yield Many(KEEP_UNTIL, [(job.lease_until + MAX_WAIT_MS, job.seq)])
-    if awaited := [job.job_id for job in ended if job.awaited]:
-        yield from wake((yield from waits.parents_of(awaited)))
+            yield Many(EXTEND_RETENTION, [(job.lease_until + MAX_WAIT_MS, job.seq)])
+    if awaited_ids := [job.job_id for job in ended if job.awaited]:
+        yield from wake((yield from waits.parents_of(awaited_ids)))
     return ended
 
 
-def _followers(ids: Collection[str], kinds: tuple[int, int]) -> Steps[list[_Follower]]:
-    """Locks and returns the jobs that wait for these jobs. Those that another transaction has
-    locked are left to a follow-up."""
+def _lock_followers(ids: Collection[str], kinds: tuple[int, int]) -> Steps[list[_Follower]]:
+    """Locks and returns the waiting followers of these jobs. A follower that another transaction
+    has locked is left to a follow-up."""
     if not ids:
         return []
-    after: dict[int, list[str]] = defaultdict(list)
+    predecessors: dict[int, list[str]] = defaultdict(list)
     for seq, id_ in (yield Statement(SELECT_FOLLOWERS, (json.dumps([*ids]), *kinds))):
-        after[seq].append(id_)
-    if not after:
+        predecessors[seq].append(id_)
+    if not predecessors:
         return []
-    rows = yield Statement(SELECT_MESSAGES, (json.dumps([*after]),))
-    found = [_Follower(queue_id, MessageRef(*ref), after.pop(ref[0])) for queue_id, *ref in rows]
-    yield from follow_ups.record("followers", chain.from_iterable(after.values()))
-    return found
+    rows = yield Statement(LOCK_MESSAGES, (json.dumps([*predecessors]),))
+    followers = [
+        _Follower(queue_id, MessageRef(*ref), predecessors.pop(ref[0])) for queue_id, *ref in rows
+    ]
+    # The followers that could be locked were popped above, so only the skipped ones remain.
+    yield from follow_ups.record("followers", chain.from_iterable(predecessors.values()))
+    return followers
 
 
-def _count_down(numbers: Mapping[int, int]) -> Steps[list[Row]]:
-    """Subtracts from each job's `waiting_for` the number given for it, which may be negative."""
-    by_number: dict[int, list[int]] = defaultdict(list)
-    for seq, number in numbers.items():
-        by_number[number].append(seq)
+def _count_down(amounts: Mapping[int, int]) -> Steps[list[Row]]:
+    """Subtracts an amount, which may be negative, from each job's `waiting_for`. `amounts` is keyed
+    by sequence number. Returns the rows of `COUNT_DOWN`."""
+    by_amount: dict[int, list[int]] = defaultdict(list)
+    for seq, amount in amounts.items():
+        by_amount[amount].append(seq)
     rows: list[Row] = []
-    for number, seqs in by_number.items():
-        rows += yield Statement(COUNT_DOWN, (number, json.dumps(seqs)))
+    for amount, seqs in by_amount.items():
+        rows += yield Statement(COUNT_DOWN, (amount, json.dumps(seqs)))
     return rows
 
 
-def _unblock(ended: Sequence[str], kinds: tuple[int, int]) -> Steps[RefsByQueue]:
-    """Starts the followers that were waiting only for these jobs. Returns the messages to remove,
-    as `end` does."""
-    followers = yield from _followers(ended, kinds)
-    counted = yield from _count_down({each.ref.seq: len(each.after) for each in followers})
-    return (yield from _start_free(counted))
+def _unblock(ended_ids: Sequence[str], kinds: tuple[int, int]) -> Steps[RefsByQueue]:
+    """Starts the followers that were waiting only for these jobs. Returns the messages of the jobs
+    that this cancels; see `_start_unblocked`."""
+    followers = yield from _lock_followers(ended_ids, kinds)
+    updated_jobs = yield from _count_down(
+        {each.ref.seq: len(each.predecessor_ids) for each in followers}
+    )
+    return (yield from _start_unblocked(updated_jobs))
 
 
-def _start_free(counted: Sequence[Row]) -> Steps[RefsByQueue]:
-    """Starts those jobs in the rows from `_count_down` that no longer wait. Returns the messages to
-    remove, as `end` does."""
-    free = [row for row in counted if not row[1]]
-    canceled = yield from cancel_unneeded([seq for seq, _, _, if_failed in free if if_failed])
-    gone = {ref.seq for refs in canceled.values() for ref in refs}
-    if phases := {seq: phase for seq, _, phase, _ in free if seq not in gone}:
+def _start_unblocked(updated_jobs: Sequence[Row]) -> Steps[RefsByQueue]:
+    """Takes rows of `COUNT_DOWN`, and starts the jobs whose `waiting_for` has reached 0. A failure
+    handler that is not needed is canceled instead; returns the messages of the canceled jobs."""
+    unblocked = [row for row in updated_jobs if not row[1]]
+    canceled = yield from cancel_unneeded([seq for seq, _, _, if_failed in unblocked if if_failed])
+    canceled_seqs = {ref.seq for refs in canceled.values() for ref in refs}
+    if phases := {seq: phase for seq, _, phase, _ in unblocked if seq not in canceled_seqs}:
         yield from _start(phases)
     return canceled
 
 
 def _start(phases: Mapping[int, str]) -> Steps[None]:
+    """Makes unblocked jobs claimable, unless they need a slot first. `phases` has their current
+    phases by sequence number. A job that is not "blocked" is still scheduled for later, so only its
+    age is restarted."""
     now: int = yield NOW
     rows = yield Statement(RESTART_AGE, (now, now, now, json.dumps([*phases])))
-    if ends := [expires_at for (expires_at,) in rows if expires_at]:
-        yield Due(EXPIRY_DUE, min(ends))
-    if free := (yield from fall_due([seq for seq in phases if phases[seq] == "blocked"])):
-        rows = yield Statement(ACTIVATE, (json.dumps(free),))
+    if expiry_times := [expires_at for (expires_at,) in rows if expires_at]:
+        yield Due(EXPIRY_DUE, min(expiry_times))
+    if ready := (yield from mark_due([seq for seq in phases if phases[seq] == "blocked"])):
+        rows = yield Statement(ACTIVATE, (json.dumps(ready),))
         for queue_id, number in Counter(queue_id for queue_id, head in rows if head).items():
             yield Ready(queue_id, number)

@@ -1,5 +1,21 @@
 """Lease tokens, and leases that end without a settlement: expired, released, or held by a dead
-process."""
+process.
+
+Terms:
+- holder mark: a text that identifies a process in the tokens of its leases, so that they can be
+  reclaimed as soon as it dies.
+- worker's lease: a lease that is renewed automatically. While a locked database prevents renewals,
+  such leases do not expire; `POSTPONED` returns until when.
+- `head`: 1 if a message is not blocked behind another in its FIFO group.
+- `Lease`: a claimed message's sequence number and lock token.
+- chunk: the rows that one transaction handles. Chunks are small, so that other writers never wait
+  long.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `REPEATABLE` lets the store rerun an operation whose commit has an unknown
+outcome. After the commit, `Ready` wakes receivers, `Due` sets a maintenance timer and `Event`
+updates a metric.
+"""
 
 from __future__ import annotations
 
@@ -42,8 +58,9 @@ from mqlite.types.messages import Lease
 
 CHUNK: Final = 500
 _RECHECK_MS: Final = 100
+"""The shortest interval between checks while the expiry of workers' leases is postponed."""
 
-_IN_PROCESS: Final = "own-"
+_IN_PROCESS_PREFIX: Final = "own-"
 """The prefix of a token whose holder has opened the database directly, not through a broker. The
 holder's process mark follows it."""
 _random: Final = RandomPool(32)
@@ -55,7 +72,8 @@ SELECT_EXPIRED: Final = Sql.skip_locked(
     """,
     lines=True,
 )
-SELECT_EXPIRED_PLAIN: Final = Sql.skip_locked(
+"""Locks the messages whose leases have expired. `lines=True` also locks their FIFO groups."""
+SELECT_EXPIRED_EXCEPT_WORKERS: Final = Sql.skip_locked(
     f"""
     SELECT queue_id, {retries.COLUMNS} FROM mqlite_messages
      WHERE state = 'locked' AND locked_until <= ? AND NOT {held_by_worker()}
@@ -63,6 +81,7 @@ SELECT_EXPIRED_PLAIN: Final = Sql.skip_locked(
     """,
     lines=True,
 )
+"""The same, without the leases of workers."""
 NEXT_EXPIRY: Final = Sql.no_lock("""
     SELECT locked_until FROM mqlite_messages WHERE state = 'locked' ORDER BY locked_until LIMIT 1
 """)
@@ -72,6 +91,7 @@ SELECT_ORPHANED: Final = Sql.no_lock(f"""
      WHERE m.state = 'locked' AND m.lock_token LIKE ? AND q.keep_leases = 0
      LIMIT ?
 """)
+"""Selects the leased messages whose tokens match a LIKE pattern."""
 RELEASE: Final = Sql.write(f"""
     UPDATE mqlite_messages
        SET state = ?, lock_token = NULL, locked_until = 0,
@@ -79,6 +99,8 @@ RELEASE: Final = Sql.write(f"""
      WHERE seq = ? AND lock_token = ? AND queue_id = ? AND state = 'locked' AND {live()}
     RETURNING head, seq, job_id
 """)
+"""Ends a lease and uncounts its delivery. Parameters: the new state, the lease, the queue id and
+the current time."""
 RELEASE_SEVERAL: Final = Sql.write(f"""
     UPDATE mqlite_messages AS m
        SET state = ?, lock_token = NULL, locked_until = 0,
@@ -89,6 +111,7 @@ RELEASE_SEVERAL: Final = Sql.write(f"""
        AND m.queue_id = ? AND m.state = 'locked' AND {live(row="m.")}
     RETURNING head, seq, job_id
 """)
+"""The same for a JSON list of leases."""
 RELEASE_LATER: Final = Sql.write(f"""
     UPDATE mqlite_messages
        SET state = 'scheduled', visible_at = ?, sort_at = ?, lock_token = NULL, locked_until = 0,
@@ -99,10 +122,10 @@ RELEASE_LATER: Final = Sql.write(f"""
 
 
 def new_token(holder: str | None) -> str:
-    """Returns the token of a new lease. `holder` is this process's mark, from the `HOLDER` step. It
-    is None for a remote client, whose lease outlives this process."""
+    """Returns the token of a new lease. `holder` is this process's mark, or None for a remote
+    client, whose lease outlives this process. All tokens have the same length."""
     token = _random()
-    return token if holder is None else f"{_IN_PROCESS}{holder}{token}"[: len(token)]
+    return token if holder is None else f"{_IN_PROCESS_PREFIX}{holder}{token}"[: len(token)]
 
 
 @operation()
@@ -111,14 +134,14 @@ def expire(limit: int = CHUNK) -> Steps[int]:
     many."""
     now: int = yield NOW
     postponed = (yield POSTPONED) > now
-    select = SELECT_EXPIRED_PLAIN if postponed else SELECT_EXPIRED
+    select = SELECT_EXPIRED_EXCEPT_WORKERS if postponed else SELECT_EXPIRED
     rows: list[Row] = yield Statement(select, (now, limit))
     yield from _reclaim(rows, now, "lock_expired")
     if len(rows) < limit:
-        following = yield Statement(NEXT_EXPIRY)
-        if following:
-            due = follow_ups.next_pass(following[0][0], now)
-            yield Due(LOCK_DUE, max(due, (now + _RECHECK_MS) * postponed))
+        next_expiry = yield Statement(NEXT_EXPIRY)
+        if next_expiry:
+            due = follow_ups.next_pass(next_expiry[0][0], now)
+            yield Due(LOCK_DUE, max(due, now + _RECHECK_MS) if postponed else due)
     return len(rows)
 
 
@@ -128,54 +151,58 @@ def recover(holder: str = "", limit: int = CHUNK) -> Steps[int]:
     and returns how many. Leases of remote clients, and those in queues with `keep_leases`, are left
     to expire."""
     now: int = yield NOW
-    rows: list[Row] = yield Statement(SELECT_ORPHANED, (f"{_IN_PROCESS}{holder}%", limit))
+    rows: list[Row] = yield Statement(SELECT_ORPHANED, (f"{_IN_PROCESS_PREFIX}{holder}%", limit))
     yield from _reclaim(rows, now, "recovered")
     return len(rows)
 
 
 def _reclaim(rows: list[Row], now: int, event: str) -> Steps[None]:
+    """Counts a failed delivery for each message, which requeues or dead-letters it. Each row is a
+    queue id followed by `retries.COLUMNS`. `event` names the metric."""
     yield REPEATABLE  # a retry selects only the leases that are still held
     by_queue: dict[int, list[Row]] = defaultdict(list)
     for row in rows:
         by_queue[row[0]].append(row[1:])
-    for queue_id, held in by_queue.items():
+    for queue_id, leased_rows in by_queue.items():
         queue: Queue | None = yield QueueById(queue_id)
         if queue is None:
-            yield from removal.discard([fifo.ref(row) for row in held])
+            yield from removal.discard([fifo.ref(row) for row in leased_rows])
             continue
-        yield from retries.fail(queue, held, now, error=failure_history.LEASE_EXPIRED)
-        yield Event(event, queue_id, len(held))
+        yield from retries.fail(queue, leased_rows, now, error=failure_history.LEASE_EXPIRED)
+        yield Event(event, queue_id, len(leased_rows))
 
 
 def release(
-    queue: Queue, held: Sequence[Lease], now: int, state: Literal["active", "deferred"] = "active"
+    queue: Queue, leases: Sequence[Lease], now: int, state: Literal["active", "deferred"] = "active"
 ) -> Steps[int]:
     """Puts leased messages back into `state` as if they had not been delivered. Returns how many of
     the leases were live."""
-    if len(held) == 1:
-        released = yield Statement(RELEASE, (state, *held[0], queue.id, now))
+    if len(leases) == 1:
+        released = yield Statement(RELEASE, (state, *leases[0], queue.id, now))
     else:
-        released = yield Statement(RELEASE_SEVERAL, (state, json.dumps(held), queue.id, now))
+        released = yield Statement(RELEASE_SEVERAL, (state, json.dumps(leases), queue.id, now))
     if released:
         yield Event("released", queue.id, len(released))
-    if of_jobs := [seq for _, seq, job_id in released if job_id]:
-        yield from job_state.release(of_jobs)
-        yield from superseded.cancel_replaced(of_jobs)
-    ready = sum([head for head, _, _ in released])
-    if ready and state == "active":
-        yield Ready(queue.id, ready)
+    if job_seqs := [seq for _, seq, job_id in released if job_id]:
+        yield from job_state.release(job_seqs)
+        yield from superseded.cancel_if_superseded(job_seqs)
+    claimable = sum([head for head, _, _ in released])
+    if claimable and state == "active":
+        yield Ready(queue.id, claimable)
     return len(released)
 
 
 def release_later(queue: Queue, lease: Lease, now: int, delay_ms: int) -> Steps[int]:
     """Like `release` for one message, which is scheduled to become visible after the delay."""
-    if (at := now + delay_ms) > MAX_MS:
+    if (visible_at := now + delay_ms) > MAX_MS:
         raise InvalidArgument("after_ms ends beyond the largest time that can be stored")
-    released = yield Statement(RELEASE_LATER, (at, queue.sort_at(at), *lease, queue.id, now))
+    released = yield Statement(
+        RELEASE_LATER, (visible_at, queue.sort_at(visible_at), *lease, queue.id, now)
+    )
     for (job_id,) in released:
         if job_id:
-            yield from job_state.postpone(lease[0])
-            yield from superseded.cancel_replaced([lease[0]])
+            yield from job_state.release_later(lease[0])
+            yield from superseded.cancel_if_superseded([lease[0]])
         yield Event("released", queue.id)
-        yield Due(ACTIVATION_DUE, at)
+        yield Due(ACTIVATION_DUE, visible_at)
     return len(released)

@@ -2,6 +2,12 @@
 
 A receipt is a digest of the whole request. It is written in the settlement's transaction and is
 valid for 30 minutes; a retry does not extend that.
+
+A *settlement* ends a message's lease, for example by completing or abandoning it. `seq` is the
+message's sequence number, and `token` is its lock token.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it.
 """
 
 from __future__ import annotations
@@ -25,7 +31,8 @@ SELECT_RECEIPTS: Final = Sql.no_lock("""
 SELECT_RECEIPT: Final = Sql.no_lock("""
     SELECT 1 FROM mqlite_receipts WHERE seq = ? AND digest = ? AND expires_at > ?
 """)
-COMPLETED: Final = "CAST(queue_id || ' ' || lock_token AS BLOB)"
+COMPLETION_DIGEST: Final = "CAST(queue_id || ' ' || lock_token AS BLOB)"
+"""SQL that computes the `digest` of a completion from the message's row."""
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 ON_CONFLICT_EXTEND: Final = (
@@ -40,16 +47,17 @@ def digest(queue_id: int, seq: int, token: str, operation: str, *arguments: str)
     """Returns the digest that identifies a settlement request. Requests that differ in any part
     have different digests."""
     if operation == "completed":
-        # Not hashed, so that SQL can compute the same value; see `COMPLETED`.
+        # Not hashed, so that SQL can compute the same value; see `COMPLETION_DIGEST`.
         return f"{queue_id} {token}".encode()
     return _hashed(queue_id, seq, token, operation, *arguments)
 
 
 def is_completed(receipts: set[Row], queue_id: int, seq: int, token: str) -> bool:
-    """Whether `receipts`, a result of `known`, has this completion. It also checks the hashed form,
-    which completions had up to migration 2."""
+    """Whether `receipts`, a result of `load`, has the receipt of this completion. It also checks
+    the hashed digest, which old versions (up to migration 2) stored for completions."""
     return any(
-        (form(queue_id, seq, token, "completed"), seq) in receipts for form in (digest, _hashed)
+        (make_digest(queue_id, seq, token, "completed"), seq) in receipts
+        for make_digest in (digest, _hashed)
     )
 
 
@@ -57,21 +65,22 @@ def _hashed(*parts: int | str) -> bytes:
     return blake2b(_encode(parts), digest_size=16).digest()
 
 
-def exists(seq: int, request: bytes, now: int) -> Steps[bool]:
-    return bool((yield Statement(SELECT_RECEIPT, (seq, request, now))))
+def exists(seq: int, request_digest: bytes, now: int) -> Steps[bool]:
+    """Whether the message has an unexpired receipt with this digest."""
+    return bool((yield Statement(SELECT_RECEIPT, (seq, request_digest, now))))
 
 
-def known(seqs: Iterable[int], now: int) -> Steps[set[Row]]:
+def load(seqs: Iterable[int], now: int) -> Steps[set[Row]]:
     """Returns the unexpired receipts of these messages, as pairs of digest and sequence number."""
     return set((yield Statement(SELECT_RECEIPTS, (json.dumps([*seqs]), now))))
 
 
-def row(seq: int, request: bytes, now: int) -> Row:
+def insert_parameters(seq: int, request_digest: bytes, now: int) -> Row:
     """Returns the parameters of `INSERT_RECEIPT`. Write a receipt only if the settlement changed
     the message."""
-    return seq, request, now + LIFETIME_MS
+    return seq, request_digest, now + LIFETIME_MS
 
 
-def receipt(seq: int, request: bytes, now: int) -> Last:
+def insert_step(seq: int, request_digest: bytes, now: int) -> Last:
     """Returns the step that writes a receipt, which must be the settlement's last statement."""
-    return Last(Many(INSERT_RECEIPT, (row(seq, request, now),)))
+    return Last(Many(INSERT_RECEIPT, (insert_parameters(seq, request_digest, now),)))

@@ -1,4 +1,14 @@
-"""Removes messages from the live queue, by dead-lettering or deleting them."""
+"""Removes messages from the live queue, by dead-lettering or deleting them.
+
+Terms:
+- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+- `line`, `head`: a message's FIFO group, and whether it is first there, as it must be to be
+  claimed. A message without a group counts as a head; a strict queue is one group.
+- payload: a separate row for a message's body and properties, if they are large or shared.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. After the commit, `Event` updates a metric.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +24,7 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import NOW, Event, Many, Steps
 from mqlite.types.activity import AttemptReport
 
+# The reasons for which a message becomes a dead letter.
 MAX_DELIVERIES: Final = "MaxDeliveryCountExceeded"
 TTL_EXPIRED: Final = "TTLExpired"
 APP_REQUESTED: Final = "AppRequested"
@@ -29,6 +40,8 @@ DEAD_LETTER: Final = Sql.write(
     """,
     diagnostics=True,
 )
+"""Parameters: the number of failures to add, the reason, the description (NULL keeps the old one),
+the time and the sequence number."""
 DELETE: Final = Sql.write("DELETE FROM mqlite_messages WHERE seq = ?")
 DELETE_SEVERAL: Final = Sql.write("""
     DELETE FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
@@ -44,17 +57,21 @@ def dead_letter(
     failures: int = 0,
     at: int = 0,
 ) -> Steps[None]:
-    """Dead-letters live messages of one queue, and adds `failures` to their failure counts.
+    """Dead-letters live messages of one queue, fails their jobs, and adds `failures` to their
+    failure counts.
 
-    For a rejection that is in the failure history, pass its time as `at`. `failure_causes` matches
-    the two by that time.
+    `at` is the time to record; 0 means now. A caller that has just written a rejection to the
+    failure history passes that time, by which `failure_causes` recognizes the rejection as the
+    cause.
     """
     now: int = at or (yield NOW)
     yield Many(DEAD_LETTER, [(failures, reason, description, now, ref.seq) for ref in refs])
     yield Event("dead_lettered", queue_id, len(refs))
-    why = description if reason == MAX_DELIVERIES else description and f"{reason}: {description}"
-    yield from end_jobs(refs, "failed", why or reason)
-    yield from fifo.leave(queue_id, [ref.line for ref in refs])
+    job_error = description or reason
+    if description and reason != MAX_DELIVERIES:
+        job_error = f"{reason}: {description}"
+    yield from end_jobs(refs, "failed", job_error)
+    yield from fifo.promote_heads(queue_id, [ref.line for ref in refs])
 
 
 def end_jobs(
@@ -82,10 +99,11 @@ def remove_canceled(by_queue: Mapping[int, Sequence[MessageRef]]) -> Steps[None]
 
 def delete(refs: Sequence[MessageRef]) -> Many:
     """Returns the step that deletes only the messages' own rows, not their payloads or failures."""
-    return delete_numbers([ref.seq for ref in refs])
+    return delete_by_seq([ref.seq for ref in refs])
 
 
-def delete_numbers(seqs: Sequence[int]) -> Many:
+def delete_by_seq(seqs: Sequence[int]) -> Many:
+    """Like `delete`, for messages given by sequence number."""
     if len(seqs) == 1:  # a JSON list of one takes five times as long
         return Many(DELETE, [(seqs[0],)])
     return Many(DELETE_SEVERAL, [(json.dumps(seqs),)])
@@ -95,26 +113,26 @@ def discard(refs: Sequence[MessageRef]) -> Steps[None]:
     """Deletes messages of a deleted queue with their dependent rows, and cancels their jobs."""
     yield from end_jobs(refs, "canceled", "its queue was deleted")
     yield delete(refs)
-    yield from forget(refs)
+    yield from delete_dependent_rows(refs)
 
 
-def forget(refs: Sequence[MessageRef]) -> Steps[None]:
+def delete_dependent_rows(refs: Sequence[MessageRef]) -> Steps[None]:
     """Deletes the failure histories and unshared payloads of deleted messages."""
-    yield from failure_history.forget_all(refs)
+    yield from failure_history.forget_if_failed(refs)
     yield from content.drop([ref.payload_id for ref in refs])
 
 
-def gone(queue_id: int, refs: Sequence[MessageRef]) -> Steps[None]:
+def clean_up_after_delete(queue_id: int, refs: Sequence[MessageRef]) -> Steps[None]:
     """Cleans up after messages were deleted: deletes their dependent rows, and promotes the next
     message in each FIFO group."""
-    yield from forget(refs)
-    yield from fifo.leave(queue_id, [ref.line for ref in refs])
+    yield from delete_dependent_rows(refs)
+    yield from fifo.promote_heads(queue_id, [ref.line for ref in refs])
 
 
 def remove(queue_id: int, refs: Sequence[MessageRef]) -> Steps[None]:
     """Deletes messages of an existing queue. Their jobs, if any, must have ended."""
     yield delete(refs)
-    yield from gone(queue_id, refs)
+    yield from clean_up_after_delete(queue_id, refs)
 
 
 def finish(
@@ -129,12 +147,12 @@ def finish(
 ) -> Steps[None]:
     """Removes completed or canceled messages, and ends their jobs.
 
-    If a message is retained, it is copied to `mqlite_finished` with the `reason`; for `keys_only`,
-    see `finished.retain`. `results` and `reports` are keyed by sequence number, and are stored with
-    the jobs.
+    If the queue retains finished messages, they are copied to `mqlite_finished` with the `reason`.
+    With `keys_only`, only messages that have an idempotency key are copied. `results` and `reports`
+    are keyed by sequence number, and are stored with the jobs.
     """
-    unkept = yield from finished.retain(queue, refs, outcome, reason, keys_only=keys_only)
+    not_retained = yield from finished.retain(queue, refs, outcome, reason, keys_only=keys_only)
     yield from end_jobs(refs, outcome, reason, reports, results)
     yield delete(refs)
-    yield from forget(unkept)
-    yield from fifo.leave(queue.id, [ref.line for ref in refs])
+    yield from delete_dependent_rows(not_retained)
+    yield from fifo.promote_heads(queue.id, [ref.line for ref in refs])

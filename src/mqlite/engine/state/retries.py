@@ -1,4 +1,13 @@
-"""Decides what follows a failed delivery: a retry, now or after a backoff, or dead-lettering."""
+"""Decides what follows a failed delivery: a retry, now or after a backoff, or dead-lettering.
+
+Terms:
+- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+- `line`, `head`: a message's FIFO group, and whether it is first there, as it must be to be
+  claimed. A message without a group counts as a head; a strict queue is one group.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. After the commit, `Ready` wakes receivers and `Due` sets a maintenance timer.
+"""
 
 from __future__ import annotations
 
@@ -23,12 +32,14 @@ RETRY: Final = Sql.write("""
            failure_count = failure_count + ?, lock_token = NULL, locked_until = 0
      WHERE seq = ?
 """)
+"""Requeues a message. Parameters: the state, `visible_at` (NULL keeps the old value), `sort_at`
+(its position in the queue), the number of failures to add, and the sequence number."""
 
 _MAX_DELAY_MS: Final = 2**62
 
 _FNV_OFFSET: Final = 0xCBF29CE484222325
 _FNV_PRIME: Final = 0x100000001B3
-_MASK: Final = 0xFFFFFFFFFFFFFFFF
+_MASK_64_BITS: Final = 0xFFFFFFFFFFFFFFFF
 
 
 def fail(
@@ -51,62 +62,68 @@ def fail(
       deliveries and this was the last.
     - `error` and `report` are recorded in the failure history.
     """
-    added = 0 if snooze else 1
+    added_failures = 0 if snooze else 1
     failed: list[tuple[MessageRef, int]] = []
-    dead: list[MessageRef] = []
-    retried: list[Row] = []
-    due: list[int | None] = []
+    exhausted: list[MessageRef] = []
+    retry_rows: list[Row] = []
+    due_times: list[int | None] = []
     jobs_due_now: dict[int, bool] = {}
-    ready = 0
+    claimable = 0
     for row in rows:
         ref = fifo.ref(row)
         deliveries, message_id, head = row[fifo.REF_WIDTH :]
         failed.append((ref, deliveries))
-        if was_last(queue, deliveries, ref.failure_count, added):
-            dead.append(ref)
-            due.append(None)
+        if was_last_delivery(queue, deliveries, ref.failure_count, added_failures):
+            exhausted.append(ref)
+            due_times.append(None)
             continue
         delay = delay_ms
         if delay is None:
             seed = message_id or str(ref.seq)
             delay = _retry_delay_ms(queue.config, seed, ref.failure_count + 1)
-        at = now + max(delay, 0)
-        if at > MAX_MS:
+        due_at = now + max(delay, 0)
+        if due_at > MAX_MS:
             raise InvalidArgument("delay_ms ends beyond the largest time that can be stored")
-        state, visible = ("scheduled", at) if at > now else ("active", visible_at)
-        retried.append((state, visible, queue.sort_at(at), added, ref.seq))
-        due.append(at)
-        ready += at == now and head
+        state, new_visible_at = ("scheduled", due_at) if due_at > now else ("active", visible_at)
+        retry_rows.append((state, new_visible_at, queue.sort_at(due_at), added_failures, ref.seq))
+        due_times.append(due_at)
+        if due_at == now:
+            claimable += head
         if ref.job_id:
-            jobs_due_now[ref.seq] = at == now
-    if added:
+            jobs_due_now[ref.seq] = due_at == now
+    if added_failures:
         yield from failure_history.record(failed, now, error, report)
-    if retried:
-        yield Many(RETRY, retried)
+    if retry_rows:
+        yield Many(RETRY, retry_rows)
     if jobs_due_now:
         yield from job_state.retry(jobs_due_now, error)
-        yield from superseded.cancel_replaced([*jobs_due_now])
+        # A job gets no further attempt if a later job with its debounce key has replaced it.
+        yield from superseded.cancel_if_superseded([*jobs_due_now])
     # This comes after the retries, because it may promote a retried message to the head of its FIFO
     # group, and must see it as active.
-    if dead:
-        why = error or None
+    if exhausted:
+        description = error or None
         yield from removal.dead_letter(
-            queue.id, dead, removal.MAX_DELIVERIES, description=why, failures=added
+            queue.id,
+            exhausted,
+            removal.MAX_DELIVERIES,
+            description=description,
+            failures=added_failures,
         )
-    if later := [at for at in due if at is not None and at > now]:
-        yield Due(ACTIVATION_DUE, min(later))
-    if ready:
-        yield Ready(queue.id, ready)
-    return due
+    if future_times := [due_at for due_at in due_times if due_at is not None and due_at > now]:
+        yield Due(ACTIVATION_DUE, min(future_times))
+    if claimable:
+        yield Ready(queue.id, claimable)
+    return due_times
 
 
-def was_last(queue: Queue, deliveries: int, failures: int, added: int) -> bool:
-    """Whether the message has reached its queue's limit of deliveries, or of failures after `added`
-    more."""
+def was_last_delivery(queue: Queue, deliveries: int, failures: int, added_failures: int) -> bool:
+    """Whether the delivery that is ending was the message's last allowed one. A queue limits either
+    deliveries or failures; `added_failures` is 1 if this delivery counts as a failure."""
     maximum = queue.config.max_delivery_count
     if queue.config.max_counts == "deliveries":
         return deliveries >= maximum
-    return bool(added) and failures + added >= maximum
+    return bool(added_failures) and failures + added_failures >= maximum
 
 
 def _retry_delay_ms(config: QueueConfig, seed: str, failures: int) -> int:
@@ -120,18 +137,19 @@ def _retry_delay_ms(config: QueueConfig, seed: str, failures: int) -> int:
         return 0
     cap = config.retry_max_delay_ms or _MAX_DELAY_MS
     try:
-        base = config.retry_initial_delay_ms * config.retry_multiplier ** (failures - 1)
+        delay = config.retry_initial_delay_ms * config.retry_multiplier ** (failures - 1)
     except OverflowError:
-        base = float(cap)
-    base = min(base, cap)
+        delay = float(cap)
+    delay = min(delay, cap)
     if config.retry_jitter:
-        unit = (_fnv1a(f"{seed}:{failures}") % 1_000_001) / 1_000_000
-        base *= 1 + (2 * unit - 1) * config.retry_jitter
-    return int(min(max(base, 0), cap))
+        fraction = (_fnv1a(f"{seed}:{failures}") % 1_000_001) / 1_000_000
+        delay *= 1 + (2 * fraction - 1) * config.retry_jitter
+    return int(min(max(delay, 0), cap))
 
 
 def _fnv1a(text: str) -> int:
+    """Returns the 64-bit FNV-1a hash of the text."""
     value = _FNV_OFFSET
     for byte in text.encode():
-        value = ((value ^ byte) * _FNV_PRIME) & _MASK
+        value = ((value ^ byte) * _FNV_PRIME) & _MASK_64_BITS
     return value

@@ -1,7 +1,17 @@
-"""Moves the slots of a limit between queues when a claim meets a standby.
+"""Moves the slots of a limit between queues, so that a worker is not idle while a slot waits in a
+queue that it does not serve.
 
-A *standby* is a limited job whose message is active but marked, because jobs in several queues
-compete for the slots of its key; see `admission`.
+Jobs with the same limit key share a number of *slots*, and a job needs one to run; see `admission`.
+If such jobs are in several queues, the best waiting job of each queue is a *standby*: its message
+is active although it has no slot. Standbys, and the unstarted jobs that hold the slots, are
+*marked* in the `standby` column. A claim that meets a mark takes nothing, and calls `take_over`.
+
+Terms:
+- `seq`: the sequence number of a job's message, which is also the key of the job's row.
+- follow-up: work that is recorded now and run after the commit; see `state/follow_ups.py`.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -29,84 +39,93 @@ class Claimant(NamedTuple):
     queues: Sequence[str] = ()
     strict_order: bool = False
 
-    def prefers(self, other: Queue | None, own: Queue) -> bool:
-        """Whether the claimant would claim from the `other` queue before `own`."""
-        if not self.strict_order or other is None or other.held_back:
+    def prefers(self, other_queue: Queue | None, own_queue: Queue) -> bool:
+        """Whether the claimant would claim from `other_queue` before `own_queue`."""
+        if not self.strict_order or other_queue is None or other_queue.held_back:
             return False
         names = self.queues
-        return own.name in names and other.name in names[: names.index(own.name)]
+        return own_queue.name in names and other_queue.name in names[: names.index(own_queue.name)]
 
 
 def take_over(queue: Queue, seqs: Sequence[int], limit: int, claimant: Claimant) -> Steps[None]:
-    """Resolves the marked messages `seqs`, which a claim for up to `limit` messages has met and
-    locked.
+    """Decides which jobs get the slots, after a claim for up to `limit` messages has met and locked
+    the marked messages `seqs`.
 
-    Afterwards each of them is unmarked, and either has a slot or is deferred. Other waiting jobs of
-    the same keys may get slots too.
+    Afterwards each of these messages is unmarked, and either has a slot or is deferred. Other
+    waiting jobs of the same keys may get slots too.
     """
     now: int = yield NOW
     names = {name for _, name, _ in (yield Statement(SELECT_KEYS, (json.dumps(seqs),)))}
     keys = yield from admission.lock_keys(sorted(names))
-    targets = yield from _targets(keys, queue, claimant)
-    wanted = [(key.name, targets[key].id, limit) for key in keys]
-    found = yield from admission.select_each(admission.SELECT_NEXT_IN, wanted)
+    target_queues = yield from _target_queues(keys, queue, claimant)
+    # Find the jobs that should get the slots: the best ones in each key's target queue.
+    parameters = [(key.name, target_queues[key].id, limit) for key in keys]
+    row_lists = yield from admission.select_each(admission.SELECT_WAITING_IN_QUEUE, parameters)
     waiting = {
-        key: [WaitingJob(*row) for row in rows] for key, rows in zip(keys, found, strict=True)
+        key: [WaitingJob(*row) for row in rows] for key, rows in zip(keys, row_lists, strict=True)
     }
+    # Choose unstarted jobs that must give up their slots, as far as the free slots are too few.
     losers: list[tuple[KeyState, UnstartedJob]] = []
-    unused = set()
+    keys_with_unstarted = set()
     for key, unstarted in zip(keys, (yield from admission.unstarted_jobs(keys)), strict=True):
         if unstarted:
-            unused.add(key.name)
-        if targets[key] is queue:
-            others = yield from _exposed(unstarted, queue, claimant, now)
+            keys_with_unstarted.add(key.name)
+        if target_queues[key] is queue:
+            evictable = yield from _evictable_jobs(unstarted, queue, claimant, now)
         else:
-            others = [job for job in unstarted if job.queue_id == queue.id]
-        if (jobs := waiting[key]) and key.free_for(jobs[0]) + len(others) > 0:
-            losers += [(key, job) for job in others[: max(len(jobs) - key.free_for(jobs[0]), 0)]]
+            # The claimant prefers another queue, so the jobs in this queue give way.
+            evictable = [job for job in unstarted if job.queue_id == queue.id]
+        if (jobs := waiting[key]) and key.free_for(jobs[0]) + len(evictable) > 0:
+            shortage = max(len(jobs) - key.free_for(jobs[0]), 0)
+            losers += [(key, job) for job in evictable[:shortage]]
     yield from admission.evict(losers, standby=True)
     chosen = [(key, job) for key, jobs in waiting.items() for job in key.fitting(jobs)]
     yield from admission.give_slots(chosen, {job.seq for _, job in chosen})
     yield from admission.admit({key.name for key, _ in (*losers, *chosen)}, claiming=queue.id)
-    refused = yield from _unmark(seqs, missed=claimant.worker)
+    keys_without_slot = yield from _unmark(seqs, missed=claimant.worker)
     yield from follow_ups.retry("limit", [key.name for key in keys if key.skipped])
     # A slot that this claim could not take stays unused if no worker claims from the other queue,
     # so check it again when its reservation ends.
-    yield from follow_ups.record("limit", refused & unused, at=now + admission.RESERVED_MS)
+    yield from follow_ups.record(
+        "limit", keys_without_slot & keys_with_unstarted, at=now + admission.RESERVED_MS
+    )
 
 
-def _targets(
-    keys: Sequence[KeyState], own: Queue, claimant: Claimant
+def _target_queues(
+    keys: Sequence[KeyState], own_queue: Queue, claimant: Claimant
 ) -> Steps[dict[KeyState, Queue]]:
     """Returns, for each key, the queue whose jobs should get its slots."""
-    targets = dict.fromkeys(keys, own)
+    targets = dict.fromkeys(keys, own_queue)
     if claimant.strict_order:
         for key, job in (yield from admission.best_of_queues(keys)):
-            if claimant.prefers(other := (yield QueueById(job.queue_id)), targets[key]):
-                targets[key] = other
+            if claimant.prefers(other_queue := (yield QueueById(job.queue_id)), targets[key]):
+                targets[key] = other_queue
     return targets
 
 
-def _exposed(
-    unstarted: Sequence[UnstartedJob], own: Queue, claimant: Claimant, now: int
+def _evictable_jobs(
+    unstarted: Sequence[UnstartedJob], own_queue: Queue, claimant: Claimant, now: int
 ) -> Steps[list[UnstartedJob]]:
-    """Returns the unstarted jobs in other queues whose slots this claim may take."""
-    exposed = []
+    """Returns the unstarted jobs in other queues whose slots this claim may take. A slot that is
+    still reserved (`kept_until`) may be taken only if the claimant serves that job's queue too."""
+    evictable = []
     for job in unstarted:
-        if job.queue_id != own.id and (job.kept_until <= now or job.queue_name in claimant.queues):
-            other = (yield QueueById(job.queue_id)) if claimant.strict_order else None
-            if not claimant.prefers(other, own):
-                exposed.append(job)
-    return exposed
+        if job.queue_id != own_queue.id and (
+            job.kept_until <= now or job.queue_name in claimant.queues
+        ):
+            other_queue = (yield QueueById(job.queue_id)) if claimant.strict_order else None
+            if not claimant.prefers(other_queue, own_queue):
+                evictable.append(job)
+    return evictable
 
 
 def _unmark(seqs: Sequence[int], *, missed: bool) -> Steps[set[str]]:
-    """Removes the marks, defers the jobs that got no slot, and returns their keys. With `missed`,
-    their next slots will be reserved for them; see `admission.RESERVED_MS`."""
+    """Removes the marks, defers the jobs that got no slot, and returns their limit keys. With
+    `missed`, the next slot that such a job gets is reserved for it; see `admission.RESERVED_MS`."""
     rows = yield Statement(SELECT_KEYS, (json.dumps(seqs),))
     yield Many(admission.SET_STANDBY, [(0, json.dumps(seqs))])
-    if left := {seq: key for seq, key, phase in rows if phase == "limited"}:
-        yield Many(admission.SET_ASIDE, [(json.dumps([*left]),)])
+    if without_slot := {seq: key for seq, key, phase in rows if phase == "limited"}:
+        yield Many(admission.DEFER, [(json.dumps([*without_slot]),)])
         if missed:
-            yield Many(admission.SET_PHASE, [("limited", 1, json.dumps([*left]))])
-    return {*left.values()}
+            yield Many(admission.SET_PHASE, [("limited", 1, json.dumps([*without_slot]))])
+    return {*without_slot.values()}

@@ -1,4 +1,10 @@
-"""A key-value store. Each key has a value, a version, a list of items and an optional expiry."""
+"""A key-value store. Each key has a value, a version, a list of items and an optional expiry.
+
+A value's `items` column counts its list, and an item's `place` is its position there, from 1.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +26,13 @@ T = TypeVar("T")
 CHUNK: Final = 200
 _NEVER: Final = MAX_INT64
 _ANY_CHANGE: Final = Signal.of("values")
-_OF_KEYS: Final = "key IN (SELECT value FROM json_each(?))"
-_EACH_KEY: Final = LockKey((), each=0)
+"""The signal that every write sends. A `Signal` wakes the waiting readers after the commit."""
+_KEY_IN_LIST: Final = "key IN (SELECT value FROM json_each(?))"
+_LOCK_EACH_KEY: Final = LockKey((), each=0)
+"""On PostgreSQL, takes one lock for each key in the first parameter, a JSON list."""
 
 SELECT_FOR_WRITE: Final = Sql.advisory(
-    f"SELECT version, expires_at, items FROM mqlite_values WHERE {_OF_KEYS}", key=_EACH_KEY
+    f"SELECT version, expires_at, items FROM mqlite_values WHERE {_KEY_IN_LIST}", key=_LOCK_EACH_KEY
 )
 _UPSERT: Final = """
     INSERT INTO mqlite_values (key, version, expires_at, items, data) VALUES (?, ?, ?, ?, ?)
@@ -34,26 +42,30 @@ _UPSERT: Final = """
 UPSERT_KEEPING_DATA: Final = Sql.write(_UPSERT)
 UPSERT: Final = Sql.write(f"{_UPSERT}, data = excluded.data")
 SELECT_SIZES: Final = Sql.no_lock(
-    f"SELECT key, version, length(data), expires_at FROM mqlite_values WHERE {_OF_KEYS}"
+    f"SELECT key, version, length(data), expires_at FROM mqlite_values WHERE {_KEY_IN_LIST}"
 )
 SELECT_VALUES: Final = Sql.no_lock(
-    f"SELECT key, version, data, items, expires_at FROM mqlite_values WHERE {_OF_KEYS}"
+    f"SELECT key, version, data, items, expires_at FROM mqlite_values WHERE {_KEY_IN_LIST}"
 )
 SELECT_EXPIRED: Final = Sql.skip_locked(
     "SELECT key FROM mqlite_values WHERE expires_at <= ? ORDER BY expires_at LIMIT ?"
 )
-DELETE_VALUES: Final = Sql.advisory(f"DELETE FROM mqlite_values WHERE {_OF_KEYS}", key=_EACH_KEY)
-DELETE_EXPIRED: Final = Sql.write(f"DELETE FROM mqlite_values WHERE {_OF_KEYS}")
-DELETE_ITEMS: Final = Sql.write(f"DELETE FROM mqlite_value_items WHERE {_OF_KEYS}")
-SELECT_PLACE: Final = Sql.no_lock(
+DELETE_VALUES: Final = Sql.advisory(
+    f"DELETE FROM mqlite_values WHERE {_KEY_IN_LIST}", key=_LOCK_EACH_KEY
+)
+DELETE_EXPIRED: Final = Sql.write(f"DELETE FROM mqlite_values WHERE {_KEY_IN_LIST}")
+DELETE_ITEMS: Final = Sql.write(f"DELETE FROM mqlite_value_items WHERE {_KEY_IN_LIST}")
+SELECT_POSITION: Final = Sql.no_lock(
     "SELECT place FROM mqlite_value_items WHERE key = ? AND item_id = ?"
 )
 INSERT_ITEM: Final = Sql.write(
     "INSERT INTO mqlite_value_items (key, place, item_id, data) VALUES (?, ?, ?, ?)"
 )
-_OF_PAGE: Final = "FROM mqlite_value_items WHERE key = ? AND place > ? ORDER BY place LIMIT ?"
-SELECT_ITEM_SIZES: Final = Sql.no_lock(f"SELECT length(data) {_OF_PAGE}")
-SELECT_ITEMS: Final = Sql.no_lock(f"SELECT data {_OF_PAGE}")
+_FROM_ITEM_PAGE: Final = (
+    "FROM mqlite_value_items WHERE key = ? AND place > ? ORDER BY place LIMIT ?"
+)
+SELECT_ITEM_SIZES: Final = Sql.no_lock(f"SELECT length(data) {_FROM_ITEM_PAGE}")
+SELECT_ITEMS: Final = Sql.no_lock(f"SELECT data {_FROM_ITEM_PAGE}")
 
 
 def change_of(keys: Sequence[str]) -> Signal:
@@ -89,41 +101,46 @@ def _check_write(key: str, data: bytes, ttl_ms: int, max_bytes: int) -> None:
 
 
 def _set_value(key: str, data: bytes, ttl_ms: int, if_version: int | None) -> Steps[int]:
-    found = yield Statement(SELECT_FOR_WRITE, (_listed([key]),))
+    old_rows = yield Statement(SELECT_FOR_WRITE, (_keys_json([key]),))
     now: int = yield NOW
-    version, _, items = found[0] if _is_live(found, now) else (0, 0, 0)
+    version, _, items = old_rows[0] if _is_live(old_rows, now) else (0, 0, 0)
     if if_version is not None and if_version != version:
         raise VersionConflict(f"key {key!r} has version {version}, not {if_version}")
-    return (yield from _write(UPSERT, key, data, items, ttl_ms, found, now))
+    return (yield from _write(UPSERT, key, data, items, ttl_ms, old_rows, now))
 
 
 def _append_item(key: str, data: bytes, item_id: str, ttl_ms: int) -> Steps[int]:
-    found = yield Statement(SELECT_FOR_WRITE, (_listed([key]),))
+    """Implements `append_item`. A missing or expired key starts again with an empty value and
+    list."""
+    old_rows = yield Statement(SELECT_FOR_WRITE, (_keys_json([key]),))
     now: int = yield NOW
-    place, upsert = 1, UPSERT
-    if _is_live(found, now):
-        if earlier := (yield Statement(SELECT_PLACE, (_stored(key), item_id))):
-            return int(earlier[0][0])
-        place, upsert = found[0][2] + 1, UPSERT_KEEPING_DATA
-    yield from _write(upsert, key, b"", place, ttl_ms, found, now)
-    yield Statement(INSERT_ITEM, (_stored(key), place, item_id, data))
-    return place
+    position, upsert = 1, UPSERT
+    if _is_live(old_rows, now):
+        if duplicate := (yield Statement(SELECT_POSITION, (_encode_key(key), item_id))):
+            return int(duplicate[0][0])
+        position, upsert = old_rows[0][2] + 1, UPSERT_KEEPING_DATA
+    yield from _write(upsert, key, b"", position, ttl_ms, old_rows, now)
+    yield Statement(INSERT_ITEM, (_encode_key(key), position, item_id, data))
+    return position
 
 
-def _is_live(found: list[Row], now: int) -> bool:
-    return bool(found) and found[0][1] > now
+def _is_live(old_rows: list[Row], now: int) -> bool:
+    """Whether a result of `SELECT_FOR_WRITE` has a row that has not expired."""
+    return bool(old_rows) and old_rows[0][1] > now
 
 
 def _write(
-    upsert: Sql, key: str, data: bytes, items: int, ttl_ms: int, found: list[Row], now: int
+    upsert: Sql, key: str, data: bytes, item_count: int, ttl_ms: int, old_rows: list[Row], now: int
 ) -> Steps[int]:
+    """Writes the key's row, wakes its readers and returns the new version. `old_rows` is the result
+    of `SELECT_FOR_WRITE`; if that row has expired, its list is deleted."""
     # Versions are derived from the clock, so that a key that is deleted and written again does not
     # reuse an old version.
-    version = max(found[0][0] + 1 if found else 1, now * 1000)
+    version = max(old_rows[0][0] + 1 if old_rows else 1, now * 1000)
     expires_at = min(now + ttl_ms, _NEVER) if ttl_ms else _NEVER
-    yield Statement(upsert, (_stored(key), version, expires_at, items, data))
-    if found and not _is_live(found, now):
-        yield Statement(DELETE_ITEMS, (_listed([key]),))
+    yield Statement(upsert, (_encode_key(key), version, expires_at, item_count, data))
+    if old_rows and not _is_live(old_rows, now):
+        yield Statement(DELETE_ITEMS, (_keys_json([key]),))
     yield change_of([key])
     yield _ANY_CHANGE
     return version
@@ -133,17 +150,17 @@ def _write(
 def get_values(keys: Sequence[str], known: Mapping[str, int]) -> Steps[list[StoredValue]]:
     """Returns a page of the values whose versions differ from the `known` ones. Raises
     InvalidArgument."""
-    sizes = yield Statement(SELECT_SIZES, (_checked(keys),))
+    sizes = yield Statement(SELECT_SIZES, (_validated_keys_json(keys),))
     now: int = yield NOW
-    changed = _page(
-        (_given(key), size)
+    changed_keys = _page(
+        (_decode_key(key), size)
         for key, version, size, expires_at in sizes
-        if expires_at > now and known.get(_given(key)) != version
+        if expires_at > now and known.get(_decode_key(key)) != version
     )
-    rows = (yield Statement(SELECT_VALUES, (_listed(changed),))) if changed else []
+    rows = (yield Statement(SELECT_VALUES, (_keys_json(changed_keys),))) if changed_keys else []
     return [
         StoredValue(
-            _given(key), version, bytes(data), items, 0 if expires_at == _NEVER else expires_at
+            _decode_key(key), version, bytes(data), items, 0 if expires_at == _NEVER else expires_at
         )
         for key, version, data, items, expires_at in rows
     ]
@@ -152,21 +169,23 @@ def get_values(keys: Sequence[str], known: Mapping[str, int]) -> Steps[list[Stor
 @operation(reads=True)
 def list_items(key: str, offset: int) -> Steps[list[bytes]]:
     """Returns a page of the key's list. Raises InvalidArgument."""
-    found = yield Statement(SELECT_SIZES, (_checked([key]),))
+    value_rows = yield Statement(SELECT_SIZES, (_validated_keys_json([key]),))
     now: int = yield NOW
-    if not found or found[0][3] <= now:
+    if not any(expires_at > now for *_, expires_at in value_rows):
         return []
-    sizes = yield Statement(SELECT_ITEM_SIZES, (_stored(key), offset, PAGE_ITEMS))
+    sizes = yield Statement(SELECT_ITEM_SIZES, (_encode_key(key), offset, PAGE_ITEMS))
     count = len(_page((None, size) for (size,) in sizes))
     return [
-        bytes(data) for (data,) in (yield Statement(SELECT_ITEMS, (_stored(key), offset, count)))
+        bytes(data)
+        for (data,) in (yield Statement(SELECT_ITEMS, (_encode_key(key), offset, count)))
     ]
 
 
-def _page(sized: Iterable[tuple[T, int]]) -> list[T]:
+def _page(entries_with_sizes: Iterable[tuple[T, int]]) -> list[T]:
+    """Takes pairs of an entry and its size, and returns the first entries that fill one page."""
     page, total = [], 0
-    for each, size in sized:
-        page.append(each)
+    for entry, size in entries_with_sizes:
+        page.append(entry)
         total += size
         if total >= PAGE_BYTES:
             break
@@ -176,40 +195,41 @@ def _page(sized: Iterable[tuple[T, int]]) -> list[T]:
 @operation(settles=True)
 def delete_values(keys: Sequence[str]) -> Steps[None]:
     """Deletes keys with their lists. Raises InvalidArgument."""
-    listed = _checked(keys)
-    yield Statement(DELETE_VALUES, (listed,))
-    yield Statement(DELETE_ITEMS, (listed,))
+    keys_json = _validated_keys_json(keys)
+    yield Statement(DELETE_VALUES, (keys_json,))
+    yield Statement(DELETE_ITEMS, (keys_json,))
 
 
 @operation()
 def delete_expired(limit: int = CHUNK) -> Steps[int]:
     """Deletes a chunk of expired keys, and returns how many."""
     now: int = yield NOW
-    keys = [_given(key) for (key,) in (yield Statement(SELECT_EXPIRED, (now, limit)))]
+    keys = [_decode_key(key) for (key,) in (yield Statement(SELECT_EXPIRED, (now, limit)))]
     if keys:
-        yield Statement(DELETE_EXPIRED, (_listed(keys),))
-        yield Statement(DELETE_ITEMS, (_listed(keys),))
+        yield Statement(DELETE_EXPIRED, (_keys_json(keys),))
+        yield Statement(DELETE_ITEMS, (_keys_json(keys),))
     return len(keys)
 
 
-def _checked(keys: Sequence[str]) -> str:
+def _validated_keys_json(keys: Sequence[str]) -> str:
     """Validates the keys, and returns their stored forms as a JSON list."""
     if len(keys) > MAX_KEYS:
         raise MessageTooLarge(f"keys must be at most {MAX_KEYS}, got {len(keys)}")
     for key in keys:
         check_name(key, "key")
-    return _listed(keys)
+    return _keys_json(keys)
 
 
-def _listed(keys: Sequence[str]) -> str:
-    return json.dumps([*map(_stored, keys)])
+def _keys_json(keys: Sequence[str]) -> str:
+    return json.dumps([*map(_encode_key, keys)])
 
 
-def _stored(key: str) -> str:
+def _encode_key(key: str) -> str:
     """Returns a key's stored form. It is prefixed and percent-encoded, because Turso's `json_each`
     misreads text that has escapes or looks like a number."""
     return "/" + quote(key, safe="/:")
 
 
-def _given(stored: str) -> str:
+def _decode_key(stored: str) -> str:
+    """The inverse of `_encode_key`."""
     return unquote(stored[1:])

@@ -2,6 +2,17 @@
 
 A superseded job must not start another attempt. Its old arguments could overwrite the work that the
 later job has done with newer ones.
+
+Terms:
+- `seq`: the sequence number of a job's message, which is also the key of the job's row.
+- `forget_at`: when a finished job may be deleted. It is 0 while the job is unfinished.
+- follow-up: work that is recorded now and run after the commit; see `state/follow_ups.py`.
+- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `IN_CALLER` is true inside an application's own PostgreSQL transaction, which may
+stay open for long and so must not lock rows that others need. After the commit, `Event` updates a
+metric. In SQL, no-ops such as `+ 0` keep the planner from choosing a worse index.
 """
 
 from __future__ import annotations
@@ -25,6 +36,8 @@ SELECT_SUCCESSORS: Final = Sql.no_lock("""
       FROM mqlite_jobs AS j
      WHERE j.seq IN (SELECT value FROM json_each(?)) AND j.debounce_key || j.unique_key <> ''
 """)
+"""Selects each given job's id with the id of its *successor*, the next job in its queue with the
+same debounce key, or NULL. A job without a debounce key is compared by its unique key."""
 SELECT_UNFINISHED: Final = Sql.no_lock("""
     SELECT seq, job_id FROM mqlite_jobs
      WHERE job_id IN (SELECT value FROM json_each(?)) AND forget_at + 0 = 0
@@ -33,6 +46,7 @@ LOCK_MESSAGES: Final = Sql.skip_locked(f"""
     SELECT queue_id, state, delivery_count > 0 OR {waits.HAS_STEPS}, {REF} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?))
 """)
+"""Locks messages. The third column says whether the job has ever started."""
 
 
 def successors(seqs: Sequence[int]) -> Steps[dict[str, str]]:
@@ -41,44 +55,52 @@ def successors(seqs: Sequence[int]) -> Steps[dict[str, str]]:
     return {job_id: successor for job_id, successor in rows if successor}
 
 
-def cancel_replaced(seqs: Sequence[int]) -> Steps[None]:
-    """Cancels the superseded jobs among these, which have just ended an attempt and wait for
-    another."""
+def cancel_if_superseded(seqs: Sequence[int]) -> Steps[None]:
+    """Takes jobs that have just ended an attempt and wait for another, and cancels any that are
+    superseded."""
     yield from cancel((yield from successors(seqs)))
 
 
-def retire(ids: Collection[str]) -> Steps[None]:
-    """Cancels those of the jobs that a newly enqueued job supersedes. A running job may finish its
-    attempt. A job that has never started is spared too: it has reached its maximum debounce wait,
-    and gets its first attempt."""
+def cancel_after_enqueue(ids: Collection[str]) -> Steps[None]:
+    """Cancels each of these jobs that a newly enqueued job supersedes, with two exceptions. A
+    running job may finish its attempt. A job that has never started gets its first attempt, because
+    it has already reached its maximum debounce wait."""
     if not ids:
         return
     if (yield IN_CALLER):
         yield from follow_ups.record("superseded", ids)
         return
     rows = yield Statement(SELECT_UNFINISHED, (json.dumps([*ids]),))
-    yield from cancel((yield from successors([seq for seq, _ in rows])), unstarted=False)
+    yield from cancel((yield from successors([seq for seq, _ in rows])), include_unstarted=False)
 
 
-def cancel(replaced: Mapping[str, str], *, unstarted: bool = True) -> Steps[None]:
+def cancel(successor_ids: Mapping[str, str], *, include_unstarted: bool = True) -> Steps[None]:
     """Cancels the waiting jobs in a result of `successors`. Jobs that have had no attempt are
-    canceled only if `unstarted` is set.
+    canceled only if `include_unstarted` is set.
 
     A running job is not canceled, but its row stays locked until the commit, so that its settlement
     sees the successor.
     """
-    if not replaced:
+    if not successor_ids:
         return
-    unfinished = dict((yield Statement(SELECT_UNFINISHED, (json.dumps([*replaced]),))))
+    ids_by_seq = dict((yield Statement(SELECT_UNFINISHED, (json.dumps([*successor_ids]),))))
     for queue_id, state, started, *row in (
-        yield Statement(LOCK_MESSAGES, (json.dumps([*unfinished]),))
+        yield Statement(LOCK_MESSAGES, (json.dumps([*ids_by_seq]),))
     ):
         ref = MessageRef(*row)
-        del unfinished[ref.seq]
+        del ids_by_seq[ref.seq]
         queue: Queue | None = yield QueueById(queue_id)
         is_waiting = state not in ("locked", "dead_lettered")
-        if queue is not None and is_waiting and (unstarted or started or ref.dead_lettered_at):
-            reason = f"superseded by job {replaced[ref.job_id]}, a later call with its debounce key"
+        # A redriven job has started too, although its delivery count was reset.
+        if (
+            queue is not None
+            and is_waiting
+            and (include_unstarted or started or ref.dead_lettered_at)
+        ):
+            reason = (
+                f"superseded by job {successor_ids[ref.job_id]}, a later call with its debounce key"
+            )
             yield from removal.finish(queue, [ref], "canceled", reason)
             yield Event("canceled", queue_id)
-    yield from follow_ups.retry("superseded", unfinished.values())
+    # The remaining jobs were skipped, because another transaction has locked their messages.
+    yield from follow_ups.retry("superseded", ids_by_seq.values())

@@ -1,4 +1,13 @@
-"""Time to live: dead-letters or discards expired messages, according to the queue's settings."""
+"""Time to live: dead-letters or discards expired messages, according to the queue's settings.
+
+Terms:
+- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+- chunk: the rows that one transaction handles. Chunks are small, so that other writers never wait
+  long.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. After the commit, `Due` sets a maintenance timer and `Event` updates a metric.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +22,8 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import EXPIRY_DUE, NOW, Due, Event, QueueById, Statement, Steps, operation
 
 CHUNK: Final = 500
-_REPRIEVE_MS: Final = 1000
+_POSTPONE_MS: Final = 1000
+"""By how much the expiry of a running job is postponed, each time that it is reached."""
 
 SELECT_EXPIRED_ACTIVE: Final = Sql.skip_locked(
     f"""
@@ -23,6 +33,8 @@ SELECT_EXPIRED_ACTIVE: Final = Sql.skip_locked(
     """,
     lines=True,
 )
+"""Locks one queue's expired active messages. `lines=True` also locks their FIFO groups, in which
+another message is about to become the first."""
 SELECT_EXPIRED: Final = Sql.skip_locked(
     f"""
     SELECT queue_id, {REF} FROM mqlite_messages
@@ -31,14 +43,16 @@ SELECT_EXPIRED: Final = Sql.skip_locked(
     """,
     lines=True,
 )
-REPRIEVE: Final = Sql.write("""
+"""The same for all queues, and for every state except dead letters."""
+POSTPONE_IF_RUNNING: Final = Sql.write("""
     UPDATE mqlite_messages SET expires_at = ?
      WHERE seq IN (SELECT value FROM json_each(?)) AND state = 'locked'
        AND 0 = (SELECT j.expire_running FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq)
     RETURNING seq
 """)
-"""Postpones the expiry of running jobs that may finish their attempt (`expire_running` is off). If
-the attempt fails, the job expires soon after."""
+"""Sets a later expiry time for each given message whose job is running and may finish its attempt
+(`expire_running` is off). Returns these messages. If the attempt fails, the job expires soon
+after."""
 NEXT_EXPIRY: Final = Sql.no_lock("""
     SELECT expires_at FROM mqlite_messages
      WHERE expires_at > 0 AND state <> 'dead_lettered' ORDER BY expires_at LIMIT 1
@@ -49,43 +63,52 @@ def expire_active(queue: Queue, now: int) -> Steps[None]:
     """Expires a chunk of one queue's active messages. A claim calls this first."""
     rows = yield Statement(SELECT_EXPIRED_ACTIVE, (queue.id, now, CHUNK))
     if rows:
-        yield from _retire(queue, [MessageRef(*row) for row in rows])
+        yield from _dead_letter_or_discard(queue, [MessageRef(*row) for row in rows])
 
 
 @operation()
 def expire(limit: int = CHUNK) -> Steps[int]:
-    """Expires a chunk of messages in any live state, including locked ones, as Go mqlite does.
-    Returns how many, or `limit` if it left some for the next chunk."""
+    """Expires a chunk of messages, and returns how many it examined. Like Go mqlite, it also
+    expires locked messages.
+
+    If the rows were too large for one transaction, it returns `limit`, so that the caller runs
+    another chunk.
+    """
     now: int = yield NOW
     rows = yield Statement(SELECT_EXPIRED, (now, limit))
-    number = yield from chunks.affordable([row[1] for row in rows])
-    found = [(queue_id, MessageRef(*ref)) for queue_id, *ref in rows[:number]]
-    running: set[int] = set()
-    if jobs := [ref.seq for _, ref in found if ref.job_id]:
-        spared = yield Statement(REPRIEVE, (now + _REPRIEVE_MS, json.dumps(jobs)))
-        running = {seq for (seq,) in spared}
-    refs: dict[int, list[MessageRef]] = defaultdict(list)
-    for queue_id, ref in found:
-        if ref.seq not in running:
-            refs[queue_id].append(ref)
-    for queue_id, expired in refs.items():
+    count = yield from chunks.count_that_fits([row[1] for row in rows])
+    chunk = [(queue_id, MessageRef(*ref)) for queue_id, *ref in rows[:count]]
+    postponed_seqs: set[int] = set()
+    if job_seqs := [ref.seq for _, ref in chunk if ref.job_id]:
+        postponed_rows = yield Statement(
+            POSTPONE_IF_RUNNING, (now + _POSTPONE_MS, json.dumps(job_seqs))
+        )
+        postponed_seqs = {seq for (seq,) in postponed_rows}
+    refs_by_queue: dict[int, list[MessageRef]] = defaultdict(list)
+    for queue_id, ref in chunk:
+        if ref.seq not in postponed_seqs:
+            refs_by_queue[queue_id].append(ref)
+    for queue_id, expired in refs_by_queue.items():
         queue: Queue | None = yield QueueById(queue_id)
         if queue is None:
+            # The queue was deleted.
             yield from removal.discard(expired)
         else:
-            yield from _retire(queue, expired)
-    if number < len(rows):
+            yield from _dead_letter_or_discard(queue, expired)
+    if count < len(rows):
         return limit
     if len(rows) < limit:
-        following = yield Statement(NEXT_EXPIRY)
-        if following:
-            yield Due(EXPIRY_DUE, follow_ups.next_pass(following[0][0], now))
+        next_expiry = yield Statement(NEXT_EXPIRY)
+        if next_expiry:
+            # This was the last chunk, so set the timer for the next expiry.
+            yield Due(EXPIRY_DUE, follow_ups.next_pass(next_expiry[0][0], now))
     return len(rows)
 
 
-def _retire(queue: Queue, refs: list[MessageRef]) -> Steps[None]:
+def _dead_letter_or_discard(queue: Queue, refs: list[MessageRef]) -> Steps[None]:
     if queue.config.dead_letter_on_expire:
         yield from removal.dead_letter(queue.id, refs, removal.TTL_EXPIRED)
     else:
+        # A discarded message is retained only if it has an idempotency key (`keys_only`).
         yield from removal.finish(queue, refs, "canceled", removal.TTL_EXPIRED, keys_only=True)
         yield Event("ttl_discarded", queue.id, len(refs))

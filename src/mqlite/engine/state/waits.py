@@ -1,15 +1,28 @@
 """Finds the parked jobs whose wait is over, and the children of canceled jobs.
 
-A *parked* job waits for a time, a signal, or the end of its child jobs (a *gather*). If the wait
-has a deadline, the job's message is scheduled for it. Otherwise the message is deferred and the job
-is "blocked", although it has no predecessor. Version 0.2 understands both states.
+A *parked* job has paused to wait for a time, a signal, or the end of its child jobs (a *gather*).
+The wait is a row of `mqlite_checkpoints`, to which the job's `parked_in` column points. If the wait
+has a deadline, the job's message is scheduled for that time. Otherwise the message is deferred and
+the job's phase is "blocked". Both states already existed in version 0.2, which may share the
+database.
 
-Children are stored as dependencies of their parent with a negative `place`, so every release
-retains them for as long as the parent can run. The parent's `waiting_for` stays 0, so a failed
-child does not cancel it.
+A row of `mqlite_dependencies` links a parent (`job_id`) to each child (`after_id`). Its `place` is
+negative, unlike that of an ordinary dependency. So a child is retained for as long as its parent
+can run, but a failed child does not cancel the parent.
 
 An operation that parks or wakes a job locks its message before it checks the wait. So if the two
 race, one always sees the other's change.
+
+Terms:
+- `seq`: the sequence number of a job's message, which is also the key of the job's row.
+- `forget_at`: when a finished job may be deleted. It is 0 while the job is unfinished.
+- follow-up: work that is recorded now and run after the commit; see `state/follow_ups.py`.
+- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `IN_CALLER` is true inside an application's own PostgreSQL transaction, which may
+stay open for long and so must not lock rows that others need. In SQL, no-ops such as `+ 0` and `||
+''` keep the planner from choosing a worse index.
 """
 
 from __future__ import annotations
@@ -25,14 +38,15 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import IN_CALLER, NOW, Many, Statement, Steps
 from mqlite.types.jobs import MAX_ENQUEUE
 
-_THESE: Final = "seq IN (SELECT value FROM json_each(?))"
-_NAMED: Final = "job_id IN (SELECT value FROM json_each(?))"
+_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
+_ID_IN_LIST: Final = "job_id IN (SELECT value FROM json_each(?))"
 
 CHILDREN: Final = f"""
     mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
     WHERE d.job_id = c.job_id
       AND d.place >= c.id * -{MAX_ENQUEUE} AND d.place < c.id * -{MAX_ENQUEUE} + c.children"""
-"""SQL: the children `a` of the gather `c`; see `first_place`."""
+"""SQL: the children `a` of the gather `c`. Each gather has its own range of `MAX_ENQUEUE` places,
+which begins at `first_place`."""
 IS_OVER: Final = f"""CASE c.kind
     WHEN 'wait' THEN (
         SELECT s.id FROM mqlite_checkpoints AS s
@@ -49,31 +63,33 @@ HAS_STEPS: Final = """(
 delivery count is 0."""
 
 SELECT_UNFINISHED: Final = Sql.no_lock(
-    f"SELECT seq, job_id FROM mqlite_jobs WHERE {_NAMED} AND forget_at + 0 = 0"
+    f"SELECT seq, job_id FROM mqlite_jobs WHERE {_ID_IN_LIST} AND forget_at + 0 = 0"
 )
 LOCK_MESSAGES: Final = Sql.skip_locked(
-    f"SELECT queue_id, expires_at, {REF} FROM mqlite_messages WHERE {_THESE} ORDER BY seq"
+    f"SELECT queue_id, expires_at, {REF} FROM mqlite_messages WHERE {_SEQ_IN_LIST} ORDER BY seq"
 )
-SELECT_OVER: Final = Sql.no_lock(f"""
+SELECT_WITH_ENDED_WAIT: Final = Sql.no_lock(f"""
     SELECT j.seq FROM mqlite_jobs AS j
      CROSS JOIN mqlite_messages AS m ON m.seq = j.seq
      CROSS JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
-     WHERE j.{_THESE} AND (j.phase = 'blocked' OR (m.state || '' = 'scheduled' AND m.visible_at = c.due_at))
+     WHERE j.{_SEQ_IN_LIST} AND (j.phase = 'blocked' OR (m.state || '' = 'scheduled' AND m.visible_at = c.due_at))
        AND {IS_OVER}
 """)
-"""A message that is scheduled for a time other than the wait's deadline is excluded: its job has
-left the wait, and is backing off before a retry."""
+"""Selects each given job that is parked in a wait that is over. A message that is scheduled for a
+time other than the wait's deadline is excluded: its job has left the wait, and is backing off
+before a retry."""
 UNSCHEDULE: Final = Sql.write(
-    f"UPDATE mqlite_messages SET state = 'deferred', visible_at = ?, sort_at = 0 WHERE {_THESE}"
+    f"UPDATE mqlite_messages SET state = 'deferred', visible_at = ?, sort_at = 0 WHERE {_SEQ_IN_LIST}"
 )
-END_TTL: Final = Sql.write(f"""
-    UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE {_THESE} AND {HAS_STEPS}
+CLEAR_TTL: Final = Sql.write(f"""
+    UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE {_SEQ_IN_LIST} AND {HAS_STEPS}
 """)
+"""Clears the time to live of jobs that have stored a step or wait. Such a job no longer expires."""
 SELECT_PARENTS: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_dependencies
      WHERE after_id IN (SELECT value FROM json_each(?)) AND place + 0 < 0
 """)
-SELECT_ABANDONED: Final = Sql.no_lock("""
+SELECT_ABANDONED_CHILDREN: Final = Sql.no_lock("""
     SELECT a.seq, p.job_id FROM mqlite_jobs AS p
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = p.job_id
      CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
@@ -85,7 +101,7 @@ SELECT_ABANDONED: Final = Sql.no_lock("""
 """Finds the unfinished children of canceled parents. It excludes a unique child that the
 application enqueued itself, or that another parent still needs."""
 DELETE_ORPHANS: Final = Sql.write(f"""
-    DELETE FROM mqlite_checkpoints WHERE {_NAMED} AND (
+    DELETE FROM mqlite_checkpoints WHERE {_ID_IN_LIST} AND (
         SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = mqlite_checkpoints.job_id) IS NULL
 """)
 
@@ -96,39 +112,40 @@ def first_place(gather_id: int) -> int:
 
 
 def parents_of(ids: Collection[str]) -> Steps[set[str]]:
+    """Returns the ids of the jobs that have any of these jobs as a child."""
     rows = (yield Statement(SELECT_PARENTS, (json.dumps([*ids]),))) if ids else []
     return {id_ for (id_,) in rows}
 
 
-def take_woken(ids: Collection[str]) -> Steps[list[int]]:
-    """Returns the sequence numbers of those jobs that are parked in a wait that is over. It leaves
-    their messages deferred, for `job_state.wake` to start."""
+def lock_resumable(ids: Collection[str]) -> Steps[list[int]]:
+    """Returns the sequence number of each of these jobs that is parked and whose wait is over.
+    Their messages are left locked and deferred, for `job_state.wake` to start."""
     if not ids:
         return []
     if (yield IN_CALLER):
         yield from follow_ups.record("waits", ids)
         return []
-    jobs = dict((yield Statement(SELECT_UNFINISHED, (json.dumps([*ids]),))))
-    if not (locked := (yield from _lock(jobs))):
+    ids_by_seq = dict((yield Statement(SELECT_UNFINISHED, (json.dumps([*ids]),))))
+    if not (messages := (yield from _lock_messages(ids_by_seq))):
         return []
-    if expiring := [ref.seq for _, expires_at, ref in locked if expires_at]:
+    if seqs_with_ttl := [ref.seq for _, expires_at, ref in messages if expires_at]:
         # An application's transaction that stored a step could not clear the time to live, and left
         # that to this follow-up.
-        yield Many(END_TTL, [(json.dumps(expiring),)])
-    rows = yield Statement(SELECT_OVER, (json.dumps([ref.seq for *_, ref in locked]),))
+        yield Many(CLEAR_TTL, [(json.dumps(seqs_with_ttl),)])
+    rows = yield Statement(SELECT_WITH_ENDED_WAIT, (json.dumps([ref.seq for *_, ref in messages]),))
     if seqs := [seq for (seq,) in rows]:
         yield Many(UNSCHEDULE, [((yield NOW), json.dumps(seqs))])
     return seqs
 
 
 def abandoned_children(ids: Collection[str]) -> Steps[dict[int, list[MessageRef]]]:
-    """Locks and returns the messages of the unfinished children of canceled jobs among these, by
-    queue id."""
-    found: dict[int, list[MessageRef]] = defaultdict(list)
-    rows = (yield Statement(SELECT_ABANDONED, (json.dumps([*ids]),))) if ids else []
-    for queue_id, _, ref in (yield from _lock(dict(rows))):
-        found[queue_id].append(ref)
-    return found
+    """For each of these jobs that is canceled, locks the messages of its unfinished children.
+    Returns the messages by queue id."""
+    by_queue: dict[int, list[MessageRef]] = defaultdict(list)
+    rows = (yield Statement(SELECT_ABANDONED_CHILDREN, (json.dumps([*ids]),))) if ids else []
+    for queue_id, _, ref in (yield from _lock_messages(dict(rows))):
+        by_queue[queue_id].append(ref)
+    return by_queue
 
 
 def delete_orphans(ids: Collection[str]) -> Steps[None]:
@@ -138,9 +155,12 @@ def delete_orphans(ids: Collection[str]) -> Steps[None]:
         yield Many(DELETE_ORPHANS, [(json.dumps([*ids]),)])
 
 
-def _lock(retry_ids: dict[int, str]) -> Steps[list[tuple[int, int, MessageRef]]]:
-    """Locks the messages whose sequence numbers are the keys of `retry_ids`. If another transaction
-    has locked one, this records a follow-up for the job id that is its value."""
+def _lock_messages(retry_ids: dict[int, str]) -> Steps[list[tuple[int, int, MessageRef]]]:
+    """Locks messages, and returns the queue id, expiry time and reference of each.
+
+    `retry_ids` maps each message's sequence number to a job id. If another transaction has locked
+    the message, it is skipped, and a follow-up is recorded for that job.
+    """
     rows = (yield Statement(LOCK_MESSAGES, (json.dumps([*retry_ids]),))) if retry_ids else []
     skipped = retry_ids.keys() - {row[2] for row in rows}
     yield from follow_ups.retry("waits", [retry_ids[seq] for seq in sorted(skipped)])

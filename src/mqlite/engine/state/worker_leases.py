@@ -1,35 +1,40 @@
-"""Recognizes the leases of workers, by a mark in their tokens. A worker renews its leases
-automatically, and they differ from those of a plain receive in three ways:
+"""Recognizes the leases of workers, by a mark in their lock tokens.
 
-- They can still be renewed and settled after their deadline, until they are reclaimed.
+A worker renews its leases automatically. They differ from the leases of a plain receive in three
+ways:
+
+- They can still be renewed and settled after their deadline, until maintenance reclaims them.
 - They are not reclaimed while a locked database prevents renewals; see `steps.Postponed`.
-- A job that is canceled while it runs keeps the slot of its limit until the worker has stopped it.
+- A job that is canceled while it runs still counts toward its concurrency limit, until the worker
+  has stopped it.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-_PLACE: Final = 24
-"""The position of the mark in a token, counted from 1. It is after the holder's process mark, and
-before the suffix that differs within a batch."""
+_MARK_POSITION: Final = 24
+"""The position of the mark in a token, counted from 1 as in SQL. It lies between the prefix that
+identifies the process and the suffix that differs within a batch."""
 _MARK: Final = "w"
 
 
 def marked(token: str) -> str:
-    return token[: _PLACE - 1] + _MARK + token[_PLACE:]
+    """Returns the token with the worker's mark in it."""
+    return token[: _MARK_POSITION - 1] + _MARK + token[_MARK_POSITION:]
 
 
 def is_marked(token: str) -> bool:
-    return token[_PLACE - 1 : _PLACE] == _MARK
+    return token[_MARK_POSITION - 1 : _MARK_POSITION] == _MARK
 
 
 def held_by_worker(row: str = "") -> str:
     """Returns the SQL condition that a message has a worker's lease. `row` is a table alias with
     its dot, such as "m."."""
-    return f"substr({row}lock_token, {_PLACE}, 1) = '{_MARK}'"
+    return f"substr({row}lock_token, {_MARK_POSITION}, 1) = '{_MARK}'"
 
 
 def live(now: str = "?", row: str = "") -> str:
-    """Returns the SQL condition that a locked message's lease can still be renewed or settled."""
+    """Returns the SQL condition that a locked message's lease can still be renewed or settled.
+    `now` is SQL for the current time; for `row`, see `held_by_worker`."""
     return f"({row}locked_until > {now} OR {held_by_worker(row)})"
