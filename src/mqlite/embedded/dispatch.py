@@ -11,13 +11,12 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import Any, Final, Protocol, TypeVar, cast
 
-from mqlite.embedded import activity_plans, settlements
+from mqlite.embedded import activity_plans, plans, settlements
 from mqlite.embedded.core import Core
 from mqlite.embedded.receiving import Waits
 from mqlite.embedded.renewals import can_postpone, renew_or_postpone, renew_or_postpone_async
 from mqlite.embedded.sending import Outgoing, Sender, target_of
 from mqlite.embedded.watches import watch, watch_async
-from mqlite.engine import filters
 from mqlite.engine.activity import timeline, workers
 from mqlite.engine.admin import (
     inventory,
@@ -30,7 +29,6 @@ from mqlite.engine.jobs import checkpoints, job_enqueueing, job_retry, job_searc
 from mqlite.engine.messages import (
     batching,
     browse,
-    deadletters as dead,
     deliveries,
     delivery_status,
     receive,
@@ -63,10 +61,7 @@ from mqlite.requests import (
 from mqlite.requests.base import Request, WatchRequest
 from mqlite.stores.futures import Waiter
 from mqlite.stores.name_cache import Names
-from mqlite.types.limits import DEFAULT_PEEK, MAX_PEEK
-from mqlite.types.messages import STATES, PeekedMessages
-from mqlite.types.queues import FilterTest
-from mqlite.types.schedules import DEFAULT_NEXT_RUNS, DEFAULT_RUNS, MAX_NEXT_RUNS, MAX_RUNS
+from mqlite.types.schedules import DEFAULT_RUNS, MAX_RUNS
 
 T = TypeVar("T")
 
@@ -219,7 +214,7 @@ def submit(
 
 def _plan(core: Core, request: Request[Any], context: CallContext) -> Plan[Any]:
     if isinstance(request, receiving.Peek):
-        return _peek(request, context.reserve)
+        return plans.peek(request, context.reserve)
     if (step := _STEPS.get(type(request))) is not None:
         return _one_step(step(core, request))
     return _PLANS[type(request)](core, request)
@@ -344,95 +339,6 @@ def _operations(
     }
 
 
-def _subscribe(core: Core, request: topics.Subscribe) -> Plan[None]:
-    expr = request.filter.expr if request.filter else ""
-    if expr:
-        # Compile the filter outside of the writer lock.
-        yield Work(partial(filters.compiled, expr))
-    yield engine_topics.subscribe(request.topic, request.name, expr)
-
-
-def _peek(request: receiving.Peek, reserve: ReserveMemory | None) -> Plan[PeekedMessages]:
-    wanted_states = request.states or ([request.state] if request.state else STATES)
-    wanted = browse.Wanted(
-        states=wanted_states,
-        newest_first=request.newest_first,
-        explained=request.explain or bool(request.error or request.failure_group),
-        message_id=request.message_id,
-        group_id=request.group_id,
-        subject=request.subject,
-        properties=request.properties,
-        expr=request.expr,
-        error=request.error,
-        failure_group=request.failure_group,
-    )
-    limit = min(request.max, MAX_PEEK) if request.max > 0 else DEFAULT_PEEK
-    found = yield from browse.peek(request.queue, wanted, max(request.from_seq, 0), limit, reserve)
-    if request.body_bytes > 0:
-        for message in found:
-            message.body_size = len(message.body)
-            message.body = message.body[: request.body_bytes]
-    return found
-
-
-def _test_filter(core: Core, request: topics.TestFilter) -> Plan[FilterTest]:
-    core.check_open()
-    sample, now = request.message, core.clock.now()
-    enqueued_at = visible_at = now
-    if sample is not None:
-        send.check_messages([sample], core.max_message_bytes)
-        enqueued_at = sample.enqueued_at_ms or now
-        visible_at = sample.visible_at_ms or enqueued_at
-    tried: FilterTest = yield Work(
-        partial(filters.dry_run, request.expr, sample, enqueued_at, visible_at)
-    )
-    return tried
-
-
-def _next_runs(core: Core, request: schedules.NextRuns) -> Plan[list[int]]:
-    limit = min(request.limit, MAX_NEXT_RUNS) if request.limit > 0 else DEFAULT_NEXT_RUNS
-    now = core.clock.now()
-    found: list[int] = yield Work(
-        partial(engine_schedules.next_runs, request.cron, request.timezone, now, limit)
-    )
-    return found
-
-
-def _redrive(core: Core, request: deadletters.Redrive) -> Plan[Any]:
-    if request.dry_run:
-        return _preview(request, request.target)
-    return dead.redrive(
-        request.queue,
-        target=request.target,
-        limit=request.max,
-        older_than_ms=request.older_than_ms,
-        rate=request.rate_per_sec,
-        chosen=request.seq_numbers,
-    )
-
-
-def _purge(core: Core, request: deadletters.Purge) -> Plan[Any]:
-    if request.dry_run:
-        return _preview(request)
-    return dead.purge(
-        request.queue,
-        limit=request.max,
-        older_than_ms=request.older_than_ms,
-        chosen=request.seq_numbers,
-    )
-
-
-def _preview(request: deadletters.Redrive | deadletters.Purge, target: str = "") -> Plan[Any]:
-    return dead.preview(
-        request.queue,
-        target=target,
-        redrive=isinstance(request, deadletters.Redrive),
-        limit=request.max,
-        older_than_ms=request.older_than_ms,
-        chosen=request.seq_numbers,
-    )
-
-
 def _write_value(request: values.SetValue | values.AppendItem, max_bytes: int) -> Operation[Any]:
     key, data, ttl_ms = request.key, request.data, request.ttl_ms
     if isinstance(request, values.SetValue):
@@ -463,13 +369,13 @@ _STEPS: Final[dict[type[Request[Any]], Callable[[Core, Any], Operation[Any] | Wo
 work outside of a transaction."""
 
 _PLANS: Final[dict[type[Request[Any]], Callable[[Core, Any], Plan[Any]]]] = {
-    topics.Subscribe: _subscribe,
-    topics.TestFilter: _test_filter,
+    topics.Subscribe: plans.subscribe,
+    topics.TestFilter: plans.test_filter,
     schedules.RunSchedule: lambda core, r: runs.run_now(_which(r), force=r.force),
-    schedules.NextRuns: _next_runs,
+    schedules.NextRuns: plans.next_runs,
     jobs.RetryJob: lambda core, r: job_retry.retry_job(r.id),
-    deadletters.Redrive: _redrive,
-    deadletters.Purge: _purge,
+    deadletters.Redrive: plans.redrive,
+    deadletters.Purge: plans.purge,
     activity.ListFailureGroups: activity_plans.list_failure_groups,
     activity.ListTaskStats: activity_plans.list_task_stats,
     bulk.BulkStep: activity_plans.bulk_step,

@@ -1,0 +1,124 @@
+"""Plans for the queue and topic requests that take more than a single transaction.
+
+A plan is a generator. It yields operations, each of which is one transaction, and `Work` items,
+which are slow functions that run outside any transaction. It receives the result of each.
+`dispatch.py` chooses the plan for a request.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from mqlite.embedded.core import Core
+from mqlite.engine import filters
+from mqlite.engine.admin import (
+    topics as engine_topics,
+)
+from mqlite.engine.content import ReserveMemory
+from mqlite.engine.messages import (
+    browse,
+    deadletters as dead,
+    send,
+)
+from mqlite.engine.schedules import schedules as engine_schedules
+from mqlite.engine.steps import Plan, Work
+from mqlite.requests import (
+    deadletters,
+    receiving,
+    schedules,
+    topics,
+)
+from mqlite.types.limits import DEFAULT_PEEK, MAX_PEEK
+from mqlite.types.messages import STATES, PeekedMessages
+from mqlite.types.queues import FilterTest
+from mqlite.types.schedules import DEFAULT_NEXT_RUNS, MAX_NEXT_RUNS
+
+
+def subscribe(core: Core, request: topics.Subscribe) -> Plan[None]:
+    expr = request.filter.expr if request.filter else ""
+    if expr:
+        # Compile the filter outside of the writer lock.
+        yield Work(partial(filters.compiled, expr))
+    yield engine_topics.subscribe(request.topic, request.name, expr)
+
+
+def peek(request: receiving.Peek, reserve: ReserveMemory | None) -> Plan[PeekedMessages]:
+    wanted_states = request.states or ([request.state] if request.state else STATES)
+    wanted = browse.Wanted(
+        states=wanted_states,
+        newest_first=request.newest_first,
+        explained=request.explain or bool(request.error or request.failure_group),
+        message_id=request.message_id,
+        group_id=request.group_id,
+        subject=request.subject,
+        properties=request.properties,
+        expr=request.expr,
+        error=request.error,
+        failure_group=request.failure_group,
+    )
+    limit = min(request.max, MAX_PEEK) if request.max > 0 else DEFAULT_PEEK
+    found = yield from browse.peek(request.queue, wanted, max(request.from_seq, 0), limit, reserve)
+    if request.body_bytes > 0:
+        for message in found:
+            message.body_size = len(message.body)
+            message.body = message.body[: request.body_bytes]
+    return found
+
+
+def test_filter(core: Core, request: topics.TestFilter) -> Plan[FilterTest]:
+    core.check_open()
+    sample, now = request.message, core.clock.now()
+    enqueued_at = visible_at = now
+    if sample is not None:
+        send.check_messages([sample], core.max_message_bytes)
+        enqueued_at = sample.enqueued_at_ms or now
+        visible_at = sample.visible_at_ms or enqueued_at
+    tried: FilterTest = yield Work(
+        partial(filters.dry_run, request.expr, sample, enqueued_at, visible_at)
+    )
+    return tried
+
+
+def next_runs(core: Core, request: schedules.NextRuns) -> Plan[list[int]]:
+    limit = min(request.limit, MAX_NEXT_RUNS) if request.limit > 0 else DEFAULT_NEXT_RUNS
+    now = core.clock.now()
+    found: list[int] = yield Work(
+        partial(engine_schedules.next_runs, request.cron, request.timezone, now, limit)
+    )
+    return found
+
+
+def redrive(core: Core, request: deadletters.Redrive) -> Plan[Any]:
+    if request.dry_run:
+        return _preview(request, request.target)
+    return dead.redrive(
+        request.queue,
+        target=request.target,
+        limit=request.max,
+        older_than_ms=request.older_than_ms,
+        rate=request.rate_per_sec,
+        chosen=request.seq_numbers,
+    )
+
+
+def purge(core: Core, request: deadletters.Purge) -> Plan[Any]:
+    if request.dry_run:
+        return _preview(request)
+    return dead.purge(
+        request.queue,
+        limit=request.max,
+        older_than_ms=request.older_than_ms,
+        chosen=request.seq_numbers,
+    )
+
+
+def _preview(request: deadletters.Redrive | deadletters.Purge, target: str = "") -> Plan[Any]:
+    return dead.preview(
+        request.queue,
+        target=target,
+        redrive=isinstance(request, deadletters.Redrive),
+        limit=request.max,
+        older_than_ms=request.older_than_ms,
+        chosen=request.seq_numbers,
+    )
