@@ -1,6 +1,8 @@
 """The broker as a plain ASGI 3 application, to serve on its own or to mount under a prefix.
 
-A contract is one of the HTTP APIs that the broker serves: mqlite's own, or BlockQueue's `/v1`.
+A contract is one of the HTTP APIs that the broker serves: mqlite's own, or BlockQueue's `/v1`. The
+fast path (`server/fast_path.py`) serves common requests without an asyncio task; it bypasses
+`__call__`, and calls methods such as `admit`, `hold` and `record` itself.
 
 Clients can rely on the order of checks: CORS preflight, authentication, path and method, admission
 (whether the broker has capacity), size, decoding, and then the engine.
@@ -109,9 +111,15 @@ class Broker:
         `server/fast_path.py`)."""
 
     def _attach(self, core: Core) -> None:
-        more = [label for contract in self._other_contracts for label in contract.labels]
+        """Creates the parts of the broker that are bound to one open queue. `self.call` is a
+        factory for the `ServerCall` of each request."""
+        other_labels = [label for contract in self._other_contracts for label in contract.labels]
         self.monitoring = Monitoring(
-            core, self._default_contract.labels, more, auth=self.auth.on, metrics=self._metrics
+            core,
+            self._default_contract.labels,
+            other_labels,
+            auth=self.auth.on,
+            metrics=self._metrics,
         )
         self.keys = ManagedKeys(core)
         self.call = partial(
@@ -187,6 +195,8 @@ class Broker:
                 NotFound(f"{NO_SUCH_PATH}: {call.path}"), call.path
             )
         rights = self.auth.identify(call.path, call.scope["headers"])
+        # Bytes are the digest of a token that may be an access key, which only the database can
+        # tell.
         if isinstance(rights, bytes):
             rights, call.key_id = await self.keys.look_up(rights)
         call.rights, call.admitted = rights, time.perf_counter()
@@ -227,6 +237,7 @@ class Broker:
     async def _finish(
         self, pending_response: Awaitable[HttpResponse], call: ServerCall, send: Send
     ) -> None:
+        """Awaits a response, sends it or the error, and releases and records the request."""
         delivered = False
         try:
             try:
@@ -246,25 +257,26 @@ class Broker:
         if len(response.body) > _LARGE_RESPONSE_BYTES or call.reserved is not None:
             call.reservation.hold(len(response.body) + (call.undo.size if call.undo else 0))
 
-    def error_response(self, problem: BaseException, call: ServerCall) -> HttpResponse:
+    def error_response(self, error: BaseException, call: ServerCall) -> HttpResponse:
         """Returns the response for an error. An unexpected error is logged, and the client gets
         only a generic message."""
-        if not call.admitted:
-            self.monitoring.count_auth_failure(problem)
+        if not call.admitted:  # `admitted` is the time when authentication succeeded, or 0.
+            self.monitoring.count_auth_failure(error)
         call.end(delivered=False)
-        if not isinstance(problem, MqliteError) or problem.status == _INTERNAL.status:
+        if not isinstance(error, MqliteError) or error.status == _INTERNAL.status:
             # Any other BaseException means that all tasks of the loop are being canceled.
-            if isinstance(problem, Exception):
-                LOGGER.error("unexpected failure of %r", call.path, exc_info=problem)
-            problem = _INTERNAL
-        elif problem.status in _AUTH_ERROR_STATUSES:
-            call.notes += _caller_notes(problem, call)
-        call.notes += ("code", problem.code)
-        return self.contract_of(call.path).error_response(problem, call.path)
+            if isinstance(error, Exception):
+                LOGGER.error("unexpected failure of %r", call.path, exc_info=error)
+            error = _INTERNAL
+        elif error.status in _AUTH_ERROR_STATUSES:
+            call.notes += _caller_notes(error, call)
+        call.notes += ("code", error.code)
+        return self.contract_of(call.path).error_response(error, call.path)
 
     def record(self, response: HttpResponse, call: ServerCall) -> None:
         """Adds a finished request to the request log and the metrics."""
         now = time.perf_counter()
+        # `error_response` has put the error's code at the end of the log notes.
         code = OK if response.status < _FIRST_ERROR_STATUS else str(call.notes[-1])
         seconds = now - call.started
         handler_seconds = now - call.admitted if call.admitted else None

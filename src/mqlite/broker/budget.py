@@ -26,7 +26,8 @@ class BudgetFull(MqliteError):
 
 
 class Share(NamedTuple):
-    """How many requests and bytes may be pending for one kind of request to be admitted."""
+    """The limits that apply to one kind of request: it is admitted only while fewer requests and
+    bytes than these are pending in total."""
 
     requests: int
     bytes: int
@@ -49,10 +50,10 @@ class RequestBudget:
         `lock` to change it."""
         self.lock = threading.Lock()
         self._waiting = 0
-        self._released = 0
+        self._release_count = 0
         self._release_event = asyncio.Event()
-        self._whole = Share(limits.requests, limits.pending_bytes)
-        self._common = Share(
+        self._full_share = Share(limits.requests, limits.pending_bytes)
+        self._unreserved_share = Share(
             limits.requests - limits.requests // _RESERVE_DIVISOR,
             limits.pending_bytes - limits.pending_bytes // _RESERVE_DIVISOR,
         )
@@ -60,13 +61,14 @@ class RequestBudget:
     def enter(self, *, settles: bool) -> Share:
         """Counts one more request, and returns the share that applies to it. Raises Unavailable if
         that share is full."""
-        share = self._whole if settles else self._common
+        share = self._full_share if settles else self._unreserved_share
         if self.requests >= share.requests:
             raise overloaded("too many requests are pending")
         self.requests += 1
         return share
 
     def leave(self, held: int) -> None:
+        """Stops counting a request, and the `held` bytes of its body."""
         self.requests -= 1
         self.bytes -= held
 
@@ -78,31 +80,31 @@ class RequestBudget:
 
     def response_limit(self, size: int) -> int:
         """Returns the limit on total response bytes that applies to a response of this size."""
-        return (self._whole if size <= _SMALL_RESPONSE_BYTES else self._common).bytes
+        return (self._full_share if size <= _SMALL_RESPONSE_BYTES else self._unreserved_share).bytes
 
-    async def retry_when_full(self, make: Callable[[], Awaitable[T]]) -> T:
-        """Returns the result of `make`. If that raises `BudgetFull`, retries it whenever a large response
+    async def retry_when_full(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Returns the result of `attempt`. If that raises `BudgetFull`, retries it whenever a large response
         is released. Raises Unavailable after a timeout, or if too many requests are waiting
         already."""
         deadline = asyncio.get_running_loop().time() + _MAX_WAIT_SECONDS
         while True:
-            released = self._released
+            seen_release_count = self._release_count
             try:
-                return await make()
+                return await attempt()
             except BudgetFull:
                 if self._waiting >= _MAX_WAITING or not await self._wait_for_release(
-                    released, deadline
+                    seen_release_count, deadline
                 ):
                     raise _too_many_responses() from None
 
-    async def _wait_for_release(self, released: int, deadline: float) -> bool:
-        """Waits until more than `released` large responses have been released in total, and returns
+    async def _wait_for_release(self, seen_release_count: int, deadline: float) -> bool:
+        """Waits until more than `seen_release_count` large responses have been released in total, and returns
         False if the deadline passes first. The request does not count as pending meanwhile."""
         self.requests -= 1
         self._waiting += 1
         try:
             async with asyncio.timeout_at(deadline):
-                while self._released == released:
+                while self._release_count == seen_release_count:
                     self._release_event.clear()
                     await self._release_event.wait()
         except TimeoutError:
@@ -113,7 +115,7 @@ class RequestBudget:
         return asyncio.get_running_loop().time() < deadline
 
     def response_released(self) -> None:
-        self._released += 1
+        self._release_count += 1
         self._release_event.set()
 
 
@@ -127,16 +129,17 @@ class Reservation:
         self._budget = budget
         self._held = 0
         self._left = False
+        """Whether `leave` has been called."""
 
-    def reserve(self, bodies: int) -> None:
-        """Reserves memory for `bodies` more bytes of message bodies. Raises `BudgetFull`, or Canceled
+    def reserve(self, body_bytes: int) -> None:
+        """Reserves memory for `body_bytes` more bytes of message bodies. Raises `BudgetFull`, or Canceled
         after `leave`.
 
         While the response is built, each body exists both raw and as base64, which together take
         7/3 of its size.
         """
         try:
-            self.hold(self._held + bodies * 7 // 3)
+            self.hold(self._held + body_bytes * 7 // 3)
         except Unavailable:
             raise BudgetFull from None
 
@@ -150,11 +153,15 @@ class Reservation:
         with budget.lock:
             if self._left:
                 raise Canceled("the client disconnected")
-            others = budget.response_bytes - self._held
-            if size > self._held and others and others + size > budget.response_limit(size):
-                budget.response_bytes, self._held = others, 0
+            other_bytes = budget.response_bytes - self._held
+            if (
+                size > self._held
+                and other_bytes
+                and other_bytes + size > budget.response_limit(size)
+            ):
+                budget.response_bytes, self._held = other_bytes, 0
                 raise _too_many_responses()
-            budget.response_bytes = others + size
+            budget.response_bytes = other_bytes + size
             self._held = size
 
     def leave(self) -> None:

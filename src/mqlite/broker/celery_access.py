@@ -43,7 +43,9 @@ _BACKEND_KEYS: Final[dict[_Kind, re.Pattern[str]]] = {
     "chord": re.compile(r"(?<![^:_.-])chord-unlock-"),
 }
 _DIGEST_KEY: Final = re.compile(DIGEST_PREFIX + "[0-9a-f]{64}")
+"""The integration replaces a key that it cannot store as is with a digest, which hides its kind."""
 _ROUTING_KEY: Final = re.compile(f"{ROUTES_KEY}|{IN_USE_PREFIX}[0-9a-f]{{32}}")
+"""The key of the table of bindings, or of the expiring marker that a temporary queue is in use."""
 _COMMAND_QUEUE: Final = re.compile(r"\.pidbox\.[0-9a-f]{8}\Z")
 _PRODUCER_COMMANDS: Final = ("revoke", "revoke_by_stamped_headers")
 _DECODERS: Final[dict[tuple[str, str], Callable[[bytes], Any]]] = {
@@ -68,13 +70,17 @@ def check(request: Request[Any], rights: Rights) -> None:
                 if _COMMAND_QUEUE.search(job.queue):
                     _check_command(job.queue, job.message)
         case SetValue() if kinds := _kinds(request.key):
-            _check_write(request.key, rights, by_producer=_producer_sets(kinds, request.data))
+            _check_write(
+                request.key, rights, allowed_for_producer=_producer_may_store(kinds, request.data)
+            )
         case AppendItem() if _kinds(request.key):
-            _check_write(request.key, rights, by_producer=False)
+            _check_write(request.key, rights, allowed_for_producer=False)
         case DeleteValues():
             for key in request.keys:
                 if kinds := _kinds(key):
-                    _check_write(key, rights, by_producer=not kinds.isdisjoint(("result", "group")))
+                    _check_write(
+                        key, rights, allowed_for_producer=not kinds.isdisjoint(("result", "group"))
+                    )
 
 
 def _kinds(key: str) -> set[_Kind]:
@@ -90,7 +96,7 @@ def _kinds(key: str) -> set[_Kind]:
     return {kind for kind, pattern in _BACKEND_KEYS.items() if pattern.search(key)}
 
 
-def _producer_sets(kinds: set[_Kind], data: bytes) -> bool:
+def _producer_may_store(kinds: set[_Kind], data: bytes) -> bool:
     """Whether a producer may store this data. A producer stores groups, routes and the sizes of
     chords.
 
@@ -103,21 +109,22 @@ def _producer_sets(kinds: set[_Kind], data: bytes) -> bool:
 
 
 def _is_group(data: bytes) -> bool:
+    """Whether the data has the form in which Celery saves a group: `{"result": ...}`."""
     for decode in _DECODERS.values():
         with suppress(*_UNREADABLE):
-            if isinstance(found := decode(data), dict) and found.keys() == {"result"}:
+            if isinstance(value := decode(data), dict) and value.keys() == {"result"}:
                 return True
     return False
 
 
-def _check_write(key: str, rights: Rights, *, by_producer: bool) -> None:
-    if not by_producer:
-        raise _reserved(key, "manage")
+def _check_write(key: str, rights: Rights, *, allowed_for_producer: bool) -> None:
+    if not allowed_for_producer:
+        raise _reserved_key_error(key, "manage")
     if "send" not in rights:
-        raise _reserved(key, "send")
+        raise _reserved_key_error(key, "send")
 
 
-def _reserved(key: str, needed: str) -> PermissionDenied:
+def _reserved_key_error(key: str, needed: str) -> PermissionDenied:
     text = f"the key {key[:255]!r} is reserved for Celery; this write needs the permission {needed}"
     if needed == "manage" and len(_kinds(key)) > 1:
         text += " (to save a group with send, use a short, plain global_keyprefix)"
@@ -125,6 +132,7 @@ def _reserved(key: str, needed: str) -> PermissionDenied:
 
 
 def _check_command(queue: str, message: OutMessage) -> None:
+    """Raises PermissionDenied unless a message to a worker's command queue is a revocation."""
     # A worker that accepts pickle runs any sender's code, so there is nothing left to protect.
     if message.content_type == "application/x-python-serialize":
         return
@@ -153,8 +161,8 @@ async def set_for_producer(core: Core, request: SetValue) -> int:
     """
     key = request.key
     while True:
-        found: list[StoredValue] = await dispatch_async(core, GetValues(keys=[key]))
-        stored = found[0] if found else StoredValue(key, 0, b"", 0, 0)
+        values: list[StoredValue] = await dispatch_async(core, GetValues(keys=[key]))
+        stored = values[0] if values else StoredValue(key, 0, b"", 0, 0)
         if request.if_version not in (None, stored.version):
             raise VersionConflict(
                 f"key {key!r} has version {stored.version}, not {request.if_version}"
@@ -163,19 +171,22 @@ async def set_for_producer(core: Core, request: SetValue) -> int:
             _check_routes(request, stored.data or b"{}", core.max_message_bytes)
         elif _ROUTING_KEY.fullmatch(key):
             if request.data or request.ttl_ms <= 0:
-                raise _reserved(key, "manage")
+                raise _reserved_key_error(key, "manage")
             if stored.expires_at_ms > core.clock.now() + request.ttl_ms:
                 # An earlier expiry could delete a queue that is still in use.
                 return stored.version
-        elif stored.data and not _producer_sets(_kinds(key), stored.data):
-            raise _reserved(key, "manage")
+        elif stored.data and not _producer_may_store(_kinds(key), stored.data):
+            raise _reserved_key_error(key, "manage")
+        # Write only if the value is still the one that was checked. Otherwise check again.
         with suppress(VersionConflict):
-            checked = msgspec.structs.replace(request, if_version=stored.version)
-            written: int = await dispatch_async(core, checked)
-            return written
+            conditional_write = msgspec.structs.replace(request, if_version=stored.version)
+            new_version: int = await dispatch_async(core, conditional_write)
+            return new_version
 
 
 def _check_routes(request: SetValue, stored: bytes, max_bytes: int) -> None:
+    """Raises PermissionDenied unless the write adds exactly one permitted binding to the `stored`
+    routes."""
     # A producer may fill only half of the maximum size. The rest is reserved for workers, which
     # cannot start without their own bindings.
     if not request.ttl_ms and len(request.data) <= max_bytes // 2:
@@ -218,6 +229,8 @@ def _may_overlap(one: ExchangeBinding, other: ExchangeBinding) -> bool:
     left, right = one.pattern.split("."), other.pattern.split(".")
     if "#" not in (*left, *right) and len(left) != len(right):
         return False
+    # Compare the words from the start and then from the end, each time up to the first "#". In a
+    # pattern, "*" matches one word and "#" any number of words.
     for pairs in (zip(left, right, strict=False), zip(left[::-1], right[::-1], strict=False)):
         for words in pairs:
             if "#" in words:

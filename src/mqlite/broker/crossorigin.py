@@ -26,10 +26,11 @@ _PREFLIGHT: Final[tuple[Header, ...]] = (
 ANY: Final = "*"
 
 _AUTHORITY: Final = re.compile(r"(\[[^]]{1,255}\]|[^]:[]{1,255})(:[0-9]{0,5})?")
-_NAME: Final = re.compile(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*")
-_PRIVATE: Final = re.compile(r"[a-z0-9_-]+|.+\.(localhost|local|internal)")
+"""Matches `host` or `host:port`. Group 1 is the host, which may be an IPv6 address in brackets."""
+_HOST_NAME: Final = re.compile(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*")
+_PRIVATE_NAME: Final = re.compile(r"[a-z0-9_-]+|.+\.(localhost|local|internal)")
 """Matches the names of local machines, services and containers, which no public site can have."""
-_OWN_PAGE: Final = (b"", b"same-origin", b"none")
+_ALLOWED_FETCH_SITES: Final = (b"", b"same-origin", b"none")
 _MAX_QUOTED_BYTES: Final = 100
 
 
@@ -55,10 +56,10 @@ class Cors:
             if origin != "*":
                 self.headers += ((b"vary", b"Origin"),)
 
-    def allows(self, origin: bytes, *, cookie: bool = False) -> bool:
+    def allows(self, origin: bytes, *, has_cookie: bool = False) -> bool:
         """Whether pages of this origin may call. As in browsers, `*` does not cover a request with a
         cookie, which may be the user's login to an application."""
-        return self._origin == origin or (self._origin == b"*" and not cookie)
+        return self._origin == origin or (self._origin == b"*" and not has_cookie)
 
     async def preflight(self, send: Send) -> None:
         headers = [*_PREFLIGHT, *self.headers]
@@ -99,52 +100,55 @@ class CrossOriginProtection:
     def check(self, headers: Iterable[Header]) -> None:
         """Raises PermissionDenied for a request that is not allowed. The message names the header
         at fault and the setting that would allow it."""
-        host = origin = site = b""
-        languages = would_name_origin = cookie = False
+        host = origin = fetch_site = b""
+        has_accept_language = page_would_send_origin = has_cookie = False
         for name, value in headers:
             if name == b"host":
                 host = value
             elif name == b"origin":
                 origin = value
             elif name == b"sec-fetch-site":
-                site = value
+                fetch_site = value
             elif name == b"cookie":
-                cookie = True
+                has_cookie = True
             elif name == b"accept-language":
-                languages = True
+                has_accept_language = True
             elif name in (b"content-length", b"transfer-encoding", b"sec-fetch-mode"):
-                would_name_origin = True
+                page_would_send_origin = True
         if host:
-            # Without TLS, a page's GET to its own origin has neither Origin nor Sec-Fetch-Site, but
-            # it does have Accept-Language. Node.js sends that header too, but together with
-            # Sec-Fetch-Mode. A page that sends that or a body would also name its origin.
-            page = bool(origin or site) or (languages and not would_name_origin)
-            _check_host(host, self._hosts, page)
-        if self._cors.allows(origin, cookie=cookie):
+            # Decide whether a browser page sent the request. Without TLS, a page's GET to its own
+            # origin has neither Origin nor Sec-Fetch-Site, only Accept-Language. Programs such as
+            # Node.js send Accept-Language too, but with Sec-Fetch-Mode or a body. A browser would
+            # add Origin or Sec-Fetch-Site to such a request.
+            from_page = bool(origin or fetch_site) or (
+                has_accept_language and not page_would_send_origin
+            )
+            _check_host(host, self._hosts, from_page)
+        if self._cors.allows(origin, has_cookie=has_cookie):
             return
         authority = origin.partition(b"://")[2]
         if (
             origin
             and authority != host
-            and not (site == b"same-origin" and self._is_allowed_host(authority))
+            and not (fetch_site == b"same-origin" and self._is_allowed_host(authority))
         ):
             raise _cross_site_error("Origin", origin)
-        if site not in _OWN_PAGE:
-            raise _cross_site_error("Sec-Fetch-Site", site)
+        if fetch_site not in _ALLOWED_FETCH_SITES:
+            raise _cross_site_error("Sec-Fetch-Site", fetch_site)
 
     def _is_allowed_host(self, authority: bytes) -> bool:
         """Whether an origin's host is an allowed host. This matters behind a proxy that replaces
         the Host header, so that it no longer matches the origin."""
-        found = _AUTHORITY.fullmatch(authority.decode("latin-1").lower())
-        return found is not None and not self._hosts.isdisjoint((ANY, found[1].removesuffix(".")))
+        match = _AUTHORITY.fullmatch(authority.decode("latin-1").lower())
+        return match is not None and not self._hosts.isdisjoint((ANY, match[1].removesuffix(".")))
 
 
 @lru_cache(maxsize=256)
-def _check_host(host: bytes, allowed: frozenset[str], page: bool) -> None:
+def _check_host(host: bytes, allowed: frozenset[str], from_page: bool) -> None:
     """Raises PermissionDenied for an unknown host. Only accepted hosts are cached, and their length
     is limited, so the cache stays small."""
-    found = _AUTHORITY.fullmatch(host.decode("latin-1").lower())
-    if not found or not _is_known(found[1].removesuffix("."), allowed, page):
+    match = _AUTHORITY.fullmatch(host.decode("latin-1").lower())
+    if not match or not _is_acceptable_host(match[1].removesuffix("."), allowed, from_page):
         raise PermissionDenied(
             f"the Host header is {_quoted(host)}: without authentication it must be an IP "
             "address, localhost, or a name in MQLITE_ALLOWED_HOSTS (in a program: "
@@ -152,10 +156,10 @@ def _check_host(host: bytes, allowed: frozenset[str], page: bool) -> None:
         )
 
 
-def _is_known(name: str, allowed: frozenset[str], page: bool) -> bool:
+def _is_acceptable_host(name: str, allowed: frozenset[str], from_page: bool) -> bool:
     if name == "localhost" or name in allowed or ANY in allowed or _is_address(name):
         return True
-    return not page and _PRIVATE.fullmatch(name) is not None
+    return not from_page and _PRIVATE_NAME.fullmatch(name) is not None
 
 
 def _is_address(name: str) -> bool:
@@ -182,7 +186,7 @@ def host_name(host: str) -> str:
     """Returns an allowed host in normalized form. Raises InvalidArgument if it is not a host
     name."""
     name = host.strip().lower().removesuffix(".") if isinstance(host, str) else ""
-    if name != ANY and not _NAME.fullmatch(name):
+    if name != ANY and not _HOST_NAME.fullmatch(name):
         raise InvalidArgument(
             "allowed_hosts takes host names without scheme and port, such as queue.example, or"
             f" '*' for all; got {host!r}"

@@ -16,8 +16,8 @@ from mqlite.observation.schema import Histogram
 CONTENT_TYPE: Final = b"text/plain; version=0.0.4; charset=utf-8"
 
 SLICE: Final = 1_000
-"""After this many samples, pause so that other threads can run. Without it a scrape of 10,000
-queues cost a third of that second's sends."""
+"""Formatting pauses after this many samples, so that other threads can run. Without the pause, a
+scrape of 10,000 queues reduced that second's sends by a third."""
 
 _PAUSE_S: Final = 0.00005
 """The length of that pause. A sleep of zero would return before another thread wakes."""
@@ -26,37 +26,37 @@ Labels = Sequence[str]
 LabelledValues = Sequence[tuple[Labels, float]]
 
 
-def gauge(name: str, text: str, labels: Labels, samples: LabelledValues) -> list[str]:
-    """Returns the lines of a gauge family. `text` is its one-line help, `labels` are the label
+def gauge(name: str, help_text: str, labels: Labels, samples: LabelledValues) -> list[str]:
+    """Returns the lines of a gauge family. `help_text` is its one-line help, `labels` are the label
     names, and each sample is a pair of label values and a number.
 
     Sleeps after every `SLICE` samples, so do not call it on an event loop.
     """
-    return [*_head("gauge", name, text), *_values(name, labels, samples)]
+    return [*_header_lines("gauge", name, help_text), *_sample_lines(name, labels, samples)]
 
 
-def counter(name: str, text: str, labels: Labels, samples: LabelledValues) -> list[str]:
+def counter(name: str, help_text: str, labels: Labels, samples: LabelledValues) -> list[str]:
     """Like `gauge`, but for a counter, whose name ends in `_total`."""
-    return [*_head("counter", name, text), *_values(name, labels, samples)]
+    return [*_header_lines("counter", name, help_text), *_sample_lines(name, labels, samples)]
 
 
 def histogram(
-    name: str, text: str, labels: Labels, samples: Iterable[tuple[Labels, Histogram]]
+    name: str, help_text: str, labels: Labels, samples: Iterable[tuple[Labels, Histogram]]
 ) -> list[str]:
     """Returns the lines of a histogram family. The arguments are like those of `gauge`."""
-    lines = _head("histogram", name, text)
-    pattern = _pattern(labels)
-    for values, found in samples:
+    lines = _header_lines("histogram", name, help_text)
+    pattern = _label_format(labels)
+    for values, distribution in samples:
         pairs = pattern % tuple(map(_escaped, values))
-        before, braced = (f"{pairs},", f"{{{pairs}}}") if pairs else ("", "")
+        labels_before_le, braced_labels = (f"{pairs},", f"{{{pairs}}}") if pairs else ("", "")
         lines += [
-            f'{name}_bucket{{{before}le="{bucket.le:g}"}} {bucket.count}'
-            for bucket in found.buckets
+            f'{name}_bucket{{{labels_before_le}le="{bucket.le:g}"}} {bucket.count}'
+            for bucket in distribution.buckets
         ]
         lines += [
-            f'{name}_bucket{{{before}le="+Inf"}} {found.count}',
-            f"{name}_count{braced} {found.count}",
-            f"{name}_sum{braced} {found.sum}",
+            f'{name}_bucket{{{labels_before_le}le="+Inf"}} {distribution.count}',
+            f"{name}_count{braced_labels} {distribution.count}",
+            f"{name}_sum{braced_labels} {distribution.sum}",
         ]
     return lines
 
@@ -66,14 +66,14 @@ def written(families: Iterable[list[str]]) -> bytes:
     return ("\n".join([line for lines in families for line in lines]) + "\n").encode()
 
 
-def _head(kind: str, name: str, text: str) -> list[str]:
-    return [f"# HELP {name} {text}", f"# TYPE {name} {kind}"]
+def _header_lines(kind: str, name: str, help_text: str) -> list[str]:
+    return [f"# HELP {name} {help_text}", f"# TYPE {name} {kind}"]
 
 
-def _values(name: str, labels: Labels, samples: LabelledValues) -> list[str]:
+def _sample_lines(name: str, labels: Labels, samples: LabelledValues) -> list[str]:
     # One format string serves all samples, because thousands of queues produce hundreds of
     # thousands of them.
-    pattern = f"{name}{{{_pattern(labels)}}} %s" if labels else f"{name} %s"
+    pattern = f"{name}{{{_label_format(labels)}}} %s" if labels else f"{name} %s"
     lines: list[str] = []
     for start in range(0, len(samples), SLICE):
         if start:
@@ -86,7 +86,7 @@ def _values(name: str, labels: Labels, samples: LabelledValues) -> list[str]:
     return lines
 
 
-def _pattern(labels: Labels) -> str:
+def _label_format(labels: Labels) -> str:
     return ",".join(f'{label}="%s"' for label in labels)
 
 

@@ -23,55 +23,56 @@ from mqlite.observation.schema import (
 from mqlite.types.messages import STATES
 
 Families = Iterator[list[str]]
+"""Metric families. Each is the list of text lines of one metric."""
 
 
 def exposition(
     observation: Observation,
     tasks: task_metrics.TaskReadings | None = None,
-    more: Iterable[list[str]] = (),
+    extra_families: Iterable[list[str]] = (),
 ) -> bytes:
-    """Returns the response body in the text format 0.0.4, with the `more` families at the end."""
+    """Returns the response body in the text format 0.0.4, with the `extra_families` families at the end."""
     return written(
-        [*_families(observation), *(task_metrics.families(tasks) if tasks else ()), *more]
+        [*_families(observation), *(task_metrics.families(tasks) if tasks else ()), *extra_families]
     )
 
 
-def _families(found: Observation) -> Families:
-    yield from _identity(found)
-    yield from _collection(found.collection)
-    if found.queues is not None:
-        yield from _entities(found)
-        yield from _queues(found.queues)
-    yield from _messages(found.messages)
-    yield from _requests(found.http)
-    yield from _operations(found.storage.operations)
-    yield from _pool(found.storage.pool)
-    yield from _database(found.runtime)
-    yield from _maintenance(found.maintenance)
-    yield from _filters(found)
+def _families(snapshot: Observation) -> Families:
+    yield from _identity(snapshot)
+    yield from _collection(snapshot.collection)
+    if snapshot.queues is not None:
+        yield from _entities(snapshot)
+        yield from _queues(snapshot.queues)
+    yield from _messages(snapshot.messages)
+    yield from _requests(snapshot.http)
+    yield from _operations(snapshot.storage.operations)
+    yield from _pool(snapshot.storage.pool)
+    yield from _database(snapshot.runtime)
+    yield from _maintenance(snapshot.maintenance)
+    yield from _filters(snapshot)
 
 
-def _identity(found: Observation) -> Families:
+def _identity(snapshot: Observation) -> Families:
     yield gauge(
         "mqlite_info",
         "Version, backend and schema version; always 1.",
         ("version", "backend", "schema_version"),
-        [((found.version, found.backend, found.runtime.schema_version), 1)],
+        [((snapshot.version, snapshot.backend, snapshot.runtime.schema_version), 1)],
     )
-    yield _single(
+    yield _unlabeled_gauge(
         "mqlite_start_time_seconds",
         "When the queue was opened, in Unix time.",
-        found.started_at_ms / 1000,
+        snapshot.started_at_ms / 1000,
     )
-    yield _single(
+    yield _unlabeled_gauge(
         "mqlite_sample_timestamp_seconds",
         "When this was sampled, in Unix time.",
-        found.sampled_at_ms / 1000,
+        snapshot.sampled_at_ms / 1000,
     )
 
 
 def _collection(collection: CollectionStatus) -> Families:
-    yield _single(
+    yield _unlabeled_gauge(
         "mqlite_collection_success",
         "1 if the queues could be counted, else 0.",
         collection.state == "available",
@@ -82,24 +83,24 @@ def _collection(collection: CollectionStatus) -> Families:
         ("state", "error_code"),
         [((collection.state, collection.error_code), 1)],
     )
-    yield _single(
+    yield _unlabeled_gauge(
         "mqlite_collection_last_success_timestamp_seconds",
         "When the queues were last counted, in Unix time; 0 before the first time.",
         collection.last_success_at_ms / 1000,
     )
-    yield _single(
+    yield _unlabeled_gauge(
         "mqlite_collection_duration_seconds",
         "How long counting the queues took.",
         collection.duration_seconds,
     )
 
 
-def _entities(found: Observation) -> Families:
+def _entities(snapshot: Observation) -> Families:
     yield gauge(
         "mqlite_entities",
         "Queues and subscriptions that exist.",
         ("kind",),
-        [(("queue",), found.queue_count), (("subscription",), found.subscription_count)],
+        [(("queue",), snapshot.queue_count), (("subscription",), snapshot.subscription_count)],
     )
 
 
@@ -110,7 +111,7 @@ def _queues(queues: list[QueueGauges]) -> Families:
         ("queue", "state"),
         [((each.queue, state), getattr(each, state)) for each in queues for state in STATES],
     )
-    for name, text, value in (
+    for name, help_text, attribute in (
         ("mqlite_queue_retained_messages", "All messages stored in a queue.", "retained"),
         (
             "mqlite_queue_unexpected_messages",
@@ -124,8 +125,8 @@ def _queues(queues: list[QueueGauges]) -> Families:
         ),
         ("mqlite_queue_total", "Deprecated: mqlite_queue_retained_messages.", "retained"),
     ):
-        samples = [((each.queue,), getattr(each, value)) for each in queues]
-        yield gauge(name, text, ("queue",), samples)
+        samples = [((each.queue,), getattr(each, attribute)) for each in queues]
+        yield gauge(name, help_text, ("queue",), samples)
     yield gauge(
         "mqlite_queue_oldest_message_age_ms",
         "Deprecated: mqlite_queue_oldest_message_age_seconds, in milliseconds.",
@@ -178,24 +179,26 @@ def _requests(http: Http) -> Families:
 
 def _operations(operations: list[StorageOperation]) -> Families:
     labels = ("operation", "outcome", "error_code")
-    ends = [((each.operation, each.outcome, each.error_code), each) for each in operations]
+    labeled_operations = [
+        ((each.operation, each.outcome, each.error_code), each) for each in operations
+    ]
     yield counter(
         "mqlite_storage_operations_total",
         "Storage operations by outcome.",
         labels,
-        [(end, each.count) for end, each in ends],
+        [(label_values, each.count) for label_values, each in labeled_operations],
     )
     yield histogram(
         "mqlite_storage_operation_duration_seconds",
         "Duration of storage operations, including the wait for the writer.",
         labels,
-        [(end, each.duration_seconds) for end, each in ends],
+        [(label_values, each.duration_seconds) for label_values, each in labeled_operations],
     )
     yield counter(
         "mqlite_storage_retries_total",
         "Internal retries of storage operations.",
         labels,
-        [(end, each.retries) for end, each in ends],
+        [(label_values, each.retries) for label_values, each in labeled_operations],
     )
 
 
@@ -226,27 +229,27 @@ def _pool(pool: Pool) -> Families:
 
 
 def _database(runtime: Runtime) -> Families:
-    yield _single(
+    yield _unlabeled_gauge(
         "mqlite_storage_read_available",
         "1 if a database read succeeded, else 0.",
         runtime.read_available,
     )
-    yield _single(
+    yield _unlabeled_gauge(
         "mqlite_storage_size_available",
         "1 if the size of the database on disk is known, else 0.",
         runtime.db_size_available,
     )
-    yield _single(
+    yield _unlabeled_gauge(
         "mqlite_storage_file_in_place",
         "1 if the database is where it was opened, 0 if it was deleted, moved or replaced.",
         runtime.file_in_place,
     )
-    yield _single(
+    yield _unlabeled_gauge(
         "mqlite_storage_sends_refused",
         "1 while the disk is full and sends are refused.",
         runtime.sends_refused,
     )
-    for name, text, value in (
+    for name, help_text, value in (
         ("mqlite_storage_ping_seconds", "How long a trivial read took.", runtime.ping_seconds),
         (
             "mqlite_storage_size_bytes",
@@ -265,7 +268,7 @@ def _database(runtime: Runtime) -> Families:
         ),
     ):
         if value is not None:
-            yield _single(name, text, value)
+            yield _unlabeled_gauge(name, help_text, value)
 
 
 def _maintenance(tasks: list[MaintenanceTask]) -> Families:
@@ -316,15 +319,15 @@ def _maintenance(tasks: list[MaintenanceTask]) -> Families:
         )
 
 
-def _filters(found: Observation) -> Families:
+def _filters(snapshot: Observation) -> Families:
     yield counter(
         "mqlite_filter_failures_total",
         "Messages a subscription did not get because its filter failed.",
         ("stage",),
-        [((each.stage,), each.count) for each in found.filters],
+        [((each.stage,), each.count) for each in snapshot.filters],
     )
 
 
-def _single(name: str, text: str, value: float) -> list[str]:
+def _unlabeled_gauge(name: str, help_text: str, value: float) -> list[str]:
     """Returns a gauge with one sample and no labels."""
-    return gauge(name, text, (), [((), value)])
+    return gauge(name, help_text, (), [((), value)])

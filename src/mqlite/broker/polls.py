@@ -52,16 +52,16 @@ class Polls:
     async def _wait(self, task: asyncio.Task[Any], receive: Receive) -> None:
         """Waits until the poll ends or the client disconnects. An idle poll does no work, so it
         does not count against the request budget meanwhile."""
-        gone = asyncio.ensure_future(_disconnect(receive))
+        disconnected = asyncio.ensure_future(_wait_for_disconnect(receive))
         self._budget.requests -= 1
         try:
-            await asyncio.wait((task, gone), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((task, disconnected), return_when=asyncio.FIRST_COMPLETED)
             if not task.done():
                 await _cancel(task)
                 raise Canceled("the client disconnected")
         finally:
             self._budget.requests += 1
-            gone.cancel()
+            disconnected.cancel()
 
 
 async def _cancel(task: asyncio.Task[Any]) -> None:
@@ -69,6 +69,6 @@ async def _cancel(task: asyncio.Task[Any]) -> None:
     await asyncio.wait((task,))
 
 
-async def _disconnect(receive: Receive) -> None:
+async def _wait_for_disconnect(receive: Receive) -> None:
     while (await receive())["type"] != "http.disconnect":
         pass

@@ -26,8 +26,8 @@ from mqlite.runtime.safe_logging import SafeFormatter
 LOGGER: Final = logging.getLogger("mqlite.requests")
 _DELAY_SECONDS: Final = 0.1
 _MAX_PENDING: Final = 20_000
-_MAX_VALUE: Final = 256
-_PLAIN: Final = re.compile(r"[\w./:@*+~-]+", re.ASCII)
+_MAX_VALUE_LENGTH: Final = 256
+_NEEDS_NO_QUOTES: Final = re.compile(r"[\w./:@*+~-]+", re.ASCII)
 
 Notes = tuple[str | int, ...]
 """Details of a request for the log, as alternating names and values."""
@@ -58,8 +58,8 @@ class LogBatch(list[RequestRecord]):
         the rest is cached."""
         describe = cache(_describe)
         return [
-            f"{describe(one.path, one.status, one.notes)} dur={duration_text(one.seconds)}"
-            for one in self
+            f"{describe(entry.path, entry.status, entry.notes)} dur={duration_text(entry.seconds)}"
+            for entry in self
         ]
 
 
@@ -69,8 +69,9 @@ class RequestLog:
     def __init__(self, *, max_pending: int = _MAX_PENDING) -> None:
         self._max_pending = max_pending
         self._pending: deque[RequestRecord] = deque()
-        self._armed = False
-        self._lost = 0
+        self._timer_running = False
+        self._dropped = 0
+        # Write the remaining records when the log is freed or the program exits.
         weakref.finalize(self, _write, self._pending)
 
     def add(self, path: str, status: int, notes: Notes, seconds: float, quiet: bool) -> None:
@@ -79,35 +80,35 @@ class RequestLog:
         if not LOGGER.isEnabledFor(level):
             return
         if len(self._pending) >= self._max_pending:
-            self._lost += 1
+            self._dropped += 1
             return
         self._pending.append(RequestRecord(time.time(), level, path, status, notes, seconds))
-        if not self._armed:
-            self._arm()
+        if not self._timer_running:
+            self._start_timer()
 
     def flush(self) -> None:
         """Writes the pending records."""
         _write(self._pending)
-        lost, self._lost = self._lost, 0
-        if lost:
-            LOGGER.warning("%d request records were dropped: the log could not keep up", lost)
+        dropped, self._dropped = self._dropped, 0
+        if dropped:
+            LOGGER.warning("%d request records were dropped: the log could not keep up", dropped)
 
-    def _arm(self) -> None:
-        self._armed = True
-        timer = threading.Timer(_DELAY_SECONDS, self._elapsed)
+    def _start_timer(self) -> None:
+        self._timer_running = True
+        timer = threading.Timer(_DELAY_SECONDS, self._on_timer)
         timer.daemon = True
         try:
             timer.start()
         except RuntimeError:  # No thread can be started now; the next record retries.
-            self._armed = False
+            self._timer_running = False
 
-    def _elapsed(self) -> None:
+    def _on_timer(self) -> None:
         try:
             self.flush()
         finally:  # Keep logging even if a log handler raised.
-            self._armed = False
+            self._timer_running = False
             if self._pending:
-                self._arm()
+                self._start_timer()
 
 
 class LineFormatter(SafeFormatter):
@@ -130,13 +131,13 @@ class LineFormatter(SafeFormatter):
         if requests is None:
             times, texts = [record.created], [super().format(record)]
         else:
-            times, texts = [one.time for one in requests], requests.lines()
+            times, texts = [entry.time for entry in requests], requests.lines()
         level = f"{logging.getLevelName(record.levelno):<7}"
         color = self._COLORS.get(record.levelno, "") if self._color else ""
-        end = color and "\x1b[0m"
+        end = "\x1b[0m" if color else ""
         return "\n".join(
             [
-                f"{color}{_stamp(int(at * 1000))} {level} {text}{end}"
+                f"{color}{_timestamp_text(int(at * 1000))} {level} {text}{end}"
                 for at, text in zip(times, texts, strict=True)
             ]
         )
@@ -172,28 +173,28 @@ def _describe(path: str, status: int, notes: Notes) -> str:
 def _quoted(value: str) -> str:
     """Shortens a value, and quotes it if it has special characters, so that a client cannot forge a
     log line."""
-    if len(value) > _MAX_VALUE:
-        value = value[:_MAX_VALUE] + "…"
-    return value if _PLAIN.fullmatch(value) else json.dumps(value)
+    if len(value) > _MAX_VALUE_LENGTH:
+        value = value[:_MAX_VALUE_LENGTH] + "…"
+    return value if _NEEDS_NO_QUOTES.fullmatch(value) else json.dumps(value)
 
 
 @lru_cache(maxsize=2)
-def _stamp(millis: int) -> str:
-    return f"{_second(millis // 1000)}.{millis % 1000:03}"
+def _timestamp_text(millis: int) -> str:
+    return f"{_seconds_text(millis // 1000)}.{millis % 1000:03}"
 
 
 @lru_cache(maxsize=2)
-def _second(seconds: int) -> str:
+def _seconds_text(seconds: int) -> str:
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds))
 
 
 def _write(pending: deque[RequestRecord]) -> None:
-    taken: list[RequestRecord] = []
+    drained: list[RequestRecord] = []
     try:
         while True:
-            taken.append(pending.popleft())
+            drained.append(pending.popleft())
     except IndexError:
         pass
-    for level, records in groupby(taken, key=attrgetter("level")):
+    for level, records in groupby(drained, key=attrgetter("level")):
         batch = LogBatch(records)
         LOGGER.log(level, "%s", batch, extra={"requests": batch})

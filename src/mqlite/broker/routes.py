@@ -2,6 +2,9 @@
 
 A contract is an HTTP API: mqlite's own (`rpc.py`) or BlockQueue's (`rest/`). It provides routes,
 whose handlers get a `ServerCall` and return an `HttpResponse`.
+
+The budget (`budget.py`) limits the number and bytes of pending requests and responses. A `Share`
+is the part of it that one kind of request may use.
 """
 
 from __future__ import annotations
@@ -34,6 +37,7 @@ NO_CONTENT: Final = int(HTTPStatus.NO_CONTENT)
 """A plain int, because every response is compared with it and an enum member is four times slower
 to look up."""
 RETAINED_MS: Final = 7 * 24 * 3600 * 1000
+"""The default of `retain_completed`: one week."""
 
 
 class HttpRoute(msgspec.Struct, frozen=True):
@@ -121,6 +125,7 @@ class ServerCall(msgspec.Struct):
     key_id: str = ""
     admitted: float = 0.0
     reserved: Reservation | None = None
+    """The value of `reservation`, once it has been created."""
     retain_completed_ms: int = RETAINED_MS
 
     @property
@@ -133,12 +138,15 @@ class ServerCall(msgspec.Struct):
 
     @property
     def waits(self) -> Waits:
-        """With `reserve`, `remote` and `claimed`, this implements the dispatcher's
-        `CallContext`."""
+        """The registry through which long polls are ended at shutdown.
+
+        This and the next three members implement `CallContext` in `embedded/dispatch.py`.
+        """
         return self.polls.waits
 
     @property
     def reserve(self) -> ReserveMemory:
+        """The function that reserves memory for the response's messages before they are read."""
         return self.reservation.reserve
 
     @property
@@ -146,6 +154,7 @@ class ServerCall(msgspec.Struct):
         return True
 
     def claimed(self, messages: claims.ClaimedMessages) -> None:
+        """Records leased messages, so that they are released if the response is not delivered."""
         self.undo = undo_claims.undo(messages)
 
     def leave(self) -> None:
@@ -170,15 +179,19 @@ class ServerCall(msgspec.Struct):
         Raises MessageTooLarge above `limit` bytes, Unavailable if the budget is full, and Canceled
         if the client disconnects.
         """
-        whole = self.scope.get(BODY)
-        body = whole() if whole is not None else None
+        buffered_body = self.scope.get(BODY)
+        body = buffered_body() if buffered_body is not None else None
         if body is not None:
             return self.take(body, share, limit)
         event = await self.receive()
         if not event.get("more_body"):
             return self.take(_chunk(event), share, limit)
-        declared = header(self.scope, b"content-length")
-        if declared is not None and declared.isdigit() and int(declared) > limit:
+        declared_length = header(self.scope, b"content-length")
+        if (
+            declared_length is not None
+            and declared_length.isdigit()
+            and int(declared_length) > limit
+        ):
             raise _too_large(limit)
         buffer = bytearray()
         while True:

@@ -3,6 +3,10 @@
 Most requests are passed to the queue, and its result becomes the response. The engine validates
 requests, whether they are local or remote. This module checks only what depends on the caller's
 credential.
+
+An `Rpc` describes one method. `call.notes` holds alternating names and values for the request log,
+and `call.quiet` logs a success only at DEBUG level. The fast path serves sends, receives and
+settlements with callbacks instead of an asyncio task.
 """
 
 from __future__ import annotations
@@ -59,11 +63,11 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
         case Receive():
             return await _receive(call, request)
         case WatchRequest():
-            seen = await _poll(call, request)
-            call.quiet = not seen
-            if isinstance(seen, Job):
-                _hide_arguments(seen, call)
-            return rpc.build_response(seen)
+            watch_result = await _poll(call, request)
+            call.quiet = not watch_result
+            if isinstance(watch_result, Job):
+                _hide_arguments(watch_result, call)
+            return rpc.build_response(watch_result)
         case Send(results=True):
             return await _send_each(call.core, request)
         case Heartbeat():
@@ -124,43 +128,44 @@ async def _send_each(core: Core, request: Send) -> responses.Sent:
     message's result, even if there is only one message."""
     try:
         sent: SequenceNumbers = await dispatch_async(core, request)
-    except DedupConflict as problem:
+    except DedupConflict as dedup_error:
         sent = SequenceNumbers([0])
-        sent.conflicts = {0: problem}
-    slots = [responses.SlotResult(seq) for seq in sent]
+        sent.conflicts = {0: dedup_error}
+    results = [responses.SlotResult(seq) for seq in sent]
     for index, conflict in sent.conflicts.items():
         error = responses.ErrorBody.of(conflict)
-        slots[index] = responses.SlotResult(code=error.code, message=error.message)
-    return responses.Sent([*sent], slots)
+        results[index] = responses.SlotResult(code=error.code, message=error.message)
+    return responses.Sent([*sent], results)
 
 
 async def _receive(call: ServerCall, request: Receive) -> responses.Claimed:
-    clock, waits = call.core.clock, request.wait_time_ms > 0
+    clock, is_long_poll = call.core.clock, request.wait_time_ms > 0
     began = clock.elapsed()
     claimed = ClaimedMessages()
     try:
         claimed = await _poll(call, request)
     except Closed:  # At shutdown, a long poll returns an empty result.
-        if not waits:
+        if not is_long_poll:
             raise
-    waited = 0
-    if claimed and waits:
-        waited = clock.elapsed() - began
-        # The client adds `waited` to the remaining lease time. Measuring the remainder last keeps
-        # that sum from being too long.
+    waited_ms = 0
+    if claimed and is_long_poll:
+        waited_ms = clock.elapsed() - began
+        # The client computes a lease's end as the start of its request, plus `waited_ms`, plus the
+        # remaining lease time. `recheck` updates the remaining time. It runs last, so that the
+        # client's estimate can only be too early.
         claimed.recheck(clock.now())
     call.notes += ("msgs", len(claimed))
     call.quiet = not claimed
-    return responses.Claimed(claimed, waited)
+    return responses.Claimed(claimed, waited_ms)
 
 
 def notes(request: Any) -> Notes:
     """Returns the details of a request for the request log, before the request runs."""
     if isinstance(request, Send):
         messages = request.messages
-        about: Notes = ("queue", request.queue, "n", len(messages))
+        details: Notes = ("queue", request.queue, "n", len(messages))
         single_id = len(messages) == 1 and messages[0].message_id
-        return (*about, "msg_id", single_id) if single_id else about
+        return (*details, "msg_id", single_id) if single_id else details
     if isinstance(request, Settlement):
         return ("queue", request.queue, "seq", request.seq_number)
     if isinstance(request, Receive):
@@ -173,11 +178,12 @@ def notes(request: Any) -> Notes:
         return ("topic", request.name)
     if isinstance(request, BulkStep):
         return ("queue", request.queue, "action", request.action[:16])
+    # The remaining requests are recognized by their fields.
     if hasattr(request, "topic"):
         return ("topic", request.topic, "sub", request.name)
     if not hasattr(request, "queue"):
-        is_of_queue = hasattr(request, "name") and not hasattr(request, "id")
-        return ("queue", request.name) if is_of_queue else ()
+        names_a_queue = hasattr(request, "name") and not hasattr(request, "id")
+        return ("queue", request.name) if names_a_queue else ()
     name = request.queue
     if hasattr(request, "seq_number"):
         return ("queue", name, "seq", request.seq_number)
@@ -197,7 +203,9 @@ def _to_response(rpc: Rpc, call: ServerCall, request: Request[Any], result: Any)
     return HttpResponse(200, encode(rpc.build_response(result)))
 
 
-def _received(call: ServerCall, request: Receive, claimed: ClaimedMessages) -> HttpResponse | None:
+def _receive_response(
+    call: ServerCall, request: Receive, claimed: ClaimedMessages
+) -> HttpResponse | None:
     """Builds a receive's response on the fast path. Returns None if it must wait for messages."""
     if request.wait_time_ms > 0 and not (claimed or claimed.replayed):
         return None
@@ -221,11 +229,17 @@ def _error_response(problem: MqliteError, path: str) -> HttpResponse:
 
 
 def _route(rpc: Rpc) -> HttpRoute:
-    about: dict[str, Any] = {"takes_body": rpc.takes_fields, "settles": rpc.settles}
+    options: dict[str, Any] = {"takes_body": rpc.takes_fields, "settles": rpc.settles}
     read, handle = partial(_read, rpc), partial(_handle, rpc)
     if rpc.request is Receive:
         return DirectRoute(
-            rpc.name, rpc.permission, read, handle, **about, begin=_begin, to_response=_received
+            rpc.name,
+            rpc.permission,
+            read,
+            handle,
+            **options,
+            begin=_begin,
+            to_response=_receive_response,
         )
     if rpc.settles or rpc.request is Send:
         return DirectRoute(
@@ -233,11 +247,11 @@ def _route(rpc: Rpc) -> HttpRoute:
             rpc.permission,
             read,
             handle,
-            **about,
+            **options,
             begin=_begin,
             to_response=partial(_to_response, rpc),
         )
-    return HttpRoute(rpc.name, rpc.permission, read, handle, **about)
+    return HttpRoute(rpc.name, rpc.permission, read, handle, **options)
 
 
 _ROUTES: Final = {rpc.path: _route(rpc) for rpc in TABLE}

@@ -29,10 +29,26 @@ from mqlite.types.schedules import RunStatus
 MAX_LABELED: Final = 100
 """Tasks beyond this number are added up under the label `(other)`."""
 _LABELS: Final = ("queue", "task")
-_BOUNDS_MS: Final = (5, 25, 100, 250, 1000, 2500, 10_000, 30_000, 120_000, 600_000, 3_000_000)
+_EXPORTED_BOUNDS_MS: Final = (
+    5,
+    25,
+    100,
+    250,
+    1000,
+    2500,
+    10_000,
+    30_000,
+    120_000,
+    600_000,
+    3_000_000,
+)
+"""The bucket bounds that Prometheus gets: a subset of the stored `BOUNDS_MS`."""
 
 
 class TaskReadings(NamedTuple):
+    """What the database holds: the workers' totals and the job counts for each queue and task, the
+    workers, and the number of recent schedule runs by status."""
+
     totals: list[TaskSample]
     counts: task_counts.StateCounts
     workers: list[WorkerInfo]
@@ -40,25 +56,28 @@ class TaskReadings(NamedTuple):
 
 
 def read(core: Core) -> Plan[TaskReadings]:
+    """Reads the data. This is a plan: it yields database operations, and receives their results."""
     counts, _ = yield from core.recent.get(task_counts.count)
-    totals, listed = (yield task_history.totals()), (yield workers.list_workers())
-    return TaskReadings(totals, counts, listed, (yield run_counts.count_recent()))
+    totals, worker_list = (yield task_history.totals()), (yield workers.list_workers())
+    return TaskReadings(totals, counts, worker_list, (yield run_counts.count_recent()))
 
 
-def families(found: TaskReadings) -> Iterator[list[str]]:
+def families(readings: TaskReadings) -> Iterator[list[str]]:
     """Yields the metric families.
 
     A message's subject is its task name. It becomes a label only if it belongs to a job or a worker
     has reported it, because plain messages can have any number of subjects.
     """
-    ran = {(each.queue, each.task): each for each in found.totals}
-    of_jobs = sorted(key for key, counts in found.counts.items() if counts[task_counts.JOBS])
+    totals_by_task = {(each.queue, each.task): each for each in readings.totals}
+    tasks_with_jobs = sorted(
+        key for key, counts in readings.counts.items() if counts[task_counts.JOBS]
+    )
     totals: dict[TaskKey, TaskSample] = {}
     counts: dict[TaskKey, Counter[str]] = {}
-    for number, key in enumerate(dict.fromkeys([*ran, *of_jobs])):
+    for number, key in enumerate(dict.fromkeys([*totals_by_task, *tasks_with_jobs])):
         label = key if number < MAX_LABELED else (OTHER, OTHER)
-        counts.setdefault(label, Counter()).update(found.counts.get(key, ()))
-        totals.setdefault(label, TaskSample()).add(ran.get(key) or TaskSample())
+        counts.setdefault(label, Counter()).update(readings.counts.get(key, ()))
+        totals.setdefault(label, TaskSample()).add(totals_by_task.get(key) or TaskSample())
     yield gauge(
         "mqlite_task_jobs",
         "Jobs and messages of a task, by state.",
@@ -87,7 +106,7 @@ def families(found: TaskReadings) -> Iterator[list[str]]:
         _LABELS,
         [(key, _histogram(each.running)) for key, each in totals.items()],
     )
-    states = Counter(worker.state for worker in found.workers)
+    states = Counter(worker.state for worker in readings.workers)
     yield gauge(
         "mqlite_workers",
         "Workers, by state.",
@@ -98,11 +117,13 @@ def families(found: TaskReadings) -> Iterator[list[str]]:
         "mqlite_schedule_runs",
         "Runs of schedules that are unfinished or have finished in the last hour.",
         ("status",),
-        [((status,), found.runs.get(status, 0)) for status in get_args(RunStatus)],
+        [((status,), readings.runs.get(status, 0)) for status in get_args(RunStatus)],
     )
 
 
 def _histogram(times: TimeHistogram) -> Histogram:
-    up_to = [*accumulate(times.buckets.get(index, 0) for index in range(len(BOUNDS_MS)))]
-    buckets = [Bucket(le=ms / 1000, count=up_to[BOUNDS_MS.index(ms)]) for ms in _BOUNDS_MS]
-    return Histogram(count=up_to[-1], sum=times.sum_ms / 1000, buckets=buckets)
+    cumulative = [*accumulate(times.buckets.get(index, 0) for index in range(len(BOUNDS_MS)))]
+    buckets = [
+        Bucket(le=ms / 1000, count=cumulative[BOUNDS_MS.index(ms)]) for ms in _EXPORTED_BOUNDS_MS
+    ]
+    return Histogram(count=cumulative[-1], sum=times.sum_ms / 1000, buckets=buckets)

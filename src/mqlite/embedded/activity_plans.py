@@ -1,7 +1,10 @@
 """Plans for the statistics and bulk actions that the console and the CLI request.
 
-A plan is a generator that yields several operations, each of which is one transaction. Large counts
-come from the cache in `core.recent`.
+A plan is a generator that yields several operations, each of which is one transaction. Counts that
+scan many rows are cached: `core.recent.get(count)` returns the result of the plan `count` and the
+time when it ran. Such a plan returns its result and the number of rows that it scanned.
+
+An empty `queue` or `task` in a request matches all.
 """
 
 from __future__ import annotations
@@ -33,56 +36,67 @@ from mqlite.types.queues import QueueOverview
 
 
 def list_failure_groups(core: Core, request: ListFailureGroups) -> Plan[list[FailureGroup]]:
+    """Returns the groups of similar failures. A long list ends with one group that sums up the
+    rest."""
     yield from _check_queue(request.queue)
-    groups, at = yield from core.recent.get(failure_groups.count, fresh=request.fresh)
-    wanted = [g for g in groups if request.queue in ("", g.queue) and request.task in ("", g.task)]
-    return [replace(group, counted_at_ms=at) for group in failure_groups.listed(wanted)]
+    groups, counted_at = yield from core.recent.get(failure_groups.count, fresh=request.fresh)
+    matching = [
+        g for g in groups if request.queue in ("", g.queue) and request.task in ("", g.task)
+    ]
+    return [replace(group, counted_at_ms=counted_at) for group in failure_groups.listed(matching)]
 
 
 def list_task_stats(core: Core, request: ListTaskStats) -> Plan[list[TaskStats]]:
+    """Returns each task's job counts, and its workers' measurements over the request's window."""
     window_ms = (
         min(request.window_ms, MAX_WINDOW_MS) if request.window_ms > 0 else DEFAULT_WINDOW_MS
     )
-    counts, at = yield from core.recent.get(task_counts.count, fresh=request.fresh)
-    found = task_counts.combine(counts, at, *(yield task_history.recent(window_ms)))
-    found = [each for each in found if request.queue in ("", each.queue)]
-    if not found:
+    counts, counted_at = yield from core.recent.get(task_counts.count, fresh=request.fresh)
+    actual_window_ms, samples = yield task_history.recent(window_ms)
+    stats = task_counts.combine(counts, counted_at, actual_window_ms, samples)
+    stats = [each for each in stats if request.queue in ("", each.queue)]
+    if not stats:  # Distinguish a queue without tasks from one that does not exist.
         yield from _check_queue(request.queue)
-    return found
+    return stats
 
 
 def list_recent_stats(core: Core, request: ListRecentStats) -> Plan[list[QueueOverview]]:
     """Returns each queue's statistics. The counts may be cached, but the list of queues and their
     pause states are always current."""
-    counted, _ = yield from core.recent.get(_count_queues)
+    overviews, _ = yield from core.recent.get(_count_queues)
     queues: list[catalog.Queue] = yield catalog.all_queues()
-    if [(q.name, q.paused, q.topic_paused) for q in sorted(queues, key=lambda q: q.name)] != [
-        (each.queue, each.paused, each.topic_paused) for each in counted
-    ]:
-        counted, _ = yield from core.recent.get(_count_queues, fresh=True)
-    return counted
+    current = [(q.name, q.paused, q.topic_paused) for q in sorted(queues, key=lambda q: q.name)]
+    cached = [(each.queue, each.paused, each.topic_paused) for each in overviews]
+    if current != cached:
+        overviews, _ = yield from core.recent.get(_count_queues, fresh=True)
+    return overviews
 
 
 def _count_queues() -> Plan[tuple[list[QueueOverview], int]]:
-    found: list[QueueOverview] = yield inventory.list_stats()
-    return found, sum(queue.total for queue in found)
+    overviews: list[QueueOverview] = yield inventory.list_stats()
+    return overviews, sum(queue.total for queue in overviews)
 
 
 def observe_recent(core: Core, request: ObserveRecent) -> Plan[Observation]:
-    def recent() -> inventory.Inventory:
-        return core.drive(core.recent.get(_count_messages))[0]
+    """Returns a snapshot of all metrics, whose message counts may be cached."""
 
-    found: Observation = yield Work(partial(core.observer.observe, recent))
-    return found
+    def cached_counts() -> inventory.Inventory:
+        counts, _counted_at = core.drive(core.recent.get(_count_messages))
+        return counts
+
+    snapshot: Observation = yield Work(partial(core.observer.observe, cached_counts))
+    return snapshot
 
 
 def _count_messages() -> Plan[tuple[inventory.Inventory, int]]:
-    found: inventory.Inventory = yield inventory.count_messages()
-    return found, sum(getattr(queue, state) for queue in found.queues for state in STATES)
+    counts: inventory.Inventory = yield inventory.count_messages()
+    return counts, sum(getattr(queue, state) for queue in counts.queues for state in STATES)
 
 
 def bulk_step(core: Core, request: BulkStep) -> Plan[BulkProgress]:
-    wanted = browse.Wanted(
+    """Applies a bulk action to the next chunk of matching messages. The result has a cursor from
+    which to continue, unless this was the last chunk."""
+    criteria = browse.Wanted(
         message_id=request.message_id,
         group_id=request.group_id,
         subject=request.task,
@@ -96,16 +110,19 @@ def bulk_step(core: Core, request: BulkStep) -> Plan[BulkProgress]:
         states=request.states,
         jobs_only=request.jobs_only or bool(request.workflow),
         workflow=request.workflow,
-        wanted=wanted,
+        wanted=criteria,
         restore=request.restore,
     )
-    done = yield from bulk_actions.step(request.action, selection, request.cursor, request.dry_run)
-    if not (request.dry_run or done.cursor):
-        core.recent.clear()
-    return done
+    progress = yield from bulk_actions.step(
+        request.action, selection, request.cursor, request.dry_run
+    )
+    if not (request.dry_run or progress.cursor):
+        core.recent.clear()  # The action is complete, and the cached counts are out of date.
+    return progress
 
 
 def _check_queue(name: str) -> Plan[None]:
+    """Raises NotFound if `name` is not empty and no queue has it."""
     if name:
         check_present(name)
         if not isinstance((yield catalog.look_up(name)), catalog.Queue):

@@ -1,4 +1,9 @@
-"""`Core`, the open queue that the sync handle, the async handle and the broker share."""
+"""`Core`, the open queue that the sync handle, the async handle and the broker share.
+
+Terms: the store runs operations (one transaction each) on the database. A plan is a generator of
+operations. A `Waiter` receives a result through `set_result` or `set_exception`, like a future.
+Routes say which of a topic's subscriptions accept each message.
+"""
 
 from __future__ import annotations
 
@@ -68,44 +73,51 @@ class Core:
     def __init__(
         self,
         store: Store,
-        bounds: Bounds,
+        dead_letter_bounds: Bounds,
         retain_runs_ms: int,
         max_message_bytes: int,
-        pending: BufferLimits,
+        buffer_limits: BufferLimits,
         visit: bool = False,
         max_result_bytes: int = MAX_RESULT_BYTES,
     ) -> None:
+        """`buffer_limits` is the capacity for `publish(wait=False)`. With `visit`, this process
+        only inspects the database and runs no maintenance, if the store supports that."""
         self.store = store
         self.clock = store.clock
         self.max_message_bytes = max_message_bytes
         self.sender = Sender(self.clock, max_message_bytes, max_result_bytes)
         self.batcher = SendBatcher(store, self.sender)
-        self.background = BackgroundPublisher(store, max_message_bytes, pending)
+        self.background = BackgroundPublisher(store, max_message_bytes, buffer_limits)
         self.receiving = Receiving(store)
         self.observer = Observer(store)
         self.recent = RecentCounts(self.clock, self.drive)
         self._history_started = False
-        self._stops: set[Callable[[], object]] = set()
-        visiting = store.leaves_leases = visit and store.visitable
-        store.maintain_with(() if visiting else sweeps.passes(bounds, retain_runs_ms))
+        self._stop_callbacks: set[Callable[[], object]] = set()
+        """One function for each running plan, which `close` calls to stop that plan."""
+        visiting = visit and store.visitable
+        # A visitor's leases expire normally; closing the store does not end them.
+        store.leaves_leases = visiting
+        store.maintain_with(() if visiting else sweeps.passes(dead_letter_bounds, retain_runs_ms))
 
     @classmethod
     def open(cls, database: str | os.PathLike[str], options: OpenOptions) -> Core:
         """See `mqlite.open`."""
         checks.check_known(options, OpenOptions, "option")
-        max_message_bytes = _size(
+        max_message_bytes = _positive_integer(
             options.get("max_message_bytes", MAX_MESSAGE_BYTES), "max_message_bytes"
         )
         max_result_bytes = options.get("max_result_bytes", MAX_RESULT_BYTES)
         _check_result_limit(max_result_bytes, max_message_bytes)
-        pending = BufferLimits(
-            _size(
+        buffer_limits = BufferLimits(
+            _positive_integer(
                 options.get("max_pending_messages", BufferLimits().messages), "max_pending_messages"
             ),
-            _size(options.get("max_pending_bytes", BufferLimits().bytes), "max_pending_bytes"),
+            _positive_integer(
+                options.get("max_pending_bytes", BufferLimits().bytes), "max_pending_bytes"
+            ),
         )
         _check_types(options)
-        bounds = Bounds(
+        dead_letter_bounds = Bounds(
             to_ms(options.get("dlq_max_age") or 0, "dlq_max_age"),
             checks.bound(options.get("dlq_max_count") or 0, "dlq_max_count"),
             checks.bound(options.get("dlq_max_bytes") or 0, "dlq_max_bytes"),
@@ -126,7 +138,13 @@ class Core:
         )
         try:
             return cls(
-                store, bounds, retain_runs_ms, max_message_bytes, pending, visit, max_result_bytes
+                store,
+                dead_letter_bounds,
+                retain_runs_ms,
+                max_message_bytes,
+                buffer_limits,
+                visit,
+                max_result_bytes,
             )
         except BaseException:
             store.close()
@@ -138,8 +156,8 @@ class Core:
         return self.store.closing
 
     def check_open(self) -> None:
-        """Raises Closed if the queue is closed. For calls that do not use the store, which checks
-        this itself."""
+        """Raises Closed if the queue is closed. Only calls that bypass the store need this, because
+        the store makes the same check."""
         if self.closing:
             raise Closed
 
@@ -150,10 +168,12 @@ class Core:
         self.store.check_present()
 
     def submit_send(self, request: Send, waiter: Waiter, alone: bool) -> bool:
-        """Starts a send without an asyncio task, and passes its result to `waiter`. For `alone`,
-        see `Store.submit`.
+        """Starts a send without an asyncio task, and passes its result to `waiter`. `alone` means
+        that the caller expects no other request in this iteration of the event loop, so the send is
+        not batched.
 
-        Returns False, without side effects, unless the request is one message to a known queue.
+        Returns False, without side effects, unless the request sends one message to a queue in the
+        store's name cache, and does not ask for detailed results.
         """
         store = self.store
         if (
@@ -164,7 +184,7 @@ class Core:
             return False
         if alone:
             operation = self.sender.operation(request, request.messages, None)
-            operation.brief = True
+            operation.brief = True  # It is short enough to run on the event loop's thread.
             store.submit(operation, waiter, alone=True)
         else:
             self.batcher.add(asyncio.get_running_loop(), request, None, waiter)
@@ -182,13 +202,15 @@ class Core:
             self.background.add(loop, topic, message, waiter)
 
     def send(self, request: Outgoing) -> Any:
-        """Send, schedule or publish messages."""
+        """Sends, schedules or publishes messages. Returns their sequence numbers, or for a publish
+        one `Published` for each message."""
         name = target_of(request)
         target = self.store.names.known(name) or self.store.run(catalog.look_up(name))
         routes = self.sender.routes(request, target) if isinstance(target, catalog.Topic) else None
         if isinstance(request, Publish) and not (request.wait or self.background.exiting):
             return self._publish_buffered(request, target, routes)
         operation = self.sender.operation(request, request.messages, routes)
+        # Let the store combine this send with concurrent sends from other threads.
         if self.store.merges and len(request.messages) == 1 and target is not None:
             operation.merge = self.batcher.merge(request, routes)
         try:
@@ -199,6 +221,7 @@ class Core:
     def _publish_buffered(
         self, request: Publish, topic: catalog.Queue | catalog.Topic | None, routes: Routes | None
     ) -> list[Published]:
+        """Adds the messages to the publish buffer, and returns before they are written."""
         if not isinstance(topic, catalog.Topic):
             raise catalog.no_topic(request.topic, topic)
         return self.background.admit(topic, request.messages, routes if topic.filtered else None)
@@ -208,8 +231,8 @@ class Core:
         name = target_of(request)
         target = self.store.names.known(name) or await self.store.run_async(catalog.look_up(name))
         if isinstance(target, catalog.Topic):
-            # Raise early if the store is unusable: after a fork, the filter threads no longer
-            # exist.
+            # `admit` raises if the store is closed or was inherited through a fork. Check that now,
+            # because a forked child would wait for filter threads that it does not have.
             self.store.admit()
         routes = await self.sender.routes_async(request, target)
         if isinstance(request, Publish) and not (request.wait or self.background.exiting):
@@ -254,19 +277,20 @@ class Core:
                 yield Pause(INTERVAL_MS - self.clock.now() % INTERVAL_MS)
                 yield Work(self.observer.sample)
 
-        def keep() -> None:
+        def sample_until_closed() -> None:
             with suppress(MqliteError):
                 self.drive(plan())
 
-        daemon(keep, "mqlite-past").start()
+        daemon(sample_until_closed, "mqlite-past").start()
 
     @contextmanager
     def _stopped_by_close(self, stop: Callable[[], object]) -> Generator[None]:
-        self._stops.add(stop)
+        """Makes `close` call `stop` if the queue is closed during the `with` block."""
+        self._stop_callbacks.add(stop)
         try:
             yield
         finally:
-            self._stops.discard(stop)
+            self._stop_callbacks.discard(stop)
 
     def close(self) -> None:
         """Refuses new work, wakes long polls, waits for work in progress and releases the database.
@@ -274,13 +298,13 @@ class Core:
         run_uninterrupted(self._close)
 
     def _close(self) -> None:
-        for stop in list(self._stops):
+        for stop in list(self._stop_callbacks):
             stop()
         self.background.finish()
         self.store.close()
 
 
-def _size(value: int, field: str) -> int:
+def _positive_integer(value: int, field: str) -> int:
     return checks.integer(value, field, 1, MAX_INT64)
 
 

@@ -1,5 +1,9 @@
-"""Runs each request on a queue in this process, for the sync and async handles and the broker. A
-request maps to an operation (one transaction) or a plan (a generator of several operations).
+"""Runs each request on a queue in this process, for the sync and async handles and the broker.
+
+A request maps to an operation (one transaction, see `_OPERATIONS`) or a plan (a generator of
+operations and blocking `Work` items, see `_SINGLE_STEP_PLANS` and `_PLANS`). Sends, enqueues,
+receives and watches (long polls for something other than a claim) have code paths of their own. To
+claim messages is to lease them to a receiver.
 
 Out-of-range values are clamped here because existing broker clients rely on it. Callers of the
 Python API get an error earlier, from the checks in `mqlite.requests`.
@@ -20,7 +24,7 @@ from mqlite.embedded.watches import watch, watch_async
 from mqlite.engine.activity import timeline, workers
 from mqlite.engine.admin import (
     inventory,
-    keys as access,
+    keys as engine_keys,
     queues as engine_queues,
     topics as engine_topics,
 )
@@ -76,7 +80,7 @@ _SKIP_MAINTENANCE: Final = frozenset(
     )
 )
 """Requests whose result does not depend on overdue maintenance."""
-_NEED_THREADS: Final = frozenset(
+_NEEDS_BACKGROUND_THREADS: Final = frozenset(
     (
         receiving.ReceiveDeferred,
         schedules.CreateSchedule,
@@ -84,6 +88,8 @@ _NEED_THREADS: Final = frozenset(
         schedules.ResumeSchedule,
     )
 )
+"""Requests that create a lease or a schedule, whose deadline the store's maintenance thread must
+enforce. A sync handle starts the store's threads only when it needs them."""
 
 
 class CallContext(Protocol):
@@ -118,14 +124,18 @@ class LocalContext:
         """Does nothing, because a return value cannot be lost as a response can."""
 
 
-_LOCAL: Final = LocalContext()
+_LOCAL_CONTEXT: Final = LocalContext()
 
 
 def dispatch(
     core: Core, request: Request[Any], context: LocalContext, deliver: Callable[[Any], T]
 ) -> T:
-    """Run a request and pass its result to `deliver`. A receive is undone if that is interrupted.
-    Raises the operation's errors, Unavailable, Closed, InTransaction and WrongProcess."""
+    """Runs a request, and returns what `deliver` returns for the request's result.
+
+    `deliver` is a callback so that a receive can undo its claim if an exception such as
+    KeyboardInterrupt arrives before the caller has the messages. Raises the operation's errors,
+    Unavailable, Closed, InTransaction and WrongProcess.
+    """
     kind, store = type(request), core.store
     if type(request) is sending.Send:
         return deliver(core.send(request))
@@ -137,13 +147,18 @@ def dispatch(
         return core.receiving.receive(request, context.waits, deliver)
     if isinstance(request, WatchRequest):
         return deliver(watch(store, request, context.waits))
+    # A worker's leases must survive even if another transaction keeps the database locked.
     if kind is settling.RenewBatch and can_postpone(store, renewal := cast(Any, request)):
         return deliver(renew_or_postpone(store, renewal.queue, settlements.leases_of(renewal)))
-    if kind in _NEED_THREADS:
+    if kind in _NEEDS_BACKGROUND_THREADS:
         store.start()
     elif kind not in _SKIP_MAINTENANCE:
+        # Run overdue maintenance, such as expiring leases, so that the result is up to date.
         store.catch_up()
-    if (operation := _operations(store.merges, core.sender.max_result_bytes).get(kind)) is not None:
+    if (
+        operation := _all_operations(store.merges, core.sender.max_result_bytes).get(kind)
+    ) is not None:
+        # The store calls `abandoned` with the result if the caller is no longer there to take it.
         undo = core.receiving.give_back if kind is receiving.ReceiveDeferred else None
         return deliver(store.run(operation(request), abandoned=undo))
     if isinstance(request, Outgoing):
@@ -152,10 +167,13 @@ def dispatch(
 
 
 async def dispatch_async(
-    core: Core, request: Request[Any], context: CallContext = _LOCAL, budget_ms: int | None = None
+    core: Core,
+    request: Request[Any],
+    context: CallContext = _LOCAL_CONTEXT,
+    budget_ms: int | None = None,
 ) -> Any:
-    """Run a request in a task and return its result. A request that takes several operations stops
-    after `budget_ms` of real time and returns what it has done."""
+    """Runs a request from an asyncio task and returns its result. A plan stops after `budget_ms` of
+    real time, and returns a partial result."""
     store, receiver = core.store, core.receiving
     if isinstance(request, receiving.Receive):
         claimed = await receiver.receive_async(
@@ -169,7 +187,7 @@ async def dispatch_async(
     elif isinstance(request, settling.RenewBatch) and can_postpone(store, request):
         return await renew_or_postpone_async(store, request.queue, settlements.leases_of(request))
     elif (
-        operation := _operations(store.merges, core.sender.max_result_bytes).get(type(request))
+        operation := _all_operations(store.merges, core.sender.max_result_bytes).get(type(request))
     ) is not None:
         return await store.run_async(operation(request))
     elif isinstance(request, Outgoing):
@@ -182,6 +200,7 @@ async def dispatch_async(
         return await watch_async(store, request, context.waits)
     else:
         return await core.drive_async(_plan(core, request, context), budget_ms)
+    # Only the two kinds of receive get here.
     context.claimed(claimed)
     return claimed
 
@@ -190,7 +209,8 @@ def submit(
     core: Core, request: Request[Any], context: CallContext, waiter: Waiter, alone: bool
 ) -> bool:
     """Starts a send, a settlement or a receive without an asyncio task, and passes the result to
-    `waiter`. A receive does not wait for messages. For `alone`, see `Store.submit`.
+    `waiter`, which resembles a future. A receive does not wait for messages. `alone` means that the
+    caller expects no other request in this iteration of the event loop, so batching is pointless.
 
     Returns False, without side effects, if the request needs `dispatch_async`.
     """
@@ -201,11 +221,12 @@ def submit(
         return False
     if not isinstance(request, receiving.Receive):
         store.submit(
-            _operations(store.merges, core.sender.max_result_bytes)[type(request)](request),
+            _all_operations(store.merges, core.sender.max_result_bytes)[type(request)](request),
             waiter,
             alone=alone,
         )
-    elif store.merges:  # A batched claim cannot reserve memory for each of its callers.
+    elif store.merges:
+        # This store batches concurrent claims, and a batch cannot reserve memory for each caller.
         return False
     else:
         core.receiving.submit(request, context.reserve, waiter, alone)
@@ -213,14 +234,15 @@ def submit(
 
 
 def _plan(core: Core, request: Request[Any], context: CallContext) -> Plan[Any]:
+    """Returns the plan for a request that is not in `_OPERATIONS`."""
     if isinstance(request, receiving.Peek):
         return plans.peek(request, context.reserve)
-    if (step := _STEPS.get(type(request))) is not None:
-        return _one_step(step(core, request))
+    if (step := _SINGLE_STEP_PLANS.get(type(request))) is not None:
+        return _single_step_plan(step(core, request))
     return _PLANS[type(request)](core, request)
 
 
-def _one_step(step: Operation[Any] | Work) -> Plan[Any]:
+def _single_step_plan(step: Operation[Any] | Work) -> Plan[Any]:
     return (yield step)
 
 
@@ -229,7 +251,7 @@ def _create_queue(request: queues.CreateQueue) -> Operation[Any]:
     return engine_queues.create_queue(request.name, kind, settings.named(request.config))
 
 
-def _which(request: schedules.OfSchedule[Any]) -> engine_schedules.ScheduleRef:
+def _schedule_ref(request: schedules.OfSchedule[Any]) -> engine_schedules.ScheduleRef:
     return engine_schedules.ScheduleRef(request.queue, request.name)
 
 
@@ -240,7 +262,7 @@ def _page_schedules(request: schedules.PageSchedules) -> Operation[Any]:
 
 def _schedule_runs(request: schedules.ScheduleRuns) -> Operation[Any]:
     limit = min(request.limit, MAX_RUNS) if request.limit > 0 else DEFAULT_RUNS
-    return runs.list_runs(_which(request), request.before_ms, limit)
+    return runs.list_runs(_schedule_ref(request), request.before_ms, limit)
 
 
 _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
@@ -279,12 +301,12 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
     activity.ListAttempts: lambda r: timeline.attempts(r.id, r.queue, r.seq_number, r.uncounted),
     jobs.CancelJob: lambda r: job_tracking.cancel_job(r.id, r.reason),
     resumable.SignalJob: lambda r: checkpoints.signal(
-        r.id, r.name, settlements.stored(r.value) or None, r.call_id
+        r.id, r.name, settlements.validated_bytes(r.value) or None, r.call_id
     ),
     resumable.ListSteps: lambda r: checkpoints.list_steps(r.id, r.name, r.after, r.limit),
     resumable.ListChildren: lambda r: checkpoints.list_children(r.id, r.name, r.offset, r.limit),
     jobs.ReportProgress: lambda r: job_tracking.report_progress(
-        *settlements.held(r), r.progress, r.note
+        *settlements.lease_of(r), r.progress, r.note
     ),
     queues.CreateQueue: _create_queue,
     queues.DeleteQueue: lambda r: engine_queues.delete_queue(
@@ -307,30 +329,32 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
         r.topic, r.name, r.generation, r.discard_messages
     ),
     topics.ListSubscriptions: lambda r: engine_topics.list_subscriptions(),
-    schedules.PauseSchedule: lambda r: engine_schedules.set_paused(_which(r), True),
-    schedules.ResumeSchedule: lambda r: engine_schedules.set_paused(_which(r), False),
-    schedules.DeleteSchedule: lambda r: engine_schedules.delete(_which(r)),
+    schedules.PauseSchedule: lambda r: engine_schedules.set_paused(_schedule_ref(r), True),
+    schedules.ResumeSchedule: lambda r: engine_schedules.set_paused(_schedule_ref(r), False),
+    schedules.DeleteSchedule: lambda r: engine_schedules.delete(_schedule_ref(r)),
     schedules.ListSchedules: lambda r: engine_schedules.list_all(),
     schedules.PageSchedules: _page_schedules,
     schedules.ScheduleRuns: _schedule_runs,
     values.DeleteValues: lambda r: stored_values.delete_values(r.keys),
     values.ListItems: lambda r: stored_values.list_items(r.key, r.offset),
-    keys.CreateKey: lambda r: access.create(r.id, r.name, r.permissions, r.expires_at_ms),
-    keys.ListKeys: lambda r: access.list_page(r.after_id, r.limit, r.sort),
-    keys.RevokeKey: lambda r: access.revoke(r.id),
+    keys.CreateKey: lambda r: engine_keys.create(r.id, r.name, r.permissions, r.expires_at_ms),
+    keys.ListKeys: lambda r: engine_keys.list_page(r.after_id, r.limit, r.sort),
+    keys.RevokeKey: lambda r: engine_keys.revoke(r.id),
 }
+"""For each request that is one transaction, the function that builds its operation.
+`settlements.lease_of` returns a request's queue, sequence number and lock token."""
 
 
 @cache
-def _operations(
+def _all_operations(
     merges: bool, max_result_bytes: int
 ) -> dict[type[Request[Any]], Callable[[Any], Operation[Any]]]:
-    """Returns `_OPERATIONS` plus the completions, which depend on `Store.merges` and the limit on
-    result size."""
+    """Returns `_OPERATIONS` plus the two completion requests, whose operations depend on the open
+    queue. `merges` is whether its store can combine concurrent operations into one transaction."""
 
     def complete(request: settling.Complete) -> Operation[Any]:
         if merges and request.result is None and request.attempt is None:
-            return batching.complete(*settlements.held(request))
+            return batching.complete(*settlements.lease_of(request))
         return settlements.complete(request, max_result_bytes)
 
     return _OPERATIONS | {
@@ -346,7 +370,9 @@ def _write_value(request: values.SetValue | values.AppendItem, max_bytes: int) -
     return stored_values.append_item(key, data, request.id, ttl_ms, max_bytes)
 
 
-_STEPS: Final[dict[type[Request[Any]], Callable[[Core, Any], Operation[Any] | Work]]] = {
+_SINGLE_STEP_PLANS: Final[
+    dict[type[Request[Any]], Callable[[Core, Any], Operation[Any] | Work]]
+] = {
     values.SetValue: lambda core, r: _write_value(r, core.max_message_bytes),
     values.AppendItem: lambda core, r: _write_value(r, core.max_message_bytes),
     resumable.Gather: lambda core, r: settlements.gather(r, core.max_message_bytes),
@@ -354,7 +380,7 @@ _STEPS: Final[dict[type[Request[Any]], Callable[[Core, Any], Operation[Any] | Wo
         r.queue, r.schedule, core.max_message_bytes
     ),
     schedules.UpdateSchedule: lambda core, r: engine_schedules.update(
-        _which(r), r.schedule, r.version, core.max_message_bytes
+        _schedule_ref(r), r.schedule, r.version, core.max_message_bytes
     ),
     reports.GetResultLimit: lambda core, r: Work(lambda: core.sender.max_result_bytes),
     reports.Status: lambda core, r: Work(core.observer.status),
@@ -371,7 +397,7 @@ work outside of a transaction."""
 _PLANS: Final[dict[type[Request[Any]], Callable[[Core, Any], Plan[Any]]]] = {
     topics.Subscribe: plans.subscribe,
     topics.TestFilter: plans.test_filter,
-    schedules.RunSchedule: lambda core, r: runs.run_now(_which(r), force=r.force),
+    schedules.RunSchedule: lambda core, r: runs.run_now(_schedule_ref(r), force=r.force),
     schedules.NextRuns: plans.next_runs,
     jobs.RetryJob: lambda core, r: job_retry.retry_job(r.id),
     deadletters.Redrive: plans.redrive,
@@ -385,7 +411,12 @@ _PLANS: Final[dict[type[Request[Any]], Callable[[Core, Any], Plan[Any]]]] = {
 
 
 def in_transaction(request: Request[T], sender: Sender, names: Names | None = None) -> Operation[T]:
-    """The operation that runs a request inside an open transaction, without a lookup before it."""
+    """Returns the operation that runs a request inside an open transaction.
+
+    No other transaction may run first to look up a send's target. So a topic's filters run in
+    advance only if `names`, the store's cache of queues and topics, knows the topic. Otherwise the
+    operation runs them.
+    """
     if isinstance(request, Outgoing):
         target = names.known(target_of(request)) if names else None
         routes = sender.routes(request, target)
@@ -402,4 +433,4 @@ def in_transaction(request: Request[T], sender: Sender, names: Names | None = No
             raise InvalidArgument("wait must be 0 inside a transaction")
         read: Operation[Any] = stored_values.get_values(request.keys, request.known)
         return read
-    return _operations(False, sender.max_result_bytes)[type(request)](request)
+    return _all_operations(False, sender.max_result_bytes)[type(request)](request)

@@ -1,4 +1,8 @@
-"""The in-process queue for sync and async callers."""
+"""The handles that `mqlite.open` and `mqlite.open_async` return.
+
+A handle is the object on which users call `send`, `receive` and so on. Those inherited methods
+build a request and pass it to `do`, which here runs it on a queue in this process.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +46,7 @@ T = TypeVar("T")
 class Upkeep:
     """Maintenance operations that need direct access to the database."""
 
+    # `blocking` and `awaited` turn a function that builds a request into a sync or async method.
     vacuum = blocking(maintenance.vacuum)
     examine = blocking(maintenance.examine)
     repair = blocking(maintenance.repair)
@@ -62,6 +67,7 @@ class _Handle:
 
     def __init__(self, opened: Opened) -> None:
         self.opened = opened
+        """Holds the open queue, and reopens it after a fork. Several handles may share it."""
         self._context = LocalContext()
 
     @property
@@ -80,22 +86,28 @@ class _Handle:
         return False
 
     def blocking(self) -> Embedded:
-        """Return a sync handle on the same open queue. Closing that handle ends only its own long
-        polls, which return what they have, and leaves the queue open."""
+        """Return a sync handle on the same open queue. Closing the returned handle leaves the queue
+        open, and only makes that handle's long polls return early."""
         return BorrowedHandle(self.opened)
 
     def _with_deadlines(self, result: Any) -> Any:
         """Returns the engine's result with its lease deadlines converted to the monotonic clock."""
-        if not hasattr(result, "recheck"):  # only claims and renewals have leases
+        # Only the results of claims and renewals have leases, and only they have this method.
+        if not hasattr(result, "recheck"):
             return result
         if isinstance(result, RenewResult):  # a single Renew returns nothing, as over HTTP
             return None
         clock = self.opened.clock
-        ahead = clock.elapsed() - clock.now()
+        monotonic_offset_ms = clock.elapsed() - clock.now()
         if isinstance(result, receive.ClaimedMessages):
-            return Received(result, [_deadline(each.locked_until_ms, ahead) for each in result])
+            return Received(
+                result,
+                [_monotonic_deadline(each.locked_until_ms, monotonic_offset_ms) for each in result],
+            )
         return [
-            msgspec.structs.replace(each, lease_deadline=_deadline(each.locked_until_ms, ahead))
+            msgspec.structs.replace(
+                each, lease_deadline=_monotonic_deadline(each.locked_until_ms, monotonic_offset_ms)
+            )
             for each in result
         ]
 
@@ -109,28 +121,37 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
 
     def __init__(self, opened: Opened) -> None:
         super().__init__(opened)
-        self._closing = ThreadCall(self._end)
+        self._background_close = ThreadCall(self._end)
 
     def do(self, request: Request[T], /) -> T:
         """Run a request and return its result."""
         return dispatch(self.opened.core, request, self._context, self._with_deadlines)  # type: ignore[no-any-return]
 
     def _claim(self, request: Request[T], deliver: Callable[[T], R]) -> R:
+        """Runs a receive and passes its result to `deliver`. If that is interrupted, for example by
+        Ctrl-C, the messages are returned to the queue."""
         return dispatch(
-            self.opened.core, request, self._context, lambda got: deliver(self._with_deadlines(got))
+            self.opened.core,
+            request,
+            self._context,
+            lambda result: deliver(self._with_deadlines(result)),
         )
 
     @property
     def _on_server(self) -> bool:
+        """Whether the database is a server. Exactly those stores batch operations (`merges`)."""
         return self.core.store.merges
 
     def _subscribe(self, wake: Callable[[], object]) -> tuple[Embedded, StoreSubscription]:
+        """Returns a handle for a worker's claims, and an object that calls `wake` when a queue that
+        the worker has claimed from may have new messages."""
         from mqlite.embedded.subscriptions import StoreSubscription  # only workers need it
 
         subscription = StoreSubscription(self.core.store, wake)
-        return _Subscriber(self.opened, subscription), subscription
+        return _WorkerHandle(self.opened, subscription), subscription
 
     def _block(self) -> Generator[Embedded]:
+        """Implements the `with` statement, as a `contextmanager` would; see `Block`."""
         try:
             yield self
         finally:
@@ -140,8 +161,8 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
                 raise
             # An interrupt may have come before `close` began, so close in another thread.
             except BaseException:
-                _thread.start_new_thread(detach, (self._closing,))
-                self._closing.wait()
+                _thread.start_new_thread(detach, (self._background_close,))
+                self._background_close.wait()
                 raise
 
     def transaction(self) -> AbstractContextManager[Transaction]:
@@ -195,6 +216,8 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
         self._end()
 
     def _end(self) -> None:
+        """Releases what the handle owns. `close` first calls the inherited `_end_calls`, which
+        stops waiting for replies to `call`."""
         self.opened.close()
 
     def __repr__(self) -> str:
@@ -208,13 +231,14 @@ class BorrowedHandle(Embedded):
         self._context.waits.end()
 
 
-class _Subscriber(BorrowedHandle):
+class _WorkerHandle(BorrowedHandle):
     """A handle for a worker's loop, which reports each claim to its `StoreSubscription`."""
 
     def __init__(self, opened: Opened, subscription: StoreSubscription) -> None:
         super().__init__(opened)
         self._subscription = subscription
         self._queue = ""
+        """The queue of the claim in progress."""
 
     def _claim(self, request: Any, deliver: Callable[[T], R]) -> R:
         self._queue = request.queue
@@ -222,6 +246,8 @@ class _Subscriber(BorrowedHandle):
         return super()._claim(request, deliver)
 
     def _with_deadlines(self, result: Any) -> Any:
+        """Also reports the claim's result. This handle runs only claims, so `result` is always
+        one."""
         self._subscription.after_claim(self._queue, result.queue_id)
         return super()._with_deadlines(result)
 
@@ -261,8 +287,10 @@ class AsyncEmbedded(_Handle, AsyncUpkeep, AsyncMQ):
         return f"<AsyncEmbedded {self.opened.location!r}>"
 
 
-def _deadline(until: int, ahead: int) -> float:
-    return (until + ahead) / 1000 if until else 0.0
+def _monotonic_deadline(locked_until_ms: int, monotonic_offset_ms: int) -> float:
+    """Converts a lease's end in epoch milliseconds to seconds on the monotonic clock. In both, 0
+    means that there is no lease."""
+    return (locked_until_ms + monotonic_offset_ms) / 1000 if locked_until_ms else 0.0
 
 
 def open_queue(

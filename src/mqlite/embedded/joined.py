@@ -1,4 +1,9 @@
-"""`mq.join` and `mqlite.outbox`: sends and settlements in a transaction on the caller's connection."""
+"""`mq.join` and `mqlite.outbox`: sends and settlements in a transaction on the caller's connection.
+
+`join` belongs to an open queue, and can also settle (complete, abandon and so on). `outbox` needs
+no open queue, and can only send. The inherited methods, such as `send`, build a request and pass it
+to `do`.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +94,7 @@ def outbox(
     name, SchemaMismatch if there is no queue of this version, and Unavailable. For an async
     connection, and on PostgreSQL, the first send raises these instead.
     """
-    forks.check()
+    forks.check()  # Reset inherited state if this process has been forked.
     clock = SystemClock()
     return _outbox(factory.join(connection, clock, schema), clock, max_message_bytes)
 
@@ -100,7 +105,8 @@ def first_outbox(
     open_file: Callable[[], object],
     max_message_bytes: int,
 ) -> Outbox | AsyncOutbox:
-    """`outbox` for a SQLite file that may have no queue yet; see `first_use.join`."""
+    """Like `outbox`, for the SQLite file `database`, which may not hold a queue yet.
+    `first_use.join` describes how the queue is then created, and when `open_file` is called."""
     from mqlite.stores.sqlite.transactions import first_use
 
     forks.check()

@@ -33,20 +33,25 @@ _CALLER_ERRORS: Final = (Closed, InTransaction, WrongProcess)
 """These errors mean that the call is not allowed, not that the database has a fault, so they
 propagate."""
 
-_LOCAL: Final = ("memory", "local file")
-_NOT_COUNTED: Final = "queues and subscriptions could not be counted, and are reported as 0"
+_SQLITE_BACKENDS: Final = ("memory", "local file")
+_NOT_COUNTED_WARNING: Final = "queues and subscriptions could not be counted, and are reported as 0"
 
 
 class Observer:
-    """Reports on one store. Thread-safe."""
+    """Reports on one store. Thread-safe.
+
+    The reports combine message counts from the database with the in-memory counters of
+    `store.recorder`, whose `effects` counts message events by queue.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._last_success = 0
-        self._live: dict[int, str] = {}
+        self._last_success_ms = 0
+        self._queue_names: dict[int, str] = {}
+        """The names of the existing queues by id, as of the last successful count."""
         self._history = StatsHistory()
         self._throughput = Throughput(store.recorder.started_at_ms)
-        self._sampling = threading.Lock()
+        self._history_lock = threading.Lock()
 
     def status(self) -> StoreStatus:
         """Returns the store's status. If the database cannot be read, the numbers of queues and
@@ -60,34 +65,36 @@ class Observer:
             raise
         except Exception:  # The store has already counted and logged the failure.
             status = self._store.status()
-            status.warnings.append(_NOT_COUNTED)
+            status.warnings.append(_NOT_COUNTED_WARNING)
             return status
         return self._store.status(*counts)
 
-    def observe(self, recent: Callable[[], inventory.Inventory] | None = None) -> Observation:
-        """Returns a snapshot of all metrics. If `recent` is given, it supplies cached message
+    def observe(
+        self, cached_counts: Callable[[], inventory.Inventory] | None = None
+    ) -> Observation:
+        """Returns a snapshot of all metrics. If `cached_counts` is given, it supplies cached message
         counts.
 
         If the database cannot be read, the snapshot marks the collection as unavailable but still
         has the in-memory counters. Raises Closed, InTransaction or WrongProcess.
         """
         store, recorder = self._store, self._store.recorder
-        found, collection = self._collect(recent)
-        counted = [] if found is None else [_gauges(queue, found.at) for queue in found.queues]
-        subscriptions = sum(queue.kind == "subscription" for queue in counted)
-        lags = {} if found is None else {name: ms / 1000 for name, ms in found.lags.items()}
+        counts, collection = self._count_messages(cached_counts)
+        gauges = [] if counts is None else [_gauges(queue, counts.at) for queue in counts.queues]
+        subscriptions = sum(queue.kind == "subscription" for queue in gauges)
+        lags = {} if counts is None else {name: ms / 1000 for name, ms in counts.lags.items()}
         return Observation(
-            sampled_at_ms=store.clock.now() if found is None else found.at,
+            sampled_at_ms=store.clock.now() if counts is None else counts.at,
             started_at_ms=recorder.started_at_ms,
             backend=store.location.backend,
             version=__version__,
             access="embedded",
             collection=collection,
-            queue_count=len(counted) - subscriptions,
+            queue_count=len(gauges) - subscriptions,
             subscription_count=subscriptions,
-            queues=None if found is None else counted,
+            queues=None if counts is None else gauges,
             runtime=self._runtime(),
-            messages=recorder.effects.snapshot(self._live),
+            messages=recorder.effects.snapshot(self._queue_names),
             storage=Storage(operations=recorder.storage.snapshot(), pool=store.pool()),
             maintenance=recorder.maintenance.snapshot(lags),
             filters=recorder.effects.filter_failures(),
@@ -98,22 +105,24 @@ class Observer:
         """Adds a sample to the history, unless this minute already has one. Raises like
         `observe`."""
         store, recorder = self._store, self._store.recorder
-        with self._sampling:
+        with self._history_lock:
             if self._history.due(now := store.clock.now()):
-                stored = self._traffic(now)
-                found, _ = self._collect()
-                ids = {name: id_ for id_, name in self._live.items()}
-                counts = self._throughput.samples(now, recorder.effects.by_queue(), stored, ids)
-                self._history.add(now, found, counts, recorder.storage.writes())
+                stored_traffic = self._read_traffic(now)
+                message_counts, _ = self._count_messages()
+                queue_ids = {name: id_ for id_, name in self._queue_names.items()}
+                event_counts = self._throughput.samples(
+                    now, recorder.effects.by_queue(), stored_traffic, queue_ids
+                )
+                self._history.add(now, message_counts, event_counts, recorder.storage.writes())
 
-    def _traffic(self, now: int) -> traffic.Traffic | None:
-        """Reads all processes' recent traffic from the database. Returns None if that fails or is
-        not needed.
+    def _read_traffic(self, now: int) -> traffic.Traffic | None:
+        """Counts the messages that all processes have recently sent, completed and failed, from the
+        rows in the database. Returns None if that fails or is not needed.
 
-        With a SQLite file the counters already cover all processes, so only the first sample needs
-        it.
+        With a SQLite file the counters already cover all processes, so only the first sample reads
+        the database, to fill in the time before the queue was opened.
         """
-        if self._throughput.has_begun and self._store.location.backend in _LOCAL:
+        if self._throughput.has_begun and self._store.location.backend in _SQLITE_BACKENDS:
             return None
         try:
             return self._store.run(
@@ -128,39 +137,46 @@ class Observer:
         """Returns the samples after `since_ms`, including one for the current minute. Raises like
         `observe`."""
         self.sample()
-        with self._sampling:
+        with self._history_lock:
             return self._history.since(since_ms, queue)
 
-    def _collect(
-        self, recent: Callable[[], inventory.Inventory] | None = None
+    def _count_messages(
+        self, cached_counts: Callable[[], inventory.Inventory] | None = None
     ) -> tuple[inventory.Inventory | None, CollectionStatus]:
+        """Counts each queue's messages by state, and reports whether that worked. The counts are
+        None if it failed. Also updates `_queue_names`, and retires the counters of deleted
+        queues."""
         started = perf_counter()
-        found: inventory.Inventory | None = None
-        code = ""
+        counts: inventory.Inventory | None = None
+        error_code = ""
         effects = self._store.recorder.effects
-        self._store.recorder.merge_others()
-        # List the queues that have counters before counting messages. Otherwise a queue created in
-        # between would look deleted. A cached count may miss new queues too, so it is not used for
-        # this.
-        used = set() if recent else effects.queues()
+        self._store.recorder.merge_others()  # Add the counters of other processes.
+        # A queue that has counters but is missing from the counts was deleted. List the queues with
+        # counters first, or a queue created in between would look deleted. Cached counts may miss
+        # new queues too, so they are not used to detect deletions.
+        queues_with_counters = set() if cached_counts else effects.queues()
         try:
-            found = recent() if recent else self._store.run(inventory.count_messages())
+            counts = (
+                cached_counts() if cached_counts else self._store.run(inventory.count_messages())
+            )
         except _CALLER_ERRORS:
             raise
         # Metrics must work when the database does not, so report any error as a code.
         except Exception as error:
-            code = fault_of(error).code
+            error_code = fault_of(error).code
         else:
-            self._last_success = found.at
-            self._live = {queue.id: queue.name for queue in found.queues}
+            self._last_success_ms = counts.at
+            self._queue_names = {queue.id: queue.name for queue in counts.queues}
             # This is the only way to learn that another process has deleted a queue.
-            for queue_id in sorted(used.difference(queue.id for queue in found.queues)):
+            for queue_id in sorted(
+                queues_with_counters.difference(queue.id for queue in counts.queues)
+            ):
                 effects.gone(queue_id)
-        return found, CollectionStatus(
-            state="unavailable" if found is None else "available",
-            last_success_at_ms=self._last_success,
+        return counts, CollectionStatus(
+            state="unavailable" if counts is None else "available",
+            last_success_at_ms=self._last_success_ms,
             duration_seconds=perf_counter() - started,
-            error_code=code,
+            error_code=error_code,
         )
 
     def _runtime(self) -> Runtime:

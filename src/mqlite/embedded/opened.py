@@ -1,4 +1,12 @@
-"""An open queue that reopens itself in a forked child, and after gevent's monkey patching."""
+"""An open queue that reopens itself in a forked child, and after gevent's monkey patching.
+
+A child must not use its parent's connections and threads. After gevent has patched, locks that were
+created earlier would block all greenlets. gevent replaces `threading.Lock`, so a change of that
+attribute shows that it has patched.
+
+`forks.check()` resets mqlite's global state after a fork or patch, and returns the process id.
+`forks.pid` is the id as of the last such check.
+"""
 
 from __future__ import annotations
 
@@ -15,10 +23,10 @@ from mqlite.runtime import forks
 from mqlite.runtime.interrupts import run_uninterrupted
 from mqlite.stores.urls import url_text
 
-_all: Final[set[Opened]] = set()
+_open_queues: Final[set[Opened]] = set()
 """All queues that are not closed. The references are strong, because messages and brokers may
 outlive a handle."""
-_inherited: Final[list[Core]] = []
+_inherited_cores: Final[list[Core]] = []
 """Queues inherited from the parent process. They are never freed, because a child must not close
 its parent's resources."""
 
@@ -32,68 +40,75 @@ class Opened:
         database = url_text(database)
         self.options = options
         self._closed = False
-        self._reopening: dict[object, threading.Lock] = {}
-        self._locks: object = None
+        self._reopen_locks: dict[object, threading.Lock] = {}
+        """One lock for each pair of process id and lock factory, so that only one thread reopens
+        the queue. A single lock could be inherited in a locked state, or predate gevent's patch."""
+        self._lock_factory: object = None
+        """`threading.Lock` as it was when the queue was opened, or None while the queue is
+        suspended."""
         self._open(database)
         self.location = self._core.store.location
-        # Reopening uses the resolved path, because the working directory may change. It is None for
-        # an in-memory queue, which cannot be reopened.
+        # What to reopen: a server's URL, or a file's resolved path, because the working directory
+        # may change. It is None for an in-memory queue, which cannot be reopened.
         self.database: str | os.PathLike[str] | None = getattr(self.location, "path", database)
-        _all.add(self)
+        _open_queues.add(self)
 
     def _open(self, database: str | os.PathLike[str]) -> None:
         pid = forks.check()
         self._core = Core.open(database, self.options)
         self.clock = self._core.clock
-        self._pid, self._locks = pid, threading.Lock
+        self._pid, self._lock_factory = pid, threading.Lock
 
     @property
     def core(self) -> Core:
         """The queue for this process, reopened if necessary."""
-        # gevent replaces `threading.Lock` when it patches, and locks created before that would
-        # block all greenlets.
-        if os.getpid() != self._pid or threading.Lock is not self._locks:
+        if os.getpid() != self._pid or threading.Lock is not self._lock_factory:
             self._reopen()
         return self._core
 
     def _reopen(self) -> None:
-        here = forks.check(), threading.Lock
+        environment = forks.check(), threading.Lock
         if self.database is None:
             return
         if self._closed:
             raise Closed
-        with self._reopening.setdefault(here, threading.Lock()):
-            if here != (self._pid, self._locks):
-                run_uninterrupted(self._replace)
+        with self._reopen_locks.setdefault(environment, threading.Lock()):
+            # Another thread may have reopened the queue while this one waited for the lock.
+            if environment != (self._pid, self._lock_factory):
+                run_uninterrupted(self._replace_core)
 
-    def _replace(self) -> None:
+    def _replace_core(self) -> None:
+        """Opens a new `Core`. The old one is closed, unless it belongs to the parent process."""
         assert self.database is not None
         if self._pid != forks.pid:
-            _inherited.append(self._core)
+            _inherited_cores.append(self._core)
         else:
             with suppress(MqliteError):
                 self._core.close()
         self._open(self.database)
 
     def suspend(self) -> None:
-        """Closes the queue to end its threads. The next call reopens it."""
+        """Closes the queue to end its threads before gevent patches. The next use of `core` reopens
+        it."""
         if self.database is not None and self._pid == forks.pid:
             with suppress(MqliteError):
                 self._core.close()
-                self._locks = None
+                self._lock_factory = None  # This never matches, so `core` will reopen.
 
     def close(self) -> None:
-        """See `Core.close`."""
+        """Closes the queue for good; see `Core.close`. A child that has not reopened the queue
+        leaves its parent's `Core` untouched."""
+        # An in-memory queue is never replaced, so its `Core` handles a call from a child itself.
         if self._pid == forks.check() or self.database is None:
             self._core.close()
         else:
-            _inherited.append(self._core)
+            _inherited_cores.append(self._core)
         self._closed = True
-        _all.discard(self)
+        _open_queues.discard(self)
 
 
 def _suspend_all() -> None:
-    for opened in list(_all):
+    for opened in list(_open_queues):
         opened.suspend()
 
 
@@ -102,6 +117,8 @@ forks.before_patch(_suspend_all)
 
 @atexit.register
 def _at_exit() -> None:
-    # Handle an unnoticed fork, or the interpreter would close the parent's connections unsafely.
+    """Writes the messages that `publish(wait=False)` has buffered."""
+    # This may be a child that never used mqlite, forked without Python's hooks. Reset its state
+    # now, or the interpreter's shutdown would close the parent's connections unsafely.
     forks.check()
     BackgroundPublisher.finish_all()

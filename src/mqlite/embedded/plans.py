@@ -18,7 +18,7 @@ from mqlite.engine.admin import (
 from mqlite.engine.content import ReserveMemory
 from mqlite.engine.messages import (
     browse,
-    deadletters as dead,
+    deadletters as engine_deadletters,
     send,
 )
 from mqlite.engine.schedules import schedules as engine_schedules
@@ -36,16 +36,19 @@ from mqlite.types.schedules import DEFAULT_NEXT_RUNS, MAX_NEXT_RUNS
 
 
 def subscribe(core: Core, request: topics.Subscribe) -> Plan[None]:
+    """Subscribes to a topic, with the request's filter if it has one."""
     expr = request.filter.expr if request.filter else ""
     if expr:
-        # Compile the filter outside of the writer lock.
+        # Compiling is slow, so do it before the transaction, which then finds the filter cached.
         yield Work(partial(filters.compiled, expr))
     yield engine_topics.subscribe(request.topic, request.name, expr)
 
 
 def peek(request: receiving.Peek, reserve: ReserveMemory | None) -> Plan[PeekedMessages]:
+    """Lists matching messages without claiming them. `reserve` charges their size to the broker's
+    memory budget, and `request.body_bytes` truncates their bodies."""
     wanted_states = request.states or ([request.state] if request.state else STATES)
-    wanted = browse.Wanted(
+    criteria = browse.Wanted(
         states=wanted_states,
         newest_first=request.newest_first,
         explained=request.explain or bool(request.error or request.failure_group),
@@ -58,15 +61,18 @@ def peek(request: receiving.Peek, reserve: ReserveMemory | None) -> Plan[PeekedM
         failure_group=request.failure_group,
     )
     limit = min(request.max, MAX_PEEK) if request.max > 0 else DEFAULT_PEEK
-    found = yield from browse.peek(request.queue, wanted, max(request.from_seq, 0), limit, reserve)
+    messages = yield from browse.peek(
+        request.queue, criteria, max(request.from_seq, 0), limit, reserve
+    )
     if request.body_bytes > 0:
-        for message in found:
+        for message in messages:
             message.body_size = len(message.body)
             message.body = message.body[: request.body_bytes]
-    return found
+    return messages
 
 
 def test_filter(core: Core, request: topics.TestFilter) -> Plan[FilterTest]:
+    """Compiles a filter and, if the request has a sample message, evaluates the filter on it."""
     core.check_open()
     sample, now = request.message, core.clock.now()
     enqueued_at = visible_at = now
@@ -74,25 +80,26 @@ def test_filter(core: Core, request: topics.TestFilter) -> Plan[FilterTest]:
         send.check_messages([sample], core.max_message_bytes)
         enqueued_at = sample.enqueued_at_ms or now
         visible_at = sample.visible_at_ms or enqueued_at
-    tried: FilterTest = yield Work(
+    result: FilterTest = yield Work(
         partial(filters.dry_run, request.expr, sample, enqueued_at, visible_at)
     )
-    return tried
+    return result
 
 
 def next_runs(core: Core, request: schedules.NextRuns) -> Plan[list[int]]:
+    """Returns the next times at which a cron expression fires."""
     limit = min(request.limit, MAX_NEXT_RUNS) if request.limit > 0 else DEFAULT_NEXT_RUNS
     now = core.clock.now()
-    found: list[int] = yield Work(
+    times: list[int] = yield Work(
         partial(engine_schedules.next_runs, request.cron, request.timezone, now, limit)
     )
-    return found
+    return times
 
 
 def redrive(core: Core, request: deadletters.Redrive) -> Plan[Any]:
     if request.dry_run:
         return _preview(request, request.target)
-    return dead.redrive(
+    return engine_deadletters.redrive(
         request.queue,
         target=request.target,
         limit=request.max,
@@ -105,7 +112,7 @@ def redrive(core: Core, request: deadletters.Redrive) -> Plan[Any]:
 def purge(core: Core, request: deadletters.Purge) -> Plan[Any]:
     if request.dry_run:
         return _preview(request)
-    return dead.purge(
+    return engine_deadletters.purge(
         request.queue,
         limit=request.max,
         older_than_ms=request.older_than_ms,
@@ -114,7 +121,8 @@ def purge(core: Core, request: deadletters.Purge) -> Plan[Any]:
 
 
 def _preview(request: deadletters.Redrive | deadletters.Purge, target: str = "") -> Plan[Any]:
-    return dead.preview(
+    """Reports which dead letters a redrive or purge would affect, without changing them."""
+    return engine_deadletters.preview(
         request.queue,
         target=target,
         redrive=isinstance(request, deadletters.Redrive),

@@ -1,5 +1,9 @@
 """The buffer behind `publish(wait=False)`: it accepts messages in memory and writes them in
-batches."""
+batches.
+
+Routes say which of a topic's subscriptions accept each message; they are None for a topic without
+filters. A `Waiter` receives a result like a future.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ import msgspec
 from mqlite.engine.catalog import Topic, existing_topic, no_topic
 from mqlite.engine.messages import delivery_status, publishing
 from mqlite.engine.messages.routing import Routes
-from mqlite.engine.messages.send import weight
+from mqlite.engine.messages.send import weight as estimated_bytes
 from mqlite.engine.steps import Operation, Steps
 from mqlite.errors import Closed, MqliteError, NotFound, OutcomeUnknown, Unavailable
 from mqlite.observation.publishing import BufferMeter, FlushResult
@@ -42,7 +46,7 @@ _FIRST_RETRY_DELAY_S: Final = 0.1
 _MAX_RETRY_DELAY_S: Final = 1.0
 _CLOSE_S: Final = 10.0
 """How long `close` retries writing buffered messages."""
-_started: Final[WeakSet[BackgroundPublisher]] = WeakSet()
+_started_publishers: Final[WeakSet[BackgroundPublisher]] = WeakSet()
 """The publishers that have started a thread. The thread keeps its publisher alive even if the
 program drops the handle."""
 
@@ -57,31 +61,38 @@ class BufferLimits(NamedTuple):
 class BufferEntry(msgspec.Struct, eq=False):
     """Messages that were accepted but are not written yet.
 
-    By the time of the write, the topic may have been replaced by another with the same name.
-    `single` means that each message came from a separate request.
+    `topic` is the topic as it was then; by the time of the write, another with the same name may
+    have replaced it. `size` is in bytes, and `accepted_at` is monotonic time. `separate_requests`
+    means that each message came from a request of its own.
     """
 
     topic: Topic
     messages: Sequence[Publication]
     routes: Routes | None
     size: int
-    single: bool = False
-    at: float = msgspec.field(default_factory=monotonic)
+    separate_requests: bool = False
+    accepted_at: float = msgspec.field(default_factory=monotonic)
 
     def parts(self) -> list[BufferEntry]:
         """Splits the messages by request, so that each request can fail independently."""
-        if not self.single:
+        if not self.separate_requests:
             return [self]
         return [
-            BufferEntry(self.topic, [each], self.routes, weight([each]), at=self.at)
+            BufferEntry(
+                self.topic,
+                [each],
+                self.routes,
+                estimated_bytes([each]),
+                accepted_at=self.accepted_at,
+            )
             for each in self.messages
         ]
 
 
-def _combine_key(admitted: BufferEntry) -> tuple[str, int]:
+def _combine_key(entry: BufferEntry) -> tuple[str, int]:
     """Returns a key that is equal for entries that one publish can combine. An entry that filters
     have routed is never combined with another."""
-    return admitted.topic.uuid, id(admitted.routes)
+    return entry.topic.uuid, id(entry.routes)
 
 
 class BackgroundPublisher:
@@ -97,19 +108,22 @@ class BackgroundPublisher:
 
     def __init__(self, store: Store, max_message_bytes: int, limits: BufferLimits) -> None:
         self._store = store
-        self._process = forks.pid
+        self._pid = forks.pid
         self._max_message_bytes = max_message_bytes
         self._limits = limits
         self._lock = threading.Lock()
-        self._waiting: queue.SimpleQueue[BufferEntry | None] = queue.SimpleQueue()
+        self._entries: queue.SimpleQueue[BufferEntry | None] = queue.SimpleQueue()
         """The entries to write. None tells the thread to stop."""
-        self._finished = False
+        self._closing = False
         self._give_up_at = math.inf
         self._thread: threading.Thread | None = None
         self._iteration_requests: dict[
             tuple[asyncio.AbstractEventLoop, str], list[tuple[Publication, Waiter]]
         ] = {}
+        """The requests that `add` has collected in the current iteration of an event loop, by loop
+        and topic UUID."""
         self.messages = 0
+        """How many messages are accepted but not written yet. `bytes` is their size."""
         self.bytes = 0
         self.meter = BufferMeter()
 
@@ -118,24 +132,26 @@ class BackgroundPublisher:
     ) -> None:
         """Like `admit`, but passes the result to `waiter` on the running `loop`.
 
-        All requests of one loop iteration are accepted together. Responding one by one would wake
-        the client for each response, which costs a fifth more.
+        All requests of one loop iteration are accepted together. Responding to them one by one
+        would wake the client for each response, which costs about 20% more.
         """
         key = loop, topic.uuid
         if key not in self._iteration_requests:
-            loop.call_soon(lambda: self._admit_together(topic, self._iteration_requests.pop(key)))
+            loop.call_soon(lambda: self._admit_requests(topic, self._iteration_requests.pop(key)))
             self._iteration_requests[key] = []
         self._iteration_requests[key].append((message, waiter))
 
-    def _admit_together(self, topic: Topic, requests: list[tuple[Publication, Waiter]]) -> None:
+    def _admit_requests(self, topic: Topic, requests: list[tuple[Publication, Waiter]]) -> None:
         try:
-            outcomes = self.admit(topic, [message for message, _ in requests], single=True)
+            outcomes = self.admit(
+                topic, [message for message, _ in requests], separate_requests=True
+            )
         except Exception as error:
             if len(requests) == 1:
                 requests[0][1].set_exception(error)
             else:  # The error may concern only one message, so retry each on its own.
                 for each in requests:
-                    self._admit_together(topic, [each])
+                    self._admit_requests(topic, [each])
             return
         for (_, waiter), outcome in zip(requests, outcomes, strict=True):
             waiter.set_result([outcome])
@@ -146,7 +162,7 @@ class BackgroundPublisher:
         messages: Sequence[Publication],
         routes: Routes | None = None,
         *,
-        single: bool = False,
+        separate_requests: bool = False,
     ) -> list[Published]:
         """Adds messages to the buffer, all or none. `routes` is needed if the topic has filters.
 
@@ -156,29 +172,34 @@ class BackgroundPublisher:
         store = self._store
         store.admit()
         outcomes = publishing.accept(topic, messages, self._max_message_bytes, store.clock.now())
-        limits, size = self._limits, weight(messages)
-        inline = forks.in_master()
+        limits, size = self._limits, estimated_bytes(messages)
+        # A pre-fork server's master process must not run threads, so it writes immediately.
+        write_inline = forks.in_master()
         with self._lock:
-            if self._finished:
+            if self._closing:
                 raise Closed
-            before, number, whole = self.messages, self.messages + len(messages), self.bytes + size
-            if before and (number > limits.messages or whole > limits.bytes):
+            old_count, new_count, new_bytes = (
+                self.messages,
+                self.messages + len(messages),
+                self.bytes + size,
+            )
+            if old_count and (new_count > limits.messages or new_bytes > limits.bytes):
                 raise Unavailable(
-                    f"{before} messages are already waiting to be written",
+                    f"{old_count} messages are already waiting to be written",
                     reason="overloaded",
                     retry_after=1,
                 )
-            if self._thread is None and not inline:
+            if self._thread is None and not write_inline:
                 run_uninterrupted(self._start)
-            admitted = BufferEntry(topic, messages, routes, size, single)
+            entry = BufferEntry(topic, messages, routes, size, separate_requests)
             # CPython runs no signal handler between this assignment and `put`, so the counts stay
             # consistent with the queue.
-            self.messages, self.bytes = number, whole
-            if not inline:
-                self._waiting.put(admitted)
+            self.messages, self.bytes = new_count, new_bytes
+            if not write_inline:
+                self._entries.put(entry)
             self.meter.messages["admitted"] += len(messages)
-        if inline:
-            self._write([admitted])
+        if write_inline:
+            self._write([entry])
         return outcomes
 
     def finish(self) -> None:
@@ -189,9 +210,9 @@ class BackgroundPublisher:
         """
         with self._lock:
             self._give_up_at = monotonic() + _CLOSE_S
-            self._finished = True
+            self._closing = True
         if self._thread is not None:
-            self._waiting.put(None)
+            self._entries.put(None)
             self._thread.join()
         if self.messages:
             LOGGER.error("%d published messages could not be written", self.messages)
@@ -200,75 +221,77 @@ class BackgroundPublisher:
     def finish_all() -> None:
         """Flushes the buffers of all queues that are still open when the program exits."""
         BackgroundPublisher.exiting = True
-        for publisher in list(_started):
-            if publisher._process == forks.pid and not publisher._store.closing:
+        for publisher in list(_started_publishers):
+            if publisher._pid == forks.pid and not publisher._store.closing:
                 publisher.finish()
 
     def _start(self) -> None:
-        thread = daemon(self._work, "mqlite-publisher")
+        thread = daemon(self._write_loop, "mqlite-publisher")
         thread.start()
         self._thread = thread
-        _started.add(self)
+        _started_publishers.add(self)
 
-    def _work(self) -> None:
-        following = self._waiting.get()
-        while following is not None and monotonic() < self._give_up_at:
-            batch = [following]
-            number = len(following.messages)
+    def _write_loop(self) -> None:
+        """Writes the entries in batches, until it gets None or `finish` gives up."""
+        entry = self._entries.get()
+        while entry is not None and monotonic() < self._give_up_at:
+            batch = [entry]
+            message_count = len(entry.messages)
             with suppress(queue.Empty):
                 while (
-                    number < _MAX_BATCH_MESSAGES
-                    and (following := self._waiting.get_nowait()) is not None
+                    message_count < _MAX_BATCH_MESSAGES
+                    and (entry := self._entries.get_nowait()) is not None
                 ):
-                    batch.append(following)
-                    number += len(following.messages)
+                    batch.append(entry)
+                    message_count += len(entry.messages)
             self._write(batch)
-            if following is not None:
-                if self.messages < _MAX_BATCH_MESSAGES and not self._finished:
+            if entry is not None:
+                if self.messages < _MAX_BATCH_MESSAGES and not self._closing:
                     time.sleep(_BATCH_PAUSE_S)
-                following = self._waiting.get()
+                entry = self._entries.get()
 
     def _write(self, batch: Sequence[BufferEntry]) -> None:
         """Writes a batch, retrying transient errors. After a permanent error, writes each request's
         messages separately."""
-        pause = _FIRST_RETRY_DELAY_S
-        unknown = False
-        size = sum(len(each.messages) for each in batch)
-        self.meter.oldest = batch[0].at
+        retry_delay = _FIRST_RETRY_DELAY_S
+        outcome_unknown = False
+        message_count = sum(len(each.messages) for each in batch)
+        self.meter.oldest = batch[0].accepted_at
         while True:
             began = monotonic()
             try:
-                if unknown and self._is_written(batch):
-                    self._remove(batch, persisted=size)
+                if outcome_unknown and self._is_written(batch):
+                    self._remove(batch, persisted=message_count)
                 else:
-                    self._report(batch, self._store.run(self._operation(batch)))
-                self._flushed("success", size, began)
-                if self._finished:
+                    self._record_outcomes(batch, self._store.run(self._operation(batch)))
+                self._record_flush("success", message_count, began)
+                if self._closing:  # Each successful write extends the deadline of `finish`.
                     self._give_up_at = monotonic() + _CLOSE_S
                 return
             except (Unavailable, OutcomeUnknown) as error:
-                self._flushed("retry", size, began)
-                unknown = unknown or isinstance(error, OutcomeUnknown)
+                self._record_flush("retry", message_count, began)
+                outcome_unknown = outcome_unknown or isinstance(error, OutcomeUnknown)
                 if monotonic() >= self._give_up_at:
                     return
-                time.sleep(pause)
-                pause = min(2 * pause, _MAX_RETRY_DELAY_S)
+                time.sleep(retry_delay)
+                retry_delay = min(2 * retry_delay, _MAX_RETRY_DELAY_S)
             except Exception as error:
-                self._flushed("failed", size, began)
+                self._record_flush("failed", message_count, began)
                 parts = [part for each in batch for part in each.parts()]
                 if len(parts) == 1:
-                    self._refused(parts[0], error)
+                    self._drop_rejected(parts[0], error)
                     return
                 break
         for part in parts:
             self._write([part])
 
-    def _flushed(self, result: FlushResult, size: int, began: float) -> None:
+    def _record_flush(self, result: FlushResult, message_count: int, began: float) -> None:
         with self._lock:
-            self.meter.flushed(result, size, began)
+            self.meter.flushed(result, message_count, began)
 
     def _is_written(self, batch: Sequence[BufferEntry]) -> bool:
-        """Whether a commit with an unknown outcome succeeded.
+        """Whether a commit with an unknown outcome succeeded. A batch is one transaction, so
+        finding one of its messages proves that.
 
         Messages with an idempotency key are not checked: they may have existed before, and writing
         them again is harmless.
@@ -286,13 +309,16 @@ class BackgroundPublisher:
     def _operation(
         self, batch: Sequence[BufferEntry]
     ) -> Operation[Sequence[publishing.PublishResults]]:
+        """Returns the transaction that publishes a batch, with one publish for each run of
+        combinable entries."""
+
         def start() -> Steps[Sequence[publishing.PublishResults]]:
             outcomes: list[publishing.PublishResults] = []
-            for _, same in groupby(batch, _combine_key):
-                first, *others = same
+            for _, combinable in groupby(batch, _combine_key):
+                first, *others = combinable
                 name = first.topic.name
                 topic = yield from existing_topic(name)
-                if topic.uuid != first.topic.uuid:
+                if topic.uuid != first.topic.uuid:  # The topic was deleted and created again.
                     raise no_topic(name, None)
                 messages = [*first.messages]
                 for each in others:
@@ -310,9 +336,11 @@ class BackgroundPublisher:
 
         return Operation("publish", start, size=sum(each.size for each in batch))
 
-    def _report(
+    def _record_outcomes(
         self, batch: Sequence[BufferEntry], outcomes: Sequence[publishing.PublishResults]
     ) -> None:
+        """Removes a committed batch from the buffer's totals, and logs its conflicts: the messages
+        whose idempotency key belongs to a different message."""
         failed = sum(len(each.conflicts) for each in outcomes)
         duplicate = sum(
             bool(published.duplicate) and index not in each.conflicts
@@ -321,25 +349,27 @@ class BackgroundPublisher:
         )
         persisted = sum(len(each.messages) for each in batch) - failed - duplicate
         self._remove(batch, persisted=persisted, duplicate=duplicate, failed=failed)
-        for refused in outcomes:
-            for index in refused.conflicts:
+        for results in outcomes:
+            for index in results.conflicts:
                 LOGGER.warning(
                     "message %s was not published: its key belongs to another message",
-                    refused[index].message_id,
+                    results[index].message_id,
                 )
 
-    def _refused(self, admitted: BufferEntry, error: Exception) -> None:
-        self._remove([admitted], failed=len(admitted.messages))
+    def _drop_rejected(self, entry: BufferEntry, error: Exception) -> None:
+        self._remove([entry], failed=len(entry.messages))
         LOGGER.error(
             "%d messages were not published to %r: %s",
-            len(admitted.messages),
-            admitted.topic.name,
+            len(entry.messages),
+            entry.topic.name,
             str(error) if isinstance(error, MqliteError) else type(error).__name__,
         )
 
-    def _remove(self, batch: Sequence[BufferEntry], **results: int) -> None:
+    def _remove(self, batch: Sequence[BufferEntry], **counts_by_result: int) -> None:
+        """Subtracts a batch from the buffer's totals, and adds the numbers of persisted, duplicate
+        and failed messages to the metrics."""
         with self._lock:
-            for result, count in results.items():
+            for result, count in counts_by_result.items():
                 self.meter.messages[result] += count
             for each in batch:
                 self.messages -= len(each.messages)

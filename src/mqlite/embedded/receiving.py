@@ -1,7 +1,11 @@
 """Receives messages from a queue in this process.
 
-A receive can wait for messages (a long poll). If the caller is interrupted before it gets the
-claimed messages, the claim is undone.
+To claim messages is to lease them to a receiver. A receive can wait for messages (a long poll): it
+registers a waiter with `store.waiters`, which a commit of new messages wakes. If the caller is
+interrupted before it gets the claimed messages, for example by Ctrl-C, the claim is undone.
+
+`reserve` charges a response's size to the broker's memory budget. `remote` means that the receiver
+is an HTTP client, whose leases outlive this process.
 """
 
 from __future__ import annotations
@@ -76,10 +80,10 @@ class Receiving:
     def __init__(self, store: Store) -> None:
         self.store = store
         self._clock = store.clock
-        self._drained: dict[str, int] = {}
-        """The name and id of the queue that the last long poll left empty."""
+        self._last_drained: dict[str, int] = {}
+        """At most one entry: the name and id of the queue that the last long poll left empty."""
 
-    def _claim(
+    def _claim_operation(
         self,
         request: Receive,
         reserve: ReserveMemory | None = None,
@@ -88,10 +92,13 @@ class Receiving:
         on_claimed: ClaimCallback | None = None,
     ) -> Operation[ClaimedMessages]:
         limit = min(max(request.max_messages, 1), MAX_BATCH)
-        last = request.max_last_deliveries
+        max_last = request.max_last_deliveries
         deletes = request.receive_mode == RECEIVE_AND_DELETE
-        plain = not (deletes or request.receive_attempt_id or request.worker or last is not None)
-        if self.store.merges and limit == 1 and plain:
+        can_batch = not (
+            deletes or request.receive_attempt_id or request.worker or max_last is not None
+        )
+        # A store on a database server combines concurrent claims of one message each.
+        if self.store.merges and limit == 1 and can_batch:
             return batching.claim_one(request.queue, remote=remote, on_claimed=on_claimed)
         claim = receive.claim(
             request.queue,
@@ -102,7 +109,7 @@ class Receiving:
             remote=remote,
             on_claimed=on_claimed,
             worker=request.worker,
-            max_last=None if last is None else max(last, 0),
+            max_last=None if max_last is None else max(max_last, 0),
             served_queues=request.served_queues,
             strict_order=request.strict_order,
         )
@@ -118,43 +125,50 @@ class Receiving:
         delivery.
         """
         self.store.start()
-        claim = _ReceiveCleanup(self)
-        operation = self._claim(request, on_claimed=claim.note)
+        cleanup = _ReceiveCleanup(self)
+        operation = self._claim_operation(request, on_claimed=cleanup.record_claim)
         try:
-            end = self._deadline(min(request.wait_time_ms, MAX_WAIT_MS))
-            drained = self._drained.pop(request.queue, 0) if end else 0
+            deadline = self._deadline(min(request.wait_time_ms, MAX_WAIT_MS))
+            drained_queue_id = self._last_drained.pop(request.queue, 0) if deadline else 0
             # The queue was empty last time, so skip the first claim and register as a waiter right
             # away.
-            if drained:
-                claimed = receive.ClaimedMessages(queue_id=drained)
+            if drained_queue_id:
+                claimed = receive.ClaimedMessages(queue_id=drained_queue_id)
             else:
-                claimed = self.store.run(operation, abandoned=claim.give_back)
-            while drained or (end and self._remaining_ms(claimed, end) > 0 and not waits.ended):
-                drained = 0
-                claim.place = place = ThreadWaiter(
+                claimed = self.store.run(operation, abandoned=cleanup.give_back)
+            # `queue_id` changes if the queue is deleted and created again. The inner loop then
+            # ends, and the outer loop registers a waiter for the new id.
+            while drained_queue_id or (
+                deadline and self._remaining_ms(claimed, deadline) > 0 and not waits.ended
+            ):
+                drained_queue_id = 0
+                cleanup.registration = registration = ThreadWaiter(
                     self.store.waiters, self._clock, claimed.queue_id
                 )
-                self.store.waiters.enter(place)
-                waits.add(place.event)
-                claimed = self.store.run(operation, abandoned=claim.give_back)
+                self.store.waiters.enter(registration)
+                waits.add(registration.event)
+                # Claim again after registering, so that a message sent in between is not missed.
+                claimed = self.store.run(operation, abandoned=cleanup.give_back)
                 while (
-                    left := self._remaining_ms(claimed, end)
-                ) > 0 and claimed.queue_id == place.queue_id:
+                    remaining_ms := self._remaining_ms(claimed, deadline)
+                ) > 0 and claimed.queue_id == registration.queue_id:
                     if waits.ended:
                         break
-                    place.wait(self._clock.now() + left)
-                    claimed = self.store.run(operation, abandoned=claim.give_back)
-                waits.discard(place.event)
-                self.store.waiters.leave(place)
-                if not claimed.more:
-                    self._drained = {request.queue: claimed.queue_id}
+                    registration.wait(self._clock.now() + remaining_ms)
+                    claimed = self.store.run(operation, abandoned=cleanup.give_back)
+                waits.discard(registration.event)
+                self.store.waiters.leave(registration)
+                if not claimed.more:  # The queue has no further claimable messages.
+                    self._last_drained = {request.queue: claimed.queue_id}
             return deliver(with_due_times(request, claimed))
         except BaseException:
-            if claim.place is not None or claim.claimed:
-                _thread.start_new_thread(detach, (claim.undo,))
-                taken(claim.undone, UNDOING_S)
-            if claim.place is not None:
-                waits.discard(claim.place.event)
+            if cleanup.registration is not None or cleanup.claimed:
+                # Clean up in another thread, where a second interrupt cannot stop it, and wait for
+                # that thread for at most `UNDOING_S`.
+                _thread.start_new_thread(detach, (cleanup.undo,))
+                taken(cleanup.undone, UNDOING_S)
+            if cleanup.registration is not None:
+                waits.discard(cleanup.registration.event)
             raise
 
     async def receive_async(
@@ -165,10 +179,9 @@ class Receiving:
         *,
         remote: bool = False,
     ) -> ClaimedMessages:
-        """The async version of `receive`. Canceling the task undoes the claim. `reserve` and
-        `remote` are described in the dispatcher's `CallContext`."""
+        """The async version of `receive`. Canceling the task undoes the claim."""
         wait_ms = min(request.wait_time_ms, MAX_WAIT_MS)
-        operation = self._claim(request, reserve, remote=remote)
+        operation = self._claim_operation(request, reserve, remote=remote)
         claimed = await self.claim_async(operation, wait_ms, waits)
         if reserve is not None and operation.merge is not None and claimed:
             # A batched claim does not know which caller gets which message, so memory is reserved
@@ -183,9 +196,10 @@ class Receiving:
     def submit(
         self, request: Receive, reserve: ReserveMemory | None, waiter: Waiter, alone: bool
     ) -> None:
-        """Starts a claim for a remote receiver without an asyncio task. It does not wait for
-        messages."""
-        self.store.submit(self._claim(request, reserve, remote=True), waiter, alone=alone)
+        """Starts a claim for a remote receiver without an asyncio task, and passes the result to
+        `waiter`, which resembles a future. The claim does not wait for messages. For `alone`, see
+        `Store.submit`."""
+        self.store.submit(self._claim_operation(request, reserve, remote=True), waiter, alone=alone)
 
     async def claim_async(
         self, operation: Operation[ClaimedMessages], wait_ms: int, waits: Waits
@@ -193,35 +207,36 @@ class Receiving:
         """Runs a claim operation, and repeats it at each wake-up until it finds messages or
         `wait_ms` have passed."""
         run = partial(self.store.run_async, operation, abandoned=self.give_back)
-        end = self._deadline(wait_ms)
+        deadline = self._deadline(wait_ms)
         claimed = await run()
-        while end and self._remaining_ms(claimed, end) > 0 and not waits.ended:
+        while deadline and self._remaining_ms(claimed, deadline) > 0 and not waits.ended:
             with (
-                self.store.waiters.join_async(claimed.queue_id) as place,
-                waits.waiting(place.event),
+                self.store.waiters.join_async(claimed.queue_id) as registration,
+                waits.waiting(registration.event),
             ):
                 claimed = await run()
-                while (left := self._remaining_ms(claimed, end)) > 0:
-                    if waits.ended or claimed.queue_id != place.queue_id:
+                while (remaining_ms := self._remaining_ms(claimed, deadline)) > 0:
+                    if waits.ended or claimed.queue_id != registration.queue_id:
                         break
-                    await place.wait(self._clock.now() + left)
+                    await registration.wait(self._clock.now() + remaining_ms)
                     claimed = await run()
         return claimed
 
     def give_back(self, claimed: ClaimedMessages) -> None:
         """Undoes a committed claim whose messages will not reach the receiver. Call it once per
         claim, from any thread. It also works while the queue is closing."""
-        undoing = undo_claims.undo(claimed)
-        if undoing is not None:
-            self.store.post(undoing)
+        undo_operation = undo_claims.undo(claimed)
+        if undo_operation is not None:
+            self.store.post(undo_operation)
 
     def _deadline(self, wait_ms: int) -> int:
         """Returns the deadline of a wait in milliseconds of `Clock.elapsed`, or 0 for no wait."""
         return self._clock.elapsed() + wait_ms if wait_ms > 0 else 0
 
-    def _remaining_ms(self, claimed: ClaimedMessages, end: int) -> int:
-        """Returns how many more milliseconds to wait, or 0 if the claim has a result."""
-        return 0 if claimed or claimed.replayed else end - self._clock.elapsed()
+    def _remaining_ms(self, claimed: ClaimedMessages, deadline: int) -> int:
+        """Returns how many more milliseconds to wait. That is 0 if the claim has messages, or if it
+        replayed the result of an earlier attempt of the same receive."""
+        return 0 if claimed or claimed.replayed else deadline - self._clock.elapsed()
 
 
 def with_due_times(request: Receive, claimed: ClaimedMessages) -> ClaimedMessages:
@@ -235,25 +250,34 @@ def with_due_times(request: Receive, claimed: ClaimedMessages) -> ClaimedMessage
 
 
 class _ReceiveCleanup:
-    """What an interrupted receive must release: its claimed messages, and its place among the
-    waiters.
+    """What an interrupted receive must release: its claimed messages, and its registration as a
+    waiter.
 
-    The operation refers to this object, but not the reverse. A reference cycle would keep the
-    messages in memory until the next garbage collection.
+    The claim's operation refers to this object, but not the reverse. A reference cycle would keep
+    the messages in memory until the next garbage collection.
     """
 
-    __slots__ = ("_receiving", "_thread", "_undoing", "claimed", "place", "undone")
+    __slots__ = (
+        "_give_back_once",
+        "_receiver_thread",
+        "_receiving",
+        "claimed",
+        "registration",
+        "undone",
+    )
 
     def __init__(self, receiving: Receiving) -> None:
         self.claimed: ClaimedMessages | None = None
-        self.place: ThreadWaiter | None = None
+        self.registration: ThreadWaiter | None = None
         self.undone = threading.Lock()
+        """Held until `undo` has finished. It serves as an event that is safe to interrupt."""
         self.undone.acquire()
-        self._thread = threading.get_ident()
-        self._undoing = [receiving.give_back]
+        self._receiver_thread = threading.get_ident()
+        self._give_back_once = [receiving.give_back]
+        """A list of one function. `pop` is atomic, so only one thread can get the function."""
         self._receiving = receiving
 
-    def note(self, claimed: ClaimedMessages) -> None:
+    def record_claim(self, claimed: ClaimedMessages) -> None:
         """Records a claim just before its commit, so that it can be undone even if the receiver
         never gets the result."""
         self.claimed = claimed
@@ -263,16 +287,16 @@ class _ReceiveCleanup:
         this."""
         # The receiver's own thread leaves this to `undo`, because a second interrupt could come
         # right after the `pop`.
-        if claimed and threading.get_ident() != self._thread:
+        if claimed and threading.get_ident() != self._receiver_thread:
             with suppress(IndexError):
-                self._undoing.pop()(claimed)
+                self._give_back_once.pop()(claimed)
 
     def undo(self) -> None:
         """Leaves the waiters and undoes the claim. Runs on another thread, which interrupts cannot
         reach."""
         try:
-            if self.place is not None:
-                self._receiving.store.waiters.leave(self.place, failed=True)
+            if self.registration is not None:
+                self._receiving.store.waiters.leave(self.registration, failed=True)
             if self.claimed is not None:
                 self.give_back(self.claimed)
         finally:

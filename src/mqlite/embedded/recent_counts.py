@@ -14,24 +14,32 @@ from mqlite.errors import MqliteError
 from mqlite.runtime.threads import daemon
 
 T = TypeVar("T")
-Counter = Callable[[], Plan[tuple[T, int]]]
+CountPlan = Callable[[], Plan[tuple[T, int]]]
 """Creates a plan (a generator of operations) that returns a count's result and the number of rows
 that it read."""
 
 LARGE: Final = 20_000
 """Only a count of more than this many rows is cached."""
-_REFRESH_MS: Final = 4_000
+_MIN_REFRESH_AGE_MS: Final = 4_000
 _MAX_AGE_MS: Final = 60_000
+"""An older result is not served; the caller waits for a new count."""
 _REFRESH_PAUSE_FACTOR: Final = 20
-"""The pause between refreshes is this many times the duration of the last count, within fixed
-bounds."""
+"""A result is refreshed once its age is this many times the duration of its count, so slow counts
+run less often."""
 
 
 class _CachedCount(NamedTuple):
     result: Any
-    at: int
-    elapsed: int
+    counted_at_ms: int
+    """The wall time when the count began."""
+    finished_ms: int
+    """When the count ended, on the monotonic clock."""
     took_ms: int
+
+
+def _refresh_age_ms(cached: _CachedCount) -> int:
+    """Returns the age from which reading a cached result starts a refresh."""
+    return min(max(_MIN_REFRESH_AGE_MS, _REFRESH_PAUSE_FACTOR * cached.took_ms), _MAX_AGE_MS // 2)
 
 
 class RecentCounts:
@@ -39,44 +47,46 @@ class RecentCounts:
     thread."""
 
     def __init__(self, clock: Clock, drive: Callable[[Plan[Any]], Any]) -> None:
+        """`drive` runs a plan to its end."""
         self._clock = clock
         self._drive = drive
-        self._cache: dict[Counter[Any], _CachedCount] = {}
-        self._refreshing: dict[Counter[Any], threading.Thread] = {}
+        self._cache: dict[CountPlan[Any], _CachedCount] = {}
+        self._refreshing: dict[CountPlan[Any], threading.Thread] = {}
 
-    def get(self, count: Counter[T], *, fresh: bool = False) -> Plan[tuple[T, int]]:
+    def get(self, count: CountPlan[T], *, fresh: bool = False) -> Plan[tuple[T, int]]:
         """Returns the result of a count and the time when it was made. Callers must not modify the
         result."""
         cached = None if fresh else self._cache.get(count)
-        age = self._clock.elapsed() - cached.elapsed if cached else 0
+        age = self._clock.elapsed() - cached.finished_ms if cached else 0
         if cached is None or age > _MAX_AGE_MS:
-            cached = yield from self._count(count)
-        elif age >= min(max(_REFRESH_MS, _REFRESH_PAUSE_FACTOR * cached.took_ms), _MAX_AGE_MS // 2):
+            cached = yield from self._run_count(count)
+        elif age >= _refresh_age_ms(cached):
             thread = self._refreshing.get(count)
             if thread is None or not thread.is_alive():
                 thread = daemon(lambda: self._refresh(count), "mqlite-count")
                 self._refreshing[count] = thread
                 thread.start()
-        return cached.result, cached.at
+        return cached.result, cached.counted_at_ms
 
     def clear(self) -> None:
         """Empties the cache, so that an operator sees the effect of a bulk action immediately."""
         self._cache = {}
 
-    def _count(self, count: Counter[T]) -> Plan[_CachedCount]:
+    def _run_count(self, count: CountPlan[T]) -> Plan[_CachedCount]:
         # If `clear` runs during the count, the result goes into the discarded dictionary.
-        results = self._cache
-        at, began = self._clock.now(), self._clock.elapsed()
+        cache = self._cache
+        counted_at_ms, began = self._clock.now(), self._clock.elapsed()
         result, rows = yield from count()
         ended = self._clock.elapsed()
-        cached = _CachedCount(result, at, ended, ended - began)
+        cached = _CachedCount(result, counted_at_ms, ended, ended - began)
         if rows > LARGE:
-            results[count] = cached
+            cache[count] = cached
         else:
-            results.pop(count, None)
+            cache.pop(count, None)
         return cached
 
-    def _refresh(self, count: Counter[Any]) -> None:
-        # Once the cached result is too old, a caller repeats the count and gets the error.
+    def _refresh(self, count: CountPlan[Any]) -> None:
+        # Errors are ignored here. Once the cached result is too old, a caller runs the count itself
+        # and gets the error.
         with suppress(MqliteError):
-            self._drive(self._count(count))
+            self._drive(self._run_count(count))

@@ -18,12 +18,13 @@ from mqlite.stores.store import Store
 from mqlite.types.messages import Lease
 
 _POSTPONE_MS: Final = 3000
-_WAIT_S: Final = 0.1
-_SHORT_WAIT_S: Final = 0.01
+_LOCK_TIMEOUT_S: Final = 0.1
+_SHORT_LOCK_TIMEOUT_S: Final = 0.01
 
 
 def can_postpone(store: Store, request: RenewBatch) -> bool:
-    """Whether the store can postpone expiry, and all the lock tokens belong to a worker."""
+    """Whether the store can postpone expiry, and all the leases belong to a worker. `is_marked`
+    recognizes a worker's lock token."""
     tokens = [item.lock_token for item in request.messages]
     return store.postpones_expiry and bool(tokens) and all(map(is_marked, tokens))
 
@@ -31,28 +32,34 @@ def can_postpone(store: Store, request: RenewBatch) -> bool:
 def renew_or_postpone(store: Store, queue: str, leases: list[Lease]) -> Renewals:
     """Renews leases, or postpones their expiry if the write lock is not available in time."""
     try:
-        return store.run(renew.renew_batch(queue, leases), _wait_s(store))
+        return store.run(renew.renew_batch(queue, leases), _lock_timeout_s(store))
     except Unavailable as error:
-        until = _postpone(store, error)
-    return store.run(renew.still_held(queue, leases, until)).recheck(store.clock.now())
+        postponed_until = _postpone(store, error)
+    held_leases = store.run(renew.still_held(queue, leases, postponed_until))
+    # `recheck` marks the leases that have expired by now as lost.
+    return held_leases.recheck(store.clock.now())
 
 
 async def renew_or_postpone_async(store: Store, queue: str, leases: list[Lease]) -> Renewals:
+    """The async version of `renew_or_postpone`."""
     try:
-        return await store.run_async(renew.renew_batch(queue, leases), _wait_s(store))
+        return await store.run_async(renew.renew_batch(queue, leases), _lock_timeout_s(store))
     except Unavailable as error:
-        until = _postpone(store, error)
-    held = await store.run_async(renew.still_held(queue, leases, until))
-    return held.recheck(store.clock.now())
+        postponed_until = _postpone(store, error)
+    held_leases = await store.run_async(renew.still_held(queue, leases, postponed_until))
+    return held_leases.recheck(store.clock.now())
 
 
-def _wait_s(store: Store) -> float:
-    """Returns how long to wait for the write lock. The wait is shorter during a postponement,
-    because a worker must renew the leases of all its queues before that ends."""
-    return _SHORT_WAIT_S if store.postpone_expiry(0) > store.clock.now() else _WAIT_S
+def _lock_timeout_s(store: Store) -> float:
+    """Returns how long to wait for the write lock. The timeout is shorter during a postponement,
+    because a worker must try to renew the leases of all its queues before the postponement ends."""
+    postponed_until = store.postpone_expiry(0)  # 0 only reads the current value.
+    return _SHORT_LOCK_TIMEOUT_S if postponed_until > store.clock.now() else _LOCK_TIMEOUT_S
 
 
 def _postpone(store: Store, error: Unavailable) -> int:
+    """Postpones expiry, and returns the time until which it is postponed. Re-raises `error` if its
+    cause is not a busy database."""
     if error.reason not in ("database_locked", "overloaded"):
         raise error
     return store.postpone_expiry(store.clock.now() + _POSTPONE_MS)

@@ -2,6 +2,10 @@
 
 The overhead of an operation, which is a third of an HTTP request's cost with 64 connections, is
 then paid only once. Each send still succeeds or fails independently.
+
+Terms: a `Waiter` receives a result like a future. Routes say which of a topic's subscriptions
+accept a message. A conflict is the error of a message whose deduplication id or key belongs to a
+different message; it fails only that send.
 """
 
 from __future__ import annotations
@@ -31,26 +35,32 @@ MAX_BATCH_BYTES: Final = 1024 * 1024
 
 
 class BatchKey(msgspec.Struct, frozen=True):
-    """Sends can share a batch if their keys are equal. `topic` is the `id()` of the topic object
-    whose filters routed them, or 0."""
+    """Sends can share a batch if their keys are equal. `name` is their queue or topic.
+    `topic_identity` is the `id()` of the cached topic whose filters routed them, or 0 for a
+    queue."""
 
     loop: asyncio.AbstractEventLoop | None
     kind: type[Outgoing]
     name: str
-    at: int
+    scheduled_at_ms: int
     ttl_ms: int
-    topic: int
+    topic_identity: int
 
     @classmethod
     def of(
         cls, loop: asyncio.AbstractEventLoop | None, request: Outgoing, routes: Routes | None
     ) -> Self:
         """Returns the key of a request. `loop` is None for a send from sync code."""
-        topic = 0 if routes is None else id(routes.topic)
+        topic_identity = 0 if routes is None else id(routes.topic)
         if isinstance(request, Publish):
-            return cls(loop, Publish, request.topic, 0, 0, topic)
+            return cls(loop, Publish, request.topic, 0, 0, topic_identity)
         return cls(
-            loop, Send, request.queue, request.scheduled_enqueue_time_ms, request.ttl_ms, topic
+            loop,
+            Send,
+            request.queue,
+            request.scheduled_enqueue_time_ms,
+            request.ttl_ms,
+            topic_identity,
         )
 
 
@@ -70,7 +80,9 @@ class SendBatch:
         self.sends = sends
         self.free_messages = MAX_BATCH_MESSAGES
         self.free_bytes = MAX_BATCH_BYTES
-        self._wanted: list[PendingSend] = []
+        self._started_sends: list[PendingSend] = []
+        """The sends that were not canceled when the operation started, in the order of its
+        results."""
         self._batcher = batcher
         self._request = request
 
@@ -80,10 +92,12 @@ class SendBatch:
 
     def begin(self, *, alone: bool = False) -> None:
         """Submits the batch to the store. Sends that are canceled before the writer starts are left
-        out. For `alone`, see `Store.submit`."""
-        messages = [single.message for single in self.sends]
+        out. `alone` means that no other batch is expected in this loop iteration."""
+        messages = [pending.message for pending in self.sends]
         size = weight(messages)
         several = len(self.sends) > 1
+        # An optimistic operation is a single insert, which SQLite can run without an explicit
+        # transaction.
         optimistic = isinstance(self._request, Send) and self.sends[0].routes is None
         optimistic = optimistic and fits_one_statement(messages, size)
         operation = Operation(
@@ -95,42 +109,45 @@ class SendBatch:
             self._fail_all(error)
 
     def _start(self) -> Steps[Any]:
-        self._wanted = [single for single in self.sends if not single.waiter.done()]
-        sending = [(single.message, single.routes) for single in self._wanted]
-        return self._batcher.operation(self._request, sending).start()
+        self._started_sends = [pending for pending in self.sends if not pending.waiter.done()]
+        sends = [(pending.message, pending.routes) for pending in self._started_sends]
+        return self._batcher.operation(self._request, sends).start()
 
     def done(self) -> bool:
-        return all(single.waiter.done() for single in self.sends)
+        return all(pending.waiter.done() for pending in self.sends)
 
-    def set_result(self, sent: Any, /) -> None:
-        if isinstance(sent, Contended):
-            self.set_exception(sent)
+    def set_result(self, results: Any, /) -> None:
+        # The store reports as a result that the batch would have to wait for a lock.
+        if isinstance(results, Contended):
+            self.set_exception(results)
             return
-        for index, conflict in sent.conflicts.items():
-            if not self._wanted[index].waiter.done():
-                self._wanted[index].waiter.set_exception(conflict)
-        for single, result in zip(self._wanted, sent, strict=True):
-            if not single.waiter.done():
-                single.waiter.set_result([result])
+        for index, conflict in results.conflicts.items():
+            if not self._started_sends[index].waiter.done():
+                self._started_sends[index].waiter.set_exception(conflict)
+        for pending, result in zip(self._started_sends, results, strict=True):
+            if not pending.waiter.done():
+                pending.waiter.set_result([result])
 
     def set_exception(self, error: BaseException, /) -> None:
-        refused = isinstance(error, Contended) or (
+        """Retries each send separately if a single send may have caused the error. Otherwise fails
+        them all."""
+        may_concern_one_send = isinstance(error, Contended) or (
             isinstance(error, MqliteError)
             and not isinstance(error, Unavailable | OutcomeUnknown | InTransaction)
         )
-        if not refused or len(self.sends) == 1:
+        if not may_concern_one_send or len(self.sends) == 1:
             self._fail_all(error)
             return
         # Retry all sends concurrently. If they ran in sequence, their lock waits would add up.
-        for single in self.sends:
-            if not single.waiter.done():
-                SendBatch(self._batcher, self._request, [single]).begin()
+        for pending in self.sends:
+            if not pending.waiter.done():
+                SendBatch(self._batcher, self._request, [pending]).begin()
 
     def _fail_all(self, error: BaseException) -> None:
         """Passes an error to all senders that are still waiting."""
-        for single in self.sends:
-            if not single.waiter.done():
-                single.waiter.set_exception(with_message_ids(error, [single.message]))
+        for pending in self.sends:
+            if not pending.waiter.done():
+                pending.waiter.set_exception(with_message_ids(error, [pending.message]))
 
 
 class SendBatcher:
@@ -161,42 +178,48 @@ class SendBatcher:
         InTransaction or WrongProcess directly."""
         self.store.admit()
         [message] = request.messages
-        destination = BatchKey.of(loop, request, routes)
-        batch = self._batches.get(destination)
+        key = BatchKey.of(loop, request, routes)
+        batch = self._batches.get(key)
         if batch is None or not batch.fits(message):
             batch = SendBatch(self, request, [])
             # Use an empty context, because the first sender's may hold a transaction or a deadline.
-            loop.call_soon(self._begin, destination, batch, context=Context())
-            self._batches[destination] = batch
+            loop.call_soon(self._begin, key, batch, context=Context())
+            self._batches[key] = batch
         batch.sends.append(PendingSend(message, routes, waiter))
+        # A message to a topic is stored once for each subscription that accepts it.
         batch.free_messages -= 1 if routes is None else max(len(routes.accepted), 1)
         batch.free_bytes -= len(message.body) + metadata_length(message)
 
-    def _begin(self, destination: BatchKey, batch: SendBatch) -> None:
-        if self._batches.get(destination) is batch:
-            del self._batches[destination]
+    def _begin(self, key: BatchKey, batch: SendBatch) -> None:
+        if self._batches.get(key) is batch:
+            del self._batches[key]
         if not batch.done():
             batch.begin(alone=not self._batches)
 
     def merge(self, request: Outgoing, routes: Routes | None) -> Merge:
         """Returns the `Merge` with which a store can batch this send with concurrent sends from
-        other threads."""
-        each = partial(self._with_separate_results, request)
-        return Merge(BatchKey.of(None, request, routes), (request.messages[0], routes), each)
+        other threads. It consists of the batch key, this send, and a function that builds the
+        operation for a list of sends."""
+        build_operation = partial(self._operation_with_separate_results, request)
+        return Merge(
+            BatchKey.of(None, request, routes), (request.messages[0], routes), build_operation
+        )
 
-    def _with_separate_results(
+    def _operation_with_separate_results(
         self, request: Outgoing, sends: Sequence[tuple[OutMessage, Routes | None]]
     ) -> Operation[list[Any]]:
-        all_or_none = self.operation(request, sends)
+        """Returns an operation whose result has one item for each send: its conflict, or the result
+        that it would have had alone."""
+        combined = self.operation(request, sends)
 
         def start() -> Steps[list[Any]]:
-            sent = yield from all_or_none.start()
+            results = yield from combined.start()
             return [
-                sent.conflicts.get(index) or SequenceNumbers([each])
-                for index, each in enumerate(sent)
+                results.conflicts.get(index) or SequenceNumbers([result])
+                for index, result in enumerate(results)
             ]
 
-        return Operation("send", start, size=all_or_none.size)
+        return Operation("send", start, size=combined.size)
 
     def operation(
         self, request: Outgoing, sends: Sequence[tuple[OutMessage, Routes | None]]

@@ -31,9 +31,10 @@ Outgoing = Send | Publish
 
 # Filters are mostly Python code, so more threads would only make event loops wait longer for the
 # GIL.
-_THREADS: Final = 2
+_FILTER_THREADS: Final = 2
 
-_Job: TypeAlias = tuple["Future[Routes]", Callable[[], Routes]]
+_Evaluation: TypeAlias = tuple["Future[Routes]", Callable[[], Routes]]
+"""A function that runs a topic's filters, preceded by the future for its result."""
 
 
 def target_of(request: Outgoing) -> str:
@@ -65,7 +66,7 @@ class Sender:
         self._clock = clock
         self.max_message_bytes = max_message_bytes
         self.max_result_bytes = max_result_bytes
-        self._threads = FilterThreads()
+        self._filter_threads = FilterThreads()
 
     def routes(self, request: Outgoing, target: Queue | Topic | None) -> Routes | None:
         """Runs the filters and returns the routes, or None if the target is not a topic."""
@@ -78,12 +79,17 @@ class Sender:
         the event loop nor publishers to other topics."""
         if not isinstance(target, Topic):
             return None
-        sent = self._route_arguments(target, request)
-        return route_quickly(*sent) or await self._threads.run(target.name, partial(route, *sent))
+        arguments = self._route_arguments(target, request)
+        # `route_quickly` returns None if the filters would take more than a few milliseconds.
+        return route_quickly(*arguments) or await self._filter_threads.run(
+            target.name, partial(route, *arguments)
+        )
 
     def _route_arguments(
         self, topic: Topic, request: Outgoing
     ) -> tuple[Topic, Sequence[OutMessage], int, list[int]]:
+        """Returns the arguments of `route`: the topic, the messages, their enqueue time, and the
+        time when each becomes visible."""
         now = self._clock.now()
         if isinstance(request, Publish):
             return (
@@ -105,8 +111,8 @@ class Sender:
     ) -> Operation[Any]:
         """Returns the operation that sends or publishes these messages with the request's options.
 
-        The operation recomputes `routes` if they are out of date. For `all_or_none`, see
-        `publishing.publish`.
+        The operation recomputes `routes` if they are out of date. Without `all_or_none`, a
+        published message whose idempotency key conflicts fails alone, and the others are written.
         """
         if isinstance(request, Publish):
             return publishing.publish(
@@ -135,44 +141,46 @@ class FilterThreads:
     """
 
     def __init__(self) -> None:
-        self._executor = LastingExecutor(_THREADS, thread_name_prefix="mqlite-filters")
+        self._executor = LastingExecutor(_FILTER_THREADS, thread_name_prefix="mqlite-filters")
         self._lock = threading.Lock()
-        self._jobs: dict[str, deque[_Job]] = {}
+        self._evaluations: dict[str, deque[_Evaluation]] = {}
         """The pending evaluations by topic. The first in each deque is running or runs next."""
 
     async def run(self, topic: str, route: Callable[[], Routes]) -> Routes:
         """Runs `route` in a thread and returns its result. If the call is canceled before `route`
         starts, it never runs. Raises Unavailable if it does not start in time."""
-        job: Future[Routes] = Future()
+        future: Future[Routes] = Future()
         with self._lock:
-            if topic in self._jobs:
-                self._jobs[topic].append((job, route))
+            if topic in self._evaluations:
+                self._evaluations[topic].append((future, route))
             else:
-                self._jobs[topic] = deque([(job, route)])
+                self._evaluations[topic] = deque([(future, route)])
                 self._executor.submit(self._run_next, topic)
-        routes = asyncio.wrap_future(job)
+        async_future = asyncio.wrap_future(future)
         try:
-            done, _ = await asyncio.wait([routes], timeout=WAIT_S)
-            if not done and job.cancel():
+            done, _ = await asyncio.wait([async_future], timeout=WAIT_S)
+            if not done and future.cancel():
                 raise Unavailable(
                     f"too many messages are waiting for the filters of topic {topic!r}",
                     reason="overloaded",
                     retry_after=1,
                 )
-            return await routes
+            return await async_future
         finally:
-            routes.cancel()
+            async_future.cancel()  # This also cancels `future`, unless it has started.
 
     def _run_next(self, topic: str) -> None:
-        job, route = self._jobs[topic][0]
-        if job.set_running_or_notify_cancel():
+        """Runs a topic's first evaluation. If more are pending, queues the topic again behind the
+        other topics."""
+        future, route = self._evaluations[topic][0]
+        if future.set_running_or_notify_cancel():
             try:
-                job.set_result(route())
+                future.set_result(route())
             except BaseException as error:
-                job.set_exception(error)
+                future.set_exception(error)
         with self._lock:
-            self._jobs[topic].popleft()
-            if self._jobs[topic]:
+            self._evaluations[topic].popleft()
+            if self._evaluations[topic]:
                 self._executor.submit(self._run_next, topic)
             else:
-                del self._jobs[topic]
+                del self._evaluations[topic]

@@ -1,5 +1,10 @@
 """Maps requests that settle a message (complete, abandon, reject and so on) or renew its lease to
-engine operations."""
+engine operations.
+
+A worker may attach an attempt report to a request: the record of one run of a job. A run that ends
+without success or failure, such as a snoozed one, is an uncounted start: it appears in the job's
+timeline, but does not use up an attempt.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +34,7 @@ from mqlite.types.messages import Lease
 T = TypeVar("T")
 
 
-def held(request: settling.Settlement[Any]) -> tuple[str, int, str]:
+def lease_of(request: settling.Settlement[Any]) -> tuple[str, int, str]:
     """Returns the queue, sequence number and lock token that identify a request's lease."""
     return request.queue, request.seq_number, request.lock_token
 
@@ -40,21 +45,24 @@ def leases_of(
     return [(item.seq_number, item.lock_token) for item in request.messages]
 
 
-def stored(result: Any, max_bytes: int = MAX_RESULT_BYTES) -> bytes:
+def validated_bytes(result: Any, max_bytes: int = MAX_RESULT_BYTES) -> bytes:
     """Validates a job's result or a step's value, and returns the bytes to store."""
     return bytes(checks.result(result, max_bytes=max_bytes) or b"")
 
 
-def _settlement(operation: Operation[T], leases: Sequence[Any]) -> Operation[T]:
-    """Marks a worker's settlement to fail rather than wait if a transaction has locked the message,
-    because the worker has other messages to settle. `is_marked` recognizes a worker's lock
-    token."""
-    operation.no_wait = bool(leases) and is_marked(leases[0].lock_token)
+def _no_wait_for_workers(operation: Operation[T], items: Sequence[Any]) -> Operation[T]:
+    """Makes a worker's settlement fail rather than wait if a transaction has locked the message,
+    because the worker has other messages to settle.
+
+    `items` are the settled messages' requests or batch items. `is_marked` recognizes a worker's
+    lock token.
+    """
+    operation.no_wait = bool(items) and is_marked(items[0].lock_token)
     return operation
 
 
 def complete(request: settling.Complete, max_result_bytes: int) -> Operation[None]:
-    result = b"" if request.result is None else stored(request.result, max_result_bytes)
+    result = b"" if request.result is None else validated_bytes(request.result, max_result_bytes)
     return settle.complete(
         request.queue, request.seq_number, request.lock_token, result, request.attempt
     )
@@ -64,19 +72,22 @@ def complete_batch(request: settling.CompleteBatch, max_result_bytes: int) -> Op
     leases, results = leases_of(request), request.results
     if results and len(results) != len(leases):
         raise InvalidArgument(f"results must be none or {len(leases)}, one for each message")
-    by_lease = {
-        lease: stored(each, max_result_bytes) for lease, each in zip(leases, results, strict=False)
+    results_by_lease = {
+        lease: validated_bytes(each, max_result_bytes)
+        for lease, each in zip(leases, results, strict=False)
     }
     if request.attempts and len(request.attempts) != len(leases):
         raise InvalidArgument(f"attempts must be none or {len(leases)}, one for each message")
     reports = {seq: each for (seq, _), each in zip(leases, request.attempts, strict=False) if each}
-    operation = settle_batch.complete_batch(request.queue, leases, by_lease, reports)
-    return _settlement(operation, request.messages)
+    operation = settle_batch.complete_batch(request.queue, leases, results_by_lease, reports)
+    return _no_wait_for_workers(operation, request.messages)
 
 
-def _uncounted(operation: Operation[T], request: Any, outcome: AttemptOutcome) -> Operation[T]:
-    """Also records the request's attempt report, if any, as a start that is not counted as an
-    attempt."""
+def _with_uncounted_start(
+    operation: Operation[T], request: Any, outcome: AttemptOutcome
+) -> Operation[T]:
+    """Extends the operation to record the request's attempt report, if any, as an uncounted start
+    with this outcome."""
     if request.attempt is None:
         return operation
     reports = {(request.seq_number, request.lock_token): request.attempt}
@@ -84,12 +95,17 @@ def _uncounted(operation: Operation[T], request: Any, outcome: AttemptOutcome) -
 
 
 def _abandon(r: settling.Abandon) -> Operation[bool]:
-    operation = _settlement(settle.abandon(*held(r), r.delay_ms, r.snooze, r.error, r.attempt), [r])
-    return _uncounted(operation, r, "snoozed") if r.snooze else operation
+    operation = _no_wait_for_workers(
+        settle.abandon(*lease_of(r), r.delay_ms, r.snooze, r.error, r.attempt), [r]
+    )
+    return _with_uncounted_start(operation, r, "snoozed") if r.snooze else operation
 
 
 def gather(r: resumable.Gather, max_bytes: int) -> Operation[None]:
-    return _uncounted(parking.gather(*held(r), r.name, r.jobs, max_bytes), r, "released")
+    """Enqueues a job's children, and suspends the job until they have finished."""
+    return _with_uncounted_start(
+        parking.gather(*lease_of(r), r.name, r.jobs, max_bytes), r, "released"
+    )
 
 
 def _release_batch(request: settling.ReleaseBatch) -> Operation[Any]:
@@ -105,20 +121,34 @@ def _release_batch(request: settling.ReleaseBatch) -> Operation[Any]:
 
 OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
     settling.Abandon: _abandon,
-    settling.Release: lambda r: _uncounted(
-        _settlement(settle.release(*held(r), r.after_ms), [r]), r, "released"
+    settling.Release: lambda r: _with_uncounted_start(
+        _no_wait_for_workers(settle.release(*lease_of(r), r.after_ms), [r]), r, "released"
     ),
-    resumable.Park: lambda r: _uncounted(
-        parking.park(*held(r), r.kind, r.name, r.after_ms), r, "released"
+    resumable.Park: lambda r: _with_uncounted_start(
+        parking.park(*lease_of(r), r.kind, r.name, r.after_ms), r, "released"
     ),
     resumable.SaveCheckpoint: lambda r: checkpoints.save(
-        r.queue, r.seq_number, r.lock_token, r.kind, r.name, stored(r.value) or None, r.fatal
+        r.queue,
+        r.seq_number,
+        r.lock_token,
+        r.kind,
+        r.name,
+        validated_bytes(r.value) or None,
+        r.fatal,
     ),
-    settling.Reject: lambda r: _settlement(
-        settle.reject(*held(r), r.dead_letter_reason, r.dead_letter_description, r.attempt), [r]
+    settling.Reject: lambda r: _no_wait_for_workers(
+        settle.reject(*lease_of(r), r.dead_letter_reason, r.dead_letter_description, r.attempt), [r]
     ),
-    settling.Defer: lambda r: _uncounted(_settlement(settle.defer(*held(r)), [r]), r, "deferred"),
-    settling.Renew: lambda r: _uncounted(renew.renew(*held(r), r.durable), r, "interrupted"),
-    settling.ReleaseBatch: lambda r: _settlement(_release_batch(r), r.messages),
+    settling.Defer: lambda r: _with_uncounted_start(
+        _no_wait_for_workers(settle.defer(*lease_of(r)), [r]), r, "deferred"
+    ),
+    # A report on a renewal describes a run that was interrupted while the worker kept the lease.
+    settling.Renew: lambda r: _with_uncounted_start(
+        renew.renew(*lease_of(r), r.durable), r, "interrupted"
+    ),
+    settling.ReleaseBatch: lambda r: _no_wait_for_workers(_release_batch(r), r.messages),
     settling.RenewBatch: lambda r: renew.renew_batch(r.queue, leases_of(r)),
 }
+"""For each request, the function that builds its operation. `Park` suspends a job that sleeps or
+waits for a signal. Completions and `Gather` are missing, because they need the open queue's size
+limits."""

@@ -1,4 +1,8 @@
-"""Per-minute statistics of the last day, kept in bounded memory."""
+"""Per-minute statistics of the last day, kept in bounded memory.
+
+A sample has counter columns (events during its minute), gauge columns (messages in each state at
+its time), the age of the oldest message, and the mean duration of a write.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ INTERVAL_MS: Final = 60_000
 KEPT: Final = 24 * 60
 """How many samples are kept for all queues combined."""
 _SAMPLES_PER_QUEUE: Final = 6 * 60
-_QUEUES: Final = 100
+_MAX_QUEUES: Final = 100
 """At most this many queues get a history of their own, which takes 4 MB in total."""
 
 EVENTS: Final = {
@@ -26,7 +30,7 @@ EVENTS: Final = {
     "dead_lettered": ("dead_lettered",),
 }
 """The counter columns of a sample, and the message events that each one adds up."""
-_GAUGES: Final = {
+_GAUGE_STATES: Final = {
     "active": "active",
     "locked": "locked",
     "scheduled": "scheduled",
@@ -35,6 +39,7 @@ _GAUGES: Final = {
 }
 """The gauge columns of a sample, and the message state that each one counts."""
 _UNKNOWN: Final = -1
+"""Stands for None in the integer arrays."""
 
 EventsByQueue = Mapping[int, Mapping[str, int]]
 """The event counts of one sample, by queue id and column."""
@@ -46,65 +51,84 @@ class StatsHistory:
     """The samples for all queues combined, and for individual active queues. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._all = _Series(KEPT)
+        self._total = _Series(KEPT)
         self._queues: dict[int, _Series] = {}
-        self._names: dict[str, int] = {}
-        self._active: set[int] = set()
-        self._writes: Writes = 0, 0.0
+        self._ids_by_name: dict[str, int] = {}
+        self._active_ids: set[int] = set()
+        """The existing queues that have ever had an event. Only these get a series of their own."""
+        self._previous_writes: Writes = 0, 0.0
 
     def due(self, now: int) -> bool:
         """Whether a sample is due: a new minute has begun, or the clock was set back by more than a
         minute."""
-        if not self._all.at:
+        if not self._total.at:
             return True
-        last = self._all.at[-1]
+        last = self._total.at[-1]
         return now // INTERVAL_MS > last // INTERVAL_MS or now < last - INTERVAL_MS
 
     def add(
         self,
         now: int,
-        found: inventory.Inventory | None,
-        counts: Mapping[int, EventsByQueue],
+        message_counts: inventory.Inventory | None,
+        events_by_time: Mapping[int, EventsByQueue],
         writes: Writes,
     ) -> None:
-        """Adds samples. `found` has the queues' message counts at `now`, or is None if they are
-        unknown. `counts` has the event counts by sample time, up to `now`."""
-        number, seconds = writes[0] - self._writes[0], writes[1] - self._writes[1]
-        self._writes = writes
-        write_us = round(1e6 * seconds / number) if number else _UNKNOWN
-        for at, events in counts.items():
-            current = found.queues if found and at == now else None
-            self._all.add(at, current, events.values(), write_us if at == now else _UNKNOWN)
-        if found is None:
+        """Adds a sample for each time in `events_by_time`, the last of which is `now`.
+
+        `message_counts` describes the queues at `now`, so earlier samples have no gauges. It is
+        None if the database could not be read.
+        """
+        write_count, write_seconds = (
+            writes[0] - self._previous_writes[0],
+            writes[1] - self._previous_writes[1],
+        )
+        self._previous_writes = writes
+        write_us = round(1e6 * write_seconds / write_count) if write_count else _UNKNOWN
+        for sample_time, events in events_by_time.items():
+            gauges = message_counts.queues if message_counts and sample_time == now else None
+            self._total.add(
+                sample_time, gauges, events.values(), write_us if sample_time == now else _UNKNOWN
+            )
+        if message_counts is None:
             for id_, series in self._queues.items():
-                series.add(now, None, [counts[now].get(id_, {})])
+                series.add(now, None, [events_by_time[now].get(id_, {})])
             return
-        existing = {queue.id: queue for queue in found.queues}
-        kept = {id_: series for id_, series in self._queues.items() if id_ in existing}
-        self._active = existing.keys() & self._active.union(*counts.values())
-        busy = (id_ for id_ in existing if id_ in self._active and id_ not in kept)
-        kept |= {id_: _Series(_SAMPLES_PER_QUEUE) for id_ in islice(busy, _QUEUES - len(kept))}
-        for at, events in [*counts.items()][-_SAMPLES_PER_QUEUE:]:
-            for id_, series in kept.items():
-                series.add(at, [existing[id_]] if at == now else None, [events.get(id_, {})])
-        self._queues = kept
-        self._names = {existing[id_].name: id_ for id_ in kept}
+        # Drop the series of deleted queues, and start one for each newly active queue, up to the
+        # limit.
+        existing = {queue.id: queue for queue in message_counts.queues}
+        series_by_id = {id_: series for id_, series in self._queues.items() if id_ in existing}
+        self._active_ids = existing.keys() & self._active_ids.union(*events_by_time.values())
+        new_ids = (id_ for id_ in existing if id_ in self._active_ids and id_ not in series_by_id)
+        series_by_id |= {
+            id_: _Series(_SAMPLES_PER_QUEUE)
+            for id_ in islice(new_ids, _MAX_QUEUES - len(series_by_id))
+        }
+        for sample_time, events in [*events_by_time.items()][-_SAMPLES_PER_QUEUE:]:
+            for id_, series in series_by_id.items():
+                series.add(
+                    sample_time,
+                    [existing[id_]] if sample_time == now else None,
+                    [events.get(id_, {})],
+                )
+        self._queues = series_by_id
+        self._ids_by_name = {existing[id_].name: id_ for id_ in series_by_id}
 
     def since(self, after: int, queue: str) -> Samples:
         """Returns the samples after a time for one queue, or for all queues if `queue` is empty. A
         queue without its own history has none."""
         if not queue:
-            return self._all.since(after)
-        return self._queues.get(self._names.get(queue, 0), _Series(0)).since(after)
+            return self._total.since(after)
+        return self._queues.get(self._ids_by_name.get(queue, 0), _Series(0)).since(after)
 
 
 class _Series:
     """A bounded time series, with one array for each column."""
 
-    def __init__(self, kept: int) -> None:
+    def __init__(self, max_samples: int) -> None:
         self.at = array("q")
-        self._kept = kept
-        names = (*EVENTS, *_GAUGES, "oldest_message_age_ms", "write_us")
+        """The time of each sample, in ascending order."""
+        self._max_samples = max_samples
+        names = (*EVENTS, *_GAUGE_STATES, "oldest_message_age_ms", "write_us")
         self._columns = {name: array("q") for name in names}
 
     def add(
@@ -114,23 +138,25 @@ class _Series:
         events: Collection[Mapping[str, int]],
         write_us: int = _UNKNOWN,
     ) -> None:
+        """Appends a sample that sums up these queues and event counts, and drops the oldest sample
+        if the series is full. Without `queues`, the gauges are unknown."""
         sample = dict.fromkeys(self._columns, _UNKNOWN) | {"write_us": write_us}
         for name in EVENTS:
             sample[name] = sum(each.get(name, 0) for each in events)
         if queues is not None:
-            for name, state in _GAUGES.items():
+            for name, state in _GAUGE_STATES.items():
                 sample[name] = sum(getattr(queue, state) for queue in queues)
             oldest = min((each.oldest_at for each in queues if each.oldest_at), default=now)
             sample["oldest_message_age_ms"] = max(now - oldest, 0)
-        # This keeps all samples, unless the clock was set back.
-        earlier = bisect_left(self.at, now)
-        del self.at[earlier:]
+        # If the clock was set back, drop the samples that now lie in the future.
+        earlier_count = bisect_left(self.at, now)
+        del self.at[earlier_count:]
         self.at.append(now)
-        del self.at[: -self._kept]
+        del self.at[: -self._max_samples]
         for name, column in self._columns.items():
-            del column[earlier:]
+            del column[earlier_count:]
             column.append(sample[name])
-            del column[: -self._kept]
+            del column[: -self._max_samples]
 
     def since(self, after: int) -> Samples:
         first = bisect_right(self.at, after)

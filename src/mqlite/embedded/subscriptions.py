@@ -1,7 +1,10 @@
 """Notifies a worker's loop of new messages and canceled jobs, without a thread that waits for them.
 
-The store keeps a list of waiters for each queue, and wakes one for each new message. A `ThreadWaiter` is
-an entry in that list. This has nothing to do with a topic's subscriptions.
+The store keeps a list of waiters for each queue, and wakes one waiter for each new message. The
+worker is then expected to claim (lease) a message. If it does not, it leaves the list, and the
+store passes the unused wake-up to the next waiter.
+
+"Subscription" here has nothing to do with a topic's subscriptions.
 """
 
 from __future__ import annotations
@@ -19,12 +22,12 @@ from mqlite.stores.waiters import ThreadWaiter
 class _Callback:
     """Replaces the event of a `ThreadWaiter`, so that a wake-up calls a function."""
 
-    def __init__(self, call: Callable[[], object]) -> None:
-        self.set = call
+    def __init__(self, callback: Callable[[], object]) -> None:
+        self.set = callback
 
 
 class StoreSubscription:
-    """Keeps a place among the waiters of each queue, as a long poll does.
+    """Keeps a waiter registered for each of a worker's queues, as a long poll does.
 
     The store calls `wake` from any thread when there is a new wake-up. Call the methods from one
     thread only.
@@ -33,10 +36,12 @@ class StoreSubscription:
     def __init__(self, store: Store, wake: Callable[[], object]) -> None:
         self._store = store
         self._wake = wake
-        self._places: dict[str, ThreadWaiter] = {}
-        self._woken: dict[str, None] = {}
-        self._unused: dict[str, ThreadWaiter] = {}
-        self._cancellations: ThreadWaiter | None = None
+        self._waiter_by_queue: dict[str, ThreadWaiter] = {}
+        self._woken_queues: dict[str, None] = {}
+        """An ordered set of the queues that `take_woken` has not returned yet."""
+        self._unused_wakeups: dict[str, ThreadWaiter] = {}
+        """The waiters of the queues that `take_woken` has returned, until a claim follows."""
+        self._cancellation_waiter: ThreadWaiter | None = None
 
     def is_notified(self) -> bool:
         """Whether wake-ups from other processes arrive. They do not if the store cannot start a
@@ -46,25 +51,28 @@ class StoreSubscription:
     def take_woken(self) -> list[str]:
         """Returns the queues that may have new messages. The caller must claim from each, or call
         `pass_on`."""
-        names = [self._woken.popitem()[0] for _ in range(len(self._woken))]
-        self._unused.update((name, self._places[name]) for name in names if name in self._places)
+        # Pop the names one by one, because other threads may add more meanwhile.
+        names = [self._woken_queues.popitem()[0] for _ in range(len(self._woken_queues))]
+        self._unused_wakeups.update(
+            (name, self._waiter_by_queue[name]) for name in names if name in self._waiter_by_queue
+        )
         return names
 
     def pass_on(self) -> None:
         """Passes the wake-ups that no claim has used to other receivers."""
-        while self._unused:
-            self._store.waiters.leave(self._unused.popitem()[1])
+        while self._unused_wakeups:
+            self._store.waiters.leave(self._unused_wakeups.popitem()[1])
 
     def before_claim(self, queue: str) -> None:
         """Registers as a waiter before a claim, so that a message that arrives right after the
         claim is not missed."""
-        if (place := self._places.get(queue)) is not None:
-            self._wait_on(queue, place.queue_id)
+        if (waiter := self._waiter_by_queue.get(queue)) is not None:
+            self._wait_on(queue, waiter.queue_id)
 
     def after_claim(self, queue: str, queue_id: int) -> None:
-        """Registers as a waiter on a queue that had no place yet. A message may have arrived in the
-        meantime, so the queue also counts as woken."""
-        if (place := self._places.get(queue)) is None or place.queue_id != queue_id:
+        """Registers a waiter if the queue has none for this id, which only a claim reveals. A
+        message may have arrived since the claim, so the queue then also counts as woken."""
+        if (waiter := self._waiter_by_queue.get(queue)) is None or waiter.queue_id != queue_id:
             self._wait_on(queue, queue_id)
             self._mark_woken(queue)
 
@@ -76,49 +84,55 @@ class StoreSubscription:
         states = self._store.run(readiness.queue_states([*queues]))
         for state in states:
             self.after_claim(state.name, state.id)
-            # Treat the message as an unused wake-up, so that `pass_on` can forward it.
+            # `state.next` is set if the queue has a claimable message. Treat that as an unused
+            # wake-up, so that `pass_on` can forward it.
             if state.next:
-                place = self._unused[state.name] = self._places[state.name]
-                place.woken = True
+                waiter = self._unused_wakeups[state.name] = self._waiter_by_queue[state.name]
+                waiter.woken = True
         return {state.name: bool(state.next) for state in states}
 
     def take_cancellations(self, queues: Collection[str]) -> bool:
-        """Whether a running job of these queues may have been canceled since the last call."""
-        if (place := self._cancellations) is None:
-            place = self._cancellations = self._place(0, self._wake)
-            self._store.waiters.watch(place, [job_state.interruption_in(q).channel for q in queues])
+        """Whether a running job of these queues may have been canceled since the last call. The
+        first call starts watching the queues, and returns True."""
+        if (waiter := self._cancellation_waiter) is None:
+            waiter = self._cancellation_waiter = self._new_waiter(queue_id=0, callback=self._wake)
+            self._store.waiters.watch(
+                waiter, [job_state.interruption_in(q).channel for q in queues]
+            )
             return True
-        if woken := place.woken:
-            self._store.waiters.rearm(place)
+        if woken := waiter.woken:
+            self._store.waiters.rearm(waiter)
         return woken
 
     def leave_queues(self) -> None:
-        for place in [*self._places.values()]:
-            self._store.waiters.leave(place)
+        for waiter in [*self._waiter_by_queue.values()]:
+            self._store.waiters.leave(waiter)
 
     def close(self) -> None:
         self.leave_queues()
-        if self._cancellations is not None:
-            self._store.waiters.leave(self._cancellations)
+        if self._cancellation_waiter is not None:
+            self._store.waiters.leave(self._cancellation_waiter)
 
     def _wait_on(self, queue: str, queue_id: int) -> None:
-        """Replaces the queue's place with a new one at the end of the list, so that a process's
-        receivers are woken round-robin."""
+        """Replaces the queue's waiter with a new one at the end of the store's list, so that a
+        process's receivers are woken round-robin."""
         waiters = self._store.waiters
-        self._unused.pop(queue, None)
-        if (old := self._places.get(queue)) is not None:
-            old.woken = False
-            waiters.leave(old)
-        self._woken.pop(queue, None)
-        place = self._places[queue] = self._place(queue_id, partial(self._mark_woken, queue))
-        waiters.enter(place)
+        self._unused_wakeups.pop(queue, None)
+        if (old_waiter := self._waiter_by_queue.get(queue)) is not None:
+            old_waiter.woken = False  # A claim uses this wake-up, so `leave` must not pass it on.
+            waiters.leave(old_waiter)
+        self._woken_queues.pop(queue, None)
+        waiter = self._waiter_by_queue[queue] = self._new_waiter(
+            queue_id, partial(self._mark_woken, queue)
+        )
+        waiters.enter(waiter)
 
-    def _place(self, queue_id: int, call: Callable[[], object]) -> ThreadWaiter:
-        place = ThreadWaiter(self._store.waiters, self._store.clock, queue_id)
-        place.event = cast(Any, _Callback(call))
-        return place
+    def _new_waiter(self, queue_id: int, callback: Callable[[], object]) -> ThreadWaiter:
+        waiter = ThreadWaiter(self._store.waiters, self._store.clock, queue_id)
+        waiter.event = cast(Any, _Callback(callback))
+        return waiter
 
     def _mark_woken(self, queue: str) -> None:
         """Marks a queue as woken, and wakes the worker's loop."""
-        self._woken[queue] = None
+        self._woken_queues[queue] = None
         self._wake()

@@ -1,8 +1,14 @@
-"""Combines this process's counters with what the database shows of all processes' traffic.
+"""Estimates how many messages were enqueued, delivered, completed and failed in each minute.
 
-The counters are exact, but begin when the queue is opened, and on a server they miss other processes.
-The rows of `engine/activity/traffic.py` and the workers' reports cover all processes, but not every
-message. Each source is therefore a lower bound, and a queue's count is the largest of them.
+There are three sources:
+
+- "counters": this process's event counters. They are exact, but begin when the queue is opened, and
+  on a database server they miss other processes.
+- "rows": the recent rows that `engine/activity/traffic.py` counts in the database.
+- "workers": the numbers of attempts that workers have reported to the database.
+
+The last two, together called the traffic, cover all processes but not every message. Each source is
+therefore a lower bound, and a queue's count is the largest of them.
 """
 
 from __future__ import annotations
@@ -21,116 +27,129 @@ _DELETED_QUEUE: Final = 0
 
 _QueueColumn = tuple[int, str]
 """A queue's id, and the name of a counter column such as "completed"."""
-_Sources = dict[str, Counter[_QueueColumn]]
+_CountsBySource = dict[str, Counter[_QueueColumn]]
 
 
 class Throughput:
     """Computes the event counts of each per-minute sample. Not thread-safe."""
 
-    def __init__(self, counted_since: int) -> None:
+    def __init__(self, counters_started_at: int) -> None:
         self.position: TrafficPosition | None = None
-        self._counted_since = counted_since
-        self._counted: Counter[_QueueColumn] | None = None
-        self._unreported: _Sources = {}
+        """Where the last read of the traffic ended, and the next one starts."""
+        self._counters_started_at = counters_started_at
+        self._previous_counters: Counter[_QueueColumn] | None = None
+        self._unreported: _CountsBySource = {}
         """For each source, the events that the last sample included but that the source had not
         reported yet."""
 
     @property
     def has_begun(self) -> bool:
-        return self._counted is not None
+        return self._previous_counters is not None
 
     def samples(
         self,
         now: int,
         events: Mapping[int, Mapping[str, int]],
         traffic: Traffic | None,
-        queues: Mapping[str, int],
+        queue_ids: Mapping[str, int],
     ) -> dict[int, EventsByQueue]:
-        """Returns the event counts since the last call, by sample time.
+        """Returns the event counts since the last call, by sample time. `events` has the totals of
+        this process's counters, by queue id and event.
 
         The last entry is for `now`. The first call also returns an entry for each earlier minute,
         back to the oldest traffic in the database.
         """
-        first, stored = not self.has_begun, {}
+        is_first_call = not self.has_begun
+        traffic_by_time = {}
         if traffic:
             # If the first read of the traffic failed, the next one covers a whole day. That must
             # not go into one sample, so it only sets the position.
-            if first or self.position:
-                stored = _by_time(traffic, queues, now, first)
+            if is_first_call or self.position:
+                traffic_by_time = _by_time(traffic, queue_ids, now, by_minute=is_first_call)
             self.position = traffic.position
-        earlier = range(min(stored, default=now), now, INTERVAL_MS)
-        found = {at: self._largest(stored.get(at, {})) for at in earlier}
-        own = self._growth(events)
-        if first and now - self._counted_since > 2 * INTERVAL_MS:
-            own.clear()  # These events did not all happen in the last minute.
-        for at, counts in found.items():
-            if at > self._counted_since:
-                own -= counts
-        found[now] = self._largest({**stored.get(now, {}), "counters": own})
-        return {at: _by_queue(counts) for at, counts in found.items()}
+        earlier_times = range(min(traffic_by_time, default=now), now, INTERVAL_MS)
+        counts_by_time = {
+            sample_time: self._largest_counts(traffic_by_time.get(sample_time, {}))
+            for sample_time in earlier_times
+        }
+        own_counts = self._counter_growth(events)
+        if is_first_call and now - self._counters_started_at > 2 * INTERVAL_MS:
+            own_counts.clear()  # These events did not all happen in the last minute.
+        # Events that an earlier sample already shows must not be counted again for `now`.
+        for sample_time, counts in counts_by_time.items():
+            if sample_time > self._counters_started_at:
+                own_counts -= counts
+        counts_by_time[now] = self._largest_counts(
+            {**traffic_by_time.get(now, {}), "counters": own_counts}
+        )
+        return {sample_time: _by_queue(counts) for sample_time, counts in counts_by_time.items()}
 
-    def _growth(self, events: Mapping[int, Mapping[str, int]]) -> Counter[_QueueColumn]:
+    def _counter_growth(self, events: Mapping[int, Mapping[str, int]]) -> Counter[_QueueColumn]:
         """Returns how much this process's counters have grown since the last call."""
-        before: Counter[_QueueColumn] = Counter()
-        for (queue, column), number in (self._counted or {}).items():
-            before[queue if queue in events else _DELETED_QUEUE, column] += number
-        self._counted = Counter(
+        # The counters of a deleted queue move to `_DELETED_QUEUE`, so its previous values do too.
+        previous: Counter[_QueueColumn] = Counter()
+        for (queue, column), number in (self._previous_counters or {}).items():
+            previous[queue if queue in events else _DELETED_QUEUE, column] += number
+        self._previous_counters = Counter(
             {
-                (queue, column): sum(counts[event] for event in summed)
+                (queue, column): sum(counts[event] for event in column_events)
                 for queue, counts in events.items()
-                for column, summed in EVENTS.items()
+                for column, column_events in EVENTS.items()
             }
         )
-        return self._counted - before
+        return self._previous_counters - previous
 
-    def _largest(self, sources: _Sources) -> Counter[_QueueColumn]:
+    def _largest_counts(self, sources: _CountsBySource) -> Counter[_QueueColumn]:
         """Returns the largest count among the sources, for each queue and column.
 
         A worker reports a completion slightly later, possibly in the next minute. So the events
         that the workers' reports lacked in one sample are subtracted from them in the next, to
         avoid counting them twice.
         """
-        new = {
+        adjusted = {
             name: counts - self._unreported.get(name, Counter()) for name, counts in sources.items()
         }
         largest: Counter[_QueueColumn] = Counter()
-        for counts in new.values():
-            largest |= counts
-        self._unreported = {"workers": largest - new.get("workers", Counter())}
+        for counts in adjusted.values():
+            largest |= counts  # The union of two Counters keeps the maximum of each key.
+        self._unreported = {"workers": largest - adjusted.get("workers", Counter())}
+        # The traffic has no deliveries. If the counters have none either, estimate them.
         for queue in {queue for queue, _ in largest}:
-            if not (self._counted and self._counted[queue, "delivered"]):
-                ended = largest[queue, "completed"] + largest[queue, "failed"]
-                largest[queue, "delivered"] = ended
+            if not (self._previous_counters and self._previous_counters[queue, "delivered"]):
+                finished = largest[queue, "completed"] + largest[queue, "failed"]
+                largest[queue, "delivered"] = finished
         return largest
 
 
 def _by_time(
-    traffic: Traffic, queues: Mapping[str, int], now: int, by_minute: bool
-) -> dict[int, _Sources]:
+    traffic: Traffic, queue_ids: Mapping[str, int], now: int, by_minute: bool
+) -> dict[int, _CountsBySource]:
     """Groups the traffic by sample time and source. With `by_minute`, a count belongs to the end of
     its minute; otherwise all belong to `now`."""
-    found: dict[int, _Sources] = defaultdict(lambda: defaultdict(Counter))
-    live = {*queues.values()}
+    grouped: dict[int, _CountsBySource] = defaultdict(lambda: defaultdict(Counter))
+    existing_ids = {*queue_ids.values()}
 
-    def add(start: int, source: str, queue: int, column: str, number: int) -> None:
-        at = min(start + INTERVAL_MS, now) if by_minute else now
-        if number and at > now - KEPT * INTERVAL_MS:
-            found[at][source][queue if queue in live else _DELETED_QUEUE, column] += number
+    def add(minute_start: int, source: str, queue: int, column: str, number: int) -> None:
+        sample_time = min(minute_start + INTERVAL_MS, now) if by_minute else now
+        if number and sample_time > now - KEPT * INTERVAL_MS:
+            grouped[sample_time][source][
+                queue if queue in existing_ids else _DELETED_QUEUE, column
+            ] += number
 
     rows = {"enqueued": traffic.sent, "completed": traffic.completed, "failed": traffic.failed}
     for column, minutes in rows.items():
-        for start, counts in minutes.items():
+        for minute_start, counts in minutes.items():
             for queue, number in counts.items():
-                add(start, "rows", queue, column, number)
-    for start, name, succeeded, failed in traffic.attempts:
-        add(start, "workers", queues.get(name, _DELETED_QUEUE), "completed", succeeded)
-        add(start, "workers", queues.get(name, _DELETED_QUEUE), "failed", failed)
-    return dict(found)
+                add(minute_start, "rows", queue, column, number)
+    for minute_start, name, succeeded, failed in traffic.attempts:
+        add(minute_start, "workers", queue_ids.get(name, _DELETED_QUEUE), "completed", succeeded)
+        add(minute_start, "workers", queue_ids.get(name, _DELETED_QUEUE), "failed", failed)
+    return dict(grouped)
 
 
 def _by_queue(counts: Counter[_QueueColumn]) -> EventsByQueue:
-    found: dict[int, Counter[str]] = defaultdict(Counter)
+    grouped: dict[int, Counter[str]] = defaultdict(Counter)
     for (queue, column), number in counts.items():
         if number:
-            found[queue][column] = number
-    return dict(found)
+            grouped[queue][column] = number
+    return dict(grouped)

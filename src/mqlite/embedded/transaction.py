@@ -1,4 +1,10 @@
-"""Transactions: the caller's SQL, sends and settlements in one commit, on the queue's own connection."""
+"""Transactions: the caller's SQL, sends and settlements in one commit, on the queue's own
+connection.
+
+The classes here wrap a `HeldTransaction`, the store's object for a transaction that holds a
+connection until it ends. Their inherited methods, such as `send` and `complete`, build a request
+and pass it to `do`.
+"""
 
 from __future__ import annotations
 
@@ -37,15 +43,16 @@ class Transaction(Settling):
         self._held = held
         self._sender = sender
         self._names = names
-        self._process = forks.pid
+        self._pid = forks.pid
 
     def _checked_transaction(self) -> HeldTransaction:
-        check_process(self._process)
+        """Returns the store's transaction. Raises WrongProcess in a forked child."""
+        check_process(self._pid)
         return self._held
 
     def do(self, request: Request[T], /) -> T:
-        """Run a request in the transaction and return its result. A lease is checked now; a
-        sequence number means nothing until the commit."""
+        """Run a request in the transaction and return its result. A settlement checks its lease
+        immediately. The sequence numbers that a send returns are valid only after the commit."""
         return self._checked_transaction().run(in_transaction(request, self._sender, self._names))
 
     def execute(self, sql: str, parameters: Parameters = ()) -> sqlite3.Cursor:
@@ -96,18 +103,20 @@ class transaction(Block[Transaction]):
         self._sender = sender
 
     def _block(self) -> Generator[Transaction]:
+        """Implements the `with` statement, as a `contextmanager` would, but is safe to
+        interrupt."""
         held = self._store.begin()
-        process = forks.pid
+        owner_pid = forks.pid
         try:
             yield Transaction(held, self._store.clock, self._sender, self._store.names)
-            check_process(process)
+            check_process(owner_pid)
             held.commit()
         finally:
-            if forks.pid == process:
+            if forks.pid == owner_pid:  # A forked child must not touch its parent's transaction.
                 try:
-                    held.rollback()
+                    held.rollback()  # This does nothing after a commit.
                 finally:
-                    held.give_back()
+                    held.give_back()  # Release the connection.
 
 
 @asynccontextmanager

@@ -1,7 +1,8 @@
 """Long polls for something other than a claim, such as a job's result.
 
-A watch runs a query, and repeats it whenever a commit signals one of its channels (the numbers by
-which the store wakes waiters).
+A watch runs a query, and repeats it whenever a commit signals one of its channels. A channel is an
+integer by which the store wakes waiters: a queue's id, or the number of a `Signal`, such as the end
+of a job. `Waits` lets a handle end all of its long polls early.
 """
 
 from __future__ import annotations
@@ -37,9 +38,11 @@ class _Watch:
         self.channels = [signal.channel for signal in signals]
         self.is_satisfied = is_satisfied
         self.woken = False
+        """Whether the watch has already waited once."""
 
-    def response(self, found: Any) -> Any:
-        return found
+    def response(self, result: Any) -> Any:
+        """Converts the query's result to the request's response."""
+        return result
 
 
 class _QueueWatch(_Watch):
@@ -51,27 +54,33 @@ class _QueueWatch(_Watch):
         self._request = request
 
     def _has_changed(self, states: list[readiness.QueueState]) -> bool:
-        self.channels = [state.id for state in states] or [0]
-        found, request = self.response(states), self._request
+        """Whether the queues differ from what the caller already knows: a queue has a next message
+        that is not in `request.known`, or a queue is newly missing. Also sets `channels`."""
+        self.channels = [state.id for state in states] or [0]  # No queue has the id 0.
+        result, request = self.response(states), self._request
+        # After a wait, any claimable message counts as new.
         known = {} if self.woken else request.known
-        new = any(known.get(name) != first for name, first in found.ready.items())
-        return new or not {*request.missing}.issuperset(found.missing)
+        has_new_message = any(
+            known.get(name) != next_message for name, next_message in result.ready.items()
+        )
+        return has_new_message or not {*request.missing}.issuperset(result.missing)
 
-    def response(self, found: list[readiness.QueueState]) -> Readiness:
-        present = {state.name for state in found}
+    def response(self, result: list[readiness.QueueState]) -> Readiness:
+        present = {state.name for state in result}
         return Readiness(
-            ready={state.name: state.next for state in found if state.next},
+            ready={state.name: state.next for state in result if state.next},
             missing=[name for name in self._request.queues if name not in present],
-            single_attempt=[state.name for state in found if state.max_delivery_count == 1],
+            single_attempt=[state.name for state in result if state.max_delivery_count == 1],
         )
 
 
-def _watch_of(request: WatchRequest[Any]) -> _Watch:
+def _watch_for(request: WatchRequest[Any]) -> _Watch:
     if isinstance(request, GetJob):
         query = job_tracking.get_job(request.id, alone=True)
         return _Watch(query, [job_state.end_of(request.id)], lambda job: job.finished)
     if isinstance(request, GetValues):
         read = stored_values.get_values(request.keys, request.known)
+        # The result is empty while the caller already knows the current values.
         return _Watch(read, [stored_values.change_of(request.keys)], bool)
     if isinstance(request, WaitForMessages):
         return _QueueWatch(request)
@@ -80,69 +89,70 @@ def _watch_of(request: WatchRequest[Any]) -> _Watch:
     return _Watch(
         job_tracking.interrupted_in(queues) if queues else job_tracking.interrupted(request.queue),
         map(job_state.interruption_in, queues or [request.queue]),
-        lambda ids: not {*request.known}.issuperset(ids),
+        lambda ids: not {*request.known}.issuperset(ids),  # Another job has been canceled.
     )
 
 
 def watch(store: Store, request: WatchRequest[Any], waits: Waits) -> Any:
     """Returns the response once the awaited condition holds or the time is up. Raises the query's
     errors, and Closed if `waits` is ended."""
-    watched, clock = _watch_of(request), store.clock
-    end = clock.elapsed() + min(request.wait_time_ms, MAX_WAIT_MS)
+    spec, clock = _watch_for(request), store.clock
+    deadline = clock.elapsed() + min(request.wait_time_ms, MAX_WAIT_MS)
     if request.wait_time_ms > 0:
-        store.start()
+        store.start()  # Start the threads that deliver wake-ups and run maintenance.
     else:
-        store.catch_up()
-    place = ThreadWaiter(store.waiters, clock, 0)
+        store.catch_up()  # Only run overdue maintenance.
+    waiter = ThreadWaiter(store.waiters, clock, queue_id=0)
 
     def leave() -> None:
-        store.waiters.leave(place)
-        waits.discard(place.event)
+        store.waiters.leave(waiter)
+        waits.discard(waiter.event)
 
     try:
-        waits.add(place.event)
-        store.waiters.watch(place, watched.channels)
-        while not watched.is_satisfied(found := store.run(watched.query)) and (
-            until := _until(store, end, waits)
+        waits.add(waiter.event)
+        store.waiters.watch(waiter, spec.channels)
+        while not spec.is_satisfied(result := store.run(spec.query)) and (
+            wake_time := _next_wake_time(store, deadline, waits)
         ):
-            if place.channels:
-                place.wait(until)
-                watched.woken = True
+            if waiter.channels:
+                waiter.wait(wake_time)
+                spec.woken = True
             else:
-                store.waiters.watch(place, watched.channels)
+                # A `_QueueWatch` has only now learned its channels. Register, and query again.
+                store.waiters.watch(waiter, spec.channels)
         leave()
     except BaseException:
         # Clean up in another thread, because a second interrupt could stop a `with` or `finally`
         # block here.
         _thread.start_new_thread(detach, (leave,))
         raise
-    return watched.response(found)
+    return spec.response(result)
 
 
 async def watch_async(store: Store, request: WatchRequest[Any], waits: Waits) -> Any:
     """The async version of `watch`."""
-    watched = _watch_of(request)
-    end = store.clock.elapsed() + min(request.wait_time_ms, MAX_WAIT_MS)
-    with TaskWaiter(store.waiters, store.clock, 0) as place, waits.waiting(place.event):
-        store.waiters.watch(place, watched.channels)
-        while not watched.is_satisfied(found := await store.run_async(watched.query)) and (
-            until := _until(store, end, waits)
+    spec = _watch_for(request)
+    deadline = store.clock.elapsed() + min(request.wait_time_ms, MAX_WAIT_MS)
+    with TaskWaiter(store.waiters, store.clock, 0) as waiter, waits.waiting(waiter.event):
+        store.waiters.watch(waiter, spec.channels)
+        while not spec.is_satisfied(result := await store.run_async(spec.query)) and (
+            wake_time := _next_wake_time(store, deadline, waits)
         ):
-            if place.channels:
-                await place.wait(until)
-                watched.woken = True
+            if waiter.channels:
+                await waiter.wait(wake_time)
+                spec.woken = True
             else:
-                store.waiters.watch(place, watched.channels)
-    return watched.response(found)
+                store.waiters.watch(waiter, spec.channels)
+    return spec.response(result)
 
 
-def _until(store: Store, end: int, waits: Waits) -> int:
+def _next_wake_time(store: Store, deadline: int, waits: Waits) -> int:
     """Returns the deadline of the next wait in epoch milliseconds, or 0 if the time is up. Raises
     Closed if `waits` is ended."""
     now = store.clock.now()
-    left = end - store.clock.elapsed()
-    if left <= 0:
+    remaining_ms = deadline - store.clock.elapsed()
+    if remaining_ms <= 0:
         return 0
     if waits.ended:
         raise Closed
-    return now + left
+    return now + remaining_ms

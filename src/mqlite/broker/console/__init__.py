@@ -35,6 +35,7 @@ _INDENTS_AND_COMMENTS: Final = re.compile(
 )
 _CSS_SPACES: Final = re.compile(rb"(?<=[{;:,]) | (?=[{}])")
 _JS_LINE_BREAKS: Final = re.compile(rb"^(?!.*//)(.*[,{(\[])\n", re.MULTILINE)
+"""A line that ends with a comma or an opening bracket and has no `//`, and so can join the next."""
 _SECURITY_HEADERS: Final[tuple[Header, ...]] = (
     (b"content-security-policy", _POLICY),
     (b"x-content-type-options", b"nosniff"),
@@ -42,9 +43,9 @@ _SECURITY_HEADERS: Final[tuple[Header, ...]] = (
     (b"referrer-policy", b"no-referrer"),
     (b"cross-origin-opener-policy", b"same-origin"),
 )
-_PAGE: Final[tuple[Header, ...]] = (*_SECURITY_HEADERS, (b"cache-control", b"no-cache"))
-_REDIRECT: Final[tuple[Header, ...]] = ((b"location", b"ui/"), *_PAGE)
-_ASSET: Final[tuple[Header, ...]] = (
+_PAGE_HEADERS: Final[tuple[Header, ...]] = (*_SECURITY_HEADERS, (b"cache-control", b"no-cache"))
+_REDIRECT_HEADERS: Final[tuple[Header, ...]] = ((b"location", b"ui/"), *_PAGE_HEADERS)
+_ASSET_HEADERS: Final[tuple[Header, ...]] = (
     *_SECURITY_HEADERS,
     (b"cache-control", b"public, max-age=31536000, immutable"),
 )
@@ -58,7 +59,7 @@ def page_for(path: str, scope: Scope) -> HttpResponse | None:
     # Java's HTTP clients accept text/html by default, so only XHTML identifies a browser. Programs
     # get the JSON description of the broker.
     if path == "/" and b"application/xhtml+xml" in (header(scope, b"accept") or b""):
-        return HttpResponse(302, b"", None, _REDIRECT)
+        return HttpResponse(302, b"", None, _REDIRECT_HEADERS)
     return pages().get(path)
 
 
@@ -75,43 +76,46 @@ def pages() -> dict[str, HttpResponse]:
     Asset paths contain a hash of all assets, so a browser can cache them indefinitely and never
     mixes two versions.
     """
-    found = _read()
-    page = found.pop("index.html")
-    digest = hashlib.sha256(b"\0".join(name.encode() + found[name] for name in sorted(found)))
+    contents = _read()
+    page = contents.pop("index.html")
+    digest = hashlib.sha256(b"\0".join(name.encode() + contents[name] for name in sorted(contents)))
     version = digest.hexdigest()[:16]
     # Preload all modules in parallel. Otherwise the browser would discover them one import at a
     # time.
     modules = "".join(
         f'<link rel="modulepreload" href="{version}/{name}">'
-        for name in sorted(found)
+        for name in sorted(contents)
         if name.endswith(".js")
     )
     page = page.replace(b"<!-- modules -->", modules.encode())
     page = page.replace(b'"static/', f'"{version}/'.encode())
     return {
-        ROOT: HttpResponse(301, b"", None, _REDIRECT),
-        f"{ROOT}/": HttpResponse(200, page, _content_type("index.html"), _PAGE),
+        ROOT: HttpResponse(301, b"", None, _REDIRECT_HEADERS),
+        f"{ROOT}/": HttpResponse(200, page, _content_type("index.html"), _PAGE_HEADERS),
         **{
-            f"{ROOT}/{version}/{name}": HttpResponse(200, content, _content_type(name), _ASSET)
-            for name, content in found.items()
+            f"{ROOT}/{version}/{name}": HttpResponse(
+                200, content, _content_type(name), _ASSET_HEADERS
+            )
+            for name, content in contents.items()
         },
     }
 
 
 def _read() -> dict[str, bytes]:
     """Returns the minified files by relative path, with `/` as the separator."""
-    found: dict[str, bytes] = {}
+    contents: dict[str, bytes] = {}
     folders = [("", files(__name__) / "static")]
+    # The loop also visits the subfolders that it appends.
     for prefix, folder in folders:
         for entry in folder.iterdir():
             if entry.is_dir():
                 folders.append((f"{prefix}{entry.name}/", entry))
             elif any(map(entry.name.endswith, _CONTENT_TYPES)):
-                found[prefix + entry.name] = _compact(entry.name, entry.read_bytes())
-    return found
+                contents[prefix + entry.name] = _minify(entry.name, entry.read_bytes())
+    return contents
 
 
-def _compact(name: str, content: bytes) -> bytes:
+def _minify(name: str, content: bytes) -> bytes:
     """Removes indentation, comment lines and needless line breaks.
 
     Regular expressions suffice because no string in these files spans lines, and no string in the

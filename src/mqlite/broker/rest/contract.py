@@ -43,8 +43,8 @@ from mqlite.errors import (
 from mqlite.stores.futures import Waiter
 from mqlite.wire.blockqueue import outputs
 
-_PROBLEM: Final[Header] = (b"content-type", b"application/problem+json")
-_TYPE: Final = "https://blockqueue.dev/problems/"
+_PROBLEM_CONTENT_TYPE: Final[Header] = (b"content-type", b"application/problem+json")
+_PROBLEM_TYPE_PREFIX: Final = "https://blockqueue.dev/problems/"
 _MAX_DETAIL_LENGTH: Final = 1000
 _MAX_CACHED_TARGET: Final = 256
 _NO_ENDPOINT: Final = "no_endpoint"
@@ -64,22 +64,31 @@ TABLE: Final[Table] = Table.of(topics.TABLE, messages.TABLE, deliveries.TABLE, s
 
 
 def _route(method: str, path: str, target: str) -> HttpRoute:
+    """Returns the route for a request. `target` is the percent-encoded path with the query."""
     return (_find_route_cached if len(target) <= _MAX_CACHED_TARGET else _find_route)(
         method, target
     )
 
 
 def _find_route(method: str, target: str) -> HttpRoute:
-    address, _, query = target.partition("?")
-    found, segments = TABLE.find(address[len(PREFIX) - 1 :])
-    endpoint = found.get("GET" if method == "HEAD" else method)
+    raw_path, _, query = target.partition("?")
+    endpoints_by_method, segments = TABLE.find(raw_path[len(PREFIX) - 1 :])
+    endpoint = endpoints_by_method.get("GET" if method == "HEAD" else method)
+    # The route that reports this needs no permission, ignores the body and accepts any method.
     if endpoint is None:
         return HttpRoute(
-            _NO_ENDPOINT, None, bytes, partial(_no_endpoint, address, found), "", takes_body=False
+            _NO_ENDPOINT,
+            None,
+            bytes,
+            partial(_no_endpoint, raw_path, endpoints_by_method),
+            "",
+            takes_body=False,
         )
     path_parameters = parameters(endpoint, segments)
-    route = endpoint.route(method, path_parameters, query, address)
-    return _direct(route, path_parameters, query, address) if endpoint is _PUBLISH else route
+    route = endpoint.route(method, path_parameters, query, raw_path)
+    return (
+        _with_fast_path(route, path_parameters, query, raw_path) if endpoint is _PUBLISH else route
+    )
 
 
 _find_route_cached: Final = lru_cache(maxsize=1024)(_find_route)
@@ -90,19 +99,23 @@ _PUBLISH: Final = next(each for each in TABLE.endpoints if each.name == "publish
 
 
 async def _no_endpoint(
-    address: str, found: dict[str, RestEndpoint], call: ServerCall, _: Any
+    raw_path: str, endpoints_by_method: dict[str, RestEndpoint], call: ServerCall, _: Any
 ) -> HttpResponse:
     """Raises the error for a request that matches no endpoint. A missing topic takes precedence
     over a wrong method or path."""
-    match address[len(PREFIX) :].split("/"):
+    match raw_path[len(PREFIX) :].split("/"):
         case ["topics", name, *_] if name:
             await topic_of(call, unquote(name))
-    if found:
-        raise MethodNotAllowed([*found, "HEAD"] if "GET" in found else [*found])
+    if endpoints_by_method:
+        raise MethodNotAllowed(
+            [*endpoints_by_method, "HEAD"]
+            if "GET" in endpoints_by_method
+            else [*endpoints_by_method]
+        )
     raise NotFound("there is nothing at this path")
 
 
-def _direct(route: HttpRoute, path: dict[str, str], query: str, target: str) -> HttpRoute:
+def _with_fast_path(route: HttpRoute, path: dict[str, str], query: str, target: str) -> HttpRoute:
     """Returns the publish route with support for the fast path, which needs no asyncio task."""
     return DirectRoute(
         route.label,
@@ -110,14 +123,14 @@ def _direct(route: HttpRoute, path: dict[str, str], query: str, target: str) -> 
         route.read,
         route.handle,
         route.method,
-        begin=partial(_begin, path["topic"], query),
+        begin=partial(_begin_publish, path["topic"], query),
         to_response=lambda call, request, published: messages.publish_reply(
             published[0], target
         ).to_response(),
     )
 
 
-def _begin(
+def _begin_publish(
     name: str, query: str, call: ServerCall, body: bytes | bytearray, waiter: Waiter
 ) -> bool:
     """Submits a publish on the fast path. Returns False unless the topic is cached and has no
@@ -137,12 +150,12 @@ def _error_response(problem: MqliteError, path: str) -> HttpResponse:
         # The client has disconnected, so only the log sees this status.
         return HttpResponse(problem.status, b"")
     code, status = _code_and_status(problem)
-    more = retry_after_header(problem)
+    extra_headers = retry_after_header(problem)
     if isinstance(problem, MethodNotAllowed):
-        more = ((b"allow", problem.allow.encode()),)
+        extra_headers = ((b"allow", problem.allow.encode()),)
     has_instance = isinstance(problem, TopicNotFound | Unauthenticated)
     body = outputs.Problem(
-        type=_TYPE + code,
+        type=_PROBLEM_TYPE_PREFIX + code,
         title=HTTPStatus(status).phrase,
         status=status,
         detail=_shortened(str(problem)),
@@ -150,7 +163,7 @@ def _error_response(problem: MqliteError, path: str) -> HttpResponse:
         instance=unquote(path.partition("?")[0]) if has_instance else "",
         reason=_reason(problem, code),
     )
-    return HttpResponse(status, _encode(body) + b"\n", _PROBLEM, more)
+    return HttpResponse(status, _encode(body) + b"\n", _PROBLEM_CONTENT_TYPE, extra_headers)
 
 
 def _shortened(text: str) -> str:

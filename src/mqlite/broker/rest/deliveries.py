@@ -19,6 +19,12 @@ from mqlite.wire.blockqueue import inputs, notation, outputs
 from mqlite.wire.blockqueue.fields import LONGEST_LEASE, LONGEST_POLL, STATES, DeliveryState
 from mqlite.wire.blockqueue.notation import milliseconds, optional_time
 
+# A delivery is a published message in one subscriber's queue. To claim it is to lease it, which
+# yields a receipt token; settling it (ack, nack, snooze) needs that token.
+#
+# `endpoint` registers a handler with its method, path and required permission. `body` and `data`
+# are the types of the request and the response, and `optional` allows an empty body. The docstrings
+# of this module and its handlers are published in the OpenAPI document.
 TABLE: Final[Table] = Table()
 endpoint = TABLE.endpoint
 
@@ -61,21 +67,23 @@ def _delivery_fields(
 async def claim_deliveries(request: RestRequest) -> Reply:
     """Claim deliveries, by priority and then by due time.
 
-    Waits up to `timeout` (30s, at most 60s) for the first, and returns up to `limit` (10). Each has
+    Waits up to `timeout_ms` (30s, at most 60s) for the first, and returns up to `limit` (10). Each has
     a receipt token for settling it.
     """
     call, limit = request.call, request.limit(_DEFAULT_CLAIM_LIMIT)
-    timeout = milliseconds(
+    timeout_ms = milliseconds(
         request.parameter("timeout") or _DEFAULT_TIMEOUT, "timeout", above="0", at_most=LONGEST_POLL
     )
-    given = request.parameter("lease")
-    lease_ms = milliseconds(given, "lease", above="0", at_most=LONGEST_LEASE) if given else 0
+    lease_text = request.parameter("lease")
+    lease_ms = (
+        milliseconds(lease_text, "lease", above="0", at_most=LONGEST_LEASE) if lease_text else 0
+    )
     operation = deliveries.claim(*request.subscriber, limit, lease_ms, call.reservation.reserve)
 
     async def poll() -> ClaimedMessages:
         """Claims deliveries. The broker undoes the claim if the client does not get the
         response."""
-        claimed = await call.core.receiving.claim_async(operation, timeout, call.polls.waits)
+        claimed = await call.core.receiving.claim_async(operation, timeout_ms, call.polls.waits)
         call.undo = undo(claimed)
         return claimed
 
@@ -97,24 +105,24 @@ async def claim_deliveries(request: RestRequest) -> Reply:
 
 
 @_settlement(f"{_DELIVERY}/ack", body=inputs.Ack, data=outputs.Outcome)
-async def ack_delivery(request: RestRequest, given: inputs.Ack) -> Reply:
+async def ack_delivery(request: RestRequest, payload: inputs.Ack) -> Reply:
     """Acknowledge a delivery.
 
     Safe to retry with the same receipt token.
     """
-    token = given.receipt_token
+    token = payload.receipt_token
     await request.run(deliveries.acknowledge(*request.delivery, token))
     return Reply(outputs.Outcome(status="processed"))
 
 
 @_settlement(f"{_DELIVERY}/nack", body=inputs.Nack, data=outputs.Outcome)
-async def nack_delivery(request: RestRequest, given: inputs.Nack) -> Reply:
+async def nack_delivery(request: RestRequest, payload: inputs.Nack) -> Reply:
     """Report a delivery as failed.
 
     It is redelivered or dead-lettered.
     """
-    token, delay = given.receipt_token, _retry_delay(given.retry_delay, "retry_delay")
-    due = await request.run(deliveries.fail(*request.delivery, token, delay, given.error))
+    token, delay = payload.receipt_token, _retry_delay(payload.retry_delay, "retry_delay")
+    due = await request.run(deliveries.fail(*request.delivery, token, delay, payload.error))
     return Reply(outputs.Outcome(status="pending", dead_letter=due is None))
 
 
@@ -125,24 +133,26 @@ def _retry_delay(text: str, field: str) -> int | None:
 
 
 @_settlement(f"{_DELIVERY}/lease", body=inputs.Extension, data=outputs.Lease)
-async def extend_lease(request: RestRequest, given: inputs.Extension) -> Reply:
+async def extend_lease(request: RestRequest, payload: inputs.Extension) -> Reply:
     """Extend a lease."""
-    token = given.receipt_token
-    more = 0
-    if given.extension:
-        more = milliseconds(given.extension, "extension", above="0", at_most=LONGEST_LEASE)
-    until = await request.run(deliveries.extend(*request.delivery, token, more))
-    return Reply(outputs.Lease(lease_expires_at=rfc3339(until)))
+    token = payload.receipt_token
+    extension_ms = 0
+    if payload.extension:
+        extension_ms = milliseconds(
+            payload.extension, "extension", above="0", at_most=LONGEST_LEASE
+        )
+    expires_at = await request.run(deliveries.extend(*request.delivery, token, extension_ms))
+    return Reply(outputs.Lease(lease_expires_at=rfc3339(expires_at)))
 
 
 @_settlement(f"{_DELIVERY}/snooze", body=inputs.Snooze, data=outputs.Snoozed)
-async def snooze_delivery(request: RestRequest, given: inputs.Snooze) -> Reply:
+async def snooze_delivery(request: RestRequest, payload: inputs.Snooze) -> Reply:
     """Postpone a delivery.
 
     No failure is counted.
     """
-    token = given.receipt_token
-    delay = milliseconds(given.delay, "delay") if given.delay else 0
+    token = payload.receipt_token
+    delay = milliseconds(payload.delay, "delay") if payload.delay else 0
     due = await request.run(deliveries.snooze(*request.delivery, token, delay))
     return Reply(outputs.Snoozed(status="pending", visible_at=rfc3339(due or 0)))
 
@@ -156,9 +166,9 @@ async def snooze_delivery(request: RestRequest, given: inputs.Snooze) -> Reply:
     statuses=(200, 409),
     optional=True,
 )
-async def cancel_delivery(request: RestRequest, given: inputs.DeliveryCancellation) -> Reply:
+async def cancel_delivery(request: RestRequest, payload: inputs.DeliveryCancellation) -> Reply:
     """Cancel a delivery."""
-    await request.run(deliveries.cancel(*request.delivery, given.reason, given.receipt_token))
+    await request.run(deliveries.cancel(*request.delivery, payload.reason, payload.receipt_token))
     return Reply(outputs.Outcome(status="cancelled"))
 
 
@@ -170,9 +180,9 @@ async def cancel_delivery(request: RestRequest, given: inputs.DeliveryCancellati
     data=list[outputs.ItemOutcome],
     settles=True,
 )
-async def ack_deliveries(request: RestRequest, given: list[inputs.BatchAck]) -> Reply:
+async def ack_deliveries(request: RestRequest, payload: list[inputs.BatchAck]) -> Reply:
     """Acknowledge several deliveries, each independently."""
-    items = [Item(each.message_id, each.receipt_token) for each in given]
+    items = [Item(each.message_id, each.receipt_token) for each in payload]
     results = await request.run(deliveries.acknowledge_batch(*request.subscriber, items))
     return Reply(
         [
@@ -190,7 +200,7 @@ async def ack_deliveries(request: RestRequest, given: list[inputs.BatchAck]) -> 
     data=list[outputs.ItemOutcome],
     settles=True,
 )
-async def nack_deliveries(request: RestRequest, given: list[inputs.BatchNack]) -> Reply:
+async def nack_deliveries(request: RestRequest, payload: list[inputs.BatchNack]) -> Reply:
     """Report several deliveries as failed, each independently."""
     items = [
         Item(
@@ -199,7 +209,7 @@ async def nack_deliveries(request: RestRequest, given: list[inputs.BatchNack]) -
             _retry_delay(each.retry_delay, f"[{index}].retry_delay"),
             each.error,
         )
-        for index, each in enumerate(given)
+        for index, each in enumerate(payload)
     ]
     results = await request.run(deliveries.fail_batch(*request.subscriber, items))
     return Reply(
@@ -211,6 +221,8 @@ async def nack_deliveries(request: RestRequest, given: list[inputs.BatchNack]) -
 
 
 def _after_failure(result: int | MqliteError | None) -> DeliveryState | MqliteError:
+    """Converts the result of a nack to the delivery's new state. The engine returns the time of the
+    retry, None for a dead letter, or an error."""
     if isinstance(result, MqliteError):
         return result
     return "dead_letter" if result is None else "pending"
@@ -244,37 +256,37 @@ async def _list(request: RestRequest, *, dead: bool) -> Reply:
         request.limit(),
         request.call.reservation.reserve,
     )
-    found, more = await request.run(
+    rows, has_more = await request.run(
         deliveries.list_deliveries(
             *request.subscriber, dead=dead, before=before, limit=limit, reserve=reserve
         )
     )
     # Only `manage` sees receipt tokens, because they can settle another consumer's work.
-    receipts = "manage" in request.call.rights
+    show_tokens = "manage" in request.call.rights
     cursor = ""
-    if more:
-        last = found[-1].message
+    if has_more:
+        last = rows[-1].message
         cursor = notation.time_cursor(last.enqueued_at_ms, uuid_of("message", last.seq_number))
-    messages = [_listed(each, receipts) for each in found]
+    messages = [_listed_delivery(each, show_tokens) for each in rows]
     return Reply(outputs.Deliveries(messages=messages, next_cursor=cursor))
 
 
-def _listed(found: Listed, receipts: bool) -> outputs.ListedDelivery:
-    message = found.message
-    token = found.token if receipts else ""
+def _listed_delivery(row: Listed, show_token: bool) -> outputs.ListedDelivery:
+    message = row.message
+    token = row.token if show_token else ""
     return outputs.ListedDelivery(
         **_delivery_fields(message, message.visible_at_ms, STATES[message.state], token),
         last_error=message.dead_letter_description,
-        dead_lettered_at=optional_time(found.dead_lettered_at),
+        dead_lettered_at=optional_time(row.dead_lettered_at),
     )
 
 
 @endpoint(
     "POST", f"{SUBSCRIBER}/dlq/replay", "manage", body=inputs.Replay, data=list[outputs.ItemOutcome]
 )
-async def replay_dead_letters(request: RestRequest, given: inputs.Replay) -> Reply:
+async def replay_dead_letters(request: RestRequest, payload: inputs.Replay) -> Reply:
     """Redeliver dead letters, with their failure counts reset."""
-    ids = given.message_ids
+    ids = payload.message_ids
     results = await request.run(deliveries.redrive(*request.subscriber, ids))
     return Reply(
         [
@@ -290,11 +302,11 @@ async def replay_dead_letters(request: RestRequest, given: inputs.Replay) -> Rep
 async def list_delivery_errors(request: RestRequest) -> Reply:
     """List a delivery's failures, newest first."""
     before, limit = request.before("failure"), request.limit()
-    queue_id, found = await request.run(
+    queue_id, failures = await request.run(
         deliveries.list_failures(*request.delivery, before, limit + 1)
     )
-    shown, cursor = page(
-        found,
+    page_items, cursor = page(
+        failures,
         limit,
         lambda last: notation.time_cursor(last.failed_at_ms, uuid_of("failure", last.id)),
     )
@@ -307,6 +319,6 @@ async def list_delivery_errors(request: RestRequest) -> Reply:
             error=each.error or deliveries.NO_REASON,
             failed_at=rfc3339(each.failed_at_ms),
         )
-        for each in shown
+        for each in page_items
     ]
     return Reply(outputs.DeliveryErrors(errors=errors, next_cursor=cursor))

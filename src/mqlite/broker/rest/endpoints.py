@@ -53,11 +53,13 @@ def first(query: str, name: str) -> str:
     return next((v for n, v in parse_qsl(query, keep_blank_values=True) if n == name), "")
 
 
-def page(found: Sequence[T], limit: int, cursor: Callable[[T], str]) -> tuple[Sequence[T], str]:
+def page(
+    items: Sequence[T], limit: int, cursor_after: Callable[[T], str]
+) -> tuple[Sequence[T], str]:
     """Returns the first `limit` items and the cursor of the next page, which is empty if there are
     no more."""
-    shown = found[:limit]
-    return shown, cursor(shown[-1]) if len(found) > limit else ""
+    page_items = items[:limit]
+    return page_items, cursor_after(page_items[-1]) if len(items) > limit else ""
 
 
 class Reply(msgspec.Struct, frozen=True):
@@ -120,7 +122,8 @@ class RestRequest(msgspec.Struct):
         return notation.read_name_cursor(cursor) if cursor else ""
 
     def before(self, kind: IdentityKind) -> int:
-        """For a list sorted newest first, returns the number below which the cursor continues.
+        """For a list sorted newest first, returns the row number at which the previous page ended,
+        or the largest integer for the first page. The cursor holds it as a UUID of this `kind`.
         Raises InvalidArgument."""
         cursor = self.parameter("cursor")
         if not cursor:
@@ -141,7 +144,9 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
     """One endpoint.
 
     `body` is the type of the request body, and `data` is the type of the response's payload. If
-    `optional` is set, the body may be empty or null. `settles` is passed to `HttpRoute`.
+    `optional` is set, the body may be empty or null. `right` is the required permission, `query` names
+    the query parameters, and `statuses` lists the statuses to document. `settles` lets the endpoint
+    use the capacity that the broker reserves for settling messages.
     """
 
     name: str
@@ -216,11 +221,11 @@ def _raw_body(body: bytes | bytearray) -> bytes | bytearray:
 async def topic_of(call: ServerCall, name: str, *, cached: bool = True) -> Topic:
     """Returns a topic, from this broker's cache unless `cached` is false. Raises TopicNotFound."""
     store = call.core.store
-    found = store.names.known(name) if cached else None
-    found = found or await store.run_async(catalog.look_up(name))
-    if not isinstance(found, Topic):
+    topic = store.names.known(name) if cached else None
+    topic = topic or await store.run_async(catalog.look_up(name))
+    if not isinstance(topic, Topic):
         raise TopicNotFound(f"topic {name!r} does not exist")
-    return found
+    return topic
 
 
 class Table:
@@ -229,6 +234,8 @@ class Table:
     def __init__(self) -> None:
         self.endpoints: list[RestEndpoint] = []
         self._root: dict[str | None, Any] = {}
+        """A tree of dictionaries by path segment. The key None holds a path's endpoints by
+        method."""
 
     def endpoint(
         self, method: str, path: str, right: RequiredPermission, **options: Any
@@ -245,11 +252,11 @@ class Table:
     @classmethod
     def of(cls, *parts: Table) -> Table:
         """Merges several tables into one."""
-        whole = cls()
+        merged = cls()
         for part in parts:
             for endpoint in part.endpoints:
-                whole.add(endpoint)
-        return whole
+                merged.add(endpoint)
+        return merged
 
     def add(self, endpoint: RestEndpoint) -> None:
         node = self._root
@@ -263,10 +270,10 @@ class Table:
         node = self._root
         segments = path.split("/")[1:]
         for segment in segments:
-            found = node.get(segment) or (node.get(_ANY) if segment else None)
-            if found is None:
+            child = node.get(segment) or (node.get(_ANY) if segment else None)
+            if child is None:
                 return {}, []
-            node = found
+            node = child
         return node.get(None, {}), [unquote(segment) for segment in segments]
 
 
@@ -274,13 +281,13 @@ def parameters(endpoint: RestEndpoint, segments: list[str]) -> dict[str, str]:
     """Returns the path parameters by name. An `id` that is a UUID is converted to its canonical
     form."""
     parts = endpoint.path.split("/")[1:]
-    found = {
+    values = {
         part[1:-1]: segment
         for part, segment in zip(parts, segments, strict=True)
         if part.startswith("{")
     }
-    id_ = found.get("id")
+    id_ = values.get("id")
     if id_ and (len(id_) != 36 or id_ != id_.lower()):
         with suppress(ValueError):
-            found["id"] = str(UUID(id_))
-    return found
+            values["id"] = str(UUID(id_))
+    return values

@@ -20,49 +20,51 @@ from mqlite.wire.blockqueue import fields, inputs, outputs
 from mqlite.wire.blockqueue.fields import STATES
 from mqlite.wire.blockqueue.notation import instant, milliseconds, optional_time
 
+# `endpoint` registers a handler with its method, path and required permission. `body` and `data`
+# are the types of the request and the response, and `optional` allows an empty body.
 TABLE: Final[Table] = Table()
 endpoint = TABLE.endpoint
 
-_COMMIT: Final = "wait_for=commit"
+_WAIT_FOR_COMMIT_QUERY: Final = "wait_for=commit"
 _MAX_CORRELATION_BYTES: Final = 255
 
 
-def publication(given: inputs.Message, field: str = "") -> Publication:
+def publication(payload: inputs.Message, field: str = "") -> Publication:
     """Converts a request's message to a `Publication`. Raises InvalidArgument; `field` is the
     prefix for field names in the error."""
-    body = checked_body(given, field)
-    _check_text(given.idempotency_key, f"{field}idempotency_key", fields.MAX_KEY_BYTES)
-    if given.delay and given.schedule_at:
+    body = checked_body(payload, field)
+    _check_text(payload.idempotency_key, f"{field}idempotency_key", fields.MAX_KEY_BYTES)
+    if payload.delay and payload.schedule_at:
         raise InvalidArgument(f"{field}delay and {field}schedule_at are mutually exclusive")
     return Publication(
         body=body,
-        properties=given.headers,
-        correlation_id=given.correlation_id,
-        idempotency_key=given.idempotency_key,
-        priority=given.priority,
-        delay_ms=milliseconds(given.delay, f"{field}delay") if given.delay else None,
-        scheduled_at_ms=instant(given.schedule_at, f"{field}schedule_at")
-        if given.schedule_at
+        properties=payload.headers,
+        correlation_id=payload.correlation_id,
+        idempotency_key=payload.idempotency_key,
+        priority=payload.priority,
+        delay_ms=milliseconds(payload.delay, f"{field}delay") if payload.delay else None,
+        scheduled_at_ms=instant(payload.schedule_at, f"{field}schedule_at")
+        if payload.schedule_at
         else None,
     )
 
 
-def checked_body(given: inputs.Message | inputs.ScheduleInput, field: str = "") -> bytes:
+def checked_body(payload: inputs.Message | inputs.ScheduleInput, field: str = "") -> bytes:
     """Validates the fields that messages and schedules share, and returns the encoded body. Raises
     InvalidArgument."""
-    body = given.message.encode()
+    body = payload.message.encode()
     if len(body) > fields.MAX_MESSAGE_BYTES:
         raise InvalidArgument(
             f"{field}message must be at most {fields.MAX_MESSAGE_BYTES} bytes of UTF-8"
         )
-    headers = given.headers
+    headers = payload.headers
     if headers and len(msgspec.json.encode(headers)) > fields.MAX_HEADERS_BYTES:
         raise InvalidArgument(
             f"{field}headers must be at most {fields.MAX_HEADERS_BYTES} bytes of JSON"
         )
     if headers and any("\0" in text for pair in headers.items() for text in pair):
         raise InvalidArgument(f"{field}headers must not contain NUL characters")
-    _check_text(given.correlation_id, f"{field}correlation_id", _MAX_CORRELATION_BYTES)
+    _check_text(payload.correlation_id, f"{field}correlation_id", _MAX_CORRELATION_BYTES)
     return body
 
 
@@ -73,15 +75,16 @@ def _check_text(text: str, field: str, max_bytes: int) -> None:
 
 def waits(query: str) -> bool:
     """Whether the caller wants to wait for the commit. Raises InvalidArgument."""
-    if query in ("", _COMMIT):
+    if query in ("", _WAIT_FOR_COMMIT_QUERY):  # The two usual queries need no parsing.
         return bool(query)
-    given = first(query, "wait_for")
-    if given not in ("", "commit"):
+    wait_for = first(query, "wait_for")
+    if wait_for not in ("", "commit"):
         raise InvalidArgument("wait_for must be 'commit', or left out")
-    return bool(given)
+    return bool(wait_for)
 
 
 def receipt(published: Published) -> outputs.PublishReceipt:
+    # `duplicate` is None while the message is only buffered, because only the write can tell.
     return outputs.PublishReceipt(
         message_id=published.message_id,
         state="admitted" if published.duplicate is None else "persisted",
@@ -96,8 +99,8 @@ def publish_reply(published: Published, target: str) -> Reply:
     if published.duplicate is not None:
         return Reply(receipt(published))
     location = f"{target}/{published.message_id}".encode("latin-1")
-    more: tuple[Header, ...] = ((b"location", location),)
-    return Reply(receipt(published), 202, more)
+    extra_headers: tuple[Header, ...] = ((b"location", location),)
+    return Reply(receipt(published), 202, extra_headers)
 
 
 @endpoint(
@@ -109,12 +112,12 @@ def publish_reply(published: Published, target: str) -> Reply:
     statuses=(202, 200, 409, 429),
     query=("wait_for",),
 )
-async def publish_message(request: RestRequest, given: inputs.Message) -> Reply:
+async def publish_message(request: RestRequest, payload: inputs.Message) -> Reply:
     """Publish a message to every subscriber.
 
     Without `wait_for=commit` the response comes before the message is written.
     """
-    [published] = await _publish(request, [publication(given)])
+    [published] = await _publish(request, [publication(payload)])
     return publish_reply(published, prefix_of(request.call.scope) + request.target)
 
 
@@ -127,9 +130,9 @@ async def publish_message(request: RestRequest, given: inputs.Message) -> Reply:
     statuses=(202, 200, 409, 429),
     query=("wait_for",),
 )
-async def publish_messages(request: RestRequest, given: list[inputs.Message]) -> Reply:
+async def publish_messages(request: RestRequest, payload: list[inputs.Message]) -> Reply:
     """Publish messages, all or none."""
-    messages = [publication(each, f"[{index}].") for index, each in enumerate(given)]
+    messages = [publication(each, f"[{index}].") for index, each in enumerate(payload)]
     published = await _publish(request, messages)
     return Reply([receipt(each) for each in published], 200 if waits(request.query) else 202)
 
@@ -145,8 +148,8 @@ async def _publish(request: RestRequest, messages: Sequence[Publication]) -> lis
 async def get_message(request: RestRequest) -> Reply:
     """Read a message and the status of its deliveries."""
     topic, id_ = request.known_topic, request.path["id"]
-    found = await request.run(delivery_status.get_message(topic.name, id_))
-    message = found.message
+    status = await request.run(delivery_status.get_message(topic.name, id_))
+    message = status.message
     return Reply(
         outputs.MessageStatus(
             id=id_,
@@ -154,34 +157,35 @@ async def get_message(request: RestRequest) -> Reply:
             message=message.body.decode(errors="replace"),
             headers=message.properties,
             correlation_id=message.correlation_id,
-            idempotency_key=found.idempotency_key,
+            idempotency_key=status.idempotency_key,
             priority=message.priority,
-            scheduled_at=rfc3339(found.scheduled_at_ms),
-            created_at=rfc3339(found.published_at_ms),
-            conflicts=found.conflicts,
-            deliveries=[_status(each, found.published_at_ms) for each in found.deliveries],
+            scheduled_at=rfc3339(status.scheduled_at_ms),
+            created_at=rfc3339(status.published_at_ms),
+            conflicts=status.conflicts,
+            deliveries=[_status(each, status.published_at_ms) for each in status.deliveries],
         )
     )
 
 
-def _status(found: DeliveryStatus, published_at: int) -> outputs.MessageDelivery:
-    ended = optional_time(found.finished_at_ms)
+def _status(delivery: DeliveryStatus, published_at: int) -> outputs.MessageDelivery:
+    finished_at = optional_time(delivery.finished_at_ms)
     return outputs.MessageDelivery(
-        subscriber_id=subscriber_id(found),
-        subscriber=found.subscription,
-        status=STATES[found.state],
-        delivery_count=found.delivery_count,
-        failure_count=found.failure_count,
+        subscriber_id=subscriber_id(delivery),
+        subscriber=delivery.subscription,
+        status=STATES[delivery.state],
+        delivery_count=delivery.delivery_count,
+        failure_count=delivery.failure_count,
         # `visible_at_ms` is 0 for a redriven message.
-        visible_at=rfc3339(found.visible_at_ms or published_at),
-        processed_at=ended,
-        cancelled_at=ended if found.state == "canceled" else "",
-        cancel_reason=found.reason,
+        visible_at=rfc3339(delivery.visible_at_ms or published_at),
+        processed_at=finished_at,
+        cancelled_at=finished_at if delivery.state == "canceled" else "",
+        cancel_reason=delivery.reason,
     )
 
 
-def subscriber_id(found: DeliveryStatus) -> str:
-    return uuid_of("subscription", int(found.generation))
+def subscriber_id(delivery: DeliveryStatus) -> str:
+    # `generation` is the id of the subscription's queue.
+    return uuid_of("subscription", int(delivery.generation))
 
 
 @endpoint(
@@ -192,17 +196,17 @@ def subscriber_id(found: DeliveryStatus) -> str:
     data=list[outputs.CancelledDelivery],
     optional=True,
 )
-async def cancel_message(request: RestRequest, given: inputs.Cancellation) -> Reply:
+async def cancel_message(request: RestRequest, payload: inputs.Cancellation) -> Reply:
     """Cancel every delivery of a message that is not finished."""
     id_ = request.path["id"]
-    found = await request.run(
-        delivery_status.cancel_message(request.path["topic"], id_, given.reason)
+    canceled = await request.run(
+        delivery_status.cancel_message(request.path["topic"], id_, payload.reason)
     )
     return Reply(
         [
             outputs.CancelledDelivery(
                 message_id=id_, subscriber_id=subscriber_id(each), status=STATES[each.state]
             )
-            for each in sorted(found, key=subscriber_id)
+            for each in sorted(canceled, key=subscriber_id)
         ]
     )

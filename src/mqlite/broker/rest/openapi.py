@@ -33,7 +33,7 @@ PROBLEMS: Final = {
 """The description of each error status."""
 _COMMON_STATUSES: Final = (400, 401, 403, 429, 503)
 _DURATION: Final = {"type": "string", "format": "go-duration", "examples": ["30s"]}
-_QUERY: Final[dict[str, tuple[dict[str, Any], str]]] = {
+_QUERY_PARAMETERS: Final[dict[str, tuple[dict[str, Any], str]]] = {
     "limit": (
         {"type": ["integer", "string"], "examples": [100]},
         f"Maximum number of items, up to {fields.MAX_ITEMS}. An invalid value is ignored.",
@@ -54,7 +54,7 @@ _QUERY: Final[dict[str, tuple[dict[str, Any], str]]] = {
     "force": ({"type": "boolean"}, "Run even if the previous run is unfinished."),
 }
 _NAME: Final = {"type": "string", "format": "name"}
-_PATH: Final[dict[str, tuple[dict[str, Any], str]]] = {
+_PATH_PARAMETERS: Final[dict[str, tuple[dict[str, Any], str]]] = {
     "topic": (_NAME, "The name of a topic."),
     "subscriber": (_NAME, "The name of a subscriber of the topic."),
     "id": ({"type": "string", "format": "uuid"}, "The id that the broker assigned."),
@@ -106,6 +106,7 @@ def described(prefix: str = "") -> dict[str, Any]:
             field.pop("default", None)  # The field's description explains what omitting it means.
             if "enum" in field:
                 field["type"] = "string"
+    # Only the components that request bodies use accept nulls.
     for name in msgspec.json.schema_components(bodies)[1]:
         _accept_nulls(components[name])
     # The range of `jitter` applies only if jitter is enabled.
@@ -113,10 +114,12 @@ def described(prefix: str = "") -> dict[str, Any]:
         {"properties": {"jitter": {"minimum": 0, "maximum": 1}}},
         {"properties": {"disable_jitter": {"const": True}}, "required": ["disable_jitter"]},
     ]
-    found = dict(zip(map(str, types), schemas, strict=True))
+    schemas_by_type = dict(zip(map(str, types), schemas, strict=True))
     paths: dict[str, dict[str, Any]] = {}
     for endpoint in _ENDPOINTS:
-        paths.setdefault(endpoint.path, {})[endpoint.method.lower()] = _operation(endpoint, found)
+        paths.setdefault(endpoint.path, {})[endpoint.method.lower()] = _operation(
+            endpoint, schemas_by_type
+        )
     modules = dict.fromkeys(endpoint.handler.__module__ for endpoint in _ENDPOINTS)
     return {
         "openapi": "3.1.0",
@@ -128,7 +131,10 @@ def described(prefix: str = "") -> dict[str, Any]:
         },
         "servers": [{"url": f"{prefix}/v1"}],
         "security": [{}, {"bearer": []}],
-        "tags": [{"name": _tag(each), "description": _text(sys.modules[each])} for each in modules],
+        "tags": [
+            {"name": _tag(each), "description": _docstring_line(sys.modules[each])}
+            for each in modules
+        ],
         "paths": paths,
         "components": {
             "schemas": components,
@@ -137,7 +143,9 @@ def described(prefix: str = "") -> dict[str, Any]:
                 str(status): {
                     "description": text,
                     "content": {
-                        "application/problem+json": {"schema": found[str(outputs.Problem)]}
+                        "application/problem+json": {
+                            "schema": schemas_by_type[str(outputs.Problem)]
+                        }
                     },
                 }
                 for status, text in PROBLEMS.items()
@@ -165,53 +173,57 @@ def _tag(module: str) -> str:
     return module.rpartition(".")[2]
 
 
-def _text(about: Any) -> str:
-    return (inspect.getdoc(about) or "").replace("\n", " ")
+def _docstring_line(documented: Any) -> str:
+    return (inspect.getdoc(documented) or "").replace("\n", " ")
 
 
 def _operation(endpoint: RestEndpoint, schemas: dict[str, Any]) -> dict[str, Any]:
-    summary, _, more = (inspect.getdoc(endpoint.handler) or "").partition("\n\n")
-    about: dict[str, Any] = {
+    summary, _, details = (inspect.getdoc(endpoint.handler) or "").partition("\n\n")
+    operation: dict[str, Any] = {
         "operationId": endpoint.name,
         "summary": summary.replace("\n", " ").removesuffix("."),
         "tags": [_tag(endpoint.handler.__module__)],
         "parameters": [
-            _parameter(name, "path", _PATH, required=True) for name in _names(endpoint.path)
+            _parameter(name, "path", _PATH_PARAMETERS, required=True)
+            for name in _path_parameter_names(endpoint.path)
         ]
-        + [_parameter(name, "query", _QUERY) for name in endpoint.query],
+        + [_parameter(name, "query", _QUERY_PARAMETERS) for name in endpoint.query],
         "responses": {
             str(status): _response(endpoint, status, schemas) for status in _statuses(endpoint)
         },
     }
-    if more:
-        about["description"] = more.replace("\n", " ")
+    if details:
+        operation["description"] = details.replace("\n", " ")
     if endpoint.body is not None:
         schema = schemas[str(endpoint.body)]
         if endpoint.optional:
             schema = {"anyOf": [schema, {"type": "null"}]}
-        about["requestBody"] = {
+        operation["requestBody"] = {
             "required": not endpoint.optional,
             "content": {"application/json": {"schema": schema}},
         }
-    return about
+    return operation
 
 
-def _names(path: str) -> list[str]:
+def _path_parameter_names(path: str) -> list[str]:
     return re.findall(r"{(\w+)}", path)
 
 
 def _parameter(
-    name: str, place: str, known: dict[str, tuple[dict[str, Any], str]], **more: Any
+    name: str,
+    location: str,
+    definitions: dict[str, tuple[dict[str, Any], str]],
+    **extra_fields: Any,
 ) -> dict[str, Any]:
-    schema, text = known[name]
-    return {"name": name, "in": place, "schema": schema, "description": text, **more}
+    schema, text = definitions[name]
+    return {"name": name, "in": location, "schema": schema, "description": text, **extra_fields}
 
 
 def _statuses(endpoint: RestEndpoint) -> list[int]:
     """Returns every HTTP status that an endpoint can respond with."""
-    missing = (404,) if "{" in endpoint.path else ()
-    large = (413,) if endpoint.body is not None else ()
-    return sorted({*endpoint.statuses, *_COMMON_STATUSES, *missing, *large})
+    not_found = (404,) if "{" in endpoint.path else ()
+    too_large = (413,) if endpoint.body is not None else ()
+    return sorted({*endpoint.statuses, *_COMMON_STATUSES, *not_found, *too_large})
 
 
 def _response(endpoint: RestEndpoint, status: int, schemas: dict[str, Any]) -> dict[str, Any]:
@@ -234,7 +246,7 @@ def _links(prefix: str, values: dict[str, str], receipt: str) -> dict[str, Any]:
     """Returns links to every operation under `prefix` whose path parameters are all in `values`."""
     links: dict[str, Any] = {}
     for endpoint in _ENDPOINTS:
-        names = _names(endpoint.path)
+        names = _path_parameter_names(endpoint.path)
         if endpoint.path.startswith(prefix) and values.keys() >= set(names):
             link = links[endpoint.name] = {
                 "operationId": endpoint.name,

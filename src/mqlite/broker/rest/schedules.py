@@ -16,6 +16,8 @@ from mqlite.types.schedules import Schedule, ScheduleConfig, ScheduleRun
 from mqlite.wire.blockqueue import fields, inputs, notation, outputs
 from mqlite.wire.blockqueue.notation import optional_time
 
+# `endpoint` registers a handler with its method, path and required permission. `body` and `data`
+# are the types of the request and the response.
 TABLE: Final[Table] = Table()
 endpoint = TABLE.endpoint
 
@@ -27,49 +29,50 @@ _BOOLEANS: Final = {
 }
 
 
-def _config(given: inputs.ScheduleInput) -> ScheduleConfig:
+def _config(payload: inputs.ScheduleInput) -> ScheduleConfig:
     """Converts a request body to a schedule's configuration. Raises InvalidArgument."""
-    if len(given.name.encode()) > fields.MAX_NAME_BYTES:
+    if len(payload.name.encode()) > fields.MAX_NAME_BYTES:
         raise InvalidArgument(f"name must be at most {fields.MAX_NAME_BYTES} bytes")
-    Cron.parse(given.cron, given.timezone or "UTC", strict=True)
+    # Parse only to validate the expression and the time zone.
+    Cron.parse(payload.cron, payload.timezone or "UTC", strict=True)
     return ScheduleConfig(
-        name=given.name,
-        cron=given.cron,
-        timezone=given.timezone or "UTC",
+        name=payload.name,
+        cron=payload.cron,
+        timezone=payload.timezone or "UTC",
         message=OutMessage(
-            body=checked_body(given),
-            properties=given.headers,
-            correlation_id=given.correlation_id,
-            priority=given.priority,
+            body=checked_body(payload),
+            properties=payload.headers,
+            correlation_id=payload.correlation_id,
+            priority=payload.priority,
         ),
-        misfire_policy=given.misfire_policy or "fire_once",
-        overlap_policy=given.overlap_policy or "skip",
+        misfire_policy=payload.misfire_policy or "fire_once",
+        overlap_policy=payload.overlap_policy or "skip",
     )
 
 
-def _to_output(request: RestRequest, found: Schedule) -> outputs.Schedule:
-    message = found.message
+def _to_output(request: RestRequest, schedule: Schedule) -> outputs.Schedule:
+    message = schedule.message
     return outputs.Schedule(
-        id=found.id,
+        id=schedule.id,
         topic_id=request.known_topic.uuid,
-        name=found.name,
-        cron=found.cron,
-        timezone=found.timezone,
+        name=schedule.name,
+        cron=schedule.cron,
+        timezone=schedule.timezone,
         message=message.body.decode(errors="replace"),
         headers=message.properties,
         correlation_id=message.correlation_id,
         priority=message.priority,
-        misfire_policy=found.misfire_policy,
-        overlap_policy=found.overlap_policy,
-        paused=found.paused,
-        version=found.version,
-        next_run_at=optional_time(found.next_run_at_ms),
-        created_at=rfc3339(found.created_at_ms),
-        updated_at=rfc3339(found.updated_at_ms),
+        misfire_policy=schedule.misfire_policy,
+        overlap_policy=schedule.overlap_policy,
+        paused=schedule.paused,
+        version=schedule.version,
+        next_run_at=optional_time(schedule.next_run_at_ms),
+        created_at=rfc3339(schedule.created_at_ms),
+        updated_at=rfc3339(schedule.updated_at_ms),
     )
 
 
-def _which(request: RestRequest) -> ScheduleRef:
+def _schedule_ref(request: RestRequest) -> ScheduleRef:
     return ScheduleRef(request.path["topic"], id=request.path["id"])
 
 
@@ -77,10 +80,10 @@ def _which(request: RestRequest) -> ScheduleRef:
 async def list_schedules(request: RestRequest) -> Reply:
     """List a topic's schedules by name."""
     after, limit = request.after_name(), request.limit()
-    shown, more = await request.run(schedules.list_of(request.path["topic"], after, limit))
-    cursor = notation.name_cursor(shown[-1].name, shown[-1].id) if more else ""
-    listed = [_to_output(request, each) for each in shown]
-    return Reply(outputs.Schedules(schedules=listed, next_cursor=cursor))
+    page_items, has_more = await request.run(schedules.list_of(request.path["topic"], after, limit))
+    cursor = notation.name_cursor(page_items[-1].name, page_items[-1].id) if has_more else ""
+    items = [_to_output(request, each) for each in page_items]
+    return Reply(outputs.Schedules(schedules=items, next_cursor=cursor))
 
 
 @endpoint(
@@ -91,18 +94,18 @@ async def list_schedules(request: RestRequest) -> Reply:
     data=outputs.Schedule,
     statuses=(201, 409),
 )
-async def create_schedule(request: RestRequest, given: inputs.ScheduleInput) -> Reply:
+async def create_schedule(request: RestRequest, payload: inputs.ScheduleInput) -> Reply:
     """Create a schedule that publishes a message at the times of a cron expression."""
-    creating = schedules.create(
-        request.path["topic"], _config(given), request.call.core.max_message_bytes
+    create_operation = schedules.create(
+        request.path["topic"], _config(payload), request.call.core.max_message_bytes
     )
-    return Reply(_to_output(request, await request.run(creating)), 201)
+    return Reply(_to_output(request, await request.run(create_operation)), 201)
 
 
 @endpoint("GET", _SCHEDULE, "manage", data=outputs.Schedule)
 async def get_schedule(request: RestRequest) -> Reply:
     """Read a schedule."""
-    return Reply(_to_output(request, await request.run(schedules.get(_which(request)))))
+    return Reply(_to_output(request, await request.run(schedules.get(_schedule_ref(request)))))
 
 
 @endpoint(
@@ -113,19 +116,19 @@ async def get_schedule(request: RestRequest) -> Reply:
     data=outputs.Schedule,
     statuses=(200, 409),
 )
-async def update_schedule(request: RestRequest, given: inputs.ScheduleUpdate) -> Reply:
+async def update_schedule(request: RestRequest, payload: inputs.ScheduleUpdate) -> Reply:
     """Replace a schedule, if its version is unchanged."""
-    config = _config(given)
-    updating = schedules.update(
-        _which(request), config, given.version, request.call.core.max_message_bytes
+    config = _config(payload)
+    update_operation = schedules.update(
+        _schedule_ref(request), config, payload.version, request.call.core.max_message_bytes
     )
-    return Reply(_to_output(request, await request.run(updating)))
+    return Reply(_to_output(request, await request.run(update_operation)))
 
 
 @endpoint("DELETE", _SCHEDULE, "manage", statuses=(204,))
 async def delete_schedule(request: RestRequest) -> Reply:
     """Delete a schedule and its history; the messages that it has published are kept."""
-    await request.run(schedules.delete(_which(request)))
+    await request.run(schedules.delete(_schedule_ref(request)))
     return Reply(status=204)
 
 
@@ -142,7 +145,7 @@ async def resume_schedule(request: RestRequest) -> Reply:
 
 
 async def _pause(request: RestRequest, paused: bool) -> Reply:
-    await request.run(schedules.set_paused(_which(request), paused))
+    await request.run(schedules.set_paused(_schedule_ref(request), paused))
     return Reply(outputs.PauseState(paused=paused))
 
 
@@ -159,32 +162,34 @@ async def run_schedule(request: RestRequest) -> Reply:
     force = _BOOLEANS.get(request.parameter("force"))
     if force is None:
         raise InvalidArgument("force must be true or false")
-    run = await request.call.core.drive_async(runs.run_now(_which(request), force=force))
-    return Reply(_run(run), 202)
+    run = await request.call.core.drive_async(runs.run_now(_schedule_ref(request), force=force))
+    return Reply(_run_output(run), 202)
 
 
 @endpoint("GET", f"{_SCHEDULE}/runs", "manage", data=outputs.ScheduleRuns, query=PAGE)
 async def list_runs(request: RestRequest) -> Reply:
     """List the runs of a schedule, latest first."""
-    given, limit = request.parameter("cursor"), request.limit()
-    before = notation.read_time_cursor(given)[0] if given else 0
-    found = await request.run(runs.list_runs(_which(request), before, limit + 1))
-    shown, cursor = page(
-        found, limit, lambda last: notation.time_cursor(last.scheduled_for_ms, last.id)
+    cursor_text, limit = request.parameter("cursor"), request.limit()
+    before = notation.read_time_cursor(cursor_text)[0] if cursor_text else 0
+    fetched_runs = await request.run(runs.list_runs(_schedule_ref(request), before, limit + 1))
+    page_items, cursor = page(
+        fetched_runs, limit, lambda last: notation.time_cursor(last.scheduled_for_ms, last.id)
     )
-    return Reply(outputs.ScheduleRuns(runs=[_run(each) for each in shown], next_cursor=cursor))
+    return Reply(
+        outputs.ScheduleRuns(runs=[_run_output(each) for each in page_items], next_cursor=cursor)
+    )
 
 
-def _run(found: ScheduleRun) -> outputs.ScheduleRun:
-    started = rfc3339(found.started_at_ms or found.scheduled_for_ms)
+def _run_output(run: ScheduleRun) -> outputs.ScheduleRun:
+    started = rfc3339(run.started_at_ms or run.scheduled_for_ms)
     return outputs.ScheduleRun(
-        id=found.id,
-        schedule_id=found.schedule_id,
-        scheduled_for=rfc3339(found.scheduled_for_ms),
+        id=run.id,
+        schedule_id=run.schedule_id,
+        scheduled_for=rfc3339(run.scheduled_for_ms),
         started_at=started,
-        status="running" if found.status == "queued" else found.status,
+        status="running" if run.status == "queued" else run.status,
         created_at=started,
-        message_id=found.message_id,
-        finished_at=optional_time(found.finished_at_ms),
-        error=found.error,
+        message_id=run.message_id,
+        finished_at=optional_time(run.finished_at_ms),
+        error=run.error,
     )

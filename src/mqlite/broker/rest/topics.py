@@ -25,12 +25,15 @@ from mqlite.types.queues import QueueConfig, TopicInfo
 from mqlite.wire.blockqueue import fields, inputs, notation, outputs
 from mqlite.wire.blockqueue.notation import duration, milliseconds
 
+# `endpoint` registers a handler with its method, path and required permission. `body` and `data`
+# are the types of the request and the response. Lists fetch one row more than the limit, to learn
+# whether there is another page.
 TABLE: Final[Table] = Table()
 endpoint = TABLE.endpoint
 
 _DEFAULT_ATTEMPTS: Final = 3
 _MAX_ATTEMPTS: Final = 2**31 - 1
-_OPTIONS: Final = (
+_OPTION_SETTINGS: Final = (
     "lock_duration_ms",
     "max_delivery_count",
     "max_counts",
@@ -68,9 +71,9 @@ def settings(
         raise InvalidArgument(f"{field}retry_policy.multiplier must be a number of at least 1")
     if not (policy.disable_jitter or 0 <= policy.jitter <= 1):
         raise InvalidArgument(f"{field}retry_policy.jitter must be a number from 0 to 1")
-    first = _whole_ms(policy.initial_delay or "1s", f"{field}retry_policy.initial_delay")
-    longest = _whole_ms(policy.max_delay or "1h", f"{field}retry_policy.max_delay")
-    if longest < first:
+    initial_delay_ms = _whole_ms(policy.initial_delay or "1s", f"{field}retry_policy.initial_delay")
+    max_delay_ms = _whole_ms(policy.max_delay or "1h", f"{field}retry_policy.max_delay")
+    if max_delay_ms < initial_delay_ms:
         raise InvalidArgument(f"{field}retry_policy.max_delay must not be below initial_delay")
     return QueueConfig(
         lock_duration_ms=_whole_ms(
@@ -82,8 +85,8 @@ def settings(
         max_delivery_count=min(options.max_attempts, _MAX_ATTEMPTS)
         if options.max_attempts > 0
         else _DEFAULT_ATTEMPTS,
-        retry_initial_delay_ms=first,
-        retry_max_delay_ms=longest,
+        retry_initial_delay_ms=initial_delay_ms,
+        retry_max_delay_ms=max_delay_ms,
         retry_multiplier=policy.multiplier or 2,
         retry_jitter=0 if policy.disable_jitter else policy.jitter or 0.2,
         max_counts="failures",
@@ -102,59 +105,63 @@ def _whole_ms(text: str, field: str, *, above: str = "", at_most: str = "") -> i
 
 
 def _subscribers(
-    request: RestRequest, given: Sequence[inputs.Subscriber]
+    request: RestRequest, payload: Sequence[inputs.Subscriber]
 ) -> dict[str, QueueConfig]:
     """Returns each subscriber's queue settings by name. Raises InvalidArgument, or NameConflict for
     a duplicate name."""
-    found: dict[str, QueueConfig] = {}
-    repeated = ""
-    for index, each in enumerate(given):
+    configs: dict[str, QueueConfig] = {}
+    duplicate_name = ""
+    for index, each in enumerate(payload):
         name = checked_name(each.name, f"subscribers[{index}].name")
-        repeated = repeated or (name if name in found else "")
-        found[name] = settings(
+        duplicate_name = duplicate_name or (name if name in configs else "")
+        configs[name] = settings(
             each.option, f"subscribers[{index}].option.", request.call.retain_completed_ms
         )
-    if repeated:
-        raise NameConflict(f"subscribers names {repeated!r} twice")
-    return found
+    if duplicate_name:
+        raise NameConflict(f"subscribers names {duplicate_name!r} twice")
+    return configs
 
 
 @endpoint("GET", "/topics", "listen", data=outputs.Topics, query=PAGE)
 async def list_topics(request: RestRequest) -> Reply:
     """List topics by name."""
     after, limit = request.after_name(), request.limit()
-    found = await request.run(topics.list_topics(after, limit + 1))
-    shown, cursor = page(found, limit, lambda last: notation.name_cursor(last.name, last.id))
-    return Reply(outputs.Topics(topics=[_topic(each) for each in shown], next_cursor=cursor))
+    rows = await request.run(topics.list_topics(after, limit + 1))
+    page_items, cursor = page(rows, limit, lambda last: notation.name_cursor(last.name, last.id))
+    return Reply(
+        outputs.Topics(topics=[_topic_output(each) for each in page_items], next_cursor=cursor)
+    )
 
 
-def _topic(found: TopicInfo) -> outputs.Topic:
+def _topic_output(info: TopicInfo) -> outputs.Topic:
     return outputs.Topic(
-        id=found.id, name=found.name, paused=found.paused, created_at=rfc3339(found.created_at_ms)
+        id=info.id, name=info.name, paused=info.paused, created_at=rfc3339(info.created_at_ms)
     )
 
 
 @endpoint(
     "POST", "/topics", "manage", body=inputs.NewTopic, data=outputs.Topic, statuses=(201, 409)
 )
-async def create_topic(request: RestRequest, given: inputs.NewTopic) -> Reply:
+async def create_topic(request: RestRequest, payload: inputs.NewTopic) -> Reply:
     """Create a topic with its first subscribers."""
-    name = checked_name(given.name, "name")
-    made = await request.run(
-        topics.create_with_subscribers(name, _subscribers(request, given.subscribers))
+    name = checked_name(payload.name, "name")
+    topic = await request.run(
+        topics.create_with_subscribers(name, _subscribers(request, payload.subscribers))
     )
-    return Reply(_topic(_info(made)), 201)
+    return Reply(_topic_output(_info(topic)), 201)
 
 
 @endpoint("GET", "/topics/{topic}", "listen", data=outputs.Topic)
 async def get_topic(request: RestRequest) -> Reply:
     """Read a topic."""
-    return Reply(_topic(_info(await topic_of(request.call, request.path["topic"], cached=False))))
+    return Reply(
+        _topic_output(_info(await topic_of(request.call, request.path["topic"], cached=False)))
+    )
 
 
-def _info(found: Topic) -> TopicInfo:
+def _info(topic: Topic) -> TopicInfo:
     return TopicInfo(
-        name=found.name, id=found.uuid, paused=found.paused, created_at_ms=found.created_at
+        name=topic.name, id=topic.uuid, paused=topic.paused, created_at_ms=topic.created_at
     )
 
 
@@ -187,15 +194,16 @@ async def _pause_topic(request: RestRequest, paused: bool) -> Reply:
 async def list_subscribers(request: RestRequest) -> Reply:
     """List a topic's subscribers by name, and how many messages each has."""
     topic, after, limit = request.known_topic, request.after_name(), request.limit()
-    found = await request.run(topics.list_subscriptions_of(topic.name, after, limit + 1))
-    shown, cursor = page(
-        found, limit, lambda last: notation.name_cursor(last[0], uuid_of("subscription", last[1]))
+    # Each row has a subscriber's name, its queue's id, and its waiting and locked message counts.
+    rows = await request.run(topics.list_subscriptions_of(topic.name, after, limit + 1))
+    page_items, cursor = page(
+        rows, limit, lambda last: notation.name_cursor(last[0], uuid_of("subscription", last[1]))
     )
     subscribers = [
         outputs.SubscriberStatus(
             topic_id=topic.uuid, name=name, unpublished_message=waiting, unacked_message=locked
         )
-        for name, _, waiting, locked in shown
+        for name, _, waiting, locked in page_items
     ]
     return Reply(outputs.Subscribers(subscribers=subscribers, next_cursor=cursor))
 
@@ -208,13 +216,13 @@ async def list_subscribers(request: RestRequest) -> Reply:
     data=list[inputs.Subscriber],
     statuses=(201, 409),
 )
-async def create_subscribers(request: RestRequest, given: list[inputs.Subscriber]) -> Reply:
+async def create_subscribers(request: RestRequest, payload: list[inputs.Subscriber]) -> Reply:
     """Add subscribers, all or none.
 
     They get what is published from now on."""
     name = request.path["topic"]
-    await request.run(topics.add_subscribers(name, _subscribers(request, given)))
-    return Reply(given, 201)
+    await request.run(topics.add_subscribers(name, _subscribers(request, payload)))
+    return Reply(payload, 201)
 
 
 @endpoint("GET", SUBSCRIBER, "listen", data=outputs.SubscriberDetail)
@@ -248,13 +256,13 @@ def _options(config: QueueConfig) -> inputs.SubscriberOptions:
 
 
 @endpoint("PUT", SUBSCRIBER, "manage", body=inputs.SubscriberOptions, data=outputs.SubscriberDetail)
-async def update_subscriber(request: RestRequest, given: inputs.SubscriberOptions) -> Reply:
+async def update_subscriber(request: RestRequest, payload: inputs.SubscriberOptions) -> Reply:
     """Replace the options of a subscriber.
 
     Existing claims keep the old ones.
     """
-    config = settings(given)
-    changed = {name: getattr(config, name) for name in _OPTIONS}
+    config = settings(payload)
+    changed = {name: getattr(config, name) for name in _OPTION_SETTINGS}
     await request.run(topics.configure(*request.subscriber, changed))
     return await get_subscriber(request)
 

@@ -5,6 +5,10 @@ request, and stops reading while a pipelined request waits.
 
 A cycle is uvicorn's object for one request and its response. A direct request is one that is served
 on the fast path (`fast_path.py`), without a task or a cycle of its own.
+
+Inherited attributes: `cycle` is the newest request, `running` is the one being handled, `pipeline`
+holds those that wait for it, and `due` is the connection's deadline (0 for none). The parser calls
+the `on_*` methods.
 """
 
 from __future__ import annotations
@@ -31,7 +35,7 @@ _PARSE_CHUNK_BYTES: Final = 16 * 1024
 _CACHED_HEADERS: Final = 4  # A worker makes four kinds of request: receive, settle, renew and send.
 # Above this size uvicorn pauses reading, and only the ASGI `receive` call resumes it.
 _SMALL_BODY: Final = 64 * 1024
-_UPGRADE: Final = (b"upgrade", b"http2-settings")
+_UPGRADE_HEADERS: Final = (b"upgrade", b"http2-settings")
 
 
 class HttpConnection(LimitedConnection):
@@ -43,17 +47,20 @@ class HttpConnection(LimitedConnection):
     direct: DirectHeader | None = None
     """The header of the direct request whose body is being read."""
     direct_cycle: RequestResponseCycle | None = None
-    arrived: tuple[DirectHeader, RequestResponseCycle, bytearray] | None = None
+    completed_direct: tuple[DirectHeader, RequestResponseCycle, bytearray] | None = None
     """A complete direct request, which starts once the available data is parsed."""
     can_skip_parser = False
     """Whether the last request's header is in `cached_headers` and no data followed that request.
     The next request can then be matched without the parser."""
-    at_boundary = single_request = False
-    """`at_boundary`: the data that is being read starts between two requests. `single_request`:
-    exactly one request has begun in that data, at its start."""
+    at_boundary = False
+    """Whether the data being parsed starts between two requests, and none has begun in it yet."""
+    single_request = False
+    """Whether exactly one request has begun in the data being parsed, at its start."""
     delivery: asyncio.Future[bool] | None = None
-    began = 0.0
+    """While a response is not fully written, the future that says whether it was delivered."""
+    request_began_at = 0.0
     header_bytes = 0
+    """The bytes received since the request began or since the last piece of its body."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
@@ -78,8 +85,8 @@ class HttpConnection(LimitedConnection):
             for cached in self.cached_headers:
                 body = cached.body_of(data)
                 if body is not None:
-                    last = self.config.closing_connections or cached.broker.stopping
-                    cycle = self._activate_direct(cached, not last)
+                    closes_after = self.config.closing_connections or cached.broker.stopping
+                    cycle = self._activate_direct(cached, not closes_after)
                     # Two consecutive requests from one connection usually mean that it is the only
                     # client, so there is no point in waiting for a shared commit.
                     self._run_direct(cached, cycle, body, cached.broker.last_caller == id(self))
@@ -88,30 +95,31 @@ class HttpConnection(LimitedConnection):
         unread = self.cycle is not None and self.cycle.more_body
         self.at_boundary, self.single_request = not (self.reading_header or unread), False
         try:
-            self._read(data)
+            self._parse(data)
         except httptools.HttpParserError:
             self._leave_fast_path()
             self.refuse(400, "the request is not valid HTTP")
+        # A direct request whose body is still incomplete continues as a normal one.
         self._leave_fast_path()
-        if self.arrived is not None:
-            self._begin_direct(data, *self.arrived)
+        if self.completed_direct is not None:
+            self._begin_direct(data, *self.completed_direct)
         self._start()
         self.header_bytes += len(data)
         if self.header_bytes > MAX_HEADER_BYTES:
             self.refuse(431, f"a header or trailer is larger than {MAX_HEADER_BYTES} bytes")
 
-    def _read(self, data: bytes) -> None:
-        at = 0
-        while at < len(data) and not self.ignoring_input:
+    def _parse(self, data: bytes) -> None:
+        offset = 0
+        while offset < len(data) and not self.ignoring_input:
             if len(self.pipeline) >= _PIPELINE:
-                self.flow.hold(data[at:])
+                self.flow.hold(data[offset:])
                 return
             try:
-                self.parser.feed_data(data[at : at + _PARSE_CHUNK_BYTES])
-                at += _PARSE_CHUNK_BYTES
+                self.parser.feed_data(data[offset : offset + _PARSE_CHUNK_BYTES])
+                offset += _PARSE_CHUNK_BYTES
             except httptools.HttpParserUpgrade as offer:
                 self._decline_upgrade()
-                at += offer.args[0]
+                offset += offer.args[0]  # The parser stopped this far into the chunk.
             if self.headers and len(self.headers) > _HEADER_LINES:
                 self._leave_fast_path()
                 self.refuse(431, f"a header or trailer has more than {_HEADER_LINES} lines")
@@ -124,8 +132,8 @@ class HttpConnection(LimitedConnection):
         if method == b"CONNECT":
             self.refuse(400, "CONNECT is not served")
             return
-        kept = [header for header in self.headers if header[0] not in _UPGRADE]
-        lines = b"".join(b"%s: %s\r\n" % header for header in kept)
+        other_headers = [header for header in self.headers if header[0] not in _UPGRADE_HEADERS]
+        lines = b"".join(b"%s: %s\r\n" % header for header in other_headers)
         version = self.parser.get_http_version().encode()
         self.parser = httptools.HttpRequestParser(self)
         self.parser.feed_data(b"%s %s HTTP/%s\r\n%s\r\n" % (method, self.url, version, lines))
@@ -135,14 +143,14 @@ class HttpConnection(LimitedConnection):
         self.single_request, self.at_boundary = self.at_boundary, False
         self.reading_header = True
         self.header_bytes = 0
-        self.began = self.loop.time()
-        self.due = self.began + self.timeouts.header
+        self.request_began_at = self.loop.time()
+        self.due = self.request_began_at + self.timeouts.header
 
     def on_headers_complete(self) -> None:
         if self.parser.should_upgrade():
             return  # `_decline_upgrade` parses the header again.
         self.reading_header = False
-        self.due = self.began + self.timeouts.request
+        self.due = self.request_began_at + self.timeouts.request
         idle = self.cycle is None or self.cycle.response_complete
         scope: Any = self.scope
         scope["method"] = self.parser.get_method().decode()
@@ -165,9 +173,9 @@ class HttpConnection(LimitedConnection):
         scope["raw_path"] = url.path
         scope["query_string"] = url.query or b""
         scope[BODY] = self._buffered_body
-        before, cycle = self.cycle, self._new_cycle()
+        previous_cycle, cycle = self.cycle, self._new_cycle()
         self.cycle = cycle
-        if before is None or before.response_complete:
+        if previous_cycle is None or previous_cycle.response_complete:
             self._activate(cycle)
             return
         self.pipeline.appendleft((cycle, self.app))
@@ -197,7 +205,7 @@ class HttpConnection(LimitedConnection):
         if self.direct is not None:
             header, self.direct = self.direct, None
             body, self.direct_body = self.direct_body, bytearray()
-            self.arrived = header, self._activate_direct(header, self._stays_open()), body
+            self.completed_direct = header, self._activate_direct(header, self._stays_open()), body
             return
         super().on_message_complete()
         responded = self.cycle.response_complete
@@ -224,7 +232,7 @@ class HttpConnection(LimitedConnection):
     ) -> None:
         """Starts a direct request that has arrived completely in `data`, and caches its header if
         possible."""
-        self.arrived = None
+        self.completed_direct = None
         if self.single_request and cycle.keep_alive and header.learn(data, body):
             self.cached_headers.appendleft(header)
             self.can_skip_parser = True

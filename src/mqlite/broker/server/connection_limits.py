@@ -87,13 +87,20 @@ class LimitedConnection(HttpToolsProtocol):
 
     config: BrokerConfig
     running: RequestResponseCycle | None = None
+    """The request being handled. uvicorn's `cycle` is the newest request, which differs when
+    requests are pipelined."""
     due = 0.0
     reading_header = False
     ignoring_input = False
     refusal: bytes | None = None
+    """The error response that `refuse` has prepared but not sent yet."""
     lingering = False
+    """Whether the last response is sent, and input is discarded until `linger_end` at the
+    latest."""
     linger_end = 0.0
     unsent = 0
+    """The size of the write buffer at the last `check`. `stalled_at` is when it last made
+    progress."""
     stalled_at = 0.0
 
     def __init__(self, config: BrokerConfig, **state: Any) -> None:
@@ -119,8 +126,8 @@ class LimitedConnection(HttpToolsProtocol):
         if self.due and now >= self.due:
             self._expire(now)
         # This also applies after `close`, which waits until the client has read the buffered data.
-        before, self.unsent = self.unsent, self.transport.get_write_buffer_size()
-        if not before or self.unsent < before:
+        previously_unsent, self.unsent = self.unsent, self.transport.get_write_buffer_size()
+        if not previously_unsent or self.unsent < previously_unsent:
             self.stalled_at = now
         elif now - self.stalled_at >= self.timeouts.stall:
             self.transport.abort()
@@ -156,15 +163,17 @@ class LimitedConnection(HttpToolsProtocol):
         if self.pipeline and self.pipeline[0][0] is cycle:
             self.pipeline.popleft()
         elif cycle.response_started:
-            self.refusal = b""
+            self.refusal = b""  # The request already has a response, so only close.
         else:
             abandon(cycle)
 
     def finish_refusal(self) -> None:
         """Sends the pending error response, if there is one and no other response is in
         progress."""
-        busy = self.running
-        if busy is not None and not (busy.response_complete or busy.disconnected):
+        running_cycle = self.running
+        if running_cycle is not None and not (
+            running_cycle.response_complete or running_cycle.disconnected
+        ):
             return
         if self.refusal is not None and not self.transport.is_closing():
             self.transport.write(self.refusal)

@@ -25,7 +25,7 @@ from mqlite.broker.budget import BudgetFull
 from mqlite.broker.routes import DirectRoute, HttpResponse
 from mqlite.engine.admin.keys import TokenLookup
 
-Start = Callable[[Callable[[Scope, Receive, Send], Awaitable[None]]], None]
+StartTask = Callable[[Callable[[Scope, Receive, Send], Awaitable[None]]], None]
 """Starts a task in which the given ASGI application finishes the request."""
 
 
@@ -46,7 +46,7 @@ class DirectHeader:
         self.scope = scope
         self.path: str = scope["path"]
         self._rights: Rights | bytes | None = None
-        self._before = self._after = b""
+        self._before_length = self._after_length = b""
 
     @classmethod
     def of(cls, broker: Broker, scope: Scope) -> DirectHeader | None:
@@ -58,8 +58,8 @@ class DirectHeader:
         return None
 
     def identify(self) -> Rights | bytes:
-        """Returns the result of `Authenticator.identify`. That depends only on the header, so it is
-        cached."""
+        """Returns the request's rights, or the digest of an access key that must be looked up in
+        the database. The result depends only on the header, so it is cached."""
         if self._rights is None:
             self._rights = self.broker.auth.identify(self.path, self.scope["headers"])
         return self._rights
@@ -76,22 +76,25 @@ class DirectHeader:
         length = _LENGTH.search(request, 0, end)
         if length is None or int(length[1]) != len(body) or end + len(body) != len(request):
             return False
-        self._before, self._after = request[: length.start(1)], request[length.end(1) : end]
+        self._before_length, self._after_length = (
+            request[: length.start(1)],
+            request[length.end(1) : end],
+        )
         return True
 
     def body_of(self, data: bytes) -> bytes | None:
         """Returns the body if `data` is exactly one request with the cached header, apart from
         Content-Length. Otherwise returns None."""
-        before, after = self._before, self._after
-        if not data.startswith(before):
+        prefix, suffix = self._before_length, self._after_length
+        if not data.startswith(prefix):
             return None
-        at = len(before)
-        end = data.find(b"\r", at, at + _MAX_LENGTH_DIGITS + 1)
-        begins = end + len(after)
-        length = data[at:end]
-        if not (end > 0 and data.startswith(after, end) and length.isdigit()):
+        length_start = len(prefix)
+        length_end = data.find(b"\r", length_start, length_start + _MAX_LENGTH_DIGITS + 1)
+        body_start = length_end + len(suffix)
+        length = data[length_start:length_end]
+        if not (length_end > 0 and data.startswith(suffix, length_end) and length.isdigit()):
             return None
-        return data[begins:] if int(length) == len(data) - begins else None
+        return data[body_start:] if int(length) == len(data) - body_start else None
 
 
 class DirectCall:
@@ -100,7 +103,7 @@ class DirectCall:
 
     __slots__ = ("_broker", "_call", "_done", "_header", "_request", "_route", "_start")
 
-    def __init__(self, header: DirectHeader, receive: Receive, start: Start) -> None:
+    def __init__(self, header: DirectHeader, receive: Receive, start: StartTask) -> None:
         self._header = header
         self._broker = broker = header.broker
         self._route = route = header.route
@@ -110,21 +113,26 @@ class DirectCall:
 
     def begin(self, body: bytes | bytearray, alone: bool) -> None:
         """Authenticates and submits the request. The response may be sent before this returns, so
-        call it only after the available data is parsed."""
+        call it only after the available data is parsed.
+
+        `alone` means that no other request is expected to share its commit.
+        """
         self._call.alone = alone
         try:
             rights = self._header.identify()
             if isinstance(rights, bytes):
                 lookup = self._broker.keys.submit(rights)
-                lookup.add_done_callback(partial(self._looked_up, body))
+                lookup.add_done_callback(partial(self._on_key_lookup, body))
             else:
                 self._submit(body, rights)
         except Exception as problem:
             self.set_exception(problem)
 
-    def _looked_up(self, body: bytes | bytearray, found: asyncio.Future[TokenLookup]) -> None:
+    def _on_key_lookup(
+        self, body: bytes | bytearray, lookup_future: asyncio.Future[TokenLookup]
+    ) -> None:
         try:
-            rights, self._call.key_id = verify_key(found.result())
+            rights, self._call.key_id = verify_key(lookup_future.result())
             self._submit(body, rights)
         except BaseException as problem:
             self.set_exception(problem)
@@ -157,9 +165,10 @@ class DirectCall:
             elif self._call.undo is None:
                 self._send_response(response)
             else:
-                # Delay the response until the loop has polled the socket, so that a claim is undone
-                # if the client has disconnected. With `alone`, the result can arrive while the
-                # request is being read, and one callback would still run before the next poll.
+                # The response carries leased messages. Delay it until the loop has polled the
+                # socket, so that they are released if the client has disconnected. With `alone`,
+                # this may be running inside the socket's read callback. A callback scheduled from
+                # there still runs before the next poll, so `call_soon` is applied twice.
                 soon = asyncio.get_running_loop().call_soon
                 if self._call.alone:
                     soon(soon, partial(self._send_response, response))
@@ -179,10 +188,10 @@ class DirectCall:
             if isinstance(delivered, bool):
                 self._call.end(delivered=delivered)
             else:
-                delivered.add_done_callback(self._delivered)
+                delivered.add_done_callback(self._on_delivery)
             self._broker.record(response, self._call)
         except Exception:  # The other requests of the same batch must still get their responses.
             LOGGER.exception("could not send or log the response")
 
-    def _delivered(self, delivered: asyncio.Future[bool]) -> None:
+    def _on_delivery(self, delivered: asyncio.Future[bool]) -> None:
         self._call.end(delivered=not delivered.cancelled() and delivered.result())

@@ -124,13 +124,14 @@ class BrokerServer(uvicorn.Server):
     def handle_exit(self, sig: int, frame: FrameType | None) -> None:
         # A signal handler must not log, because the interrupted code may be writing to the log.
         self._signal = self._signal or signal.Signals(sig)
-        self.force_exit = self.should_exit
+        self.force_exit = self.should_exit  # True from the second signal on.
         self.should_exit = True
 
     async def on_tick(self, counter: int) -> bool:
         return await super().on_tick(counter) or self.broker.closed
 
     async def _sweep(self) -> None:
+        """Periodically checks every connection for timeouts."""
         loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(self._timeouts.sweep)
@@ -188,7 +189,7 @@ def _parse(addr: str) -> tuple[str, int]:
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
-        separator = ""
+        separator = ""  # An IPv6 address without brackets is rejected below.
     if not separator or not (port.isascii() and port.isdigit()) or int(port) > 65535:
         raise InvalidArgument(f"addr must be host:port or :port, got {addr!r}")
     return host, int(port)
@@ -198,9 +199,9 @@ def _resolve(host: str, port: int) -> tuple[int, tuple[str, int]]:
     """Returns the family and the first address of a host name, preferring IPv4."""
     if not host:
         return socket.AF_INET, ("", port)
-    found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    found.sort(key=lambda info: info[0] != socket.AF_INET)
-    family, _, _, _, target = found[0]
+    addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    addresses.sort(key=lambda info: info[0] != socket.AF_INET)
+    family, _, _, _, target = addresses[0]
     return family, (str(target[0]), port)
 
 
