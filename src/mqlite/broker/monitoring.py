@@ -47,9 +47,11 @@ class Monitoring:
         auth: bool,
         metrics: MetricsSetting,
     ) -> None:
-        """`labels` names the operations of the default contract, and `more` those of the others;
-        see `RequestMeter`. Raises InvalidArgument if `metrics` conflicts with the authentication
-        setting."""
+        """`labels` names the operations of mqlite's own HTTP API, and `other_labels` those of
+        further APIs such as `/v1`. `auth` is whether authentication is on.
+
+        Raises InvalidArgument if `metrics` conflicts with `auth`.
+        """
         if metrics == "anonymous" and auth:
             raise InvalidArgument(
                 "metrics='anonymous' is for a broker without authentication; pass metrics=True, and"

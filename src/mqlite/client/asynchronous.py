@@ -1,4 +1,14 @@
-"""`AsyncClient`: a broker as an `AsyncMQ`, for the tasks of one event loop."""
+"""`AsyncClient`, the async HTTP client of a broker, for the tasks of one event loop.
+
+Terms:
+
+- A call is one request of the user. `retries.exchange` runs it as one or more attempts.
+- An attempt is one HTTP request. It ends with a `Response`, with `Unreached` (the broker cannot
+  have received it) or with `Lost` (it may have, but no response arrived).
+- A breakable attempt is a long poll or a lease renewal. Closing the client aborts it.
+- A cleanup is a background call that undoes a canceled receive, so that the messages that it may
+  have leased are released.
+"""
 
 from __future__ import annotations
 
@@ -88,6 +98,7 @@ class AsyncClient(BrokerHandle, AsyncMQ):
         self._connections.enter()
         try:
             if isinstance(request, Send) and len(request.messages) == 1:
+                # Validate the name now, because the batcher uses it as a dictionary key.
                 checks.text(request.queue, "queue")
                 return await self._batcher.send(request)  # type: ignore[return-value]
             if isinstance(request, Receive) and request.receive_attempt_id:
@@ -98,6 +109,8 @@ class AsyncClient(BrokerHandle, AsyncMQ):
             self._connections.leave()
 
     async def _exchange(self, request: Request[T]) -> T:
+        """Runs one call without batching. If a receive is canceled, or aborted by `close`, starts a
+        cleanup that undoes it."""
         call = ClientCall(request)
         try:
             return await self._attempts(call)
@@ -121,8 +134,8 @@ class AsyncClient(BrokerHandle, AsyncMQ):
             return done.value  # type: ignore[no-any-return]
 
     async def close(self) -> None:
-        await self._end_calls()
-        self._end_runs()
+        await self._end_calls()  # Stop waiting for replies to `call`, the request-reply helper.
+        self._end_runs()  # Stop the receivers and workers that run on this client.
         await self._connections.drain()
         await self._batcher.wait_idle()
         await self._connections.close()
@@ -165,9 +178,10 @@ class AsyncConnections:
         self._busy_at = 0.0
 
     def enter(self) -> None:
-        """Registers an operation, which `drain` waits for until `leave` is called.
+        """Registers a call, which `drain` waits for until `leave` is called.
 
-        Raises Closed after `drain`, and MqliteError if it is called from a different event loop.
+        Raises Closed after `drain`, and MqliteError on a different event loop than the first
+        call's.
         """
         if self._closed:
             raise closed()
@@ -193,8 +207,8 @@ class AsyncConnections:
         it."""
         assert self._loop is not None
         if self._loop.time() - self._busy_at > _IDLE_CHECK_SECONDS:
-            # The broker may have closed connections while this client was idle. The event loop
-            # needs two iterations to notice that, and they are then not reused.
+            # The broker may have closed connections while this client was idle. Give the event loop
+            # the two iterations that it needs to notice, so that no closed connection is reused.
             await asyncio.sleep(0)
             await asyncio.sleep(0)
         try:
@@ -206,8 +220,9 @@ class AsyncConnections:
             self._busy_at = self._loop.time()
 
     async def pause(self, seconds: float) -> Closed | None:
-        """Sleeps before a retry. If the client is closed meanwhile, returns a Closed error
-        immediately."""
+        """Sleeps before a retry, and returns None. If the client is closed meanwhile, it
+        immediately returns a Closed error; `exchange` decides whether to raise that or a more
+        specific one."""
         try:
             async with asyncio.timeout(seconds):
                 await self._closing.wait()
@@ -216,8 +231,8 @@ class AsyncConnections:
         return closed()
 
     def start_cleanup(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Runs cleanup for a canceled caller in a background task. It is retried for a limited
-        time, because the broker may be restarting."""
+        """Runs `work` in a background task, and ignores its errors. Transient errors are retried
+        for up to `_CLEANUP_SECONDS`, because the broker may be restarting."""
 
         async def finish() -> None:
             with suppress(MqliteError, TimeoutError):
@@ -237,8 +252,8 @@ class AsyncConnections:
             await asyncio.wait(self._cleanups)
 
     async def drain(self) -> None:
-        """Refuses new operations, aborts long polls and renewals, and waits for all other
-        operations."""
+        """Refuses new calls, aborts long polls and renewals, and waits for all other calls and for
+        the cleanups."""
         self._closed = True
         if self._loop is None:
             return
@@ -256,6 +271,7 @@ class AsyncConnections:
         await asyncio.sleep(0)  # The sockets are closed in the loop's next iteration.
 
     async def _post(self, attempt: Attempt) -> AttemptResult:
+        """Sends an attempt over an idle connection, or over a new one if none is usable."""
         connection = None
         while self._idle and (connection is None or not connection.is_usable):
             connection = self._idle.pop()
@@ -326,8 +342,8 @@ class HttpAsyncConnection(asyncio.Protocol):
         return idle < IDLE_SECONDS and not self._transport.is_closing()
 
     async def post(self, attempt: Attempt) -> AttemptResult:
-        """Sends a request and returns its outcome. It times out after `attempt.timeout` without any
-        data, or after twice that in total."""
+        """Sends a request and returns its outcome. It times out when no data has arrived for
+        `attempt.timeout` seconds, or after twice that time in total."""
         self._outcome = self._loop.create_future()
         self._timeout = attempt.timeout
         self._until = self._loop.time() + attempt.timeout
@@ -347,6 +363,8 @@ class HttpAsyncConnection(asyncio.Protocol):
             self._used_at = time.monotonic()
 
     def _check_timeout(self, deadline: float) -> None:
+        """Ends the request if a deadline has passed. Otherwise data has arrived since the timer was
+        set, so it sets a new timer."""
         until = min(self._until, deadline)
         if self._loop.time() < until:
             self._timer = self._loop.call_at(until, self._check_timeout, deadline)

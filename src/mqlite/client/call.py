@@ -33,7 +33,8 @@ from mqlite.wire.responses import NO_SUCH_PATH, ResponseBody
 T = TypeVar("T")
 
 _OPTIONAL_FIELDS: Final[dict[str, Any]] = {"call_id": 0, "served_queues": [], "strict_order": False}
-"""Optional fields that can be dropped for an older broker, with their default values."""
+"""Request fields that can be dropped for an older broker. Setting a field to its default, given
+here, omits it from the JSON."""
 
 
 class ClientCall(Generic[T]):
@@ -53,18 +54,21 @@ class ClientCall(Generic[T]):
         if isinstance(request, WatchRequest):
             self.wait_ms = request.wait_time_ms
         elif isinstance(request, Enqueue | SignalJob):
+            # The id lets the broker recognize a retry of this call.
             call_id = request.call_id or new_call_id()
             self.request = cast("Request[T]", msgspec.structs.replace(request, call_id=call_id))
         elif isinstance(request, Receive):
             self.wait_ms = request.wait_time_ms
-            own = not request.receive_attempt_id
+            id_is_generated = not request.receive_attempt_id
             # The attempt id makes a receive safe to retry and possible to undo, so generate one if
             # the caller gave none.
             attempt_id = request.receive_attempt_id = (
                 request.receive_attempt_id or os.urandom(16).hex()
             )
             self.undo = ClientCall(
-                CancelReceive(queue=request.queue, receive_attempt_id=attempt_id, repeated=own)
+                CancelReceive(
+                    queue=request.queue, receive_attempt_id=attempt_id, repeated=id_is_generated
+                )
             )
 
     @property
@@ -92,11 +96,12 @@ class ClientCall(Generic[T]):
         """
         request: Any = self.request
         if self.wait_ms and waited_ms:
-            left = max(self.wait_ms - waited_ms, 0)
-            request = msgspec.structs.replace(request, wait_time_ms=left)
+            remaining_ms = max(self.wait_ms - waited_ms, 0)
+            request = msgspec.structs.replace(request, wait_time_ms=remaining_ms)
         try:
             body = encode_json(request)
         except (TypeError, UnicodeEncodeError):
+            # Find the field at fault, so that the error can name it.
             for field in msgspec.structs.fields(request):
                 if field.type is str:
                     checks.text(getattr(request, field.name), field.name)
@@ -106,7 +111,8 @@ class ClientCall(Generic[T]):
         return body
 
     def result(self, body: bytes, arrival: Arrival) -> T:
-        """Decodes a successful response.
+        """Decodes a successful response. `arrival` holds the timing from which lease deadlines are
+        computed.
 
         Raises msgspec.DecodeError or RecursionError for a malformed body, and MqliteError if the
         number of results differs from the number of messages.
@@ -115,9 +121,11 @@ class ClientCall(Generic[T]):
             return _observation(body)  # type: ignore[return-value]
         response = self.rpc.response_decoder.decode(body)
         result: Any = response.result(arrival) if isinstance(response, ResponseBody) else response
-        sent = getattr(self.request, "messages", None)
-        if sent is not None and len(result) != len(sent):
-            raise MqliteError(f"the broker returned {len(result)} results for {len(sent)} messages")
+        sent_messages = getattr(self.request, "messages", None)
+        if sent_messages is not None and len(result) != len(sent_messages):
+            raise MqliteError(
+                f"the broker returned {len(result)} results for {len(sent_messages)} messages"
+            )
         return result  # type: ignore[no-any-return]
 
 
@@ -141,7 +149,7 @@ class Envelope(msgspec.Struct):
     reason: str = ""
 
 
-_envelopes: Final = msgspec.json.Decoder(Envelope)
+_envelope_decoder: Final = msgspec.json.Decoder(Envelope)
 
 
 class UnknownField(Unsupported):
@@ -156,7 +164,7 @@ def envelope_of(response: Response) -> Envelope | None:
     """Decodes the body of an error response. Returns None if it does not have the broker's
     format."""
     try:
-        return _envelopes.decode(response.body)
+        return _envelope_decoder.decode(response.body)
     except (msgspec.DecodeError, RecursionError):
         return None
 

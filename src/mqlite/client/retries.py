@@ -76,11 +76,11 @@ Exchange = Generator[Attempt | Sleep, Any, T]
 
 
 def exchange(
-    call: ClientCall[T], timeouts: ClientTimeouts, clock: Clock, peer: str, unknown: set[str]
+    call: ClientCall[T], timeouts: ClientTimeouts, clock: Clock, peer: str, unknown_fields: set[str]
 ) -> Exchange[T]:
     """Yields the attempts and pauses of one call, and returns its result.
 
-    `peer` names the broker in errors. `unknown` collects the fields that this broker does not know,
+    `peer` names the broker in errors. `unknown_fields` collects the fields that this broker does not know,
     so that later calls omit them.
 
     Raises the broker's error, OutcomeUnknown or Closed. Raises Unavailable if the broker was not
@@ -88,51 +88,54 @@ def exchange(
     """
     began = clock.elapsed()
     deadline = began + timeouts.connect_ms
-    lost: Lost | None = None
+    last_lost: Lost | None = None
     failures = 0
-    for field in unknown.copy():
+    for field in unknown_fields.copy():
         call.omit(field)
     while True:
-        sent = clock.elapsed()
-        body = call.encoded(sent - began)
+        sent_at = clock.elapsed()
+        body = call.encoded(sent_at - began)
         timeout = (call.wait_ms + call.rpc.work_ms + timeouts.response_ms) / 1000
         outcome: AttemptResult = yield Attempt(call.rpc.path, body, timeout, call.breakable)
         if isinstance(outcome, Response):
-            refusal = failure(call.method, outcome) if outcome.status == 400 else None
-            if isinstance(refusal, UnknownField) and call.omit(refusal.field):
-                unknown.add(refusal.field)
+            bad_request_error = failure(call.method, outcome) if outcome.status == 400 else None
+            # An older broker has rejected an optional field, so send the request again without it.
+            if isinstance(bad_request_error, UnknownField) and call.omit(bad_request_error.field):
+                unknown_fields.add(bad_request_error.field)
                 continue
-            if outcome.status == 200 or (as_lost := _as_lost(call, outcome, lost)) is None:
-                return _result(call, outcome, sent, repeated=lost is not None)
+            if outcome.status == 200 or (as_lost := _as_lost(call, outcome, last_lost)) is None:
+                return _result(call, outcome, sent_at, repeated=last_lost is not None)
             outcome = as_lost
         if isinstance(outcome, Lost):
-            if lost is None:
+            if last_lost is None:  # The first lost response starts a new time and attempt limit.
                 deadline, failures = clock.elapsed() + timeouts.retry_ms, 0
-            lost = outcome
+            last_lost = outcome
         failures += 1
-        if not _should_retry(call, lost, failures, deadline - clock.elapsed()):
-            raise _final_error(call, lost, outcome, peer)
-        if (closed := (yield Sleep(_pause(failures)))) is not None:
-            raise _final_error(call, lost, outcome, peer) if lost else closed
+        if not _should_retry(call, last_lost, failures, deadline - clock.elapsed()):
+            raise _final_error(call, last_lost, outcome, peer)
+        if (closed_error := (yield Sleep(_pause(failures)))) is not None:
+            raise _final_error(call, last_lost, outcome, peer) if last_lost else closed_error
 
 
-def _as_lost(call: ClientCall[Any], refusal: Response, lost: Lost | None) -> Lost | None:
+def _as_lost(call: ClientCall[Any], response: Response, earlier_lost: Lost | None) -> Lost | None:
     """Returns a `Lost` if an error response should be treated like a lost one, or None if the error
     is final."""
-    if from_a_gateway(refusal):
-        return Lost(f"a gateway returned HTTP status {refusal.status}")
-    problem = failure(call.method, refusal)
-    if not isinstance(problem, Unavailable):
+    if from_a_gateway(response):
+        return Lost(f"a gateway returned HTTP status {response.status}")
+    error = failure(call.method, response)
+    if not isinstance(error, Unavailable):
         return None
-    if isinstance(call.request, GetJob) and call.wait_ms and problem.reason == "closing":
+    if isinstance(call.request, GetJob) and call.wait_ms and error.reason == "closing":
         # Keep waiting for a job across a restart, as across a crash.
         return Lost("the broker has stopped")
     # Unavailable means that this attempt did nothing, but an earlier lost one may have succeeded.
-    return None if call.rpc.safety is Safety.READ else lost
+    return None if call.rpc.safety is Safety.READ else earlier_lost
 
 
-def _should_retry(call: ClientCall[Any], lost: Lost | None, failures: int, left_ms: int) -> bool:
-    if left_ms <= 0:
+def _should_retry(
+    call: ClientCall[Any], lost: Lost | None, failures: int, remaining_ms: int
+) -> bool:
+    if remaining_ms <= 0:
         return False
     if lost is None:
         return failures < CONNECT_ATTEMPTS
@@ -146,24 +149,29 @@ def _pause(failures: int) -> float:
     return pause * (0.5 + random.random() / 2)
 
 
-def _result(call: ClientCall[T], response: Response, sent: int, *, repeated: bool) -> T:
+def _result(call: ClientCall[T], response: Response, sent_at: int, *, repeated: bool) -> T:
+    """Decodes a final response, or raises its error. `repeated` means that an earlier attempt was
+    lost."""
     body = response.body
     if response.status != 200:
-        problem = failure(call.method, response)
-        if not (repeated and isinstance(problem, call.rpc.done_if)):
-            raise problem
+        error = failure(call.method, response)
+        if not (repeated and isinstance(error, call.rpc.done_if)):
+            raise error
+        # This error proves that the lost attempt succeeded, such as NotFound after a deletion.
+        # Treat it as an empty success.
         body = b"{}"
     try:
-        return call.result(body, Arrival(sent, response.headers.get("date", "")))
+        return call.result(body, Arrival(sent_at, response.headers.get("date", "")))
     except (msgspec.DecodeError, RecursionError):
         raise not_a_broker(response.status) from None
 
 
 def _final_error(
-    call: ClientCall[Any], lost: Lost | None, last: Lost | Unreached, peer: str
+    call: ClientCall[Any], lost: Lost | None, last_outcome: Lost | Unreached, peer: str
 ) -> MqliteError:
+    """Returns the error for a call that will not be retried again."""
     if lost is None:
-        return unreachable(peer, last.reason)
+        return unreachable(peer, last_outcome.reason)
     if call.rpc.safety is Safety.READ:
         return unreachable(peer, lost.reason)
     return OutcomeUnknown(

@@ -3,6 +3,8 @@
 The overhead of a request is then paid once. Each send still succeeds or fails alone: the broker
 reports a result for each message, and if it refuses the whole request, each message is sent again
 separately.
+
+A lane holds the waiting sends that have the same queue and options, and so can share a request.
 """
 
 from __future__ import annotations
@@ -46,8 +48,7 @@ them."""
 
 
 class LaneKey(msgspec.Struct, frozen=True):
-    """Sends can share a request if their keys are equal. `at` is the scheduled time in epoch
-    milliseconds."""
+    """Sends can share a request if their keys are equal."""
 
     kind: type[Send]
     queue: str
@@ -71,6 +72,8 @@ class Lane:
         self.waiting: deque[QueuedSend] = deque()
         self.requests = 0
         self.scheduled = False
+        """Whether a request is about to start in this loop iteration, so that no other is
+        scheduled."""
 
     async def wait_one_iteration(self) -> None:
         """Lets the event loop run for one iteration, during which this lane starts no request."""
@@ -81,6 +84,7 @@ class Lane:
             self.scheduled = False
 
     async def track(self, request: Awaitable[list[int]]) -> list[int]:
+        """Awaits a request, and counts it as in progress meanwhile."""
         self.requests += 1
         try:
             return await request
@@ -146,6 +150,7 @@ class RequestBatcher:
             del self._lanes[destination]
 
     def _begin(self, loop: asyncio.AbstractEventLoop, destination: LaneKey, lane: Lane) -> None:
+        """Starts a task that sends the lane's next batch."""
         lane.scheduled = False
         batch = self._take(lane)
         if not batch:
@@ -226,6 +231,8 @@ class RequestBatcher:
     async def _request(
         self, destination: LaneKey, batch: Sequence[QueuedSend], *, results: bool
     ) -> list[Any]:
+        """Sends the batch as one request, and returns each message's sequence number. With
+        `results`, the broker reports a message's own error in place of its number."""
         kind, queue, at, ttl_ms = msgspec.structs.astuple(destination)
         request = kind(
             queue=queue,
@@ -252,7 +259,7 @@ def _queued(message: OutMessage, loop: asyncio.AbstractEventLoop) -> QueuedSend:
 
 
 def _size(message: OutMessage) -> int:
-    """Estimates the size of a message in a request."""
+    """Estimates the size of a message in a request, where its body is base64."""
     properties = sum(len(key) + len(value) for key, value in message.properties.items())
     return (
         len(message.body) * 4 // 3 + sum(map(len, texts_of(message))) + properties + _MESSAGE_BYTES

@@ -1,5 +1,10 @@
 """`Client`, the sync HTTP client of a broker. It keeps connections alive, and uses each for one
-request at a time."""
+request at a time.
+
+Terms: a call is one request of the user, which `retries.exchange` runs as one or more attempts
+(HTTP requests). A breakable attempt is a long poll or a lease renewal, which closing the client
+aborts. An interrupt is an exception from a signal handler, such as KeyboardInterrupt.
+"""
 
 from __future__ import annotations
 
@@ -83,6 +88,8 @@ class Client(BrokerHandle, MQ):
         return self._exchange(ClientCall(request))
 
     def _claim(self, request: Request[T], deliver: Callable[[T], R]) -> R:
+        """Runs a receive and passes its result to `deliver`. If that is interrupted, tells the
+        broker to release the messages that it may have leased."""
         call = ClientCall(request)
         if call.undo is None:
             return deliver(self._exchange(call))
@@ -90,23 +97,30 @@ class Client(BrokerHandle, MQ):
         cleanup = cleanup_attempt(call.undo)
 
         def undo() -> None:
+            # `failure` is None again if the caller has stopped waiting for this thread. The cause
+            # is then unknown, so the receive is undone to be safe.
             if failure is None or is_result_lost(failure):
                 self._connections.send_cleanup(cleanup)
 
-        undoing = ThreadCall(undo)
+        undo_call = ThreadCall(undo)
         try:
             return deliver(self._exchange(call))
         except BaseException as error:
             # `undo` inspects the error on another thread, because a second interrupt could stop
             # that check here.
             failure = error
-            _thread.start_new_thread(detach, (undoing,))
-            undoing.wait()
+            _thread.start_new_thread(detach, (undo_call,))
+            undo_call.wait()
             raise
         finally:
-            failure = None
+            failure = None  # Break the reference cycle through the traceback.
 
     def _exchange(self, call: ClientCall[T]) -> T:
+        """Sends a call's attempts until it has a result.
+
+        `exchange` is a generator that holds the retry rules but does no I/O. It yields each attempt
+        or pause, and this method carries that out and sends the outcome back.
+        """
         target = self._target
         steps = exchange(call, target.timeouts, target.clock, target.peer, target.unknown_fields)
         step_result: Any = None
@@ -121,8 +135,8 @@ class Client(BrokerHandle, MQ):
             return done.value  # type: ignore[no-any-return]
 
     def close(self) -> None:
-        self._end_calls()
-        self._end_runs()
+        self._end_calls()  # Stop waiting for replies to `call`, the request-reply helper.
+        self._end_runs()  # Stop the receivers and workers that run on this client.
         self._connections.close()
 
 
@@ -152,35 +166,35 @@ class Connections:
     """
 
     def __init__(self, target: Target) -> None:
-        forks.check()
+        forks.check()  # After a fork, this runs the reset functions at the end of this module.
         self._target = target
         self._origin = target.origin()
         self._reset(closed=False)
-        _all.add(self)
+        _all_pools.add(self)
 
     def _reset(self, closed: bool) -> None:
         self._closed = InterruptibleEvent()
         if closed:
             self._closed.set()
         self._idle = IdleConnections()
-        self._running: set[_Running] = set()
+        self._running: set[_RunningAttempt] = set()
         self._lock = threading.Lock()
 
     def attempt(self, attempt: Attempt) -> AttemptResult:
         """Sends one attempt and returns its outcome. Raises Closed if the client is closed, or if
         `close` aborts the attempt."""
         forks.check()
-        running = _Running(attempt.breakable)
+        running = _RunningAttempt(attempt.breakable)
         outcome: AttemptResult | None = None
         try:
-            connection = self._take(running)
+            connection = self._take_connection(running)
             outcome = self._send(connection, attempt) or connection.read_response()
         finally:
             # `close` waits for this lock, so release it first, in a single call that an interrupt
             # cannot split.
             running.ended.release()
             self._running.discard(running)
-            self._give_back(running.connection, usable=isinstance(outcome, Response))
+            self._return_connection(running.connection, usable=isinstance(outcome, Response))
         if attempt.breakable and self._closed.is_set() and not isinstance(outcome, Response):
             raise AbortedByClose("this client is closed")
         return outcome
@@ -192,7 +206,7 @@ class Connections:
         connection.timeout = attempt.timeout
         try:
             connection.connect()
-            self._request(connection, attempt)
+            self._connect_and_send(connection, attempt)
             connection.read_response()
         except OSError:
             return
@@ -214,10 +228,12 @@ class Connections:
             running = self._running.copy()
         for each in running:
             if each.breakable and each.connection is not None:
-                _shut(each.connection)
-        here = threading.get_ident()
+                _shut_down_socket(each.connection)
+        this_thread = threading.get_ident()
         for each in running:
-            if each.thread != here or not each.ended.locked():
+            # A signal handler may call `close` in the middle of this thread's own attempt. Waiting
+            # for that attempt would deadlock.
+            if each.thread != this_thread or not each.ended.locked():
                 with each.ended:
                     pass
                 if each.connection is not None:
@@ -238,7 +254,8 @@ class Connections:
         self._origin = self._target.origin()
         self.forget()
 
-    def _take(self, running: _Running) -> HttpClientConnection:
+    def _take_connection(self, running: _RunningAttempt) -> HttpClientConnection:
+        """Registers the attempt, and returns an idle connection or a new, unconnected one."""
         with self._lock:
             if self._closed.is_set():
                 raise closed()
@@ -250,14 +267,14 @@ class Connections:
         """Sends the request. Returns None on success, or the attempt's outcome if sending failed.
         The broker cannot act on an incomplete request."""
         try:
-            self._request(connection, attempt)
+            self._connect_and_send(connection, attempt)
         except OSError as error:
             if is_signal_timeout(error):
                 raise
             return self._early_response(connection, error) or Unreached(reason(error))
         return None
 
-    def _request(self, connection: HttpClientConnection, attempt: Attempt) -> None:
+    def _connect_and_send(self, connection: HttpClientConnection, attempt: Attempt) -> None:
         if connection.sock is None:
             connection.timeout = self._target.connect_seconds
             connection.connect()
@@ -281,7 +298,7 @@ class Connections:
             response if isinstance(response, Response) and response.status == _TOO_LARGE else None
         )
 
-    def _give_back(self, connection: HttpClientConnection | None, *, usable: bool) -> None:
+    def _return_connection(self, connection: HttpClientConnection | None, *, usable: bool) -> None:
         if connection is None:
             return
         with self._lock:
@@ -292,7 +309,7 @@ class Connections:
             connection.close()
 
 
-class _Running:
+class _RunningAttempt:
     """An attempt in progress. The lock `ended` is held until it ends, so `with ended:` waits for
     it."""
 
@@ -304,22 +321,23 @@ class _Running:
         self.ended.acquire()
 
 
-def _shut(connection: HttpClientConnection) -> None:
+def _shut_down_socket(connection: HttpClientConnection) -> None:
+    """Wakes the thread that is blocked on the connection's socket."""
     if (sock := connection.sock) is not None:
         with suppress(OSError):
             sock.shutdown(socket.SHUT_RDWR)
 
 
-_all: WeakSet[Connections] = WeakSet()
+_all_pools: WeakSet[Connections] = WeakSet()
 
 
 def _forget_all() -> None:
-    for connections in list(_all):
+    for connections in list(_all_pools):
         connections.forget()
 
 
 def _reset_all_for_gevent() -> None:
-    for connections in list(_all):
+    for connections in list(_all_pools):
         connections.reset_for_gevent()
 
 

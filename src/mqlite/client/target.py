@@ -39,22 +39,23 @@ class Target:
 
     def __init__(self, endpoint: str, token: str, options: ClientOptions) -> None:
         checks.check_known(options, ClientOptions, "option")
-        read = parse_endpoint(checks.text(endpoint, "endpoint"))
-        self.base_url = without_credentials(read.base_url)
-        if self.base_url != read.base_url:
+        parsed = parse_endpoint(checks.text(endpoint, "endpoint"))
+        self.base_url = without_credentials(parsed.base_url)
+        if self.base_url != parsed.base_url:
             raise InvalidArgument(
                 "an HTTP endpoint must not contain credentials; pass the token separately"
             )
-        self.token = unwrapped(checks.text(token or "", "token")) or read.token
+        self.token = unwrapped(checks.text(token or "", "token")) or parsed.token
         self.headers = _headers(self.token)
         self.options = options
         self.unknown_fields: set[str] = set()
+        """The request fields that this broker has rejected as unknown. Later requests omit them."""
         self.clock = options.get("clock") or SystemClock()
-        every = _DEFAULTS | options
+        with_defaults = _DEFAULTS | options
         self.timeouts = ClientTimeouts(
-            response_ms=_positive(every["timeout"], "timeout"),
-            retry_ms=to_ms(every["retry_for"], "retry_for"),
-            connect_ms=_positive(every["connect_timeout"], "connect_timeout"),
+            response_ms=_positive_ms(with_defaults["timeout"], "timeout"),
+            retry_ms=to_ms(with_defaults["retry_for"], "retry_for"),
+            connect_ms=_positive_ms(with_defaults["connect_timeout"], "connect_timeout"),
         )
 
     @property
@@ -109,7 +110,7 @@ def _headers(token: str) -> dict[str, str]:
     return headers
 
 
-def _positive(value: Duration, field: str) -> int:
+def _positive_ms(value: Duration, field: str) -> int:
     ms = to_ms(value, field)
     if not ms:
         raise InvalidArgument(f"{field} must be positive")

@@ -44,6 +44,8 @@ def decode(text: bytes) -> Observation:
 
 
 def _check_availability(found: Observation) -> None:
+    """Checks that each part's state agrees with the data that it has. `collection` is the outcome
+    of counting the queues' messages."""
     collection, runtime, http = found.collection, found.runtime, found.http
     if collection.state == "available":
         _require(found.queues is not None, "the collection is available and queues are null")
@@ -61,16 +63,16 @@ def _check_availability(found: Observation) -> None:
         "runtime.db_size_available disagrees with db_size_bytes",
     )
     if http.state == "not_applicable":
-        counted = http.requests or http.handlers or http.authentication
-        _require(not counted, "http is not applicable but has nonzero counts")
+        has_counts = http.requests or http.handlers or http.authentication
+        _require(not has_counts, "http is not applicable but has nonzero counts")
 
 
 def _check_queues(found: Observation, queues: list[QueueGauges]) -> None:
     _unique("queues", (queue.queue for queue in queues))
     subscriptions = sum(queue.kind == "subscription" for queue in queues)
-    counted = len(queues) - subscriptions, subscriptions
+    actual_counts = len(queues) - subscriptions, subscriptions
     _require(
-        counted == (found.queue_count, found.subscription_count),
+        actual_counts == (found.queue_count, found.subscription_count),
         "queue_count and subscription_count disagree with queues",
     )
     for queue in queues:
@@ -84,8 +86,10 @@ def _check_labels(found: Observation) -> None:
     operations = [
         (each.operation, each.outcome, each.error_code) for each in found.storage.operations
     ]
-    ways = ((operation, *result) for operation in OPERATIONS for result in STORAGE_RESULTS)
-    _complete("storage.operations", operations, ways)
+    required_operations = (
+        (operation, *result) for operation in OPERATIONS for result in STORAGE_RESULTS
+    )
+    _complete("storage.operations", operations, required_operations)
     _complete("maintenance", [each.task for each in found.maintenance], TASKS)
     _complete("filters", [each.stage for each in found.filters], FILTER_STAGES)
     _unique("messages", ((each.queue, each.event) for each in found.messages))
@@ -112,11 +116,13 @@ def _histograms(found: Observation) -> Iterable[tuple[str, Histogram]]:
 
 def _check_histogram(where: str, histogram: Histogram) -> None:
     buckets = histogram.buckets
-    bounds = all(one.le < next_one.le for one, next_one in pairwise(buckets))
-    _require(bool(buckets) and bounds, f"{where}: the bounds of the histogram do not ascend")
-    rising = all(one.count <= next_one.count for one, next_one in pairwise(buckets))
+    bounds_ascend = all(bucket.le < next_bucket.le for bucket, next_bucket in pairwise(buckets))
+    _require(bool(buckets) and bounds_ascend, f"{where}: the bounds of the histogram do not ascend")
+    counts_ascend = all(
+        bucket.count <= next_bucket.count for bucket, next_bucket in pairwise(buckets)
+    )
     _require(
-        rising and buckets[-1].count <= histogram.count,
+        counts_ascend and buckets[-1].count <= histogram.count,
         f"{where}: the buckets of the histogram are not cumulative",
     )
     _require(
@@ -125,19 +131,19 @@ def _check_histogram(where: str, histogram: Histogram) -> None:
     )
 
 
-def _complete(where: str, found: Sequence[Hashable], wanted: Iterable[Hashable]) -> None:
-    _unique(where, found)
-    missing = set(wanted).difference(found)
+def _complete(where: str, labels: Sequence[Hashable], required: Iterable[Hashable]) -> None:
+    _unique(where, labels)
+    missing = set(required).difference(labels)
     _require(not missing, f"{where} lacks {missing}")
 
 
-def _unique(where: str, found: Iterable[Hashable]) -> None:
+def _unique(where: str, labels: Iterable[Hashable]) -> None:
     seen: set[Hashable] = set()
-    for each in found:
+    for each in labels:
         _require(each not in seen, f"{where} holds {each!r} twice")
         seen.add(each)
 
 
-def _require(holds: bool, problem: str) -> None:
-    if not holds:
-        raise ValueError(problem)
+def _require(condition: bool, message: str) -> None:
+    if not condition:
+        raise ValueError(message)

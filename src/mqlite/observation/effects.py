@@ -19,7 +19,8 @@ _EVICTION_BATCH: Final = 100
 """How many deleted queues are evicted together, because each eviction scans the names of all
 queues."""
 
-_Cell = dict[str, int]
+_EventCounts = dict[str, int]
+"""One queue's number of messages for each event."""
 
 
 class EventCount(Protocol):
@@ -43,13 +44,15 @@ class EffectMeter:
         self._lock = threading.Lock()
         """Held while counts move from a live queue to the deleted ones, so that a snapshot does not
         count them twice."""
-        self._cells: dict[int, _Cell] = {}
+        self._counts_by_queue: dict[int, _EventCounts] = {}
         self._names: dict[int, str] = {}
-        self._unnamed: set[int] = set()
+        self._unnamed_ids: set[int] = set()
         """The ids of queues that have counts but whose names are not known yet."""
-        self._live: Mapping[int, str] = {}
+        self._live_names: Mapping[int, str] = {}
         """The existing queues, as of the latest snapshot."""
-        self._deleted_counts: dict[str, _Cell] = {}
+        self._deleted_by_name: dict[str, _EventCounts] = {}
+        """The counts of deleted queues by name, oldest first. Keeping them prevents a metric from
+        dropping when its queue is deleted."""
         self._deleted_total: Counter[str] = Counter()
         """The total for all deleted queues, including evicted ones."""
         self._evict_above = MAX_DELETED_QUEUES
@@ -60,107 +63,118 @@ class EffectMeter:
         self._filter_failures: dict[FilterStage, int] = dict.fromkeys(FILTER_STAGES, 0)
 
     def count(self, effect: EventCount) -> None:
+        """Adds one committed event to its queue's counts."""
         try:
-            self._cells[effect.queue_id][effect.event] += effect.number
+            self._counts_by_queue[effect.queue_id][effect.event] += effect.number
         except KeyError:
-            self._count_first(effect)
+            self._count_without_counter(effect)
 
     def gone(self, queue_id: int, name: str = "") -> None:
         """Records that a queue was deleted. Its counts are kept, under its name if that is given or
         known."""
         with self._lock:
             name = self._names.pop(queue_id, name) or self._deleted_names.get(queue_id, "")
-            self._unnamed.discard(queue_id)
+            self._unnamed_ids.discard(queue_id)
             self._deleted_names[queue_id] = name
             if len(self._deleted_names) > MAX_DELETED_QUEUES:
                 del self._deleted_names[next(iter(self._deleted_names))]
-            cell = self._cells.pop(queue_id, None)
-            if cell is not None:
-                self._add_deleted(name, cell)
+            counts = self._counts_by_queue.pop(queue_id, None)
+            if counts is not None:
+                self._add_deleted(name, counts)
 
     def snapshot(self, live: Mapping[int, str]) -> list[MessageEvents]:
         """Returns the counts by queue name and event. `live` maps the ids of existing queues to
         their names; each of them gets every event, even with a count of zero."""
-        found: dict[str, _Cell] = {}
+        totals: dict[str, _EventCounts] = {}
         with self._lock:
-            self._live = live
+            self._live_names = live
             # Store the names, because an older snapshot that knows fewer queues may finish after
             # this one.
-            newly_named = self._unnamed & live.keys()
+            newly_named = self._unnamed_ids & live.keys()
             self._names |= {queue_id: live[queue_id] for queue_id in newly_named}
-            self._unnamed -= newly_named
+            self._unnamed_ids -= newly_named
             # Only copy under the lock. Iterating over thousands of queues here would block the
             # writer.
-            cells, names, gone = self._cells.copy(), self._names.copy(), self._deleted_counts.copy()
+            counts_by_queue, names, deleted_counts = (
+                self._counts_by_queue.copy(),
+                self._names.copy(),
+                self._deleted_by_name.copy(),
+            )
         for queue_id, name in {**live, **names}.items():
-            _add(found, name, cells.get(queue_id, {}))
-        for name, cell in gone.items():
-            _add(found, name, cell)
+            _add(totals, name, counts_by_queue.get(queue_id, {}))
+        for name, counts in deleted_counts.items():
+            _add(totals, name, counts)
         return [
             MessageEvents(queue=name, event=event, count=count)
-            for name, cell in sorted(found.items())
-            for event, count in cell.items()
+            for name, counts in sorted(totals.items())
+            for event, count in counts.items()
         ]
 
     def by_queue(self) -> dict[int, Mapping[str, int]]:
         """Returns the counts by queue id. Those of all deleted queues are added up under id 0."""
         with self._lock:
-            return {0: self._deleted_total.copy(), **self._cells}
+            return {0: self._deleted_total.copy(), **self._counts_by_queue}
 
     def queues(self) -> set[int]:
         """Returns the ids of the queues that have counts and are not known to be deleted."""
         with self._lock:
-            return set(self._cells)
+            return set(self._counts_by_queue)
 
     def filter_failures(self) -> list[FilterFailures]:
         """Returns how many messages missed a subscription because its filter failed."""
         return [FilterFailures(stage=stage, count=n) for stage, n in self._filter_failures.items()]
 
-    def _count_first(self, effect: EventCount) -> None:
+    def _count_without_counter(self, effect: EventCount) -> None:
         """Counts an event that has no counter yet: a queue's first event, or a filter failure."""
         stage = FILTER_EVENTS.get(effect.event)
         if stage is not None:
             self._filter_failures[stage] += effect.number
         elif effect.event in EVENTS:
-            self._count_event(effect)
+            self._count_first_event(effect)
 
-    def _count_event(self, effect: EventCount) -> None:
-        cell = dict.fromkeys(EVENTS, 0)
+    def _count_first_event(self, effect: EventCount) -> None:
+        """Creates a queue's counters and counts the event. A deleted queue's event goes to the
+        counts that are kept by name."""
+        counts = dict.fromkeys(EVENTS, 0)
         with self._lock:
             deleted_name = self._deleted_names.get(effect.queue_id)
             if deleted_name is not None:
-                self._add_deleted(deleted_name, cell | {effect.event: effect.number})
+                self._add_deleted(deleted_name, counts | {effect.event: effect.number})
                 return
             name = self._name_of(effect.queue_id)
             if name is None:
-                self._unnamed.add(effect.queue_id)
+                self._unnamed_ids.add(effect.queue_id)
             else:
                 self._names[effect.queue_id] = name
-            cell = self._cells.setdefault(effect.queue_id, cell)
+            counts = self._counts_by_queue.setdefault(effect.queue_id, counts)
         # Increment last and without a function call, which a signal could interrupt. An interrupted
         # count is retried, and must not be counted twice.
-        cell[effect.event] += effect.number
+        counts[effect.event] += effect.number
 
-    def _add_deleted(self, name: str, cell: _Cell) -> None:
+    def _add_deleted(self, name: str, counts: _EventCounts) -> None:
         """Adds a deleted queue's counts to those kept by name, and evicts the oldest if there are
         too many. A name that a recreated queue uses is never evicted, because its counts
         continue."""
-        self._deleted_total.update(cell)
+        self._deleted_total.update(counts)
         if not name:
             return
-        kept = self._deleted_counts.pop(name, dict.fromkeys(EVENTS, 0))
-        self._deleted_counts[name] = {event: kept[event] + number for event, number in cell.items()}
-        if len(self._deleted_counts) > self._evict_above:
-            used = {*self._names.values(), *self._live.values()}
-            unused = (name for name in self._deleted_counts if name not in used)
+        previous = self._deleted_by_name.pop(name, dict.fromkeys(EVENTS, 0))
+        self._deleted_by_name[name] = {
+            event: previous[event] + number for event, number in counts.items()
+        }
+        if len(self._deleted_by_name) > self._evict_above:
+            names_in_use = {*self._names.values(), *self._live_names.values()}
+            unused = (name for name in self._deleted_by_name if name not in names_in_use)
             for oldest in list(
-                islice(unused, len(self._deleted_counts) - MAX_DELETED_QUEUES + _EVICTION_BATCH)
+                islice(unused, len(self._deleted_by_name) - MAX_DELETED_QUEUES + _EVICTION_BATCH)
             ):
-                del self._deleted_counts[oldest]
-            self._evict_above = max(MAX_DELETED_QUEUES, len(self._deleted_counts) + _EVICTION_BATCH)
+                del self._deleted_by_name[oldest]
+            self._evict_above = max(
+                MAX_DELETED_QUEUES, len(self._deleted_by_name) + _EVICTION_BATCH
+            )
 
 
-def _add(found: dict[str, _Cell], name: str, cell: _Cell) -> None:
-    total = found.setdefault(name, dict.fromkeys(EVENTS, 0))
-    for event, number in cell.copy().items():
+def _add(totals: dict[str, _EventCounts], name: str, counts: _EventCounts) -> None:
+    total = totals.setdefault(name, dict.fromkeys(EVENTS, 0))
+    for event, number in counts.copy().items():
         total[event] += number

@@ -125,8 +125,8 @@ def fault_of(error: BaseException) -> ErrorReport:
         return _UNKNOWN
     name = sqlite_name(error).removeprefix("SQLITE_")
     if name:
-        known = name if name in _BY_SQLITE_NAME else name.partition("_")[0]
-        return _BY_SQLITE_NAME.get(known, _OTHER)
+        key = name if name in _BY_SQLITE_NAME else name.partition("_")[0]
+        return _BY_SQLITE_NAME.get(key, _OTHER)
     if isinstance(error, Unavailable):
         if error.reason == "storage":
             return _connection_report(error) or _IO
@@ -157,23 +157,25 @@ def sqlite_name(error: BaseException) -> str:
 
 
 def _causes(error: BaseException) -> Iterator[BaseException]:
-    found: BaseException | None = error
-    while found is not None:
-        yield found
-        found = found.__cause__
+    """Yields the error itself, and then its chain of causes."""
+    current: BaseException | None = error
+    while current is not None:
+        yield current
+        current = current.__cause__
 
 
 def detail(error: BaseException, fault: ErrorReport, step: str, at_ms: int) -> ErrorDetail:
-    """Returns a description of a failure that is safe to show to monitors, because it has none of
-    the error's own text."""
+    """Returns a description of a failure that is safe to show in metrics, because it has none of
+    the error's own text. `fault` is the error's classification, and `step` is the name of the
+    operation that failed."""
     name = sqlite_name(error)
-    kind = "|".join((step, fault.code, fault.category, type(error).__name__, name))
+    fingerprint_source = "|".join((step, fault.code, fault.category, type(error).__name__, name))
     return ErrorDetail(
         at_ms=at_ms,
         step=step,
         category=fault.category,
         explanation=fault.explanation,
-        fingerprint=hashlib.sha256(kind.encode()).hexdigest()[:16],
+        fingerprint=hashlib.sha256(fingerprint_source.encode()).hexdigest()[:16],
         sqlite_code=name or None,
         http_status=fault.http_status,
     )

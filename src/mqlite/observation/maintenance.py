@@ -36,25 +36,26 @@ class TaskPass:
     def watched(self, run: Callable[[Any], T]) -> Callable[[Any], T]:
         """Wraps `run`, which runs an operation, so that its errors are recorded in this pass."""
 
-        def watching(operation: Named) -> T:
+        def run_and_record(operation: Named) -> T:
             try:
                 return run(operation)
             except BaseException as error:
-                # That is no failure, because the pass retries it later.
+                # A row that an application's open transaction has locked is not a failure,
+                # because the work is retried later.
                 if getattr(error, "reason", "") != "open_transaction":
                     self.errors.append((operation.name, error))
                 raise
 
-        return watching
+        return run_and_record
 
     def ended_by(self, error: BaseException) -> None:
         """Records the error that ended the pass, unless one of its operations has already recorded
         it."""
-        if all(known is not error for _, known in self.errors):
+        if all(recorded is not error for _, recorded in self.errors):
             self.errors.append((self._task, error))
 
 
-class _Task:
+class _TaskStatistics:
     """The statistics of one task."""
 
     def __init__(self, name: str) -> None:
@@ -63,10 +64,10 @@ class _Task:
         self.runs = PassCounts(success=0, error=0, interrupted=0)
         self.durations = Durations(STORAGE_BOUNDS)
         self.outcome: TaskOutcome = "never"
-        self.last_run = 0
-        self.last_success = 0
-        self.streak = 0
-        self.recovered = 0
+        self.last_run_at = 0
+        self.last_success_at = 0
+        self.failure_streak = 0
+        self.recovered_at = 0
         self.failures: deque[ErrorDetail] = deque(maxlen=KEPT_FAILURES)
 
     def snapshot(self, lag: float | None) -> MaintenanceTask:
@@ -75,13 +76,13 @@ class _Task:
             enabled=self.enabled,
             runs=copy(self.runs),
             duration_seconds=self.durations.snapshot(),
-            last_success_at_ms=self.last_success,
+            last_success_at_ms=self.last_success_at,
             lag_seconds=lag,
             diagnostics=Diagnostics(
                 outcome=self.outcome,
-                last_run_at_ms=self.last_run,
-                consecutive_failures=self.streak,
-                recovered_at_ms=self.recovered,
+                last_run_at_ms=self.last_run_at,
+                consecutive_failures=self.failure_streak,
+                recovered_at_ms=self.recovered_at,
                 failures=list(self.failures.copy()),  # A pass may append to the deque concurrently.
             ),
         )
@@ -96,12 +97,12 @@ class MaintenanceMeter:
     def __init__(self, now: Callable[[], int], log: FailureLog) -> None:
         self._now = now
         self._log = log
-        self._tasks = {name: _Task(name) for name in TASKS}
+        self._tasks = {name: _TaskStatistics(name) for name in TASKS}
 
     def declare(self, tasks: Iterable[str]) -> None:
         """Registers the store's tasks."""
         for name in tasks:
-            self._tasks.setdefault(name, _Task(name))
+            self._tasks.setdefault(name, _TaskStatistics(name))
 
     def enable(self, tasks: Iterable[str]) -> None:
         """Marks tasks as running automatically."""
@@ -124,40 +125,42 @@ class MaintenanceMeter:
             if not isinstance(error, Exception):
                 raise
         finally:
-            self._ended(self._tasks[name], run, perf_counter() - started)
+            self._record_pass(self._tasks[name], run, perf_counter() - started)
 
     def snapshot(self, lags: Mapping[str, float]) -> list[MaintenanceTask]:
+        """Returns each task's statistics. `lags` says how many seconds a task's earliest due work
+        has been waiting."""
         return [task.snapshot(lags.get(name)) for name, task in self._tasks.items()]
 
-    def _ended(self, task: _Task, run: TaskPass, seconds: float) -> None:
+    def _record_pass(self, task: _TaskStatistics, run: TaskPass, seconds: float) -> None:
         task.durations.add(seconds)
-        task.last_run = self._now()
+        task.last_run_at = self._now()
         if not run.errors:
-            self._succeeded(task)
+            self._record_success(task)
             return
         failed = False
         for step, error in run.errors:
             fault = fault_of(error)
-            found = detail(error, fault, step, task.last_run)
+            error_detail = detail(error, fault, step, task.last_run_at)
             if fault.interrupted:
-                self._log.interrupted("maintenance.interrupted", found, task=task.name)
+                self._log.interrupted("maintenance.interrupted", error_detail, task=task.name)
             else:
                 failed = True
-                task.failures.append(found)
-                self._log.failed("maintenance.failure", found, error, task=task.name)
+                task.failures.append(error_detail)
+                self._log.failed("maintenance.failure", error_detail, error, task=task.name)
         if failed:
             task.runs.error += 1
             task.outcome = "failed"
-            task.streak += 1
+            task.failure_streak += 1
         else:
             task.runs.interrupted += 1
             task.outcome = "interrupted"
 
-    def _succeeded(self, task: _Task) -> None:
+    def _record_success(self, task: _TaskStatistics) -> None:
         task.runs.success += 1
         task.outcome = "ok"
-        task.last_success = task.last_run
-        if task.streak:
-            task.recovered = task.last_run
-            self._log.recovered(task.name, task.streak, task.last_run)
-            task.streak = 0
+        task.last_success_at = task.last_run_at
+        if task.failure_streak:
+            task.recovered_at = task.last_run_at
+            self._log.recovered(task.name, task.failure_streak, task.last_run_at)
+            task.failure_streak = 0

@@ -20,6 +20,7 @@ class BufferMeter:
     def __init__(self) -> None:
         self.messages = dict.fromkeys(("admitted", "persisted", "duplicate", "failed"), 0)
         self.flushes = dict.fromkeys(("success", "retry", "failed"), 0)
+        # `Durations` is a general histogram; this one counts messages per batch.
         self.sizes = Durations(_SIZE_BOUNDS)
         self.durations = Durations(STORAGE_BOUNDS)
         self.healthy = True
@@ -32,6 +33,8 @@ class BufferMeter:
         return 0.0 if oldest is None else monotonic() - oldest
 
     def flushed(self, result: FlushResult, size: int, began: float) -> None:
+        """Counts one attempt to write a batch of `size` messages, which started at the monotonic
+        time `began`."""
         self.flushes[result] += 1
         self.sizes.add(size)
         self.durations.add(monotonic() - began)

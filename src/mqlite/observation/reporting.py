@@ -30,11 +30,11 @@ _MAX_TRACKED_KINDS: Final = 256
 MAX_CHARS: Final = 500
 """The maximum length of an error's text in the log."""
 
-_NAMES: Final = (
+_SECRET_NAMES: Final = (
     "token|secret|password|passwd|passphrase|pwd|(?:api|access|account|private)[_-]?key"
     "|authorization|credential|cookie"
 )
-_VALUE: Final = (
+_SECRET_VALUE: Final = (
     r"\[[^\]]*\]?"  # a list
     r"|'(?:\\.|[^'\\])*'?"
     r'|"(?:\\.|[^"\\])*"?'
@@ -47,7 +47,7 @@ _SECRETS: Final = (
     (re.compile(r"\b(Bearer|Basic|Token)\s+[^\s'\",;]+", re.IGNORECASE), r"\1 [redacted]"),
     (
         re.compile(
-            rf"(?<![\w-])([\w-]*(?:{_NAMES})s?)(['\"]?\s*(?:=>|[=:])\s*)(?:{_VALUE})",
+            rf"(?<![\w-])([\w-]*(?:{_SECRET_NAMES})s?)(['\"]?\s*(?:=>|[=:])\s*)(?:{_SECRET_VALUE})",
             re.IGNORECASE,
         ),
         r"\1\2[redacted]",
@@ -56,16 +56,24 @@ _SECRETS: Final = (
     (re.compile(r"\beyJ[\w-]+\.[\w-]+(?:\.[\w-]*)?"), "[redacted]"),
     (re.compile(r"\b[A-Fa-f0-9]{32,}\b|\b[A-Za-z0-9+/_-]{40,}={0,2}"), "[redacted]"),
 )
+"""Patterns and their replacements, in this order: URLs, authorization headers, `name=value` pairs
+with a sensitive name, tokens with a known prefix, JSON Web Tokens, and long hexadecimal or base64
+strings."""
 
 
 class FailureLog:
-    """Writes to the logger of one queue. Thread-safe."""
+    """Writes to the logger of one queue. Thread-safe.
+
+    The `subject` arguments become extra fields that say what failed, such as `task="ttl"`.
+    """
 
     def __init__(self, logger: logging.Logger, now: Callable[[], float] = monotonic) -> None:
         self._logger = logger
         self._now = now
         self._lock = threading.Lock()
         self._last_logged: OrderedDict[tuple[str, str], tuple[float, int]] = OrderedDict()
+        """For each event and fingerprint: when it was last logged, and how often it was suppressed
+        since."""
 
     def failed(
         self, event: str, failure: ErrorDetail, error: BaseException, **subject: str
@@ -74,9 +82,10 @@ class FailureLog:
         traceback."""
         fields = self._fields(logging.ERROR, event, failure, subject)
         if fields is not None:
-            unforeseen = failure.category == "other"
+            unexpected = failure.category == "other"
+            # The field "provider" holds the error's own text.
             fields["provider"] = redacted(_error_text(error))
-            self._write(logging.ERROR, fields, _redacted_copy(error) if unforeseen else None)
+            self._write(logging.ERROR, fields, _redacted_copy(error) if unexpected else None)
 
     def interrupted(self, event: str, interruption: ErrorDetail, **subject: str) -> None:
         """Logs an operation that was stopped on purpose."""
@@ -92,28 +101,30 @@ class FailureLog:
         )
 
     def _fields(
-        self, level: int, event: str, found: ErrorDetail, subject: dict[str, str]
+        self, level: int, event: str, error_detail: ErrorDetail, subject: dict[str, str]
     ) -> dict[str, Any] | None:
         """Returns the fields of a log record, or None if the level is disabled or the record is
         rate-limited."""
         if not self._logger.isEnabledFor(level):
             return None
-        omitted = self._omitted(event, found.fingerprint)
+        omitted = self._apply_rate_limit(event, error_detail.fingerprint)
         if omitted is None:
             return None
-        known = {name: value for name, value in asdict(found).items() if value is not None}
-        fields = {"event": event, "at_ms": found.at_ms, **subject, **known}
+        detail_fields = {
+            name: value for name, value in asdict(error_detail).items() if value is not None
+        }
+        fields = {"event": event, "at_ms": error_detail.at_ms, **subject, **detail_fields}
         return fields | {"omitted": omitted} if omitted else fields
 
-    def _omitted(self, event: str, fingerprint: str) -> int | None:
+    def _apply_rate_limit(self, event: str, fingerprint: str) -> int | None:
         """Applies the rate limit. Returns how many records of this kind were suppressed since the
         last one, or None to suppress this one too."""
         kind = event, fingerprint
         now = self._now()
         with self._lock:
-            at, omitted = self._last_logged.pop(kind, (-RATE_LIMIT_S, 0))
-            if now - at < RATE_LIMIT_S:
-                self._last_logged[kind] = at, omitted + 1
+            logged_at, omitted = self._last_logged.pop(kind, (-RATE_LIMIT_S, 0))
+            if now - logged_at < RATE_LIMIT_S:
+                self._last_logged[kind] = logged_at, omitted + 1
                 return None
             self._last_logged[kind] = now, 0
             if len(self._last_logged) > _MAX_TRACKED_KINDS:
@@ -123,7 +134,11 @@ class FailureLog:
     def _write(
         self, level: int, fields: dict[str, Any], trace: BaseException | None = None
     ) -> None:
-        pairs = (f"{name}={_shown(value)}" for name, value in fields.items() if name != "event")
+        pairs = (
+            f"{name}={_quoted_if_needed(value)}"
+            for name, value in fields.items()
+            if name != "event"
+        )
         line = f"{fields['event']} {' '.join(pairs)}"
         self._logger.log(level, "%s", line, exc_info=trace, extra={ATTRIBUTE: fields})
 
@@ -138,15 +153,14 @@ def _redacted_copy(error: BaseException) -> BaseException:
     """Returns a copy of an error with the same name, frames and causes but a redacted message,
     because a traceback prints the message."""
     kind = type(error)
-    replacement: BaseException = type(kind.__name__, (Exception,), {"__module__": kind.__module__})(
-        redacted(str(error))
-    )
+    stand_in_class = type(kind.__name__, (Exception,), {"__module__": kind.__module__})
+    replacement: BaseException = stand_in_class(redacted(str(error)))
     if error.__cause__ is not None:
         replacement.__cause__ = _redacted_copy(error.__cause__)
     return replacement.with_traceback(error.__traceback__)
 
 
-def _shown(value: str | int) -> str:
+def _quoted_if_needed(value: str | int) -> str:
     text = str(value)
     plain = text.isprintable() and " " not in text and '"' not in text
     return text if plain and text else json.dumps(text)

@@ -9,7 +9,7 @@ from mqlite.observation.storage import Durations
 from mqlite.observation.vocabulary import AUTHENTICATION, REQUEST_BOUNDS, AuthenticationOutcome
 
 
-class _Rpc:
+class _RpcStatistics:
     """One operation's request counts and total seconds by response code, and a histogram of its
     handler's duration."""
 
@@ -28,15 +28,17 @@ class RequestMeter:
     It has no lock, because only the broker's event loop uses it.
     """
 
-    def __init__(self, rpcs: Iterable[str], codes: Iterable[str], more: Iterable[str] = ()) -> None:
+    def __init__(
+        self, rpcs: Iterable[str], codes: Iterable[str], optional_rpcs: Iterable[str] = ()
+    ) -> None:
         """`rpcs` are the operations' labels, and `codes` are all possible response codes.
 
-        The operations in `more` appear only after their first request, so that an unused API adds
+        The operations in `optional_rpcs` appear only after their first request, so that an unused API adds
         no time series.
         """
         self._codes = tuple(codes)
-        self._rpcs = {label: _Rpc(self._codes) for label in sorted(rpcs)}
-        self._more = frozenset(more)
+        self._rpcs = {label: _RpcStatistics(self._codes) for label in sorted(rpcs)}
+        self._optional_rpcs = frozenset(optional_rpcs)
         self._authentication: dict[AuthenticationOutcome, int] = dict.fromkeys(AUTHENTICATION, 0)
 
     def count_request(
@@ -46,9 +48,9 @@ class RequestMeter:
         and `handler_seconds` the part after authentication, or None if authentication failed."""
         rpc = self._rpcs.get(label)
         if rpc is None:
-            if label not in self._more:
+            if label not in self._optional_rpcs:
                 return
-            rpc = self._rpcs[label] = _Rpc(self._codes)
+            rpc = self._rpcs[label] = _RpcStatistics(self._codes)
         rpc.counts[code] += 1
         rpc.seconds[code] += seconds
         if handler_seconds is not None:

@@ -1,4 +1,8 @@
-"""Measures the outcomes and durations of the engine's operations."""
+"""Measures the outcomes and durations of the engine's operations.
+
+An operation is one transaction or read. A cell holds the statistics for one combination of kind
+(read, write or transaction), outcome and error code.
+"""
 
 from __future__ import annotations
 
@@ -105,21 +109,21 @@ class _Cell:
         self.durations = Durations(STORAGE_BOUNDS)
         self.retries = 0
         self.last_error: ErrorDetail | None = None
-        self.waiting: deque[float] = deque()
+        self.buffered: deque[float] = deque()
         """Durations that are not in the histogram yet. Any thread may append without a lock."""
 
-    def fold(self) -> None:
+    def flush_buffer(self) -> None:
         """Moves the buffered durations into the histogram. The caller must hold the meter's
         lock."""
-        while self.waiting:
-            self.durations.add(self.waiting.popleft())
+        while self.buffered:
+            self.durations.add(self.buffered.popleft())
 
 
 class StorageMeter:
     """Counts logical operations, not statements. Thread-safe."""
 
     def __init__(self, now: Callable[[], int], log: FailureLog) -> None:
-        self.mirror: Callable[[int, float], None] = lambda kind, seconds: None
+        self.mirror: Callable[[int, float], None] = lambda cell_number, seconds: None
         """Shares a cell's number and a duration with other processes, which pass them to their own
         `add`. Does nothing by default."""
         self._now = now
@@ -130,18 +134,20 @@ class StorageMeter:
             (operation, *result): _Cell(number)
             for number, (operation, result) in enumerate(product(OPERATIONS, STORAGE_RESULTS))
         }
-        self._succeeded = {operation: self._cells[operation, "ok", ""] for operation in OPERATIONS}
+        self._success_cells = {
+            operation: self._cells[operation, "ok", ""] for operation in OPERATIONS
+        }
 
     def succeeded(self, operation: OperationKind, started: float) -> None:
         """Counts a successful operation. `started` is the `perf_counter` time at which it was
         requested."""
-        cell = self._succeeded[operation]
-        waiting = cell.waiting
+        cell = self._success_cells[operation]
+        buffered = cell.buffered
         seconds = perf_counter() - started
-        waiting.append(seconds)
+        buffered.append(seconds)
         self.mirror(cell.number, seconds)
-        if len(waiting) >= _BUFFER_SIZE or self._pending_retries:
-            self._ended(operation, cell)
+        if len(buffered) >= _BUFFER_SIZE or self._pending_retries:
+            self._flush_and_assign_retries(operation, cell)
 
     def failed(
         self, operation: OperationKind, step: str, started: float, error: BaseException
@@ -149,24 +155,24 @@ class StorageMeter:
         """Counts and logs a failed operation. `step` is its name, and `started` is as in
         `succeeded`."""
         fault = fault_of(error)
-        found = detail(error, fault, step, self._now())
+        error_detail = detail(error, fault, step, self._now())
         cell = self._cells[operation, fault.outcome, fault.code]
-        cell.last_error = found
+        cell.last_error = error_detail
         seconds = perf_counter() - started
-        cell.waiting.append(seconds)
+        cell.buffered.append(seconds)
         self.mirror(cell.number, seconds)
-        self._ended(operation, cell)
+        self._flush_and_assign_retries(operation, cell)
         if fault.interrupted:
-            self._log.interrupted("storage.interrupted", found, operation=operation)
+            self._log.interrupted("storage.interrupted", error_detail, operation=operation)
         elif fault.outcome != "rejected":
-            self._log.failed("storage.failure", found, error, operation=operation)
+            self._log.failed("storage.failure", error_detail, error, operation=operation)
 
-    def add(self, kind: int, buckets: Sequence[int], seconds: float) -> None:
-        """Adds another process's operations to the cell with the number `kind`: their counts by
+    def add(self, cell_number: int, buckets: Sequence[int], seconds: float) -> None:
+        """Adds another process's operations to the cell with the number `cell_number`: their counts by
         bucket, and their total duration."""
         with self._lock:
             for cell in self._cells.values():
-                if cell.number == kind:
+                if cell.number == cell_number:
                     cell.durations.merge(buckets, seconds)
 
     def retried(self) -> None:
@@ -177,16 +183,16 @@ class StorageMeter:
 
     def writes(self) -> tuple[int, float]:
         """Returns the number of successful writes and their total duration in seconds."""
-        cell = self._succeeded["write"]
+        cell = self._success_cells["write"]
         with self._lock:
-            cell.fold()
+            cell.flush_buffer()
             durations = cell.durations.snapshot()
         return durations.count, durations.sum
 
     def snapshot(self) -> list[StorageOperation]:
         with self._lock:
             for cell in self._cells.values():
-                cell.fold()
+                cell.flush_buffer()
             return [
                 StorageOperation(
                     operation=operation,
@@ -200,9 +206,9 @@ class StorageMeter:
                 for (operation, outcome, code), cell in self._cells.items()
             ]
 
-    def _ended(self, operation: OperationKind, cell: _Cell) -> None:
+    def _flush_and_assign_retries(self, operation: OperationKind, cell: _Cell) -> None:
         with self._lock:
-            cell.fold()
+            cell.flush_buffer()
             if operation != "read":
                 cell.retries += self._pending_retries
                 self._pending_retries = 0
@@ -224,7 +230,7 @@ class Durations:
         self._sum += seconds
 
     def merge(self, buckets: Sequence[int], seconds: float) -> None:
-        self._counts = [own + more for own, more in zip(self._counts, buckets, strict=True)]
+        self._counts = [own + added for own, added in zip(self._counts, buckets, strict=True)]
         self._sum += seconds
 
     @property
@@ -235,8 +241,9 @@ class Durations:
         """Returns the current histogram. A duration that is added concurrently may be in the sum
         but not yet in the buckets."""
         counts = self._counts.copy()
-        *upto, total = accumulate(counts)
+        *cumulative, total = accumulate(counts)
         buckets = [
-            Bucket(le=bound, count=count) for bound, count in zip(self._bounds, upto, strict=True)
+            Bucket(le=bound, count=count)
+            for bound, count in zip(self._bounds, cumulative, strict=True)
         ]
         return Histogram(buckets=buckets, count=total, sum=self._sum if total else 0.0)

@@ -15,18 +15,20 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any, Final
 
-_THREADS_S: Final = 2.0
+_JOIN_TIMEOUT_S: Final = 2.0
 
 pid = os.getpid()
 """The process id as of the last `check`."""
 _lock_factory = threading.Lock
-"""gevent replaces `threading.Lock` when it patches."""
+"""`threading.Lock` as of the last `check`. gevent replaces it when it patches, so a difference
+shows that gevent has patched since."""
 
 _after_fork: Final[list[Callable[[], object]]] = []
 _before_patch: Final[list[Callable[[], object]]] = []
 _after_patch: Final[list[Callable[[], object]]] = []
-_resetting: Final[dict[object, threading.Lock]] = {}
-"""One lock per process, because an inherited lock may be held by a thread that the child lacks."""
+_reset_locks: Final[dict[object, threading.Lock]] = {}
+"""The locks that let only one thread run the resets, by process id and lock factory. A single lock
+could be inherited in a locked state, or predate gevent's patch."""
 
 
 def on_fork(reset: Callable[[], object]) -> None:
@@ -49,7 +51,7 @@ def check() -> int:
     global pid, _lock_factory
     current = os.getpid()
     if current != pid or threading.Lock is not _lock_factory:
-        with _resetting.setdefault((current, threading.Lock), threading.Lock()):
+        with _reset_locks.setdefault((current, threading.Lock), threading.Lock()):
             if current != pid:
                 for reset in _after_fork:
                     reset()
@@ -69,7 +71,7 @@ def prepare_for_patch(event: Any) -> None:
     check()
     for stop in reversed(_before_patch):
         stop()
-    deadline = time.monotonic() + _THREADS_S
+    deadline = time.monotonic() + _JOIN_TIMEOUT_S
     for thread in threading.enumerate():
         if thread.name.startswith("mqlite") and thread is not threading.current_thread():
             with suppress(RuntimeError):  # the thread has not started yet
@@ -90,6 +92,7 @@ def in_master() -> bool:
     """
     uwsgi = sys.modules.get("uwsgi")
     if uwsgi is not None and hasattr(uwsgi, "masterpid"):
+        # Workers have ids from 1. `masterpid` is 0 if uWSGI runs without a master process.
         return bool(uwsgi.worker_id() == 0 and uwsgi.masterpid() in (0, os.getpid()))
     return "gunicorn.arbiter" in sys.modules and patched() and _in_arbiter()
 

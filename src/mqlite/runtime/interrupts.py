@@ -1,8 +1,8 @@
 """Locks and events that survive exceptions raised by signal handlers.
 
 Ctrl-C, a SIGALRM timeout and `PyThreadState_SetAsyncExc` raise wherever CPython checks for them:
-after a C function returns, on entry to a Python function, and at a backward jump. Code that holds a
-resource must therefore follow three rules:
+after a C function returns, on entry to a Python function, and at a backward jump. Such an exception
+is called an interrupt here. Code that holds a resource must therefore follow three rules:
 
 - A single C call is atomic. So `with lock:` is safe, and so is a C function such as `lock.release`
   as the first call of a `finally`. Attribute reads and writes with no call in between are also
@@ -38,8 +38,9 @@ UNDOING_S: Final = 1.0
 def taken(lock: threading.Lock, timeout: float = 0) -> bool:
     """Acquires the lock within `timeout` seconds, and returns whether it succeeded.
 
-    An interrupt cannot lose the result. `map` calls `acquire` from C, and CPython does not check
-    for signals between the unpacking and the caller's next step.
+    This is `lock.acquire(True, timeout)`, except that an interrupt cannot lose the result. CPython
+    checks for signals after a direct call to `acquire`. It does not check when `map` makes the call
+    during unpacking, nor before this function has returned.
     """
     (acquired,) = map(lock.acquire, (True,), (timeout,))
     return acquired
@@ -58,29 +59,34 @@ class InterruptibleEvent(threading.Event):
     """An event whose methods may be interrupted at any point. That can cause a spurious wake-up."""
 
     def __init__(self) -> None:
-        self._set = False
-        self._unset = threading.Lock()
+        self._is_set = False
+        self._gate = threading.Lock()
         """Locked while the event is not set. Waiters block on it."""
-        self._unset.acquire()
+        self._gate.acquire()
 
     def is_set(self) -> bool:
-        return self._set
+        return self._is_set
 
     def set(self) -> None:
-        self._set = True
+        self._is_set = True
         try:  # noqa: SIM105 - `suppress` would be a call in between
-            self._unset.release()
+            self._gate.release()
         except RuntimeError:  # already released
             pass
 
     def clear(self) -> None:
-        self._set = False
-        self._unset.acquire(blocking=False)
+        self._is_set = False
+        self._gate.acquire(blocking=False)
 
     def wait(self, timeout: float | None = None) -> bool:
-        if not self._set and taken(self._unset, -1 if timeout is None else timeout) and self._set:
+        # Block until `set` releases the gate. A timeout of -1 means no limit.
+        if (
+            not self._is_set
+            and taken(self._gate, -1 if timeout is None else timeout)
+            and self._is_set
+        ):
             self.set()  # wake the next waiter too
-        return self._set
+        return self._is_set
 
 
 def detach(call: Callable[[], object]) -> None:
@@ -106,6 +112,7 @@ class ThreadCall(Generic[T]):
         """Whether the call has raised an exception."""
         self._error: BaseException | None = None
         self._running = threading.Lock()
+        """Held until the call has finished, so acquiring it waits for the call."""
         self._running.acquire()
         self._context = copy_context()
         self._work = work
@@ -149,14 +156,14 @@ def run_uninterrupted(work: Callable[[], T], undo: Callable[[T], object] = lambd
     if forks.in_master():  # a thread that is still ending could hold the GIL at the fork
         return work()
     call = ThreadCall(work)
-    undoing = ThreadCall(lambda: undo(call.result()))
+    undo_call = ThreadCall(lambda: undo(call.result()))
     try:
         call.start()
         return call.result()
     except BaseException:
         if not call.failed:
-            _thread.start_new_thread(detach, (undoing,))
-            undoing.wait()
+            _thread.start_new_thread(detach, (undo_call,))
+            undo_call.wait()
         raise
 
 
@@ -176,11 +183,11 @@ class Log(logging.Logger):
 
     def handle(self, record: logging.LogRecord) -> None:
         sanitize(record)
-        writing = ThreadCall(partial(self._inner.handle, record))
-        writing.start()
+        write_call = ThreadCall(partial(self._inner.handle, record))
+        write_call.start()
         # The wait is limited: this thread may have been interrupted while logging, and still hold
         # the lock that the writing thread needs.
-        writing.wait()
+        write_call.wait()
 
 
 class _Exit:
@@ -188,38 +195,38 @@ class _Exit:
     `__enter__`, and gets a callable that holds the only strong reference to the generator."""
 
     def __get__(self, block: Block[Any] | None, _: type) -> Callable[..., None]:
-        if block is None:
-            return lambda block, *what: _leave(block._kept.pop, *what)
-        if block._kept:
-            return partial(_leave, block._kept.pop)
-        steps = block._block()
-        block._entered = ref(steps)
+        if block is None:  # Looked up on the class, as ExitStack does.
+            return lambda block, *exc_info: _leave(block._explicitly_entered.pop, *exc_info)
+        if block._explicitly_entered:  # `__enter__` was called by hand, and has already run.
+            return partial(_leave, block._explicitly_entered.pop)
+        generator = block._block()
+        block._entered = ref(generator)
         leave: Any = partial(_leave, block._entered)
-        leave.steps = steps
+        leave.generator = generator  # the only strong reference
         return leave  # type: ignore[no-any-return]
 
 
 def _leave(
-    entered: Callable[[], Generator[Any] | None],
+    get_generator: Callable[[], Generator[Any] | None],
     kind: type[BaseException] | None,
     error: BaseException | None,
     traceback: TracebackType | None,
 ) -> None:
     """Resumes the block's generator after its `yield`, throwing in the block's exception, if
     any."""
-    steps = entered()
-    assert steps is not None
+    generator = get_generator()
+    assert generator is not None
     try:
         if error is None:
-            next(steps, None)
+            next(generator, None)
         else:
-            steps.throw(error)
+            generator.throw(error)
     except BaseException as raised:
         if raised is not error:
             raise
         raised.__traceback__ = traceback
     finally:
-        steps.close()
+        generator.close()
 
 
 class Block(ABC, Generic[T]):
@@ -235,7 +242,7 @@ class Block(ABC, Generic[T]):
     """A weak reference to the generator of the `with` statement that is being entered."""
 
     @cached_property
-    def _kept(self) -> list[Generator[T]]:
+    def _explicitly_entered(self) -> list[Generator[T]]:
         """The generators that were entered by an explicit `__enter__` or an ExitStack."""
         return []
 
@@ -244,15 +251,15 @@ class Block(ABC, Generic[T]):
         """Sets up, yields the block's value once, and cleans up, as with `contextmanager`."""
 
     def __enter__(self) -> T:
-        entered, self._entered = self._entered, None
-        steps = entered and entered()
-        if steps is None:
-            steps = self._block()
-            self._kept.append(steps)
+        get_generator, self._entered = self._entered, None
+        generator = get_generator and get_generator()
+        if generator is None:
+            generator = self._block()
+            self._explicitly_entered.append(generator)
         try:
-            return next(steps)
+            return next(generator)
         except BaseException:
-            steps.close()
+            generator.close()
             raise
 
     __exit__ = _Exit()

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
-_listed: Final[list[str]] = []
+_deferrable_modules: Final[list[str]] = []
 """Our own modules that may be deferred."""
 
 
@@ -20,12 +20,15 @@ class _Deferred:
     __slots__ = ("__name",)
 
     def __init__(self, name: str) -> None:
+        # Set `self.__name` by its mangled name, bypassing the `__setattr__` below.
         object.__setattr__(self, "_Deferred__name", name)
 
     def __getattr__(self, attribute: str) -> Any:
         module = import_module(self.__name)
-        user = sys._getframe(1).f_globals
-        user.update({name: module for name, value in user.copy().items() if value is self})
+        caller_globals = sys._getframe(1).f_globals
+        caller_globals.update(
+            {name: module for name, value in caller_globals.copy().items() if value is self}
+        )
         return getattr(module, attribute)
 
     def __setattr__(self, attribute: str, value: object) -> None:
@@ -38,7 +41,7 @@ class _Deferred:
 def defer(package: str, *modules: str) -> Callable[[str], Any]:
     """Returns a `__getattr__` for a package, which defers `from package import module` for the
     listed modules. `from package.module import name` still imports immediately."""
-    _listed.extend(f"{package}.{module}" for module in modules)
+    _deferrable_modules.extend(f"{package}.{module}" for module in modules)
 
     def module_of(name: str) -> Any:
         if name not in modules:
@@ -51,7 +54,7 @@ def defer(package: str, *modules: str) -> Callable[[str], Any]:
 def import_deferred() -> None:
     """Imports all deferred modules. Call this before starting a background thread, because a fork
     while that thread imports would leave the child with a half-initialized module."""
-    for name in _listed:  # these imports may append to the list
+    for name in _deferrable_modules:  # these imports may append to the list
         import_module(name)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 _RAW_IN_JSON = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
-_QUOTED = {
+_ESCAPES = {
     '"': '\\"', "\\": "\\\\", "\a": "\\a", "\b": "\\b", "\f": "\\f",
     "\n": "\\n", "\r": "\\r", "\t": "\\t", "\v": "\\v",
 }  # fmt: skip
@@ -16,8 +16,8 @@ def quote(text: str) -> str:
     lone surrogate that stands for a byte (`surrogateescape`) is shown as that byte."""
     parts: list[str] = []
     for char in text:
-        if char in _QUOTED:
-            parts.append(_QUOTED[char])
+        if char in _ESCAPES:
+            parts.append(_ESCAPES[char])
         elif char.isprintable():
             parts.append(char)
         elif ord(char) < 0x80:
@@ -39,4 +39,4 @@ def in_one_line(text: str) -> str:
 def safe_json(encoded: bytes) -> str:
     """Returns the same JSON, with escapes for the control characters, line separators and direction
     overrides that JSON allows unescaped."""
-    return _RAW_IN_JSON.sub(lambda found: f"\\u{ord(found[0]):04x}", encoded.decode())
+    return _RAW_IN_JSON.sub(lambda match: f"\\u{ord(match[0]):04x}", encoded.decode())

@@ -17,25 +17,28 @@ _BATCH_SIZE: Final = 256
 
 
 class RandomPool:
-    """Each call returns `form` applied to a new random string of `digits` hexadecimal digits. The
-    pool is cleared after a fork, so that processes never share values."""
+    """A callable that returns a new random string of `digits` hexadecimal digits, formatted by the
+    function `form`. The pool is cleared after a fork, so that processes never share values."""
 
     def __init__(self, digits: int, form: Callable[[str], str] = str) -> None:
         self._digits = digits
-        self._form = form
-        self._drawn: deque[str] = deque()
-        forks.on_fork(self._drawn.clear)
+        self._format_value = form
+        self._values: deque[str] = deque()
+        forks.on_fork(self._values.clear)
 
     def __call__(self) -> str:
-        forks.check()
+        forks.check()  # This clears the pool if the process has been forked.
         try:
-            return self._drawn.popleft()
+            return self._values.popleft()
         except IndexError:
-            first, *others = self._draw()
-            self._drawn.extend(others)
+            first, *others = self._generate_batch()
+            self._values.extend(others)
             return first
 
-    def _draw(self) -> list[str]:
+    def _generate_batch(self) -> list[str]:
         size = self._digits
-        fresh = os.urandom(size * _BATCH_SIZE // 2).hex()
-        return [self._form(fresh[at : at + size]) for at in range(0, len(fresh), size)]
+        hex_digits = os.urandom(size * _BATCH_SIZE // 2).hex()
+        return [
+            self._format_value(hex_digits[start : start + size])
+            for start in range(0, len(hex_digits), size)
+        ]

@@ -36,8 +36,8 @@ class _JobFormatter(SafeFormatter):
         line, job = super().formatMessage(record), getattr(record, "job_id", "")
         if not job or record.name.partition(".")[0] == "mqlite":
             return line
-        about = f"logger={record.name} task={getattr(record, 'task', '')} job={job}"
-        return f"{line} [{in_one_line(about)}]"
+        details = f"logger={record.name} task={getattr(record, 'task', '')} job={job}"
+        return f"{line} [{in_one_line(details)}]"
 
 
 class LineHandler(logging.StreamHandler[TextIO]):
@@ -48,17 +48,21 @@ class LineHandler(logging.StreamHandler[TextIO]):
         self.own_formatter = _JobFormatter(f"{prefix}%(asctime)s %(levelname)s %(message)s")
         self.setFormatter(self.own_formatter)
         self._prefix = prefix
-        self._second = 0, ""
+        self._cached_timestamp = 0, ""
+        """The epoch second of the last line, and that second as text."""
 
     def write_info(self, message: str) -> None:
         """Writes the line of an INFO record without the cost of creating one. It does not flush,
         because standard error is line-buffered."""
         second, ms = divmod(time.time_ns() // 1_000_000, 1000)
-        if second != self._second[0]:
-            self._second = second, time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(second))
+        if second != self._cached_timestamp[0]:
+            self._cached_timestamp = (
+                second,
+                time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(second)),
+            )
         text = message if message.isprintable() else in_one_line(message)
         with suppress(OSError, ValueError), self.lock or nullcontext():
-            self.stream.write(f"{self._prefix}{self._second[1]},{ms:03} INFO {text}\n")
+            self.stream.write(f"{self._prefix}{self._cached_timestamp[1]},{ms:03} INFO {text}\n")
 
 
 def sanitize(record: logging.LogRecord) -> bool:

@@ -8,17 +8,17 @@ from typing import Final
 
 QUOTES: Final = "\"'\u201c\u201d\u2018\u2019"
 
-_PAIRS: Final = ('""', "''", "\u201c\u201d", "\u2018\u2019")
+_QUOTE_PAIRS: Final = ('""', "''", "\u201c\u201d", "\u2018\u2019")
 _BOM: Final = "\ufeff"
 # UTF-32 first: its little-endian mark starts with that of UTF-16.
-_MARKS: Final = {
+_ENCODINGS_BY_BOM: Final = {
     codecs.BOM_UTF8: "utf-8-sig",
     codecs.BOM_UTF32_LE: "utf-32",
     codecs.BOM_UTF32_BE: "utf-32",
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
-_ANY_MARK: Final = tuple(_MARKS)
+_ALL_BOMS: Final = tuple(_ENCODINGS_BY_BOM)
 _PLACEHOLDER: Final = (
     r"\$\{.*\}|^\$\{|\$\(.*\)|\{\{.*\}\}"
     r"|^\$+(?:env:)?[A-Za-z_]\w*$|[_-]\$[A-Z][A-Z0-9_]{2,}$|^%[A-Za-z_]\w*%$"
@@ -28,7 +28,7 @@ _PLACEHOLDER: Final = (
 def unwrapped(text: str) -> str:
     """Returns a setting without the whitespace, byte order mark and matching quotes around it."""
     text = text.strip().removeprefix(_BOM).strip()
-    while len(text) > 1 and text[0] + text[-1] in _PAIRS and text[-1] not in text[1:-1]:
+    while len(text) > 1 and text[0] + text[-1] in _QUOTE_PAIRS and text[-1] not in text[1:-1]:
         text = text[1:-1].strip()
     return text
 
@@ -36,15 +36,17 @@ def unwrapped(text: str) -> str:
 def is_placeholder(text: str) -> bool:
     """Whether a setting refers to a variable that no shell or template engine has expanded, such
     as `$TOKEN`, `${TOKEN:?}`, `$(TOKEN)`, `%TOKEN%` or `{{ token }}`."""
-    suspect = any(mark in text for mark in "${%")  # the pattern is slow to compile
-    return suspect and re.search(_PLACEHOLDER, text) is not None
+    may_match = any(
+        mark in text for mark in "${%"
+    )  # This cheap test usually avoids compiling the pattern.
+    return may_match and re.search(_PLACEHOLDER, text) is not None
 
 
 def without_bom(data: bytes) -> bytes:
     """Converts text that starts with a byte order mark to plain UTF-8. Other data is unchanged."""
-    if not data.startswith(_ANY_MARK):
+    if not data.startswith(_ALL_BOMS):
         return data
-    encoding = next(name for mark, name in _MARKS.items() if data.startswith(mark))
+    encoding = next(name for mark, name in _ENCODINGS_BY_BOM.items() if data.startswith(mark))
     try:
         return data.decode(encoding).encode()
     except UnicodeDecodeError:
@@ -55,7 +57,9 @@ def decode_text(data: bytes) -> str:
     """Decodes a file in UTF-8, or in UTF-16 or UTF-32 with a byte order mark. Raises ValueError,
     which names the encoding and quotes none of the data."""
     data = without_bom(data)
-    if data.startswith(_ANY_MARK[1:]):
+    # A UTF-16 or UTF-32 mark (all but the first) is still there only if `without_bom` could not
+    # decode the data.
+    if data.startswith(_ALL_BOMS[1:]):
         raise ValueError("the UTF-16 or UTF-32 encoding is damaged; save it as UTF-8")
     if b"\0" in data[:2]:
         raise ValueError(

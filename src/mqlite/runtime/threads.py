@@ -11,7 +11,8 @@ from typing import Any, Final
 
 from mqlite.runtime import forks
 
-_OWNER: Final = "mqlite_process"
+_OWNER_PID: Final = "mqlite_process"
+"""The name of the greenlet attribute that holds the id of the process in which it may run."""
 
 
 def daemon(work: Callable[[], object], name: str) -> threading.Thread:
@@ -34,24 +35,25 @@ def _run_confined(work: Callable[[], object]) -> None:
     `switch` and `throw` methods are replaced by ones that do nothing in another process.
     """
     current = sys.modules["greenlet"].getcurrent()
-    kind, attributes = type(current), vars(current)
+    greenlet_class, attributes = type(current), vars(current)
 
     def switch(self: Any, *arguments: Any) -> Any:
-        return kind.switch(self, *arguments) if is_home() else None
+        return greenlet_class.switch(self, *arguments) if in_owner_process() else None
 
     def throw(self: Any, *arguments: Any) -> Any:
-        return kind.throw(self, *arguments) if is_home() else None
+        return greenlet_class.throw(self, *arguments) if in_owner_process() else None
 
-    def is_home() -> bool:
-        return attributes.get(_OWNER) in (None, os.getpid())
+    def in_owner_process() -> bool:
+        return attributes.get(_OWNER_PID) in (None, os.getpid())
 
-    # These reference cycles also keep the child from collecting the greenlet, which would kill it.
+    # The bound methods refer back to the greenlet. That also keeps a child from freeing the
+    # greenlet, which would kill it.
     guards = {"switch": MethodType(switch, current), "throw": MethodType(throw, current)}
-    attributes.update(guards, **{_OWNER: os.getpid()})
+    attributes.update(guards, **{_OWNER_PID: os.getpid()})
     try:
         work()
     finally:
-        for name in (*guards, _OWNER):
+        for name in (*guards, _OWNER_PID):
             del attributes[name]
 
 
@@ -60,8 +62,8 @@ def _keep_forking_thread() -> None:
     purpose."""
     if forks.patched():
         attributes = vars(sys.modules["greenlet"].getcurrent())
-        if _OWNER in attributes:
-            attributes[_OWNER] = os.getpid()
+        if _OWNER_PID in attributes:
+            attributes[_OWNER_PID] = os.getpid()
 
 
 forks.on_fork(_keep_forking_thread)

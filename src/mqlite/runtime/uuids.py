@@ -7,18 +7,20 @@ from typing import Final
 
 from mqlite.runtime.random_pool import RandomPool
 
-_VARIANTS: Final = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
-_after_time: Final = RandomPool(
-    20, lambda part: f"-7{part[:3]}-{_VARIANTS[part[3]]}{part[4:7]}-{part[7:19]}"
+_VARIANT_DIGITS: Final = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
+"""Maps a random hexadecimal digit to one of the four that mark a standard UUID."""
+_random_suffix: Final = RandomPool(
+    20, lambda text: f"-7{text[:3]}-{_VARIANT_DIGITS[text[3]]}{text[4:7]}-{text[7:19]}"
 )
+"""Returns the part of a UUID after its time: the version (7), the variant and random digits."""
 
 
 def new_uuid(now: int) -> str:
     """Returns a version 7 UUID for this time in epoch milliseconds."""
-    return _time(now) + _after_time()
+    return _time_prefix(now) + _random_suffix()
 
 
 @lru_cache(maxsize=16)
-def _time(now: int) -> str:
+def _time_prefix(now: int) -> str:
     digits = f"{now:012x}"
     return f"{digits[:8]}-{digits[8:12]}"

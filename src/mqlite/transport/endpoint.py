@@ -13,12 +13,12 @@ DEFAULT_PORT: Final = 6754
 
 _HTTP_SCHEMES: Final = ("http", "https")
 _MQLITE_SCHEMES: Final = {"mqlite": "http", "mqlites": "https"}
-_TLS: Final = ("tls=true", "tls=false")
+_TLS_OPTIONS: Final = ("tls=true", "tls=false")
 _TOKEN: Final = re.compile(r"mqk_\w+")  # a token given by mistake instead of an endpoint
 _SECRETS: Final = re.compile(r"(?<=://)(?:[^?#]*[?#].*@.*|.*@)|[?#].*", re.DOTALL)
 """Matches the parts of a URL that may be secret: the credentials, query and fragment. It also
 covers credentials with an unescaped "?" or "#", and a query with an "@"."""
-_HARMLESS: Final = re.compile(r"(?!mqk_)[A-Za-z_]{1,16}")
+_HARMLESS_NAME: Final = re.compile(r"(?!mqk_)[A-Za-z_]{1,16}")
 _EXAMPLES: Final = "http://127.0.0.1:6754, https://mq.example.com or mqlite://token@host"
 
 
@@ -57,8 +57,8 @@ def parse_endpoint(text: str) -> Endpoint:
 def without_credentials(text: str) -> str:
     """Returns the string without its user name, password or token."""
     head, separator, tail = text.partition("://")
-    ends = [at for at in map(tail.find, "/?#") if at >= 0]
-    authority = tail[: min(ends)] if ends else tail
+    delimiter_positions = [position for position in map(tail.find, "/?#") if position >= 0]
+    authority = tail[: min(delimiter_positions)] if delimiter_positions else tail
     host = authority.rpartition("@")[2]
     if not separator:
         return text.rpartition("@")[2]
@@ -82,21 +82,23 @@ def holds_token(text: str) -> bool:
 
 
 def _split(text: str) -> SplitResult:
-    shown = _TOKEN.sub("(a token)", _SECRETS.sub("", without_credentials(text)))
+    """Splits and validates the URL. Errors quote it only without anything that may be secret."""
+    safe_text = _TOKEN.sub("(a token)", _SECRETS.sub("", without_credentials(text)))
     if not (text.isascii() and text.isprintable()) or " " in text:
-        raise InvalidArgument(f"invalid endpoint {shown!r}: expected a URL such as {_EXAMPLES}")
+        raise InvalidArgument(f"invalid endpoint {safe_text!r}: expected a URL such as {_EXAMPLES}")
     try:
         parts = urlsplit(text)
+        # These two lines raise ValueError for an invalid port or host name.
         _ = parts.port
         (parts.hostname or "").encode("idna")
     except ValueError:
-        raise InvalidArgument(f"invalid endpoint {shown!r}: bad host or port") from None
+        raise InvalidArgument(f"invalid endpoint {safe_text!r}: bad host or port") from None
     if parts.scheme not in _HTTP_SCHEMES and parts.scheme not in _MQLITE_SCHEMES:
-        raise InvalidArgument(f"invalid endpoint {shown!r}: expected a URL such as {_EXAMPLES}")
+        raise InvalidArgument(f"invalid endpoint {safe_text!r}: expected a URL such as {_EXAMPLES}")
     if parts.scheme in _MQLITE_SCHEMES and "@" in f"{parts.path}{parts.query}{parts.fragment}":
         raise InvalidArgument("invalid endpoint: a token with '/', '?' or '#' is percent-encoded")
     if not parts.hostname:
-        raise InvalidArgument(f"invalid endpoint {shown!r}: the host is missing")
+        raise InvalidArgument(f"invalid endpoint {safe_text!r}: the host is missing")
     return parts
 
 
@@ -105,14 +107,14 @@ def _options(parts: SplitResult) -> list[str]:
     only if the name cannot be part of a secret."""
     options = parts.query.split("&") if parts.query else []
     is_mqlite = parts.scheme in _MQLITE_SCHEMES
-    known = "expected tls=true or tls=false" if is_mqlite else f"an {parts.scheme} URL takes none"
+    hint = "expected tls=true or tls=false" if is_mqlite else f"an {parts.scheme} URL takes none"
     for option in options:
-        if not (is_mqlite and option in _TLS):
+        if not (is_mqlite and option in _TLS_OPTIONS):
             name, _, value = option.partition("=")
             # If the value is empty or only "=", the name may really be a secret in padded base64.
-            named = value.strip("=") and "@" not in f"{parts.query}{parts.fragment}"
-            shown = f" {name!r}" if named and _HARMLESS.fullmatch(name) else ""
-            raise InvalidArgument(f"unknown option{shown} in the endpoint; {known}")
+            may_show_name = value.strip("=") and "@" not in f"{parts.query}{parts.fragment}"
+            shown_name = f" {name!r}" if may_show_name and _HARMLESS_NAME.fullmatch(name) else ""
+            raise InvalidArgument(f"unknown option{shown_name} in the endpoint; {hint}")
     if parts.fragment:
         raise InvalidArgument("an endpoint has no fragment ('#...')")
     return options

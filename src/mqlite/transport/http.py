@@ -68,13 +68,15 @@ class Origin:
         self.port = parts.port or (80 if tls is None else 443)
         self.tls = tls
         lines = [f"{name}: {value}" for name, value in {"Host": parts.netloc, **headers}.items()]
-        fixed = [each.replace("%", "%%") for each in (f"POST {parts.path}", "\r\n".join(lines))]
-        self._head = "{}%s HTTP/1.1\r\n{}\r\nContent-Length: %d\r\n\r\n".format(*fixed)
+        # Build a %-format string that takes a request's path and body length. A literal "%" in the
+        # URL or the headers must be doubled.
+        escaped = [each.replace("%", "%%") for each in (f"POST {parts.path}", "\r\n".join(lines))]
+        self._head_template = "{}%s HTTP/1.1\r\n{}\r\nContent-Length: %d\r\n\r\n".format(*escaped)
 
     def request(self, path: str, body: bytes) -> tuple[bytes, ...]:
         """Returns a POST request as the byte strings to write. A small request is a single string,
         because each write wakes the server."""
-        head = (self._head % (path, len(body))).encode()
+        head = (self._head_template % (path, len(body))).encode()
         return (head + body,) if len(body) <= _MAX_SINGLE_WRITE else (head, body)
 
 
@@ -86,7 +88,8 @@ class ResponseReader:
         self._parser = httptools.HttpResponseParser(self)
         self._headers: dict[str, str] = {}
         self._body: list[bytes] = []
-        self._overhead = 0
+        self._header_bytes = 0
+        """The bytes received since the last piece of a body or the end of the last response."""
         self._response: Response | None = None
         self.reusable = False
         """Whether the connection can take another request after the latest response."""
@@ -94,7 +97,7 @@ class ResponseReader:
     def feed(self, data: bytes) -> Response | None:
         """Parses more data, and returns the response once it is complete. Raises ValueError for
         invalid HTTP."""
-        self._overhead += len(data)
+        self._header_bytes += len(data)
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserCallbackError as error:
@@ -104,7 +107,7 @@ class ResponseReader:
             self.reusable = False
             if self._response is None:
                 raise ValueError(f"no HTTP: {error}") from None
-        if self._overhead > _MAX_HEADER_BYTES:
+        if self._header_bytes > _MAX_HEADER_BYTES:
             raise ValueError("the response headers are too large")
         response, self._response = self._response, None
         return response
@@ -121,13 +124,13 @@ class ResponseReader:
 
     def on_body(self, data: bytes) -> None:
         self._body.append(data)
-        self._overhead = 0
+        self._header_bytes = 0
 
     def on_message_complete(self) -> None:
         status = self._parser.get_status_code()
         if self._response is None and status >= 200:  # ignore interim 1xx responses
             self._response = Response(status, self._headers, b"".join(self._body))
-        self._headers, self._body, self._overhead = {}, [], 0
+        self._headers, self._body, self._header_bytes = {}, [], 0
 
 
 class HttpClientConnection:
@@ -210,9 +213,13 @@ class IdleConnections:
         """Returns a reusable connection, or None. It closes connections that were idle for too
         long, and those that the server has closed, which makes their sockets readable."""
         while self._idle:
-            connection, since = self._idle.pop()
+            connection, idle_since = self._idle.pop()
             sock = connection.sock
-            if sock is not None and time.monotonic() - since < IDLE_SECONDS and not _readable(sock):
+            if (
+                sock is not None
+                and time.monotonic() - idle_since < IDLE_SECONDS
+                and not _readable(sock)
+            ):
                 return connection
             connection.close()
         return None

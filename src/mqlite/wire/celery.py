@@ -20,6 +20,8 @@ ENVELOPE: Final = "kombu"
 
 
 class ExchangeBinding(NamedTuple):
+    """Routes an exchange's messages to a queue if their routing key matches `pattern`."""
+
     exchange: str
     exchange_type: str
     pattern: str
@@ -34,6 +36,7 @@ class ExchangeBinding(NamedTuple):
 def _words_match(pattern: Sequence[str], words: Sequence[str]) -> bool:
     """Matches a routing key against an AMQP topic pattern, in which `*` stands for one word and `#`
     for any number of words."""
+    # The possible numbers of words that the pattern's parts so far can have matched.
     consumed = {0}
     for part in pattern:
         if part == "#":
@@ -46,5 +49,8 @@ def _words_match(pattern: Sequence[str], words: Sequence[str]) -> bool:
 
 
 class CeleryRoutes(msgspec.Struct, frozen=True):
+    """The routing table that is stored under `ROUTES_KEY`. `temporary` names the temporary
+    queues."""
+
     bindings: frozenset[ExchangeBinding] = frozenset()
     temporary: frozenset[str] = frozenset()

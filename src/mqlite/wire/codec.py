@@ -27,14 +27,16 @@ R = TypeVar("R", bound=Request[Any])
 
 # A large request is scanned before it is decoded, to bound memory: an empty object or array takes
 # three bytes of JSON, but hundreds once it is decoded.
-_UNSCANNED_BYTES: Final = 1024 * 1024
+_SCAN_ABOVE_BYTES: Final = 1024 * 1024
 _MAX_OBJECTS: Final = 400_000
 _MAX_VALUES: Final = 2_000_000
 
-_UNKNOWN: Final = re.compile(r"Object contains unknown field `.*?`(?: - at `\$(.*)`)?", re.DOTALL)
+_UNKNOWN_FIELD_ERROR: Final = re.compile(
+    r"Object contains unknown field `.*?`(?: - at `\$(.*)`)?", re.DOTALL
+)
 # Longer errors are not parsed; they quote a field's name, which may be as long as the request.
 _MAX_PARSED_ERROR: Final = 1000
-_STEP: Final = re.compile(r"\.(\w+)")
+_PATH_SEGMENT: Final = re.compile(r"\.(\w+)")
 _encoder: Final = msgspec.json.Encoder(order="deterministic")
 
 
@@ -52,17 +54,18 @@ def decode(decoder: msgspec.json.Decoder[R], body: bytes | bytearray) -> R:
     and MessageTooLarge."""
     if not body:
         raise InvalidArgument("the request body is empty, expected a JSON object")
-    if len(body) > _UNSCANNED_BYTES and (
+    if len(body) > _SCAN_ABOVE_BYTES and (
         body.count(b"{") + body.count(b"[") > _MAX_OBJECTS or body.count(b",") > _MAX_VALUES
     ):
         raise MessageTooLarge(f"the request holds more than {_MAX_OBJECTS} objects; split it")
     try:
         return decoder.decode(body)
     except msgspec.ValidationError as problem:
-        kind: Any = decoder.type
-        request: R = _decode_leniently(kind, body, problem)
+        target_type: Any = decoder.type
+        request: R = _decode_leniently(target_type, body, problem)
         return request
     except (msgspec.DecodeError, UnicodeDecodeError) as problem:
+        # The body may start with a byte order mark, so try once more without it.
         return decode(decoder, _as_utf8(bytes(body), problem))
     except RecursionError:
         raise _too_deep() from None
@@ -72,36 +75,36 @@ def _as_utf8(body: bytes, problem: Exception) -> bytes:
     """Converts a body with a byte order mark to plain UTF-8. For any other body, it raises
     InvalidArgument with the original `problem`."""
     try:
-        plain = decode_text(body).encode()
+        utf8_body = decode_text(body).encode()
     except ValueError as error:
         raise InvalidArgument(f"the request cannot be read: {error}") from None
-    if not plain or plain == body or without_bom(plain) != plain:
+    if not utf8_body or utf8_body == body or without_bom(utf8_body) != utf8_body:
         raise InvalidArgument(str(problem)) from None
-    return plain
+    return utf8_body
 
 
-def _decode_leniently(kind: Any, body: bytes | bytearray, problem: Exception) -> Any:
+def _decode_leniently(target_type: Any, body: bytes | bytearray, problem: Exception) -> Any:
     try:
-        return msgspec.convert(_relaxed(msgspec.json.decode(body), kind), kind)
-    except msgspec.ValidationError as remaining:
-        raise InvalidArgument(_with_known_fields(str(remaining), kind)) from None
+        return msgspec.convert(_relaxed(msgspec.json.decode(body), target_type), target_type)
+    except msgspec.ValidationError as lenient_error:
+        raise InvalidArgument(_with_known_fields(str(lenient_error), target_type)) from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         # The JSON is also malformed further on, so report the first error.
-        raise InvalidArgument(_with_known_fields(str(problem), kind)) from None
+        raise InvalidArgument(_with_known_fields(str(problem), target_type)) from None
 
 
-def _relaxed(given: Any, kind: Any) -> Any:
-    """Rewrites the lenient forms in decoded JSON to the strict ones that the type `kind`
+def _relaxed(data: Any, target_type: Any) -> Any:
+    """Rewrites the lenient forms in decoded JSON to the strict ones that the type `target_type`
     accepts."""
-    if isinstance(given, list):
-        return [_relaxed(each, kind) for each in given]
-    struct = _struct(kind)
-    if not isinstance(given, dict) or struct is None:
-        return given
-    types = _types(struct)
+    if isinstance(data, list):
+        return [_relaxed(each, target_type) for each in data]
+    struct = _struct_in(target_type)
+    if not isinstance(data, dict) or struct is None:
+        return data
+    types = _field_types(struct)
     normalized = {
         name: _relaxed(value, types.get(name))
-        for name, value in given.items()
+        for name, value in data.items()
         if value is not None or name not in types
     }
     if issubclass(struct, OutMessage):
@@ -110,9 +113,12 @@ def _relaxed(given: Any, kind: Any) -> Any:
 
 
 def _relax_message(normalized: dict[str, Any], types: dict[str, Any]) -> None:
+    """Applies the lenient rules to one message in place: drops the fields that only a broker sets,
+    removes line breaks from the base64 body, and replaces null properties with empty strings."""
     ignored = {
         name: normalized.pop(name) for name in _BROKER_FIELDS - types.keys() if name in normalized
     }
+    # The dropped fields must still have valid types, so convert them and discard the result.
     msgspec.convert(
         {name: value for name, value in ignored.items() if value is not None}, PeekedMessage
     )
@@ -130,28 +136,29 @@ _BROKER_FIELDS: Final = frozenset(PeekedMessage.__struct_fields__) - set(
 )
 
 
-def _with_known_fields(problem: str, kind: Any) -> str:
+def _with_known_fields(problem: str, target_type: Any) -> str:
     """Extends msgspec's error for an unknown field with the list of fields that the object may
     have. Other errors are returned unchanged."""
-    found = _UNKNOWN.fullmatch(problem) if len(problem) <= _MAX_PARSED_ERROR else None
-    if found is None:
+    match = _UNKNOWN_FIELD_ERROR.fullmatch(problem) if len(problem) <= _MAX_PARSED_ERROR else None
+    if match is None:
         return problem
-    struct = _struct(kind)
-    for name in _STEP.findall(found[1] or ""):
-        struct = struct and _struct(_types(struct).get(name))
-    return f"{problem}: it may have {', '.join(_types(struct))}" if struct else problem
+    struct = _struct_in(target_type)
+    # Follow the error's path, such as `.messages[0]`, to the struct that it refers to.
+    for name in _PATH_SEGMENT.findall(match[1] or ""):
+        struct = struct and _struct_in(_field_types(struct).get(name))
+    return f"{problem}: it may have {', '.join(_field_types(struct))}" if struct else problem
 
 
-def _types(struct: type[msgspec.Struct]) -> dict[str, Any]:
+def _field_types(struct: type[msgspec.Struct]) -> dict[str, Any]:
     return {field.encode_name: field.type for field in msgspec.structs.fields(struct)}
 
 
-def _struct(kind: Any) -> type[msgspec.Struct] | None:
+def _struct_in(target_type: Any) -> type[msgspec.Struct] | None:
     """Returns the struct class in a field's type, looking inside lists and unions; None if it has
     none."""
-    if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
-        return kind
-    return next(filter(None, map(_struct, get_args(kind))), None)
+    if isinstance(target_type, type) and issubclass(target_type, msgspec.Struct):
+        return target_type
+    return next(filter(None, map(_struct_in, get_args(target_type))), None)
 
 
 def _too_deep() -> InvalidArgument:

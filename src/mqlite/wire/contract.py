@@ -60,8 +60,8 @@ class Safety(Enum):
     READ = auto()
     """Safe to retry: the request changes nothing."""
     REPEATABLE = auto()
-    """Safe to retry: the request is idempotent. Either it sets a state, or a receipt, id or
-    generation detects the repetition."""
+    """Safe to retry: the request is idempotent. Either it sets a state, or the broker recognizes
+    the repetition by a stored record of the settlement, by an id, or by the queue's generation."""
     ONCE = auto()
     """Not safe to retry: the request might take effect twice."""
 
@@ -106,6 +106,7 @@ class Rpc(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def requests(self) -> msgspec.json.Decoder[Request[Any]]:
+        """The decoder for request bodies."""
         return msgspec.json.Decoder(self.request)
 
     @cached_property
@@ -120,13 +121,14 @@ def _rpc(
     safety: Safety,
     permission: RequiredPermission,
     method: str = "",
-    **more: Any,
+    **options: Any,
 ) -> Rpc:
     """Builds an operation. Its `method` defaults to the name of the request's class."""
     name = f"{service}/{method or request.__name__}"
-    return Rpc(name, request, response_type, permission, safety, **more)
+    return Rpc(name, request, response_type, permission, safety, **options)
 
 
+# Shorthands for the table, each with a service and its default permission.
 _queue = partial(_rpc, "QueueService", permission="listen")
 _values = partial(_rpc, "QueueService", permission="send or listen")
 _admin = partial(_rpc, "AdminService", permission="manage")
@@ -136,10 +138,11 @@ _keys = partial(_rpc, "AuthService", permission="keys")
 def _settle(
     request: type[Request[Any]], response_type: type[msgspec.Struct] = responses.Settled
 ) -> Rpc:
+    """Builds a settlement: an operation on a leased message, which is safe to retry."""
     return _queue(request, response_type, REPEATABLE, settles=True)
 
 
-_GONE: Final = (NotFound, QueueChanged)
+_ALREADY_DELETED: Final = (NotFound, QueueChanged)
 
 # The reasons for the retry rules in the table:
 #
@@ -174,8 +177,8 @@ TABLE: Final = (
     _admin(deadletters.Redrive, responses.Redriven, ONCE, work_ms=responses.MOVE_MS),
     _admin(deadletters.Purge, responses.Purged, ONCE, work_ms=responses.MOVE_MS),
     _admin(reports.Status, responses.BrokerStatus, READ),
-    _admin(queues.DeleteQueue, responses.Deleted, REPEATABLE, done_if=_GONE),
-    _admin(topics.Unsubscribe, responses.Deleted, REPEATABLE, done_if=_GONE),
+    _admin(queues.DeleteQueue, responses.Deleted, REPEATABLE, done_if=_ALREADY_DELETED),
+    _admin(topics.Unsubscribe, responses.Deleted, REPEATABLE, done_if=_ALREADY_DELETED),
     _admin(queues.PauseQueue, responses.Done, REPEATABLE),
     _admin(queues.ResumeQueue, responses.Done, REPEATABLE),
     _settle(settling.Release),

@@ -28,19 +28,19 @@ class Arrival(msgspec.Struct, frozen=True):
         there is no lease, or if its remaining time is unknown."""
         if not lease.locked_until_ms:
             return 0.0
-        left = lease.lease_ms or self._left_by_date(lease.locked_until_ms)
-        if left is None:
+        remaining_ms = lease.lease_ms or self._remaining_ms_by_date(lease.locked_until_ms)
+        if remaining_ms is None:
             return 0.0
-        return (self.sent + waited_ms + left) / 1000
+        return (self.sent + waited_ms + remaining_ms) / 1000
 
-    def _left_by_date(self, locked_until_ms: int) -> int | None:
+    def _remaining_ms_by_date(self, locked_until_ms: int) -> int | None:
         """Estimates the remaining lease time for a broker that does not send `lease_ms`. It reads
         the broker's clock from the `Date` header, which may be up to a second behind."""
         # imported late: it loads slowly, and few brokers need this
         from email.utils import parsedate_to_datetime
 
         try:
-            now = parsedate_to_datetime(self.date)
+            broker_now = parsedate_to_datetime(self.date)
         except (ValueError, OverflowError):
             return None
-        return max(locked_until_ms - int(now.timestamp() * 1000) - _DATE_PRECISION_MS, 0)
+        return max(locked_until_ms - int(broker_now.timestamp() * 1000) - _DATE_PRECISION_MS, 0)

@@ -1,4 +1,9 @@
-"""The broker's response bodies. `of` builds one from a result, and `result` converts it back."""
+"""The broker's response bodies.
+
+The broker builds a body from the queue's result with `of`, and the client converts it back with
+`result`. That gets an `Arrival`, the timing of the response, from which it computes when leases end
+on the client's own clock.
+"""
 
 from __future__ import annotations
 
@@ -42,8 +47,8 @@ class ResponseBody(msgspec.Struct, Generic[T], omit_defaults=True):
 
     def result(self, arrival: Arrival) -> T:
         """Converts the response back to the result, on the client."""
-        held: T = getattr(self, self.__struct_fields__[0])
-        return held
+        value: T = getattr(self, self.__struct_fields__[0])
+        return value
 
 
 def response_with(field: str, kind: type) -> type[msgspec.Struct]:
@@ -89,7 +94,7 @@ class Abandoned(ResponseBody[bool], omit_defaults=False):
         return cls(dead_lettered=result or UNSET)
 
     def result(self, arrival: Arrival) -> bool:
-        Settled(self.ok).result(arrival)
+        Settled(self.ok).result(arrival)  # This raises LockLost unless `ok` is set.
         return self.dead_lettered is True
 
 
@@ -118,8 +123,8 @@ class Sent(ResponseBody[list[int | MqliteError]]):
         if self.results is UNSET or len(self.results) != len(numbers):
             return [*numbers]
         return [
-            refused_with(slot.code, slot.message) if slot.code else number
-            for slot, number in zip(self.results, numbers, strict=True)
+            refused_with(item.code, item.message) if item.code else number
+            for item, number in zip(self.results, numbers, strict=True)
         ]
 
 
@@ -131,8 +136,10 @@ class Claimed(ResponseBody[Received]):
     waited_ms: int = 0
 
     def result(self, arrival: Arrival) -> Received:
-        waited = self.waited_ms
-        return Received(self.messages, [arrival.deadline(each, waited) for each in self.messages])
+        waited_ms = self.waited_ms
+        return Received(
+            self.messages, [arrival.deadline(each, waited_ms) for each in self.messages]
+        )
 
 
 class Undeferred(ResponseBody[Received]):
@@ -183,6 +190,8 @@ class Queues(ResponseBody[list[QueueInfo]]):
 
     def result(self, arrival: Arrival) -> list[QueueInfo]:
         return [
+            # The flat object supplies both the queue's fields and its `config`. A broker may omit
+            # `generation`.
             msgspec.convert({"generation": "", **each, "config": each}, QueueInfo)
             for each in self.queues
         ]
@@ -190,9 +199,9 @@ class Queues(ResponseBody[list[QueueInfo]]):
 
 def listed(queue: QueueInfo) -> dict[str, Any]:
     """Flattens a queue and its settings into one dict, as listings show it."""
-    about = msgspec.structs.asdict(queue)
-    config = msgspec.structs.asdict(about.pop("config"))
-    return {"name": queue.name, "kind": queue.kind} | config | about
+    queue_fields = msgspec.structs.asdict(queue)
+    config = msgspec.structs.asdict(queue_fields.pop("config"))
+    return {"name": queue.name, "kind": queue.kind} | config | queue_fields
 
 
 class Redriven(ResponseBody[MoveResult]):

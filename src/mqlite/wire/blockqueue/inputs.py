@@ -27,7 +27,7 @@ from mqlite.wire.blockqueue.fields import (
 
 T = TypeVar("T")
 
-_UNCOUNTED_BYTES: Final = 64 * 1024
+_COUNT_VALUES_ABOVE_BYTES: Final = 64 * 1024
 _MAX_VALUES: Final = 200_000
 
 _RetryDelay = Annotated[
@@ -253,42 +253,43 @@ class ScheduleUpdate(ScheduleInput, kw_only=True):
 def read(decoder: msgspec.json.Decoder[T], body: bytes | bytearray) -> T:
     """Decodes a request's body. Raises InvalidArgument, and MessageTooLarge if it has so many
     values that decoding it would delay other requests."""
-    if len(body) > _UNCOUNTED_BYTES and _values(body) > _MAX_VALUES:
+    if len(body) > _COUNT_VALUES_ABOVE_BYTES and _estimate_value_count(body) > _MAX_VALUES:
         raise MessageTooLarge(f"the request holds more than {_MAX_VALUES:,} values; split it")
     try:
         return decoder.decode(body)
     except msgspec.ValidationError:
-        kind: Any = decoder.type
+        # The cause may be a null field, so try again without nulls.
+        target_type: Any = decoder.type
         try:
-            given: T = msgspec.convert(_without_nulls(msgspec.json.decode(body)), kind)
+            decoded: T = msgspec.convert(_without_nulls(msgspec.json.decode(body)), target_type)
         except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as problem:
             raise InvalidArgument(str(problem)) from None
-        return given
+        return decoded
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as problem:
         raise InvalidArgument(
             f"the body is not one JSON value in UTF-8 without a byte order mark: {problem}"
         ) from None
 
 
-def _values(body: bytes | bytearray) -> int:
+def _estimate_value_count(body: bytes | bytearray) -> int:
     """Estimates the number of values in a JSON text without decoding it. Commas and brackets inside
     strings are not counted."""
-    plain = body.replace(b"\\\\", b"").replace(b'\\"', b"")
-    texts = plain.count(b'"') // 2
-    if texts > _MAX_VALUES:
-        return texts
-    unquoted = b"".join(plain.split(b'"')[::2])
-    return sum(map(unquoted.count, (b",", b"[", b"{")))
+    without_escapes = body.replace(b"\\\\", b"").replace(b'\\"', b"")
+    string_count = without_escapes.count(b'"') // 2
+    if string_count > _MAX_VALUES:
+        return string_count
+    outside_strings = b"".join(without_escapes.split(b'"')[::2])
+    return sum(map(outside_strings.count, (b",", b"[", b"{")))
 
 
-def _without_nulls(given: Any) -> Any:
+def _without_nulls(data: Any) -> Any:
     """Removes the null fields from decoded JSON. A null value in `headers` becomes an empty string
     instead."""
-    if isinstance(given, list):
-        return [_without_nulls(each) for each in given]
-    if not isinstance(given, dict):
-        return given
-    found = {name: _without_nulls(each) for name, each in given.items() if each is not None}
-    if isinstance(headers := given.get("headers"), dict):
-        found["headers"] = {name: "" if text is None else text for name, text in headers.items()}
-    return found
+    if isinstance(data, list):
+        return [_without_nulls(each) for each in data]
+    if not isinstance(data, dict):
+        return data
+    cleaned = {name: _without_nulls(each) for name, each in data.items() if each is not None}
+    if isinstance(headers := data.get("headers"), dict):
+        cleaned["headers"] = {name: "" if text is None else text for name, text in headers.items()}
+    return cleaned

@@ -14,12 +14,13 @@ import msgspec
 from mqlite.durations import parse_duration, read_rfc3339, rfc3339, to_epoch_ms
 from mqlite.errors import InvalidArgument
 
-_LONGEST_TEXT: Final = 100
-"""Longer texts are refused before parsing, so that they cannot fill the cache of `_exact`. No
+_MAX_TEXT_LENGTH: Final = 100
+"""Longer texts are refused before parsing, so that they cannot fill the cache of `_parse_exact_ms`. No
 sensible duration is this long."""
 _GO_DURATION: Final = re.compile(r"[+-]?(0|([0-9.]+(ns|us|µs|μs|ms|s|m|h))+)")
 _UNITS: Final = ((3_600_000, "h"), (60_000, "m"), (1000, "s"), (1, "ms"))
-_LONGEST: Final = Decimal(2**63) / 1_000_000
+_MAX_DURATION_MS: Final = Decimal(2**63) / 1_000_000
+"""Go stores a duration as nanoseconds in a signed 64-bit integer."""
 
 
 def milliseconds(text: str, field: str, *, above: str = "", at_most: str = "") -> int:
@@ -28,19 +29,21 @@ def milliseconds(text: str, field: str, *, above: str = "", at_most: str = "") -
 
     Raises InvalidArgument if it is negative, not greater than `above`, or greater than `at_most`.
     """
-    exact = _exact(text) if len(text) <= _LONGEST_TEXT else None
-    if exact is None or exact < 0 or exact >= _LONGEST:
+    exact_ms = _parse_exact_ms(text) if len(text) <= _MAX_TEXT_LENGTH else None
+    if exact_ms is None or exact_ms < 0 or exact_ms >= _MAX_DURATION_MS:
         raise InvalidArgument(f"{field} must be a duration such as 500ms, 30s or 1h30m")
-    if (above and exact <= parse_duration(above)) or (at_most and exact > parse_duration(at_most)):
-        low = f"more than {above}" if above else "at least 0"
+    if (above and exact_ms <= parse_duration(above)) or (
+        at_most and exact_ms > parse_duration(at_most)
+    ):
+        lower_bound = f"more than {above}" if above else "at least 0"
         raise InvalidArgument(
-            f"{field} must be {low}" + (f" and at most {at_most}" if at_most else "")
+            f"{field} must be {lower_bound}" + (f" and at most {at_most}" if at_most else "")
         )
-    return max(int(exact), 1) if exact else 0
+    return max(int(exact_ms), 1) if exact_ms else 0
 
 
 def duration(ms: int) -> str:
-    """Formats milliseconds as a duration in Go's syntax."""
+    """Formats milliseconds as a duration in Go's syntax, in the largest unit that divides it."""
     size, unit = next(each for each in _UNITS if ms % each[0] == 0)
     return f"{ms // size}{unit}"
 
@@ -48,11 +51,11 @@ def duration(ms: int) -> str:
 def below_a_millisecond(text: str) -> bool:
     """Whether a duration is positive but below one millisecond, the smallest unit that is
     stored."""
-    return 0 < (_exact(text) or 0) < 1
+    return 0 < (_parse_exact_ms(text) or 0) < 1
 
 
 @lru_cache(maxsize=512)
-def _exact(text: str) -> Decimal | None:
+def _parse_exact_ms(text: str) -> Decimal | None:
     try:
         return parse_duration(text) if _GO_DURATION.fullmatch(text) else None
     except ValueError:
@@ -90,11 +93,11 @@ def name_cursor(name: str, id_: str) -> str:
 def read_name_cursor(cursor: str) -> str:
     """Returns the name after which the list continues. Raises InvalidArgument."""
     try:
-        found = msgspec.json.decode(_decoded(cursor), type=_CursorPosition)
-        UUID(found.id)
+        position = msgspec.json.decode(_decoded(cursor), type=_CursorPosition)
+        UUID(position.id)  # This raises ValueError for an invalid id.
     except (ValueError, RecursionError):
         raise bad_cursor() from None
-    return found.sort
+    return position.sort
 
 
 def time_cursor(ms: int, id_: str) -> str:
