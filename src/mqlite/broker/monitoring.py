@@ -42,7 +42,7 @@ class Monitoring:
         self,
         core: Core,
         labels: Iterable[str],
-        more: Iterable[str],
+        other_labels: Iterable[str],
         *,
         auth: bool,
         metrics: MetricsSetting,
@@ -63,7 +63,7 @@ class Monitoring:
                 " metrics='anonymous'"
             )
         self.metrics = bool(metrics)
-        self._meter = RequestMeter(labels, (OK, *_codes()), more)
+        self._meter = RequestMeter(labels, (OK, *_error_codes()), other_labels)
         self._core = core
         self._auth = auth
         self._started = time.monotonic()
@@ -78,11 +78,11 @@ class Monitoring:
             denied = code == PermissionDenied.code
             self._meter.authenticated("permission_denied" if denied else "success")
 
-    def count_auth_failure(self, problem: BaseException) -> None:
+    def count_auth_failure(self, error: BaseException) -> None:
         """Counts a request whose authentication failed."""
         if not self._auth:
             return
-        outcome = problem.outcome if isinstance(problem, CredentialRefused) else "backend_error"
+        outcome = error.outcome if isinstance(error, CredentialRefused) else "backend_error"
         self._meter.authenticated(outcome)
 
     async def status(self) -> BrokerStatus:
@@ -98,21 +98,21 @@ class Monitoring:
     async def observe(self, rights: Rights, request: Observe | None = None) -> Observation:
         """Returns a snapshot of the queue's and the broker's metrics, for a caller with these
         rights."""
-        found: Observation = await dispatch_async(self._core, request or Observe())
-        found.access = self._access(rights)
-        found.http = self._meter.snapshot()
-        return found
+        report: Observation = await dispatch_async(self._core, request or Observe())
+        report.access = self._access(rights)
+        report.http = self._meter.snapshot()
+        return report
 
     async def exposition(self, rights: Rights) -> bytes:
         """Returns the metrics in Prometheus format. Formatting runs in a thread, so that it does
         not block the event loop."""
-        found, tasks = await self.observe(rights), None
-        if found.queues is not None:
+        report, tasks = await self.observe(rights), None
+        if report.queues is not None:
             # The in-memory counters must be served even if the database fails.
             with suppress(MqliteError):
                 tasks = await self._core.drive_async(task_metrics.read(self._core))
         return await asyncio.to_thread(
-            prometheus.exposition, found, tasks, publish_metrics.families(self._core)
+            prometheus.exposition, report, tasks, publish_metrics.families(self._core)
         )
 
     def _access(self, rights: Rights) -> Access:
@@ -121,7 +121,7 @@ class Monitoring:
         return "monitor" if rights == MONITOR else "manage"
 
 
-def _codes() -> list[str]:
+def _error_codes() -> list[str]:
     """Returns every error code that a response can have."""
     kinds = [kind for kind in vars(errors).values() if isinstance(kind, type)]
     return sorted({kind.code for kind in kinds if issubclass(kind, MqliteError)})

@@ -84,7 +84,7 @@ class RequestLog:
             return
         self._pending.append(RequestRecord(time.time(), level, path, status, notes, seconds))
         if not self._timer_running:
-            self._start_timer()
+            self._arm()
 
     def flush(self) -> None:
         """Writes the pending records."""
@@ -93,7 +93,8 @@ class RequestLog:
         if dropped:
             LOGGER.warning("%d request records were dropped: the log could not keep up", dropped)
 
-    def _start_timer(self) -> None:
+    def _arm(self) -> None:
+        """Starts the timer that writes the pending records."""
         self._timer_running = True
         timer = threading.Timer(_DELAY_SECONDS, self._on_timer)
         timer.daemon = True
@@ -108,7 +109,7 @@ class RequestLog:
         finally:  # Keep logging even if a log handler raised.
             self._timer_running = False
             if self._pending:
-                self._start_timer()
+                self._arm()
 
 
 class LineFormatter(SafeFormatter):

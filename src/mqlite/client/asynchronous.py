@@ -76,9 +76,9 @@ class AsyncClient(BrokerHandle, AsyncMQ):
     @classmethod
     def like(cls, client: Client) -> AsyncClient:
         """Return an async client with the same broker and options as a sync one."""
-        made = cls.__new__(cls)
-        made._attach(client._target)
-        return made
+        async_client = cls.__new__(cls)
+        async_client._attach(client._target)
+        return async_client
 
     async def broker_status(self) -> BrokerStatus:
         """`status()`, with the broker's `version`, `uptime_ms` and `auth` in its type."""
@@ -113,13 +113,18 @@ class AsyncClient(BrokerHandle, AsyncMQ):
         cleanup that undoes it."""
         call = ClientCall(request)
         try:
-            return await self._attempts(call)
+            return await self._run_attempts(call)
         except BaseException as error:
             if call.undo is not None and is_result_lost(error):
-                self._connections.start_cleanup(partial(self._attempts, call.undo))
+                self._connections.start_cleanup(partial(self._run_attempts, call.undo))
             raise
 
-    async def _attempts(self, call: ClientCall[T]) -> T:
+    async def _run_attempts(self, call: ClientCall[T]) -> T:
+        """Sends a call's attempts until it has a result.
+
+        `exchange` is a generator that holds the retry rules but does no I/O. It yields each attempt
+        or pause, and this method carries that out and sends the outcome back.
+        """
         target = self._target
         steps = exchange(call, target.timeouts, target.clock, target.peer, target.unknown_fields)
         step_result: Any = None
@@ -135,7 +140,7 @@ class AsyncClient(BrokerHandle, AsyncMQ):
 
     async def close(self) -> None:
         await self._end_calls()  # Stop waiting for replies to `call`, the request-reply helper.
-        self._end_runs()  # Stop the receivers and workers that run on this client.
+        self._end_runs()  # Notify this client's running receivers that it is closing.
         await self._connections.drain()
         await self._batcher.wait_idle()
         await self._connections.close()
@@ -167,15 +172,16 @@ class AsyncConnections:
         self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
 
-    def _start(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _bind_to_loop(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Creates the state that belongs to an event loop, at the first call."""
         self._loop = loop
         self._closing = asyncio.Event()
-        self._capacity = asyncio.Semaphore(_MAX_CONCURRENT)
-        self._polls: set[asyncio.Task[AttemptResult]] = set()
+        self._concurrency_limit = asyncio.Semaphore(_MAX_CONCURRENT)
+        self._breakable_tasks: set[asyncio.Task[AttemptResult]] = set()
         self._cleanups: set[asyncio.Task[None]] = set()
-        self._active = 0
-        self._all_done = asyncio.Event()
-        self._busy_at = 0.0
+        self._active_calls = 0
+        self._all_calls_done = asyncio.Event()
+        self._last_attempt_ended_at = 0.0
 
     def enter(self) -> None:
         """Registers a call, which `drain` waits for until `leave` is called.
@@ -186,17 +192,17 @@ class AsyncConnections:
         if self._closed:
             raise closed()
         self._check_loop()
-        self._active += 1
+        self._active_calls += 1
 
     def leave(self) -> None:
-        self._active -= 1
-        if self._closed and not self._active:
-            self._all_done.set()
+        self._active_calls -= 1
+        if self._closed and not self._active_calls:
+            self._all_calls_done.set()
 
     def _check_loop(self) -> None:
         loop = asyncio.get_running_loop()
         if self._loop is None:
-            self._start(loop)
+            self._bind_to_loop(loop)
         elif self._loop is not loop:
             raise MqliteError(
                 "this client belongs to another event loop; make one in each (connect_async)"
@@ -206,18 +212,18 @@ class AsyncConnections:
         """Sends one attempt and returns its outcome. Raises Closed if closing the client aborts
         it."""
         assert self._loop is not None
-        if self._loop.time() - self._busy_at > _IDLE_CHECK_SECONDS:
+        if self._loop.time() - self._last_attempt_ended_at > _IDLE_CHECK_SECONDS:
             # The broker may have closed connections while this client was idle. Give the event loop
             # the two iterations that it needs to notice, so that no closed connection is reused.
             await asyncio.sleep(0)
             await asyncio.sleep(0)
         try:
             if attempt.breakable:
-                return await self._poll(attempt)
-            async with self._capacity:
+                return await self._post_breakable(attempt)
+            async with self._concurrency_limit:
                 return await self._post(attempt)
         finally:
-            self._busy_at = self._loop.time()
+            self._last_attempt_ended_at = self._loop.time()
 
     async def pause(self, seconds: float) -> Closed | None:
         """Sleeps before a retry, and returns None. If the client is closed meanwhile, it
@@ -234,7 +240,7 @@ class AsyncConnections:
         """Runs `work` in a background task, and ignores its errors. Transient errors are retried
         for up to `_CLEANUP_SECONDS`, because the broker may be restarting."""
 
-        async def finish() -> None:
+        async def retry_until_timeout() -> None:
             with suppress(MqliteError, TimeoutError):
                 async with asyncio.timeout(_CLEANUP_SECONDS):
                     while True:
@@ -242,7 +248,7 @@ class AsyncConnections:
                             return await work()
                         await asyncio.sleep(FIRST_PAUSE)
 
-        task = asyncio.ensure_future(finish())
+        task = asyncio.ensure_future(retry_until_timeout())
         self._cleanups.add(task)
         task.add_done_callback(self._cleanups.discard)
 
@@ -259,10 +265,10 @@ class AsyncConnections:
             return
         self._check_loop()
         self._closing.set()
-        for poll in self._polls:
-            poll.cancel()
-        if self._active:
-            await self._all_done.wait()
+        for post_task in self._breakable_tasks:
+            post_task.cancel()
+        if self._active_calls:
+            await self._all_calls_done.wait()
         await self.wait_for_cleanups()
 
     async def close(self) -> None:
@@ -292,19 +298,22 @@ class AsyncConnections:
             else:
                 connection.abort()
 
-    async def _poll(self, attempt: Attempt) -> AttemptResult:
+    async def _post_breakable(self, attempt: Attempt) -> AttemptResult:
+        """Runs `_post` in a task of its own, which `drain` can cancel."""
         if self._closed:
             raise closed()
-        poll = asyncio.ensure_future(self._post(attempt))
-        self._polls.add(poll)
+        post_task = asyncio.ensure_future(self._post(attempt))
+        self._breakable_tasks.add(post_task)
         try:
-            return await poll
+            return await post_task
         except asyncio.CancelledError:
-            if self._closed and poll.cancelled() and not _cancelling():
+            # If `drain` canceled the attempt but the caller's task was not canceled, the caller
+            # must get an ordinary error.
+            if self._closed and post_task.cancelled() and not _current_task_is_canceled():
                 raise AbortedByClose("this client is closed") from None
             raise
         finally:
-            self._polls.discard(poll)
+            self._breakable_tasks.discard(post_task)
 
 
 class HttpAsyncConnection(asyncio.Protocol):
@@ -313,11 +322,11 @@ class HttpAsyncConnection(asyncio.Protocol):
     _transport: asyncio.Transport
     _timer: asyncio.TimerHandle
     _timeout = 0.0
-    _until = 0.0
+    _silence_deadline = 0.0
     """The loop time at which the request times out, unless more data arrives."""
     _outcome: asyncio.Future[AttemptResult] | None = None
     """The future for the outcome of the current request."""
-    _writing = False
+    _has_unsent_data = False
     """Whether part of the request is still unsent, in which case the broker cannot have acted on
     it."""
 
@@ -325,20 +334,22 @@ class HttpAsyncConnection(asyncio.Protocol):
         self._origin = origin
         self._reader = ResponseReader()
         self._loop = asyncio.get_running_loop()
-        self._used_at = time.monotonic()
+        self._last_used_at = time.monotonic()
 
     async def connect(self) -> None:
         """Opens the connection. Raises OSError."""
         origin, loop = self._origin, self._loop
         # uvloop has no Happy Eyeballs option; it tries the addresses in sequence.
-        racing = isinstance(loop, asyncio.BaseEventLoop)
-        how: Any = {"happy_eyeballs_delay": 0.25} if racing else {}
-        await loop.create_connection(lambda: self, origin.host, origin.port, ssl=origin.tls, **how)
+        supports_happy_eyeballs = isinstance(loop, asyncio.BaseEventLoop)
+        connect_options: Any = {"happy_eyeballs_delay": 0.25} if supports_happy_eyeballs else {}
+        await loop.create_connection(
+            lambda: self, origin.host, origin.port, ssl=origin.tls, **connect_options
+        )
 
     @property
     def is_usable(self) -> bool:
         """Whether the connection can be reused for another request."""
-        idle = time.monotonic() - self._used_at
+        idle = time.monotonic() - self._last_used_at
         return idle < IDLE_SECONDS and not self._transport.is_closing()
 
     async def post(self, attempt: Attempt) -> AttemptResult:
@@ -346,30 +357,32 @@ class HttpAsyncConnection(asyncio.Protocol):
         `attempt.timeout` seconds, or after twice that time in total."""
         self._outcome = self._loop.create_future()
         self._timeout = attempt.timeout
-        self._until = self._loop.time() + attempt.timeout
-        deadline = self._until + attempt.timeout
-        self._timer = self._loop.call_at(self._until, self._check_timeout, deadline)
+        self._silence_deadline = self._loop.time() + attempt.timeout
+        total_deadline = self._silence_deadline + attempt.timeout
+        self._timer = self._loop.call_at(
+            self._silence_deadline, self._check_timeout, total_deadline
+        )
         try:
-            self._writing = True
+            self._has_unsent_data = True
             for piece in self._origin.request(attempt.path, attempt.body):
                 self._transport.write(piece)
             if self._transport.is_closing():
                 return Unreached("the connection broke")
-            self._writing = self._transport.get_write_buffer_size() > 0
+            self._has_unsent_data = self._transport.get_write_buffer_size() > 0
             return await self._outcome
         finally:
             self._outcome = None
             self._timer.cancel()
-            self._used_at = time.monotonic()
+            self._last_used_at = time.monotonic()
 
-    def _check_timeout(self, deadline: float) -> None:
+    def _check_timeout(self, total_deadline: float) -> None:
         """Ends the request if a deadline has passed. Otherwise data has arrived since the timer was
         set, so it sets a new timer."""
-        until = min(self._until, deadline)
-        if self._loop.time() < until:
-            self._timer = self._loop.call_at(until, self._check_timeout, deadline)
+        next_deadline = min(self._silence_deadline, total_deadline)
+        if self._loop.time() < next_deadline:
+            self._timer = self._loop.call_at(next_deadline, self._check_timeout, total_deadline)
         else:
-            self._resolve(Unreached("timed out") if self._writing else TIMED_OUT)
+            self._resolve(Unreached("timed out") if self._has_unsent_data else TIMED_OUT)
 
     def _resolve(self, outcome: AttemptResult) -> None:
         if self._outcome is not None and not self._outcome.done():
@@ -380,15 +393,15 @@ class HttpAsyncConnection(asyncio.Protocol):
         self._transport.abort()
 
     def connection_made(self, transport: Any) -> None:
-        # With a limit of 0, `_writing` stays true until the last byte is sent.
+        # With a limit of 0, `_has_unsent_data` stays true until the last byte is sent.
         transport.set_write_buffer_limits(0)
         self._transport = transport
 
     def pause_writing(self) -> None:
-        self._writing = True
+        self._has_unsent_data = True
 
     def resume_writing(self) -> None:
-        self._writing = False
+        self._has_unsent_data = False
 
     def data_received(self, data: bytes) -> None:
         if self._outcome is None or self._outcome.done():
@@ -400,18 +413,19 @@ class HttpAsyncConnection(asyncio.Protocol):
         except (ValueError, MemoryError) as error:
             response = Lost(f"the connection broke ({_reason(error)})")
         if response is None:
-            self._until = self._loop.time() + self._timeout
+            self._silence_deadline = self._loop.time() + self._timeout
             return
         self._resolve(response)
-        if self._writing or not self._reader.reusable:
+        # If the response came before the request was fully sent, the connection cannot be reused.
+        if self._has_unsent_data or not self._reader.reusable:
             self.abort()
 
     def connection_lost(self, error: Exception | None) -> None:
-        broken = CUT_OFF if error is None else Lost(f"the connection broke ({_reason(error)})")
-        self._resolve(Unreached(broken.reason) if self._writing else broken)
+        lost = CUT_OFF if error is None else Lost(f"the connection broke ({_reason(error)})")
+        self._resolve(Unreached(lost.reason) if self._has_unsent_data else lost)
 
 
-def _cancelling() -> bool:
+def _current_task_is_canceled() -> bool:
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0
 
@@ -419,7 +433,7 @@ def _cancelling() -> bool:
 def _reason(error: Exception) -> str:
     """Returns the system's description of an error, because asyncio's own text repeats the
     address."""
-    number = getattr(error, "errno", None) or 0
-    if number > 0 and not isinstance(error, ssl.SSLError):
-        return os.strerror(number)
+    errno = getattr(error, "errno", None) or 0
+    if errno > 0 and not isinstance(error, ssl.SSLError):
+        return os.strerror(errno)
     return getattr(error, "strerror", None) or str(error) or "timed out"

@@ -35,7 +35,7 @@ MAX_REQUESTS: Final = 2
 """The limit on concurrent requests for one destination. With two, the client can build the next
 request while the broker works on the first."""
 
-_MESSAGE_BYTES: Final = 100
+_MESSAGE_OVERHEAD_BYTES: Final = 100
 _PER_MESSAGE_ERRORS: Final = (
     DedupConflict,
     GroupRequired,
@@ -52,7 +52,7 @@ class LaneKey(msgspec.Struct, frozen=True):
 
     kind: type[Send]
     queue: str
-    at: int
+    scheduled_at_ms: int
     ttl_ms: int
 
 
@@ -97,10 +97,11 @@ class RequestBatcher:
 
     def __init__(self, do: Callable[[Request[Any]], Awaitable[Any]]) -> None:
         """`do` sends a request to the broker and returns its result."""
-        self._do = do
+        self._send_request = do
         self._lanes: dict[LaneKey, Lane] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._lacks_results = False
+        self._broker_lacks_results = False
+        """Whether the broker has turned out to be too old to report a result for each message."""
 
     async def send(self, request: Send) -> list[int]:
         """Sends a request's only message, and returns a list with its sequence number.
@@ -115,7 +116,7 @@ class RequestBatcher:
         )
         lane = self._lanes.get(destination)
         if lane is not None:
-            queued = _queued(message, loop)
+            queued = _new_queued_send(message, loop)
             lane.waiting.append(queued)
             self._schedule(loop, destination, lane)
             return [await queued.future]
@@ -125,8 +126,8 @@ class RequestBatcher:
         try:
             await lane.wait_one_iteration()
             if not lane.waiting:
-                return await lane.track(self._do(request))
-            queued = _queued(message, loop)
+                return await lane.track(self._send_request(request))
+            queued = _new_queued_send(message, loop)
             lane.waiting.appendleft(queued)
         finally:
             self._schedule(loop, destination, lane)
@@ -152,7 +153,7 @@ class RequestBatcher:
     def _begin(self, loop: asyncio.AbstractEventLoop, destination: LaneKey, lane: Lane) -> None:
         """Starts a task that sends the lane's next batch."""
         lane.scheduled = False
-        batch = self._take(lane)
+        batch = self._take_batch(lane)
         if not batch:
             self._schedule(loop, destination, lane)
             return
@@ -168,7 +169,7 @@ class RequestBatcher:
         task.add_done_callback(done)
         self._schedule(loop, destination, lane)
 
-    def _take(self, lane: Lane) -> list[QueuedSend]:
+    def _take_batch(self, lane: Lane) -> list[QueuedSend]:
         """Removes and returns the sends for the next request, in order. Canceled sends are
         skipped."""
         batch: list[QueuedSend] = []
@@ -195,19 +196,21 @@ class RequestBatcher:
         Such a broker returns 0 both for an id conflict and for a message that no subscription
         accepted.
         """
-        return self._lacks_results and queued.message.message_id != ""
+        return self._broker_lacks_results and queued.message.message_id != ""
 
     async def _send(self, destination: LaneKey, batch: list[QueuedSend]) -> None:
         try:
             if len(batch) == 1:
                 await self._send_alone(destination, batch[0])
                 return
-            outcomes = await self._request(destination, batch, results=not self._lacks_results)
+            outcomes = await self._request(
+                destination, batch, results=not self._broker_lacks_results
+            )
         except UnknownField as error:
-            self._lacks_results = self._lacks_results or error.field == "results"
-            await self._one_by_one(destination, batch)
+            self._broker_lacks_results = self._broker_lacks_results or error.field == "results"
+            await self._send_one_by_one(destination, batch)
         except _PER_MESSAGE_ERRORS:
-            await self._one_by_one(destination, batch)
+            await self._send_one_by_one(destination, batch)
         except BaseException as error:
             for queued in batch:
                 _resolve(queued, error)
@@ -215,7 +218,7 @@ class RequestBatcher:
             for queued, outcome in zip(batch, outcomes, strict=True):
                 _resolve(queued, outcome)
 
-    async def _one_by_one(self, destination: LaneKey, batch: Sequence[QueuedSend]) -> None:
+    async def _send_one_by_one(self, destination: LaneKey, batch: Sequence[QueuedSend]) -> None:
         for queued in batch:
             if not queued.future.done():
                 await self._send_alone(destination, queued)
@@ -233,16 +236,16 @@ class RequestBatcher:
     ) -> list[Any]:
         """Sends the batch as one request, and returns each message's sequence number. With
         `results`, the broker reports a message's own error in place of its number."""
-        kind, queue, at, ttl_ms = msgspec.structs.astuple(destination)
+        kind, queue, scheduled_at_ms, ttl_ms = msgspec.structs.astuple(destination)
         request = kind(
             queue=queue,
             messages=[queued.message for queued in batch],
-            scheduled_enqueue_time_ms=at,
+            scheduled_enqueue_time_ms=scheduled_at_ms,
             ttl_ms=ttl_ms,
             results=results,
         )
-        numbers: list[Any] = await self._do(request)
-        return numbers
+        outcomes: list[Any] = await self._send_request(request)
+        return outcomes
 
 
 def _resolve(queued: QueuedSend, outcome: Any) -> None:
@@ -254,7 +257,7 @@ def _resolve(queued: QueuedSend, outcome: Any) -> None:
         queued.future.set_result(outcome)
 
 
-def _queued(message: OutMessage, loop: asyncio.AbstractEventLoop) -> QueuedSend:
+def _new_queued_send(message: OutMessage, loop: asyncio.AbstractEventLoop) -> QueuedSend:
     return QueuedSend(message, _size(message), loop.create_future())
 
 
@@ -262,5 +265,8 @@ def _size(message: OutMessage) -> int:
     """Estimates the size of a message in a request, where its body is base64."""
     properties = sum(len(key) + len(value) for key, value in message.properties.items())
     return (
-        len(message.body) * 4 // 3 + sum(map(len, texts_of(message))) + properties + _MESSAGE_BYTES
+        len(message.body) * 4 // 3
+        + sum(map(len, texts_of(message)))
+        + properties
+        + _MESSAGE_OVERHEAD_BYTES
     )

@@ -136,7 +136,7 @@ class Client(BrokerHandle, MQ):
 
     def close(self) -> None:
         self._end_calls()  # Stop waiting for replies to `call`, the request-reply helper.
-        self._end_runs()  # Stop the receivers and workers that run on this client.
+        self._end_runs()  # Notify this client's running receivers that it is closing.
         self._connections.close()
 
 

@@ -19,7 +19,7 @@ INTERVAL_MS: Final = 60_000
 KEPT: Final = 24 * 60
 """How many samples are kept for all queues combined."""
 _SAMPLES_PER_QUEUE: Final = 6 * 60
-_MAX_QUEUES: Final = 100
+_QUEUES: Final = 100
 """At most this many queues get a history of their own, which takes 4 MB in total."""
 
 EVENTS: Final = {
@@ -100,8 +100,7 @@ class StatsHistory:
         self._active_ids = existing.keys() & self._active_ids.union(*events_by_time.values())
         new_ids = (id_ for id_ in existing if id_ in self._active_ids and id_ not in series_by_id)
         series_by_id |= {
-            id_: _Series(_SAMPLES_PER_QUEUE)
-            for id_ in islice(new_ids, _MAX_QUEUES - len(series_by_id))
+            id_: _Series(_SAMPLES_PER_QUEUE) for id_ in islice(new_ids, _QUEUES - len(series_by_id))
         }
         for sample_time, events in [*events_by_time.items()][-_SAMPLES_PER_QUEUE:]:
             for id_, series in series_by_id.items():

@@ -33,26 +33,26 @@ def decode(text: bytes) -> Observation:
     if len(text) > MAX_BYTES:
         raise ValueError(f"the observation is {len(text)} bytes, the limit is {MAX_BYTES}")
     try:
-        found = _DECODER.decode(text)
+        snapshot = _DECODER.decode(text)
     except (msgspec.DecodeError, RecursionError) as problem:
         raise ValueError(f"the observation is malformed: {problem}") from None
-    _check_availability(found)
-    _check_labels(found)
-    for where, histogram in _histograms(found):
-        _check_histogram(where, histogram)
-    return found
+    _check_availability(snapshot)
+    _check_labels(snapshot)
+    for field, histogram in _histograms(snapshot):
+        _check_histogram(field, histogram)
+    return snapshot
 
 
-def _check_availability(found: Observation) -> None:
+def _check_availability(snapshot: Observation) -> None:
     """Checks that each part's state agrees with the data that it has. `collection` is the outcome
     of counting the queues' messages."""
-    collection, runtime, http = found.collection, found.runtime, found.http
+    collection, runtime, http = snapshot.collection, snapshot.runtime, snapshot.http
     if collection.state == "available":
-        _require(found.queues is not None, "the collection is available and queues are null")
+        _require(snapshot.queues is not None, "the collection is available and queues are null")
         _require(not collection.error_code, "the collection is available and has an error_code")
-        _check_queues(found, found.queues or [])
+        _check_queues(snapshot, snapshot.queues or [])
     else:
-        _require(found.queues is None, "the collection is unavailable and there are queues")
+        _require(snapshot.queues is None, "the collection is unavailable and there are queues")
         _require(bool(collection.error_code), "the collection is unavailable and has no error_code")
     _require(
         runtime.read_available == (runtime.ping_seconds is not None),
@@ -67,12 +67,12 @@ def _check_availability(found: Observation) -> None:
         _require(not has_counts, "http is not applicable but has nonzero counts")
 
 
-def _check_queues(found: Observation, queues: list[QueueGauges]) -> None:
-    _unique("queues", (queue.queue for queue in queues))
+def _check_queues(snapshot: Observation, queues: list[QueueGauges]) -> None:
+    _require_unique("queues", (queue.queue for queue in queues))
     subscriptions = sum(queue.kind == "subscription" for queue in queues)
     actual_counts = len(queues) - subscriptions, subscriptions
     _require(
-        actual_counts == (found.queue_count, found.subscription_count),
+        actual_counts == (snapshot.queue_count, snapshot.subscription_count),
         "queue_count and subscription_count disagree with queues",
     )
     for queue in queues:
@@ -82,65 +82,65 @@ def _check_queues(found: Observation, queues: list[QueueGauges]) -> None:
         )
 
 
-def _check_labels(found: Observation) -> None:
+def _check_labels(snapshot: Observation) -> None:
     operations = [
-        (each.operation, each.outcome, each.error_code) for each in found.storage.operations
+        (each.operation, each.outcome, each.error_code) for each in snapshot.storage.operations
     ]
     required_operations = (
         (operation, *result) for operation in OPERATIONS for result in STORAGE_RESULTS
     )
-    _complete("storage.operations", operations, required_operations)
-    _complete("maintenance", [each.task for each in found.maintenance], TASKS)
-    _complete("filters", [each.stage for each in found.filters], FILTER_STAGES)
-    _unique("messages", ((each.queue, each.event) for each in found.messages))
-    _unique("http.requests", ((each.rpc, each.code) for each in found.http.requests))
-    _unique("http.handlers", (each.rpc for each in found.http.handlers))
-    if found.http.state == "available":
-        outcomes = [each.outcome for each in found.http.authentication]
-        _complete("http.authentication", outcomes, AUTHENTICATION)
+    _require_complete("storage.operations", operations, required_operations)
+    _require_complete("maintenance", [each.task for each in snapshot.maintenance], TASKS)
+    _require_complete("filters", [each.stage for each in snapshot.filters], FILTER_STAGES)
+    _require_unique("messages", ((each.queue, each.event) for each in snapshot.messages))
+    _require_unique("http.requests", ((each.rpc, each.code) for each in snapshot.http.requests))
+    _require_unique("http.handlers", (each.rpc for each in snapshot.http.handlers))
+    if snapshot.http.state == "available":
+        outcomes = [each.outcome for each in snapshot.http.authentication]
+        _require_complete("http.authentication", outcomes, AUTHENTICATION)
 
 
-def _histograms(found: Observation) -> Iterable[tuple[str, Histogram]]:
-    for operation in found.storage.operations:
+def _histograms(snapshot: Observation) -> Iterable[tuple[str, Histogram]]:
+    for operation in snapshot.storage.operations:
         name = f"storage.operations[{operation.operation}, {operation.outcome}]"
         _require(
             operation.count == operation.duration_seconds.count,
             f"{name}.count disagrees with its histogram",
         )
         yield name, operation.duration_seconds
-    for task in found.maintenance:
+    for task in snapshot.maintenance:
         yield f"maintenance[{task.task}]", task.duration_seconds
-    for handler in found.http.handlers:
+    for handler in snapshot.http.handlers:
         yield f"http.handlers[{handler.rpc}]", handler.duration_seconds
 
 
-def _check_histogram(where: str, histogram: Histogram) -> None:
+def _check_histogram(field: str, histogram: Histogram) -> None:
     buckets = histogram.buckets
     bounds_ascend = all(bucket.le < next_bucket.le for bucket, next_bucket in pairwise(buckets))
-    _require(bool(buckets) and bounds_ascend, f"{where}: the bounds of the histogram do not ascend")
+    _require(bool(buckets) and bounds_ascend, f"{field}: the bounds of the histogram do not ascend")
     counts_ascend = all(
         bucket.count <= next_bucket.count for bucket, next_bucket in pairwise(buckets)
     )
     _require(
         counts_ascend and buckets[-1].count <= histogram.count,
-        f"{where}: the buckets of the histogram are not cumulative",
+        f"{field}: the buckets of the histogram are not cumulative",
     )
     _require(
         math.isfinite(histogram.sum) and (histogram.count > 0 or histogram.sum == 0),
-        f"{where}: the histogram has a sum of {histogram.sum} for {histogram.count} durations",
+        f"{field}: the histogram has a sum of {histogram.sum} for {histogram.count} durations",
     )
 
 
-def _complete(where: str, labels: Sequence[Hashable], required: Iterable[Hashable]) -> None:
-    _unique(where, labels)
+def _require_complete(field: str, labels: Sequence[Hashable], required: Iterable[Hashable]) -> None:
+    _require_unique(field, labels)
     missing = set(required).difference(labels)
-    _require(not missing, f"{where} lacks {missing}")
+    _require(not missing, f"{field} lacks {missing}")
 
 
-def _unique(where: str, labels: Iterable[Hashable]) -> None:
+def _require_unique(field: str, labels: Iterable[Hashable]) -> None:
     seen: set[Hashable] = set()
     for each in labels:
-        _require(each not in seen, f"{where} holds {each!r} twice")
+        _require(each not in seen, f"{field} holds {each!r} twice")
         seen.add(each)
 
 

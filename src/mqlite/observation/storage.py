@@ -102,7 +102,7 @@ class _Cell:
     """The statistics of operations with the same kind and outcome. `number` identifies the cell
     across processes."""
 
-    __slots__ = ("durations", "last_error", "number", "retries", "waiting")
+    __slots__ = ("buffered", "durations", "last_error", "number", "retries")
 
     def __init__(self, number: int) -> None:
         self.number = number

@@ -38,7 +38,7 @@ _MAX_CACHED_HEADER_BYTES: Final = 8 * 1024
 class DirectHeader:
     """The parsed header of a request that can take the fast path, with its route and credential."""
 
-    __slots__ = ("_after", "_before", "_rights", "broker", "path", "route", "scope")
+    __slots__ = ("_after_length", "_before_length", "_rights", "broker", "path", "route", "scope")
 
     def __init__(self, broker: Broker, route: DirectRoute, scope: Scope) -> None:
         self.broker = broker
