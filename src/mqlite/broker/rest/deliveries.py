@@ -67,7 +67,7 @@ def _delivery_fields(
 async def claim_deliveries(request: RestRequest) -> Reply:
     """Claim deliveries, by priority and then by due time.
 
-    Waits up to `timeout_ms` (30s, at most 60s) for the first, and returns up to `limit` (10). Each has
+    Waits up to `timeout` (30s, at most 60s) for the first, and returns up to `limit` (10). Each has
     a receipt token for settling it.
     """
     call, limit = request.call, request.limit(_DEFAULT_CLAIM_LIMIT)
