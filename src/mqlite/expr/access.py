@@ -1,6 +1,9 @@
-"""Run-time access to values: members, elements, slices, the `in` operator and calls.
+"""Run-time access to values in a filter expression: members, elements, slices, the `in` operator
+and calls.
 
-Error messages match those of the Go implementation of expr-lang.
+Behaviour and error messages match the Go implementation of expr-lang. `values` describes how Go's
+types are represented. The `budget` argument limits the cost of an evaluation: `budget.visit(n)`
+charges for n elements, and `budget.read(text)` for scanning a string.
 """
 
 from __future__ import annotations
@@ -62,6 +65,7 @@ def fetch(budget: Budget, base: Value, key: Value) -> Value:
 
 
 def _string_key(key: Value) -> str:
+    """Returns the key for a lookup in a map with string keys. nil counts as the empty string."""
     if key is None:
         return ""
     if type(key) is str:
@@ -72,6 +76,7 @@ def _string_key(key: Value) -> str:
 
 
 def _position(key: Value, length: int) -> int:
+    """Converts an index, which counts from the end if negative, to a position within the length."""
     index = to_int(key)
     position = index + length if index < 0 else index
     if not 0 <= position < length:
@@ -85,6 +90,7 @@ def _item(base: Value, key: Value) -> Value:
 
 
 def _byte(budget: Budget, base: str, key: Value) -> Uint8:
+    """Indexes a string by byte, as Go does."""
     if base.isascii():
         return Uint8(ord(base[_position(key, len(base))]))
     budget.read(base)
@@ -95,6 +101,8 @@ def _byte(budget: Budget, base: str, key: Value) -> Uint8:
 def slice_of(budget: Budget, base: Value, stop: Value, start: Value) -> Value:
     """Evaluates `base[start:stop]`. An omitted `stop` is passed as `MAX_INT`.
 
+    `stop` comes before `start`, because the bounds are evaluated in that order.
+
     Out-of-range bounds are clamped, so this fails only for values of the wrong type.
     """
     if type(base) is str:
@@ -104,6 +112,7 @@ def slice_of(budget: Budget, base: Value, stop: Value, start: Value) -> Value:
         data = to_bytes(base)
         return from_bytes(data[_bounds(start, stop, len(data))])
     if not is_array(base):
+        # Without a `stop`, Go first takes the length of the value, and fails there.
         if stop == MAX_INT and not is_map(base):
             raise EvaluationError(f"invalid argument for len (type {go_name(base)})")
         raise EvaluationError(f"cannot slice {text_of(budget, start)}")
@@ -115,11 +124,11 @@ def slice_of(budget: Budget, base: Value, stop: Value, start: Value) -> Value:
 
 
 def _bounds(start: Value, stop: Value, length: int) -> slice:
-    first, last = _bound_at(start, length), _bound_at(stop, length)
+    first, last = _clamped_bound(start, length), _clamped_bound(stop, length)
     return slice(min(first, last), last)
 
 
-def _bound_at(bound: Value, length: int) -> int:
+def _clamped_bound(bound: Value, length: int) -> int:
     index = to_int(bound)
     if index < 0:
         index += length
@@ -167,7 +176,7 @@ def call_method(name: str, budget: Budget, base: Value, *arguments: Value) -> Va
     method = find_method(base, name)
     if method is None:
         return call_value(budget, fetch(budget, base, name), *arguments)
-    _check(budget, method.signature, arguments)
+    _check_arguments(budget, method.signature, arguments)
     return method.call(base, *arguments)
 
 
@@ -179,12 +188,12 @@ def call_value(budget: Budget, function: Value, *arguments: Value) -> Value:
         raise EvaluationError(
             f"invalid operation: cannot call non-function of type {go_name(function)}"
         )
-    _check(budget, function.signature, arguments)
+    _check_arguments(budget, function.signature, arguments)
     call: Callable[..., Value] = function.call
     return call(*arguments)
 
 
-def _check(budget: Budget, signature: Signature, arguments: tuple[Value, ...]) -> None:
+def _check_arguments(budget: Budget, signature: Signature, arguments: tuple[Value, ...]) -> None:
     budget.visit(_CALL_COST)
     if len(arguments) != len(signature.parameters):
         raise EvaluationError("reflect: Call with wrong number of input arguments")

@@ -1,7 +1,8 @@
-"""The arithmetic operators, with Go's semantics: integers have 64 bits and wrap around.
+"""The arithmetic operators of filter expressions, with Go's semantics: integers have 64 bits, and
+`wrap` reduces a result to that range.
 
-Like all operations of the language, these functions take the evaluation's budget as their first
-argument, even if they do not use it. They raise EvaluationError for operands of the wrong type.
+Every operator takes the evaluation's `Budget`, which limits its cost, as the first argument, even
+if it does not use it. Operands of the wrong type raise EvaluationError.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from .text import joined
 from .values import Int64, Ints, Uint8, Value, go_name, is_int, is_number, truncate, wrap
 
 
-def _refuse(a: Value, op: str, b: Value) -> NoReturn:
+def _raise_invalid_operands(a: Value, op: str, b: Value) -> NoReturn:
     raise EvaluationError(f"invalid operation: {go_name(a)} {op} {go_name(b)}")
 
 
@@ -25,7 +26,7 @@ def add(budget: Budget, a: Value, b: Value) -> Value:
     if type(a) is int and type(b) is int:
         return wrap(a + b)
     if is_number(a) and is_number(b):
-        return _normal(a + b)
+        return _wrap_if_int(a + b)
     if type(a) is str and type(b) is str:
         budget.build(len(a) + len(b))
         return joined(a + b)
@@ -36,7 +37,7 @@ def add(budget: Budget, a: Value, b: Value) -> Value:
             return b.plus(a)
         case Duration(), Duration():
             return Duration(a.ns + b.ns)
-    _refuse(a, "+", b)
+    _raise_invalid_operands(a, "+", b)
 
 
 def subtract(budget: Budget, a: Value, b: Value) -> Value:
@@ -44,35 +45,35 @@ def subtract(budget: Budget, a: Value, b: Value) -> Value:
     if type(a) is Time and type(b) is Time:
         return a.minus(b)
     if is_number(a) and is_number(b):
-        return _normal(a - b)
+        return _wrap_if_int(a - b)
     match a, b:
         case Time(), Duration():
             return Time(a.ns - b.ns, a.zone)
         case Duration(), Duration():
             return Duration(a.ns - b.ns)
-    _refuse(a, "-", b)
+    _raise_invalid_operands(a, "-", b)
 
 
 def multiply(budget: Budget, a: Value, b: Value) -> Value:
     """a * b. A duration times a float gives a float number of nanoseconds."""
     if is_number(a) and is_number(b):
-        return _normal(a * b)
+        return _wrap_if_int(a * b)
     left = a.ns if type(a) is Duration else a
     right = b.ns if type(b) is Duration else b
     if not is_number(left) or not is_number(right):
-        _refuse(a, "*", b)
+        _raise_invalid_operands(a, "*", b)
     product = left * right
     return product if type(product) is float else Duration(product)
 
 
-def _normal(number: int | float) -> int | float:
+def _wrap_if_int(number: int | float) -> int | float:
     return number if type(number) is float else wrap(int(number))
 
 
 def divide(budget: Budget, a: Value, b: Value) -> Value:
     """a / b, always a float; division by zero gives an infinity or NaN."""
     if not is_number(a) or not is_number(b):
-        _refuse(a, "/", b)
+        _raise_invalid_operands(a, "/", b)
     dividend, divisor = float(a), float(b)
     if divisor:
         return dividend / divisor
@@ -84,11 +85,11 @@ def divide(budget: Budget, a: Value, b: Value) -> Value:
 def modulo(budget: Budget, a: Value, b: Value) -> Value:
     """a % b with the sign of a."""
     if not is_int(a) or not is_int(b):
-        _refuse(a, "%", b)
+        _raise_invalid_operands(a, "%", b)
     if b == 0:
         raise EvaluationError("runtime error: integer divide by zero")
-    rest = abs(a) % abs(b)
-    return -rest if a < 0 else rest
+    remainder = abs(a) % abs(b)
+    return -remainder if a < 0 else remainder
 
 
 def negate(budget: Budget, a: Value) -> Value:
@@ -97,7 +98,7 @@ def negate(budget: Budget, a: Value) -> Value:
         return Uint8(-a & 0xFF)
     if not is_number(a):
         raise EvaluationError(f"invalid operation: - {go_name(a)}")
-    return Int64.wrapped(-a) if type(a) is Int64 else _normal(-a)
+    return Int64.wrapped(-a) if type(a) is Int64 else _wrap_if_int(-a)
 
 
 def int_range(budget: Budget, a: Value, b: Value) -> range | Ints:
@@ -138,11 +139,12 @@ def power(budget: Budget, a: Value, b: Value) -> float:
 
 
 def _power(base: float, exponent: float) -> float:
+    """Splits the exponent into a whole part and a fraction, and multiplies the two powers."""
     special = _special_power(base, exponent)
     if special is not None:
         return special
-    size = abs(exponent)
-    fraction, whole = math.modf(size)
+    magnitude = abs(exponent)
+    fraction, whole = math.modf(magnitude)
     if fraction and base < 0:
         return math.nan
     if whole >= 2.0**63:
@@ -150,10 +152,11 @@ def _power(base: float, exponent: float) -> float:
         if base == -1:
             return 1.0
         return 0.0 if (abs(base) < 1) == (exponent > 0) else math.inf
-    root = _root_part(base, fraction)
-    if root != 1.0 and fraction > 0.5:
+    fractional_power = _fractional_power(base, fraction)
+    # `_fractional_power` has used `fraction - 1`, so the whole part makes up the difference.
+    if fractional_power != 1.0 and fraction > 0.5:
         whole += 1.0
-    mantissa, scale = _whole_part(base, int(whole), root)
+    mantissa, scale = _integer_power(base, int(whole), fractional_power)
     if exponent < 0:
         mantissa, scale = 1.0 / mantissa, -scale
     try:
@@ -172,7 +175,7 @@ def _special_power(base: float, exponent: float) -> float | None:
     if math.isnan(base) or math.isnan(exponent):
         return math.nan
     if base == 0 or math.isinf(base) or math.isinf(exponent):
-        return _limit_power(base, exponent)
+        return _power_of_zero_or_infinity(base, exponent)
     if exponent == 0.5 or exponent == -0.5:
         if base < 0:
             return math.nan
@@ -180,7 +183,8 @@ def _special_power(base: float, exponent: float) -> float | None:
     return None
 
 
-def _limit_power(base: float, exponent: float) -> float:
+def _power_of_zero_or_infinity(base: float, exponent: float) -> float:
+    """Returns the power if the base is zero, or either operand is infinite."""
     if base == 0 and exponent < 0:
         odd = math.isfinite(exponent) and abs(exponent) < 2.0**53 and exponent % 2 == 1
         return math.copysign(math.inf, base) if odd else math.inf
@@ -189,7 +193,7 @@ def _limit_power(base: float, exponent: float) -> float:
     return math.pow(base, exponent)
 
 
-def _root_part(base: float, fraction: float) -> float:
+def _fractional_power(base: float, fraction: float) -> float:
     """Returns `base ** fraction`, or `base ** (fraction - 1)` for a fraction above one half. In
     that case the caller adds 1 to the whole part."""
     if fraction == 0:
@@ -197,7 +201,7 @@ def _root_part(base: float, fraction: float) -> float:
     return math.exp((fraction - 1.0 if fraction > 0.5 else fraction) * math.log(base))
 
 
-def _whole_part(base: float, count: int, mantissa: float) -> tuple[float, int]:
+def _integer_power(base: float, count: int, mantissa: float) -> tuple[float, int]:
     """Returns `mantissa * base ** count` as a mantissa and a binary exponent. Keeping them separate
     avoids overflow in intermediate results."""
     scale = 0
@@ -211,6 +215,7 @@ def _whole_part(base: float, count: int, mantissa: float) -> tuple[float, int]:
             scale += factor_scale
         factor *= factor
         factor_scale <<= 1
+        # Renormalize the mantissa, so that its magnitude stays between 0.5 and 1.
         if abs(factor) < 0.5:
             factor += factor
             factor_scale -= 1

@@ -39,16 +39,29 @@ class Budget:
     its `work` and its `seconds` of processor time. Each evaluation has its own memory allowance.
     """
 
-    __slots__ = ("_check_at", "_collections", "_until", "locals", "memory", "seconds", "work")
+    __slots__ = (
+        "_deadline",
+        "_gc_count_at_start",
+        "_next_check_at_work",
+        "locals",
+        "memory",
+        "seconds",
+        "work",
+    )
 
     def __init__(self, work: int = WORK_BUDGET, seconds: float = math.inf) -> None:
         self.work = work
+        """The visits that remain. It is negative once the work or time allowance is used up."""
         self.seconds = seconds
         self.memory = 0
+        """The memory units that the current evaluation has used."""
         self.locals: list[Any] = []
-        self._check_at = max(work - _VISITS_PER_CLOCK_CHECK, 0)
-        self._until: float | None = None
-        self._collections: int | None = None
+        self._next_check_at_work = max(work - _VISITS_PER_CLOCK_CHECK, 0)
+        """The clock is checked again when `work` falls below this value."""
+        self._deadline: float | None = None
+        """The thread's processor time at which the allowance ends. The first check sets it."""
+        self._gc_count_at_start: int | None = None
+        """None before the first check, and after the time allowance has been restarted."""
 
     def grow(self, units: int) -> None:
         """Charges memory. Raises OverBudget when the evaluation has used its allowance."""
@@ -59,20 +72,20 @@ class Budget:
     def visit(self, times: int = 1) -> None:
         """Charges work. Raises OverBudget when the work or time allowance is used up."""
         self.work -= times
-        if self.work < self._check_at:
+        if self.work < self._next_check_at_work:
             self.check_clock()
 
     def check_clock(self) -> None:
         """Checks the clock. Raises OverBudget when the work or time allowance is used up."""
         now = thread_time()
-        if self._until is None:
-            self._until = now + self.seconds
-            self._collections = _full_collections()
-        if now > self._until and not self._restart_after_gc(now):
+        if self._deadline is None:
+            self._deadline = now + self.seconds
+            self._gc_count_at_start = _full_collections()
+        if now > self._deadline and not self._restart_after_gc(now):
             self.work = -1
         if self.work < 0:
             raise OverBudget("work budget exceeded")
-        self._check_at = max(self.work - _VISITS_PER_CLOCK_CHECK, 0)
+        self._next_check_at_work = max(self.work - _VISITS_PER_CLOCK_CHECK, 0)
 
     def _restart_after_gc(self, now: float) -> bool:
         """Restarts the time allowance if a full garbage collection has consumed part of it. Returns
@@ -82,10 +95,10 @@ class Budget:
         That must not make a message miss a subscription. The restart is granted only once, so that
         a filter cannot gain time by producing garbage.
         """
-        if self._collections is None or self._collections == _full_collections():
+        if self._gc_count_at_start is None or self._gc_count_at_start == _full_collections():
             return False
-        self._collections = None
-        self._until = now + self.seconds
+        self._gc_count_at_start = None
+        self._deadline = now + self.seconds
         return True
 
     def read(self, text: Sized) -> None:

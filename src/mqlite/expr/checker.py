@@ -1,5 +1,13 @@
 """The static type check, which annotates every node with its type or rejects the expression.
 
+`_Checker` has one method for each class in `nodes`, with the class's name in lower case. The
+methods are *walks* (see `trampoline`): `yield self.visit(child)` is a recursive call that returns
+the child's type, and `done(type)` returns a type without recursion.
+
+Terms: a *loop* is a builtin such as `filter(xs, # > 1)`, and its *predicate* or *body* is evaluated
+for each element. A *pointer* is `#` (the element), `#index` or `#acc`. `$env` is a struct of all
+variables.
+
 Error messages match the Go implementation of expr-lang, including its spelling mistakes.
 """
 
@@ -52,27 +60,33 @@ class _Checker(nodes.Visitor[Type]):
         self.env = env
         self.source = source
         self.lets: list[tuple[str, Type]] = []
+        """The name and type of each `let` variable in scope, innermost last."""
         self.scopes: list[_Scope] = []
+        """The enclosing predicates, innermost last."""
 
     def visit(self, node: Node) -> Walk[Type]:
-        found: Type = yield super().visit(node)
-        node.type = found
-        return found
+        node_type: Type = yield super().visit(node)
+        node.type = node_type
+        return node_type
 
     def error(self, node: Node, message: str, hint: str | None = None) -> ExprTypeError:
         return ExprTypeError(message, self.source, node.pos, hint)
 
-    def typed_by(
-        self, node: Node, rule: Callable[..., Type], *given: Any, at_key: Node | None = None
+    def apply_rule(
+        self,
+        node: Node,
+        rule: Callable[..., Type],
+        *rule_arguments: Any,
+        key_node_at_fault: Node | None = None,
     ) -> Type:
         """Applies a type rule and returns its result. A failure is reported at `node`, or at
-        `at_key` if the key is at fault."""
+        `key_node_at_fault` if the key is at fault."""
         try:
-            return rule(*given)
-        except CheckFailed as refusal:
-            raise self.error(node, str(refusal)) from None
-        except KeyRefused as refusal:
-            raise self.error(at_key or node, str(refusal)) from None
+            return rule(*rule_arguments)
+        except CheckFailed as rule_error:
+            raise self.error(node, str(rule_error)) from None
+        except KeyRefused as rule_error:
+            raise self.error(key_node_at_fault or node, str(rule_error)) from None
 
     # -- names and literals ----------------------------------------------------------------
 
@@ -83,7 +97,10 @@ class _Checker(nodes.Visitor[Type]):
         return done(self.let_type(node.name) or self.resolve(node, node.name))
 
     def let_type(self, name: str) -> Type | None:
-        return next((known for bound, known in reversed(self.lets) if bound == name), None)
+        return next(
+            (bound_type for bound_name, bound_type in reversed(self.lets) if bound_name == name),
+            None,
+        )
 
     def resolve(self, node: Node, name: str) -> Type:
         """Returns the type of a name that is not bound by `let`."""
@@ -98,11 +115,11 @@ class _Checker(nodes.Visitor[Type]):
         raise self.unknown_name(node, name)
 
     def unknown_name(self, node: Node, name: str, *, called: bool = False) -> ExprTypeError:
-        known = [*self.env.variables, *(bound for bound, _ in self.lets)]
+        candidates = [*self.env.variables, *(bound_name for bound_name, _ in self.lets)]
         if called:
-            known = [*self.env.functions, *(b for b in BUILTINS if b not in self.env.disabled)]
-        near = nearest(name, known)
-        hint = None if near is None else f'did you mean "{near}"?'
+            candidates = [*self.env.functions, *(b for b in BUILTINS if b not in self.env.disabled)]
+        suggestion = nearest(name, candidates)
+        hint = None if suggestion is None else f'did you mean "{suggestion}"?'
         return self.error(node, f"unknown name {name}", hint)
 
     def pointer(self, node: nodes.Pointer) -> Walk[Type]:
@@ -117,14 +134,14 @@ class _Checker(nodes.Visitor[Type]):
 
     def unary(self, node: nodes.Unary) -> Walk[Type]:
         operand: Type = yield self.visit(node.operand)
-        return self.typed_by(node, types.unary_type, node.op, operand)
+        return self.apply_rule(node, types.unary_type, node.op, operand)
 
     def binary(self, node: nodes.Binary) -> Walk[Type]:
         left: Type = yield self.visit(node.left)
         right: Type = yield self.visit(node.right)
         if node.op == "matches" and isinstance(node.right, nodes.Literal):
             self.check_pattern(node, node.right.value)
-        return self.typed_by(node, types.binary_type, node.op, left, right)
+        return self.apply_rule(node, types.binary_type, node.op, left, right)
 
     def check_pattern(self, node: nodes.Binary, pattern: object) -> None:
         if isinstance(pattern, str):
@@ -134,6 +151,7 @@ class _Checker(nodes.Visitor[Type]):
                 raise self.error(node, str(problem)) from None
 
     def remember(self, node: nodes.Remember) -> Walk[Type]:
+        """Checks the `b` of `a < b < c`, which is evaluated once; `recall` is its second use."""
         return self.visit(node.node)
 
     def recall(self, node: nodes.Recall) -> Walk[Type]:
@@ -145,6 +163,7 @@ class _Checker(nodes.Visitor[Type]):
             raise self.error(
                 node.condition, f"non-bool expression (type {condition}) used as condition"
             )
+        # `c ?: b` has no `then` branch, and gives the condition itself.
         then: Type = condition
         if node.then is not None:
             then = yield self.visit(node.then)
@@ -169,9 +188,10 @@ class _Checker(nodes.Visitor[Type]):
             if method is not None:
                 return types.function_type(method, receiver=base)
         rule = partial(types.member_type, method=node.method)
-        return self.typed_by(node, rule, base, key, name, at_key=node.key)
+        return self.apply_rule(node, rule, base, key, name, key_node_at_fault=node.key)
 
     def env_member(self, node: nodes.Member) -> Type:
+        """Returns the type of `$env.name` or `$env[key]`."""
         # Like the Go implementation, do not check a computed key or its subexpressions.
         if not isinstance(node.key, nodes.Literal) or not isinstance(node.key.value, str):
             return UNKNOWN
@@ -191,9 +211,9 @@ class _Checker(nodes.Visitor[Type]):
             raise self.error(node, f"cannot slice {base}")
         for bound in (node.start, node.stop):
             if bound is not None:
-                kind: Type = yield self.visit(bound)
-                if kind.kind not in ("integer", "unknown"):
-                    raise self.error(bound, f"non-integer slice index {kind}")
+                bound_type: Type = yield self.visit(bound)
+                if bound_type.kind not in ("integer", "unknown"):
+                    raise self.error(bound, f"non-integer slice index {bound_type}")
         return base
 
     # -- calls -----------------------------------------------------------------------------
@@ -212,10 +232,10 @@ class _Checker(nodes.Visitor[Type]):
             return UNKNOWN
         if callee.signature.results > 2:
             raise self.error(node, f"func {name} returns more then two values")
-        fitted: Type = yield self.fit(node, name, (callee.signature,))
-        return fitted
+        result_type: Type = yield self.match_signatures(node, name, (callee.signature,))
+        return result_type
 
-    def fit(
+    def match_signatures(
         self, node: nodes.Call | nodes.Builtin, name: str, signatures: Sequence[Signature]
     ) -> Walk[Type]:
         """Returns the result type of the first signature that matches, or raises the last one's
@@ -223,35 +243,39 @@ class _Checker(nodes.Visitor[Type]):
 
         Arguments are checked lazily, from left to right, so those after a mismatch are not checked.
         """
-        given: list[Type] = []
+        argument_types: list[Type] = []
         failure = types.ArgumentMismatch(f"no signature of {name}")
         for signature in signatures:
             mismatch = types.count_mismatch(name, signature, len(node.arguments))
             if mismatch is not None:
-                given += yield self.visit_all(node.arguments[len(given) :])
+                argument_types += yield self.visit_all(node.arguments[len(argument_types) :])
                 failure = mismatch
                 continue
-            for index, wanted in enumerate(signature.parameters):
-                if index == len(given):
-                    given.append((yield self.visit(node.arguments[index])))
-                mismatch = types.argument_mismatch(name, wanted, given[index], index)
+            for index, parameter_type in enumerate(signature.parameters):
+                if index == len(argument_types):
+                    argument_types.append((yield self.visit(node.arguments[index])))
+                mismatch = types.argument_mismatch(
+                    name, parameter_type, argument_types[index], index
+                )
                 if mismatch is not None:
                     failure = mismatch
                     break
             else:
                 return signature.result
-        place = node if failure.argument is None else node.arguments[failure.argument]
-        raise self.error(place, failure.message)
+        error_node = node if failure.argument is None else node.arguments[failure.argument]
+        raise self.error(error_node, failure.message)
 
     def callee(self, node: Node) -> Walk[Type]:
+        """Returns the type of the called expression. For an unknown name, the error suggests a
+        function instead of a variable."""
         if isinstance(node, nodes.Name) and self.let_type(node.name) is None:
             try:
                 node.type = self.resolve(node, node.name)
             except ExprTypeError:
                 raise self.unknown_name(node, node.name, called=True) from None
             return node.type
-        found: Type = yield self.visit(node)
-        return found
+        callee_type: Type = yield self.visit(node)
+        return callee_type
 
     def called_name(self, callee: Node) -> str:
         if isinstance(callee, nodes.Name):
@@ -267,14 +291,15 @@ class _Checker(nodes.Visitor[Type]):
         if node.name == "get":
             return self.get(node)
         if builtin.type_rule is None:
-            return self.fit(node, node.name, builtin.signatures)
+            return self.match_signatures(node, node.name, builtin.signatures)
         return self.check_with_rule(node, builtin.type_rule)
 
     def check_with_rule(self, node: nodes.Builtin, type_rule: TypeRule) -> Walk[Type]:
-        given: list[Type] = yield self.visit_all(node.arguments)
-        return self.typed_by(node, type_rule, given)
+        argument_types: list[Type] = yield self.visit_all(node.arguments)
+        return self.apply_rule(node, type_rule, argument_types)
 
     def get(self, node: nodes.Builtin) -> Walk[Type]:
+        """Checks a call of the builtin `get(base, key)`."""
         if len(node.arguments) != 2:
             message = f"invalid number of arguments (expected 2, got {len(node.arguments)})"
             raise self.error(node, message)
@@ -285,7 +310,7 @@ class _Checker(nodes.Visitor[Type]):
             if isinstance(key_node, nodes.Literal) and isinstance(key_node.value, str):
                 return self.env.variables.get(key_node.value, UNKNOWN)
             return UNKNOWN
-        return self.typed_by(base_node, types.type_of_get, base, key, at_key=key_node)
+        return self.apply_rule(base_node, types.type_of_get, base, key, key_node_at_fault=key_node)
 
     def loop(self, node: nodes.Builtin, rule: LoopRule) -> Walk[Type]:
         collection: Type = yield self.visit(node.arguments[0])
@@ -304,9 +329,9 @@ class _Checker(nodes.Visitor[Type]):
                 message = f"predicate should return boolean (got {body})"
                 raise self.error(node.arguments[1], message)
         if len(node.arguments) > 2:
-            last: Type = yield self.visit(node.arguments[2])
-            if node.name == "sortBy" and last.kind not in ("string", "unknown"):
-                message = f"cannot use {last} as argument (type string) to call sortBy "
+            third_argument: Type = yield self.visit(node.arguments[2])
+            if node.name == "sortBy" and third_argument.kind not in ("string", "unknown"):
+                message = f"cannot use {third_argument} as argument (type string) to call sortBy "
                 raise self.error(node.arguments[2], message)
         return rule.result(collection, body)
 
@@ -316,11 +341,11 @@ class _Checker(nodes.Visitor[Type]):
     # -- collections and scopes ------------------------------------------------------------
 
     def array(self, node: nodes.Array) -> Walk[Type]:
-        given: list[Type] = yield self.visit_all(node.items)
-        if not given:
+        item_types: list[Type] = yield self.visit_all(node.items)
+        if not item_types:
             return types.ARRAY
-        alike = all((a.name, a.kind) == (b.name, b.kind) for a, b in pairwise(given))
-        return types.array_of(given[-1] if alike else UNKNOWN)
+        same_type = all((a.name, a.kind) == (b.name, b.kind) for a, b in pairwise(item_types))
+        return types.array_of(item_types[-1] if same_type else UNKNOWN)
 
     def map(self, node: nodes.Map) -> Walk[Type]:
         for entry in node.entries:
@@ -333,26 +358,26 @@ class _Checker(nodes.Visitor[Type]):
         return types.NIL
 
     def let(self, node: nodes.Let) -> Walk[Type]:
-        self.check_unused(node)
-        bound: Type = yield self.visit(node.value)
-        self.lets.append((node.name, bound))
+        self.check_not_redeclared(node)
+        value_type: Type = yield self.visit(node.value)
+        self.lets.append((node.name, value_type))
         body: Type = yield self.visit(node.body)
         self.lets.pop()
         return body
 
-    def check_unused(self, node: nodes.Let) -> None:
-        what: str | None = None
+    def check_not_redeclared(self, node: nodes.Let) -> None:
+        kind_prefix: str | None = None
         if node.name in self.env.variables:
-            what = ""
+            kind_prefix = ""
         elif node.name in self.env.functions:
-            what = "function "
+            kind_prefix = "function "
         elif node.name in BUILTINS:
-            what = "builtin "
+            kind_prefix = "builtin "
         elif self.let_type(node.name) is not None:
-            what = "variable "
-        if what is not None:
-            raise self.error(node, f"cannot redeclare {what}{node.name}")
+            kind_prefix = "variable "
+        if kind_prefix is not None:
+            raise self.error(node, f"cannot redeclare {kind_prefix}{node.name}")
 
     def sequence(self, node: nodes.Sequence) -> Walk[Type]:
-        given: list[Type] = yield self.visit_all(node.items)
-        return given[-1]
+        item_types: list[Type] = yield self.visit_all(node.items)
+        return item_types[-1]

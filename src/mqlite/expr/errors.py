@@ -23,7 +23,7 @@ class ExprError(Exception):
         offset: int | None = None,
         hint: str | None = None,
     ) -> None:
-        message = _presentable(message)
+        message = _safe_for_log(message)
         self.message = message
         self.hint = hint
         self.line: int | None = None
@@ -31,7 +31,7 @@ class ExprError(Exception):
         text = message
         if offset is not None:
             self.line, self.column = _line_and_column(source, offset)
-            text = _layout(message, source, self.line, self.column)
+            text = _with_source_excerpt(message, source, self.line, self.column)
         super().__init__(text if hint is None else f"{text}\n{hint}")
 
 
@@ -70,14 +70,14 @@ class OverBudget(EvaluationError):
     """The evaluation has exceeded its budget."""
 
 
-_LONGEST_MESSAGE = 1000
+_MAX_MESSAGE_LENGTH = 1000
 
 
-def _presentable(message: str) -> str:
+def _safe_for_log(message: str) -> str:
     """Makes a message safe to log, by truncating it and replacing invalid UTF-8 in quoted
     values."""
-    if len(message) > _LONGEST_MESSAGE:
-        message = f"{message[:_LONGEST_MESSAGE]}…"
+    if len(message) > _MAX_MESSAGE_LENGTH:
+        message = f"{message[:_MAX_MESSAGE_LENGTH]}…"
     return replace_broken(message)
 
 
@@ -87,21 +87,23 @@ def _line_and_column(source: str, offset: int) -> tuple[int, int]:
     return line, offset - (source.rfind("\n", 0, offset) + 1) + 1
 
 
-def _layout(message: str, source: str, line: int, column: int) -> str:
-    shown = source.split("\n")[line - 1].replace("\t", " ")
-    if not shown:
+def _with_source_excerpt(message: str, source: str, line: int, column: int) -> str:
+    source_line = source.split("\n")[line - 1].replace("\t", " ")
+    if not source_line:
         return message
-    return f"{message} ({line}:{column})\n | {shown}\n | {'.' * (column - 1)}^"
+    return f"{message} ({line}:{column})\n | {source_line}\n | {'.' * (column - 1)}^"
 
 
 def nearest(name: str, known: Iterable[str]) -> str | None:
     """Returns the known name that was probably meant, or None if none is similar enough."""
-    names = {_fold(candidate): candidate for candidate in known}
-    folded = _fold(name)
+    names = {_normalized(candidate): candidate for candidate in known}
+    normalized = _normalized(name)
     # Almost anything resembles a short name, so those must match except for case and underscores.
-    found = get_close_matches(folded, names, n=1, cutoff=0.8 if len(folded) > 4 else 1)
-    return names[found[0]] if found else None
+    close_matches = get_close_matches(
+        normalized, names, n=1, cutoff=0.8 if len(normalized) > 4 else 1
+    )
+    return names[close_matches[0]] if close_matches else None
 
 
-def _fold(name: str) -> str:
+def _normalized(name: str) -> str:
     return name.casefold().replace("_", "")

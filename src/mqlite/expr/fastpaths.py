@@ -1,8 +1,11 @@
 """Fast paths for the most common filter operations: reading a variable's member, and comparing a
 value with a string literal.
 
-They only skip checks whose result is known at compile time, and fall back to the general operation
-in all other cases.
+A *form* is the executable version of a syntax node (see `forms`). `Apply(function, pos, *parts)` is
+the general form: it calls the function with the values of the forms in `parts`, and reports errors
+at the source offset `pos`. The subclasses here override `closure`, which builds the evaluating
+function. They skip only checks whose result is known at compile time, and otherwise fall back to
+the general operation.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ class _MapMember(Apply):
     """Reads a literal key of a map variable."""
 
     def closure(self) -> Evaluator:
-        name, key = _names(self)
+        name, key = _variable_and_key(self)
 
         def member(values: Values, budget: Budget) -> Value:
             return values[name].get(key, "")
@@ -51,19 +54,20 @@ class _ArrayItem(Apply):
     """Reads a literal, non-negative index of an array variable."""
 
     def closure(self) -> Evaluator:
-        name, index = _names(self)
+        name, index = _variable_and_key(self)
         pos = self.pos
 
         def item(values: Values, budget: Budget) -> Value:
             array = values[name]
             if index < len(array):
                 return array[index]
+            # The index is out of range, so the general operation raises the error.
             return call_at(pos, fetch, budget, array, index)
 
         return item
 
 
-def _names(form: Apply) -> tuple[str, Value]:
+def _variable_and_key(form: Apply) -> tuple[str, Value]:
     variable, key = form.parts
     assert isinstance(variable, Variable)
     assert isinstance(key, Constant)
@@ -81,19 +85,20 @@ class _EqualToLiteral(Apply):
             variable = left.name
             return lambda values, budget: values[variable] == literal
         if isinstance(left, _MapMember):
-            name, key = _names(left)
+            name, key = _variable_and_key(left)
             return lambda values, budget: values[name].get(key, "") == literal
         if isinstance(left, _ArrayItem):
-            return _item_equals(*_names(left), literal, left.closure())
+            return _item_equals(*_variable_and_key(left), literal, left.closure())
         return _value_equals(left.code, literal, self.pos)
 
 
-def _item_equals(name: str, index: int, literal: str, item: Evaluator) -> Evaluator:
+def _item_equals(name: str, index: int, literal: str, evaluate_item: Evaluator) -> Evaluator:
     def equal(values: Values, budget: Budget) -> Value:
         try:
             return values[name][index] == literal
         except IndexError:
-            return item(values, budget) == literal
+            # The general evaluator raises the error, with its source position.
+            return evaluate_item(values, budget) == literal
 
     return equal
 

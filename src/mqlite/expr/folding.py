@@ -24,7 +24,7 @@ def folded(source: str, node: Node) -> Node | None:
         case Unary("+" | "-" as op, Literal(value)) if type(value) in _NUMBERS:
             return Literal(value if op == "+" else negate(Budget(), value))
         case Binary("and" | "&&" | "or" | "||" as op, left, right):
-            return _logic(op in ("and", "&&"), left, right)
+            return _fold_and_or(op in ("and", "&&"), left, right)
         case Binary("==", Folded(a), Folded(b)):  # at this stage, only arrays are `Folded`
             return Literal(equal(Budget(), a, b))
         case Binary("==", Literal(a), Literal(b)) if type(a) is type(b) in (int, str, bool):
@@ -40,22 +40,24 @@ def folded(source: str, node: Node) -> Node | None:
         ):
             return Literal(_ARITHMETIC[op](Budget(), a, b))
         case Array([_, *_] as items):
+            # A non-empty array of literals becomes one constant, a `Folded` node.
             values = [item.value for item in items if is_literal(item, int, float, str, bool)]
             return Folded(values) if len(values) == len(items) else None
         case Builtin("filter", [Builtin("filter", [items, Predicate(a)]), Predicate(b)]):
+            # `filter(filter(xs, a), b)` becomes `filter(xs, a && b)`.
             both = Binary("&&", a, b, pos=node.pos, type=BOOL)
             return Builtin("filter", [items, Predicate(both, pos=node.pos, type=BOOL)])
     return None
 
 
-def _logic(neutral: bool, left: Node, right: Node) -> Node | None:
+def _fold_and_or(neutral: bool, left: Node, right: Node) -> Node | None:
     """Folds `and` or `or` if one operand is a boolean literal.
 
     `neutral` is the value that leaves the other operand as the result: True for `and`, False for
     `or`. The opposite value decides the result, and the other operand is dropped.
     """
-    for known, other in ((left, right), (right, left)):
-        if is_literal(known, bool) and known.value is neutral:
+    for operand, other in ((left, right), (right, left)):
+        if is_literal(operand, bool) and operand.value is neutral:
             return other
     if is_literal(left, bool) or is_literal(right, bool):
         return Literal(not neutral)

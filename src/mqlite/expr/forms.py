@@ -1,13 +1,16 @@
 """Executable forms, into which a checked syntax tree is compiled.
 
+A *form* is the executable version of a syntax node, and its *parts* are the forms of its operands.
 A form can be evaluated in two ways:
 
 - As a *closure*: nested Python functions. This is fast, but each level of the expression uses a
   Python stack frame.
 - As *steps*: generators that `trampoline` runs. This is slow, but works at any depth.
 
-A form chooses by its height. The shallow parts of a deep form still run as closures. Both ways take
-the values of the variables and the evaluation's `Budget`.
+A form chooses by its `height`, the number of levels in its subtree. The shallow parts of a deep
+form still run as closures. Both ways take the values of the variables and the evaluation's
+`Budget`, which limits the cost and also holds the local variables. A `slot` is an index into
+`budget.locals`, and `pos` is the source offset at which an error is reported.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ _MAX_CLOSURE_HEIGHT = 60
 """The deepest nesting of closures. It is far below Python's recursion limit, which the caller's own
 frames also count against."""
 
-_ENDED = object()
+_SHORT_CIRCUITED = object()
 """The value that propagates through an optional chain (`a?.b.c`) after it has encountered nil."""
 
 
@@ -74,8 +77,8 @@ def call_at(pos: int, function: Callable[..., T], *arguments: Any) -> T:
     """Calls the function, and attributes an EvaluationError to the source offset `pos`."""
     try:
         return function(*arguments)
-    except EvaluationError as fault:
-        raise fault.at(pos) from None
+    except EvaluationError as error:
+        raise error.at(pos) from None
 
 
 def evaluate(form: Form, values: Values, budget: Budget) -> Walk[Value]:
@@ -147,7 +150,7 @@ def second(budget: Budget, before: Value, value: Value) -> Value:
 def chain_end(budget: Budget, value: Value) -> Value:
     """Ends an optional chain. A short-circuited chain and any nil-like value, such as a nil array,
     become plain nil."""
-    return None if value is _ENDED or is_nil(value) else value
+    return None if value is _SHORT_CIRCUITED or is_nil(value) else value
 
 
 class Apply(Compound):
@@ -160,21 +163,22 @@ class Apply(Compound):
 
     def closure(self) -> Evaluator:
         function, pos = self.function, self.pos
-        codes = [part.code for part in self.parts]
+        evaluators = [part.code for part in self.parts]
         right = self.parts[-1] if self.parts else None
-        if len(codes) == 2 and isinstance(right, Constant):
-            return _apply_to_constant(function, pos, codes[0], right.value)
-        if len(codes) == 2:
-            return _apply_two(function, pos, *codes)
-        if len(codes) == 1:
-            return _apply_one(function, pos, *codes)
+        # The common numbers of operands have closures of their own, which avoid building a list.
+        if len(evaluators) == 2 and isinstance(right, Constant):
+            return _apply_to_constant(function, pos, evaluators[0], right.value)
+        if len(evaluators) == 2:
+            return _apply_two(function, pos, *evaluators)
+        if len(evaluators) == 1:
+            return _apply_one(function, pos, *evaluators)
 
         def apply(values: Values, budget: Budget) -> Value:
-            arguments = [code(values, budget) for code in codes]
+            arguments = [code(values, budget) for code in evaluators]
             try:
                 return function(budget, *arguments)
-            except EvaluationError as fault:
-                raise fault.at(pos) from None
+            except EvaluationError as error:
+                raise error.at(pos) from None
 
         return apply
 
@@ -190,8 +194,8 @@ def _apply_one(function: Callable[..., Value], pos: int, part: Evaluator) -> Eva
         argument = part(values, budget)
         try:
             return function(budget, argument)
-        except EvaluationError as fault:
-            raise fault.at(pos) from None
+        except EvaluationError as error:
+            raise error.at(pos) from None
 
     return apply
 
@@ -203,8 +207,8 @@ def _apply_to_constant(
         left = first(values, budget)
         try:
             return function(budget, left, right)
-        except EvaluationError as fault:
-            raise fault.at(pos) from None
+        except EvaluationError as error:
+            raise error.at(pos) from None
 
     return apply
 
@@ -217,18 +221,19 @@ def _apply_two(
         right = second(values, budget)
         try:
             return function(budget, left, right)
-        except EvaluationError as fault:
-            raise fault.at(pos) from None
+        except EvaluationError as error:
+            raise error.at(pos) from None
 
     return apply
 
 
 class ChainLink(Compound):
-    """One member access or call in a chain. It is skipped once an optional chain has encountered
-    nil.
+    """One member access or call in a chain such as `a?.b.c()`. It is skipped once an earlier `?.`
+    has encountered nil.
 
-    A call's arguments are evaluated before its callee (`others_first`), and a member's key after
-    its base.
+    `others` are the member's key or the call's arguments. `optional` means that this link is
+    written with `?.`. `others_first` is set for a call, whose arguments are evaluated before its
+    base.
     """
 
     def __init__(
@@ -250,17 +255,21 @@ class ChainLink(Compound):
         function, pos, optional = self.function, self.pos, self.optional
         base, *others = [part.code for part in self.parts]
 
-        def called(values: Values, budget: Budget) -> Value:
+        def call_link(values: Values, budget: Budget) -> Value:
             arguments = [code(values, budget) for code in others]
             value = base(values, budget)
-            if value is _ENDED or (optional and is_nil(value)):
-                return _ENDED
+            if value is _SHORT_CIRCUITED or (optional and is_nil(value)):
+                return _SHORT_CIRCUITED
             try:
                 return function(budget, value, *arguments)
-            except EvaluationError as fault:
-                raise fault.at(pos) from None
+            except EvaluationError as error:
+                raise error.at(pos) from None
 
-        return called if self.others_first else _member(function, pos, base, others[0], optional)
+        return (
+            call_link
+            if self.others_first
+            else _member_link(function, pos, base, others[0], optional)
+        )
 
     def steps(self, values: Values, budget: Budget) -> Walk[Value]:
         base, *others = self.parts
@@ -269,26 +278,26 @@ class ChainLink(Compound):
             for other in others:
                 arguments.append((yield evaluate(other, values, budget)))
         value: Value = yield evaluate(base, values, budget)
-        if value is _ENDED or (self.optional and is_nil(value)):
-            return _ENDED
+        if value is _SHORT_CIRCUITED or (self.optional and is_nil(value)):
+            return _SHORT_CIRCUITED
         if not self.others_first:
             for other in others:
                 arguments.append((yield evaluate(other, values, budget)))
         return call_at(self.pos, self.function, budget, value, *arguments)
 
 
-def _member(
+def _member_link(
     function: Callable[..., Value], pos: int, base: Evaluator, key: Evaluator, optional: bool
 ) -> Evaluator:
     def member(values: Values, budget: Budget) -> Value:
         value = base(values, budget)
-        if value is _ENDED or (optional and is_nil(value)):
-            return _ENDED
+        if value is _SHORT_CIRCUITED or (optional and is_nil(value)):
+            return _SHORT_CIRCUITED
         name = key(values, budget)
         try:
             return function(budget, value, name)
-        except EvaluationError as fault:
-            raise fault.at(pos) from None
+        except EvaluationError as error:
+            raise error.at(pos) from None
 
     return member
 
@@ -308,6 +317,8 @@ class Choose(Compound):
         self.otherwise = otherwise
 
     def closure(self) -> Evaluator:
+        # `truth` raises the error for a condition that is not a boolean. `and` and `or` have
+        # closures of their own, which save a call for their constant branch.
         pos, condition = self.pos, self.condition.code
         then, otherwise = self.then.code, self.otherwise.code
 
@@ -319,7 +330,7 @@ class Choose(Compound):
                 call_at(pos, truth, value)
             return otherwise(values, budget)
 
-        def both(values: Values, budget: Budget) -> Value:
+        def logical_and(values: Values, budget: Budget) -> Value:
             value = condition(values, budget)
             if value is True:
                 return then(values, budget)
@@ -327,7 +338,7 @@ class Choose(Compound):
                 call_at(pos, truth, value)
             return False
 
-        def either(values: Values, budget: Budget) -> Value:
+        def logical_or(values: Values, budget: Budget) -> Value:
             value = condition(values, budget)
             if value is False:
                 return otherwise(values, budget)
@@ -336,8 +347,8 @@ class Choose(Compound):
             return True
 
         if self.otherwise is FALSE:
-            return both
-        return either if self.then is TRUE else choose
+            return logical_and
+        return logical_or if self.then is TRUE else choose
 
     def steps(self, values: Values, budget: Budget) -> Walk[Value]:
         value: Value = yield evaluate(self.condition, values, budget)
@@ -387,8 +398,11 @@ class Element(Form):
 
 
 class LoopOver(Compound):
-    """A call of a loop builtin. `start` creates the loop's generator from the budget, the elements,
-    the slot of `#` and the extra arguments."""
+    """A call of a loop builtin, such as `filter`.
+
+    The loop uses three slots from `slot` on, for `#`, `#index` and `#acc`. `start` creates the
+    loop's generator from the budget, the elements, that slot and the arguments after the body.
+    """
 
     def __init__(
         self,
@@ -411,18 +425,19 @@ class LoopOver(Compound):
         def loop_over(values: Values, budget: Budget) -> Value:
             iterable = collection(values, budget)
             items = call_at(pos, loop_items, budget, iterable)
-            local = budget.locals
-            local[slot : slot + 3] = initial_locals(items)
+            local_variables = budget.locals
+            local_variables[slot : slot + 3] = initial_locals(items)
             loop = start(budget, items, slot, [code(values, budget) for code in extra])
+            # The loop yields each element, which is stored as `#`, and is sent the body's result.
             body_result = None
             while True:
                 try:
-                    local[slot] = loop.send(body_result)
+                    local_variables[slot] = loop.send(body_result)
                     budget.visit()
                 except StopIteration as done:
                     return done.value
-                except EvaluationError as fault:
-                    raise fault.at(pos) from None
+                except EvaluationError as error:
+                    raise error.at(pos) from None
                 body_result = body(values, budget)
 
         return loop_over
@@ -431,8 +446,8 @@ class LoopOver(Compound):
         collection, body, *others = self.parts
         iterable: Value = yield evaluate(collection, values, budget)
         items = call_at(self.pos, loop_items, budget, iterable)
-        local = budget.locals
-        local[self.slot : self.slot + 3] = initial_locals(items)
+        local_variables = budget.locals
+        local_variables[self.slot : self.slot + 3] = initial_locals(items)
         extra: list[Value] = []
         for part in others:
             extra.append((yield evaluate(part, values, budget)))
@@ -440,10 +455,10 @@ class LoopOver(Compound):
         body_result: Any = None
         while True:
             try:
-                local[self.slot] = loop.send(body_result)
+                local_variables[self.slot] = loop.send(body_result)
                 budget.visit()
             except StopIteration as done:
                 return done.value
-            except EvaluationError as fault:
-                raise fault.at(self.pos) from None
+            except EvaluationError as error:
+                raise error.at(self.pos) from None
             body_result = yield evaluate(body, values, budget)

@@ -18,13 +18,15 @@ from .errors import EvaluationError
 from .text import replace_broken
 from .values import Value
 
+# Matches every escape sequence. Group 1 is set only for a surrogate without its partner, which Go
+# replaces with U+FFFD.
 _SURROGATE_ESCAPE = re.compile(
     r"\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2}"
     r"|(\\u[dD][89a-fA-F][0-9a-fA-F]{2})|\\."
 )
-_NO_BRACKET = re.compile(r'(?:"(?:[^"\\]++|\\.)*+"|[^"\[\]{}]++)++')
-_STEPS = {"[": 1, "{": 1, "]": -1, "}": -1}
-_FAST_DEPTH = 1000
+_ALL_BUT_BRACKETS = re.compile(r'(?:"(?:[^"\\]++|\\.)*+"|[^"\[\]{}]++)++')
+_DEPTH_CHANGES = {"[": 1, "{": 1, "]": -1, "}": -1}
+_MAX_STDLIB_DEPTH = 1000
 
 
 def from_json(budget: Budget, text: str) -> Value:
@@ -40,7 +42,7 @@ def decoded(budget: Budget, text: str) -> Value:
     Go's message."""
     text = replace_broken(text)
     if "\\u" in text:
-        text = _SURROGATE_ESCAPE.sub(_replace_lone, text)
+        text = _SURROGATE_ESCAPE.sub(_replace_lone_surrogate, text)
     try:
         value = _DECODER.decode(text)
     except RecursionError:
@@ -53,14 +55,14 @@ def decoded(budget: Budget, text: str) -> Value:
 
 
 def _is_deep(text: str) -> bool:
-    """Whether valid JSON is nested more than `_FAST_DEPTH` levels."""
-    if len(text) <= 2 * _FAST_DEPTH or text.count("[") + text.count("{") <= _FAST_DEPTH:
+    """Whether valid JSON is nested more than `_MAX_STDLIB_DEPTH` levels."""
+    if len(text) <= 2 * _MAX_STDLIB_DEPTH or text.count("[") + text.count("{") <= _MAX_STDLIB_DEPTH:
         return False
-    steps = map(_STEPS.__getitem__, _NO_BRACKET.sub("", text))
-    return max(accumulate(steps), default=0) > _FAST_DEPTH
+    depth_changes = map(_DEPTH_CHANGES.__getitem__, _ALL_BUT_BRACKETS.sub("", text))
+    return max(accumulate(depth_changes), default=0) > _MAX_STDLIB_DEPTH
 
 
-def _replace_lone(found: re.Match[str]) -> str:
+def _replace_lone_surrogate(found: re.Match[str]) -> str:
     return "\\ufffd" if found[1] else found[0]
 
 
@@ -73,11 +75,13 @@ def _number(digits: str) -> float:
     return value
 
 
-def _refuse(name: str) -> Any:
+def _reject_nan_or_infinity(name: str) -> Any:
     raise ValueError(name)
 
 
-_DECODER = json.JSONDecoder(parse_float=_number, parse_int=_number, parse_constant=_refuse)
+_DECODER = json.JSONDecoder(
+    parse_float=_number, parse_int=_number, parse_constant=_reject_nan_or_infinity
+)
 
 # -- the reader without recursion ---------------------------------------------------------
 
@@ -86,17 +90,19 @@ _MAX_DEPTH = 10_000
 # library's.
 _VALUE_COST = 8
 _SPACE = re.compile(r"[ \t\n\r]*")
+# `_STRING` and `_NUMBER` also match incomplete tokens, so that the reader can report where they go
+# wrong.
 _STRING = re.compile(r'"(?:[^"\\\x00-\x1f]|\\["\\/bfnrt]|\\u[0-9a-fA-F]{4})*"?')
 _NUMBER = re.compile(r"-?(?:0|[1-9][0-9]*)?(?:(?<=[0-9])\.[0-9]*)?(?:(?<=[0-9])[eE][+-]?[0-9]*)?")
-_WORDS = {"t": ("true", True), "f": ("false", False), "n": ("null", None)}
+_KEYWORDS_BY_INITIAL = {"t": ("true", True), "f": ("false", False), "n": ("null", None)}
 
 
 def read_strictly(budget: Budget, text: str) -> Any:
     """Parses a JSON text with the non-recursive reader. Raises EvaluationError if it is invalid."""
     reader = _JsonReader(budget, text)
     value = reader.read()
-    reader.space()
-    if reader.at < len(text):
+    reader.skip_space()
+    if reader.position < len(text):
         raise reader.unexpected("after top-level value")
     return value
 
@@ -105,7 +111,7 @@ class _JsonReader:
     def __init__(self, budget: Budget, text: str) -> None:
         self.budget = budget
         self.text = text
-        self.at = 0
+        self.position = 0
 
     def read(self) -> Any:
         """Reads one complete value, using an explicit stack instead of recursion."""
@@ -121,11 +127,12 @@ class _JsonReader:
                 if key is not None:
                     open_containers.append((value, key))
                     continue
+            # The value is complete. Store it, and close each container that ends after it.
             while open_containers:
                 container, key = open_containers.pop()
-                following = self.store(container, key, value)
-                if following is not None:
-                    open_containers.append((container, following))
+                next_key = self.store(container, key, value)
+                if next_key is not None:
+                    open_containers.append((container, next_key))
                     break
                 value = container
             else:
@@ -136,7 +143,7 @@ class _JsonReader:
         array), or None if the container is empty."""
         is_list = isinstance(container, list)
         if self.peek() == ("]" if is_list else "}"):
-            self.at += 1
+            self.position += 1
             return None
         return "" if is_list else self.key()
 
@@ -145,15 +152,16 @@ class _JsonReader:
         container's end."""
         if isinstance(container, list):
             container.append(value)
-            return "" if self.continues("]", "after array element") else None
+            return "" if self.has_next_item("]", "after array element") else None
         container[key] = value
-        return self.key() if self.continues("}", "after object key:value pair") else None
+        return self.key() if self.has_next_item("}", "after object key:value pair") else None
 
-    def continues(self, closing: str, where: str) -> bool:
+    def has_next_item(self, closing: str, context: str) -> bool:
+        """Consumes a comma or the closing bracket, and returns whether it was a comma."""
         char = self.peek()
         if char not in (",", closing):
-            raise self.unexpected(where)
-        self.at += 1
+            raise self.unexpected(context)
+        self.position += 1
         return char == ","
 
     def key(self) -> str:
@@ -162,49 +170,50 @@ class _JsonReader:
         key = self.string()
         if self.peek() != ":":
             raise self.unexpected("after object key")
-        self.at += 1
+        self.position += 1
         return key
 
     def value(self) -> Any:
         """Reads a scalar, or an opening bracket, for which it returns a new empty container."""
         char = self.peek()
         if char in ("[", "{"):
-            self.at += 1
+            self.position += 1
             return [] if char == "[" else {}
         if char == '"':
             return self.string()
-        if char in _WORDS:
-            return self.word(*_WORDS[char])
+        if char in _KEYWORDS_BY_INITIAL:
+            return self.word(*_KEYWORDS_BY_INITIAL[char])
         if char and char in "-0123456789":
             return self.number()
         raise self.unexpected("looking for beginning of value")
 
     def string(self) -> str:
-        found = _STRING.match(self.text, self.at)
-        start, self.at = self.at, found.end() if found else self.at
-        if self.at - start < 2 or self.text[self.at - 1] != '"':
+        found = _STRING.match(self.text, self.position)
+        start, self.position = self.position, found.end() if found else self.position
+        if self.position - start < 2 or self.text[self.position - 1] != '"':
             raise self.bad_string()
         try:
-            value: str = json.loads(self.text[start : self.at])
+            value: str = json.loads(self.text[start : self.position])
         except ValueError:
             raise self.bad_string() from None
         return value
 
     def bad_string(self) -> EvaluationError:
-        if self.text[self.at : self.at + 1] != "\\":
+        """Advances to the character that makes a string invalid, and returns the error for it."""
+        if self.text[self.position : self.position + 1] != "\\":
             return self.unexpected("in string literal")
-        self.at += 1
-        if self.text[self.at : self.at + 1] != "u":
+        self.position += 1
+        if self.text[self.position : self.position + 1] != "u":
             return self.unexpected("in string escape code")
-        self.at += 1
-        while self.text[self.at : self.at + 1] in tuple("0123456789abcdefABCDEF"):
-            self.at += 1
+        self.position += 1
+        while self.text[self.position : self.position + 1] in tuple("0123456789abcdefABCDEF"):
+            self.position += 1
         return self.unexpected("in \\u hexadecimal character escape")
 
     def number(self) -> float:
-        found = _NUMBER.match(self.text, self.at)
+        found = _NUMBER.match(self.text, self.position)
         digits = found.group() if found else ""
-        self.at += len(digits)
+        self.position += len(digits)
         if digits == "-":
             raise self.unexpected("in numeric literal")
         if digits.endswith("."):
@@ -215,22 +224,23 @@ class _JsonReader:
 
     def word(self, word: str, value: Any) -> Any:
         for index, char in enumerate(word):
-            if self.text[self.at : self.at + 1] != char:
+            if self.text[self.position : self.position + 1] != char:
                 raise self.unexpected(f"in literal {word} (expecting {word[index]!r})")
-            self.at += 1
+            self.position += 1
         return value
 
-    def space(self) -> None:
-        found = _SPACE.match(self.text, self.at)
-        self.at = found.end() if found else self.at
+    def skip_space(self) -> None:
+        found = _SPACE.match(self.text, self.position)
+        self.position = found.end() if found else self.position
 
     def peek(self) -> str:
-        self.space()
-        return self.text[self.at : self.at + 1]
+        self.skip_space()
+        return self.text[self.position : self.position + 1]
 
-    def unexpected(self, where: str) -> EvaluationError:
-        char = self.text[self.at : self.at + 1]
+    def unexpected(self, context: str) -> EvaluationError:
+        """Returns the error for the current character. `context` is the end of Go's message."""
+        char = self.text[self.position : self.position + 1]
         if not char:
             return EvaluationError("unexpected end of JSON input")
         shown = "'\"'" if char == '"' else repr(char)
-        return EvaluationError(f"invalid character {shown} {where}")
+        return EvaluationError(f"invalid character {shown} {context}")

@@ -28,7 +28,7 @@ _WORD_OPERATORS = frozenset(
     ["in", "or", "and", "not", "matches", "contains", "startsWith", "endsWith", "let", "if", "else"]
 )
 
-_SKIP = re.compile(rf"(?:[{WHITE_SPACE}]|//[^\n]*|/\*.*?\*/)*", re.DOTALL)
+_SPACE_AND_COMMENTS = re.compile(rf"(?:[{WHITE_SPACE}]|//[^\n]*|/\*.*?\*/)*", re.DOTALL)
 # A `.` that begins a range is not part of a number: `1..3`.
 _NUMBER = re.compile(
     r"0[xX][0-9a-fA-F_]*(?:\.(?!\.)[0-9a-fA-F_]*)?"
@@ -63,17 +63,17 @@ def tokenize(source: str) -> Iterator[Token]:
     Raises ExprSyntaxError on reaching an invalid character, number or literal. Tokens are produced
     lazily, so that a parse error earlier in the source is reported first.
     """
-    offset = _skip(source, 0)
+    offset = _skip_space_and_comments(source, 0)
     while offset < len(source):
         token, offset = _read(source, offset)
         yield token
-        offset = _skip(source, offset)
+        offset = _skip_space_and_comments(source, offset)
     # The end of the input is reported at its last character.
     yield Token(EOF, "", max(len(source) - 1, 0))
 
 
-def _skip(source: str, offset: int) -> int:
-    found = _SKIP.match(source, offset)
+def _skip_space_and_comments(source: str, offset: int) -> int:
+    found = _SPACE_AND_COMMENTS.match(source, offset)
     end = found.end() if found else offset
     if source.startswith("/*", end):
         raise ExprSyntaxError("unclosed comment", source, len(source))
@@ -122,7 +122,16 @@ def _word(source: str, start: int) -> tuple[Token, int]:
 
 # -- literals -----------------------------------------------------------------------------
 
-_SIMPLE = {"a": "\a", "b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v", "\\": "\\"}
+_SIMPLE_ESCAPES = {
+    "a": "\a",
+    "b": "\b",
+    "f": "\f",
+    "n": "\n",
+    "r": "\r",
+    "t": "\t",
+    "v": "\v",
+    "\\": "\\",
+}
 _HEX_DIGITS = {"x": 2, "u": 4, "U": 8}
 _BASES = {"0x": (16, "hex"), "0o": (8, "octal"), "0b": (2, "binary")}
 
@@ -140,10 +149,10 @@ def number_value(text: str) -> int | float:
     except ValueError:
         if digits.isdecimal():
             # Python refuses to convert thousands of decimal digits.
-            raise _unconvertible(name, "ParseInt", digits, "value out of range") from None
-        raise _unconvertible(name, "ParseInt", digits, "invalid syntax") from None
+            raise _number_error(name, "ParseInt", digits, "value out of range") from None
+        raise _number_error(name, "ParseInt", digits, "invalid syntax") from None
     if value > MAX_INT:
-        raise _unconvertible(name, "ParseInt", digits, "value out of range")
+        raise _number_error(name, "ParseInt", digits, "value out of range")
     return value
 
 
@@ -151,13 +160,14 @@ def _float_value(digits: str) -> float:
     try:
         value = float(digits)
     except ValueError:
-        raise _unconvertible("float", "ParseFloat", digits, "invalid syntax") from None
+        raise _number_error("float", "ParseFloat", digits, "invalid syntax") from None
     if isinf(value):
-        raise _unconvertible("float", "ParseFloat", digits, "value out of range")
+        raise _number_error("float", "ParseFloat", digits, "value out of range")
     return value
 
 
-def _unconvertible(name: str, function: str, digits: str, problem: str) -> ValueError:
+def _number_error(name: str, function: str, digits: str, problem: str) -> ValueError:
+    """Returns the error that Go's `strconv` function of this name reports for a number."""
     return ValueError(
         f"invalid {name} literal: strconv.{function}: parsing {quote(digits)}: {problem}"
     )
@@ -181,16 +191,17 @@ def read_quoted(source: str, start: int, *, as_bytes: bool = False) -> tuple[str
 
     A bytes literal is returned with one character per byte.
     """
-    return _Quoted(source, start, as_bytes).read()
+    return _QuotedReader(source, start, as_bytes).read()
 
 
-class _Quoted:
+class _QuotedReader:
     """Reads one quoted literal."""
 
     def __init__(self, source: str, start: int, as_bytes: bool) -> None:
         self.source = source
         self.quote = source[start]
         self.at = start + 1
+        """The offset of the next character to read."""
         self.as_bytes = as_bytes
         # Set by an escape that is well formed but out of range. As in Go, that error is reported at
         # the closing quote.
@@ -211,59 +222,66 @@ class _Quoted:
         return self.source[self.at : self.at + 1]
 
     def plain(self, char: str) -> str:
+        """Returns the value of a character that is not escaped. In a bytes literal, that is one
+        character for each of its UTF-8 bytes."""
         if char == "\r":
             return "\n"
         return char.encode().decode("latin-1") if self.as_bytes else char
 
     def escape(self) -> str:
+        """Reads the escape sequence after a backslash, and returns its value."""
         char = self.peek()
-        if char and char in _SIMPLE:
+        if char and char in _SIMPLE_ESCAPES:
             self.at += 1
-            return _SIMPLE[char]
+            return _SIMPLE_ESCAPES[char]
         if char == self.quote:
             self.at += 1
             return char
         if char and char in "01234567":
-            return self.code(self.digits(3, 8), limit=0xFF)
+            return self.escaped_char(self.digits(3, 8), limit=0xFF)
         if char and char in "xuU":
             self.at += 1
             if char == "u" and self.peek() == "{":
-                return self.code(self.braced(), limit=0x10FFFF, names_byte=False)
+                return self.escaped_char(self.braced_digits(), limit=0x10FFFF, valid_in_bytes=False)
             value = self.digits(_HEX_DIGITS[char], 16)
-            return self.code(value, limit=0x10FFFF, names_byte=char == "x")
-        raise self.invalid(self.at)
+            return self.escaped_char(value, limit=0x10FFFF, valid_in_bytes=char == "x")
+        raise self.invalid_escape(self.at)
 
     def digits(self, count: int, base: int) -> int:
         text = ""
         while len(text) < count:
             char = self.peek()
             if not _is_digit(char, base):
-                raise self.invalid(self.at)
+                raise self.invalid_escape(self.at)
             text += char
             self.at += 1
         return int(text, base)
 
-    def braced(self) -> int:
+    def braced_digits(self) -> int:
+        """Reads the braces of a Unicode escape, with one to six hex digits, and returns the
+        number."""
         self.at += 1
         text = ""
         while (char := self.peek()) != "}":
             if not _is_digit(char, 16) or len(text) == 6:
                 # Go reports the position before the invalid character here.
-                raise self.invalid(self.at - 1)
+                raise self.invalid_escape(self.at - 1)
             text += char
             self.at += 1
         if not text:
-            raise self.invalid(self.at - 1)
+            raise self.invalid_escape(self.at - 1)
         self.at += 1
         return int(text, 16)
 
-    def code(self, value: int, *, limit: int, names_byte: bool = True) -> str:
-        if value > limit or (self.as_bytes and not names_byte):
+    def escaped_char(self, value: int, *, limit: int, valid_in_bytes: bool = True) -> str:
+        """Returns the character for a numeric escape. Sets `bad_escape` if the value exceeds
+        `limit`, or if a bytes literal does not allow this kind of escape."""
+        if value > limit or (self.as_bytes and not valid_in_bytes):
             self.bad_escape = True
             return ""
         return "\ufffd" if 0xD800 <= value <= 0xDFFF else chr(value)
 
-    def invalid(self, offset: int) -> ExprSyntaxError:
+    def invalid_escape(self, offset: int) -> ExprSyntaxError:
         return ExprSyntaxError("invalid char escape", self.source, offset)
 
 
@@ -282,6 +300,7 @@ class Cursor:
         self.unread = tokenize(source)
         self.tokens: list[Token] = []
         self.at = 0
+        """The index in `tokens` of the next token to consume."""
 
     @property
     def current(self) -> Token:
@@ -299,18 +318,19 @@ class Cursor:
         return token
 
     def sees(self, kind: str, value: str) -> bool:
-        """Returns whether the next token is this one."""
+        """Returns whether the next token has this kind and value, without consuming it."""
         token = self.current
         return token.kind == kind and token.value == value
 
     def accept(self, kind: str, value: str) -> bool:
-        """Consumes the next token if it is this one, and returns whether it did."""
+        """Consumes the next token if it has this kind and value, and returns whether it did."""
         seen = self.sees(kind, value)
         self.at += seen
         return seen
 
     def expect(self, kind: str, value: str | None = None) -> Token:
-        """Consumes and returns the next token, and raises if it is not this one."""
+        """Consumes and returns the next token. Raises unless it has this kind and, if given,
+        value."""
         token = self.current
         if token.kind != kind or (value is not None and token.value != value):
             raise self.unexpected()

@@ -1,4 +1,13 @@
-"""Compiles a checked and optimised syntax tree into executable `forms`."""
+"""Compiles a checked and optimised syntax tree into executable `forms`.
+
+`_Lowering` has one method for each class in `nodes`, with the class's name in lower case. The
+methods are *walks* (see `trampoline`): `yield self.visit(child)` is a recursive call that returns
+the child's form, and `done(form)` returns a form without recursion.
+
+Terms: `Apply(function, pos, *parts)` is the form that calls a function with the values of other
+forms, and reports errors at the source offset `pos`. A *slot* is the index of a local variable. A
+*pointer* is a loop's variable: `#` (the element), `#index` or `#acc`.
+"""
 
 from __future__ import annotations
 
@@ -29,10 +38,10 @@ def lower(tree: Node, env: Env) -> tuple[Form, int]:
     """
     lowering = _Lowering(env)
     form: Form = trampoline.run(lowering.visit(tree))
-    return form, lowering.slots
+    return form, lowering.slot_count
 
 
-def _charged(function: Callable[..., Any]) -> Callable[..., Any]:
+def _with_string_cost(function: Callable[..., Any]) -> Callable[..., Any]:
     """Wraps a function of the environment to charge one unit of work for each character of its
     string arguments."""
 
@@ -73,22 +82,26 @@ _MAPPING_LOOPS = {
 
 # Go's error for a wrong number of arguments in a call that the static check skipped; see
 # `BuiltinFunction.takes`.
-_TOO_FEW = "runtime error: index out of range"
+_WRONG_ARGUMENT_COUNT = "runtime error: index out of range"
 
-_NAMED_POINTERS = {"index": loops.INDEX, "acc": loops.ACCUMULATOR}
+_POINTER_OFFSETS = {"index": loops.INDEX, "acc": loops.ACCUMULATOR}
 
 
 class _Lowering(nodes.Visitor[Form]):
     def __init__(self, env: Env) -> None:
         self.env = env
-        self.slots = 0
+        self.slot_count = 0
         self.lets: list[tuple[str, int]] = []
-        self.pointers: list[int] = []
-        self.remembered: dict[int, int] = {}
+        """The name and slot of each `let` variable in scope, innermost last."""
+        self.loop_slots: list[int] = []
+        """The slot of `#` for each enclosing loop, innermost last."""
+        self.remembered_slots: dict[int, int] = {}
+        """The slot of each `Remember` node (the `b` of `a < b < c`), by the node's `id`."""
 
     def new_slots(self, count: int = 1) -> int:
-        first = self.slots
-        self.slots += count
+        """Allocates consecutive slots, and returns the first."""
+        first = self.slot_count
+        self.slot_count += count
         return first
 
     # -- values ----------------------------------------------------------------------------
@@ -104,27 +117,30 @@ class _Lowering(nodes.Visitor[Form]):
                 return done(forms.Local(slot))
         if node.name == "$env":
             name, fields = self.env.type_name, self.env.fields
-            whole = forms.AllValues()
-            return done(Apply(lambda _, values: Environment(name, fields, values), node.pos, whole))
+            all_values = forms.AllValues()
+            return done(
+                Apply(lambda _, values: Environment(name, fields, values), node.pos, all_values)
+            )
         if node.name in self.env.variables:
             return done(forms.Variable(node.name))
+        # The name of a function that is not called passes the type check, but fails at run time.
         message = f"cannot fetch {node.name} from {self.env.type_name}"
-        return done(Apply(_fails(message), node.pos))
+        return done(Apply(_failing_operation(message), node.pos))
 
     def pointer(self, node: nodes.Pointer) -> Walk[Form]:
-        slot = self.pointers[-1]
-        if node.name in _NAMED_POINTERS:
-            return done(forms.Local(slot + _NAMED_POINTERS[node.name]))
+        slot = self.loop_slots[-1]
+        if node.name in _POINTER_OFFSETS:
+            return done(forms.Local(slot + _POINTER_OFFSETS[node.name]))
         if node.name:
             raise ExprTypeError(f"unknown pointer {node.name}")
         return done(forms.Element(slot, node.pos))
 
     def remember(self, node: nodes.Remember) -> Walk[Form]:
-        slot = self.remembered[id(node)] = self.new_slots()
+        slot = self.remembered_slots[id(node)] = self.new_slots()
         return Apply(forms.keeping(slot), node.pos, (yield self.visit(node.node)))
 
     def recall(self, node: nodes.Recall) -> Walk[Form]:
-        return done(forms.Local(self.remembered[id(node.source)]))
+        return done(forms.Local(self.remembered_slots[id(node.source)]))
 
     def array(self, node: nodes.Array) -> Walk[Form]:
         items: list[Form] = yield self.visit_all(node.items)
@@ -161,14 +177,18 @@ class _Lowering(nodes.Visitor[Form]):
             case "in" if isinstance(right, Constant) and isinstance(right.value, frozenset):
                 return Apply(partial(operations.in_set, right.value), node.pos, left)
             case "==" | "!=":
-                same = self.equality(node, left, right)
-                return same if node.op == "==" else Apply(operations.inverted, node.pos, same)
+                equality_form = self.equality(node, left, right)
+                return (
+                    equality_form
+                    if node.op == "=="
+                    else Apply(operations.inverted, node.pos, equality_form)
+                )
         return Apply(_OPERATIONS[node.op], node.pos, left, right)
 
     def equality(self, node: nodes.Binary, left: Form, right: Form) -> Form:
         if node.left.type == node.right.type == STRING:
-            fast = equal_to_literal(left, right, node.pos)
-            return fast or Apply(operations.equal_strings, node.pos, left, right)
+            fast_form = equal_to_literal(left, right, node.pos)
+            return fast_form or Apply(operations.equal_strings, node.pos, left, right)
         if node.left.type == node.right.type == INT:
             return Apply(operations.equal_ints, node.pos, left, right)
         return Apply(equal, node.pos, left, right)
@@ -196,18 +216,19 @@ class _Lowering(nodes.Visitor[Form]):
 
     def member(self, node: nodes.Member) -> Walk[Form]:
         name = node.key.value if isinstance(node.key, nodes.Literal) else None
-        of_env = isinstance(node.base, nodes.Name) and node.base.name == "$env"
-        if of_env and isinstance(name, str) and name in self.env.variables:
+        is_env_member = isinstance(node.base, nodes.Name) and node.base.name == "$env"
+        if is_env_member and isinstance(name, str) and name in self.env.variables:
             return Apply(lambda budget, values: values[name], node.pos, forms.AllValues())
         base: Form = yield self.visit(node.base)
         key: Form = yield self.visit(node.key)
-        fast = known_member(node, base, key)
-        return fast or forms.ChainLink(fetch, node.pos, base, key, optional=node.optional)
+        fast_form = known_member(node, base, key)
+        return fast_form or forms.ChainLink(fetch, node.pos, base, key, optional=node.optional)
 
     def slice(self, node: nodes.Slice) -> Walk[Form]:
         parts: list[Form] = [(yield self.visit(node.base))]
-        for bound, missing in ((node.stop, MAX_INT), (node.start, 0)):
-            parts.append(Constant(missing) if bound is None else (yield self.visit(bound)))
+        # `slice_of` takes the stop before the start.
+        for bound, default in ((node.stop, MAX_INT), (node.start, 0)):
+            parts.append(Constant(default) if bound is None else (yield self.visit(bound)))
         return Apply(slice_of, node.pos, *parts)
 
     def call(self, node: nodes.Call) -> Walk[Form]:
@@ -216,8 +237,8 @@ class _Lowering(nodes.Visitor[Form]):
         if isinstance(callee, nodes.Name) and callee.name in self.env.functions:
             function = self.env.functions[callee.name]
             if len(arguments) != len(function.signature.parameters):
-                return Apply(_fails(_TOO_FEW), node.pos, *arguments)
-            return Apply(_charged(function.call), node.pos, *arguments)
+                return Apply(_failing_operation(_WRONG_ARGUMENT_COUNT), node.pos, *arguments)
+            return Apply(_with_string_cost(function.call), node.pos, *arguments)
         if isinstance(callee, nodes.Member) and is_literal(callee.key, str):
             base: Form = yield self.visit(callee.base)
             method = partial(call_method, str(callee.key.value))
@@ -225,8 +246,8 @@ class _Lowering(nodes.Visitor[Form]):
             return forms.ChainLink(
                 method, node.pos, base, *arguments, optional=optional, others_first=True
             )
-        called: Form = yield self.visit(callee)
-        return forms.ChainLink(call_value, node.pos, called, *arguments, others_first=True)
+        callee_form: Form = yield self.visit(callee)
+        return forms.ChainLink(call_value, node.pos, callee_form, *arguments, others_first=True)
 
     def builtin(self, node: nodes.Builtin) -> Walk[Form]:
         builtin = BUILTINS[node.name]
@@ -234,26 +255,29 @@ class _Lowering(nodes.Visitor[Form]):
             return (yield from self.loop(node))
         arguments: list[Form] = yield self.visit_all(node.arguments)
         if not builtin.takes(len(arguments)):
-            return Apply(_fails(_TOO_FEW), node.pos, *arguments)
+            return Apply(_failing_operation(_WRONG_ARGUMENT_COUNT), node.pos, *arguments)
         return Apply(builtin.call, node.pos, *arguments)
 
     def loop(self, node: nodes.Builtin) -> Walk[Form]:
         collection: Form = yield self.visit(node.arguments[0])
+        # One slot each for `#`, `#index` and `#acc`.
         slot = self.new_slots(3)
-        self.pointers.append(slot)
+        self.loop_slots.append(slot)
         body_node = (
             node.arguments[1] if len(node.arguments) > 1 else nodes.Pointer("", pos=node.pos)
         )
         body: Form = yield self.visit(body_node)
-        start = _starter(BUILTINS[node.name].call, node)
+        start = _loop_factory(BUILTINS[node.name].call, node)
+        # The optimiser has fused a following `map` into this loop. The body then gives the mapped
+        # value, or SKIP for an element that does not match.
         if node.then_map is not None:
             mapped: Form = yield self.visit(node.then_map)
             body = forms.Choose(node.pos, body, mapped, Constant(loops.SKIP))
-            start = _starter(_MAPPING_LOOPS[node.name], node)
+            start = _loop_factory(_MAPPING_LOOPS[node.name], node)
         # The arguments after the body are also in the loop's scope. They are evaluated once, before
         # the first iteration.
         extra: list[Form] = yield self.visit_all(node.arguments[2:])
-        self.pointers.pop()
+        self.loop_slots.pop()
         return forms.LoopOver(start, node.pos, slot, collection, body, *extra)
 
     def predicate(self, node: nodes.Predicate) -> Walk[Form]:
@@ -267,6 +291,7 @@ class _Lowering(nodes.Visitor[Form]):
         self.lets.append((node.name, slot))
         body: Form = yield self.visit(node.body)
         self.lets.pop()
+        # Store the value in its slot, and then evaluate the body, which gives the result.
         return Apply(forms.second, node.pos, Apply(forms.keeping(slot), node.pos, value), body)
 
     def sequence(self, node: nodes.Sequence) -> Walk[Form]:
@@ -274,7 +299,7 @@ class _Lowering(nodes.Visitor[Form]):
         return reduce(partial(Apply, forms.second, node.pos), items)
 
 
-def _starter(loop: Callable[[LoopRun], Loop], node: nodes.Builtin) -> Callable[..., Loop]:
+def _loop_factory(loop: Callable[[LoopRun], Loop], node: nodes.Builtin) -> Callable[..., Loop]:
     threshold, required = node.threshold, node.required
 
     def start(budget: Budget, items: Any, slot: int, extra: Sequence[Any]) -> Loop:
@@ -283,7 +308,7 @@ def _starter(loop: Callable[[LoopRun], Loop], node: nodes.Builtin) -> Callable[.
     return start
 
 
-def _fails(message: str) -> Callable[..., Any]:
+def _failing_operation(message: str) -> Callable[..., Any]:
     def fail(budget: Budget, *_: Any) -> None:
         raise EvaluationError(message)
 

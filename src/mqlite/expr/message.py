@@ -1,5 +1,8 @@
 """Subscription filters: the variables and functions that they can use, and how a message supplies
-the values."""
+the values.
+
+"The Go program" is the Go implementation of mqlite, whose filters behave in the same way.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,9 @@ READS_TEXT, READS_JSON = 1, 2
 """Bit flags that say whether a filter uses `body_text` and `body_json`."""
 
 
-def _units(unit: str) -> Callable[[Value], Duration]:
+def _duration_function(unit: str) -> Callable[[Value], Duration]:
+    """Returns the filter function that converts a number of these units to a duration, as in
+    `hours(2)`."""
     scale = DURATION_UNITS[unit]
 
     def units(count: Value) -> Duration:
@@ -68,9 +73,10 @@ class FilterInput:
     enqueued_at_ms: int = 0
     visible_at_ms: int | None = None
     """None if the message is visible as soon as it is enqueued."""
-    _projected: list[dict[str, Value] | None] = field(
+    _values_by_reads: list[dict[str, Value] | None] = field(
         default_factory=lambda: [None] * 4, init=False, repr=False, compare=False
     )
+    """The cached result of `values` for each combination of the two `READS_` flags."""
 
     def values(
         self, reads: int = READS_TEXT | READS_JSON, budget: Budget | None = None
@@ -80,15 +86,17 @@ class FilterInput:
 
         Raises OverBudget if decoding the body exceeds the budget.
         """
-        found = self._projected[reads]
-        if found is None:
-            found = self._without_body()
+        variables = self._values_by_reads[reads]
+        if variables is None:
+            variables = self._without_body()
             if reads & READS_TEXT:
-                found["body_text"] = from_bytes(self.body)
+                variables["body_text"] = from_bytes(self.body)
             if reads & READS_JSON:
-                found["body_json"] = self._decoded(budget or Budget())
-            self._projected[reads] = found  # cache last, because decoding may run out of budget
-        return found
+                variables["body_json"] = self._body_as_json(budget or Budget())
+            self._values_by_reads[reads] = (
+                variables  # cache last, because decoding may run out of budget
+            )
+        return variables
 
     def _without_body(self) -> dict[str, Value]:
         enqueued_at = Time.from_millis(self.enqueued_at_ms)
@@ -110,7 +118,8 @@ class FilterInput:
             "visible_at": enqueued_at if visible is None else Time.from_millis(visible),
         }
 
-    def _decoded(self, budget: Budget) -> dict[str, Value]:
+    def _body_as_json(self, budget: Budget) -> dict[str, Value]:
+        """Returns the body as a JSON object, or an empty one if the body is anything else."""
         if self.content_type and "json" not in self.content_type.lower():
             return {}
         # A body that is declared as JSON must not have a byte order mark; the Go program treats it
@@ -125,15 +134,20 @@ class FilterInput:
         return value if isinstance(value, dict) else {}
 
 
+# The last three fields are the two times and the cache.
 read_message = attrgetter(*[each.name for each in fields(FilterInput)][:-3])
 """Reads all fields of a `FilterInput` except the times from a message, which has attributes of the
 same names."""
 
-_TYPES = {"str": STRING, "Mapping[str, str]": STRING_MAP}
+_TYPE_BY_ANNOTATION = {"str": STRING, "Mapping[str, str]": STRING_MAP}
 
 # The variables of a filter, in the order in which `string($env)` prints them.
 _VARIABLES = {
-    **{each.name: _TYPES[each.type] for each in fields(FilterInput) if each.type in _TYPES},
+    **{
+        each.name: _TYPE_BY_ANNOTATION[each.type]
+        for each in fields(FilterInput)
+        if each.type in _TYPE_BY_ANNOTATION
+    },
     "enqueued_at": TIME,
     "visible_at": TIME,
     "subject_parts": STRINGS,
@@ -155,11 +169,13 @@ MESSAGE_ENV = Env(
     variables=_VARIABLES,
     functions={
         **{
-            name: Function(Signature((INT,), DURATION), _units(name[0]))
+            # The first letter of each name is its unit: s, m, h, d or w.
+            name: Function(Signature((INT,), DURATION), _duration_function(name[0]))
             for name in ("seconds", "minutes", "hours", "days", "weeks")
         },
         "duration": Function(Signature((STRING,), DURATION), _duration),
     },
+    # The builtin `duration` is replaced by the one above, which also accepts days and weeks.
     disabled=frozenset(["duration"]),
     type_name="engine.filterEnv",
     fields={_go_field(name): name for name in _VARIABLES},

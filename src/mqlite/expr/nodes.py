@@ -52,7 +52,8 @@ class Name(Node):
 
 @dataclass(slots=True, eq=False)
 class Pointer(Node):
-    """`#`, `#index` or `#acc`; the name is empty for the element itself."""
+    """A variable of a loop such as `filter`: `#` (the element, with an empty name), `#index` or
+    `#acc` (the accumulator of `reduce`)."""
 
     name: str
 
@@ -100,7 +101,8 @@ class Conditional(Node):
 
 @dataclass(slots=True, eq=False)
 class Member(Node):
-    """`base.key`, `base[key]`, or, with `method`, the callee of `base.key()`."""
+    """`base.key` or `base[key]`. `optional` is set for `?.`, and `method` for the callee of
+    `base.key()`."""
 
     base: Node
     key: Node
@@ -196,24 +198,25 @@ class Sequence(Node):
 
 class Visitor(Generic[T]):
     """The base class of tree walkers. `visit` calls the method with the lowercase name of the
-    node's class, such as `mapentry` for MapEntry."""
+    node's class, such as `mapentry` for MapEntry. Those methods return a `Walk`: a generator that
+    yields its recursive calls (see `trampoline`)."""
 
     def visit(self, node: Node) -> Walk[T]:
         walk: Walk[T] = getattr(self, type(node).__name__.lower())(node)
         return walk
 
     def visit_all(self, parts: list[Node]) -> Walk[list[T]]:
-        made: list[T] = []
+        results: list[T] = []
         for part in parts:
-            made.append((yield self.visit(part)))
-        return made
+            results.append((yield self.visit(part)))
+        return results
 
 
-_TREES = frozenset(["Node", "Node | None", "list[Node]", "list[MapEntry]"])
+_SUBTREE_ANNOTATIONS = frozenset(["Node", "Node | None", "list[Node]", "list[MapEntry]"])
 
 
 SUBTREES = {
-    kind: [field.name for field in fields(kind) if field.type in _TREES]
+    kind: [field.name for field in fields(kind) if field.type in _SUBTREE_ANNOTATIONS]
     for kind in Node.__subclasses__()
 }
 """For each node class, the names of the fields that hold subtrees, derived from their
@@ -223,11 +226,11 @@ annotations."""
 def children(node: Node) -> Iterator[Node]:
     """Yields the direct children of a node, in evaluation order."""
     for name in SUBTREES[type(node)]:
-        held = getattr(node, name)
-        if isinstance(held, list):
-            yield from held
-        elif held is not None:
-            yield held
+        subtree = getattr(node, name)
+        if isinstance(subtree, list):
+            yield from subtree
+        elif subtree is not None:
+            yield subtree
 
 
 def descendants(tree: Node) -> Iterator[Node]:

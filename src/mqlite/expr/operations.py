@@ -1,7 +1,9 @@
 """The operators other than arithmetic and access: equality, ordering and sorting, string and set
 tests, and array and map literals.
 
-Semantics and error messages match the Go implementation of expr-lang.
+Semantics and error messages match the Go implementation of expr-lang. The `budget` argument limits
+the cost of an evaluation: `visit` and `read` charge work, and `grow` memory. A *broken* string
+contains invalid UTF-8.
 """
 
 from __future__ import annotations
@@ -59,11 +61,11 @@ def equal_ints(budget: Budget, a: Value, b: Value) -> bool:
 
 def in_set(items: Set[Value], budget: Budget, value: Value) -> bool:
     """value in items, for a set of strings or of integers. nil is looked up as "" or 0."""
-    wanted = type(next(iter(items)))
+    item_type = type(next(iter(items)))
     if value is None:
-        return wanted() in items
-    if type(value) is not wanted:
-        name = "string" if wanted is str else "int"
+        return item_type() in items
+    if type(value) is not item_type:
+        name = "string" if item_type is str else "int"
         raise EvaluationError(
             f"reflect.Value.MapIndex: value of type {go_name(value)} "
             f"is not assignable to type {name}"
@@ -71,7 +73,7 @@ def in_set(items: Set[Value], budget: Budget, value: Value) -> bool:
     return value in items
 
 
-def _of_two_strings(test: Callable[[Any, Any], bool]) -> Callable[..., bool]:
+def _string_operator(test: Callable[[Any, Any], bool]) -> Callable[..., bool]:
     """Builds an operator from a test of two strings. It returns false if an operand is nil, and
     raises for any other type."""
 
@@ -86,9 +88,9 @@ def _of_two_strings(test: Callable[[Any, Any], bool]) -> Callable[..., bool]:
     return apply
 
 
-contains = _of_two_strings(operator.contains)
-starts_with = _of_two_strings(lambda text, part: text.startswith(part))
-ends_with = _of_two_strings(lambda text, part: text.endswith(part))
+contains = _string_operator(operator.contains)
+starts_with = _string_operator(lambda text, part: text.startswith(part))
+ends_with = _string_operator(lambda text, part: text.endswith(part))
 
 
 def matches_pattern(pattern: regex.Pattern, budget: Budget, text: Value) -> bool:
@@ -176,17 +178,19 @@ def equal(budget: Budget, a: Value, b: Value) -> bool:
     pairs = [(a, b)]
     while pairs:
         a, b = pairs.pop()
-        kind, other = type(a), type(b)
-        if kind is other and kind in _SCALARS:
-            if kind is str and len(a) == len(b):
+        a_type, b_type = type(a), type(b)
+        if a_type is b_type and a_type in _SCALARS:
+            if a_type is str and len(a) == len(b):
                 budget.read(a)
             if a != b:
                 return False
         elif is_number(a) and is_number(b):
-            mixed = kind is not other and float in (kind, other)
-            if float(a) != float(b) if mixed else a != b:
+            compare_as_floats = a_type is not b_type and float in (a_type, b_type)
+            if compare_as_floats:
+                a, b = float(a), float(b)
+            if a != b:
                 return False
-        elif _elementwise(a, b):
+        elif _compares_elementwise(a, b):
             if len(a) != len(b):
                 return False
             budget.visit(len(a))
@@ -196,11 +200,13 @@ def equal(budget: Budget, a: Value, b: Value) -> bool:
     return True
 
 
-def _elementwise(a: Value, b: Value) -> bool:
-    kind, other = type(a), type(b)
-    if kind not in _PLAIN_ARRAYS or other not in _PLAIN_ARRAYS:
+def _compares_elementwise(a: Value, b: Value) -> bool:
+    """Returns whether both values are arrays that `equal` compares element by element: they have
+    the same type, or one has Go's general array type."""
+    a_type, b_type = type(a), type(b)
+    if a_type not in _PLAIN_ARRAYS or b_type not in _PLAIN_ARRAYS:
         return False
-    return kind is other or "[]interface {}" in (go_name(a), go_name(b))
+    return a_type is b_type or "[]interface {}" in (go_name(a), go_name(b))
 
 
 def _deep_equal(budget: Budget, a: Value, b: Value) -> bool:
@@ -217,16 +223,16 @@ def _deep_equal(budget: Budget, a: Value, b: Value) -> bool:
             if len(a) != len(b):
                 return False
             budget.visit(len(a))
-            parts = _parts(a, b)
+            parts = _paired_elements(a, b)
             if parts is None:
                 return False
             pairs.extend(reversed(parts))
-        elif not _same(budget, a, b):
+        elif not _scalars_equal(budget, a, b):
             return False
     return True
 
 
-def _same(budget: Budget, a: Value, b: Value) -> bool:
+def _scalars_equal(budget: Budget, a: Value, b: Value) -> bool:
     if isinstance(a, (str, bytes)):
         budget.read(a)
     if type(a) is Time:
@@ -234,7 +240,7 @@ def _same(budget: Budget, a: Value, b: Value) -> bool:
     return bool(a == b)
 
 
-def _parts(a: Value, b: Value) -> list[tuple[Value, Value]] | None:
+def _paired_elements(a: Value, b: Value) -> list[tuple[Value, Value]] | None:
     """Pairs up the elements of two arrays or maps. Returns None if the maps have different keys."""
     if not is_map(a):
         return list(zip(a, b, strict=True))

@@ -1,7 +1,12 @@
-"""Applies those optimisations of the Go implementation that have observable effects.
+"""Rewrites a syntax tree with those optimisations of expr-lang's Go implementation that have
+observable effects.
 
 They are needed for compatibility: a subexpression that is optimised away cannot fail, and a value
 that is never built does not count against the memory budget.
+
+Terms: in `filter(xs, p)`, the *body* `p` is evaluated for each element, `#`, which is `Pointer("")`
+in the tree. To *fuse* a `map` is to store its body in the `then_map` field, the third of a
+`Builtin` node, so that one loop both filters and maps.
 """
 
 from __future__ import annotations
@@ -48,21 +53,21 @@ def _rewritten(tree: Node, rewrite: _Rewrite) -> tuple[Node, bool]:
     """Applies a rewrite to every node, bottom-up. Returns the new tree and whether any node was
     replaced."""
     changed = False
-    parts_of = nodes.SUBTREES  # leaf nodes are skipped, as no rewrite applies to them
+    subtree_fields = nodes.SUBTREES  # leaf nodes are skipped, as no rewrite applies to them
 
     def bottom_up(node: Node) -> Walk[Node]:
         nonlocal changed
-        for name in parts_of[type(node)]:
-            held = getattr(node, name)
-            if isinstance(held, list):
-                for index, child in enumerate(held):
-                    if parts_of[type(child)]:
-                        held[index] = yield bottom_up(child)
-            elif held is not None and parts_of[type(held)]:
-                setattr(node, name, (yield bottom_up(held)))
-        instead = rewrite(node)
-        changed = changed or instead is not None
-        return node if instead is None else in_place_of(node, instead)
+        for name in subtree_fields[type(node)]:
+            subtree = getattr(node, name)
+            if isinstance(subtree, list):
+                for index, child in enumerate(subtree):
+                    if subtree_fields[type(child)]:
+                        subtree[index] = yield bottom_up(child)
+            elif subtree is not None and subtree_fields[type(subtree)]:
+                setattr(node, name, (yield bottom_up(subtree)))
+        replacement = rewrite(node)
+        changed = changed or replacement is not None
+        return node if replacement is None else in_place_of(node, replacement)
 
     return trampoline.run(bottom_up(tree)), changed
 
@@ -71,15 +76,15 @@ def _rewritten(tree: Node, rewrite: _Rewrite) -> tuple[Node, bool]:
 
 
 def _in_list_becomes_set(node: Node) -> None:
-    """Turns the list in `x in [...]` into a set, if it has only string literals, or only integer
-    literals and `x` is an integer.
+    """Turns the list in `x in [...]` into a set, in place. The items must all be string literals,
+    or all be integer literals if `x` is an integer.
 
     This is observable if the type of `x` is unknown: nil is then looked up as the empty string, and
     any other non-string is an error.
     """
     match node:
-        case Binary("in", sought, Array([_, *_] as items)):
-            kinds = (str, int) if sought.type == INT else (str,)
+        case Binary("in", needle, Array([_, *_] as items)):
+            kinds = (str, int) if needle.type == INT else (str,)
             if any(all(is_literal(item, kind) for item in items) for kind in kinds):
                 values = frozenset(item.value for item in items if isinstance(item, Literal))
                 node.right = in_place_of(node.right, nodes.Folded(values))
@@ -88,24 +93,26 @@ def _in_list_becomes_set(node: Node) -> None:
 def _in_range_becomes_comparison(node: Node) -> Node | None:
     """Rewrites `x in 1..9` to `x >= 1 and x <= 9` for an integer `x`, so that no range is built."""
     match node:
-        case Binary("in", sought, Binary("..", low, high)) if (
-            sought.type == INT and is_literal(low, int) and is_literal(high, int)
+        case Binary("in", needle, Binary("..", low, high)) if (
+            needle.type == INT and is_literal(low, int) and is_literal(high, int)
         ):
-            once = nodes.Remember(sought, pos=sought.pos, type=INT)
-            again = nodes.Recall(once, pos=sought.pos, type=INT)
-            above = Binary(">=", once, low, pos=node.pos, type=BOOL)
-            return Binary("and", above, Binary("<=", again, high, pos=node.pos, type=BOOL))
+            first_use = nodes.Remember(needle, pos=needle.pos, type=INT)
+            second_use = nodes.Recall(first_use, pos=needle.pos, type=INT)
+            lower_check = Binary(">=", first_use, low, pos=node.pos, type=BOOL)
+            return Binary(
+                "and", lower_check, Binary("<=", second_use, high, pos=node.pos, type=BOOL)
+            )
     return None
 
 
 # -- filters and counts -------------------------------------------------------------------
 
 
-def _map_joins_filter(node: Node) -> Node | None:
+def _fuse_map_into_filter(node: Node) -> Node | None:
     """Fuses `map(filter(xs, p), e)` into one loop, unless `e` uses `#index`."""
     match node:
-        case Builtin("map", [Builtin("filter", given, None), Predicate(body)]):
-            return None if _uses_index(body) else Builtin("filter", given, then_map=body)
+        case Builtin("map", [Builtin("filter", arguments, None), Predicate(body)]):
+            return None if _uses_index(body) else Builtin("filter", arguments, then_map=body)
     return None
 
 
@@ -126,29 +133,33 @@ def _filter_start_becomes_find(node: Node) -> Node | None:
 
 
 def _end_becomes_find(node: Node, index: int, builtin: str, find: str) -> Node | None:
+    """Rewrites `filter(...)[index]` and `builtin(filter(...))` to a call of the builtin `find`. The
+    indexed form must still fail if nothing matches, so it sets `required`."""
     match node:
-        case nodes.Member(Builtin("filter", given, mapped), key, optional=False) if (
+        case nodes.Member(Builtin("filter", arguments, map_body), key, optional=False) if (
             is_literal(key, int) and key.value == index
         ):
-            return Builtin(find, given, then_map=mapped, required=True)
-        case Builtin(name, [Builtin("filter", given, mapped)]) if name == builtin:
-            return Builtin(find, given, then_map=mapped)
+            return Builtin(find, arguments, then_map=map_body, required=True)
+        case Builtin(name, [Builtin("filter", arguments, map_body)]) if name == builtin:
+            return Builtin(find, arguments, then_map=map_body)
     return None
 
 
 def _len_of_filter_becomes_count(node: Node) -> Node | None:
     """Rewrites `len(filter(xs, p))` to `count(xs, p)`. A fused `map` body is dropped."""
     match node:
-        case Builtin("len", [Builtin("filter", given)]):
-            return Builtin("count", given)
+        case Builtin("len", [Builtin("filter", arguments)]):
+            return Builtin("count", arguments)
     return None
 
 
 def _count_becomes_any(node: Node) -> Node | None:
     """Rewrites `count(xs, p) > 0` and `count(xs, p) >= 1` to `any(xs, p)`."""
     match node:
-        case Binary(op, Builtin("count", [_, _] as given), Literal(limit)) if type(limit) is int:
-            return Builtin("any", given) if (op, limit) in ((">", 0), (">=", 1)) else None
+        case Binary(op, Builtin("count", [_, _] as arguments), Literal(limit)) if (
+            type(limit) is int
+        ):
+            return Builtin("any", arguments) if (op, limit) in ((">", 0), (">=", 1)) else None
     return None
 
 
@@ -164,7 +175,7 @@ def _count_gets_threshold(node: Node) -> None:
 # -- predicates over one collection -------------------------------------------------------
 
 # Maps a builtin and the operator between two of its calls to the operator that joins their bodies.
-_JOINING = {
+_BODY_OPERATORS = {
     **{("all", op): op for op in ("and", "&&")},
     **{("any", op): op for op in ("or", "||")},
     ("none", "and"): "or",
@@ -172,16 +183,16 @@ _JOINING = {
 }
 
 
-def _predicates_combine(node: Node) -> Node | None:
+def _merge_loops(node: Node) -> Node | None:
     """Merges two loops over the same collection into one: `all(xs, p) && all(xs, q)`, `any(xs, p)
     || any(xs, q)` and `none(xs, p) && none(xs, q)`."""
     match node:
         case Binary(
             op, Builtin(name, [one, Predicate(first)]), Builtin(other, [two, Predicate(second)])
-        ) if name == other and (name, op) in _JOINING and nodes.alike(one, two):
-            both = Binary(_JOINING[name, op], first, second, type=BOOL)
+        ) if name == other and (name, op) in _BODY_OPERATORS and nodes.alike(one, two):
+            both = Binary(_BODY_OPERATORS[name, op], first, second, type=BOOL)
             # The joined bodies may themselves be two loops over the same collection.
-            joined = in_place_of(both, _predicates_combine(both) or both)
+            joined = in_place_of(both, _merge_loops(both) or both)
             return Builtin(name, [one, Predicate(joined, type=BOOL)])
     return None
 
@@ -193,25 +204,26 @@ def _sum_of_range_is_computed(node: Node) -> Node | None:
     """Computes `sum` over a literal range at compile time, also with a simple body, or written as a
     `reduce`."""
     match node:
-        case Builtin(name, [Binary("..", Literal(first), Literal(last)), *given]) if (
+        case Builtin(name, [Binary("..", Literal(first), Literal(last)), *arguments]) if (
             type(first) is int and type(last) is int and first <= last
         ):
             # The formula for an arithmetic series, wrapping to 64 bits at each step as Go does.
             count = wrap(last - first + 1)
             product = wrap(count * wrap(first + last))
+            # Halve the product, truncating toward zero as Go does.
             total = -(-product // 2) if product < 0 else product // 2
-            result = _sum_of(name, given, total, count)
+            result = _sum_of(name, arguments, total, count)
             return None if result is None else Literal(wrap(result), type=INT)
     return None
 
 
-def _sum_of(name: str, given: Sequence[Node], total: int, count: int) -> int | None:
+def _sum_of(name: str, arguments: Sequence[Node], total: int, count: int) -> int | None:
     """Returns the sum for the bodies `#`, `# * k`, `# + k` and `# - k`, with the operands in either
     order; otherwise None.
 
     `total` and `count` are the sum and the number of the range's elements.
     """
-    match name, given:
+    match name, arguments:
         case ("sum", []) | ("sum", [Predicate(Pointer(""))]):
             return total
         case "sum", [Predicate(Binary(op, Pointer(""), Literal(k)))] if type(k) is int:
@@ -243,8 +255,8 @@ def _sum_of_items_becomes_addition(node: Node) -> Node | None:
 def _sum_of_map_becomes_sum(node: Node) -> Node | None:
     """Rewrites `sum(map(xs, e))` to `sum(xs, e)`."""
     match node:
-        case Builtin("sum", [Builtin("map", given) as inner]) if not _uses_index(inner):
-            return Builtin("sum", given)
+        case Builtin("sum", [Builtin("map", arguments) as inner]) if not _uses_index(inner):
+            return Builtin("sum", arguments)
     return None
 
 
@@ -253,11 +265,11 @@ def _sum_of_map_becomes_sum(node: Node) -> Node | None:
 # The same order as in the Go implementation.
 _AFTER_FOLDING: tuple[_Rewrite, ...] = (
     _in_range_becomes_comparison,
-    _map_joins_filter,
+    _fuse_map_into_filter,
     _len_of_filter_becomes_count,
     _filter_end_becomes_find,
     _filter_start_becomes_find,
-    _predicates_combine,
+    _merge_loops,
     _sum_of_range_is_computed,
     _sum_of_items_becomes_addition,
     _sum_of_map_becomes_sum,

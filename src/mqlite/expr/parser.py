@@ -1,8 +1,13 @@
-"""The parser, which turns tokens into a syntax tree.
+"""The parser, which turns the tokens of an expression into a syntax tree.
 
 It is a recursive descent parser whose methods are generators: instead of calling each other, they
 yield the call (see `trampoline`). Nesting is therefore not limited by Python's stack. Error
 messages match the Go implementation of expr-lang.
+
+The base class `Cursor` reads the tokens: `current` is the next token and `at` its index, `sees`
+tests it, `accept` consumes it if it matches, and `expect` requires it. A *predicate* is the
+argument that a loop such as `filter` evaluates for each element, and a *pointer* is one of its
+variables: `#`, `#index` or `#acc`.
 """
 
 from __future__ import annotations
@@ -105,6 +110,8 @@ class _Parser(Cursor):
         return self.counted(nodes.Sequence(items, pos=start))
 
     def expression(self, precedence: int = 0) -> Walk[Node]:
+        """Parses an expression. With a precedence above 0, it parses only operators that bind at
+        least that tightly."""
         if precedence > 0:
             return self.operation(precedence)
         if self.accept(OPERATOR, "let"):
@@ -141,6 +148,7 @@ class _Parser(Cursor):
     # -- operators -------------------------------------------------------------------------
 
     def conditional(self) -> Walk[Node]:
+        """Parses an operation that may be followed by `? a : b` or `?: b`."""
         node: Node = yield self.operation(0)
         while self.accept(OPERATOR, "?"):
             then: Node | None = None
@@ -156,8 +164,8 @@ class _Parser(Cursor):
         precedence."""
         left: Node = yield self.operand()
         previous = ""
-        while (taken := self.infix(precedence)) is not None:
-            token, negation = taken
+        while (operator_tokens := self.infix(precedence)) is not None:
+            token, negation = operator_tokens
             if token.value == "|":
                 left = yield self.call(self.expect(IDENTIFIER), [left])
             elif previous == "??" and token.value != "??":
@@ -185,12 +193,14 @@ class _Parser(Cursor):
         if negation is not None and not (token.kind == OPERATOR and token.value in _NEGATABLE):
             raise self.unexpected()
         if BINARY.get(token.value, -1) < precedence:
-            self.at -= negation is not None
+            if negation is not None:
+                self.at -= 1  # leave the `not` for an outer call
             return None
         self.at += 1
         return token, negation
 
     def binary(self, left: Node, token: Token) -> Walk[Node]:
+        # For a left-associative operator, the right operand may contain only tighter operators.
         precedence = BINARY[token.value] + (token.value not in _RIGHT_ASSOCIATIVE)
         right: Node = yield self.expression(precedence)
         return self.counted(nodes.Binary(token.value, left, right, pos=token.offset))
@@ -198,21 +208,23 @@ class _Parser(Cursor):
     def comparison(self, left: Node, token: Token) -> Walk[Node]:
         """Parses a comparison. A chain such as `a < b <= c` becomes `a < b && b <= c`, with `b`
         evaluated once."""
-        whole: Node | None = None
+        conjunction: Node | None = None
         while True:
             right: Node = yield self.expression(BINARY[token.value] + 1)
-            following = self.current
-            chained = following.kind == OPERATOR and following.value in _COMPARISONS
+            next_token = self.current
+            chained = next_token.kind == OPERATOR and next_token.value in _COMPARISONS
             middle = nodes.Remember(right, pos=right.pos) if chained else None
             compared = self.counted(
                 nodes.Binary(token.value, left, middle or right, pos=token.offset)
             )
-            if whole is None:
-                whole = compared
+            if conjunction is None:
+                conjunction = compared
             else:
-                whole = self.counted(nodes.Binary("&&", whole, compared, pos=token.offset))
+                conjunction = self.counted(
+                    nodes.Binary("&&", conjunction, compared, pos=token.offset)
+                )
             if middle is None:
-                return whole
+                return conjunction
             left = nodes.Recall(middle, pos=right.pos)
             token = self.advance()
 
@@ -228,6 +240,7 @@ class _Parser(Cursor):
             self.expect(BRACKET, ")")
         elif self.predicate_depth and token.kind == OPERATOR and token.value in ("#", "."):
             node = self.pointer()
+        # `::name(...)` calls the builtin even if the environment overrides the name.
         elif self.accept(OPERATOR, "::"):
             node = yield self.call(self.expect(IDENTIFIER), [], overridable=False)
         elif token.kind == NUMBER:
@@ -275,28 +288,28 @@ class _Parser(Cursor):
             return (yield from self.call(token, []))
         return self.counted(nodes.Name(token.value, pos=token.offset))
 
-    def has_next_item(self, closing: str, after: int) -> bool:
+    def has_next_item(self, closing: str, item_count: int) -> bool:
         """Returns whether another list item follows, consuming the comma before it. Otherwise
         consumes the closing bracket.
 
-        `after` is the number of items so far. A trailing comma is allowed.
+        `item_count` is the number of items so far. A trailing comma is allowed.
         """
         if self.accept(BRACKET, closing):
             return False
-        if after:
+        if item_count:
             self.expect(OPERATOR, ",")
-        return not (after and self.accept(BRACKET, closing))
+        return not (item_count and self.accept(BRACKET, closing))
 
     def items(self) -> Walk[list[Node]]:
         """Parses the items of an array, and its closing bracket."""
         items: list[Node] = []
-        while self.has_next_item("]", after=len(items)):
+        while self.has_next_item("]", item_count=len(items)):
             items.append((yield self.expression()))
         return items
 
     def map(self, opening: Token) -> Walk[Node]:
         entries: list[nodes.MapEntry] = []
-        while self.has_next_item("}", after=len(entries)):
+        while self.has_next_item("}", item_count=len(entries)):
             if entries and self.sees(OPERATOR, ","):
                 raise self.unexpected()
             key: Node = yield self.map_key()
@@ -335,18 +348,22 @@ class _Parser(Cursor):
     def arguments(self, piped: list[Node]) -> Walk[list[Node]]:
         arguments = list(piped)
         self.expect(BRACKET, "(")
-        while self.has_next_item(")", after=len(arguments) - len(piped)):
+        while self.has_next_item(")", item_count=len(arguments) - len(piped)):
             arguments.append((yield self.expression()))
         return arguments
 
-    def loop_arguments(self, wanted: tuple[str, ...], piped: list[Node]) -> Walk[list[Node]]:
+    def loop_arguments(
+        self, argument_kinds: tuple[str, ...], piped: list[Node]
+    ) -> Walk[list[Node]]:
+        """Parses the arguments of a loop. Each kind is "value" or "predicate", with a "?" if the
+        argument is optional."""
         arguments = list(piped)
         self.expect(BRACKET, "(")
-        for kind in wanted:
+        for kind in argument_kinds:
             if self.sees(BRACKET, ")"):
                 if kind.endswith("?"):
                     break
-                raise self.error(f"expected at least {len(wanted)} arguments")
+                raise self.error(f"expected at least {len(argument_kinds)} arguments")
             if len(arguments) > len(piped):
                 self.expect(OPERATOR, ",")
             if kind.startswith("predicate"):
@@ -373,6 +390,7 @@ class _Parser(Cursor):
     # -- postfix ---------------------------------------------------------------------------
 
     def postfix(self, node: Node) -> Walk[Node]:
+        """Parses the member accesses, method calls, indexes and slices that follow an operand."""
         while True:
             token = self.current
             if token.kind == OPERATOR and token.value in (".", "?."):
@@ -388,10 +406,14 @@ class _Parser(Cursor):
                 return node
 
     def member(self, node: Node, optional: bool) -> Walk[Node]:
+        """Parses the name after `.` or, if `optional`, after `?.`, and the arguments of a method
+        call."""
         name = self.advance()
         if name.kind != IDENTIFIER and not (name.kind == OPERATOR and name.value.isalpha()):
             raise self.error("expected name")
-        continues = isinstance(node, nodes.Chain)
+        # One `Chain` node encloses a whole optional chain, so unwrap it here and wrap the result
+        # again.
+        continues_chain = isinstance(node, nodes.Chain)
         base = node.node if isinstance(node, nodes.Chain) else node
         key = self.counted(nodes.Literal(name.value, pos=name.offset))
         member = self.counted(nodes.Member(base, key, optional, pos=name.offset))
@@ -400,11 +422,12 @@ class _Parser(Cursor):
             member.method = True
             arguments: list[Node] = yield self.arguments([])
             result = self.counted(nodes.Call(member, arguments, pos=name.offset))
-        if continues or optional:
+        if continues_chain or optional:
             result = self.counted(nodes.Chain(result, pos=name.offset))
         return result
 
     def index(self, node: Node, optional: bool) -> Walk[Node]:
+        """Parses `[key]` or `[start:stop]`."""
         opening = self.expect(BRACKET, "[").offset
         start: Node | None = None
         stop: Node | None = None

@@ -25,25 +25,25 @@ class Program:
     """A compiled expression. It is immutable, so threads may share it if each uses its own
     budget."""
 
-    __slots__ = ("_code", "_expect_bool", "_locals", "names", "source", "type")
+    __slots__ = ("_evaluator", "_expect_bool", "_local_count", "names", "source", "type")
 
     def __init__(
         self,
         source: str,
         type: Type,
         names: frozenset[str],
-        code: Evaluator,
-        locals: int,
-        expect: bool,
+        evaluator: Evaluator,
+        local_count: int,
+        expect_bool: bool,
     ) -> None:
         self.source = source
         self.type = type
         """The static type of the result."""
         self.names = names
         """The identifiers that remain in the optimised tree."""
-        self._code = code
-        self._locals = locals
-        self._expect_bool = expect
+        self._evaluator = evaluator
+        self._local_count = local_count
+        self._expect_bool = expect_bool
 
     def run(self, values: Mapping[str, Value], budget: Budget | None = None) -> Value:
         """Evaluates the expression, given a value for each variable of the environment.
@@ -56,10 +56,10 @@ class Program:
         if budget is None:
             budget = Budget()
         budget.memory = 0
-        if self._locals:
-            budget.locals = [None] * self._locals
+        if self._local_count:
+            budget.locals = [None] * self._local_count
         try:
-            result = self._code(values, budget)
+            result = self._evaluator(values, budget)
         except EvaluationError as fault:
             raise ExprRuntimeError(fault.message, self.source, fault.offset or 0) from None
         if result is True or result is False or not self._expect_bool:
@@ -85,13 +85,14 @@ def compile(
     """
     env = env or Env()
     source = replace_broken(source)
-    available = [name for name in BUILTINS if name not in env.disabled]
-    tree = parse(source, builtins=available, overridden=env.functions, max_nodes=max_nodes)
+    builtin_names = [name for name in BUILTINS if name not in env.disabled]
+    tree = parse(source, builtins=builtin_names, overridden=env.functions, max_nodes=max_nodes)
     type = check(tree, env, source)
     expect_bool = bool(expect)
     if expect_bool and type.kind not in ("bool", "unknown"):
         raise ExprTypeError(f"expected bool, but got {type}")
     tree = optimise(tree, source)
-    form, local = lower(tree, env)
+    # Lowering turns the tree into its executable form, whose `code` is the evaluating function.
+    form, local_count = lower(tree, env)
     names = frozenset(node.name for node in descendants(tree) if isinstance(node, Name))
-    return Program(source, type, names, form.code, local, expect_bool)
+    return Program(source, type, names, form.code, local_count, expect_bool)

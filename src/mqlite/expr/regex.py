@@ -13,9 +13,9 @@ try:
 except ImportError:  # google-re2 has no wheel for Alpine or free-threaded Python
     re2 = None
 
-_LONGEST_NAME = 1000
+_MAX_GROUP_NAME_LENGTH = 1000
 
-_MESSAGES = {
+_GO_MESSAGE_BY_RE2_MESSAGE = {
     "missing )": "missing closing )",
     "missing ]": "missing closing ]",
     "bad repetition operator": "invalid nested repetition operator",
@@ -27,14 +27,16 @@ _MESSAGES = {
 }
 
 
-# The worst-case time of RE2 per byte of text is estimated as (instructions + `_MORE_INSTRUCTIONS`)
+# The worst-case time of RE2 per byte of text is estimated as (instructions + `_BASE_INSTRUCTIONS`)
 # times this cost. Typical searches take about a nanosecond per byte, whatever the pattern.
 _SECONDS_PER_INSTRUCTION = 10e-9
-_MORE_INSTRUCTIONS = 10
+_BASE_INSTRUCTIONS = 10
 
-# A search cannot be interrupted, so its worst case is estimated first. Above `_UNCHECKED_S`
-# seconds, the clock is checked before the search. Above the fraction `_MAX_SEARCH_FRACTION` of the
-# budget's time, the search is split into steps of the fraction `_STEP_FRACTION`.
+# A search cannot be interrupted, so its worst-case time is estimated first and compared with the
+# time that the evaluation's `Budget` allows:
+# - Below `_UNCHECKED_S` seconds, the search just runs.
+# - Up to `_MAX_SEARCH_FRACTION` of the allowed time, the budget is checked before the search.
+# - A longer search is split into steps that each take at most `_STEP_FRACTION` of the allowed time.
 _UNCHECKED_S = 0.001
 _MAX_SEARCH_FRACTION = 0.5
 _STEP_FRACTION = 0.2
@@ -49,14 +51,16 @@ _SET_MEMORY = 32 * 1024 * 1024
 class Pattern:
     """A compiled pattern."""
 
-    __slots__ = ("_compiled", "_seconds_per_byte", "_size", "_source")
+    __slots__ = ("_compiled", "_instructions", "_seconds_per_byte", "_source")
 
     def __init__(self, source: bytes) -> None:
         """Raises re2.error."""
         self._source = source
         self._compiled = re2.compile(source, _options())
-        self._size: int = self._compiled.programsize
-        self._seconds_per_byte = (self._size + _MORE_INSTRUCTIONS) * _SECONDS_PER_INSTRUCTION
+        self._instructions: int = self._compiled.programsize
+        self._seconds_per_byte = (
+            self._instructions + _BASE_INSTRUCTIONS
+        ) * _SECONDS_PER_INSTRUCTION
 
     def search(self, budget: Budget, text: str | bytes) -> bool:
         """Returns whether the pattern matches anywhere in the text. An invalid byte counts as
@@ -65,10 +69,10 @@ class Pattern:
         if isinstance(text, bytes):
             text = text.decode("utf-8", "surrogateescape")
         data = replace_broken(text).encode()
-        longest = len(data) * self._seconds_per_byte
-        if longest < _UNCHECKED_S:
+        worst_case_s = len(data) * self._seconds_per_byte
+        if worst_case_s < _UNCHECKED_S:
             return self._compiled.search(data) is not None
-        if longest > _MAX_SEARCH_FRACTION * budget.seconds:
+        if worst_case_s > _MAX_SEARCH_FRACTION * budget.seconds:
             return self._search_in_steps(budget, data)
         budget.read(data)
         budget.check_clock()
@@ -81,17 +85,18 @@ class Pattern:
         nearly free. A single pattern would fall back to a slower engine when its DFA cache seems
         ineffective.
         """
-        budget.visit(_STEPS_COST + self._size)
+        budget.visit(_STEPS_COST + self._instructions)
         patterns = re2.Set.SearchSet(_options(_SET_MEMORY))
         patterns.Add(self._source)
         patterns.Compile()
         step = int(_STEP_FRACTION * budget.seconds / self._seconds_per_byte) + 1
         found = None
         for end in range(step, len(data) + step, step):
-            beginning = memoryview(data)[:end]
-            budget.read(beginning)
+            prefix = memoryview(data)[:end]
+            budget.read(prefix)
             budget.check_clock()
-            found = patterns.Match(beginning)
+            found = patterns.Match(prefix)
+        # Only the last search counts, because `$` can match at the end of a prefix.
         return found is not None
 
 
@@ -128,44 +133,49 @@ def _compile(pattern: str) -> Pattern:
         # Use bytes, because RE2 would encode a str again for each search.
         return Pattern(pattern.encode())
     except re2.error as error:
-        raise PatternError(_message(error.args[0].decode("utf-8", "replace"))) from None
+        raise PatternError(_go_message(error.args[0].decode("utf-8", "replace"))) from None
 
 
 def _refuse_non_go_syntax(pattern: str) -> None:
     """Rejects what RE2 accepts but Go does not: `\\C`, and non-ASCII group names."""
-    at, in_brackets = 0, False
-    while at < len(pattern):
-        if pattern.startswith("\\Q", at) and not in_brackets:
-            end = pattern.find("\\E", at)
-            at = len(pattern) if end < 0 else end + 2
-        elif pattern.startswith("\\C", at):
+    position, in_brackets = 0, False
+    while position < len(pattern):
+        if pattern.startswith("\\Q", position) and not in_brackets:
+            end = pattern.find("\\E", position)
+            position = len(pattern) if end < 0 else end + 2
+        elif pattern.startswith("\\C", position):
             raise PatternError("error parsing regexp: invalid escape sequence: `\\C`")
-        elif pattern[at] == "\\":
-            at += 2
+        elif pattern[position] == "\\":
+            position += 2
         elif in_brackets:
             # Skip a class such as `[:alpha:]`, whose bracket does not end the enclosing set.
-            end = pattern.find(":]", at, at + 16) if pattern.startswith("[:", at) else -1
-            in_brackets = pattern[at] != "]"
-            at = at + 1 if end < 0 else end + 2
-        elif pattern[at] == "[":
+            end = (
+                pattern.find(":]", position, position + 16)
+                if pattern.startswith("[:", position)
+                else -1
+            )
+            in_brackets = pattern[position] != "]"
+            position = position + 1 if end < 0 else end + 2
+        elif pattern[position] == "[":
             in_brackets = True
-            at += 1 + pattern.startswith("^", at + 1)
-            at += pattern.startswith("]", at)
+            # Skip the bracket and a negation. A `]` directly after them is a literal character.
+            position += 1 + pattern.startswith("^", position + 1)
+            position += pattern.startswith("]", position)
         else:
-            _check_group_name(pattern, at)
-            at += 1
+            _check_group_name(pattern, position)
+            position += 1
 
 
-def _check_group_name(pattern: str, at: int) -> None:
-    if not pattern.startswith(("(?P<", "(?<"), at):
+def _check_group_name(pattern: str, position: int) -> None:
+    if not pattern.startswith(("(?P<", "(?<"), position):
         return
-    end = pattern.find(">", at, at + _LONGEST_NAME)
-    if end > 0 and not pattern[at:end].isascii():
-        shown = pattern[at : end + 1]
+    end = pattern.find(">", position, position + _MAX_GROUP_NAME_LENGTH)
+    if end > 0 and not pattern[position:end].isascii():
+        shown = pattern[position : end + 1]
         raise PatternError(f"error parsing regexp: invalid named capture: `{shown}`")
 
 
-def _message(text: str) -> str:
+def _go_message(text: str) -> str:
     problem, _, fragment = text.partition(": ")
-    message = f"error parsing regexp: {_MESSAGES.get(problem, problem)}"
+    message = f"error parsing regexp: {_GO_MESSAGE_BY_RE2_MESSAGE.get(problem, problem)}"
     return f"{message}: `{fragment}`" if fragment else f"{message}: ``"

@@ -1,4 +1,10 @@
-"""Formats values as Go does: as plain text for `string()` and error messages, and as JSON."""
+"""Formats the values of filter expressions as Go does: as plain text for `string()` and error
+messages, and as JSON.
+
+Both formats use `_format`, which does not recurse. To *open* a container is to describe its output
+as a `_ContainerParts`. Each member's *prefix* is the text before it: the opening bracket for the
+first member, and otherwise a separator. The `budget` limits the cost of the evaluation.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +23,7 @@ from .text import to_bytes
 from .values import AnyMap, Environment, FunctionValue, Value, go_name, is_array, is_map, is_nil
 
 
-class _Opened(NamedTuple):
+class _ContainerParts(NamedTuple):
     """A container that is being written: its members, each with the text that precedes it, and the
     closing text."""
 
@@ -25,36 +31,37 @@ class _Opened(NamedTuple):
     closing: str
 
 
-def _write(
+def _format(
     budget: Budget,
     value: Value,
-    opened: Callable[[Value, int], _Opened | None],
-    plain: Callable[[Value], str],
+    open_container: Callable[[Value, int], _ContainerParts | None],
+    format_scalar: Callable[[Value], str],
 ) -> str:
     """Formats a value of any depth, without recursion.
 
-    `opened` receives a value and its depth, and returns an `_Opened` if it is a container. `plain`
+    `open_container` receives a value and its depth, and returns a `_ContainerParts` if it is a container. `format_scalar`
     formats all other values.
     """
     parts: list[str] = []
-    unfinished: list[_Opened] = []
+    open_containers: list[_ContainerParts] = []
     while True:
         budget.visit()
-        container = opened(value, len(unfinished))
+        container = open_container(value, len(open_containers))
         if container is None:
-            text = plain(value)
+            text = format_scalar(value)
             budget.build(len(text))
             parts.append(text)
         else:
-            unfinished.append(container)
-        while unfinished:
-            member = next(unfinished[-1].members, None)
+            open_containers.append(container)
+        # Move on to the next member, closing each container that has none left.
+        while open_containers:
+            member = next(open_containers[-1].members, None)
             if member is not None:
-                lead, value = member
-                budget.build(len(lead))
-                parts.append(lead)
+                prefix, value = member
+                budget.build(len(prefix))
+                parts.append(prefix)
                 break
-            parts.append(unfinished.pop().closing)
+            parts.append(open_containers.pop().closing)
         else:
             return "".join(parts)
 
@@ -64,42 +71,49 @@ def text_of(budget: Budget, value: Value) -> str:
     if type(value) is str:
         return value
 
-    def opened(item: Value, depth: int) -> _Opened | None:
+    def open_container(item: Value, depth: int) -> _ContainerParts | None:
         if is_array(item):
-            return _opened_array(item)
+            return _open_array(item)
         if is_map(item):
-            return _opened_map(budget, item)
-        return _opened_struct(item) if isinstance(item, Environment) else None
+            return _open_map(budget, item)
+        return _open_struct(item) if isinstance(item, Environment) else None
 
-    return _write(budget, value, opened, _plain)
-
-
-def _opened_array(items: Sequence[Value]) -> _Opened:
-    leads = chain("[", repeat(" "))
-    return _Opened(zip(leads, items, strict=False), "]" if len(items) else "[]")
+    return _format(budget, value, open_container, _scalar_text)
 
 
-def _opened_map(budget: Budget, value: Value) -> _Opened:
+def _open_array(items: Sequence[Value]) -> _ContainerParts:
+    prefixes = chain("[", repeat(" "))
+    # An empty container has no member to carry the opening bracket, so the closing text has both.
+    return _ContainerParts(zip(prefixes, items, strict=False), "]" if len(items) else "[]")
+
+
+def _open_map(budget: Budget, value: Value) -> _ContainerParts:
     """Opens a map, with its entries sorted by key."""
     if isinstance(value, AnyMap):
-        entries = [(text_of(budget, key), held) for key, held in value.entries.values()]
+        entries = [
+            (text_of(budget, key), entry_value) for key, entry_value in value.entries.values()
+        ]
     else:
         entries = list(value.items())
     entries.sort(key=lambda entry: entry[0])
-    leads = chain(["map["], repeat(" "))
-    members = ((f"{lead}{key}:", held) for lead, (key, held) in zip(leads, entries, strict=False))
-    return _Opened(members, "]" if entries else "map[]")
-
-
-def _opened_struct(value: Environment) -> _Opened:
-    leads = chain("{", repeat(" "))
+    prefixes = chain(["map["], repeat(" "))
     members = (
-        (lead, value.values[name]) for lead, name in zip(leads, value.fields.values(), strict=False)
+        (f"{prefix}{key}:", entry_value)
+        for prefix, (key, entry_value) in zip(prefixes, entries, strict=False)
     )
-    return _Opened(members, "}" if value.fields else "{}")
+    return _ContainerParts(members, "]" if entries else "map[]")
 
 
-def _plain(value: Value) -> str:
+def _open_struct(value: Environment) -> _ContainerParts:
+    prefixes = chain("{", repeat(" "))
+    members = (
+        (prefix, value.values[name])
+        for prefix, name in zip(prefixes, value.fields.values(), strict=False)
+    )
+    return _ContainerParts(members, "}" if value.fields else "{}")
+
+
+def _scalar_text(value: Value) -> str:
     if isinstance(value, str):
         return value
     if value is None:
@@ -123,14 +137,16 @@ def _digits_of(number: float) -> tuple[str, int]:
     mantissa, _, exponent = f"{abs(number)!r}".partition("e")
     whole, _, fraction = mantissa.partition(".")
     digits = (whole + fraction).lstrip("0")
-    shift = len(whole + fraction) - len(digits)
-    return digits.rstrip("0") or "0", int(exponent or 0) + len(whole) - 1 - shift if digits else 0
+    leading_zeros = len(whole + fraction) - len(digits)
+    if not digits:
+        return "0", 0
+    return digits.rstrip("0"), int(exponent or 0) + len(whole) - 1 - leading_zeros
 
 
 def _float_text(number: float) -> str:
     """Formats a float with the fewest digits needed, in exponent notation below 1e-4 and from 1e6
     on."""
-    if number != number:
+    if math.isnan(number):
         return "NaN"
     if number in (float("inf"), float("-inf")):
         return "+Inf" if number > 0 else "-Inf"
@@ -157,42 +173,50 @@ def _exponent_digits(digits: str) -> str:
 
 # -- JSON ---------------------------------------------------------------------------------
 
-_ESCAPED = re.compile('["\\\\<>&\u2028\u2029\x00-\x1f\ud800-\udfff]')
-_SHORT = {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t", "\b": "\\b", "\f": "\\f"}
+_NEEDS_ESCAPE = re.compile('["\\\\<>&\u2028\u2029\x00-\x1f\ud800-\udfff]')
+_SHORT_ESCAPES = {
+    '"': '\\"',
+    "\\": "\\\\",
+    "\n": "\\n",
+    "\r": "\\r",
+    "\t": "\\t",
+    "\b": "\\b",
+    "\f": "\\f",
+}
 
 
 def to_json(budget: Budget, value: Value) -> str:
     """Formats a value as JSON, indented by two spaces. Raises EvaluationError if JSON cannot
     represent it."""
-    return _write(budget, value, _opened_json, _json_scalar)
+    return _format(budget, value, _open_json, _json_scalar)
 
 
-def _opened_json(item: Value, depth: int) -> _Opened | None:
+def _open_json(item: Value, depth: int) -> _ContainerParts | None:
     if isinstance(item, dict):
         if not item:
-            return _Opened(iter(()), "{}")
-        return _Opened(_object_members(item, depth), _indent(depth) + "}")
+            return _ContainerParts(iter(()), "{}")
+        return _ContainerParts(_object_members(item, depth), _indent(depth) + "}")
     if is_array(item) and not isinstance(item, bytes) and not is_nil(item):
         if not len(item):
-            return _Opened(iter(()), "[]")
-        return _Opened(_array_members(item, depth), _indent(depth) + "]")
+            return _ContainerParts(iter(()), "[]")
+        return _ContainerParts(_array_members(item, depth), _indent(depth) + "]")
     return None
 
 
 def _object_members(item: dict[str, Value], depth: int) -> Iterator[tuple[str, Value]]:
     indent = _indent(depth + 1)
-    lead = "{"
+    prefix = "{"
     for key in sorted(item, key=to_bytes):
-        yield f"{lead}{indent}{_quoted(key)}: ", item[key]
-        lead = ","
+        yield f"{prefix}{indent}{_quoted(key)}: ", item[key]
+        prefix = ","
 
 
 def _array_members(item: Sequence[Value], depth: int) -> Iterator[tuple[str, Value]]:
     indent = _indent(depth + 1)
-    lead = "["
+    prefix = "["
     for element in item:
-        yield lead + indent, element
-        lead = ","
+        yield prefix + indent, element
+        prefix = ","
 
 
 def _indent(depth: int) -> str:
@@ -208,7 +232,7 @@ def _json_scalar(value: Value) -> str:
         case int():
             return int.__repr__(value)
         case float():
-            return _float(value)
+            return _json_float(value)
         case str():
             return _quoted(value)
         case bytes():
@@ -216,19 +240,19 @@ def _json_scalar(value: Value) -> str:
         case Duration() | Month() | Weekday():
             return str(int(value))
         case Time():
-            return _time(value)
+            return _json_time(value)
         case TimeZone():
             return "{}"
     raise EvaluationError(f"json: unsupported type: {go_name(value)}")
 
 
-def _time(value: Time) -> str:
+def _json_time(value: Time) -> str:
     if not 0 <= value.civil().year <= 9999:
         raise EvaluationError("json: Time.MarshalJSON: year outside of range [0,9999]")
     return f'"{format_time(value, RFC3339_NANO)}"'
 
 
-def _float(number: float) -> str:
+def _json_float(number: float) -> str:
     if not math.isfinite(number):
         raise EvaluationError(f"json: unsupported value: {_float_text(number)}")
     digits, exponent = _digits_of(number)
@@ -239,11 +263,11 @@ def _float(number: float) -> str:
 
 
 def _quoted(text: str) -> str:
-    return f'"{_ESCAPED.sub(_escape, text)}"'
+    return f'"{_NEEDS_ESCAPE.sub(_escape, text)}"'
 
 
 def _escape(found: re.Match[str]) -> str:
     char = found.group()
     if "\ud800" <= char <= "\udfff":
         return "\\ufffd"
-    return _SHORT.get(char) or f"\\u{ord(char):04x}"
+    return _SHORT_ESCAPES.get(char) or f"\\u{ord(char):04x}"

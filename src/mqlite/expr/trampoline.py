@@ -13,6 +13,7 @@ from typing import Any, TypeAlias, TypeVar
 T = TypeVar("T")
 
 Walk: TypeAlias = Generator[Generator[Any, Any, Any], Any, T]
+"""A recursive function as a generator: it yields other walks, and finally returns a `T`."""
 
 
 def done(value: T) -> Walk[T]:
@@ -29,9 +30,9 @@ def run(task: Walk[T]) -> T:
     while pending:
         try:
             call = pending[-1].send(result)
-        except StopIteration as done:
+        except StopIteration as finished:
             pending.pop()
-            result = done.value
+            result = finished.value
         else:
             pending.append(call)
             result = None

@@ -1,4 +1,4 @@
-"""Static types, and the type rules for operators, members and arguments.
+"""Static types of filter expressions, and the type rules for operators, members and arguments.
 
 A type is identified by its Go name, which error messages show. Arrays and maps also record their
 element type, which is not part of their identity: an array literal of integers is a `[]interface
@@ -80,6 +80,7 @@ class Type:
 UNKNOWN = Type("unknown", "unknown")
 """No type information at all. Unlike ANY, this is not Go's `interface {}`."""
 ANY = Type("interface {}", "unknown")
+# Error messages show the type of nil as "unknown", as Go's do.
 NIL = Type("unknown", "nil")
 BOOL = Type("bool", "bool")
 INT = Type("int", "integer")
@@ -110,8 +111,8 @@ def array_of(element: Type) -> Type:
 
 def function_type(signature: Signature, receiver: Type | None = None) -> Type:
     """The type of a function, or of a method named without a call."""
-    taken = (() if receiver is None else (receiver,)) + signature.parameters
-    shown = ", ".join(str(parameter) for parameter in taken)
+    parameter_types = (() if receiver is None else (receiver,)) + signature.parameters
+    shown = ", ".join(str(parameter) for parameter in parameter_types)
     return Type(f"func({shown}) {signature.result}", "function", signature=signature)
 
 
@@ -170,8 +171,8 @@ def conditional_type(then: Type, otherwise: Type) -> Type:
     if not assignable(then, otherwise):
         return UNKNOWN
     if then.is_array and otherwise.is_array:
-        forth = assignable(then.item, otherwise.item)
-        if not (forth and assignable(otherwise.item, then.item)):
+        then_fits_otherwise = assignable(then.item, otherwise.item)
+        if not (then_fits_otherwise and assignable(otherwise.item, then.item)):
             return array_of(UNKNOWN)
     return then
 
@@ -184,40 +185,44 @@ def _may_be_valid(left: Type, right: Type, *kinds: str) -> bool:
     return right.is_unknown and left.kind in kinds
 
 
-def _equality(left: Type, right: Type) -> Type | None:
+def _equality_rule(left: Type, right: Type) -> Type | None:
     return BOOL if _comparable(left, right) else None
 
 
-def _of_pairs(pairs: Mapping[tuple[str, str], Type], gives: Type | None = None) -> _OperatorRule:
+def _rule_for_kind_pairs(
+    pairs: Mapping[tuple[str, str], Type], result_type: Type | None = None
+) -> _OperatorRule:
     """Builds the rule of an operator that accepts two numbers, or one of these pairs of kinds.
 
-    With an unknown operand the result is unknown, unless `gives` is set because all results have
+    With an unknown operand the result is unknown, unless `result_type` is set because all results have
     the same type.
     """
     kinds = ("integer", "float", *(kind for pair in pairs for kind in pair))
 
     def rule(left: Type, right: Type) -> Type | None:
         if left.is_number and right.is_number:
-            return gives or (FLOAT if "float" in (left.kind, right.kind) else INT)
-        known = pairs.get((left.kind, right.kind))
-        return known or ((gives or UNKNOWN) if _may_be_valid(left, right, *kinds) else None)
+            return result_type or (FLOAT if "float" in (left.kind, right.kind) else INT)
+        pair_result = pairs.get((left.kind, right.kind))
+        return pair_result or (
+            (result_type or UNKNOWN) if _may_be_valid(left, right, *kinds) else None
+        )
 
     return rule
 
 
-def _matches(left: Type, right: Type) -> Type | None:
+def _matches_rule(left: Type, right: Type) -> Type | None:
     if left == BYTES and right.kind == "string":
         return BOOL
-    return _of_two("string", gives=BOOL)(left, right)
+    return _rule_for_kinds("string", result_type=BOOL)(left, right)
 
 
-def _coalesce(left: Type, right: Type) -> Type | None:
+def _coalesce_rule(left: Type, right: Type) -> Type | None:
     if left.is_nil or right.is_nil:
         return right if left.is_nil else left
     return left if assignable(right, left) else UNKNOWN
 
 
-def _in(left: Type, right: Type) -> Type | None:
+def _in_rule(left: Type, right: Type) -> Type | None:
     if right.kind in ("struct", "time") and left.kind in ("string", "unknown"):
         return BOOL
     if right.kind == "map" and right.key is not None:
@@ -233,47 +238,54 @@ def _in(left: Type, right: Type) -> Type | None:
     return None
 
 
-def _of_two(*kinds: str, gives: Type) -> _OperatorRule:
+def _rule_for_kinds(*kinds: str, result_type: Type) -> _OperatorRule:
     """Builds the rule of an operator whose operands must both have one of these kinds."""
 
     def rule(left: Type, right: Type) -> Type | None:
         return (
-            gives if all(side.is_unknown or side.kind in kinds for side in (left, right)) else None
+            result_type
+            if all(side.is_unknown or side.kind in kinds for side in (left, right))
+            else None
         )
 
     return rule
 
 
 _OperatorRule = Callable[[Type, Type], Type | None]
+"""Takes the types of both operands, and returns the result type, or None if they do not fit."""
 
-_order = _of_pairs({(kind, kind): BOOL for kind in ("string", "time", "duration")}, gives=BOOL)
-_SUMS = {
+_ordering_rule = _rule_for_kind_pairs(
+    {(kind, kind): BOOL for kind in ("string", "time", "duration")}, result_type=BOOL
+)
+_SUM_TYPES = {
     ("string", "string"): STRING,
     ("time", "duration"): TIME,
     ("duration", "time"): TIME,
     ("duration", "duration"): DURATION,
 }
-_DIFFERENCES = {
+_DIFFERENCE_TYPES = {
     ("time", "time"): DURATION,
     ("time", "duration"): TIME,
     ("duration", "duration"): DURATION,
 }
-_FACTORS = ("integer", "float", "duration")
+_FACTOR_KINDS = ("integer", "float", "duration")
 
 _OPERATORS: dict[str, _OperatorRule] = {
-    **dict.fromkeys(["==", "!="], _equality),
-    **dict.fromkeys(["and", "&&", "or", "||"], _of_two("bool", gives=BOOL)),
-    **dict.fromkeys(["<", "<=", ">", ">="], _order),
-    **dict.fromkeys(["contains", "startsWith", "endsWith"], _of_two("string", gives=BOOL)),
-    **dict.fromkeys(["**", "^", "/"], _of_two("integer", "float", gives=FLOAT)),
-    "+": _of_pairs(_SUMS),
-    "-": _of_pairs(_DIFFERENCES),
-    "*": _of_pairs(dict.fromkeys(product(_FACTORS, _FACTORS), DURATION)),
-    "%": _of_two("integer", gives=INT),
-    "..": _of_two("integer", gives=array_of(INT)),
-    "in": _in,
-    "matches": _matches,
-    "??": _coalesce,
+    **dict.fromkeys(["==", "!="], _equality_rule),
+    **dict.fromkeys(["and", "&&", "or", "||"], _rule_for_kinds("bool", result_type=BOOL)),
+    **dict.fromkeys(["<", "<=", ">", ">="], _ordering_rule),
+    **dict.fromkeys(
+        ["contains", "startsWith", "endsWith"], _rule_for_kinds("string", result_type=BOOL)
+    ),
+    **dict.fromkeys(["**", "^", "/"], _rule_for_kinds("integer", "float", result_type=FLOAT)),
+    "+": _rule_for_kind_pairs(_SUM_TYPES),
+    "-": _rule_for_kind_pairs(_DIFFERENCE_TYPES),
+    "*": _rule_for_kind_pairs(dict.fromkeys(product(_FACTOR_KINDS, _FACTOR_KINDS), DURATION)),
+    "%": _rule_for_kinds("integer", result_type=INT),
+    "..": _rule_for_kinds("integer", result_type=array_of(INT)),
+    "in": _in_rule,
+    "matches": _matches_rule,
+    "??": _coalesce_rule,
 }
 
 
@@ -293,7 +305,7 @@ def member_type(base: Type, key: Type, name: object, *, method: bool) -> Type:
     if base.is_unknown:
         return UNKNOWN
     if base.kind == "map" and base.key is not None:
-        return _map_value(base, base.key, key)
+        return _map_value_type(base, base.key, key)
     if base.is_array:
         if key.kind not in ("integer", "unknown"):
             raise KeyRefused(f"array elements can only be selected using an integer (got {key})")
@@ -309,7 +321,7 @@ def type_of_get(base: Type, key: Type) -> Type:
     if base.is_unknown:
         return UNKNOWN
     if base.kind == "map" and base.key is not None:
-        return _map_value(base, base.key, key)
+        return _map_value_type(base, base.key, key)
     if not base.is_array:
         raise CheckFailed(f"type {base} does not support indexing")
     if key.kind not in ("integer", "unknown"):
@@ -317,7 +329,7 @@ def type_of_get(base: Type, key: Type) -> Type:
     return base.item
 
 
-def _map_value(base: Type, wanted: Type, key: Type) -> Type:
+def _map_value_type(base: Type, wanted: Type, key: Type) -> Type:
     if not key.is_unknown and not assignable(key, wanted):
         raise KeyRefused(f"cannot use {key} to get an element from {base}")
     return base.item
@@ -344,23 +356,25 @@ def count_mismatch(name: str, signature: Signature, count: int) -> ArgumentMisma
     )
 
 
-def argument_mismatch(name: str, wanted: Type, given: Type, index: int) -> ArgumentMismatch | None:
+def argument_mismatch(
+    name: str, wanted: Type, argument_type: Type, index: int
+) -> ArgumentMismatch | None:
     """Returns the mismatch if an argument has the wrong type, otherwise None."""
-    if _accepts(wanted, given):
+    if _accepts(wanted, argument_type):
         return None
     # The Go implementation ends this message with a space, except for nil.
-    shown, end = ("nil", "") if given.is_nil else (given, " ")
+    shown, end = ("nil", "") if argument_type.is_nil else (argument_type, " ")
     return ArgumentMismatch(
         f"cannot use {shown} as argument (type {wanted}) to call {name}{end}", index
     )
 
 
-def _accepts(wanted: Type, given: Type) -> bool:
-    if given.is_nil:
+def _accepts(wanted: Type, argument_type: Type) -> bool:
+    if argument_type.is_nil:
         return wanted is ANY
-    if wanted.is_number and given.kind == "integer":
+    if wanted.is_number and argument_type.kind == "integer":
         return True
-    return given.is_unknown or assignable(given, wanted)
+    return argument_type.is_unknown or assignable(argument_type, wanted)
 
 
 @dataclass(frozen=True, slots=True)
@@ -380,8 +394,11 @@ class Env:
     """The statically typed names against which an expression is compiled.
 
     `functions` take precedence over builtins of the same name, and `disabled` builtins are
-    undefined. In Go the environment (`$env`) is a struct: `type_name` is its name in error
-    messages, and `fields` maps its field names, which only `$env` accepts, to variables.
+    undefined.
+
+    An expression can read the whole environment as `$env`, which in Go is a struct. `type_name` is
+    that struct's name in error messages. `fields` maps each Go field name to its variable, so that
+    `$env.GroupID` reads `group_id`.
     """
 
     variables: Mapping[str, Type] = field(default_factory=dict)

@@ -98,13 +98,14 @@ class AnyMap:
         self.name = name
         self.missing = missing
         self.entries: dict[Hashable, tuple[Value, Value]] = {}
+        """The original key and the value of each entry, by `key_of(key)`."""
 
     def __len__(self) -> int:
         return len(self.entries)
 
     def get(self, key: Value) -> Value:
-        found = self.entries.get(key_of(key))
-        return self.missing if found is None else found[1]
+        entry = self.entries.get(key_of(key))
+        return self.missing if entry is None else entry[1]
 
     def put(self, key: Value, value: Value) -> None:
         self.entries[key_of(key)] = (key, value)
@@ -122,7 +123,11 @@ class FunctionValue:
 
 
 class Environment:
-    """The value of `$env`: a struct whose fields are the variables."""
+    """The value of `$env`: a struct whose fields are the variables.
+
+    `name` is its Go type name, and `fields` maps Go's field names to the variable names in
+    `values`.
+    """
 
     __slots__ = ("fields", "name", "values")
 
@@ -144,7 +149,7 @@ class Environment:
         return self.values[self.fields.get(name, name)]
 
 
-_NAMES: dict[type, str] = {
+_GO_TYPE_NAMES: dict[type, str] = {
     type(None): "<nil>",
     bool: "bool",
     int: "int",
@@ -163,7 +168,7 @@ _NAMES: dict[type, str] = {
     StringMap: "map[string]string",
 }
 
-_KINDS: dict[type, str] = {
+_GO_KIND_NAMES: dict[type, str] = {
     type(None): "invalid",
     list: "slice",
     NilArray: "slice",
@@ -182,18 +187,19 @@ _KINDS: dict[type, str] = {
 
 def register_names(names: Mapping[type, str]) -> None:
     """Registers further types with `go_name`."""
-    _NAMES.update(names)
+    _GO_TYPE_NAMES.update(names)
 
 
 def go_name(value: Value) -> str:
     """Returns the name of a value's Go type, for error messages."""
-    name = _NAMES.get(type(value))
+    name = _GO_TYPE_NAMES.get(type(value))
+    # The classes that are not in the table, such as `AnyMap`, carry their Go name in `name`.
     return str(value.name) if name is None else name
 
 
 def kind_name(value: Value) -> str:
     """Returns the name of a value's Go kind, such as "slice" or "map"."""
-    return _KINDS.get(type(value)) or go_name(value)
+    return _GO_KIND_NAMES.get(type(value)) or go_name(value)
 
 
 def is_int(value: Value) -> bool:
@@ -223,8 +229,8 @@ def is_nil(value: Value) -> bool:
 
 def mismatch(value: Value, wanted: str) -> EvaluationError:
     """Returns Go's error for a value that does not have the `wanted` type."""
-    found = "nil" if value is None else go_name(value)
-    return EvaluationError(f"interface conversion: interface {{}} is {found}, not {wanted}")
+    actual = "nil" if value is None else go_name(value)
+    return EvaluationError(f"interface conversion: interface {{}} is {actual}, not {wanted}")
 
 
 def need_string(value: Value) -> str:

@@ -1,4 +1,10 @@
-"""The builtin functions on arrays and maps. Error messages match the Go implementation."""
+"""The expression language's builtin functions on arrays and maps.
+
+`@typed_by(name, rule)` and `@builtin(name, signatures)` register a function with its compile-time
+type check. The function checks its arguments again, because some types are known only at run time.
+Its `budget` limits the cost: `visit` charges work, and `grow` memory. `NIL_ANYS` is Go's nil slice,
+an empty array that equals nil. Error messages match the Go implementation of expr-lang.
+"""
 
 from __future__ import annotations
 
@@ -31,14 +37,15 @@ _MAX_DEPTH = 10_000
 _INTS = Type("[]int", "array")
 _FLOATS = Type("[]float64", "array")
 # From this magnitude on, floats can no longer represent every integer.
-_EXACT = 2**53
+_EXACT_FLOAT_LIMIT = 2**53
 
 
 def _element_type(array: Type) -> Type:
     return ANY if array.is_unknown else array.go_item
 
 
-def _refuse(problem: str, value: Value) -> EvaluationError:
+def _kind_error(problem: str, value: Value) -> EvaluationError:
+    """Returns an error whose message is `problem`, with the value's Go kind in place of `{}`."""
     return EvaluationError(problem.format(kind_name(value)))
 
 
@@ -64,7 +71,7 @@ def _element(budget: Budget, value: Value, index: int) -> Value:
         return None
 
 
-def _take_type(types: list[Type]) -> Type:
+def _take_type_rule(types: list[Type]) -> Type:
     exactly(2, types)
     source, count = types
     if go_kind(source) not in ("array", "unknown"):
@@ -74,15 +81,15 @@ def _take_type(types: list[Type]) -> Type:
     return ARRAY if source.name == ARRAY.name else source
 
 
-@typed_by("take", _take_type)
+@typed_by("take", _take_type_rule)
 def take(budget: Budget, value: Value, count: Value) -> Value:
     """The first `count` elements."""
     if not is_array(value):
-        raise _refuse("cannot take from {}", value)
+        raise _kind_error("cannot take from {}", value)
     if isinstance(count, NAMED_INTS):
         count = int(count)
     if not is_int(count):
-        raise _refuse("cannot take {} elements", count)
+        raise _kind_error("cannot take {} elements", count)
     if count < 0:
         raise EvaluationError("reflect.Value.Slice: slice index out of bounds")
     return slice_of(budget, value, count, 0)
@@ -92,7 +99,7 @@ def take(budget: Budget, value: Value, count: Value) -> Value:
 def reverse(budget: Budget, value: Value) -> list[Value]:
     """The elements in reverse order."""
     if not is_array(value):
-        raise _refuse("cannot reverse {}", value)
+        raise _kind_error("cannot reverse {}", value)
     budget.grow(len(value))
     return elements(value)[::-1]
 
@@ -101,53 +108,53 @@ def reverse(budget: Budget, value: Value) -> list[Value]:
 def uniq(budget: Budget, value: Value) -> list[Value]:
     """The elements without duplicates, keeping the first of each."""
     if not is_array(value):
-        raise _refuse("cannot uniq {}", value)
-    kept: list[Value] = []
-    seen: set[Hashable] = set()
-    others: list[Value] = []
+        raise _kind_error("cannot uniq {}", value)
+    unique_items: list[Value] = []
+    seen_keys: set[Hashable] = set()
+    seen_without_key: list[Value] = []
     for item in elements(value):
         budget.visit()
-        key = _identity(item)
+        key = _hash_key(item)
         if key is None:
-            budget.visit(len(others))
-            if any(equal(budget, other, item) for other in others):
+            budget.visit(len(seen_without_key))
+            if any(equal(budget, other, item) for other in seen_without_key):
                 continue
-            others.append(item)
-        elif key in seen:
+            seen_without_key.append(item)
+        elif key in seen_keys:
             continue
-        seen.add(key)
-        kept.append(item)
-    return kept
+        seen_keys.add(key)
+        unique_items.append(item)
+    return unique_items
 
 
-def _identity(item: Value) -> Hashable:
+def _hash_key(item: Value) -> Hashable:
     """Returns a hashable key that is equal for equal values, or None if the value must be compared
     with `equal`."""
     if isinstance(item, bool):
         return (bool, item)
     if isinstance(item, str):
         return item
-    if is_number(item) and abs(item) < _EXACT:
+    if is_number(item) and abs(item) < _EXACT_FLOAT_LIMIT:
         return float(item)
     return None
 
 
-def _concat_type(types: list[Type]) -> Type:
+def _concat_type_rule(types: list[Type]) -> Type:
     if not types:
         raise CheckFailed("invalid number of arguments (expected at least 1, got 0)")
-    for given in types:
-        if go_kind(given) not in ("array", "unknown"):
-            raise CheckFailed(f"cannot concat {shown(given)}")
+    for argument_type in types:
+        if go_kind(argument_type) not in ("array", "unknown"):
+            raise CheckFailed(f"cannot concat {shown(argument_type)}")
     return ARRAY
 
 
-@typed_by("concat", _concat_type)
+@typed_by("concat", _concat_type_rule)
 def concat(budget: Budget, *arrays: Value) -> list[Value]:
     """The elements of all arrays, in order."""
     joined: list[Value] = []
     for array in arrays:
         if not is_array(array):
-            raise _refuse("cannot concat {}", array)
+            raise _kind_error("cannot concat {}", array)
         budget.grow(len(array))
         joined += elements(array)
     return joined or NIL_ANYS
@@ -157,7 +164,7 @@ def concat(budget: Budget, *arrays: Value) -> list[Value]:
 def flatten(budget: Budget, value: Value) -> list[Value]:
     """The elements of an array, with nested arrays replaced by their elements."""
     if not is_array(value):
-        raise _refuse("cannot flatten {}", value)
+        raise _kind_error("cannot flatten {}", value)
     flat: list[Value] = []
     pending: list[tuple[Value, int]] = [(value, 0)]
     while pending:
@@ -198,7 +205,7 @@ def _entries(value: Value) -> list[tuple[Value, Value]]:
 def keys(budget: Budget, value: Value) -> list[Value]:
     """The keys of a map."""
     if not is_map(value):
-        raise _refuse("cannot get keys from {}", value)
+        raise _kind_error("cannot get keys from {}", value)
     budget.visit(len(value))
     return [key for key, _ in _entries(value)]
 
@@ -207,16 +214,16 @@ def keys(budget: Budget, value: Value) -> list[Value]:
 def values(budget: Budget, value: Value) -> list[Value]:
     """The values of a map."""
     if not is_map(value):
-        raise _refuse("cannot get values from {}", value)
+        raise _kind_error("cannot get values from {}", value)
     budget.visit(len(value))
-    return [held for _, held in _entries(value)]
+    return [entry_value for _, entry_value in _entries(value)]
 
 
 @typed_by("toPairs", takes_one("cannot transform {} to pairs", "map", gives=ARRAY))
 def to_pairs(budget: Budget, value: Value) -> Pairs:
     """A map's entries, each as an array of key and value."""
     if not is_map(value):
-        raise _refuse("cannot transform {} to pairs", value)
+        raise _kind_error("cannot transform {} to pairs", value)
     budget.visit(len(value))
     return Pairs(Pair(entry) for entry in _entries(value))
 
@@ -233,6 +240,6 @@ def from_pairs(budget: Budget, value: Value) -> AnyMap:
             raise EvaluationError(f"invalid pair {text_of(budget, pair)}")
         if len(pair) != 2:
             raise EvaluationError(f"invalid pair length {text_of(budget, pair)}")
-        key, held = elements(pair)
-        result.put(key, held)
+        key, entry_value = elements(pair)
+        result.put(key, entry_value)
     return result

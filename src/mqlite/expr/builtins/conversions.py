@@ -1,5 +1,9 @@
-"""The builtin functions that convert and inspect values. Error messages match the Go
-implementation."""
+"""The expression language's builtin functions that convert and inspect values.
+
+`@typed_by(name, rule)` and `@builtin(name, signatures)` register a function with its compile-time
+type check. The `budget` argument limits the cost of an evaluation. `NAMED_INTS` are the types that
+Go defines as integers, such as durations. Error messages match the Go implementation of expr-lang.
+"""
 
 from __future__ import annotations
 
@@ -37,15 +41,16 @@ from .registry import builtin, signature, takes_one, typed_by
 
 # The quantifiers are possessive, because the text comes from messages and the budget cannot
 # interrupt a match that backtracks.
+# The groups of `_INTEGER` are the sign and the digits without leading zeros.
 _INTEGER = re.compile(r"([+-]?)(?=[0-9])0*+([0-9]*+)")
 _DIGITS = r"[0-9]++(?:_[0-9]++)*"
 _DECIMAL = re.compile(rf"[+-]?(?:{_DIGITS}(?:\.(?:{_DIGITS})?)?|\.{_DIGITS})(?:[eE][+-]?[0-9]++)?")
 _HEXADECIMAL = re.compile(r"([+-]?)0[xX]_?([0-9a-fA-F_]*+)\.?([0-9a-fA-F_]*+)[pP]([+-]?[0-9]++)")
-_NAMED_FLOAT = re.compile(r"[+-]?(?:inf|infinity)|nan", re.IGNORECASE | re.ASCII)
+_INFINITY_OR_NAN = re.compile(r"[+-]?(?:inf|infinity)|nan", re.IGNORECASE | re.ASCII)
 _BASE64 = re.compile(r"(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?")
 
 # Parsing JSON is charged at a high rate, because a few characters can create a value.
-_JSON_READ_PER_VISIT = 4
+_JSON_CHARACTERS_PER_VISIT = 4
 
 
 @typed_by(
@@ -88,12 +93,13 @@ def get(budget: Budget, base: Value, key: Value) -> Value:
     if isinstance(base, dict):
         return base.get("" if key is None else need_string(key))
     if isinstance(base, AnyMap):
-        found = base.entries.get(key_of(key))
-        return None if found is None else found[1]
+        entry = base.entries.get(key_of(key))
+        return None if entry is None else entry[1]
     if is_array(base) or isinstance(base, str):
         try:
             return fetch(budget, base, key)
         except EvaluationError:
+            # An index out of range gives nil, but a key that is not a number is still an error.
             if not is_number(key):
                 raise
     return None
@@ -111,14 +117,14 @@ def to_integer(budget: Budget, value: Value) -> int:
     match value:
         case float():
             return truncate(value)
-        case str() if found := _INTEGER.fullmatch(value):
+        case str() if integer_match := _INTEGER.fullmatch(value):
             # Twenty digits are enough to detect an overflow, so longer input is not converted.
-            number = int(found[1] + found[2][:20].rjust(1, "0"))
+            number = int(integer_match[1] + integer_match[2][:20].rjust(1, "0"))
             if MIN_INT <= number <= MAX_INT:
                 return number
         case None:
             raise EvaluationError("reflect: call of reflect.Value.Type on zero Value")
-    raise EvaluationError(f"invalid operation: int({_named(value)})")
+    raise EvaluationError(f"invalid operation: int({_text_or_type_name(value)})")
 
 
 @typed_by(
@@ -133,28 +139,28 @@ def to_floating(budget: Budget, value: Value) -> float:
         return float(value)
     number = _parse_float(value) if isinstance(value, str) else None
     if number is None:
-        raise EvaluationError(f"invalid operation: float({_named(value)})")
+        raise EvaluationError(f"invalid operation: float({_text_or_type_name(value)})")
     return number
 
 
-def _named(value: Value) -> str:
+def _text_or_type_name(value: Value) -> str:
     return value if isinstance(value, str) else go_name(value)
 
 
 def _parse_float(text: str) -> float | None:
     """Parses a float with Go's syntax. Returns None if the text is invalid or overflows."""
-    if _NAMED_FLOAT.fullmatch(text):
+    if _INFINITY_OR_NAN.fullmatch(text):
         return float(text)
-    if found := _HEXADECIMAL.fullmatch(text):
-        return _parse_hexadecimal(found)
+    if hex_match := _HEXADECIMAL.fullmatch(text):
+        return _parse_hexadecimal(hex_match)
     if not _DECIMAL.fullmatch(text):
         return None
     number = float(text)
     return None if number in (float("inf"), float("-inf")) else number
 
 
-def _parse_hexadecimal(found: re.Match[str]) -> float | None:
-    sign, whole, fraction, exponent = found.groups()
+def _parse_hexadecimal(hex_match: re.Match[str]) -> float | None:
+    sign, whole, fraction, exponent = hex_match.groups()
     digits = (whole + fraction).replace("_", "")
     if not digits or "__" in whole + fraction or (whole + fraction).endswith("_"):
         return None
@@ -164,6 +170,7 @@ def _parse_hexadecimal(found: re.Match[str]) -> float | None:
         return None
 
 
+# These two builtins are implemented in `textform`, and only registered here.
 builtin("string", signature(ANY, gives=STRING))(text_of)
 builtin("toJSON", signature(ANY, gives=STRING))(to_json)
 
@@ -172,7 +179,7 @@ builtin("toJSON", signature(ANY, gives=STRING))(to_json)
 def from_json_text(budget: Budget, text: Value) -> Value:
     """Parses a JSON text."""
     text = need_string(text)
-    budget.visit(len(text) // _JSON_READ_PER_VISIT)
+    budget.visit(len(text) // _JSON_CHARACTERS_PER_VISIT)
     return from_json(budget, text)
 
 

@@ -1,11 +1,13 @@
 """The builtins that evaluate a body (a predicate) for each element, such as `all`, `filter` and
 `map`.
 
-Each loop is a generator that yields an element and is sent the body's result for it. One definition
-therefore serves both ways of evaluating a body; see `mqlite.expr.forms`.
+In `filter(xs, # > 1)`, the body is `# > 1` and `#` is the current element. Each loop is a
+generator: `result = yield item` has the caller (`forms.LoopOver`) evaluate the body for that
+element. `truth` checks that the result is a boolean.
 
-A loop's `slot` is the index of `#`, the current element, among the evaluation's local variables.
-`#index` and `#acc` follow it.
+A loop's `slot` is the index of `#` in `budget.locals`, the evaluation's local variables. `#index`
+and `#acc` (the accumulator of `reduce`) follow it. A *fused* loop runs `map(filter(...))` in one
+pass; the optimiser creates it.
 """
 
 from __future__ import annotations
@@ -41,8 +43,8 @@ Loop: TypeAlias = Generator[Value, Value, Value]
 class LoopRun:
     """The inputs of one run of a loop.
 
-    `extra` holds the arguments after the body. `threshold` and `required` are set by the optimiser;
-    see `nodes.Builtin`.
+    `extra` holds the arguments after the body. The optimiser sets the last two fields: `count`
+    stops after `threshold` matches, and with `required`, `find` fails if nothing matches.
     """
 
     budget: Budget
@@ -53,13 +55,15 @@ class LoopRun:
     required: bool = False
 
 
-def _loop(
-    name: str, shown: str, rule: LoopRule
+def _register_loop(
+    name: str, go_type_name: str, rule: LoopRule
 ) -> Callable[[Callable[[LoopRun], Loop]], Callable[[LoopRun], Loop]]:
-    """Registers a loop builtin. `shown` is its Go type, for error messages."""
+    """Registers a loop builtin. `go_type_name` is its Go type, for error messages."""
 
     def declare(loop: Callable[[LoopRun], Loop]) -> Callable[[LoopRun], Loop]:
-        BUILTINS[name] = BuiltinFunction(name, loop, shown=Type(shown, "function"), loop=rule)
+        BUILTINS[name] = BuiltinFunction(
+            name, loop, shown=Type(go_type_name, "function"), loop=rule
+        )
         return loop
 
     return declare
@@ -95,57 +99,64 @@ def readable(value: Value) -> Value:
     return value
 
 
-_TEST = "func([]interface {}, func(interface {}) bool) "
-_MAPPING = "func([]interface {}, func(interface {}) interface {}) "
+# The Go types of the loop builtins, for error messages. Each builtin appends its result type.
+_GO_PREDICATE_LOOP = "func([]interface {}, func(interface {}) bool) "
+_GO_MAPPING_LOOP = "func([]interface {}, func(interface {}) interface {}) "
 
 
-def _same(collection: Type, _: Type | None) -> Type:
+def _array_of_same_elements(collection: Type, _: Type | None) -> Type:
     return array_of(collection.item) if collection.is_array else ARRAY
 
 
 _RETURNS_BOOL = LoopRule(lambda collection, body: BOOL, wants_bool=True)
-_FINDS = LoopRule(lambda collection, body: collection.item, wants_bool=True)
-_FINDS_INDEX = LoopRule(lambda collection, body: INT, wants_bool=True)
+_RETURNS_ELEMENT = LoopRule(lambda collection, body: collection.item, wants_bool=True)
+_RETURNS_INT = LoopRule(lambda collection, body: INT, wants_bool=True)
 _OPTIONAL_BODY = ("value", "predicate?")
-_OPTIONAL_LAST = ("value", "predicate", "value?")
+_OPTIONAL_THIRD_ARGUMENT = ("value", "predicate", "value?")
 
 
-def _short_circuit(name: str, by: bool, then: bool) -> None:
-    """Registers a loop that returns `then` as soon as the body's result is `by`, and otherwise the
+def _register_short_circuit(name: str, stop_on: bool, result_on_stop: bool) -> None:
+    """Registers a loop that returns `result_on_stop` as soon as the body's result is `stop_on`, and otherwise the
     opposite."""
 
-    @_loop(name, _TEST + "bool", _RETURNS_BOOL)
+    @_register_loop(name, _GO_PREDICATE_LOOP + "bool", _RETURNS_BOOL)
     def decide(run: LoopRun) -> Loop:
         for item in run.items:
-            if truth((yield item)) is by:
-                return then
-        return not then
+            if truth((yield item)) is stop_on:
+                return result_on_stop
+        return not result_on_stop
 
 
-_short_circuit("all", by=False, then=False)
-_short_circuit("none", by=True, then=False)
-_short_circuit("any", by=True, then=True)
+_register_short_circuit("all", stop_on=False, result_on_stop=False)
+_register_short_circuit("none", stop_on=True, result_on_stop=False)
+_register_short_circuit("any", stop_on=True, result_on_stop=True)
 
 
-@_loop("one", _TEST + "bool", _RETURNS_BOOL)
+@_register_loop("one", _GO_PREDICATE_LOOP + "bool", _RETURNS_BOOL)
 def _one(run: LoopRun) -> Loop:
-    found = 0
+    match_count = 0
     for item in run.items:
-        found += truth((yield item))
-    return found == 1
+        match_count += truth((yield item))
+    return match_count == 1
 
 
-@_loop("count", _TEST + "int", replace(_FINDS_INDEX, arguments=_OPTIONAL_BODY))
+@_register_loop(
+    "count", _GO_PREDICATE_LOOP + "int", replace(_RETURNS_INT, arguments=_OPTIONAL_BODY)
+)
 def _count(run: LoopRun) -> Loop:
-    found = 0
+    match_count = 0
     for item in run.items:
-        found += truth((yield item))
-        if found == run.threshold:
+        match_count += truth((yield item))
+        if match_count == run.threshold:
             break
-    return found
+    return match_count
 
 
-@_loop("filter", _TEST + "[]interface {}", LoopRule(_same, wants_bool=True))
+@_register_loop(
+    "filter",
+    _GO_PREDICATE_LOOP + "[]interface {}",
+    LoopRule(_array_of_same_elements, wants_bool=True),
+)
 def _filter(run: LoopRun) -> Loop:
     kept: list[Value] = []
     for item in run.items:
@@ -166,41 +177,42 @@ def filter_map(run: LoopRun) -> Loop:
     return kept
 
 
-@_loop(
+@_register_loop(
     "map",
-    _MAPPING + "[]interface {}",
+    _GO_MAPPING_LOOP + "[]interface {}",
     LoopRule(lambda collection, body: array_of(body or UNKNOWN), pointers={"index": INT}),
 )
 def _map(run: LoopRun) -> Loop:
     mapped: list[Value] = []
-    local = run.budget.locals
+    local_variables = run.budget.locals
     for index, item in enumerate(run.items):
-        local[run.slot + INDEX] = index
+        local_variables[run.slot + INDEX] = index
         mapped.append((yield item))
     run.budget.grow(len(mapped))
     return mapped
 
 
-def _found(run: LoopRun, items: Iterable[Value]) -> Loop:
+def _first_match(run: LoopRun, items: Iterable[Value]) -> Loop:
     for item in items:
         if truth((yield item)):
             return readable(item)
-    return _missed(run)
+    return _raise_if_required(run)
 
 
-def _missed(run: LoopRun) -> None:
+def _raise_if_required(run: LoopRun) -> None:
+    """Ends a search without a match: the result is nil, unless a match is required."""
     if run.required:
         raise EvaluationError("reflect: slice index out of range")
 
 
-@_loop("find", _TEST + "interface {}", _FINDS)
+@_register_loop("find", _GO_PREDICATE_LOOP + "interface {}", _RETURNS_ELEMENT)
 def _find(run: LoopRun) -> Loop:
-    return _found(run, run.items)
+    return _first_match(run, run.items)
 
 
-@_loop("findLast", _TEST + "interface {}", _FINDS)
+@_register_loop("findLast", _GO_PREDICATE_LOOP + "interface {}", _RETURNS_ELEMENT)
 def _find_last(run: LoopRun) -> Loop:
-    return _found(run, reversed(run.items))
+    return _first_match(run, reversed(run.items))
 
 
 def find_map(run: LoopRun) -> Loop:
@@ -218,29 +230,29 @@ def _first_mapped(run: LoopRun, items: Iterable[Value]) -> Loop:
         body_result = yield item
         if body_result is not SKIP:
             return body_result
-    return _missed(run)
+    return _raise_if_required(run)
 
 
-def _found_at(run: LoopRun, indexes: Iterable[int]) -> Loop:
+def _first_matching_index(run: LoopRun, indexes: Iterable[int]) -> Loop:
     for index in indexes:
         if truth((yield run.items[index])):
             return index
     return None
 
 
-@_loop("findIndex", _TEST + "int", _FINDS_INDEX)
+@_register_loop("findIndex", _GO_PREDICATE_LOOP + "int", _RETURNS_INT)
 def _find_index(run: LoopRun) -> Loop:
-    return _found_at(run, range(len(run.items)))
+    return _first_matching_index(run, range(len(run.items)))
 
 
-@_loop("findLastIndex", _TEST + "int", _FINDS_INDEX)
+@_register_loop("findLastIndex", _GO_PREDICATE_LOOP + "int", _RETURNS_INT)
 def _find_last_index(run: LoopRun) -> Loop:
-    return _found_at(run, reversed(range(len(run.items))))
+    return _first_matching_index(run, reversed(range(len(run.items))))
 
 
-@_loop(
+@_register_loop(
     "sum",
-    _MAPPING + "int",
+    _GO_MAPPING_LOOP + "int",
     LoopRule(lambda collection, body: body or collection.item, arguments=_OPTIONAL_BODY),
 )
 def _sum(run: LoopRun) -> Loop:
@@ -250,9 +262,9 @@ def _sum(run: LoopRun) -> Loop:
     return total
 
 
-@_loop(
+@_register_loop(
     "groupBy",
-    _MAPPING + "map[interface {}][]interface {}",
+    _GO_MAPPING_LOOP + "map[interface {}][]interface {}",
     LoopRule(lambda collection, body: GROUPS),
 )
 def _group_by(run: LoopRun) -> Loop:
@@ -267,7 +279,11 @@ def _group_by(run: LoopRun) -> Loop:
     return groups
 
 
-@_loop("sortBy", _MAPPING + "[]interface {}", LoopRule(_same, arguments=_OPTIONAL_LAST))
+@_register_loop(
+    "sortBy",
+    _GO_MAPPING_LOOP + "[]interface {}",
+    LoopRule(_array_of_same_elements, arguments=_OPTIONAL_THIRD_ARGUMENT),
+)
 def _sort_by(run: LoopRun) -> Loop:
     reverse_order = descending(
         run.extra[0] if run.extra else "asc", "unknown order, use asc or desc"
@@ -279,18 +295,18 @@ def _sort_by(run: LoopRun) -> Loop:
     return sort_by_keys(run.budget, list(map(readable, run.items)), keys, reverse_order)
 
 
-@_loop(
+@_register_loop(
     "reduce",
     "func([]interface {}, func(interface {}) interface {}, interface {}) interface {}",
     LoopRule(
         lambda collection, body: body or UNKNOWN,
         pointers={"index": INT, "acc": UNKNOWN},
-        arguments=_OPTIONAL_LAST,
+        arguments=_OPTIONAL_THIRD_ARGUMENT,
     ),
 )
 def _reduce(run: LoopRun) -> Loop:
-    local: list[Any] = run.budget.locals
-    accumulator = run.slot + ACCUMULATOR
+    local_variables: list[Any] = run.budget.locals
+    accumulator_slot = run.slot + ACCUMULATOR
     start = 0
     if run.extra:
         result = run.extra[0]
@@ -299,7 +315,7 @@ def _reduce(run: LoopRun) -> Loop:
     else:
         raise EvaluationError("reduce of empty array with no initial value")
     for index in range(start, len(run.items)):
-        local[run.slot + INDEX] = index
-        local[accumulator] = result
+        local_variables[run.slot + INDEX] = index
+        local_variables[accumulator_slot] = result
         result = yield run.items[index]
     return result

@@ -1,4 +1,10 @@
-"""The builtin functions on numbers and bits. Error messages match the Go implementation."""
+"""The expression language's builtin functions on numbers and bits.
+
+`@typed_by(name, rule)` and `@builtin(name, signatures)` register a function with its compile-time
+type check. The `budget` argument limits the cost of an evaluation. A `Walk` is a recursive function
+that yields its recursive calls, so that `trampoline.run` can run it at any depth. Error messages
+match the Go implementation of expr-lang.
+"""
 
 from __future__ import annotations
 
@@ -39,12 +45,12 @@ def absolute(budget: Budget, value: Value) -> Value:
     return type(number)(wrap(abs(number)))
 
 
-def _half_away(number: float) -> int:
+def _round_half_away_from_zero(number: float) -> int:
     whole = math.trunc(number)
     return whole + int(math.copysign(1, number)) * (abs(number - whole) >= 0.5)
 
 
-def _rounding(name: str, function: Callable[[float], int]) -> None:
+def _register_rounding(name: str, function: Callable[[float], int]) -> None:
     """Registers a rounding builtin. Its result is a float, and keeps the sign of zero, infinities
     and NaN."""
 
@@ -56,22 +62,24 @@ def _rounding(name: str, function: Callable[[float], int]) -> None:
         return math.copysign(float(abs(function(number))), number)
 
 
-_rounding("ceil", math.ceil)
-_rounding("floor", math.floor)
-_rounding("round", _half_away)
+_register_rounding("ceil", math.ceil)
+_register_rounding("floor", math.floor)
+_register_rounding("round", _round_half_away_from_zero)
 
 
 # -- aggregates ----------------------------------------------------------------------------
 
 
 def _aggregate_type(name: str, types: list[Type]) -> Type:
+    """Checks the argument types of `max`, `min`, `mean` or `median`, and returns the result
+    type."""
     if not types:
         raise CheckFailed(f"not enough arguments to call {name}")
-    for given in types:
-        if go_kind(given) in ("array", "unknown"):
+    for argument_type in types:
+        if go_kind(argument_type) in ("array", "unknown"):
             return ANY
-        if go_kind(given) not in ("integer", "float"):
-            raise CheckFailed(f"invalid argument for {name} (type {shown(given)})")
+        if go_kind(argument_type) not in ("integer", "float"):
+            raise CheckFailed(f"invalid argument for {name} (type {shown(argument_type)})")
     return types[0]
 
 
@@ -98,45 +106,50 @@ def _extreme(
     """Returns the maximum or minimum. A value replaces the best so far if `best op value` is
     true."""
     _check_depth(depth)
-    replaces = ORDERINGS[op]
+    is_worse = ORDERINGS[op]
     best: Value = None
     for value in values:
         budget.visit()
         if not is_array(value):
             if not is_number(value) and not isinstance(value, NAMED_INTS):
+                # A single argument that is not a number is returned unchanged.
                 if len(values) == 1:
                     return value
                 raise EvaluationError(f"invalid argument for {name} (type {go_name(value)})")
-            if best is None or replaces(budget, best, value):
+            if best is None or is_worse(budget, best, value):
                 best = value
             continue
         for item in elements(value):
             budget.visit()
-            inner = item
+            candidate = item
             if not is_number(item):
-                inner = yield _extreme(budget, name, op, (item,), depth + 1)
-            if not is_number(inner):
-                raise EvaluationError(f"invalid argument for {name} (type {go_name(inner)})")
-            if best is None or replaces(budget, best, inner):
-                best = inner
+                candidate = yield _extreme(budget, name, op, (item,), depth + 1)
+            if not is_number(candidate):
+                raise EvaluationError(f"invalid argument for {name} (type {go_name(candidate)})")
+            if best is None or is_worse(budget, best, candidate):
+                best = candidate
     return best
 
 
 @typed_by("mean", lambda types: _aggregate_type("mean", types))
 def mean(budget: Budget, *values: Value) -> float:
     """The mean of the numbers, including those in nested arrays; 0 if there are none."""
-    count, total = trampoline.run(_total(budget, values, 0))
+    count, total = trampoline.run(_count_and_sum(budget, values, 0))
     return total / count if count else 0.0
 
 
-def _total(budget: Budget, values: tuple[Value, ...], depth: int) -> Walk[tuple[int, float]]:
+def _count_and_sum(
+    budget: Budget, values: tuple[Value, ...], depth: int
+) -> Walk[tuple[int, float]]:
     _check_depth(depth)
     count, total = 0, 0.0
     for value in values:
         budget.visit()
         if is_array(value):
-            inner: tuple[int, float] = yield _total(budget, tuple(elements(value)), depth + 1)
-            count, total = count + inner[0], total + inner[1]
+            nested_count_and_sum: tuple[int, float] = yield _count_and_sum(
+                budget, tuple(elements(value)), depth + 1
+            )
+            count, total = count + nested_count_and_sum[0], total + nested_count_and_sum[1]
         else:
             count, total = count + 1, total + _as_float("mean", value)
     return count, total
@@ -145,7 +158,7 @@ def _total(budget: Budget, values: tuple[Value, ...], depth: int) -> Walk[tuple[
 @typed_by("median", lambda types: _aggregate_type("median", types))
 def median(budget: Budget, *values: Value) -> float:
     """The median of the numbers, including those in nested arrays; 0 if there are none."""
-    numbers = sorted(_numbers(budget, values))
+    numbers = sorted(_flattened_floats(budget, values))
     if not numbers:
         return 0.0
     middle = len(numbers) // 2
@@ -154,7 +167,7 @@ def median(budget: Budget, *values: Value) -> float:
     return (numbers[middle - 1] + numbers[middle]) / 2
 
 
-def _numbers(budget: Budget, values: tuple[Value, ...]) -> list[float]:
+def _flattened_floats(budget: Budget, values: tuple[Value, ...]) -> list[float]:
     numbers: list[float] = []
     pending: list[tuple[Value, int]] = [(value, 0) for value in reversed(values)]
     while pending:
@@ -179,7 +192,7 @@ def _as_float(name: str, value: Value) -> float:
 # -- bits ----------------------------------------------------------------------------------
 
 
-def _bits(name: str, operation: Callable[[int, int], int]) -> None:
+def _register_bit_operation(name: str, operation: Callable[[int, int], int]) -> None:
     @builtin(name, signature(INT, INT, gives=INT))
     def apply(budget: Budget, a: Value, b: Value) -> int:
         return wrap(operation(_need_int(name, a), _need_int(name, b)))
@@ -191,7 +204,7 @@ def _need_int(name: str, value: Value) -> int:
     raise EvaluationError(f"cannot use {go_name(value)} as argument (type int) to call {name}")
 
 
-def _shift(operation: Callable[[int, int], int]) -> Callable[[int, int], int]:
+def _checked_shift(operation: Callable[[int, int], int]) -> Callable[[int, int], int]:
     def shift(number: int, count: int) -> int:
         if count < 0:
             raise EvaluationError(f"invalid operation: negative shift count {count} (type int)")
@@ -200,13 +213,15 @@ def _shift(operation: Callable[[int, int], int]) -> Callable[[int, int], int]:
     return shift
 
 
-_bits("bitand", lambda a, b: a & b)
-_bits("bitor", lambda a, b: a | b)
-_bits("bitxor", lambda a, b: a ^ b)
-_bits("bitnand", lambda a, b: a & ~b)
-_bits("bitshl", _shift(lambda number, count: number << count))
-_bits("bitshr", _shift(lambda number, count: number >> count))
-_bits("bitushr", _shift(lambda number, count: (number & 0xFFFF_FFFF_FFFF_FFFF) >> count))
+_register_bit_operation("bitand", lambda a, b: a & b)
+_register_bit_operation("bitor", lambda a, b: a | b)
+_register_bit_operation("bitxor", lambda a, b: a ^ b)
+_register_bit_operation("bitnand", lambda a, b: a & ~b)
+_register_bit_operation("bitshl", _checked_shift(lambda number, count: number << count))
+_register_bit_operation("bitshr", _checked_shift(lambda number, count: number >> count))
+_register_bit_operation(
+    "bitushr", _checked_shift(lambda number, count: (number & 0xFFFF_FFFF_FFFF_FFFF) >> count)
+)
 
 
 @builtin("bitnot", signature(INT, gives=INT))

@@ -1,4 +1,9 @@
-"""The registry of builtin functions, and the helpers for declaring them and their type rules."""
+"""The registry of the expression language's builtin functions, and the helpers for declaring them.
+
+A *type rule* is a builtin's compile-time check: it takes the types of the arguments, and returns
+the result type or raises CheckFailed. A *loop* is a builtin such as `filter(xs, # > 1)`, which
+evaluates a *body* for each element `#`.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,7 @@ from mqlite.expr.values import Uint8, Value
 TypeRule: TypeAlias = Callable[[list[Type]], Type]
 Implementation: TypeAlias = Callable[..., Any]
 
-_OPEN_FUNCTION = Type("func(...interface {}) (interface {}, error)", "function")
+_VARIADIC_FUNCTION = Type("func(...interface {}) (interface {}, error)", "function")
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,16 +51,17 @@ class BuiltinFunction:
     signatures: tuple[Signature, ...] = ()
     type_rule: TypeRule | None = None
     shown: Type | None = None
+    """The builtin's own type as error messages show it; None to derive it from `signatures`."""
     loop: LoopRule | None = None
     """Set for a builtin that takes a body. Its `call` then returns a generator; see `loops`."""
 
     def takes(self, count: int) -> bool:
         """Returns whether `call` accepts this many arguments.
 
-        The static check normally ensures that, but it skips the same subexpressions as the Go
-        implementation.
+        The static check normally rejects a wrong number. But like the Go implementation, it skips
+        some subexpressions, such as the key in `$env[key]`.
         """
-        return _takes(self.call, count)
+        return _accepts_argument_count(self.call, count)
 
     @property
     def type(self) -> Type:
@@ -63,15 +69,16 @@ class BuiltinFunction:
         check, but cannot be evaluated."""
         if self.shown is not None:
             return self.shown
-        return function_type(self.signatures[0]) if self.signatures else _OPEN_FUNCTION
+        return function_type(self.signatures[0]) if self.signatures else _VARIADIC_FUNCTION
 
 
 BUILTINS: dict[str, BuiltinFunction] = {}
 
 
 @cache
-def _takes(call: Implementation, count: int) -> bool:
+def _accepts_argument_count(call: Implementation, count: int) -> bool:
     try:
+        # The first None stands for the budget.
         inspect.signature(call).bind(None, *[None] * count)
     except TypeError:
         return False

@@ -1,4 +1,10 @@
-"""The builtin functions on strings. As in Go, strings are bytes; see `mqlite.expr.text`."""
+"""The expression language's builtin functions on strings.
+
+As in Go, a string is a sequence of bytes that may be invalid UTF-8. `mqlite.expr.text` has the
+helpers for that: `searchable_forms` converts strings to bytes if any is invalid, and `joined`
+normalizes a concatenation. The `budget` argument limits the cost of an evaluation: `read` charges
+for scanning a string, and `build` for creating one.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +28,12 @@ from mqlite.expr.values import NIL_STRINGS, Value, go_name, need_string
 
 from .registry import builtin, signature
 
-_ONE = signature(STRING, gives=STRING)
-_TWO = signature(STRING, STRING, gives=STRING)
+_ONE_STRING = signature(STRING, gives=STRING)
+_TWO_STRINGS = signature(STRING, STRING, gives=STRING)
 
-_SHORT = 64
-"""The longest argument for `strip` and `rfind`, whose time can be the product of both lengths.
-Longer arguments use a linear method."""
+_MAX_SHORT_ARGUMENT = 64
+"""The longest argument that is passed to `str.strip` or `str.rfind`. Their time can grow with the
+length of the text times that of the argument, so longer arguments use a linear method."""
 
 # Greek letters with an iota subscript. Go maps each to a single capital, but `str.upper` expands it
 # to two characters.
@@ -37,12 +43,12 @@ _IOTA_CAPITALS = {
 }
 
 
-@builtin("trim", _ONE, _TWO)
+@builtin("trim", _ONE_STRING, _TWO_STRINGS)
 def trim(budget: Budget, text: Value, chars: Value = WHITE_SPACE) -> str:
     """The text without white space, or without the given characters, at its ends."""
     text, chars = need_string(text), need_string(chars)
     budget.build(len(text))
-    if len(chars) <= _SHORT:
+    if len(chars) <= _MAX_SHORT_ARGUMENT:
         return str(text.strip(chars))
     budget.build(len(chars))
     unwanted = set(chars).__contains__
@@ -50,76 +56,86 @@ def trim(budget: Budget, text: Value, chars: Value = WHITE_SPACE) -> str:
     return "".join(dropwhile(unwanted, reversed(rest)))[::-1]
 
 
-def _without_end(name: str, remove: Callable[[Any, Any], str | bytes]) -> None:
-    @builtin(name, _TWO, _ONE)
-    def apply(budget: Budget, text: Value, end: Value = " ") -> str:
-        whole, part = searchable_forms(need_string(text), need_string(end))
+def _register_affix_trim(name: str, remove: Callable[[Any, Any], str | bytes]) -> None:
+    @builtin(name, _TWO_STRINGS, _ONE_STRING)
+    def apply(budget: Budget, text: Value, affix: Value = " ") -> str:
+        whole, part = searchable_forms(need_string(text), need_string(affix))
         budget.read(whole)
-        return _text(remove(whole, part))
+        return _as_str(remove(whole, part))
 
 
-_without_end("trimPrefix", lambda text, prefix: text.removeprefix(prefix))
-_without_end("trimSuffix", lambda text, suffix: text.removesuffix(suffix))
+_register_affix_trim("trimPrefix", lambda text, prefix: text.removeprefix(prefix))
+_register_affix_trim("trimSuffix", lambda text, suffix: text.removesuffix(suffix))
 
 
-def _text(text: str | bytes) -> str:
+def _as_str(text: str | bytes) -> str:
     return from_bytes(text) if isinstance(text, bytes) else text
 
 
-@builtin("upper", _ONE)
+@builtin("upper", _ONE_STRING)
 def upper(budget: Budget, text: Value) -> str:
     """The text in upper case, mapped one character at a time."""
-    return _mapped(budget, need_string(text), str.upper, _upper)
+    return _change_case(budget, need_string(text), str.upper, _upper_char)
 
 
-@builtin("lower", _ONE)
+@builtin("lower", _ONE_STRING)
 def lower(budget: Budget, text: Value) -> str:
     """The text in lower case, mapped one character at a time."""
-    return _mapped(budget, need_string(text), str.lower, _lower)
+    return _change_case(budget, need_string(text), str.lower, _lower_char)
 
 
-def _mapped(
-    budget: Budget, text: str, whole: Callable[[str], str], one: Callable[[str], str]
+def _change_case(
+    budget: Budget,
+    text: str,
+    convert_ascii: Callable[[str], str],
+    convert_char: Callable[[str], str],
 ) -> str:
     budget.build(len(text))
     if text.isascii():
-        return whole(text)
-    return "".join(map(one, replace_broken(text)))
+        return convert_ascii(text)
+    return "".join(map(convert_char, replace_broken(text)))
 
 
-def _upper(char: str) -> str:
+def _upper_char(char: str) -> str:
     if ord(char) in _IOTA_CAPITALS:
         return chr(_IOTA_CAPITALS[ord(char)])
     capital = char.upper()
     return capital if len(capital) == 1 else char
 
 
-def _lower(char: str) -> str:
+def _lower_char(char: str) -> str:
+    # Python lowercases this letter to two characters, and Go to a plain "i".
     if char == "İ":
         return "i"
     small = char.lower()
     return small if len(small) == 1 else char
 
 
-_SPLIT = (
+_SPLIT_SIGNATURES = (
     signature(STRING, STRING, gives=STRINGS),
     signature(STRING, STRING, INT, gives=STRINGS),
 )
 
 
-@builtin("split", *_SPLIT)
+@builtin("split", *_SPLIT_SIGNATURES)
 def split(budget: Budget, text: Value, separator: Value, count: Value = -1) -> Value:
     """The pieces of a text between separators."""
-    return _split(budget, need_string(text), need_string(separator), to_int(count), keep=False)
+    return _split(
+        budget, need_string(text), need_string(separator), to_int(count), keep_separator=False
+    )
 
 
-@builtin("splitAfter", *_SPLIT)
+@builtin("splitAfter", *_SPLIT_SIGNATURES)
 def split_after(budget: Budget, text: Value, separator: Value, count: Value = -1) -> Value:
     """The pieces of a text, each with the separator after it."""
-    return _split(budget, need_string(text), need_string(separator), to_int(count), keep=True)
+    return _split(
+        budget, need_string(text), need_string(separator), to_int(count), keep_separator=True
+    )
 
 
-def _split(budget: Budget, text: str, separator: str, count: int, *, keep: bool) -> Value:
+def _split(budget: Budget, text: str, separator: str, count: int, *, keep_separator: bool) -> Value:
+    """Splits a text into at most `count` pieces; a negative count means no limit. An empty
+    separator splits it into characters."""
     if count == 0:
         return NIL_STRINGS
     budget.read(text)
@@ -128,9 +144,9 @@ def _split(budget: Budget, text: str, separator: str, count: int, *, keep: bool)
     whole, part = searchable_forms(text, separator)
     budget.visit(whole.count(part) + 1)
     pieces = whole.split(part, count - 1 if count > 0 else -1)
-    if keep:
+    if keep_separator:
         pieces[:-1] = [piece + part for piece in pieces[:-1]]
-    return tuple(map(_text, pieces))
+    return tuple(map(_as_str, pieces))
 
 
 def _characters(budget: Budget, text: str, count: int) -> tuple[str, ...]:
@@ -150,11 +166,11 @@ def replace(budget: Budget, text: Value, old: Value, new: Value, count: Value = 
     negative."""
     text, old, new = need_string(text), need_string(old), need_string(new)
     limit = to_int(count)
-    whole, part, other = searchable_forms(text, old, new)
-    found = whole.count(part)
-    replaced = found if limit < 0 else min(found, limit)
-    budget.build(len(whole) + replaced * len(other))
-    return joined(_text(whole.replace(part, other, replaced)))
+    haystack, needle, replacement = searchable_forms(text, old, new)
+    occurrences = haystack.count(needle)
+    replace_count = occurrences if limit < 0 else min(occurrences, limit)
+    budget.build(len(haystack) + replace_count * len(replacement))
+    return joined(_as_str(haystack.replace(needle, replacement, replace_count)))
 
 
 @builtin("repeat", signature(STRING, INT, gives=STRING))
@@ -189,16 +205,16 @@ def join(budget: Budget, parts: Value, separator: Value = "") -> str:
     return joined(separator.join(strings))
 
 
-_POSITION = signature(STRING, STRING, gives=INT)
+_INDEX_SIGNATURE = signature(STRING, STRING, gives=INT)
 
 
-@builtin("indexOf", _POSITION)
+@builtin("indexOf", _INDEX_SIGNATURE)
 def index_of(budget: Budget, text: Value, part: Value) -> int:
     """The byte offset of the first occurrence, or -1."""
     return _position(budget, need_string(text), need_string(part), last=False)
 
 
-@builtin("lastIndexOf", _POSITION)
+@builtin("lastIndexOf", _INDEX_SIGNATURE)
 def last_index_of(budget: Budget, text: Value, part: Value) -> int:
     """The byte offset of the last occurrence, or -1."""
     return _position(budget, need_string(text), need_string(part), last=True)
@@ -206,25 +222,25 @@ def last_index_of(budget: Budget, text: Value, part: Value) -> int:
 
 def _position(budget: Budget, text: str, part: str, *, last: bool) -> int:
     budget.read(text)
-    whole, wanted = searchable_forms(text, part)
-    at = _find_last(whole, wanted) if last else whole.find(wanted)
-    return byte_offset(text, at) if isinstance(whole, str) and at > 0 else at
+    haystack, needle = searchable_forms(text, part)
+    index = _find_last(haystack, needle) if last else haystack.find(needle)
+    return byte_offset(text, index) if isinstance(haystack, str) and index > 0 else index
 
 
 def _find_last(text: AnyStr, part: AnyStr) -> int:
-    if len(part) <= _SHORT:
+    if len(part) <= _MAX_SHORT_ARGUMENT:
         return text.rfind(part)
     from_end = text[::-1].find(part[::-1])
     return -1 if from_end < 0 else len(text) - len(part) - from_end
 
 
-def _has_end(name: str, has: Callable[[Any, Any], bool]) -> None:
+def _register_affix_test(name: str, has: Callable[[Any, Any], bool]) -> None:
     @builtin(name, signature(STRING, STRING, gives=BOOL))
-    def apply(budget: Budget, text: Value, end: Value) -> bool:
-        whole, part = searchable_forms(need_string(text), need_string(end))
+    def apply(budget: Budget, text: Value, affix: Value) -> bool:
+        whole, part = searchable_forms(need_string(text), need_string(affix))
         budget.read(whole)
         return has(whole, part)
 
 
-_has_end("hasPrefix", lambda text, prefix: text.startswith(prefix))
-_has_end("hasSuffix", lambda text, suffix: text.endswith(suffix))
+_register_affix_test("hasPrefix", lambda text, prefix: text.startswith(prefix))
+_register_affix_test("hasSuffix", lambda text, suffix: text.endswith(suffix))

@@ -1,4 +1,9 @@
-"""The builtin functions for times, durations and time zones."""
+"""The expression language's builtin functions for times, durations and time zones.
+
+`@typed_by(name, rule)` and `@builtin(name, signatures)` register a function with its compile-time
+type check. `budget.visit` charges work to the evaluation. A *layout* is Go's kind of date format,
+such as "2006-01-02".
+"""
 
 from __future__ import annotations
 
@@ -76,15 +81,17 @@ def date(budget: Budget, first: Value, *arguments: Value) -> Time:
             raise EvaluationError("runtime error: index out of range [0] with length 0")
         zone, first, arguments = first, arguments[0], arguments[1:]
     text = need_string(first)
-    others = list(map(need_string, arguments))
-    if len(others) == 2:
-        zone = _zone(others[1])
-    budget.visit(_PARSING_COST + len(text) + sum(map(len, others)))
-    for layout in others[:1] or DATE_LAYOUTS:
+    layout_and_zone = list(map(need_string, arguments))
+    if len(layout_and_zone) == 2:
+        zone = _zone(layout_and_zone[1])
+    budget.visit(_PARSING_COST + len(text) + sum(map(len, layout_and_zone)))
+    for layout in layout_and_zone[:1] or DATE_LAYOUTS:
         try:
             return parse_time(text, layout, zone)
         except BadTime:
             continue
-    if others:
-        raise EvaluationError(f"parsing time {quote(text)} as {quote(others[0])}: cannot parse")
+    if layout_and_zone:
+        raise EvaluationError(
+            f"parsing time {quote(text)} as {quote(layout_and_zone[0])}: cannot parse"
+        )
     raise EvaluationError(f"invalid date {text}")

@@ -17,8 +17,8 @@ from mqlite.expr.values import MAX_INT, MIN_INT, register_names, truncate, wrap
 
 # `datetime` covers only the years 1 to 9999. Outside that range, a zone's rules at the nearest
 # limit are used.
-_EARLIEST = -62_100_000_000
-_LATEST = 253_370_000_000
+_EARLIEST_SECONDS = -62_100_000_000
+_LATEST_SECONDS = 253_370_000_000
 _EPOCH = datetime(1970, 1, 1, tzinfo=DATETIME_UTC)
 
 
@@ -57,17 +57,19 @@ class TimeZone:
 
 def fixed(name: str, offset: int) -> TimeZone:
     """Returns a zone with a constant offset from UTC."""
-    always = ZoneAt(offset, name, False)
-    return TimeZone(name, lambda seconds: always)
+    state = ZoneAt(offset, name, False)
+    return TimeZone(name, lambda seconds: state)
 
 
 UTC = fixed("UTC", 0)
 
 
-def _reader(zone: tzinfo | None) -> Callable[[int], ZoneAt]:
+def _zone_lookup(zone: tzinfo | None) -> Callable[[int], ZoneAt]:
+    """Returns a function that gives the zone's state at an instant. None is the host's zone."""
+
     def zone_at(seconds: int) -> ZoneAt:
-        within = max(_EARLIEST, min(_LATEST, seconds))
-        moment = (_EPOCH + timedelta(seconds=within)).astimezone(zone)
+        clamped = max(_EARLIEST_SECONDS, min(_LATEST_SECONDS, seconds))
+        moment = (_EPOCH + timedelta(seconds=clamped)).astimezone(zone)
         offset = moment.utcoffset() or timedelta()
         abbreviation = moment.tzname() or ""
         return ZoneAt(int(offset.total_seconds()), abbreviation, bool(moment.dst()))
@@ -75,7 +77,7 @@ def _reader(zone: tzinfo | None) -> Callable[[int], ZoneAt]:
     return zone_at
 
 
-LOCAL = TimeZone("Local", _reader(None))
+LOCAL = TimeZone("Local", _zone_lookup(None))
 
 
 @lru_cache(maxsize=256)
@@ -86,7 +88,7 @@ def load(name: str) -> TimeZone:
     if name == "Local":
         return LOCAL
     try:
-        return TimeZone(name, _reader(ZoneInfo(name)))
+        return TimeZone(name, _zone_lookup(ZoneInfo(name)))
     # RecursionError: zoneinfo imports one nested package for each slash in the name.
     except (OSError, ValueError, RecursionError):
         raise LookupError(name) from None
@@ -95,7 +97,7 @@ def load(name: str) -> TimeZone:
 # -- durations and times ------------------------------------------------------------------
 
 SECOND = 1_000_000_000
-_DAY = 86_400
+_SECONDS_PER_DAY = 86_400
 _UNITS = (("µs", 1_000), ("ms", 1_000_000), ("s", SECOND))
 
 MONTH_NAMES = (
@@ -140,7 +142,7 @@ class Duration:
         if size < 1_000:
             return f"{sign}{size}ns"
         if size < SECOND:
-            unit, scale = _UNITS[size >= 1_000_000]
+            unit, scale = _UNITS[1 if size >= 1_000_000 else 0]
             return f"{sign}{_decimal(size, scale)}{unit}"
         minutes, rest = divmod(size, 60 * SECOND)
         hours, minutes = divmod(minutes, 60)
@@ -151,9 +153,11 @@ class Duration:
 
 
 def _decimal(size: int, scale: int) -> str:
+    """Formats `size / scale` without trailing zeros. `scale` is a power of ten."""
     whole, rest = divmod(size, scale)
     if not rest:
         return str(whole)
+    # Adding `scale` and dropping the leading 1 pads the fraction with zeros.
     return f"{whole}.{str(scale + rest)[1:].rstrip('0')}"
 
 
@@ -167,8 +171,8 @@ class Month:
         return self.value
 
     def __str__(self) -> str:
-        known = 1 <= self.value <= 12
-        return MONTH_NAMES[self.value - 1] if known else f"%!Month({self.value})"
+        is_valid = 1 <= self.value <= 12
+        return MONTH_NAMES[self.value - 1] if is_valid else f"%!Month({self.value})"
 
 
 @dataclass(frozen=True, slots=True)
@@ -249,11 +253,12 @@ class Time:
     def civil(self) -> Civil:
         """Returns the date and time of day in this time's zone."""
         local = self.seconds + self.zone.at(self.seconds).offset
-        days, rest = divmod(local, _DAY)
+        days, rest = divmod(local, _SECONDS_PER_DAY)
         year, month, day = civil_from_days(days)
         return Civil(year, month, day, rest // 3600, rest // 60 % 60, rest % 60, days)
 
     def weekday(self) -> Weekday:
+        # 1970-01-01 was a Thursday, which is weekday 4.
         return Weekday((self.civil().days + 4) % 7)
 
     def year_day(self) -> int:
@@ -274,25 +279,39 @@ class Time:
 
 def civil_from_days(days: int) -> tuple[int, int, int]:
     """Converts days since 1970-01-01 to a Gregorian year, month and day."""
-    era, of_era = divmod(days + 719_468, 146_097)
-    year_of_era = (of_era - of_era // 1_460 + of_era // 36_524 - of_era // 146_096) // 365
-    of_year = of_era - (365 * year_of_era + year_of_era // 4 - year_of_era // 100)
-    shifted = (5 * of_year + 2) // 153
-    day = of_year - (153 * shifted + 2) // 5 + 1
-    month = shifted + 3 if shifted < 10 else shifted - 9
+    # An era is the calendar's cycle of 400 years, or 146,097 days. Years start on March 1 here, so
+    # that a leap day comes last. 1970-01-01 is 719,468 days after 0000-03-01.
+    era, offset_in_era = divmod(days + 719_468, 146_097)
+    year_of_era = (
+        offset_in_era - offset_in_era // 1_460 + offset_in_era // 36_524 - offset_in_era // 146_096
+    ) // 365
+    day_of_year = offset_in_era - (365 * year_of_era + year_of_era // 4 - year_of_era // 100)
+    month_from_march = (5 * day_of_year + 2) // 153
+    day = day_of_year - (153 * month_from_march + 2) // 5 + 1
+    month = month_from_march + 3 if month_from_march < 10 else month_from_march - 9
     return year_of_era + era * 400 + (month <= 2), month, day
 
 
 def days_from_civil(year: int, month: int, day: int) -> int:
     """Converts a date to days since 1970-01-01. An out-of-range month or day carries over."""
+    # This is the inverse of `civil_from_days`, with the same eras and years from March.
     carry, month0 = divmod(month - 1, 12)
     year += carry
     year -= month0 < 2
-    era, of_era = divmod(year, 400)
-    of_year = (153 * ((month0 + 10) % 12) + 2) // 5
-    return era * 146_097 + of_era * 365 + of_era // 4 - of_era // 100 + of_year + day - 719_469
+    era, offset_in_era = divmod(year, 400)
+    day_of_year = (153 * ((month0 + 10) % 12) + 2) // 5
+    return (
+        era * 146_097
+        + offset_in_era * 365
+        + offset_in_era // 4
+        - offset_in_era // 100
+        + day_of_year
+        + day
+        - 719_469
+    )
 
 
+# Give the types their Go names, which error messages show.
 register_names(
     {
         Time: "time.Time",
@@ -306,7 +325,7 @@ register_names(
 
 # -- durations from text ------------------------------------------------------------------
 
-_NANOS = {
+_NANOSECONDS_PER_UNIT = {
     "ns": 1,
     "us": 1_000,
     "µs": 1_000,
@@ -316,15 +335,15 @@ _NANOS = {
     "h": 3_600_000_000_000,
 }
 DURATION_UNITS: Mapping[str, int] = {
-    **_NANOS,
+    **_NANOSECONDS_PER_UNIT,
     "d": 86_400_000_000_000,
     "w": 604_800_000_000_000,
 }
 
 # Go accepts both the micro sign (U+00B5) and the Greek letter mu (U+03BC).
-_GO_UNITS = {**_NANOS, "μs": 1_000}
+_GO_UNITS = {**_NANOSECONDS_PER_UNIT, "μs": 1_000}
 _GO_PART = re.compile(r"([0-9]*)(?:\.([0-9]*))?(ns|us|µs|μs|ms|s|m|h)")
-_PART = re.compile(r"([0-9]+(?:\.[0-9]+)?|\.[0-9]+)(ns|us|µs|ms|s|m|h|d|w)")
+_EXTENDED_PART = re.compile(r"([0-9]+(?:\.[0-9]+)?|\.[0-9]+)(ns|us|µs|ms|s|m|h|d|w)")
 
 
 def parse_duration(text: str) -> Duration:
@@ -332,7 +351,7 @@ def parse_duration(text: str) -> Duration:
 
     The result is exact to the nanosecond. Raises ValueError for invalid text or an overflow.
     """
-    sign, parts = _parts(text, _GO_PART)
+    sign, parts = _split_duration(text, _GO_PART)
     total = 0
     for whole, fraction, unit in parts:
         if not (whole or fraction):
@@ -349,18 +368,18 @@ def parse_duration_units(text: str) -> Duration:
 
     Each part is computed as a float and truncated to nanoseconds. The sum wraps around on overflow.
     """
-    sign, parts = _parts(text, _PART)
+    sign, parts = _split_duration(text, _EXTENDED_PART)
     return Duration(sign * sum(truncate(float(n) * DURATION_UNITS[unit]) for n, unit in parts))
 
 
-def _parts(text: str, part: re.Pattern[str]) -> tuple[int, list[tuple[str, ...]]]:
+def _split_duration(text: str, part: re.Pattern[str]) -> tuple[int, list[tuple[str, ...]]]:
     """Splits a duration into its sign and its numbers with their units. A bare "0" has no parts."""
-    digits = text[1:] if text.startswith(("+", "-")) else text
+    unsigned = text[1:] if text.startswith(("+", "-")) else text
     parts: list[tuple[str, ...]] = []
-    at = 0
-    while digits != "0" and (found := part.match(digits, at)):
-        parts.append(found.groups())
-        at = found.end()
-    if digits != "0" and (not digits or at < len(digits)):
+    position = 0
+    while unsigned != "0" and (part_match := part.match(unsigned, position)):
+        parts.append(part_match.groups())
+        position = part_match.end()
+    if unsigned != "0" and (not unsigned or position < len(unsigned)):
         raise ValueError(text)
     return -1 if text.startswith("-") else 1, parts

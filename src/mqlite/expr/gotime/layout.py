@@ -47,24 +47,24 @@ _PIECE = re.compile(
 def _pieces(layout: str) -> tuple[tuple[str, str], ...]:
     """Splits a layout into (plain text, piece) pairs. The last piece is empty."""
     # A layout may come from a message, so only short ones are cached.
-    return _known_pieces(layout) if len(layout) <= 64 else tuple(_split(layout))
+    return _cached_pieces(layout) if len(layout) <= 64 else tuple(_split(layout))
 
 
 @lru_cache(maxsize=256)
-def _known_pieces(layout: str) -> tuple[tuple[str, str], ...]:
+def _cached_pieces(layout: str) -> tuple[tuple[str, str], ...]:
     return tuple(_split(layout))
 
 
 def _split(layout: str) -> Iterator[tuple[str, str]]:
-    plain_from = 0
-    for found in _PIECE.finditer(layout):
-        start, piece = found.start(), found.group()
+    plain_start = 0
+    for piece_match in _PIECE.finditer(layout):
+        start, piece = piece_match.start(), piece_match.group()
         if piece == "_2006":
             # This is an underscore followed by the year, not the space-padded day `_2`.
             start, piece = start + 1, "2006"
-        yield layout[plain_from:start], piece
-        plain_from = found.end()
-    yield layout[plain_from:], ""
+        yield layout[plain_start:start], piece
+        plain_start = piece_match.end()
+    yield layout[plain_start:], ""
 
 
 def format_time(time: Time, layout: str) -> str:
@@ -74,19 +74,19 @@ def format_time(time: Time, layout: str) -> str:
     for plain, piece in _pieces(layout):
         parts.append(plain)
         if piece:
-            parts.append(_write(time, civil, piece))
+            parts.append(_format_piece(time, civil, piece))
     return "".join(parts)
 
 
-def _write(time: Time, civil: Civil, piece: str) -> str:
+def _format_piece(time: Time, civil: Civil, piece: str) -> str:
     if piece[0] in "-Z":
-        return _write_zone(time, piece)
+        return _format_zone(time, piece)
     if piece[0] in ".,":
-        return _write_fraction(time, piece)
-    return _WRITERS[piece](time, civil)
+        return _format_fraction(time, piece)
+    return _FORMATTERS[piece](time, civil)
 
 
-_WRITERS: dict[str, Callable[[Time, Civil], str]] = {
+_FORMATTERS: dict[str, Callable[[Time, Civil], str]] = {
     "2006": lambda time, civil: f"{'-' if civil.year < 0 else ''}{abs(civil.year):04d}",
     "06": lambda time, civil: f"{abs(civil.year):02d}"[-2:],
     "002": lambda time, civil: f"{time.year_day():03d}",
@@ -113,7 +113,9 @@ _WRITERS: dict[str, Callable[[Time, Civil], str]] = {
 }
 
 
-def _write_fraction(time: Time, piece: str) -> str:
+def _format_fraction(time: Time, piece: str) -> str:
+    """Formats fractional seconds. A piece of zeros has a fixed width; one of nines drops trailing
+    zeros."""
     digits = f"{time.nanosecond:09d}"[: len(piece) - 1]
     if piece[1] == "0":
         return piece[0] + digits.ljust(len(piece) - 1, "0")
@@ -121,7 +123,7 @@ def _write_fraction(time: Time, piece: str) -> str:
     return piece[0] + digits if digits else ""
 
 
-def _write_zone(time: Time, piece: str) -> str:
+def _format_zone(time: Time, piece: str) -> str:
     offset = time.zone.at(time.seconds).offset
     if piece in _ISO_ZONES and offset == 0:
         return "Z"
@@ -175,12 +177,12 @@ def parse_time(text: str, layout: str, zone: TimeZone | None = None) -> Time:
     Raises BadTime if the text does not match the layout or the date does not exist.
     """
     reader = _LayoutReader(text)
-    found = _pieces(layout)
-    for index, (plain, piece) in enumerate(found):
+    pieces = _pieces(layout)
+    for index, (plain, piece) in enumerate(pieces):
         reader.skip(plain)
         if piece:
             reader.read(piece)
-        if piece in ("05", "5") and not found[index + 1][1].startswith((".", ",")):
+        if piece in ("05", "5") and not pieces[index + 1][1].startswith((".", ",")):
             # A fraction may follow the seconds even if the layout has none.
             reader.read_fraction(".9")
     if reader.rest:
@@ -198,7 +200,7 @@ class _LayoutReader:
         self.day: int | None = None
         self.year_day: int | None = None
         self.hour = self.minute = self.second = self.nanosecond = 0
-        self.half: str | None = None
+        self.am_or_pm: str | None = None
         self.utc = False
         self.offset: int | None = None
         self.abbreviation = ""
@@ -225,15 +227,18 @@ class _LayoutReader:
         elif piece in ("January", "Jan"):
             self.month = 1 + self.name(MONTH_NAMES, short=piece == "Jan")
         elif piece in ("Monday", "Mon"):
+            # The weekday must be a valid name, but does not affect the date.
             self.name(WEEKDAY_NAMES, short=piece == "Mon")
         elif piece == "MST":
             self.read_abbreviation()
         elif piece in ("PM", "pm"):
-            self.read_half(piece)
+            self.read_am_or_pm(piece)
         else:
             self.read_number(piece)
 
     def take(self, pattern: str) -> str:
+        """Consumes and returns the text that matches a regular expression. Raises BadTime if none
+        does."""
         found = re.match(pattern, self.rest)
         if found is None:
             raise BadTime("digits expected")
@@ -282,6 +287,8 @@ class _LayoutReader:
         self.nanosecond = int(self.take(pattern)[1:10].ljust(9, "0"))
 
     def name(self, names: tuple[str, ...], *, short: bool) -> int:
+        """Consumes one of the names, or with `short` its first three letters, and returns its
+        index."""
         for index, name in enumerate(names):
             wanted = name[:3] if short else name
             if self.rest[: len(wanted)].lower() == wanted.lower():
@@ -289,9 +296,9 @@ class _LayoutReader:
                 return index
         raise BadTime("name expected")
 
-    def read_half(self, piece: str) -> None:
-        half = self.take("[AP]M" if piece == "PM" else "[ap]m")
-        self.half = half.lower()
+    def read_am_or_pm(self, piece: str) -> None:
+        am_or_pm = self.take("[AP]M" if piece == "PM" else "[ap]m")
+        self.am_or_pm = am_or_pm.lower()
 
     def read_offset(self, piece: str) -> None:
         if piece in _ISO_ZONES and self.rest.startswith("Z"):
@@ -320,6 +327,8 @@ class _LayoutReader:
     # -- the result ------------------------------------------------------------------------
 
     def time(self, default: TimeZone, local: TimeZone) -> Time:
+        """Builds the time from the parsed fields. It is in the zone `default` if the text names
+        none, and in `local` if the text's offset or abbreviation matches that zone."""
         seconds = self.local_seconds()
         if self.utc:
             return Time.from_local(seconds, self.nanosecond, UTC)
@@ -330,9 +339,10 @@ class _LayoutReader:
         return Time.from_local(seconds, self.nanosecond, default)
 
     def local_seconds(self) -> int:
-        if self.half == "pm" and self.hour < 12:
+        """Returns the parsed date and time in seconds since the epoch, as if the zone were UTC."""
+        if self.am_or_pm == "pm" and self.hour < 12:
             self.hour += 12
-        elif self.half == "am" and self.hour == 12:
+        elif self.am_or_pm == "am" and self.hour == 12:
             self.hour = 0
         days = self.days()
         return days * 86_400 + self.hour * 3600 + self.minute * 60 + self.second
@@ -340,15 +350,17 @@ class _LayoutReader:
     def days(self) -> int:
         """Returns the date as days since 1970-01-01. Raises BadTime if it does not exist."""
         if self.year_day is not None:
-            return self.days_of_year(self.year_day)
+            return self.days_from_year_day(self.year_day)
         month, day = self.month or 1, 1 if self.day is None else self.day
         days = days_from_civil(self.year, month, day)
-        first, beyond = (days_from_civil(self.year, month + later, 1) for later in (0, 1))
-        if not first <= days < beyond:
+        month_start, next_month_start = (
+            days_from_civil(self.year, month + later, 1) for later in (0, 1)
+        )
+        if not month_start <= days < next_month_start:
             raise BadTime("day out of range")
         return days
 
-    def days_of_year(self, year_day: int) -> int:
+    def days_from_year_day(self, year_day: int) -> int:
         """Like `days`, for a day of the year, which must agree with any month and day that were
         also parsed."""
         days = days_from_civil(self.year, 1, year_day)
@@ -359,16 +371,20 @@ class _LayoutReader:
 
     def with_offset(self, seconds: int, offset: int, local: TimeZone) -> Time:
         seconds -= offset
-        at = local.at(seconds)
-        same = at.offset == offset and self.abbreviation in ("", at.abbreviation)
-        zone = local if same else fixed(self.abbreviation, offset)
+        local_state = local.at(seconds)
+        matches_local = local_state.offset == offset and self.abbreviation in (
+            "",
+            local_state.abbreviation,
+        )
+        zone = local if matches_local else fixed(self.abbreviation, offset)
         return Time(seconds * SECOND + self.nanosecond, zone)
 
     def with_abbreviation(self, seconds: int, local: TimeZone) -> Time:
         for probe in (seconds, seconds - _HALF_A_YEAR, seconds + _HALF_A_YEAR):
-            at = local.at(probe)
-            if at.abbreviation == self.abbreviation:
-                return Time((seconds - at.offset) * SECOND + self.nanosecond, local)
+            local_state = local.at(probe)
+            if local_state.abbreviation == self.abbreviation:
+                return Time((seconds - local_state.offset) * SECOND + self.nanosecond, local)
+        # An unknown abbreviation gets the offset 0, unless it has the form "GMT+3".
         hours = self.abbreviation[3:] if self.abbreviation.startswith("GMT") else ""
         zone = fixed(self.abbreviation, int(hours or 0) * 3600)
         return Time.from_local(seconds, self.nanosecond, zone)
@@ -385,12 +401,12 @@ def _abbreviation_length(text: str) -> int:
     if found is None:
         return 0
     letters = found.group()
-    fits = {
+    valid_by_length = {
         3: True,
         4: letters[3:] == "T" or letters in ("WITA", "ChST", "MeST"),
         5: letters[4:] == "T",
     }
-    return len(letters) if fits.get(len(letters), False) else 0
+    return len(letters) if valid_by_length.get(len(letters), False) else 0
 
 
 def _signed_hours_length(text: str) -> int:

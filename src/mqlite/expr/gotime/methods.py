@@ -61,6 +61,11 @@ _KINDS: dict[type, str] = {
 
 
 def _method(call: Callable[..., Any], result: Type, *parameters: Type, results: int = 1) -> Method:
+    """Declares a method by its implementation, result type and parameter types.
+
+    `results` is the number of values that the Go method returns. The implementation returns only
+    the first, and the type check rejects a call of a method with more than two.
+    """
     return Method(Signature(parameters, result, results), call)
 
 
@@ -74,20 +79,20 @@ def _add_date(time: Time, years: int, months: int, days: int) -> Time:
     return Time.from_local(seconds, time.nanosecond, time.zone)
 
 
-def _since_zero(time: Time, step: Duration) -> int:
+def _past_last_multiple(time: Time, step: Duration) -> int:
     """Returns the nanoseconds since the last multiple of `step`, counting from Go's zero time."""
     return (time.ns - ZERO_SECONDS * SECOND) % step.ns
 
 
 def _truncate_time(time: Time, step: Duration) -> Time:
-    return time if step.ns <= 0 else Time(time.ns - _since_zero(time, step), time.zone)
+    return time if step.ns <= 0 else Time(time.ns - _past_last_multiple(time, step), time.zone)
 
 
 def _round_time(time: Time, step: Duration) -> Time:
     if step.ns <= 0:
         return time
-    beyond = _since_zero(time, step)
-    shift = -beyond if beyond + beyond < step.ns else step.ns - beyond
+    remainder = _past_last_multiple(time, step)
+    shift = -remainder if remainder + remainder < step.ns else step.ns - remainder
     return Time(time.ns + shift, time.zone)
 
 
@@ -95,16 +100,17 @@ def _compare(time: Time, other: Time) -> int:
     return (time.ns > other.ns) - (time.ns < other.ns)
 
 
-def _bytes_of_time(time: Time) -> bytes:
+def _rfc3339_bytes(time: Time) -> bytes:
     return format_time(time, RFC3339_NANO).encode()
 
 
 def _go_string(time: Time) -> str:
+    """Formats a time as the Go source code that would create it."""
     civil = time.civil()
     parts = (civil.year, f"time.{Month(civil.month)}", civil.day, civil.hour, civil.minute)
-    shown = ", ".join(str(part) for part in (*parts, civil.second, time.nanosecond))
+    arguments = ", ".join(str(part) for part in (*parts, civil.second, time.nanosecond))
     zone = {"UTC": "time.UTC", "Local": "time.Local"}.get(time.zone.name)
-    return f"time.Date({shown}, {zone or f'time.Location({time.zone.name!r})'})"
+    return f"time.Date({arguments}, {zone or f'time.Location({time.zone.name!r})'})"
 
 
 _TIME_METHODS: dict[str, Method] = {
@@ -141,12 +147,12 @@ _TIME_METHODS: dict[str, Method] = {
     "GoString": _method(_go_string, types.STRING),
     "IsZero": _method(lambda t: t.ns == ZERO_SECONDS * SECOND, types.BOOL),
     "IsDST": _method(lambda t: t.zone.at(t.seconds).is_dst, types.BOOL),
-    "MarshalText": _method(_bytes_of_time, types.BYTES, results=2),
+    "MarshalText": _method(_rfc3339_bytes, types.BYTES, results=2),
     # These exist only so that calls succeed. They return text instead of Go's binary encoding,
     # which has no use in a filter.
-    "MarshalBinary": _method(_bytes_of_time, types.BYTES, results=2),
-    "GobEncode": _method(_bytes_of_time, types.BYTES, results=2),
-    "MarshalJSON": _method(lambda t: b'"' + _bytes_of_time(t) + b'"', types.BYTES, results=2),
+    "MarshalBinary": _method(_rfc3339_bytes, types.BYTES, results=2),
+    "GobEncode": _method(_rfc3339_bytes, types.BYTES, results=2),
+    "MarshalJSON": _method(lambda t: b'"' + _rfc3339_bytes(t) + b'"', types.BYTES, results=2),
     "AppendFormat": _method(
         lambda t, head, layout: head + to_bytes(format_time(t, layout)),
         types.BYTES,
@@ -173,6 +179,7 @@ def _truncate_duration(duration: Duration, step: Duration) -> Duration:
 def _round_duration(duration: Duration, step: Duration) -> Duration:
     if step.ns <= 0:
         return duration
+    # Round to the nearest multiple of `step`, with halves away from zero.
     rounded = (abs(duration.ns) * 2 + step.ns) // (2 * step.ns) * step.ns
     signed = -rounded if duration.ns < 0 else rounded
     return Duration(max(MIN_INT, min(MAX_INT, signed)))
