@@ -42,13 +42,13 @@ class SystemClock:
         return time.monotonic_ns() // 1_000_000
 
     def wait(self, until: int, event: threading.Event) -> None:
-        left = max(0, until - self.now()) / 1000
-        event.wait(min(left, threading.TIMEOUT_MAX))
+        remaining_s = max(0, until - self.now()) / 1000
+        event.wait(min(remaining_s, threading.TIMEOUT_MAX))
 
     async def wait_async(self, until: int, event: asyncio.Event) -> None:
-        left = max(0, until - self.now()) / 1000
+        remaining_s = max(0, until - self.now()) / 1000
         with suppress(TimeoutError):
-            async with asyncio.timeout(left):
+            async with asyncio.timeout(remaining_s):
                 await event.wait()
 
 
@@ -61,6 +61,7 @@ class ManualClock:
         self._elapsed = 0
         self._lock = threading.Lock()
         self._waits: dict[_Wait, int] = {}
+        """Each blocked wait, with the value of `elapsed` at which it ends."""
 
     def now(self) -> int:
         return self._now
@@ -88,28 +89,29 @@ class ManualClock:
 
     def wait(self, until: int, event: threading.Event) -> None:
         wait = _Wait(event, None)
-        if self._enter(wait, until):
+        if self._register(wait, until):
             try:
                 event.wait()
             finally:
-                self._leave(wait)
+                self._unregister(wait)
 
     async def wait_async(self, until: int, event: asyncio.Event) -> None:
         wait = _Wait(event, asyncio.get_running_loop())
-        if self._enter(wait, until):
+        if self._register(wait, until):
             try:
                 await event.wait()
             finally:
-                self._leave(wait)
+                self._unregister(wait)
 
-    def _enter(self, wait: _Wait, until: int) -> bool:
+    def _register(self, wait: _Wait, until: int) -> bool:
+        """Registers a wait, and returns True unless its deadline has already passed."""
         with self._lock:
             if until <= self._now:
                 return False
             self._waits[wait] = self._elapsed + until - self._now
             return True
 
-    def _leave(self, wait: _Wait) -> None:
+    def _unregister(self, wait: _Wait) -> None:
         with self._lock:
             del self._waits[wait]
 

@@ -4,7 +4,8 @@ A schedule is due at each instant at which the local time in its zone is a minut
 expression matches. So a time that daylight saving skips in spring does not run, a time that is
 repeated in autumn runs twice, and `30 * * * *` runs every hour.
 
-With `once`, an expression that restricts the hours runs exactly once for each matching time. A
+With the `once` option of `Cron.after`, an
+expression that restricts the hours runs exactly once for each matching time. A
 skipped time runs when the clocks jump over it, and a repeated time at its first occurrence.
 
 `@every 90m` is due at the multiples of its interval since the epoch, regardless of local time.
@@ -29,7 +30,7 @@ from mqlite.runtime.lazy_imports import calendar, zoneinfo
 from mqlite.runtime.text_input import unwrapped
 from mqlite.types.times import from_epoch_ms
 
-_LONGEST: Final = 1000
+_MAX_TEXT_LENGTH: Final = 1000
 _HORIZON_YEARS: Final = 5
 _EVERY: Final = "@every "
 _LONGEST_INTERVAL_MS: Final = 366 * 86_400_000
@@ -48,8 +49,10 @@ class Cron(msgspec.Struct, frozen=True):
     months: tuple[int, ...]
     weekdays: frozenset[int]
     either_day: bool
+    """Whether both day fields are restricted, so that a match of either suffices."""
     zone: tzinfo
     every_ms: int = 0
+    """The interval of an `@every` expression, which ignores the other fields; otherwise 0."""
 
     @classmethod
     def parse(
@@ -72,8 +75,8 @@ class Cron(msgspec.Struct, frozen=True):
         for name, value in (("cron", expression), ("timezone", timezone)):
             if not isinstance(value, str):
                 raise InvalidArgument(f"{name} must be text, got {type(value).__name__}")
-            if len(value) > _LONGEST:
-                raise InvalidArgument(f"{name} must be at most {_LONGEST} characters long")
+            if len(value) > _MAX_TEXT_LENGTH:
+                raise InvalidArgument(f"{name} must be at most {_MAX_TEXT_LENGTH} characters long")
         if not strict and (text := unwrapped(expression)).lower().startswith(_EVERY):
             zone = _zone(_zone_name(timezone))
             return cls(
@@ -90,8 +93,10 @@ class Cron(msgspec.Struct, frozen=True):
             for field, text in zip(_FIELDS, texts, strict=True)
         )
         either_day = not (days.star or weekdays.star)
-        longest = max(calendar.monthrange(_LEAP_YEAR, month)[1] for month in months.values)
-        if not either_day and days.values[0] > longest:
+        longest_month_days = max(
+            calendar.monthrange(_LEAP_YEAR, month)[1] for month in months.values
+        )
+        if not either_day and days.values[0] > longest_month_days:
             raise InvalidArgument(f"cron is never due: the date does not exist in {expression!r}")
         return cls(
             minutes=minutes.values,
@@ -109,8 +114,8 @@ class Cron(msgspec.Struct, frozen=True):
         Returns None if there is none before the end of the fifth calendar year after `instant`.
         """
         if self.every_ms:
-            following = (instant // self.every_ms + 1) * self.every_ms
-            return following if following <= _LAST_MS else None
+            next_ms = (instant // self.every_ms + 1) * self.every_ms
+            return next_ms if next_ms <= _LAST_MS else None
         try:
             due = self._after(from_epoch_ms(instant), once and len(self.hours) < 24)
         except OverflowError:  # the calendar ends with the year 9999
@@ -118,26 +123,30 @@ class Cron(msgspec.Struct, frozen=True):
         return None if due is None else int(due.timestamp()) * 1000
 
     def _after(self, now: datetime, once: bool) -> datetime | None:
-        shown = now.astimezone(self.zone).replace(tzinfo=None)
-        first, second = self._instants(shown)
-        repeated: datetime | None = None
+        """Returns the first due time after `now`. `first` and `second` are the two instants of a
+        local time; see `_instants`."""
+        local_now = now.astimezone(self.zone).replace(tzinfo=None)
+        first, second = self._instants(local_now)
+        second_occurrence: datetime | None = None
         # During the first pass through a repeated hour, earlier local times are still to come
         # again. So start the search earlier, by the length of the repetition.
-        for wall in self._matches(shown - (second - first)):
-            first, second = self._instants(wall)
+        for local_time in self._matching_local_times(local_now - (second - first)):
+            first, second = self._instants(local_time)
             if once:
-                first = second = self._jump(second, first) if first > second else first
+                first = second = (
+                    self._clock_jump_between(second, first) if first > second else first
+                )
             if first > second:
                 continue  # daylight saving skips this local time (see PEP 495)
             # First occurrences increase from match to match, and so do second ones. So the result
             # is the earlier of the next first and the next second occurrence.
             if first > now:
-                return min(first, repeated or first)
+                return min(first, second_occurrence or first)
             if second > now:
-                repeated = repeated or second
-        return repeated
+                second_occurrence = second_occurrence or second
+        return second_occurrence
 
-    def _jump(self, before: datetime, after: datetime) -> datetime:
+    def _clock_jump_between(self, before: datetime, after: datetime) -> datetime:
         """Finds, by binary search, the instant between these two at which the clocks jump
         forward."""
         offset = after.astimezone(self.zone).utcoffset()
@@ -149,15 +158,15 @@ class Cron(msgspec.Struct, frozen=True):
                 before = middle
         return after
 
-    def _instants(self, wall: datetime) -> tuple[datetime, datetime]:
-        """Returns the first and second instants at which the local time is `wall`. They are equal
+    def _instants(self, local_time: datetime) -> tuple[datetime, datetime]:
+        """Returns the first and second instants at which the local time is `local_time`. They are equal
         except at a clock change; for a skipped time, the first is later than the second."""
         return (
-            wall.replace(tzinfo=self.zone, fold=0).astimezone(UTC),
-            wall.replace(tzinfo=self.zone, fold=1).astimezone(UTC),
+            local_time.replace(tzinfo=self.zone, fold=0).astimezone(UTC),
+            local_time.replace(tzinfo=self.zone, fold=1).astimezone(UTC),
         )
 
-    def _matches(self, start: datetime) -> Iterator[datetime]:
+    def _matching_local_times(self, start: datetime) -> Iterator[datetime]:
         """Yields the matching local times in order, starting at the minute of `start`."""
         for day in self._matching_days(start.date()):
             earliest = (start.hour, start.minute) if day == start.date() else (0, 0)
@@ -206,7 +215,7 @@ class _Field(NamedTuple):
         for item in text.split(","):
             match = _ITEM.fullmatch(item)
             if match is None:
-                raise self._refusal(item)
+                raise self._invalid_item(item)
             step = int(match["step"] or 1)
             if match["first"] is None:
                 first, last = self.low, self.high
@@ -217,16 +226,18 @@ class _Field(NamedTuple):
                     last = self._number(match["last"], item, strict)
                     if first > last and self.names and not strict and self._wraps(match):
                         last += len(self.names)
+                # A start with a step, such as `5/15`, continues to the end of the field.
                 elif match["step"] is not None:
                     last = self.high
             if first > last or step == 0:
-                raise self._refusal(item)
+                raise self._invalid_item(item)
             size = self.high - self.low + 1
             if short_steps and step > size:
                 raise InvalidArgument(
                     f"cron: the step in {item!r} is larger than the {self.name} field ({self.low} to "
                     f"{self.high}), where it restarts; for an interval use every, such as every='90m'"
                 )
+            # The modulo folds a range that wraps around, and 7 for Sunday, back into the field.
             values.update(self.low + (n - self.low) % size for n in range(first, last + 1, step))
         return _Values(tuple(sorted(values)), star)
 
@@ -241,11 +252,11 @@ class _Field(NamedTuple):
             for number, name in enumerate(self.names, self.low):
                 if name.startswith(text.upper()) and not (strict and len(text) > 3):
                     return number
-        elif self.low <= int(text) <= self.high + (self.name == _WEEKDAY and not strict):
+        elif self.low <= int(text) <= self.high + (self.name == _WEEKDAY_FIELD_NAME and not strict):
             return int(text)
-        raise self._refusal(item)
+        raise self._invalid_item(item)
 
-    def _refusal(self, item: str) -> InvalidArgument:
+    def _invalid_item(self, item: str) -> InvalidArgument:
         names = f" or {self.names[0][:3]} to {self.names[-1][:3]}" if self.names else ""
         return InvalidArgument(
             f"cron: {item!r} is not a valid {self.name}; use {self.low} to {self.high}{names}, "
@@ -262,13 +273,13 @@ _MONTHS: Final = (
     "JANUARY FEBRUARY MARCH APRIL MAY JUNE JULY AUGUST SEPTEMBER OCTOBER NOVEMBER DECEMBER"
 )
 _WEEKDAYS: Final = "SUNDAY MONDAY TUESDAY WEDNESDAY THURSDAY FRIDAY SATURDAY"
-_WEEKDAY: Final = "day of week"
+_WEEKDAY_FIELD_NAME: Final = "day of week"
 _FIELDS: Final = (
     _Field("minute", 0, 59),
     _Field("hour", 0, 23),
     _Field("day of month", 1, 31),
     _Field("month", 1, 12, tuple(_MONTHS.split())),
-    _Field(_WEEKDAY, 0, 6, tuple(_WEEKDAYS.split())),
+    _Field(_WEEKDAY_FIELD_NAME, 0, 6, tuple(_WEEKDAYS.split())),
 )
 _MACROS: Final = {
     "@yearly": "0 0 1 1 *",
@@ -310,15 +321,15 @@ _ZONE_NAME: Final = re.compile(r"[A-Za-z][A-Za-z0-9_+-]*(?:/[A-Za-z0-9_+-]+){0,3
 _NOT_IANA: Final = frozenset({"local", "localtime", "posix", "posixrules", "right"})
 
 
-def _zone_name(typed: str) -> str:
+def _zone_name(given_name: str) -> str:
     """Corrects the letter case and spaces in a zone's name, if that gives a known zone."""
-    name = unwrapped(typed).replace(" ", "_")
+    name = unwrapped(given_name).replace(" ", "_")
     if name.upper() in ("UTC", "Z"):
         return "UTC"
     try:
         _zone(name)
     except InvalidArgument:
-        return _zone_names().get(name.lower(), typed)
+        return _zone_names().get(name.lower(), given_name)
     return name
 
 

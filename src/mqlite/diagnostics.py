@@ -28,11 +28,20 @@ from mqlite.stores.urls import on_server
 MAX_BYTES: Final = 4 * 1024 * 1024
 ARCHIVES: Final = 3
 _MODE: Final = 0o600
-_BEGINNING: Final = b'{"event":'
+_RECORD_PREFIX: Final = b'{"event":'
 """Every record starts with these bytes."""
 
-_ACCEPTED: Final = "give a new or empty file, or an earlier diagnostic log"
-_PARTS: Final = ("", "-wal", "-shm", "-journal", "-reserve", ".lock", ".owner", "-state")
+_PATH_ADVICE: Final = "give a new or empty file, or an earlier diagnostic log"
+_DATABASE_SUFFIXES: Final = (
+    "",
+    "-wal",
+    "-shm",
+    "-journal",
+    "-reserve",
+    ".lock",
+    ".owner",
+    "-state",
+)
 """The suffixes of a database's files."""
 
 _LOGGER: Final = logging.getLogger("mqlite.diagnostics")
@@ -48,8 +57,8 @@ class RotatingFile:
     def __init__(self, path: Path) -> None:
         """Opens or creates the file. Raises OSError."""
         self.path = path
-        self._torn = False
-        self._file = self._opened()
+        self._last_line_incomplete = False
+        self._file = self._open()
 
     def write(self, line: bytes) -> None:
         """Appends the line, and syncs it to the disk. Raises OSError; a later call can still
@@ -58,11 +67,11 @@ class RotatingFile:
         size = os.fstat(self._file).st_size
         if size and size + len(line) > MAX_BYTES:
             self._rotate()
-        if self._torn:
+        if self._last_line_incomplete:
             line = b"\n" + line
         written = os.write(self._file, line)
-        self._torn = written < len(line)
-        if self._torn:
+        self._last_line_incomplete = written < len(line)
+        if self._last_line_incomplete:
             raise OSError(f"only {written} of {len(line)} bytes could be written")
         os.fsync(self._file)
 
@@ -77,16 +86,16 @@ class RotatingFile:
         if self._file >= 0 and not self._is_at_path():
             self.close()
         if self._file < 0:
-            self._file = self._opened()
+            self._file = self._open()
 
     def _is_at_path(self) -> bool:
         try:
-            named = os.stat(self.path)
+            path_status = os.stat(self.path)
         except FileNotFoundError:
             return False
-        return os.path.samestat(named, os.fstat(self._file))
+        return os.path.samestat(path_status, os.fstat(self._file))
 
-    def _opened(self) -> int:
+    def _open(self) -> int:
         file = os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, _MODE)
         try:
             os.chmod(self.path, _MODE)  # an existing file may have had another mode
@@ -100,7 +109,7 @@ class RotatingFile:
         for newer, older in reversed(list(pairwise(_files(self.path)))):
             with suppress(FileNotFoundError):
                 newer.replace(older)
-        self._file = self._opened()
+        self._file = self._open()
 
 
 class DiagnosticHandler(logging.Handler):
@@ -137,15 +146,17 @@ def diagnostic_log(
     if the directory is missing, the file cannot be written, or the file or one of its archives
     holds anything else.
     """
-    store = None if database is None or on_server(database) else parse_location(database).path
+    database_path = (
+        None if database is None or on_server(database) else parse_location(database).path
+    )
     try:
-        file = RotatingFile(_checked(path, store))
+        file = RotatingFile(_checked_path(path, database_path))
     except OSError as error:
-        raise _refused(path, error.strerror or str(error)) from None
-    waiting: queue.SimpleQueue[logging.LogRecord] = queue.SimpleQueue()
-    handler = QueueHandler(waiting)
+        raise _path_error(path, error.strerror or str(error)) from None
+    records: queue.SimpleQueue[logging.LogRecord] = queue.SimpleQueue()
+    handler = QueueHandler(records)
     handler.addFilter(lambda record: hasattr(record, ATTRIBUTE))
-    listener = QueueListener(waiting, DiagnosticHandler(file))
+    listener = QueueListener(records, DiagnosticHandler(file))
     listener.start()
     logger.addHandler(handler)
     try:
@@ -156,7 +167,7 @@ def diagnostic_log(
         file.close()
 
 
-def _checked(path: str, database: Path | None) -> Path:
+def _checked_path(path: str, database: Path | None) -> Path:
     """Checks that the log and its archives can be used without damaging other files, and returns
     the log's real path. Symbolic links are resolved, so that the archives are next to the file
     itself.
@@ -165,12 +176,12 @@ def _checked(path: str, database: Path | None) -> Path:
     """
     real = Path(os.path.realpath(path))
     for file in _files(real):
-        if database is not None and _is_part(file, database):
-            raise _refused(path, f"{file} is a file of the database {database}")
+        if database is not None and _is_database_file(file, database):
+            raise _path_error(path, f"{file} is a file of the database {database}")
         if file.exists() and not file.is_file():
-            raise _refused(path, f"{file} is not a file")
+            raise _path_error(path, f"{file} is not a file")
         if file.exists() and not _holds_records(file):
-            raise _refused(path, f"{file} has other content")
+            raise _path_error(path, f"{file} has other content")
     return real
 
 
@@ -179,16 +190,17 @@ def _files(path: Path) -> list[Path]:
     return [path, *(Path(f"{path}.{number + 1}") for number in range(ARCHIVES))]
 
 
-def _is_part(file: Path, database: Path) -> bool:
+def _is_database_file(file: Path, database: Path) -> bool:
     """Whether the file is one of the database's files, or has a name that the database may use
     later."""
-    parts = [Path(f"{database}{part}") for part in _PARTS]
+    parts = [Path(f"{database}{part}") for part in _DATABASE_SUFFIXES]
     names = {os.path.normcase(part) for part in parts}
     name = os.path.normcase(os.path.realpath(file))
-    is_slot = re.fullmatch(rf"{re.escape(os.path.normcase(database))}-p\d+(\.sock)?", name)
+    # Each process that opens the database has a numbered lock file and socket.
+    is_process_file = re.fullmatch(rf"{re.escape(os.path.normcase(database))}-p\d+(\.sock)?", name)
     return (
         name in names
-        or bool(is_slot)
+        or bool(is_process_file)
         or any(file.exists() and part.exists() and file.samefile(part) for part in parts)
     )
 
@@ -197,7 +209,7 @@ def _holds_records(file: Path) -> bool:
     """Whether an existing file is empty or begins with a record, possibly one that a full disk cut
     short."""
     handle = os.open(file, os.O_RDONLY)
-    if not _BEGINNING.startswith(os.read(handle, len(_BEGINNING))):
+    if not _RECORD_PREFIX.startswith(os.read(handle, len(_RECORD_PREFIX))):
         # The descriptor is deliberately left open. The file may be a SQLite database that this
         # process uses, and closing any descriptor of it would drop SQLite's POSIX locks.
         return False
@@ -205,5 +217,5 @@ def _holds_records(file: Path) -> bool:
     return True
 
 
-def _refused(path: str, why: str) -> InvalidArgument:
-    return InvalidArgument(f"{path!r} cannot be the diagnostic log: {why}; {_ACCEPTED}")
+def _path_error(path: str, why: str) -> InvalidArgument:
+    return InvalidArgument(f"{path!r} cannot be the diagnostic log: {why}; {_PATH_ADVICE}")

@@ -36,7 +36,7 @@ _UNITS_MS: Final = {
     "d": Decimal(86_400_000),
     "w": Decimal(604_800_000),
 }
-_WORDS: Final = {
+_UNIT_WORDS: Final = {
     "ns": "nsec nanosecond",
     "us": "usec microsecond",
     "ms": "msec milli millisecond",
@@ -48,23 +48,23 @@ _WORDS: Final = {
 }
 _SPELLINGS_MS: Final = _UNITS_MS | {
     word + plural: _UNITS_MS[unit]
-    for unit, words in _WORDS.items()
+    for unit, words in _UNIT_WORDS.items()
     for word in words.split()
     for plural in ("", "s")
 }
 _NUMBER: Final = r"[0-9]+(?:\.[0-9]*)?|\.[0-9]+"
-_PIECE: Final = re.compile(rf"({_NUMBER})\s*([A-Za-zµμ]+)(?:,?\s+(?:and\s+)?)?")
-_CLOCK: Final = r"([0-9]+):([0-5][0-9]):([0-5][0-9](?:\.[0-9]+)?)"
+_NUMBER_AND_UNIT: Final = re.compile(rf"({_NUMBER})\s*([A-Za-zµμ]+)(?:,?\s+(?:and\s+)?)?")
+_CLOCK_DURATION: Final = r"([0-9]+):([0-5][0-9]):([0-5][0-9](?:\.[0-9]+)?)"
 _ISO_DURATION: Final = r"P(?:(#)W)?(?:(#)D)?(?:T(?:(#)H)?(?:(#)M)?(?:(#)S)?)?".replace("#", _NUMBER)
 _ZONE_SUFFIX: Final = r" ?(?:UTC|GMT)$| (Z|[+-]\d\d(?::?\d\d)?)(?: [A-Z]{2,5})?$"
 _EMAIL_TIME: Final = r"(?=.*\b\d{4}\b)[\w ,]+ \d\d?:\d\d(?::\d\d)? (?:UTC|GMT|[+-]\d{4})(?: \d{4})?"
-_LONGEST_TIME: Final = 150
+_MAX_TIME_LENGTH: Final = 150
 _UNIX_FROM, _UNIX_UNTIL = 1.6e9, 3e9
 """The range of Unix times from 2020 to 2065. As delays these numbers would be 51 to 95 years, so
 they are almost certainly mistakes."""
 _SYNTAX: Final = "a timedelta, a number of seconds, or text such as '30s', '1.5h' or '1d12h'"
-_DURATION: Final = f"is not a duration: {{!r}}; use {_SYNTAX}"
-_WHEN: Final = (
+_DURATION_ERROR: Final = f"is not a duration: {{!r}}; use {_SYNTAX}"
+_WHEN_ERROR: Final = (
     f"is neither a point in time nor a duration: {{!r}}; use a datetime with a time zone, {_SYNTAX},"
     " or a time such as '2030-01-31T08:00Z'"
 )
@@ -86,16 +86,18 @@ def parse_duration(text: str) -> Decimal:
 
 
 def _sum_of_units(text: str) -> Decimal | None:
-    total, at = Decimal(0), 0
-    while match := _PIECE.match(text, at):
+    """Returns the milliseconds of an unsigned duration, or None if the text is invalid."""
+    total, position = Decimal(0), 0
+    while match := _NUMBER_AND_UNIT.match(text, position):
         unit = _SPELLINGS_MS.get(match[2].lower())
         if unit is None or (match[2] == "M" and "H" not in text):  # a lone M may mean months
             return None
         total += Decimal(match[1]) * unit
-        at = match.end()
-    if at and at == len(text):
+        position = match.end()
+    if position and position == len(text):
         return total
-    if match := re.fullmatch(_CLOCK, text[at:]):
+    # The rest may be a clock time, as in `2 days, 1:30:00`, or the whole text an ISO 8601 duration.
+    if match := re.fullmatch(_CLOCK_DURATION, text[position:]):
         units = "hms"
     elif (match := re.fullmatch(_ISO_DURATION, text.upper())) and any(match.groups()):
         units = "wdhms"
@@ -113,7 +115,7 @@ def to_ms(value: Duration, field: str) -> int:
     """
     if value.__class__ is int and 0 <= value <= MAX_MS // 1000:
         return value * 1000
-    return _whole_ms(value, field, _DURATION)
+    return _whole_ms(value, field, _DURATION_ERROR)
 
 
 def read_when(value: When, field: str) -> When:
@@ -145,13 +147,14 @@ def parse_time(text: str) -> datetime | None:
     Raises ValueError for a time without a zone. The caller should prefix the error's text with the
     field's name.
     """
-    if len(text) > _LONGEST_TIME or not text.isascii():
+    if len(text) > _MAX_TIME_LENGTH or not text.isascii():
         return None
     words = " ".join(text.upper().split())
     try:
         if re.fullmatch(_EMAIL_TIME, words):
             from email.utils import parsedate_to_datetime
 
+            # For the zone -0000, the parser would return a time without a zone.
             time = parsedate_to_datetime(words.replace("-0000", "+0000"))
         elif re.match(r"\d{4}-\d\d-\d\d|\d{8}T", words):
             time = datetime.fromisoformat(re.sub(_ZONE_SUFFIX, lambda m: m[1] or "Z", words))
@@ -174,7 +177,7 @@ def to_epoch_ms(value: When, field: str, now: int) -> int:
         if value.tzinfo is None:
             raise InvalidArgument(f"{field} must carry a time zone, got the naive {value!r}")
         return (value - EPOCH) // timedelta(milliseconds=1)
-    until = now + _whole_ms(value, field, _WHEN)
+    until = now + _whole_ms(value, field, _WHEN_ERROR)
     if until > MAX_MS:
         raise InvalidArgument(f"{field} is too far ahead: {value!r}")
     return until
@@ -185,12 +188,12 @@ def rfc3339(ms: int) -> str:
     """Formats epoch milliseconds as RFC 3339 in UTC, without trailing zeros in the fraction. Times
     outside the years 1 to 9999 are clamped."""
     seconds, rest = divmod(min(max(ms, _FIRST_MS), _LAST_MS), 1000)
-    text = _second(seconds)
+    text = _format_seconds(seconds)
     return f"{text}.{rest:03d}".rstrip("0") + "Z" if rest else text + "Z"
 
 
 @lru_cache(maxsize=1024)
-def _second(seconds: int) -> str:
+def _format_seconds(seconds: int) -> str:
     return (EPOCH + timedelta(seconds=seconds)).strftime("%Y-%m-%dT%H:%M:%S").zfill(19)
 
 
@@ -205,16 +208,16 @@ def read_rfc3339(text: str) -> datetime | None:
         return None
 
 
-def _whole_ms(value: Duration, field: str, refusal: str) -> int:
+def _whole_ms(value: Duration, field: str, error_template: str) -> int:
     try:
-        exact = _exact_ms(value)
+        exact_ms = _exact_ms(value)
     except ValueError:
-        raise InvalidArgument(f"{field} {refusal.format(value)}") from None
-    if exact < 0:
+        raise InvalidArgument(f"{field} {error_template.format(value)}") from None
+    if exact_ms < 0:
         raise InvalidArgument(f"{field} must not be negative, got {value!r}")
-    if exact > MAX_MS:
+    if exact_ms > MAX_MS:
         raise InvalidArgument(f"{field} is too long: {value!r}")
-    return max(int(exact), 1) if exact > 0 else 0
+    return max(int(exact_ms), 1) if exact_ms > 0 else 0
 
 
 def _exact_ms(value: Duration) -> Decimal:
@@ -225,7 +228,7 @@ def _exact_ms(value: Duration) -> Decimal:
         return parse_duration(value)
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise ValueError(value)
-    exact = Decimal(repr(float(value))) if isinstance(value, float) else Decimal(value)
-    if not exact.is_finite():
+    exact_ms = Decimal(repr(float(value))) if isinstance(value, float) else Decimal(value)
+    if not exact_ms.is_finite():
         raise ValueError(value)
-    return exact * 1000
+    return exact_ms * 1000

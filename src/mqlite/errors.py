@@ -36,8 +36,8 @@ class JobFailed(MqliteError):
         self.job = job
 
     def __str__(self) -> str:
-        how = "has failed" if self.job.state == "failed" else "was canceled"
-        return ": ".join(filter(None, (f"job {self.job.id} {how}", self.job.error)))
+        outcome = "has failed" if self.job.state == "failed" else "was canceled"
+        return ": ".join(filter(None, (f"job {self.job.id} {outcome}", self.job.error)))
 
 
 class WorkerCrashed(MqliteError):
@@ -250,8 +250,8 @@ def refused_with(code: str, message: str, status: int = 0) -> MqliteError:
     """Returns the exception for a broker's error response with this code and HTTP status."""
     if code in _BY_CODE:
         return _BY_CODE[code](message)
-    more = f", HTTP status {status}" if status else ""
-    return MqliteError(f"{message} (code {code or 'none'}{more})")
+    status_text = f", HTTP status {status}" if status else ""
+    return MqliteError(f"{message} (code {code or 'none'}{status_text})")
 
 
 _BY_CODE = {

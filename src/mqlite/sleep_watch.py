@@ -13,7 +13,7 @@ class SleepWatch:
     test's clock never counts as having slept.
     """
 
-    _SLEPT_MS = 1000
+    _MIN_SLEEP_MS = 1000
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -28,9 +28,9 @@ class SleepWatch:
 
     def has_slept(self, known: int = 0) -> bool:
         """Whether the machine has slept since the last call, or since another process measured the
-        offset `known`."""
+        offset `known`. A `known` of 0 means that there is no such measurement."""
         if not self.applies:
             return False
-        earlier = min(self.offset, known or self.offset)
-        least, self.offset = self._bounds()
-        return least - earlier > self._SLEPT_MS
+        previous_offset = min(self.offset, known or self.offset)
+        lower_bound, self.offset = self._bounds()
+        return lower_bound - previous_offset > self._MIN_SLEEP_MS

@@ -144,7 +144,7 @@ GROUPS: Final[dict[str, tuple[Entry, ...]]] = {
 }
 COMMANDS: Final = {entry.name: entry for group in GROUPS.values() for entry in group}
 
-_META: Final = {
+_VERSION_AND_HELP_WORDS: Final = {
     **dict.fromkeys(("version", "-v", "-version", "--version"), "version"),
     **dict.fromkeys(("help", "-h", "-help", "--help"), "help"),
 }
@@ -166,13 +166,13 @@ class Sigterm:
     """
 
     def __init__(self) -> None:
-        self._count = 0
-        self._owner = os.getpid()
+        self._signal_count = 0
+        self._owner_pid = os.getpid()
         self._installed = False
 
     @property
     def received(self) -> bool:
-        return self._count > 0
+        return self._signal_count > 0
 
     def __enter__(self) -> Sigterm:
         if threading.current_thread() is threading.main_thread():
@@ -186,14 +186,14 @@ class Sigterm:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
     def _interrupt(self, number: int, frame: FrameType | None) -> None:
-        if os.getpid() != self._owner:
+        if os.getpid() != self._owner_pid:
             # A forked child inherits this handler, but should keep the default behaviour.
             signal.signal(number, signal.SIG_DFL)
             os.kill(os.getpid(), number)
             return
-        self._count += 1
+        self._signal_count += 1
         # `timeout` sends the signal twice, and the second must not interrupt the cleanup.
-        if self._count != 2:
+        if self._signal_count != 2:
             raise KeyboardInterrupt
 
 
@@ -218,7 +218,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if isinstance(failure, streams.OutputLost):
         streams.discard_output()
     if failure is not None:
-        code = _failed(str(failure), failure.detail)
+        code = _report_failure(str(failure), failure.detail)
     if argv is None and sys.argv[1:2] != ["worker"]:
         # Skip the garbage collections at exit, which take a tenth of a short command's time. A
         # worker keeps them, because the application's objects may need finalizing.
@@ -232,40 +232,40 @@ def _dispatch(args: list[str]) -> int:
         streams.write(usage())
         return MISUSED
     name, *rest = args
-    if name in _META:
-        return _meta(_META[name], rest)
+    if name in _VERSION_AND_HELP_WORDS:
+        return _version_or_help(_VERSION_AND_HELP_WORDS[name], rest)
     if rest and f"{name} {rest[0]}" in COMMANDS:
         name, *rest = f"{name} {rest[0]}", *rest[1:]
     if name not in COMMANDS:
         subcommands = _subcommands(name)
         if not subcommands:
-            return _unknown(name)
-        if rest and _META.get(rest[0]) == "help":
+            return _report_unknown_command(name)
+        if rest and _VERSION_AND_HELP_WORDS.get(rest[0]) == "help":
             streams.note(_usage_of(name))
             return OK
         words = "|".join(each.removeprefix(f"{name} ") for each in subcommands)
-        return _failed(f"usage: mqlite {name} {words} [flags]")
+        return _report_failure(f"usage: mqlite {name} {words} [flags]")
     module, _, attribute = COMMANDS[name].target.rpartition(".")
     from mqlite.cli import command
 
     return command.run(getattr(import_module(f"mqlite.cli.{module}"), attribute), name, rest)
 
 
-def _meta(name: str, rest: list[str]) -> int:
+def _version_or_help(name: str, rest: list[str]) -> int:
     if rest:
-        known = rest[0] in COMMANDS or _subcommands(rest[0])
-        instead = f"; try 'mqlite {rest[0]} -h'" if name == "help" and known else ""
-        return _failed(f"usage: mqlite {name}; got {rest[0]!r}{instead}")
+        is_command = rest[0] in COMMANDS or _subcommands(rest[0])
+        suggestion = f"; try 'mqlite {rest[0]} -h'" if name == "help" and is_command else ""
+        return _report_failure(f"usage: mqlite {name}; got {rest[0]!r}{suggestion}")
     streams.write(f"mqlite {mqlite.__version__}\n" if name == "version" else usage())
     return OK
 
 
-def _failed(message: str, detail: str = "") -> int:
+def _report_failure(message: str, detail: str = "") -> int:
     streams.error(message, detail)
     return FAILED
 
 
-def _unknown(name: str) -> int:
+def _report_unknown_command(name: str) -> int:
     if name.startswith("-"):
         streams.error(f"the command comes before its flags, got {name!r}")
     elif name == "http":  # BlockQueue's command for starting its server.
@@ -278,12 +278,12 @@ def _unknown(name: str) -> int:
 
 def _subcommands(name: str) -> list[str]:
     """Returns the two-word commands whose first word is `name`."""
-    return [known for known in COMMANDS if known.startswith(f"{name} ")]
+    return [full_name for full_name in COMMANDS if full_name.startswith(f"{name} ")]
 
 
 def _usage_of(name: str) -> str:
     lines = [f"Usage: mqlite {name} <command> [flags]", ""]
-    lines.extend(_summary(COMMANDS[known]) for known in _subcommands(name))
+    lines.extend(_summary(COMMANDS[full_name]) for full_name in _subcommands(name))
     return "\n".join([*lines, "", f"'mqlite {name} <command> -h' lists the flags of a command."])
 
 

@@ -1,5 +1,7 @@
 """What all commands share: command-line parsing, common flags and error handling.
 
+A command is *located* if `--app` or `--db` selects its queue, instead of the environment.
+
 Command lines follow Go's conventions, and are normalized before click parses them:
 
 - Long flags take one dash or two, as `--flag value` or `--flag=value`.
@@ -48,23 +50,29 @@ class Command(click.Command):
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
         """Adds the required flags to click's usage line."""
-        needed = [one for one in self.params if isinstance(one, click.Option) and one.required]
-        flags = [f"{one.opts[0]} {one.make_metavar(ctx)}" for one in needed]
+        required_options = [
+            parameter
+            for parameter in self.params
+            if isinstance(parameter, click.Option) and parameter.required
+        ]
+        flags = [
+            f"{parameter.opts[0]} {parameter.make_metavar(ctx)}" for parameter in required_options
+        ]
         return [*super().collect_usage_pieces(ctx), *flags]
 
-    def misused(self, ctx: click.Context, how: str) -> CommandError:
+    def misused(self, ctx: click.Context, problem: str) -> CommandError:
         """Returns the error for a missing flag or a wrong number of arguments. Scripts rely on its
         `usage:` format."""
         usage = " ".join([ctx.command_path, *self.collect_usage_pieces(ctx)])
-        return CommandError(f"usage: {usage}; {how}")
+        return CommandError(f"usage: {usage}; {problem}")
 
     def _check_arity(self, ctx: click.Context, words: list[str]) -> None:
-        given = len(words)
-        wanted = [param for param in self.params if isinstance(param, click.Argument)]
-        minimum = sum(param.required for param in wanted)
-        maximum = given if any(param.nargs < 0 for param in wanted) else len(wanted)
-        if not minimum <= given <= maximum:
-            count = "1 argument" if given == 1 else f"{given} arguments"
+        word_count = len(words)
+        arguments = [param for param in self.params if isinstance(param, click.Argument)]
+        minimum = sum(param.required for param in arguments)
+        maximum = word_count if any(param.nargs < 0 for param in arguments) else len(arguments)
+        if not minimum <= word_count <= maximum:
+            count = "1 argument" if word_count == 1 else f"{word_count} arguments"
             hint = "; a boolean flag takes its value after '='" if words[-1:] in _BOOLEANS else ""
             raise self.misused(ctx, f"got {count}{hint}")
 
@@ -89,9 +97,13 @@ class Integer(click.ParamType[int]):
     def _bounded(self, number: int, param: click.Parameter | None) -> int:
         if self.minimum <= number <= self.maximum:
             return number
-        open_end = self.maximum == MAX_MS and number < self.minimum
-        bounds = f"{self.minimum} or more" if open_end else f"{self.minimum} to {self.maximum}"
-        raise CommandError(f"{_named(param)} must be {bounds}, got {number}")
+        only_minimum_matters = self.maximum == MAX_MS and number < self.minimum
+        bounds = (
+            f"{self.minimum} or more"
+            if only_minimum_matters
+            else f"{self.minimum} to {self.maximum}"
+        )
+        raise CommandError(f"{_parameter_label(param)} must be {bounds}, got {number}")
 
 
 class Clamped(Integer):
@@ -115,7 +127,7 @@ class OneOf(click.ParamType[str | None]):
     ) -> str | None:
         if value and value not in self.words:
             accepted = ", ".join(self.words[:-1]) + f" or {self.words[-1]}"
-            raise CommandError(f"{_named(param)} must be {accepted}, got {value!r}")
+            raise CommandError(f"{_parameter_label(param)} must be {accepted}, got {value!r}")
         return value or None
 
 
@@ -151,11 +163,12 @@ class ValueOption(click.Option):
 
 SEQ: Final = Integer(1)
 DURATION: Final = DurationText()
-_FORM: Final = OneOf(*FORMS)
+_OUTPUT_FORMAT: Final = OneOf(*FORMS)
 _BOOLEANS: Final = (["true"], ["false"])
-_CREATING: Final = ("create-queue", "subscribe", "topics create", "key create", "demo")
+"""One-word lists, for comparison with the last positional argument."""
+_CREATING_COMMANDS: Final = ("create-queue", "subscribe", "topics create", "key create", "demo")
 """The commands that create the database if it does not exist."""
-_LISTING: Final = (
+_LISTING_COMMANDS: Final = (
     *("list", "list-subscriptions", "topics list", "jobs list", "schedules list", "key list"),
     *("status", "observe"),
 )
@@ -214,11 +227,11 @@ def located(body: CommandFunction) -> CommandFunction:
             body(**params)
 
     # Click reverses this list, so these are the last flags in the help.
-    own = body.__dict__.get("__click_params__", [])
+    existing_parameters = body.__dict__.get("__click_params__", [])
     call.__dict__["__click_params__"] = [
         ValueOption(["--db"], metavar="url", help="use this file or database URL (or MQLITE_DB)"),
         ValueOption(["--app"], metavar="module:app", help="use the queue of this application"),
-        *own,
+        *existing_parameters,
     ]
     return call
 
@@ -226,9 +239,9 @@ def located(body: CommandFunction) -> CommandFunction:
 def check_one_location(**flags: str | None) -> None:
     """Raises CommandError if more than one flag is given, or if one is blank. A blank flag usually
     comes from an unset shell variable, and must not select the default database."""
-    given = [f"--{name}" for name, value in flags.items() if value is not None]
-    if len(given) > 1:
-        raise CommandError(f"{given[0]} and {given[1]} are mutually exclusive")
+    given_flags = [f"--{name}" for name, value in flags.items() if value is not None]
+    if len(given_flags) > 1:
+        raise CommandError(f"{given_flags[0]} and {given_flags[1]} are mutually exclusive")
     for name, value in flags.items():
         if value is not None and not value.strip():
             raise CommandError(f"--{name} is blank")
@@ -236,8 +249,8 @@ def check_one_location(**flags: str | None) -> None:
 
 def is_located() -> bool:
     """Whether the running command was given `--app` or `--db`."""
-    given = click.get_current_context().params
-    return bool(given["app"] or given["db"])
+    params = click.get_current_context().params
+    return bool(params["app"] or params["db"])
 
 
 def store_command(
@@ -256,9 +269,9 @@ def store_command(
             target = choose_target(endpoint, token)
             body(Session(target, Output(output), _if_missing(name)), **params)
 
-        made = command(name, help=help)(located(call) if locate else call)
-        made.params.extend(_connection_options(piped))
-        return made
+        new_command = command(name, help=help)(located(call) if locate else call)
+        new_command.params.extend(_connection_options(piped))
+        return new_command
 
     return decorate
 
@@ -269,13 +282,13 @@ def _if_missing(name: str) -> IfMissing:
     Creating an empty file would hide a wrong path, so most commands do not. The exception is a file
     that MQLITE_DB names, because scripts rely on any command creating it.
     """
-    if name in _CREATING:
+    if name in _CREATING_COMMANDS:
         return "create"
     if is_located():
         return "refuse"
     if os.environ.get("MQLITE_DB"):
         return "create"
-    return "empty" if name in _LISTING else "refuse"
+    return "empty" if name in _LISTING_COMMANDS else "refuse"
 
 
 def method_command(
@@ -291,24 +304,24 @@ def method_command(
 
     @store_command(name, help=help)
     @parameters
-    def act(session: Session, **given: Any) -> None:
+    def act(session: Session, **argument_values: Any) -> None:
         with session.connect() as mq:
-            method(mq, *given.values())
-        given.pop("lock_token", None)
-        session.out.done(action=name.replace(" ", "-"), **given)
+            method(mq, *argument_values.values())
+        argument_values.pop("lock_token", None)
+        session.out.done(action=name.replace(" ", "-"), **argument_values)
 
     return act
 
 
 def _connection_options(piped: str) -> list[click.Parameter]:
-    def by_destination() -> str:
+    def format_for_stdout() -> str:
         return "text" if sys.stdout is not None and sys.stdout.isatty() else piped
 
-    form = "text" if piped == "text" else by_destination
+    default_format = "text" if piped == "text" else format_for_stdout
     return [
         ValueOption(["--endpoint"], metavar="url", help="talk to this broker (or MQLITE_ENDPOINT)"),
         ValueOption(["--token"], metavar="bearer", help="token for the broker (or MQLITE_TOKEN)"),
-        ValueOption(["--output"], type=_FORM, default=form, help="text or json"),
+        ValueOption(["--output"], type=_OUTPUT_FORMAT, default=default_format, help="text or json"),
     ]
 
 
@@ -321,25 +334,25 @@ def _declare(make: Callable[[], click.Parameter]) -> Callable[[CommandFunction],
     return decorate
 
 
-def _named(param: click.Parameter | None) -> str:
+def _parameter_label(param: click.Parameter | None) -> str:
     assert param is not None
     return param.opts[0] if isinstance(param, click.Option) else f"<{param.name}>"
 
 
-def run(chosen: Command, name: str, args: list[str]) -> int:
+def run(chosen_command: Command, name: str, args: list[str]) -> int:
     """Runs one command and returns its exit code. Raises CommandError."""
-    ctx = click.Context(chosen, info_name=f"mqlite {name}")
+    ctx = click.Context(chosen_command, info_name=f"mqlite {name}")
     try:
-        with chosen.make_context(ctx.info_name, args) as ctx:
-            chosen.invoke(ctx)
+        with chosen_command.make_context(ctx.info_name, args) as ctx:
+            chosen_command.invoke(ctx)
     except HelpRequested:
-        streams.note(chosen.get_help(ctx))
+        streams.note(chosen_command.get_help(ctx))
     except click.MissingParameter as error:
-        raise chosen.misused(ctx, f"{_named(error.param)} is required") from None
+        raise chosen_command.misused(ctx, f"{_parameter_label(error.param)} is required") from None
     except click.UsageError as error:
         if isinstance(error, click.BadParameter) and isinstance(error.param, click.Argument):
             raise CommandError(error.format_message()) from None
-        streams.error(_misuse(error, chosen))
+        streams.error(_usage_error_text(error, chosen_command))
         streams.note(f"'{ctx.info_name} -h' lists the flags")
         return 2
     except InvalidArgument as error:
@@ -353,12 +366,17 @@ def run(chosen: Command, name: str, args: list[str]) -> int:
     return 0
 
 
-def _misuse(error: click.UsageError, chosen: click.Command) -> str:
+def _usage_error_text(error: click.UsageError, chosen_command: click.Command) -> str:
     if not isinstance(error, click.NoSuchOption):
         return error.format_message()
-    flags = [name.lstrip("-") for param in chosen.params for name in param.opts if name[:1] == "-"]
-    given = error.option_name
-    return f"no such flag {given!r}{streams.nearest(given.lstrip('-'), flags, '--')}"
+    flags = [
+        name.lstrip("-")
+        for param in chosen_command.params
+        for name in param.opts
+        if name[:1] == "-"
+    ]
+    flag_name = error.option_name
+    return f"no such flag {flag_name!r}{streams.nearest(flag_name.lstrip('-'), flags, '--')}"
 
 
 # -- command lines ------------------------------------------------------------------------
@@ -403,14 +421,14 @@ def parse(args: Sequence[str], options: dict[str, click.Option]) -> CommandLine:
             line.positionals.append(word)
         else:
             name, equals, value = word.removeprefix("-").removeprefix("-").partition("=")
-            option = _option(word, name, options)
+            option = _find_option(word, name, options)
             if not equals:
-                value = "true" if isinstance(option, Flag) else _next(rest, name)
+                value = "true" if isinstance(option, Flag) else _flag_value(rest, name)
             line.flags.append(f"--{name}={value}")
     return line
 
 
-def _option(word: str, name: str, options: dict[str, click.Option]) -> click.Option:
+def _find_option(word: str, name: str, options: dict[str, click.Option]) -> click.Option:
     if name in options:
         return options[name]
     if name in ("h", "help"):
@@ -418,7 +436,7 @@ def _option(word: str, name: str, options: dict[str, click.Option]) -> click.Opt
     raise click.NoSuchOption(word.partition("=")[0])
 
 
-def _next(rest: Iterator[str], name: str) -> str:
+def _flag_value(rest: Iterator[str], name: str) -> str:
     try:
         return next(rest)
     except StopIteration:

@@ -50,7 +50,7 @@ def _duration(minimum: str) -> Rule:
 
     def read(text: str) -> float:
         exact = parse_duration(text)
-        if not parse_duration(minimum) <= exact <= _LONGEST_MS:
+        if not parse_duration(minimum) <= exact <= _MAX_DURATION_MS:
             raise ValueError(text)
         return float(exact / 1000)
 
@@ -62,17 +62,17 @@ def _one_of(*words: str) -> Rule:
     return Rule(f"{', '.join(words[:-1])} or {words[-1]}", lambda text: known[text.strip().lower()])
 
 
-_LONGEST_MS: Final = MAX_INT64 // 1_000_000  # Go stores a duration as 64-bit nanoseconds.
-_SWITCH: Final = dict.fromkeys(("true", "yes", "on"), True) | dict.fromkeys(
+_MAX_DURATION_MS: Final = MAX_INT64 // 1_000_000  # Go stores a duration as 64-bit nanoseconds.
+_BOOLEAN_WORDS: Final = dict.fromkeys(("true", "yes", "on"), True) | dict.fromkeys(
     ("false", "no", "off"), False
 )
-_BY_TYPE: Final = {
+_RULE_BY_TYPE: Final = {
     str: Rule("text", str),
-    bool: Rule("true or false", lambda text: _SWITCH[text.strip().lower()]),
+    bool: Rule("true or false", lambda text: _BOOLEAN_WORDS[text.strip().lower()]),
 }
-_METRICS: Final = Rule(
+_METRICS_RULE: Final = Rule(
     "true, false or anonymous",
-    lambda text: {**_SWITCH, "anonymous": "anonymous"}[text.strip().lower()],
+    lambda text: {**_BOOLEAN_WORDS, "anonymous": "anonymous"}[text.strip().lower()],
 )
 
 
@@ -80,7 +80,7 @@ def _tokens(text: str) -> str:
     """Rejects boolean words other than `off`. A value such as `true` would otherwise become a token
     that anyone can guess."""
     word = unwrapped(text).lower()
-    if word not in _SWITCH:
+    if word not in _BOOLEAN_WORDS:
         return text
     if word != "off":
         raise ValueError(text)
@@ -166,7 +166,7 @@ class MaintenanceSection(Section, frozen=True):
 
 
 class MetricSection(Section, frozen=True):
-    enable: Annotated[bool | str, _METRICS] = False
+    enable: Annotated[bool | str, _METRICS_RULE] = False
 
 
 class Configuration(Section, frozen=True):
@@ -193,7 +193,8 @@ def rules(section: type[Section]) -> dict[str, Rule]:
     """Returns the rule for each key of a section."""
     hints = get_type_hints(section, include_extras=True)
     return {
-        key: _BY_TYPE.get(hint) or hint.__metadata__[0]
+        # A key that is not plain text or a boolean has its rule in its `Annotated` type.
+        key: _RULE_BY_TYPE.get(hint) or hint.__metadata__[0]
         for key, hint in hints.items()
         if key in section.__struct_fields__
     }
@@ -208,21 +209,24 @@ SECTIONS: Final[Mapping[str, type[Section]]] = {
 _DATABASES: Final = ("sqlite", "turso", "pgsql")
 _CREDENTIALS: Final = ("http.tokens", "pgsql.password", "turso.url")
 _REFERENCE: Final = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)(?:(:?)([-?])([^{}]*))?\}")
+"""Matches `${NAME}`, optionally with a default or `?`. Its groups are the name, the colon, the
+operator and the word after it."""
 _BARE_REFERENCE: Final = re.compile(r"\$([A-Z_][A-Z0-9_]*)")
 _UNEXPANDED: Final = (
     r"\$\{.*\}|^\$\{|^(?:\$[A-Z_][A-Z0-9_]*|\$\(\w+\)|\{\{.*\}\}|%[A-Z_][A-Z0-9_]*%)$"
 )
+"""Matches text that looks like a variable in a syntax that is not supported here."""
 MAX_FILE_BYTES: Final = 256 * 1024
-_YAML: Final = "tag:yaml.org,2002:"
+_YAML_TAG_PREFIX: Final = "tag:yaml.org,2002:"
 
 
 def read(path: str) -> Configuration:
     """Reads a configuration file. Raises CommandError, which names the line, the key and the
     accepted values."""
-    return _File(path).read()
+    return _ConfigurationFile(path).read()
 
 
-class _File(NamedTuple):
+class _ConfigurationFile(NamedTuple):
     path: str
 
     def read(self) -> Configuration:
@@ -255,6 +259,7 @@ class _File(NamedTuple):
         return replace(config, **{name: SECTIONS[name](**values)}, given=given)
 
     def _compose(self) -> Node:
+        """Parses the file into YAML nodes, which keep each value's text and line number."""
         try:
             import yaml
         except ImportError:
@@ -279,43 +284,51 @@ class _File(NamedTuple):
             raise CommandError(f"{self.path} is empty; it needs at least sqlite.db_name")
         return root
 
-    def _pairs(self, node: Node, place: str, known: Collection[str]) -> Iterator[tuple[str, Node]]:
+    def _pairs(
+        self, node: Node, context: str, known: Collection[str]
+    ) -> Iterator[tuple[str, Node]]:
         """Yields the keys and values of a mapping, and skips null values. Raises CommandError for
         an unknown or duplicate key."""
-        if node.tag == f"{_YAML}null":
+        if node.tag == f"{_YAML_TAG_PREFIX}null":
             return
-        if node.tag != f"{_YAML}map":
-            raise self._refused(node, f"{place} must have keys: {', '.join(known)}")
+        if node.tag != f"{_YAML_TAG_PREFIX}map":
+            raise self._error_at(node, f"{context} must have keys: {', '.join(known)}")
         seen = []
         for key, value in node.value:
             if key.value not in tuple(known):
                 shown = repr(key.value) if isinstance(key.value, str) else "of this kind"
-                raise self._refused(
-                    key, f"{place} has no key {shown}; its keys are {', '.join(known)}"
+                raise self._error_at(
+                    key, f"{context} has no key {shown}; its keys are {', '.join(known)}"
                 )
             if key.value in seen:
-                raise self._refused(key, f"{place} has the key {key.value!r} twice")
+                raise self._error_at(key, f"{context} has the key {key.value!r} twice")
             seen.append(key.value)
-            if value.tag != f"{_YAML}null":
+            if value.tag != f"{_YAML_TAG_PREFIX}null":
                 yield key.value, value
 
     def _text(self, node: Node, key: str, rule: Rule) -> str:
-        if not isinstance(node.value, str) or not node.tag.startswith(_YAML):
-            raise self._refused(node, f"{key} must be {rule.accepted}")
+        """Returns the text of a scalar, with its environment variables expanded."""
+        if not isinstance(node.value, str) or not node.tag.startswith(_YAML_TAG_PREFIX):
+            raise self._error_at(node, f"{key} must be {rule.accepted}")
         if re.search("[\0\ud800-\udfff]", node.value):
-            raise self._refused(node, f"{key} must be valid Unicode text without NUL")
+            raise self._error_at(node, f"{key} must be valid Unicode text without NUL")
         text = node.value
-        if bare := _BARE_REFERENCE.fullmatch(text.strip()):
-            text = f"${{{bare[1]}?}}"
+        if bare_reference := _BARE_REFERENCE.fullmatch(text.strip()):
+            # A value that is only `$NAME` counts as the required variable `${NAME?}`.
+            text = f"${{{bare_reference[1]}?}}"
         # The value of a variable is never expanded again, so a variable can hold any password.
-        written = _REFERENCE.sub(lambda found: found[4] if found[3] == "-" else "", text)
-        if key in _CREDENTIALS and re.search(_UNEXPANDED, written):
-            raise self._refused(
+        without_variables = _REFERENCE.sub(
+            lambda reference_match: reference_match[4] if reference_match[3] == "-" else "", text
+        )
+        if key in _CREDENTIALS and re.search(_UNEXPANDED, without_variables):
+            raise self._error_at(
                 node,
                 f"{key} has a variable that cannot be expanded; write ${{NAME}},"
                 " ${NAME:-default} or ${NAME:?}",
             )
-        return _REFERENCE.sub(lambda found: self._expanded(node, key, found), text)
+        return _REFERENCE.sub(
+            lambda reference_match: self._expanded(node, key, reference_match), text
+        )
 
     def _expanded(self, node: Node, key: str, reference: re.Match[str]) -> str:
         """Expands a variable as a shell does: `-` gives a default, and `?` makes it required. After
@@ -327,9 +340,9 @@ class _File(NamedTuple):
         if operator == "?":
             # Do not print the name of a bare `$NAME`, which may really be a password that starts
             # with $.
-            named = name if reference[0] in node.value else "that it names"
-            raise self._refused(
-                node, f"{key} needs the environment variable {named}, which is not set"
+            variable_label = name if reference[0] in node.value else "that it names"
+            raise self._error_at(
+                node, f"{key} needs the environment variable {variable_label}, which is not set"
             )
         return word or ""
 
@@ -338,9 +351,9 @@ class _File(NamedTuple):
             return rule.read(text)
         except (ValueError, KeyError):
             # Quote the unexpanded text, because the variable may hold a secret.
-            raise self._refused(
+            raise self._error_at(
                 node, f"{key} must be {rule.accepted}, got {node.value!r}"
             ) from None
 
-    def _refused(self, node: Node, why: str) -> CommandError:
+    def _error_at(self, node: Node, why: str) -> CommandError:
         return CommandError(f"{self.path}, line {node.start_mark.line + 1}: {why}")

@@ -67,7 +67,8 @@ class Session(NamedTuple):
         return ":memory:"
 
     def visit(self) -> AbstractContextManager[MQ]:
-        """Like `connect`, for a command that inspects a running application. See `visited`."""
+        """Like `connect`, for a command that inspects a running application: a missing database
+        file is an error."""
         return self.connect() if self.target.endpoint else visited()
 
     def connect_stateless(self) -> AbstractContextManager[MQ]:
@@ -95,20 +96,23 @@ def choose_target(endpoint: str | None, token: str | None) -> Address:
     `--endpoint` names.
     """
     from_environment = os.environ.get("MQLITE_ENDPOINT", "")
-    chosen = from_environment if endpoint is None else endpoint
-    if not chosen:
+    chosen_endpoint = from_environment if endpoint is None else endpoint
+    if not chosen_endpoint:
         return Address("", "")
     if token is not None:
-        return Address(chosen if token else without_credentials(chosen), sendable(token, "--token"))
-    ambient = variable("MQLITE_TOKEN") or ""
-    if ambient and endpoint is not None and not same_endpoint(endpoint, from_environment):
+        return Address(
+            chosen_endpoint if token else without_credentials(chosen_endpoint),
+            sendable(token, "--token"),
+        )
+    environment_token = variable("MQLITE_TOKEN") or ""
+    if environment_token and endpoint is not None and not same_endpoint(endpoint, from_environment):
         if not holds_token(endpoint):
             streams.warn(
                 "MQLITE_TOKEN is not sent to this endpoint, which is not the one MQLITE_ENDPOINT"
                 " names; pass --token to authenticate here"
             )
-        ambient = ""
-    return Address(chosen, sendable(ambient, "MQLITE_TOKEN"))
+        environment_token = ""
+    return Address(chosen_endpoint, sendable(environment_token, "MQLITE_TOKEN"))
 
 
 def sendable(token: str, name: str) -> str:
@@ -150,12 +154,12 @@ def overridden(variables: Mapping[str, str | None]) -> Iterator[None]:
             else:
                 os.environ[name] = value
 
-    before = {name: os.environ.get(name) for name in variables}
+    previous_values = {name: os.environ.get(name) for name in variables}
     try:
         apply(variables)
         yield
     finally:
-        apply(before)
+        apply(previous_values)
 
 
 def open_embedded(name: str | None = None, /, **options: Unpack[OpenOptions]) -> Embedded:
@@ -231,9 +235,11 @@ def retention() -> OpenOptions:
     if (variable("MQLITE_DLQ_RETENTION") or "").lower() == "off":
         return {}
     return {
-        "dlq_max_age": _variable_or_default("MQLITE_DLQ_MAX_AGE", DEFAULT_DLQ_AGE, _age),
-        "dlq_max_count": _variable_or_default("MQLITE_DLQ_MAX_COUNT", DEFAULT_DLQ_COUNT, _bound),
-        "dlq_max_bytes": _variable_or_default("MQLITE_DLQ_MAX_BYTES", None, _bound),
+        "dlq_max_age": _variable_or_default("MQLITE_DLQ_MAX_AGE", DEFAULT_DLQ_AGE, _optional_age),
+        "dlq_max_count": _variable_or_default(
+            "MQLITE_DLQ_MAX_COUNT", DEFAULT_DLQ_COUNT, _optional_limit
+        ),
+        "dlq_max_bytes": _variable_or_default("MQLITE_DLQ_MAX_BYTES", None, _optional_limit),
     }
 
 
@@ -257,7 +263,7 @@ def _positive(value: str) -> int:
     return number
 
 
-def _bound(value: str) -> int | None:
+def _optional_limit(value: str) -> int | None:
     number = _integer(value)
     return number if number > 0 else None
 
@@ -269,5 +275,5 @@ def _integer(value: str) -> int:
         raise ValueError(f"it must be a whole number, got {value!r}") from None
 
 
-def _age(value: str) -> str | None:
+def _optional_age(value: str) -> str | None:
     return value if parse_duration(value) > 0 else None

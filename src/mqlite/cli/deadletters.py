@@ -34,7 +34,7 @@ CHUNK: Final = 1000
 _MAX_LISTED_IDS: Final = 10
 _HOW_TO_RESTORE: Final = "'mqlite jobs retry <id>' restores one, and the jobs after it"
 
-_CHOSEN: Final = several(
+_SELECTION_OPTIONS: Final = several(
     option("--seq", "numbers", metavar="n,n", help="only these sequence numbers"),
     flag("--dry-run", help="only count them"),
 )
@@ -45,7 +45,7 @@ _CHOSEN: Final = several(
 @option("--to", "target", default="", metavar="queue", help="move them to this queue instead")
 @option("--max", "limit", type=Integer(0), default=0, help="at most this many (0: all)")
 @option("--older-than", type=DURATION, default="0", help="only those sent longer ago (0: any age)")
-@_CHOSEN
+@_SELECTION_OPTIONS
 def redrive(
     session: Session,
     queue: str,
@@ -56,32 +56,36 @@ def redrive(
     dry_run: bool | None,
 ) -> None:
     _check_age(older_than)
-    chosen = None if numbers is None else read_numbers(numbers)
-    left: dict[str, None] = {}
-    with session.connect() as mq, _not_a_job(mq, queue):
+    seq_numbers = None if numbers is None else read_numbers(numbers)
+    still_canceled_ids: dict[str, None] = {}
+    with session.connect() as mq, _hint_if_job_id(mq, queue):
 
         def move(count: int, dry_run: bool = False) -> MoveResult:
             result = mq.redrive(
                 queue,
-                chosen,
+                seq_numbers,
                 target=target,
                 max_messages=count,
                 older_than=older_than,
                 dry_run=dry_run,
             )
-            left.update(dict.fromkeys(result.still_canceled))
+            still_canceled_ids.update(dict.fromkeys(result.still_canceled))
             return result
 
         if dry_run:
             facts = {"would_move": move(limit, dry_run=True).count}
         else:
-            facts = {"moved": in_chunks("redriving", move, limit=_limit(mq, queue, limit))}
-    session.out.done(action="redrive", **facts, **dependents(session, still_canceled=[*left]))
-    note_still_canceled([*left])
+            facts = {
+                "moved": in_chunks("redriving", move, limit=_effective_limit(mq, queue, limit))
+            }
+    session.out.done(
+        action="redrive", **facts, **dependents(session, still_canceled=[*still_canceled_ids])
+    )
+    note_still_canceled([*still_canceled_ids])
 
 
 @contextmanager
-def _not_a_job(mq: MQ, queue: str) -> Iterator[None]:
+def _hint_if_job_id(mq: MQ, queue: str) -> Iterator[None]:
     """If the queue is not found but its name is a job's id, suggests `jobs retry` in the error."""
     try:
         yield
@@ -114,7 +118,7 @@ def note_still_canceled(ids: Sequence[str], advice: str = _HOW_TO_RESTORE) -> No
 @option("--max", "limit", type=Integer(0), help="at most this many")
 @option("--older-than", type=DURATION, help="only those sent longer ago, 1ms or more")
 @flag("--all", "everything", help="delete the whole dead-letter queue")
-@_CHOSEN
+@_SELECTION_OPTIONS
 def purge_dlq(
     session: Session,
     queue: str,
@@ -124,23 +128,23 @@ def purge_dlq(
     numbers: str | None,
     dry_run: bool | None,
 ) -> None:
-    chosen = None if numbers is None else read_numbers(numbers)
-    if everything and (limit is not None or older_than is not None or chosen is not None):
+    seq_numbers = None if numbers is None else read_numbers(numbers)
+    if everything and (limit is not None or older_than is not None or seq_numbers is not None):
         raise CommandError("--all deletes everything; it cannot be combined with a bound")
     age = older_than or "0"
     _check_age(age)
-    bounded = everything or limit or parse_duration(age) or chosen is not None
+    bounded = everything or limit or parse_duration(age) or seq_numbers is not None
     if not bounded and not dry_run:
         raise CommandError("give a bound (--max, --older-than), sequence numbers (--seq), or --all")
     with session.connect() as mq:
 
         def delete(count: int, dry_run: bool = False) -> MoveResult:
-            return mq.purge(queue, chosen, max_messages=count, older_than=age, dry_run=dry_run)
+            return mq.purge(queue, seq_numbers, max_messages=count, older_than=age, dry_run=dry_run)
 
         if dry_run:
             session.out.done(action="purge-dlq", would_purge=delete(limit or 0, dry_run=True).count)
             return
-        purged = in_chunks("purging", delete, limit=_limit(mq, queue, limit or 0))
+        purged = in_chunks("purging", delete, limit=_effective_limit(mq, queue, limit or 0))
     session.out.done(action="purge-dlq", purged=purged)
 
 
@@ -149,16 +153,16 @@ def purge_dlq(
 @positional("seq", "<seq>", type=SEQ)
 def failures(session: Session, queue: str, seq: int) -> None:
     with session.connect() as mq:
-        found = mq.failures(queue, seq)
-    if session.out.json or not found:
-        session.out.rows(found, _line, none="(no failures)")
+        message_failures = mq.failures(queue, seq)
+    if session.out.json or not message_failures:
+        session.out.rows(message_failures, _failure_line, none="(no failures)")
         return
-    for failure in found:
-        session.out.line(_line(failure))
+    for failure in message_failures:
+        session.out.line(_failure_line(failure))
         session.out.indented(failure.traceback)
 
 
-def _line(failure: Failure) -> str:
+def _failure_line(failure: Failure) -> str:
     return (
         f"at={rfc3339(failure.failed_at_ms)} failures={failure.failure_count}"
         f" deliveries={failure.delivery_count} error={shown(failure.error)}"
@@ -171,24 +175,26 @@ def in_chunks(verb: str, move: Callable[[int], MoveResult], *, limit: int) -> in
     The limit guarantees an end, because a redriven message may become a dead letter again
     meanwhile.
     """
-    done = 0
+    total = 0
     with Progress() as progress:
-        while done < limit:
-            requested = min(CHUNK, limit - done)
+        while total < limit:
+            requested = min(CHUNK, limit - total)
             result = move(requested)
-            done += result.count
-            progress.show(f"{verb} {done:,} of {limit:,}")
+            total += result.count
+            progress.show(f"{verb} {total:,} of {limit:,}")
             if result.count == 0 or (result.complete and result.count < requested):
                 break
-    return done
+    return total
 
 
-def _limit(mq: MQ, queue: str, limit: int) -> int:
-    dead = mq.stats(queue).dead_lettered
-    return min(limit, dead) if limit else dead
+def _effective_limit(mq: MQ, queue: str, limit: int) -> int:
+    """Returns how many dead letters to process: those that exist now, but at most `limit` unless
+    that is 0."""
+    dead_letter_count = mq.stats(queue).dead_lettered
+    return min(limit, dead_letter_count) if limit else dead_letter_count
 
 
 def _check_age(age: str) -> None:
-    exact = parse_duration(age)
-    if exact < 0 or 0 < exact < 1:
+    age_ms = parse_duration(age)
+    if age_ms < 0 or 0 < age_ms < 1:
         raise CommandError(f"--older-than must be 0 or at least 1ms, got {age!r}")

@@ -20,8 +20,8 @@ from mqlite.errors import DatabaseLocked
 from mqlite.queue import MQ
 from mqlite.types.queues import QueueSettings
 
-_HOURS: Final = 6
-_STEP_MS: Final = 5 * 60_000
+_HISTORY_HOURS: Final = 6
+_ROUND_MS: Final = 5 * 60_000
 _RETRY: Final[QueueSettings] = {
     "retry_initial_delay": "30s",
     "retry_max_delay": "15m",
@@ -56,6 +56,7 @@ _CUSTOMERS: Final = ("ada", "ben", "chiara", "dmitri", "elif", "fatou", "goran",
 )
 @flag("--live", help="keep generating traffic until Ctrl-C")
 def demo(session: Session, live: bool | None) -> None:
+    # Without a manual clock, fill the queues at the current time, without history.
     if session.target.endpoint or not _fill_with_history():
         with session.connect() as mq:
             if _is_empty(mq):
@@ -70,15 +71,15 @@ def _fill_with_history() -> bool:
     """Fills the database on a manual clock, which simulates several hours of history. Returns False
     if another process has the file open, which rules out a manual clock."""
     now = time.time_ns() // 1_000_000
-    clock = ManualClock(now - _HOURS * 3600_000)
+    clock = ManualClock(now - _HISTORY_HOURS * 3600_000)
     with suppress(DatabaseLocked), embedded(clock=clock) as mq:
 
         def pass_time() -> None:
-            clock.advance(_STEP_MS)
+            clock.advance(_ROUND_MS)
             mq.maintain()
 
         if _is_empty(mq):
-            fill(mq, _HOURS * 3600_000 // _STEP_MS, pass_time)
+            fill(mq, _HISTORY_HOURS * 3600_000 // _ROUND_MS, pass_time)
         return True
     return False
 
@@ -87,9 +88,9 @@ def _is_empty(mq: MQ) -> bool:
     """Whether the database has no queues. Raises CommandError if it has queues that are not the
     demo's."""
     existing = {queue.name for queue in mq.list_queues()}
-    if foreign := existing - {*_QUEUES, *_SUBSCRIPTIONS}:
+    if other_queues := existing - {*_QUEUES, *_SUBSCRIPTIONS}:
         raise CommandError(
-            f"there are queues already, such as {min(foreign)!r}: give an empty database, as"
+            f"there are queues already, such as {min(other_queues)!r}: give an empty database, as"
             " MQLITE_DB=file:demo.db does, or another broker"
         )
     return not existing
@@ -118,6 +119,7 @@ def fill(mq: MQ, rounds: int, pass_time: Callable[[], None]) -> None:
         mq.send(
             "thumbnails", json={"image": f"product-{image}.jpg", "width": 320}, priority=image % 3
         )
+    # Leave messages in each state for the console to show: locked, deferred, failed and scheduled.
     mq.receive("thumbnails", max_messages=3)
     for message in mq.receive("thumbnails", max_messages=2):
         message.defer()
@@ -186,6 +188,7 @@ class _Shop:
     def __init__(self, mq: MQ) -> None:
         self._mq = mq
         self._random = Random(7)
+        # "analytics" receives every order, so its count lets the order numbers continue.
         self._orders = count(1001 + mq.stats("analytics").total)
 
     def sell(self, orders: int) -> None:
@@ -199,21 +202,21 @@ class _Shop:
                 "total": self._random.randint(5, 500),
             }
             subject = choose(("order.paid", "order.paid", "order.cancelled"))
-            about: Any = {"subject": subject, "correlation_id": f"order-{number}"}
+            common_fields: Any = {"subject": subject, "correlation_id": f"order-{number}"}
             self._mq.send(
-                _TOPIC, json=order, properties={"channel": choose(("web", "app"))}, **about
+                _TOPIC, json=order, properties={"channel": choose(("web", "app"))}, **common_fields
             )
-            self._mq.send("payments", json=order, group_id=customer, **about)
+            self._mq.send("payments", json=order, group_id=customer, **common_fields)
             self._mq.send(
                 "emails",
                 json={"to": f"{customer}@example.org", "template": subject, "order": number},
-                **about,
+                **common_fields,
             )
 
     def work(self, limit: int) -> None:
         for queue in ("emails", "payments", "billing", "warehouse", "analytics", "reports"):
             for message in self._mq.receive(queue, max_messages=limit):
-                problem = self._problem(queue, message.body)
+                problem = self._simulated_error(queue, message.body)
                 if problem.startswith("KeyError"):
                     message.reject("InvalidOrder", problem)
                 elif problem:
@@ -221,7 +224,7 @@ class _Shop:
                 else:
                     message.complete()
 
-    def _problem(self, queue: str, body: bytes) -> str:
+    def _simulated_error(self, queue: str, body: bytes) -> str:
         """Returns a simulated error for a message, or an empty string for success."""
         chance = self._random.random()
         if queue == "emails" and b"goran" in body:

@@ -22,6 +22,7 @@ def read_file(path: str, limit: int) -> bytes:
             limit = min(limit, PIPE_BYTES)
         chunks: list[bytes] = []
         size = 0
+        # A regular file that is too large is refused by its size, without being read.
         while max(size, status.st_size) <= limit:
             if not (chunk := file.read(max(status.st_size - size, _CHUNK))):
                 return b"".join(chunks)

@@ -1,4 +1,10 @@
-"""The `mqlite jobs` commands."""
+"""The `mqlite jobs` commands.
+
+A *workflow* is a set of jobs that depend on each other, and a job's `step` is its stage in that
+workflow. *Saved steps* are different: the results and waits that one resumable job has stored. For
+text output, `named` formats the non-empty values of a dict as ` key=value`, and `shown` quotes a
+value if needed.
+"""
 
 from __future__ import annotations
 
@@ -34,10 +40,10 @@ from mqlite.requests.checks import json_or_text
 from mqlite.types.jobs import JOB_STATES, MAX_LIMIT, MAX_LISTED, Job, JobState, Limit
 
 _ID: Final = positional("job_id", "<id>")
-_BOUND: Final = Integer(1, MAX_LIMIT)
-_ARGUMENT_CHARS: Final = 80
+_LIMIT_VALUE: Final = Integer(1, MAX_LIMIT)
+_MAX_ARGUMENT_CHARS: Final = 80
 _MAX_JOBS_PER_STEP: Final = 10
-_RANKS: Final = {"failed": -3, "running": -2, "canceled": -1, "completed": 1}
+_DISPLAY_RANKS: Final = {"failed": -3, "running": -2, "canceled": -1, "completed": 1}
 """The order, by state, in which the jobs of a large workflow step are shown: lowest first. Other
 states rank 0."""
 
@@ -57,44 +63,44 @@ states rank 0."""
 @option(
     "--limit-key", default="", metavar="key", help="the key that --concurrency and --rate apply to"
 )
-@option("--concurrency", type=_BOUND, help="maximum concurrent jobs with the key")
-@option("--rate", type=_BOUND, help="maximum attempts with the key in each --per")
+@option("--concurrency", type=_LIMIT_VALUE, help="maximum concurrent jobs with the key")
+@option("--rate", type=_LIMIT_VALUE, help="maximum attempts with the key in each --per")
 @option("--per", type=DURATION, help="the period of --rate (default: 1m)")
 @option("--ttl", type=DURATION, help="time to live, from when it is due and not blocked")
 @option("--retain", type=DURATION, help="keep the finished job this long (default: 1d)")
 @flag("--drop-arguments", help="do not show the body with the job, or keep it afterwards")
 @content_options
 def enqueue(
-    session: Session, queue: str, words: tuple[str, ...], at: str | None, **given: Any
+    session: Session, queue: str, words: tuple[str, ...], at: str | None, **flags: Any
 ) -> None:
-    fields = read_fields(given)
-    fields |= {name: given[name] for name in ("id", "after", "unique", "ttl", "retain")}
-    fields |= {name: given[name] for name in ("debounce", "max_debounce")}
-    fields["keep_arguments"] = not given["drop_arguments"]
+    fields = read_fields(flags)
+    fields |= {name: flags[name] for name in ("id", "after", "unique", "ttl", "retain")}
+    fields |= {name: flags[name] for name in ("debounce", "max_debounce")}
+    fields["keep_arguments"] = not flags["drop_arguments"]
     due = None if at is None else read_time(at, "--at", time.time_ns() // 1_000_000)
-    limit, body = _read_limit(given), read_body(words, given)
+    limit, body = _read_limit(flags), read_body(words, flags)
     with session.connect() as mq:
         job = mq.enqueue(queue, body, at=due, limit=limit, **fields)
-    _done(session, "jobs-enqueue", job)
+    _print_outcome(session, "jobs-enqueue", job)
 
 
-def _read_limit(given: dict[str, Any]) -> Limit | None:
-    bounds = {name: given[name] for name in ("concurrency", "rate", "per") if given[name]}
+def _read_limit(flags: dict[str, Any]) -> Limit | None:
+    bounds = {name: flags[name] for name in ("concurrency", "rate", "per") if flags[name]}
     if "per" in bounds and "rate" not in bounds:
         raise CommandError("--per is the period of --rate, which is missing")
-    if bool(bounds) != bool(given["limit_key"]):
+    if bool(bounds) != bool(flags["limit_key"]):
         raise CommandError("a limit needs --limit-key, and --concurrency, --rate or both")
-    return mqlite.limit(given["limit_key"], **bounds) if bounds else None
+    return mqlite.limit(flags["limit_key"], **bounds) if bounds else None
 
 
-def _done(session: Session, action: str, job: Job) -> None:
+def _print_outcome(session: Session, action: str, job: Job) -> None:
     if session.out.json:
         session.out.document(job)
     else:
-        facts = {"restored": job.restored, "still_canceled": job.still_canceled}
-        more = named({name: str(len(ids) or "") for name, ids in facts.items()})
-        more += named({"duplicate": "true" if job.duplicate else "", "error": job.error})
-        session.out.ok(f"action={action} id={shown(job.id)} state={job.state}{more}")
+        dependent_ids = {"restored": job.restored, "still_canceled": job.still_canceled}
+        details = named({name: str(len(ids) or "") for name, ids in dependent_ids.items()})
+        details += named({"duplicate": "true" if job.duplicate else "", "error": job.error})
+        session.out.ok(f"action={action} id={shown(job.id)} state={job.state}{details}")
 
 
 @store_command(
@@ -121,27 +127,28 @@ def list_jobs(
     limit: int,
 ) -> None:
     with session.connect() as mq:
-        wanted: Any = {"state": state, "workflow": workflow, "before_seq": before or 0}
+        filters: Any = {"state": state, "workflow": workflow, "before_seq": before or 0}
         search: Any = {"task": task, "error": error, "arguments": arguments}
         searching = any(search.values())
-        found = [] if searching else mq.list_jobs(queue, **wanted, limit=limit)
-        while searching and len(found) < limit:
-            page = mq.find_jobs(queue, **search, **wanted, limit=limit - len(found))
-            found += page.jobs
+        jobs = [] if searching else mq.list_jobs(queue, **filters, limit=limit)
+        while searching and len(jobs) < limit:
+            page = mq.find_jobs(queue, **search, **filters, limit=limit - len(jobs))
+            jobs += page.jobs
             if not page.next_before_seq:
                 break
-            wanted["before_seq"] = page.next_before_seq
-    session.out.rows(found, _line, none="(no jobs)")
-    if len(found) == limit:
-        streams.note(f"there may be more: --before {found[-1].seq_number}")
+            filters["before_seq"] = page.next_before_seq
+    session.out.rows(jobs, _job_line, none="(no jobs)")
+    if len(jobs) == limit:
+        streams.note(f"there may be more: --before {jobs[-1].seq_number}")
 
 
-def _line(job: Job) -> str:
+def _job_line(job: Job) -> str:
     values = {"queue": job.queue, "subject": job.subject, **_status_fields(job), "error": job.error}
-    return f"{job.state:<9} {shown(job.id)}{named(values)}{_arguments(job, _ARGUMENT_CHARS, ' arguments=')}"
+    return f"{job.state:<9} {shown(job.id)}{named(values)}{_arguments_text(job, _MAX_ARGUMENT_CHARS, ' arguments=')}"
 
 
-def _arguments(job: Job, max_chars: int | None = None, prefix: str = "") -> str:
+def _arguments_text(job: Job, max_chars: int | None = None, prefix: str = "") -> str:
+    """Returns `prefix` and the job's arguments, with "…" if they were cut; empty if it has none."""
     text = job.arguments[:max_chars]
     text += "…" if job.arguments_cut or text != job.arguments else ""
     return text and prefix + text
@@ -180,37 +187,37 @@ def show(session: Session, job_id: str) -> None:
             msgspec.to_builtins(job) | msgspec.to_builtins(saved) | {"workflow": workflow}
         )
         return
-    for name, value in (_facts(job) | {"waiting": saved.awaited()}).items():
+    for name, value in (_detail_fields(job) | {"waiting": saved.awaited()}).items():
         for number, line in enumerate(value.splitlines()):
             session.out.line(f"{'' if number else name:<12} {line}")
-    for line in saved.lines(lambda children: _listed(children, job)):
+    for line in saved.lines(lambda children: _job_lines(children, job)):
         session.out.line(line)
     if len(workflow) > 1:
-        for line in _steps(workflow, job):
+        for line in _workflow_lines(workflow, job):
             session.out.line(line)
 
 
 def _workflow(mq: MQ, job: Job) -> list[Job]:
     """Returns all jobs of a job's workflow, sorted by step and then by age."""
-    found: list[Job] = []
+    jobs: list[Job] = []
     while True:
-        before = found[-1].seq_number if found else 0
-        found += (page := mq.list_jobs(workflow=job, before_seq=before, limit=MAX_LISTED))
+        before = jobs[-1].seq_number if jobs else 0
+        jobs += (page := mq.list_jobs(workflow=job, before_seq=before, limit=MAX_LISTED))
         if len(page) < MAX_LISTED:
-            return sorted(found, key=lambda each: (each.step, each.seq_number))
+            return sorted(jobs, key=lambda each: (each.step, each.seq_number))
 
 
-def _facts(job: Job) -> dict[str, str]:
+def _detail_fields(job: Job) -> dict[str, str]:
     after = job.after[:_MAX_JOBS_PER_STEP]
-    if more := len(job.after) - len(after):
-        after.append(f"and {more} more")
+    if omitted_count := len(job.after) - len(after):
+        after.append(f"and {omitted_count} more")
     return {
         "id": job.id,
         "state": job.state,
         "queue": job.queue,
         "seq": str(job.seq_number),
         "subject": job.subject,
-        "arguments": _arguments(job),
+        "arguments": _arguments_text(job),
         "enqueued": moment(job.enqueued_at_ms),
         "finished": moment(job.finished_at_ms) if job.finished else "",
         "after": "\n".join(after),
@@ -220,7 +227,7 @@ def _facts(job: Job) -> dict[str, str]:
     }
 
 
-def _steps(workflow: list[Job], selected: Job) -> Iterator[str]:
+def _workflow_lines(workflow: list[Job], selected: Job) -> Iterator[str]:
     steps: dict[int, list[Job]] = defaultdict(list)
     for job in workflow:
         steps[job.step].append(job)
@@ -228,18 +235,20 @@ def _steps(workflow: list[Job], selected: Job) -> Iterator[str]:
         states = Counter(job.state for job in jobs)
         yield ""
         yield f"step {step + 1}: " + ", ".join(f"{n} {state}" for state, n in states.items())
-        yield from _listed(jobs, selected)
+        yield from _job_lines(jobs, selected)
 
 
-def _listed(jobs: list[Job], selected: Job) -> Iterator[str]:
+def _job_lines(jobs: list[Job], selected: Job) -> Iterator[str]:
     """Yields a line for each job. A long list is cut, keeping the `selected` job and the jobs most
     likely to block it."""
-    if more := max(len(jobs) - _MAX_JOBS_PER_STEP, 0):
-        jobs = sorted(jobs, key=lambda job: (job.id != selected.id, _RANKS.get(job.state, 0)))
+    if omitted_count := max(len(jobs) - _MAX_JOBS_PER_STEP, 0):
+        jobs = sorted(
+            jobs, key=lambda job: (job.id != selected.id, _DISPLAY_RANKS.get(job.state, 0))
+        )
     for job in jobs[:_MAX_JOBS_PER_STEP]:
-        yield f"{'*' if job.id == selected.id else ' '} {_line(job)}"
-    if more:
-        yield f"  and {more} more"
+        yield f"{'*' if job.id == selected.id else ' '} {_job_line(job)}"
+    if omitted_count:
+        yield f"  and {omitted_count} more"
 
 
 @store_command(
@@ -267,7 +276,7 @@ def signal(session: Session, job_id: str, name: str, value: str | None) -> None:
         job = mq.signal_job(job_id, name, decoded)
     if job.finished and not job.duplicate:
         raise CommandError(f"job {job.id} is already {job.state}, so the signal has no effect")
-    _done(session, "jobs-signal", job)
+    _print_outcome(session, "jobs-signal", job)
 
 
 @store_command(
@@ -278,7 +287,7 @@ def signal(session: Session, job_id: str, name: str, value: str | None) -> None:
 def retry(session: Session, job_id: str) -> None:
     with session.connect() as mq:
         job = mq.retry_job(job_id)
-    _done(session, "jobs-retry", job)
+    _print_outcome(session, "jobs-retry", job)
     note_still_canceled(job.still_canceled, "'mqlite jobs show' lists their workflow")
 
 
@@ -294,4 +303,4 @@ def cancel(session: Session, job_id: str, reason: str) -> None:
         job = mq.cancel_job(job_id, reason)
     if job.state != "canceled":
         raise CommandError(f"job {job.id} has already {job.state}")
-    _done(session, "jobs-cancel", job)
+    _print_outcome(session, "jobs-cancel", job)

@@ -55,10 +55,10 @@ def create(
         )
     id_ = generate_key_id() if id_ is None else id_
     # The engine validates the permissions, so unknown ones are passed on unchanged.
-    wanted = cast("list[Permission]", [word.strip() for word in permissions.split(",")])
+    permission_names = cast("list[Permission]", [word.strip() for word in permissions.split(",")])
     expiry = _expiry(expires, expires_at_ms)
     with session.connect() as mq, _naming_key_id(id_):
-        created = mq.create_key(id_, name=name, permissions=wanted, expires_at=expiry)
+        created = mq.create_key(id_, name=name, permissions=permission_names, expires_at=expiry)
     try:
         _show_created(session.out, created)
         streams.flush()
@@ -105,7 +105,7 @@ def _show_created(out: Output, created: CreatedKey) -> None:
         id=key.id,
         name=key.name,
         permissions=",".join(key.permissions),
-        expires=_moment(key.expires_at_ms),
+        expires=_time_text(key.expires_at_ms),
         token=created.token,
     )
     streams.note("keep the token safe: it cannot be shown again")
@@ -126,18 +126,18 @@ def list_keys(session: Session, after_id: str, limit: int, sort: KeySort | None)
     if session.out.json:
         session.out.document(page)
         return
-    session.out.rows(page.keys, _line, none="(no keys)")
+    session.out.rows(page.keys, _key_line, none="(no keys)")
     if page.next_after_id:
         session.out.line(
             f"more: mqlite key list --sort {sort} --limit {limit} --after-id {page.next_after_id}"
         )
 
 
-def _line(key: AccessKey) -> str:
+def _key_line(key: AccessKey) -> str:
     return (
         f"{key.id} permissions={','.join(key.permissions):<11}"
-        f" created={_moment(key.created_at_ms)} expires={_moment(key.expires_at_ms)}"
-        f" revoked={_moment(key.revoked_at_ms)} name={shown(key.name)}"
+        f" created={_time_text(key.created_at_ms)} expires={_time_text(key.expires_at_ms)}"
+        f" revoked={_time_text(key.revoked_at_ms)} name={shown(key.name)}"
     )
 
 
@@ -149,6 +149,6 @@ def revoke(session: Session, id_: str) -> None:
     session.out.done(action="key-revoke", id=id_)
 
 
-def _moment(ms: int) -> str:
+def _time_text(ms: int) -> str:
     """Formats epoch milliseconds as RFC 3339 in UTC, or as `never` for 0."""
     return from_epoch_ms(ms).strftime("%Y-%m-%dT%H:%M:%SZ") if ms else "never"

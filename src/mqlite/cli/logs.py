@@ -14,7 +14,7 @@ from mqlite.broker.requestlog import LOGGER, LineFormatter, RequestRecord
 from mqlite.receiver.job_records import ATTRIBUTES
 from mqlite.runtime.quoting import safe_json
 
-_NOT_EXTRA: Final = {
+_STANDARD_ATTRIBUTES: Final = {
     *vars(logging.LogRecord("", 0, "", 0, "", (), None)),
     *("message", "asctime", "time", "level", "logger"),
     *("color_message", "_logger", "_name", "_from_structlog"),  # internals of uvicorn and structlog
@@ -28,15 +28,19 @@ class JsonFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         requests: list[RequestRecord] | None = getattr(record, "requests", None)
         if requests is not None and record.name == LOGGER.name:
-            return "\n".join(map(_request, requests))
+            return "\n".join(map(_request_line, requests))
         message = super().format(record)  # This includes the traceback, if there is one.
         fields = vars(record)
-        names = [*ATTRIBUTES, *(name for name in fields if name not in _NOT_EXTRA)]
-        extra = {_plain(str(name)): _plain(fields[name]) for name in names if name in fields}
-        return _line(record.created, record.levelno, _plain(message), logger=record.name, **extra)
+        names = [*ATTRIBUTES, *(name for name in fields if name not in _STANDARD_ATTRIBUTES)]
+        extra = {
+            _json_safe(str(name)): _json_safe(fields[name]) for name in names if name in fields
+        }
+        return _json_line(
+            record.created, record.levelno, _json_safe(message), logger=record.name, **extra
+        )
 
 
-def _plain(value: Any) -> Any:
+def _json_safe(value: Any) -> Any:
     """Converts a value to one that JSON can encode, because the application can attach anything to
     a record."""
     if value is None or type(value) in (int, bool, float):
@@ -47,15 +51,22 @@ def _plain(value: Any) -> Any:
     return str(value).encode(errors="backslashreplace").decode()
 
 
-def _request(one: RequestRecord) -> str:
-    notes = dict(zip(one.notes[::2], one.notes[1::2], strict=True))
-    about = {"path": one.path, "status": one.status, "duration_ms": round(one.seconds * 1000, 3)}
-    return _line(one.time, one.level, "request", **about, **{str(k): v for k, v in notes.items()})
+def _request_line(request: RequestRecord) -> str:
+    # `notes` is a flat sequence of alternating keys and values.
+    notes = dict(zip(request.notes[::2], request.notes[1::2], strict=True))
+    summary = {
+        "path": request.path,
+        "status": request.status,
+        "duration_ms": round(request.seconds * 1000, 3),
+    }
+    return _json_line(
+        request.time, request.level, "request", **summary, **{str(k): v for k, v in notes.items()}
+    )
 
 
-def _line(seconds: float, level: int, message: str, /, **more: Any) -> str:
+def _json_line(seconds: float, level: int, message: str, /, **extra_fields: Any) -> str:
     time = datetime.fromtimestamp(seconds, UTC).isoformat(timespec="milliseconds")
-    entry = {"time": time, "level": logging.getLevelName(level), "msg": message, **more}
+    entry = {"time": time, "level": logging.getLevelName(level), "msg": message, **extra_fields}
     return safe_json(msgspec.json.encode(entry))
 
 

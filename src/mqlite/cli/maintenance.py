@@ -1,4 +1,9 @@
-"""Commands for the whole database: status, vacuum, migrate, backup, copy and doctor."""
+"""Commands for the whole database: status, vacuum, migrate, backup, copy and doctor.
+
+`store_command` passes a `Session`, which connects to the database or broker and has the output,
+`out`. `database()` is the database's path or URL, and `embedded()` opens it in this process.
+`is_located()` says whether `--app` or `--db` was given.
+"""
 
 from __future__ import annotations
 
@@ -32,23 +37,23 @@ from mqlite.wire.responses import BrokerStatus
 _MIB: Final = 1024 * 1024
 _SYNCHRONOUS: Final[dict[str | int, str]] = {0: "OFF", 1: "NORMAL", 2: "FULL", 3: "EXTRA"}
 """The names of the values of SQLite's `PRAGMA synchronous`."""
-_NEXT_STEP: Final = "see 'The database fails' in docs/operations.md"
-_LOCAL_ONLY: Final = (
+_DOCS_HINT: Final = "see 'The database fails' in docs/operations.md"
+_LOCAL_ONLY_ERROR: Final = (
     "{} opens the database itself, not through a broker: give --endpoint= and MQLITE_DB"
 )
 
 
 @store_command("status", help="Show the database's location, size and contents.")
 def status(session: Session) -> None:
-    report = _report(session)
+    report = _read_status(session)
     if session.out.json:
         session.out.document(report)
     else:
-        for label, value in _facts(report, broker=bool(session.target.endpoint)):
+        for label, value in _status_fields(report, broker=bool(session.target.endpoint)):
             session.out.line(f"{label + ':':<15}{value}")
     if not _responds(report):
         raise CommandError(
-            f"the database {report.location} does not respond to a read; {_NEXT_STEP}"
+            f"the database {report.location} does not respond to a read; {_DOCS_HINT}"
         )
 
 
@@ -59,15 +64,17 @@ def status(session: Session) -> None:
 @flag("--full", help="rewrite the whole file, which locks it meanwhile")
 def vacuum(session: Session, full: bool | None) -> None:
     if session.target.endpoint:
-        raise CommandError(_LOCAL_ONLY.format("vacuum"))
+        raise CommandError(_LOCAL_ONLY_ERROR.format("vacuum"))
     with embedded() as mq, Progress() as progress:
-        store = mq.status()
-        progress.show(f"vacuuming {_mib(store.db_size_bytes)}")
+        store_status = mq.status()
+        progress.show(f"vacuuming {_mib(store_status.db_size_bytes)}")
         mq.vacuum(full=bool(full))
         after = mq.status().db_size_bytes
-    if not store.remote:  # Measure after closing, which merges the write-ahead log into the file.
-        after = _footprint(store.location)
-    before = store.db_size_bytes
+    if (
+        not store_status.remote
+    ):  # Measure after closing, which merges the write-ahead log into the file.
+        after = _size_on_disk(store_status.location)
+    before = store_status.db_size_bytes
     freed, grew = max(before - after, 0), max(after - before, 0)
     if session.out.json:
         session.out.document(
@@ -93,7 +100,7 @@ def vacuum(session: Session, full: bool | None) -> None:
 @CONFIG
 def migrate(session: Session, config: str | None) -> None:
     if session.target.endpoint:
-        raise CommandError(_LOCAL_ONLY.format("migrate"))
+        raise CommandError(_LOCAL_ONLY_ERROR.format("migrate"))
     from mqlite.stores.factory import open_store
 
     # With `--app` or `--db` the file is shared: importing the application may have opened it, and
@@ -106,8 +113,8 @@ def migrate(session: Session, config: str | None) -> None:
     if session.out.json:
         session.out.document({"action": "migrate", "database": location, "applied": applied})
     else:
-        done = f"applied {', '.join(applied)}" if applied else "nothing to do"
-        session.out.ok(f"{location}: {done}")
+        summary = f"applied {', '.join(applied)}" if applied else "nothing to do"
+        session.out.ok(f"{location}: {summary}")
 
 
 @store_command(
@@ -136,17 +143,17 @@ def backup(session: Session, file: str, verify: bool | None) -> None:
     with Progress() as progress:
         if verify:
             progress.show(f"verifying {file}")
-            done = snapshots.verify(parse_location(file))
+            snapshot = snapshots.verify(parse_location(file))
         else:
             progress.show(f"writing {file}")
-            done = snapshots.take(parse_location(database()), parse_location(file))
-    for table in done.orphaned:
+            snapshot = snapshots.take(parse_location(database()), parse_location(file))
+    for table in snapshot.orphaned:
         streams.warn(f"the application's table {table} has rows that refer to missing rows")
     session.out.done(
         action="verify" if verify else "backup",
-        file=str(done.path),
-        bytes=done.size,
-        sha256=done.sha256,
+        file=str(snapshot.path),
+        bytes=snapshot.size,
+        sha256=snapshot.sha256,
     )
 
 
@@ -174,18 +181,27 @@ def copy(source: str | None, target: str | None, output: str) -> None:
         count = "0 arguments" if source is None else "1 argument"
         raise copy.misused(click.get_current_context(), f"got {count}")
     with Progress() as progress:
-        done = copy_queue(source, target, progress.show)
-    rows = {name.removeprefix("mqlite_"): count for name, count in done.rows.items()}
+        copy_result = copy_queue(source, target, progress.show)
+    rows = {name.removeprefix("mqlite_"): count for name, count in copy_result.rows.items()}
     out = Output(output)
-    left = done.left_behind
+    left_behind_tables = copy_result.left_behind
     if out.json:
-        copied = {"action": "copy", "from": done.source, "to": done.target, "rows": rows}
-        out.document(copied | ({"left_behind": left} if left else {}))
+        copied = {
+            "action": "copy",
+            "from": copy_result.source,
+            "to": copy_result.target,
+            "rows": rows,
+        }
+        out.document(copied | ({"left_behind": left_behind_tables} if left_behind_tables else {}))
         return
-    held = ", ".join(f"{name} {count}" for name, count in rows.items() if count)
-    equal = "every row of the queue is equal" if left else "every row is equal"
-    behind = f"; not copied: {', '.join(map(shown, left))}" if left else ""
-    out.ok(f"{done.source} -> {done.target}: {equal} ({held or 'there is none'}){behind}")
+    row_counts_text = ", ".join(f"{name} {count}" for name, count in rows.items() if count)
+    verdict = "every row of the queue is equal" if left_behind_tables else "every row is equal"
+    not_copied_text = (
+        f"; not copied: {', '.join(map(shown, left_behind_tables))}" if left_behind_tables else ""
+    )
+    out.ok(
+        f"{copy_result.source} -> {copy_result.target}: {verdict} ({row_counts_text or 'there is none'}){not_copied_text}"
+    )
 
 
 @store_command(
@@ -196,7 +212,7 @@ def copy(source: str | None, target: str | None, output: str) -> None:
 @flag("--repair", help="fix what can be fixed without data loss; stop the broker first")
 def doctor(session: Session, repair: bool | None) -> None:
     if session.target.endpoint:
-        raise CommandError(_LOCAL_ONLY.format("doctor"))
+        raise CommandError(_LOCAL_ONLY_ERROR.format("doctor"))
     from mqlite.stores.factory import examine, open_store
 
     mended: list[str] = []
@@ -217,13 +233,11 @@ def doctor(session: Session, repair: bool | None) -> None:
         if not problems:
             session.out.ok("no problems found" if not mended else "no problems left")
     if problems:
-        following = (
-            _NEXT_STEP if repair else "run 'mqlite doctor --repair' to fix what can be fixed"
-        )
-        raise CommandError(f"{'; '.join(problems)}; {following}")
+        advice = _DOCS_HINT if repair else "run 'mqlite doctor --repair' to fix what can be fixed"
+        raise CommandError(f"{'; '.join(problems)}; {advice}")
 
 
-def _report(session: Session) -> BrokerStatus:
+def _read_status(session: Session) -> BrokerStatus:
     if session.target.endpoint:
         with closing(session.open_client()) as client:
             report = client.status()
@@ -241,7 +255,7 @@ def _responds(report: BrokerStatus) -> bool:
     return report.ping_ms >= 0
 
 
-def _facts(report: BrokerStatus, *, broker: bool) -> Iterator[tuple[str, str]]:
+def _status_fields(report: BrokerStatus, *, broker: bool) -> Iterator[tuple[str, str]]:
     """Yields the labels and values of the status text. It omits values that an older broker does
     not report, and the counts if the database does not respond."""
     if report.version:
@@ -266,7 +280,7 @@ def _facts(report: BrokerStatus, *, broker: bool) -> Iterator[tuple[str, str]]:
         yield "warning", warning
 
 
-def _footprint(location: str) -> int:
+def _size_on_disk(location: str) -> int:
     files = (Path(location + suffix) for suffix in ("", "-wal", "-shm"))
     return sum(file.stat().st_size for file in files if file.exists())
 

@@ -38,6 +38,7 @@ def mcp() -> None:
         ) from None
 
     with ExitStack() as stack:
+        # `--app` or `--db` has selected a database, which no broker serves yet.
         if is_located() and not variable("MQLITE_ENDPOINT"):
             endpoint, token = _own_broker(stack)
         else:

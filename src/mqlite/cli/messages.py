@@ -1,4 +1,8 @@
-"""The message commands that need no lock token: send, schedule, cancel, deliver-now and peek."""
+"""The message commands that need no lock token: send, schedule, cancel, deliver-now and peek.
+
+`flags` holds the values of the options that a command does not name as parameters. `several`
+combines option decorators, so that commands can share them.
+"""
 
 from __future__ import annotations
 
@@ -83,14 +87,14 @@ _message_options: Final = several(
     ),
 )
 def send(
-    session: Session, queue: str, words: tuple[str, ...], batch: str | None, **given: Any
+    session: Session, queue: str, words: tuple[str, ...], batch: str | None, **flags: Any
 ) -> None:
     if batch is not None:
-        _send_batch(session, queue, words, batch, given)
+        _send_batch(session, queue, words, batch, flags)
         return
-    body, fields = read_body(words, given), read_fields(given)
+    body, fields = read_body(words, flags), read_fields(flags)
     with session.connect() as mq:
-        seq = mq.send(queue, body, ttl=_ttl(given), **fields)
+        seq = mq.send(queue, body, ttl=_ttl(flags), **fields)
     session.out.done(queue=queue, seq=seq)
     _warn_if_dropped(queue, seq)
 
@@ -101,18 +105,18 @@ def _warn_if_dropped(queue: str, seq: int) -> None:
 
 
 def _send_batch(
-    session: Session, queue: str, words: tuple[str, ...], batch: str, given: dict[str, Any]
+    session: Session, queue: str, words: tuple[str, ...], batch: str, flags: dict[str, Any]
 ) -> None:
-    others = [name for name, value in given.items() if value and name != "ttl"]
-    if words or others:
-        what = "a body" if words else f"--{others[0].replace('_', '-')}"
-        raise CommandError(f"--batch cannot be combined with {what}")
+    other_flags = [name for name, value in flags.items() if value and name != "ttl"]
+    if words or other_flags:
+        conflict = "a body" if words else f"--{other_flags[0].replace('_', '-')}"
+        raise CommandError(f"--batch cannot be combined with {conflict}")
     messages = read_batch(read_stdin() if batch == "-" else read_file(batch, MAX_BATCH_BYTES))
     with session.connect() as mq:
-        seqs = mq.send_batch(queue, messages, ttl=_ttl(given))
+        seqs = mq.send_batch(queue, messages, ttl=_ttl(flags))
     session.out.done(queue=queue, seqs=seqs)
     if 0 in seqs:
-        lines = ", ".join(str(slot) for slot, seq in enumerate(seqs, 1) if not seq)
+        lines = ", ".join(str(position) for position, seq in enumerate(seqs, 1) if not seq)
         streams.warn(
             f"not stored (seq 0): message {lines}; no subscription takes it, or its message id"
             " was used with another body inside the dedup window"
@@ -149,11 +153,11 @@ def read_batch(data: bytes) -> list[OutMessage]:
 @positional("words", "<body>...", nargs=-1, required=False)
 @option("--at", required=True, metavar="time", help="RFC 3339 time, or a duration from now")
 @_message_options
-def schedule(session: Session, queue: str, words: tuple[str, ...], at: str, **given: Any) -> None:
+def schedule(session: Session, queue: str, words: tuple[str, ...], at: str, **flags: Any) -> None:
     due = read_time(at, "--at", time.time_ns() // 1_000_000)
-    body, fields = read_body(words, given), read_fields(given)
+    body, fields = read_body(words, flags), read_fields(flags)
     with session.connect() as mq:
-        seq = mq.send(queue, body, at=due, ttl=_ttl(given), **fields)
+        seq = mq.send(queue, body, at=due, ttl=_ttl(flags), **fields)
     session.out.done(queue=queue, seq=seq, at=rfc3339(to_epoch_ms(due, "--at", 0)))
     _warn_if_dropped(queue, seq)
 
@@ -178,9 +182,9 @@ def cancel(session: Session, queue: str, seq: int, force: bool | None, reason: s
 @positional("queue", "<queue>")
 @option("--seq", "numbers", required=True, metavar="n,n", help="their sequence numbers")
 def deliver_now(session: Session, queue: str, numbers: str) -> None:
-    chosen = read_numbers(numbers)
+    seq_numbers = read_numbers(numbers)
     with session.connect() as mq:
-        moved = mq.deliver_now(queue, chosen)
+        moved = mq.deliver_now(queue, seq_numbers)
     session.out.done(action="deliver-now", queue=queue, moved=moved)
 
 
@@ -201,60 +205,69 @@ def deliver_now(session: Session, queue: str, numbers: str) -> None:
 @option("--expr", default="", help="only those that match this filter")
 @option("--error", default="", metavar="text", help="only if the latest error contains this")
 @option("--failure-group", default="", metavar="id", help="only this group of failure-groups")
-def peek(session: Session, queue: str, newest: bool | None, **given: Any) -> None:
-    wanted = {
-        "state": given["state"],
+def peek(session: Session, queue: str, newest: bool | None, **flags: Any) -> None:
+    filters = {
+        "state": flags["state"],
         "newest_first": bool(newest),
-        "message_id": given["message_id"],
-        "group_id": given["group"],
-        "subject": given["subject"],
-        "properties": read_properties(given["prop"]),
-        "expr": given["expr"],
-        "error": given["error"],
-        "failure_group": given["failure_group"],
+        "message_id": flags["message_id"],
+        "group_id": flags["group"],
+        "subject": flags["subject"],
+        "properties": read_properties(flags["prop"]),
+        "expr": flags["expr"],
+        "error": flags["error"],
+        "failure_group": flags["failure_group"],
     }
     with session.connect() as mq:
-        found = _peek_pages(mq, queue, given["from_seq"], given["limit"] or DEFAULT_PEEK, wanted)
-        session.out.rows(found, peeked_line, none="(empty)")
+        messages = _peek_pages(
+            mq, queue, flags["from_seq"], flags["limit"] or DEFAULT_PEEK, filters
+        )
+        session.out.rows(messages, peeked_line, none="(empty)")
 
 
 def _peek_pages(
-    mq: MQ, queue: str, following: int, limit: int, wanted: dict[str, Any]
+    mq: MQ, queue: str, next_seq: int, limit: int, filters: dict[str, Any]
 ) -> Iterator[PeekedMessage]:
     """Yields up to `limit` matching messages, and fetches as many pages as that takes."""
     examined = 0
     with Progress() as progress:
         while limit:
-            page = mq.peek(queue, from_seq=following, max_messages=limit, **wanted)
+            page = mq.peek(queue, from_seq=next_seq, max_messages=limit, **filters)
             examined += page.examined
             progress.show("")  # Clear the progress line, or the first row would be appended to it.
             yield from page
             limit -= len(page)
-            following = page.next_from_seq
-            if not following:
+            next_seq = page.next_from_seq
+            if not next_seq:
                 return
             progress.show(f"examined {examined:,} messages")
-    streams.note(f"there may be more: --from {following}")
+    streams.note(f"there may be more: --from {next_seq}")
 
 
-def read_fields(given: dict[str, Any]) -> dict[str, Any]:
+def read_fields(flags: dict[str, Any]) -> dict[str, Any]:
     """Returns the message fields that the flags set, apart from the body."""
-    named = given | {"group_id": given["group"], "properties": read_properties(given["prop"])}
-    return {name: named[name] for name in MessageFields.__annotations__ if named.get(name)}
+    values_by_field = flags | {
+        "group_id": flags["group"],
+        "properties": read_properties(flags["prop"]),
+    }
+    return {
+        name: values_by_field[name]
+        for name in MessageFields.__annotations__
+        if values_by_field.get(name)
+    }
 
 
-def _ttl(given: dict[str, Any]) -> str | None:
+def _ttl(flags: dict[str, Any]) -> str | None:
     """Returns the `--ttl` value, or None if it is zero or negative. Existing scripts use those to
     mean that the message has no TTL of its own."""
-    ttl: str | None = given["ttl"]
+    ttl: str | None = flags["ttl"]
     return ttl if ttl and parse_duration(ttl) > 0 else None
 
 
-def read_body(words: tuple[str, ...], given: Mapping[str, Any]) -> bytes:
+def read_body(words: tuple[str, ...], flags: Mapping[str, Any]) -> bytes:
     """Returns the body from the arguments, a file or standard input. For a JSON content type it
     removes a byte order mark, which JSON does not allow."""
-    body = _read_bytes(words, given["file"])
-    return without_bom(body) if "json" in (given.get("content_type") or "").lower() else body
+    body = _read_bytes(words, flags["file"])
+    return without_bom(body) if "json" in (flags.get("content_type") or "").lower() else body
 
 
 def _read_bytes(words: tuple[str, ...], file: str | None) -> bytes:

@@ -25,55 +25,61 @@ _TOP_QUEUES: Final = 5
 )
 def observe(session: Session) -> None:
     with session.connect() as mq:
-        found = mq.observe()
+        snapshot = mq.observe()
     if session.out.json:
-        session.out.document(found)
+        session.out.document(snapshot)
         return
-    for label, value in _summary(found):
+    for label, value in _summary(snapshot):
         session.out.line(f"{label + ':':<15}{value}")
 
 
-def _summary(found: Observation) -> Iterator[tuple[str, str]]:
-    since = age(found.sampled_at_ms - found.started_at_ms)
-    yield "observed", f"{rfc3339(found.sampled_at_ms)}, {since} after the start"
-    if found.queues is None:
-        yield "queues", f"unknown: they cannot be read ({found.collection.error_code})"
+def _summary(snapshot: Observation) -> Iterator[tuple[str, str]]:
+    """Yields the label and the text of each line of the summary."""
+    since = age(snapshot.sampled_at_ms - snapshot.started_at_ms)
+    yield "observed", f"{rfc3339(snapshot.sampled_at_ms)}, {since} after the start"
+    if snapshot.queues is None:
+        yield "queues", f"unknown: they cannot be read ({snapshot.collection.error_code})"
     else:
-        yield from _queues(found.queues)
-    done: Counter[str] = Counter()
-    for each in found.messages:
-        done[each.event] += each.count
-    yield "messages", _counted(done) or "nothing was done"
-    for operation in found.storage.operations:
+        yield from _queue_summary(snapshot.queues)
+    event_counts: Counter[str] = Counter()
+    for each in snapshot.messages:
+        event_counts[each.event] += each.count
+    yield "messages", _counts_text(event_counts) or "nothing was done"
+    for operation in snapshot.storage.operations:
         if operation.count:
-            yield f"{operation.operation}s", _operation(operation)
-    for task in found.maintenance:
+            yield f"{operation.operation}s", _operation_text(operation)
+    for task in snapshot.maintenance:
         if task.diagnostics and task.diagnostics.consecutive_failures:
-            times = task.diagnostics.consecutive_failures
-            why = task.diagnostics.failures[-1].explanation
-            yield "maintenance", f"{task.task} has failed {times} times in a row: {why}"
-    if failed := sum(each.count for each in found.filters):
+            failure_count = task.diagnostics.consecutive_failures
+            explanation_text = task.diagnostics.failures[-1].explanation
+            yield (
+                "maintenance",
+                f"{task.task} has failed {failure_count} times in a row: {explanation_text}",
+            )
+    if failed := sum(each.count for each in snapshot.filters):
         yield (
             "filters",
             f"{failed:,} messages missed a subscription because its filter failed",
         )
-    if found.http.requests:
+    if snapshot.http.requests:
         by_code: Counter[str] = Counter()
-        for request in found.http.requests:
+        for request in snapshot.http.requests:
             by_code[request.code] += request.count
-        yield "requests", _counted(by_code)
+        yield "requests", _counts_text(by_code)
 
 
-def _queues(queues: Iterable[QueueGauges]) -> Iterator[tuple[str, str]]:
+def _queue_summary(queues: Iterable[QueueGauges]) -> Iterator[tuple[str, str]]:
     queues = [*queues]
     kinds = Counter(queue.kind for queue in queues)
     yield "queues", f"{kinds['queue']:,}, and {kinds['subscription']:,} of subscriptions"
-    held: dict[str, int] = {
+    state_counts: dict[str, int] = {
         state: sum(getattr(queue, state) for queue in queues) for state in STATES
     }
-    yield "they hold", _counted(held) or "nothing"
-    longest = sorted(queues, key=lambda queue: -queue.active)[:_TOP_QUEUES]
-    if busiest := [f"{shown(queue.queue)} {queue.active:,}" for queue in longest if queue.active]:
+    yield "they hold", _counts_text(state_counts) or "nothing"
+    by_active_count = sorted(queues, key=lambda queue: -queue.active)[:_TOP_QUEUES]
+    if busiest := [
+        f"{shown(queue.queue)} {queue.active:,}" for queue in by_active_count if queue.active
+    ]:
         yield "most active", ", ".join(busiest)
     oldest = sorted(queues, key=lambda queue: -queue.oldest_message_age_seconds)[:_TOP_QUEUES]
     if ages := [
@@ -84,14 +90,14 @@ def _queues(queues: Iterable[QueueGauges]) -> Iterator[tuple[str, str]]:
         yield "oldest", ", ".join(ages)
 
 
-def _operation(operation: StorageOperation) -> str:
+def _operation_text(operation: StorageOperation) -> str:
     mean_ms = 1000 * operation.duration_seconds.sum / operation.count
     if operation.outcome == "ok":
         return f"{operation.count:,}, of {mean_ms:.1f}ms on average"
     last = operation.last_error
-    why = f", the last at {rfc3339(last.at_ms)}: {last.explanation}" if last else ""
-    return f"{operation.count:,} {operation.outcome} ({operation.error_code}){why}"
+    explanation_text = f", the last at {rfc3339(last.at_ms)}: {last.explanation}" if last else ""
+    return f"{operation.count:,} {operation.outcome} ({operation.error_code}){explanation_text}"
 
 
-def _counted(numbers: dict[str, int]) -> str:
+def _counts_text(numbers: dict[str, int]) -> str:
     return ", ".join(f"{number:,} {name}" for name, number in numbers.items() if number)

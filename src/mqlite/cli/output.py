@@ -76,7 +76,7 @@ class Progress:
     terminal."""
 
     def __init__(self) -> None:
-        self._on = sys.stderr.isatty()
+        self._enabled = sys.stderr.isatty()
 
     def __enter__(self) -> Progress:
         return self
@@ -85,7 +85,7 @@ class Progress:
         self.show("")
 
     def show(self, text: str) -> None:
-        if self._on:
+        if self._enabled:
             print(f"\r\x1b[K{in_one_line(text)}", end="", file=sys.stderr, flush=True)
 
 
@@ -112,17 +112,23 @@ def received_line(message: MessageData) -> str:
 
 
 def peeked_line(message: PeekedMessage) -> str:
-    why = {"reason": message.dead_letter_reason, "detail": message.dead_letter_description}
+    """Formats a peeked message, with the reason why it is not being delivered and its last
+    error."""
+    failure_fields = {
+        "reason": message.dead_letter_reason,
+        "detail": message.dead_letter_description,
+    }
+    # Show the last error only if it differs from the dead letter's description.
     if message.last_error[:_COMPARED_CHARS] != message.dead_letter_description[:_COMPARED_CHARS]:
-        why["error"] = message.last_error
+        failure_fields["error"] = message.last_error
     return (
-        f"seq={message.seq_number} state={message.state}{_held(message.hold, message.state)}"
+        f"seq={message.seq_number} state={message.state}{_hold_text(message.hold, message.state)}"
         f" deliveries={message.delivery_count}{named({'job': message.job_id})}"
-        f" body={quoted(message.body)}{named(why)}"
+        f" body={quoted(message.body)}{named(failure_fields)}"
     )
 
 
-def _held(hold: Hold | None, state: str) -> str:
+def _hold_text(hold: Hold | None, state: str) -> str:
     """Describes what keeps a message from being delivered, unless its state already explains
     that."""
     if hold is None or hold.reason == "ready":

@@ -1,4 +1,9 @@
-"""Commands for queues, their settings and subscriptions."""
+"""Commands for queues, their settings and subscriptions.
+
+`store_command` passes a `Session`, which connects to the database or broker and has the output,
+`out`. `method_command` builds a command that only calls one method of the queue. For text output,
+`shown` quotes a value if needed.
+"""
 
 from __future__ import annotations
 
@@ -44,8 +49,8 @@ _UNBOUNDED = "-1"
 _ZERO_MEANS_DEFAULT: Final = ("lock_duration", "max_delivery_count")
 """The settings for which 0 selects the default."""
 _QUEUE: Final = positional("queue", "<queue>")
-_COUNTED: Final = ("active", "locked", "scheduled", "deferred", "dead_lettered", "retrying")
-_CLEAR: Final = "\x1b[H\x1b[J"
+_COUNT_COLUMNS: Final = ("active", "locked", "scheduled", "deferred", "dead_lettered", "retrying")
+_CLEAR_SCREEN: Final = "\x1b[H\x1b[J"
 _REFRESH_S: Final = 2
 
 
@@ -69,22 +74,23 @@ _FLAG_NAMES: Final = {
 def _setting_options(body: CommandFunction) -> CommandFunction:
     """Declares an option for each setting of `QueueConfig`."""
     for field in reversed(fields(QueueConfig)):  # Decorators apply from last to first.
+        # Each field is annotated with its type and its help text.
         kind, help = get_args(field.type)
         setting = field.name.removesuffix("_ms")
         name = _FLAG_NAMES.get(setting, "--" + setting.replace("_", "-"))
         if kind is bool:
             flag(name, help=help)(body)
         else:
-            option(name, setting, type=_type(field.name, kind), help=help)(body)
+            option(name, setting, type=_option_type(field.name, kind), help=help)(body)
     return body
 
 
-def _type(name: str, kind: Any) -> Any:
-    bound = name.startswith("dlq_")
+def _option_type(name: str, kind: Any) -> Any:
+    is_dlq_limit = name.startswith("dlq_")
     if name.endswith("_ms"):
-        return _DeadLetterAge() if bound else DURATION
+        return _DeadLetterAge() if is_dlq_limit else DURATION
     if kind is int:
-        return Clamped(-1 if bound else 0)
+        return Clamped(-1 if is_dlq_limit else 0)
     return kind if kind is float else OneOf(*get_args(kind))
 
 
@@ -95,8 +101,9 @@ def _type(name: str, kind: Any) -> Any:
 @positional("name", "<name>")
 @option("--kind", type=OneOf(*get_args(QueueKind)), help="queue or subscription")
 @_setting_options
-def create_queue(session: Session, name: str, kind: QueueKind | None, **given: Any) -> None:
-    settings = {setting: value for setting, value in given.items() if value is not None}
+def create_queue(session: Session, name: str, kind: QueueKind | None, **flags: Any) -> None:
+    settings = {setting: value for setting, value in flags.items() if value is not None}
+    # A negative limit means no limit, which `create_queue` takes as None.
     for setting in ("dlq_max_age", "dlq_max_count", "dlq_max_bytes"):
         if str(settings.get(setting)).startswith("-"):
             settings[setting] = None
@@ -104,12 +111,13 @@ def create_queue(session: Session, name: str, kind: QueueKind | None, **given: A
         # The Go version of mqlite treats a negative duration as 0.
         if settings.get(setting, "").startswith("-"):
             settings[setting] = "0s"
-    defaults = [each for each in _ZERO_MEANS_DEFAULT if _is_zero(settings.get(each))]
+    reset_settings = [each for each in _ZERO_MEANS_DEFAULT if _is_zero(settings.get(each))]
     with session.connect() as mq:
         existing = next((queue for queue in mq.list_queues() if queue.name == name), None)
         if existing is not None:
             settings = _current_settings(existing.config) | settings
-        for setting in defaults:
+        # An omitted setting is reset to its default.
+        for setting in reset_settings:
             del settings[setting]
         mq.create_queue(name, kind=kind or "queue", **settings)
     session.out.done(action="create-queue", queue=name)
@@ -166,18 +174,18 @@ def list_queues(session: Session, watch: bool | None) -> None:
         if session.out.json:
             counts = {each.queue: asdict(each) for each in mq.list_stats()}
             try:
-                found = [listed(queue) | counts.get(queue.name, {}) for queue in mq.list_queues()]
+                rows = [listed(queue) | counts.get(queue.name, {}) for queue in mq.list_queues()]
             except PermissionDenied:  # A monitor token may read counts, but not settings.
-                found = [{"name": name} | each for name, each in counts.items()]
+                rows = [{"name": name} | each for name, each in counts.items()]
                 streams.note("settings are shown only with the permission manage")
-            for each in found:
+            for each in rows:
                 each.pop("queue", None)
-            session.out.rows(found, str, none="")
+            session.out.rows(rows, str, none="")
             return
         while True:
             table = _table(mq.list_stats())
             if watch and sys.stdout.isatty():
-                streams.write(_CLEAR)
+                streams.write(_CLEAR_SCREEN)
             session.out.rows(table, str, none="(no queues)")
             if not watch:
                 return
@@ -190,29 +198,34 @@ def _table(queues: list[QueueOverview]) -> list[str]:
     rows = [
         (
             shown(queue.queue),
-            *(f"{getattr(queue, column):,}" for column in _COUNTED),
+            *(f"{getattr(queue, column):,}" for column in _COUNT_COLUMNS),
             age(queue.oldest_message_age_ms) if queue.active or queue.locked else "-",
-            _about(queue),
+            _remarks(queue),
         )
         for queue in queues
     ]
     if not rows:
         return []
-    titles = ("queue", *(column.replace("_lettered", "") for column in _COUNTED), "oldest", "")
+    titles = (
+        "queue",
+        *(column.replace("_lettered", "") for column in _COUNT_COLUMNS),
+        "oldest",
+        "",
+    )
     widths = [max(map(len, column)) for column in zip(titles, *rows, strict=True)]
     return [_row(row, widths) for row in (titles, *rows)]
 
 
 def _row(row: tuple[str, ...], widths: list[int]) -> str:
-    name, *numbers, about = row
+    name, *numbers, remarks = row
     cells = (f"{cell:>{width}}" for cell, width in zip(numbers, widths[1:], strict=False))
-    return "  ".join([f"{name:<{widths[0]}}", *cells, about]).rstrip()
+    return "  ".join([f"{name:<{widths[0]}}", *cells, remarks]).rstrip()
 
 
-def _about(queue: QueueOverview) -> str:
+def _remarks(queue: QueueOverview) -> str:
     paused = "paused" if queue.paused else "topic paused" if queue.topic_paused else ""
-    of = f"of {shown(queue.topic)}" if queue.topic else ""
-    return ", ".join(filter(None, (paused, of)))
+    topic_text = f"of {shown(queue.topic)}" if queue.topic else ""
+    return ", ".join(filter(None, (paused, topic_text)))
 
 
 @store_command("metrics", help="Count the messages of a queue by state.")
@@ -259,13 +272,13 @@ def unsubscribe(session: Session, topic: str, name: str, discard_messages: bool 
 @store_command("list-subscriptions", help="List subscriptions with topic and filter.")
 def list_subscriptions(session: Session) -> None:
     with session.connect() as mq:
-        found = mq.list_subscriptions()
-    session.out.rows(found, _subscription_line, none="(no subscriptions)")
+        subscriptions = mq.list_subscriptions()
+    session.out.rows(subscriptions, _subscription_line, none="(no subscriptions)")
 
 
-def _subscription_line(one: SubscriptionInfo) -> str:
-    expr = (one.expr if one.expr.isprintable() else quoted(one.expr.encode())) or "(match all)"
-    return f"{shown(one.name):<20} topic={shown(one.topic):<20} filter={expr}"
+def _subscription_line(info: SubscriptionInfo) -> str:
+    expr = (info.expr if info.expr.isprintable() else quoted(info.expr.encode())) or "(match all)"
+    return f"{shown(info.name):<20} topic={shown(info.topic):<20} filter={expr}"
 
 
 @store_command(
@@ -278,10 +291,10 @@ def _subscription_line(one: SubscriptionInfo) -> str:
 @description_options
 @option("--message-id", help="message id")
 @option("--delay", type=DURATION, help="the message is scheduled this far ahead")
-def test_filter(session: Session, expr: str, **given: Any) -> None:
-    sample = _sample(given)
+def test_filter(session: Session, expr: str, **flags: Any) -> None:
+    sample = _sample_message(flags)
     with session.connect_stateless() as mq:
-        result = mq.test_filter(expr, sample, visible_at=given["delay"])
+        result = mq.test_filter(expr, sample, visible_at=flags["delay"])
     if session.out.json:
         session.out.document(result)
     if result.error:
@@ -290,15 +303,15 @@ def test_filter(session: Session, expr: str, **given: Any) -> None:
         session.out.ok(_verdict(result))
 
 
-def _sample(given: dict[str, Any]) -> OutMessage | None:
+def _sample_message(flags: dict[str, Any]) -> OutMessage | None:
     """Returns the sample message that the command line describes, or None if it has no body and no
     message flags."""
-    if all(value in (None, ()) for value in given.values()):
+    if all(value in (None, ()) for value in flags.values()):
         return None
-    words = () if given["body"] is None else (given["body"],)
-    has_body = bool(words) or given["file"] is not None
-    body = read_body(words, given) if has_body else b""
-    return OutMessage(body=body, **read_fields(given))
+    words = () if flags["body"] is None else (flags["body"],)
+    has_body = bool(words) or flags["file"] is not None
+    body = read_body(words, flags) if has_body else b""
+    return OutMessage(body=body, **read_fields(flags))
 
 
 def _verdict(result: FilterTest) -> str:

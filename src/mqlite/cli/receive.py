@@ -98,7 +98,8 @@ def read_numbers(text: str) -> list[int]:
 
 
 def _print_and_complete(mq: MQ, queue: str, messages: list[Message], out: Output) -> None:
-    with mq.keeping(messages, on_error=_not_renewed):
+    # `keeping` renews the leases, in case printing blocks for a long time.
+    with mq.keeping(messages, on_error=_warn_renewal_failed):
         _print(messages, out, lock_token=False)
         results = mq.complete_batch(queue, messages)
     lost = [str(result.seq_number) for result in results if not result.ok]
@@ -108,7 +109,7 @@ def _print_and_complete(mq: MQ, queue: str, messages: list[Message], out: Output
         )
 
 
-def _not_renewed(error: BaseException, _: object) -> None:
+def _warn_renewal_failed(error: BaseException, _: object) -> None:
     if isinstance(error, Unsupported):
         streams.warn("this broker has no RenewBatch; renewing leases one by one")
     else:
@@ -123,7 +124,7 @@ def _print(messages: Sequence[Message], out: Output, *, lock_token: bool) -> Non
     streams.flush()
 
 
-_lease: Final = several(
+_LEASE_ARGUMENTS: Final = several(
     positional("queue", "<queue>"),
     positional("seq", "<seq>", type=SEQ),
     positional("lock_token", "<lock-token>"),
@@ -132,7 +133,7 @@ _lease: Final = several(
 
 
 @store_command("complete", help="Complete a locked message, which removes it.")
-@_lease
+@_LEASE_ARGUMENTS
 @option("--result", default="null", metavar="json", help="the result of its job, if it is one")
 def complete(session: Session, queue: str, seq: int, lock_token: str, result: str) -> None:
     value = json_text(result, "--result")
@@ -144,14 +145,20 @@ def complete(session: Session, queue: str, seq: int, lock_token: str, result: st
 release = method_command(
     "release",
     MQ.release,
-    _lease,
+    _LEASE_ARGUMENTS,
     "Unlock a message immediately, without counting the delivery.",
 )
 defer = method_command(
-    "defer", MQ.defer, _lease, "Set a locked message aside; receive-deferred gets it back."
+    "defer",
+    MQ.defer,
+    _LEASE_ARGUMENTS,
+    "Set a locked message aside; receive-deferred gets it back.",
 )
 renew = method_command(
-    "renew", MQ.renew, _lease, "Extend the lease of a locked message by the lock duration."
+    "renew",
+    MQ.renew,
+    _LEASE_ARGUMENTS,
+    "Extend the lease of a locked message by the lock duration.",
 )
 
 
@@ -162,7 +169,7 @@ renew = method_command(
         "decides when."
     ),
 )
-@_lease
+@_LEASE_ARGUMENTS
 @option("--delay", type=DURATION, default="0", help="redeliver after this long")
 @flag("--snooze", help="count no failure")
 @option("--error", default="", help="error text, shown by 'mqlite failures'")
@@ -186,7 +193,7 @@ def _delay(delay: str) -> str:
 
 
 @store_command("reject", help="Dead-letter a locked message.")
-@_lease
+@_LEASE_ARGUMENTS
 @option("--reason", default="", help="short reason (default AppRequested)")
 @option("--detail", default="", help="longer description")
 def reject(

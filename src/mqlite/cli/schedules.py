@@ -1,4 +1,9 @@
-"""The `mqlite schedules` commands."""
+"""The `mqlite schedules` commands.
+
+`store_command` passes a `Session`, which connects to the database or broker and has the output,
+`out`. For text output, `shown` quotes a value if needed, and `moment` formats a time in epoch
+milliseconds.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +49,7 @@ _TIMEZONE: Final = option(
     "--timezone", default="UTC", metavar="zone", help="such as Europe/Berlin (default: UTC)"
 )
 _BODY: Final = positional("words", "[body]...", nargs=-1, required=False)
-_settings: Final = several(
+_SETTING_OPTIONS: Final = several(
     option("--cron", required=True, help="minute, hour, day of month, month, day of week"),
     _TIMEZONE,
     option(
@@ -62,15 +67,15 @@ _settings: Final = several(
 )
 
 
-def _read_settings(words: tuple[str, ...], given: dict[str, Any]) -> ScheduleSettings:
-    body = read_body(words, given) if words or given["file"] is not None else b""
+def _read_settings(words: tuple[str, ...], flags: dict[str, Any]) -> ScheduleSettings:
+    body = read_body(words, flags) if words or flags["file"] is not None else b""
     return {
-        "timezone": given["timezone"],
+        "timezone": flags["timezone"],
         "body": body,
-        "misfire_policy": given["misfire"] or "fire_once",
-        "misfire_grace": given["misfire_grace"] or 0,
-        "overlap_policy": given["overlap"] or "skip",
-        **read_fields(given),  # type: ignore[typeddict-item]
+        "misfire_policy": flags["misfire"] or "fire_once",
+        "misfire_grace": flags["misfire_grace"] or 0,
+        "overlap_policy": flags["overlap"] or "skip",
+        **read_fields(flags),  # type: ignore[typeddict-item]
     }
 
 
@@ -82,15 +87,15 @@ def _read_settings(words: tuple[str, ...], given: dict[str, Any]) -> ScheduleSet
 @_NAME
 @_BODY
 @option("--queue", required=True, help="the queue or topic")
-@_settings
+@_SETTING_OPTIONS
 def create(
-    session: Session, name: str, words: tuple[str, ...], queue: str, cron: str, **given: Any
+    session: Session, name: str, words: tuple[str, ...], queue: str, cron: str, **flags: Any
 ) -> None:
-    settings = _read_settings(words, given)
+    settings = _read_settings(words, flags)
     with session.connect() as mq:
-        made = mq.create_schedule(name, queue=queue, cron=cron, **settings)
+        schedule = mq.create_schedule(name, queue=queue, cron=cron, **settings)
     session.out.done(
-        action="schedules-create", queue=queue, schedule=name, next=moment(made.next_run_at_ms)
+        action="schedules-create", queue=queue, schedule=name, next=moment(schedule.next_run_at_ms)
     )
 
 
@@ -102,7 +107,7 @@ def create(
 @_BODY
 @_QUEUE
 @option("--version", type=Integer(1), help="only if this is still its version")
-@_settings
+@_SETTING_OPTIONS
 def update(
     session: Session,
     name: str,
@@ -110,16 +115,16 @@ def update(
     queue: str,
     version: int | None,
     cron: str,
-    **given: Any,
+    **flags: Any,
 ) -> None:
-    settings = _read_settings(words, given)
+    settings = _read_settings(words, flags)
     with session.connect() as mq:
-        made = mq.update_schedule(name, queue=queue, cron=cron, version=version, **settings)
+        schedule = mq.update_schedule(name, queue=queue, cron=cron, version=version, **settings)
     session.out.done(
         action="schedules-update",
         schedule=name,
-        version=made.version,
-        next=moment(made.next_run_at_ms),
+        version=schedule.version,
+        next=moment(schedule.next_run_at_ms),
     )
 
 
@@ -129,8 +134,8 @@ def update(
 @option("--limit", type=Integer(1, MAX_NEXT_RUNS), default=DEFAULT_NEXT_RUNS, help="how many times")
 def next_runs(session: Session, cron: str, timezone: str, limit: int) -> None:
     with session.connect_stateless() as mq:
-        found = mq.next_runs(cron, timezone=timezone, limit=limit)
-    session.out.rows(found, _time_line, none="(never)")
+        times = mq.next_runs(cron, timezone=timezone, limit=limit)
+    session.out.rows(times, _time_line, none="(never)")
 
 
 def _time_line(at: datetime) -> str:
@@ -140,10 +145,10 @@ def _time_line(at: datetime) -> str:
 @store_command("schedules list", help="List schedules with the time of their next run.")
 def list_schedules(session: Session) -> None:
     with session.connect() as mq:
-        session.out.rows(_all(mq), _line, none="(no schedules)")
+        session.out.rows(_all_schedules(mq), _schedule_line, none="(no schedules)")
 
 
-def _all(mq: MQ) -> Iterator[Schedule]:
+def _all_schedules(mq: MQ) -> Iterator[Schedule]:
     """Yields all schedules. They are fetched in pages, because each contains a message that may be
     large."""
     last = None
@@ -152,7 +157,7 @@ def _all(mq: MQ) -> Iterator[Schedule]:
         last = page[-1]
 
 
-def _line(schedule: Schedule) -> str:
+def _schedule_line(schedule: Schedule) -> str:
     return (
         f"{shown(schedule.name):<20} queue={shown(schedule.queue):<20}"
         f" next={moment(schedule.next_run_at_ms)} cron={shown(schedule.cron)}"
@@ -196,13 +201,20 @@ def resume(session: Session, name: str, queue: str) -> None:
 @flag("--force", help="even if the previous run is unfinished")
 def run(session: Session, name: str, queue: str, force: bool | None) -> None:
     with session.connect() as mq:
-        made = mq.run_schedule(name, queue=queue, force=bool(force))
-        is_job = not session.out.json and made.message_id and _is_job(mq, made.message_id)
-    facts = {"job" if is_job else "message-id": made.message_id, "error": made.error}
+        schedule_run = mq.run_schedule(name, queue=queue, force=bool(force))
+        is_job = (
+            not session.out.json
+            and schedule_run.message_id
+            and _is_job(mq, schedule_run.message_id)
+        )
+    facts = {
+        "job" if is_job else "message-id": schedule_run.message_id,
+        "error": schedule_run.error,
+    }
     session.out.done(
         action="schedules-run",
         schedule=name,
-        status=made.status,
+        status=schedule_run.status,
         **{key: value for key, value in facts.items() if value},
     )
 
@@ -223,13 +235,13 @@ def _is_job(mq: MQ, message_id: str) -> bool:
 @option("--before", type=Integer(1, MAX_INT64), metavar="ms", help="continue below this epoch time")
 def runs(session: Session, name: str, queue: str, limit: int, before: int | None) -> None:
     with session.connect() as mq:
-        found = mq.schedule_runs(name, queue=queue, before_ms=before or 0, limit=limit)
-    session.out.rows(found, _run_line, none="(no runs)")
-    if len(found) == limit:
-        streams.note(f"there may be more: --before {found[-1].scheduled_for_ms}")
+        schedule_runs = mq.schedule_runs(name, queue=queue, before_ms=before or 0, limit=limit)
+    session.out.rows(schedule_runs, _run_line, none="(no runs)")
+    if len(schedule_runs) == limit:
+        streams.note(f"there may be more: --before {schedule_runs[-1].scheduled_for_ms}")
 
 
 def _run_line(run: ScheduleRun) -> str:
     finished = moment(run.finished_at_ms) if run.finished_at_ms else ""
-    more = named({"finished": finished, "message-id": run.message_id, "error": run.error})
-    return f"{moment(run.scheduled_for_ms)} {run.status:<9}{more}"
+    details = named({"finished": finished, "message-id": run.message_id, "error": run.error})
+    return f"{moment(run.scheduled_for_ms)} {run.status:<9}{details}"

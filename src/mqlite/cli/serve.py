@@ -70,6 +70,7 @@ def serve(
     metrics: bool | None,
     diagnostic_log: str | None,
 ) -> None:
+    # `is_located` means that `--app` or `--db` was given; `--app` may have set the endpoint.
     if is_located() and connect.variable("MQLITE_ENDPOINT"):
         raise CommandError("the application of --app uses a broker; give its database as --db")
     settings = read_settings(config)
@@ -96,13 +97,13 @@ def serve(
         settings.log()
         with ExitStack() as stack:
             _stop_on_hang_up(stack)
-            _keep_diagnostics(stack, diagnostic_log)
+            _open_diagnostic_log(stack, diagnostic_log)
             mq = stack.enter_context(connect.embedded(**(connect.retention() | settings.options)))
             _run(mq, address, auth, options, settings.path)
         logging.getLogger("mqlite.broker").info("database closed")
 
 
-def _run(mq: Embedded, address: str, auth: Auth, options: ServeOptions, configuration: str) -> None:
+def _run(mq: Embedded, address: str, auth: Auth, options: ServeOptions, config_path: str) -> None:
     from mqlite.broker.serve import serve as serve_broker
 
     status = mq.status()
@@ -115,7 +116,7 @@ def _run(mq: Embedded, address: str, auth: Auth, options: ServeOptions, configur
             streams.warn(warning)
         if options["ui"]:
             streams.note(f"console: {url}/ui/")
-        _announce(url, auth, configuration)
+        _announce(url, auth, config_path)
 
     try:
         serve_broker(mq, address, tokens=auth.tokens, ready=ready, **options)
@@ -125,7 +126,7 @@ def _run(mq: Embedded, address: str, auth: Auth, options: ServeOptions, configur
         raise CommandError(cannot_listen(address, error)) from None
 
 
-def _announce(url: str, auth: Auth, configuration: str) -> None:
+def _announce(url: str, auth: Auth, config_path: str) -> None:
     """Prints that the broker is ready. If its token was generated, also prints commands to try;
     this is the only place that prints that token."""
     streams.note(f"ready: {url}")
@@ -136,10 +137,10 @@ def _announce(url: str, auth: Auth, configuration: str) -> None:
             f"  {_program()} create-queue jobs && {_program()} send jobs hello\n"
             f"  {_program()} receive jobs\n"
         )
-    if auth.generated and configuration:
+    if auth.generated and config_path:
         streams.note(
             "BlockQueue clients send no token, and are refused. To accept all local clients, "
-            f"set http.tokens to off in {configuration}\n"
+            f"set http.tokens to off in {config_path}\n"
         )
 
 
@@ -173,7 +174,7 @@ def broker_auth(setting: str | None) -> Auth:
         return Auth([token], token)
     if value.lower() == "off":
         return Auth("off")
-    tokens = _listed(value)
+    tokens = _split_tokens(value)
     if not tokens:
         raise CommandError("MQLITE_TOKENS holds no token; unset it to generate one, or use 'off'")
     if "off" in map(str.lower, tokens):
@@ -186,7 +187,7 @@ def monitor_tokens(setting: str | None, auth: Auth) -> list[str]:
     tokens."""
     if not _is_set(setting):
         return []
-    tokens = _listed(setting or "")
+    tokens = _split_tokens(setting or "")
     if not tokens:
         raise CommandError("MQLITE_MONITOR_TOKENS holds no token; unset it or set it to off")
     if auth.tokens == "off":
@@ -196,7 +197,7 @@ def monitor_tokens(setting: str | None, auth: Auth) -> list[str]:
     return [bearer_token(token, "MQLITE_MONITOR_TOKENS") for token in tokens]
 
 
-def _listed(text: str) -> list[str]:
+def _split_tokens(text: str) -> list[str]:
     """Splits a comma-separated list of tokens."""
     return [token for token in map(unwrapped, text.split(",")) if token]
 
@@ -236,14 +237,14 @@ def metrics_setting(flag: bool | None, auth: Auth) -> MetricsSetting:
                 " scrape with a monitor token"
             )
         return "anonymous"
-    on = switch("MQLITE_METRICS", default=False) if flag is None else flag
-    if on and auth.tokens == "off":
+    enabled = switch("MQLITE_METRICS", default=False) if flag is None else flag
+    if enabled and auth.tokens == "off":
         name = "MQLITE_METRICS" if flag is None else "--metrics"
         raise CommandError(
             f"{name} needs authentication, but MQLITE_TOKENS is off; to serve metrics to every"
             " caller, set MQLITE_METRICS to anonymous"
         )
-    return on
+    return enabled
 
 
 def switch(name: str, *, default: bool) -> bool:
@@ -258,14 +259,14 @@ def switch(name: str, *, default: bool) -> bool:
 
 def _stop_on_hang_up(stack: ExitStack) -> None:
     """Makes SIGHUP, which closing the terminal sends, stop the broker like SIGTERM until `stack` is
-    closed. If `nohup` ignores SIGHUP, that stays."""
+    closed. If SIGHUP is ignored, as under `nohup`, it stays ignored."""
     number = getattr(signal, "SIGHUP", None)  # Windows has no SIGHUP.
     if number is not None and signal.getsignal(number) == signal.SIG_DFL:
         signal.signal(number, lambda *_: signal.raise_signal(signal.SIGTERM))
         stack.callback(signal.signal, number, signal.SIG_DFL)
 
 
-def _keep_diagnostics(stack: ExitStack, flag: str | None) -> None:
+def _open_diagnostic_log(stack: ExitStack, flag: str | None) -> None:
     """Opens the diagnostic log that the flag, or else the variable, names, until `stack` is closed.
     A blank value or `off` disables it."""
     path = connect.variable("MQLITE_DIAGNOSTIC_LOG") if flag is None else flag
@@ -274,11 +275,11 @@ def _keep_diagnostics(stack: ExitStack, flag: str | None) -> None:
     from mqlite.diagnostics import diagnostic_log
 
     logger = logging.getLogger("mqlite")
-    kept = diagnostic_log(
+    log_context = diagnostic_log(
         os.path.expanduser((path or "").strip()), logger, database=connect.database()
     )
     try:
-        stack.enter_context(kept)
+        stack.enter_context(log_context)
     except InvalidArgument as problem:
         name = "MQLITE_DIAGNOSTIC_LOG" if flag is None else "--diagnostic-log"
         raise CommandError(f"{name}: {problem}") from None

@@ -1,5 +1,7 @@
-"""Maps a configuration file in BlockQueue's format to this broker's environment variables and
-options."""
+"""Maps a configuration file to this broker's environment variables and options.
+
+The file has the format of BlockQueue, a Go queue server that mqlite can replace.
+"""
 
 from __future__ import annotations
 
@@ -39,9 +41,13 @@ NO_EFFECT: Final = (
 """Keys that are accepted and validated, but ignored. The keys of databases that `http.driver` does
 not select are not even validated."""
 
-_NEEDED: Final = {"sqlite": ["db_name"], "turso": ["url"], "pgsql": ["host", "username", "name"]}
+_REQUIRED_KEYS: Final = {
+    "sqlite": ["db_name"],
+    "turso": ["url"],
+    "pgsql": ["host", "username", "name"],
+}
 _MAX_CONNECTIONS: Final = 1000
-_EVEN_IF_BLANK: Final = ("MQLITE_ADDR", "MQLITE_TOKENS")
+_NEVER_OVERRIDDEN: Final = ("MQLITE_ADDR", "MQLITE_TOKENS")
 """The file does not override these variables even if they are blank. Otherwise a secret that was
 left empty could let the file turn authentication off."""
 
@@ -64,7 +70,7 @@ class LoadedConfiguration(NamedTuple):
             name: setting
             for name, setting in self._variables().items()
             if not os.environ.get(name, "").strip()
-            and not (name in _EVEN_IF_BLANK and name in os.environ)
+            and not (name in _NEVER_OVERRIDDEN and name in os.environ)
         }
         os.environ.update({name: value for name, (_, value) in from_file.items()})
         try:
@@ -82,7 +88,7 @@ class LoadedConfiguration(NamedTuple):
         """Maps each environment variable to the file's corresponding key and value."""
         if self.parsed is None:
             return {}
-        http, kept = self.parsed.http, self.parsed.maintenance
+        http, retention = self.parsed.http, self.parsed.maintenance
         section = self.parsed.database
         credential = ""
         if section == "sqlite":
@@ -90,9 +96,9 @@ class LoadedConfiguration(NamedTuple):
         elif section == "turso":
             (database, credential), durability = _split_token(self.parsed.turso.url), "relaxed"
         else:
-            database, durability = _url(self.parsed.pgsql), self.parsed.pgsql.durability
+            database, durability = _postgres_url(self.parsed.pgsql), self.parsed.pgsql.durability
         host = f"[{http.host.strip('[]')}]" if ":" in http.host else http.host
-        found = {
+        variables = {
             "MQLITE_ADDR": ("http.host", f"{host}:{http.port}"),
             "MQLITE_DB": (section, database),
             "MQLITE_SYNC": (
@@ -102,14 +108,16 @@ class LoadedConfiguration(NamedTuple):
             "MQLITE_METRICS": ("metric.enable", str(self.parsed.metric.enable).lower()),
             "MQLITE_DLQ_MAX_AGE": (
                 "maintenance.dead_letter_retention",
-                f"{kept.dead_letter_retention}s",
+                f"{retention.dead_letter_retention}s",
             ),
+            # The file limits dead letters only by age, so turn off the default limit on their
+            # number.
             "MQLITE_DLQ_MAX_COUNT": ("maintenance.dead_letter_retention", "0"),
         }
         # If MQLITE_DB overrides the URL, the file's token must not be sent to that other server.
         if credential and not os.environ.get("MQLITE_DB", "").strip():
-            found["MQLITE_DB_AUTH_TOKEN"] = ("turso.url", credential)
-        return found | ({"MQLITE_TOKENS": ("http.tokens", http.tokens)} if http.tokens else {})
+            variables["MQLITE_DB_AUTH_TOKEN"] = ("turso.url", credential)
+        return variables | ({"MQLITE_TOKENS": ("http.tokens", http.tokens)} if http.tokens else {})
 
     @property
     def options(self) -> OpenOptions:
@@ -117,12 +125,12 @@ class LoadedConfiguration(NamedTuple):
         if self.parsed is None:
             return {}
         writer = self.parsed.writer
-        found: OpenOptions = {"retain_runs": self.parsed.maintenance.schedule_run_retention}
+        open_options: OpenOptions = {"retain_runs": self.parsed.maintenance.schedule_run_retention}
         if writer.max_pending_messages:
-            found["max_pending_messages"] = writer.max_pending_messages
+            open_options["max_pending_messages"] = writer.max_pending_messages
         if writer.max_pending_bytes:
-            found["max_pending_bytes"] = writer.max_pending_bytes
-        return found
+            open_options["max_pending_bytes"] = writer.max_pending_bytes
+        return open_options
 
     @property
     def serving(self) -> ServeOptions:
@@ -149,11 +157,13 @@ class LoadedConfiguration(NamedTuple):
         if self.parsed is None:
             log_to()
             return
-        chosen = self.parsed.logging
-        log_to(stdout=not chosen.stderr, level=chosen.level, form=chosen.type)
-        others = {"sqlite", "pgsql", "turso"} - {self.parsed.database}
+        log_section = self.parsed.logging
+        log_to(stdout=not log_section.stderr, level=log_section.level, form=log_section.type)
+        unused_databases = {"sqlite", "pgsql", "turso"} - {self.parsed.database}
         ignored = [
-            key for key in self.parsed.given if key in NO_EFFECT or key.partition(".")[0] in others
+            key
+            for key in self.parsed.given
+            if key in NO_EFFECT or key.partition(".")[0] in unused_databases
         ]
         if ignored:
             LOGGER.info("%s: these keys have no effect: %s", self.path, ", ".join(ignored))
@@ -165,7 +175,7 @@ def read_settings(path: str | None) -> LoadedConfiguration:
         return LoadedConfiguration()
     parsed = read(path)
     section = parsed.database
-    for key in _NEEDED[section]:
+    for key in _REQUIRED_KEYS[section]:
         if not getattr(getattr(parsed, section), key):
             raise CommandError(f"{path}: {section}.{key} is missing; it names the database")
     return LoadedConfiguration(path, parsed)
@@ -173,23 +183,23 @@ def read_settings(path: str | None) -> LoadedConfiguration:
 
 def _split_token(url: str) -> tuple[str, str]:
     """Splits a libSQL URL into the URL without `authToken`, and that token."""
-    place, _, query = unwrapped(url).partition("?")
+    base_url, _, query = unwrapped(url).partition("?")
     options = query.split("&") if query else []
     tokens = [each for each in options if each.startswith("authToken=")]
-    others = "&".join(each for each in options if each not in tokens)
-    database = f"{place}?{others}" if others else place
+    other_options = "&".join(each for each in options if each not in tokens)
+    database = f"{base_url}?{other_options}" if other_options else base_url
     return database, unquote(tokens[-1].partition("=")[2]) if tokens else ""
 
 
-def _url(server: PgsqlSection) -> str:
+def _postgres_url(server: PgsqlSection) -> str:
     """Builds a PostgreSQL URL, escaping special characters in the names and the password."""
     user, password, name = (
         quote(text, safe="") for text in (server.username, server.password, server.name)
     )
     credentials = f"{user}:{password}" if password else user
     host = f"[{server.host.strip('[]')}]" if ":" in server.host else quote(server.host, safe="")
-    place = f"{host}:{server.port}" if server.port else host
+    host_and_port = f"{host}:{server.port}" if server.port else host
     options = f"sslmode={server.ssl_mode}"
     if server.max_open_conns:
         options += f"&connections={min(server.max_open_conns, _MAX_CONNECTIONS)}"
-    return f"postgresql://{credentials}@{place}/{name}?{options}"
+    return f"postgresql://{credentials}@{host_and_port}/{name}?{options}"

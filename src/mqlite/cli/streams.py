@@ -35,8 +35,8 @@ class CommandError(Exception):
 def refusal(reason: str) -> CommandError:
     """Converts the queue's error message to a CommandError. A filter's excerpt, which marks the
     error's position, becomes the detail."""
-    found = _EXCERPT.search(reason)
-    return CommandError(reason[: found.start()], found[1]) if found else CommandError(reason)
+    excerpt = _EXCERPT.search(reason)
+    return CommandError(reason[: excerpt.start()], excerpt[1]) if excerpt else CommandError(reason)
 
 
 class OutputLost(CommandError):
@@ -53,6 +53,7 @@ def prepare() -> None:
         try:
             os.fstat(descriptor)
         except OSError:
+            # A new descriptor gets the lowest free number, which is the closed one.
             os.open(os.devnull, os.O_RDWR)
         if getattr(sys, name) is None:
             setattr(sys, name, os.fdopen(descriptor, mode, closefd=False))
@@ -83,7 +84,7 @@ def write(text: str) -> None:
     try:
         sys.stdout.write(text)
     except OSError as error:
-        raise OutputLost(_undelivered(error)) from None
+        raise OutputLost(_write_error_text(error)) from None
 
 
 def flush() -> None:
@@ -91,7 +92,7 @@ def flush() -> None:
     try:
         sys.stdout.flush()
     except OSError as error:
-        raise OutputLost(_undelivered(error)) from None
+        raise OutputLost(_write_error_text(error)) from None
 
 
 def discard_output() -> None:
@@ -135,9 +136,9 @@ def nearest(word: str, known: Iterable[str], dashes: str = "") -> str:
 
     word, known = word.lower(), list(known)
     # This suggests 'lock' for 'lock-duration'.
-    shorter = [each for each in known if f"-{each}-" in f"-{word}-"]
-    found = get_close_matches(word, known, n=1, cutoff=0.7) or shorter
-    return f", did you mean '{dashes}{found[0]}'?" if found else ""
+    contained_words = [each for each in known if f"-{each}-" in f"-{word}-"]
+    suggestions = get_close_matches(word, known, n=1, cutoff=0.7) or contained_words
+    return f", did you mean '{dashes}{suggestions[0]}'?" if suggestions else ""
 
 
 def colored(text: str, color: int, stream: TextIO) -> str:
@@ -147,5 +148,5 @@ def colored(text: str, color: int, stream: TextIO) -> str:
     return f"\x1b[{color}m{text}\x1b[0m"
 
 
-def _undelivered(error: OSError) -> str:
+def _write_error_text(error: OSError) -> str:
     return f"cannot write to standard output: {error.strerror}"

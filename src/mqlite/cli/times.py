@@ -15,18 +15,18 @@ def read_time(text: str, flag: str, now: int) -> datetime:
     Raises CommandError or InvalidArgument, naming `flag`.
     """
     when = read_when(text, flag)
-    time = when if isinstance(when, datetime) else _after(str(when), flag, now)
+    time = when if isinstance(when, datetime) else _time_after_duration(str(when), flag, now)
     if time.timestamp() * 1000 <= now:
         raise CommandError(f"{flag} must be in the future, got {text!r}")
     return time
 
 
-def _after(text: str, flag: str, now: int) -> datetime:
+def _time_after_duration(text: str, flag: str, now: int) -> datetime:
     try:
         return datetime.fromtimestamp((now + int(parse_duration(text))) / 1000, UTC)
     except ValueError:
-        wanted = "an RFC 3339 time or a duration such as 30m"
-        raise CommandError(f"{flag} must be {wanted}, got {text!r}") from None
+        expected = "an RFC 3339 time or a duration such as 30m"
+        raise CommandError(f"{flag} must be {expected}, got {text!r}") from None
     except (OverflowError, OSError):
         raise CommandError(f"{flag} is too far away: {text!r}") from None
 

@@ -1,4 +1,9 @@
-"""Commands for topics and published messages."""
+"""Commands for topics and published messages.
+
+`store_command` passes a `Session`, which connects to the database or broker and has the output,
+`out`. `method_command` builds a command that only calls one method of the queue. For text output,
+`shown` quotes a value if needed.
+"""
 
 from __future__ import annotations
 
@@ -41,8 +46,8 @@ resume = method_command(
 @store_command("topics list", help="List topics.")
 def list_topics(session: Session) -> None:
     with session.connect() as mq:
-        found = mq.list_topics()
-    session.out.rows(found, _topic_line, none="(no topics)")
+        topics = mq.list_topics()
+    session.out.rows(topics, _topic_line, none="(no topics)")
 
 
 def _topic_line(topic: TopicInfo) -> str:
@@ -67,9 +72,9 @@ def publish(
     key: str,
     at: str | None,
     no_wait: bool | None,
-    **given: Any,
+    **flags: Any,
 ) -> None:
-    body, fields = read_body(words, given), read_fields(given)
+    body, fields = read_body(words, flags), read_fields(flags)
     with session.connect() as mq:
         published = mq.publish(
             topic, body, idempotency_key=key, at=at or None, wait=not no_wait, **fields
@@ -77,9 +82,9 @@ def publish(
     if session.out.json:
         session.out.document(published)
         return
-    more = {"duplicate": "true"} if published.duplicate else {}
+    duplicate_field = {"duplicate": "true"} if published.duplicate else {}
     at = rfc3339(published.scheduled_at_ms)
-    session.out.done(topic=topic, id=published.message_id, at=at, **more)
+    session.out.done(topic=topic, id=published.message_id, at=at, **duplicate_field)
 
 
 @store_command("message", help="Show a published message's status in each subscription.")
@@ -111,9 +116,9 @@ def cancel_message(session: Session, topic: str, message_id: str, reason: str) -
     session.out.rows(deliveries, _delivery_line, none="")
 
 
-def _delivery_line(one: DeliveryStatus) -> str:
-    reason = f" reason={shown(one.reason)}" if one.reason else ""
+def _delivery_line(delivery: DeliveryStatus) -> str:
+    reason = f" reason={shown(delivery.reason)}" if delivery.reason else ""
     return (
-        f"{shown(one.subscription):<20} seq={one.seq_number} state={one.state}"
-        f" deliveries={one.delivery_count} failures={one.failure_count}{reason}"
+        f"{shown(delivery.subscription):<20} seq={delivery.seq_number} state={delivery.state}"
+        f" deliveries={delivery.delivery_count} failures={delivery.failure_count}{reason}"
     )

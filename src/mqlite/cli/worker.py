@@ -1,4 +1,9 @@
-"""`mqlite worker`: runs the handlers that a module declares, in supervised child processes."""
+"""`mqlite worker`: runs the handlers that a module declares, in supervised child processes.
+
+This process is the *supervisor*. It normally does not import the application. Instead it starts a
+first child, whose `hello` message describes the application's queues and how to open its database
+(a `StoreAddress`). If no other process can share that database, the handlers run in this process.
+"""
 
 from __future__ import annotations
 
@@ -103,53 +108,53 @@ def worker(session: Session, module: str | None, app: str | None, **flags: Any) 
         raise worker.misused(context, "got 0 arguments")
     check_one_location(db=flags["db"], endpoint=context.params["endpoint"] or None)
     if flags["reload"]:
-        return _reloading()
-    arguments = _arguments(session, app, flags)
+        return _run_with_reload()
+    arguments = _worker_arguments(session, app, flags)
     options = ChildOptions(
         "mqlite.cli.worker_child",
         arguments,
         os.environ.copy(),
         flags["max_jobs_per_child"] or 0,
-        _size(flags["max_memory_per_child"]),
+        _parse_size(flags["max_memory_per_child"]),
     )
     processes = flags["processes"]
-    ended: tuple[Workers | Supervisor, bool] | None = None
+    outcome: tuple[Workers | Supervisor, bool] | None = None
     # An application in `__main__` runs in this process, because a child could not import it.
     if not (flags["in_process"] or app.startswith("__main__:")):
-        with _relayed(arguments) as relay:
-            ended = _supervise(options, processes, relay)
-    if ended is None:
+        with _relayed_logging(arguments) as relay:
+            outcome = _supervise(options, processes, relay)
+    if outcome is None:
         if (processes or 1) > 1 or options.max_jobs or options.max_memory:
             raise CommandError(
                 "--processes and --max-*-per-child need child processes, and there are none with"
                 " --in-process, or on a queue that only one process can open"
             )
-        ended = _run_here(arguments)
-    counted, finished = ended
-    _print_counts(session, counted)
-    if not finished:
+        outcome = _run_in_process(arguments)
+    runner, finished_in_time = outcome
+    _print_counts(session, runner)
+    if not finished_in_time:
         # The error does not promise a retry: a job with a single attempt fails, and during a
         # database outage nothing is requeued.
         raise CommandError("some handlers did not finish in time")
 
 
-def _arguments(session: Session, app: str, flags: dict[str, Any]) -> WorkerArguments:
+def _worker_arguments(session: Session, app: str, flags: dict[str, Any]) -> WorkerArguments:
     durations = {name: flags[name] for name in ("grace", "drain_timeout") if flags[name]}
-    given = click.get_current_context().params
+    all_flags = click.get_current_context().params
     return WorkerArguments(
         app=app,
         queues=[*flags["queues"]],
         concurrency=flags["concurrency"],
         max_running=flags["max_running"],
         strict_order=bool(flags["strict_order"]),
-        weights=dict(map(_weight, flags["weights"])),
-        timeouts={name: _seconds(name, text) for name, text in durations.items()},
+        weights=dict(map(_parse_weight, flags["weights"])),
+        timeouts={name: _parse_seconds(name, text) for name, text in durations.items()},
         level=flags["log_level"] or "info",
         live=sys.stderr.isatty() and flags["log_format"] != "json",
         spawn=bool(flags["processes"]),
         endpoint=session.target.endpoint,
         token=session.target.token,
-        target_flags=(given["endpoint"], given["token"]),
+        target_flags=(all_flags["endpoint"], all_flags["token"]),
         target_variables=target_variables(),
         argv=sys.argv,
         tracebacks=not flags["no_tracebacks"],
@@ -168,32 +173,33 @@ def _absolute(database: str) -> str:
     return os.fspath(anchored(database, os.getcwd()))
 
 
-def _seconds(name: str, text: str) -> float:
-    plain = text.replace(".", "", 1).isdecimal()
-    return to_ms(float(text) if plain else text, f"--{name.replace('_', '-')}") / 1000
+def _parse_seconds(name: str, text: str) -> float:
+    is_bare_number = text.replace(".", "", 1).isdecimal()
+    return to_ms(float(text) if is_bare_number else text, f"--{name.replace('_', '-')}") / 1000
 
 
-def _weight(text: str) -> tuple[str, int]:
+def _parse_weight(text: str) -> tuple[str, int]:
     queue, _, number = text.rpartition("=")
     if not (queue and number.isdecimal() and 1 <= int(number) <= MAX_WEIGHT):
         raise CommandError(f"--weight must be queue=n with n from 1 to {MAX_WEIGHT}, got {text!r}")
     return queue, int(number)
 
 
-def _size(text: str | None) -> int:
+def _parse_size(text: str | None) -> int:
     """Parses a size into bytes. A bare number is in MiB, and MB means MiB, as in container
     limits."""
     if text is None:
         return 0
     match = _SIZE.fullmatch(text.strip())
-    size = int(float(match[1]) * 1024 ** " kmg".index((match[2] or "m").lower())) if match else 0
+    unit_bytes = {"k": 1024, "m": 1024**2, "g": 1024**3}
+    size = int(float(match[1]) * unit_bytes[(match[2] or "m").lower()]) if match else 0
     if not 0 < size < 2**62:
         raise CommandError(f"--max-memory-per-child must be a size such as 500MB, got {text!r}")
     return size
 
 
 @contextmanager
-def _relayed(arguments: WorkerArguments) -> Iterator[LogRelay]:
+def _relayed_logging(arguments: WorkerArguments) -> Iterator[LogRelay]:
     """Relays the supervisor's log records to a child process, which has the application's logging
     configuration.
 
@@ -221,44 +227,49 @@ def _supervise(
     """Runs the supervisor, and returns it together with whether all handlers finished in time.
     Returns None if the application's queue cannot be shared with child processes."""
     arguments, supervisor = options.arguments, Supervisor(options, processes, relay)
-    refused: tuple[StoreAddress, MqliteError] | None = None
+    # The address and error of the last refused login. If a new child has the same address, the
+    # credentials have not changed, so the error is final.
+    last_refusal: tuple[StoreAddress, MqliteError] | None = None
     while True:
         # After a restart for new credentials, the child leaves the stored schedules alone, because
         # a newer release may have written them. A restart for changed declarations is itself a new
         # release.
-        child = start_child(options, relay, joins=refused is not None)
+        child = start_child(options, relay, joins=last_refusal is not None)
         assert child.hello is not None
         store = msgspec.convert(child.hello.store, StoreAddress)
         if not store.shared:
             dismiss(child)
             return None
-        if refused is not None and refused[0] == store:
+        if last_refusal is not None and last_refusal[0] == store:
             dismiss(child)
-            raise refused[1]
+            raise last_refusal[1]
         # This process will import the application, and then has its logging configuration.
         if not store.location:
             logging.root.removeHandler(relay)
         try:
             with (
-                _opened(store, arguments, child) as mq,
+                _supervisor_queue(store, arguments, child) as mq,
                 _live_counters(supervisor, arguments) as show,
             ):
                 queues = child.hello.queues
                 handlers = [(q.queue, q.name, q.settings["concurrency"]) for q in queues]
                 _log_start(mq, handlers, child.hello.pool.max_running)
                 return supervisor, supervisor.run(mq, child, partial(store.follow, mq), show)
+        # A replacement child has other handlers, options or database, as after a deployment.
         except Redeclared as change:
-            refused = None
+            last_refusal = None
             _log.warning("the application now %s; starting again", change)
         except MqliteError as error:
             if not is_refusal(error):
                 raise
-            refused = store, error
+            last_refusal = store, error
             _log.warning("%s; starting again to read new credentials", error)
 
 
 @contextmanager
-def _opened(store: StoreAddress, arguments: WorkerArguments, child: ChildHandle) -> Iterator[MQ]:
+def _supervisor_queue(
+    store: StoreAddress, arguments: WorkerArguments, child: ChildHandle
+) -> Iterator[MQ]:
     """Opens the supervisor's own handle on the queue that the child has opened."""
     try:
         opening: AbstractContextManager[MQ]
@@ -278,7 +289,7 @@ def _opened(store: StoreAddress, arguments: WorkerArguments, child: ChildHandle)
             dismiss(child)
 
 
-def _run_here(arguments: WorkerArguments) -> tuple[Workers, bool]:
+def _run_in_process(arguments: WorkerArguments) -> tuple[Workers, bool]:
     application = load(arguments)
     set_up_logging(arguments)
     workers, mq = application.workers, open_queue(application, arguments)
@@ -291,14 +302,14 @@ def _run_here(arguments: WorkerArguments) -> tuple[Workers, bool]:
         async with mq:
             return await workers.run_here_async(mq, handle_signals=True, wait_for_queues=True)
 
-    with _live_counters(workers, arguments) as show, _repeated(show):
+    with _live_counters(workers, arguments) as show, _redrawing_in_background(show):
         if isinstance(mq, AsyncMQ):
             return workers, asyncio.run(run(mq))
         with mq:
             return workers, workers.run_here(mq, handle_signals=True, wait_for_queues=True)
 
 
-def _reloading() -> None:
+def _run_with_reload() -> None:
     """Runs the same command in a subprocess, and restarts it whenever a Python file changes."""
     try:
         from watchfiles import PythonFilter, run_process
@@ -324,8 +335,8 @@ def _run_again(words: list[str]) -> None:
 
 def _log_start(mq: MQ | AsyncMQ, handlers: list[tuple[str, str, int]], max_running: int) -> None:
     shared = f" ({max_running} in total, over all queues)" if max_running and handlers[1:] else ""
-    for place, handler in enumerate(handlers):
-        level = logging.INFO if place < _MAX_LOGGED_HANDLERS else logging.DEBUG
+    for position, handler in enumerate(handlers):
+        level = logging.INFO if position < _MAX_LOGGED_HANDLERS else logging.DEBUG
         _log.log(level, "working on %s: %s, concurrency %d%s", *handler, shared)
     # Log the location, which reveals a worker that uses the wrong database because MQLITE_DB was
     # not set.
@@ -335,13 +346,13 @@ def _log_start(mq: MQ | AsyncMQ, handlers: list[tuple[str, str, int]], max_runni
 
 @contextmanager
 def _live_counters(
-    counted: Workers | Supervisor, arguments: WorkerArguments
+    runner: Workers | Supervisor, arguments: WorkerArguments
 ) -> Iterator[Callable[[], float] | None]:
     """Yields a function that draws a line of counters below the log and returns the seconds until
     the next redraw. Yields None unless the output is a terminal."""
 
     def show() -> float:
-        line = _line(counted)[: shutil.get_terminal_size().columns - 1]
+        line = _counters_line(runner)[: shutil.get_terminal_size().columns - 1]
         print(CLEAR_LINE + line, end="", file=sys.stderr, flush=True)
         return _REDRAW_S
 
@@ -353,7 +364,7 @@ def _live_counters(
 
 
 @contextmanager
-def _repeated(show: Callable[[], float] | None) -> Iterator[None]:
+def _redrawing_in_background(show: Callable[[], float] | None) -> Iterator[None]:
     def repeat() -> None:
         while show is not None and not ended.wait(show()):
             pass
@@ -367,10 +378,10 @@ def _repeated(show: Callable[[], float] | None) -> Iterator[None]:
         thread.join()
 
 
-def _line(counted: Workers | Supervisor) -> str:
-    running = counted.running
+def _counters_line(runner: Workers | Supervisor) -> str:
+    running = runner.running
     parts = []
-    for queue, counts in counted.counts.items():
+    for queue, counts in runner.counts.items():
         texts = [f"{running[queue]} running", f"{counts.completed} completed"]
         others = msgspec.structs.asdict(counts)
         del others["completed"]
@@ -379,9 +390,9 @@ def _line(counted: Workers | Supervisor) -> str:
     return in_one_line("  |  ".join(parts))
 
 
-def _print_counts(session: Session, counted: Workers | Supervisor) -> None:
+def _print_counts(session: Session, runner: Workers | Supervisor) -> None:
     """Prints each queue's final counts."""
-    tally = {queue: msgspec.structs.asdict(counts) for queue, counts in counted.counts.items()}
+    tally = {queue: msgspec.structs.asdict(counts) for queue, counts in runner.counts.items()}
     if session.out.json:
         session.out.document(tally)
         return

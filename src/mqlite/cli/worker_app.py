@@ -1,4 +1,10 @@
-"""Loads the application of `mqlite worker` or of `--app`, and opens its queue."""
+"""Loads the application of `mqlite worker` or of `--app`, and opens its queue.
+
+An *application* is a `mqlite.Workers`, a queue handle with handlers, or an object with a
+`_worker_setup` method, such as `mqlite.App`. That method returns the handlers and a function that
+opens the queue. The *supervisor* is the main process of `mqlite worker`; its child processes import
+the application.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +33,7 @@ from mqlite.runtime.safe_logging import LineHandler
 
 _PACKAGE_DIR: Final = os.path.dirname(mqlite.__file__)
 CLEAR_LINE: Final = "\r\x1b[K"
-_DURATIONS: Final = ("dlq_max_age", "retain_runs", "timeout", "connect_timeout", "retry_for")
+_DURATION_OPTIONS: Final = ("dlq_max_age", "retain_runs", "timeout", "connect_timeout", "retry_for")
 _CANARY: Final = logging.getLogger(__name__)
 """A logger that reveals whether the application's `dictConfig` or `fileConfig` has disabled all
 existing loggers, as they do by default. That affects mqlite's loggers only because the command is
@@ -39,6 +45,7 @@ class WorkerArguments(msgspec.Struct):
     """The parsed command line, which the supervisor passes to its children.
 
     - `live`: the supervisor shows a line of counters on the terminal.
+    - `spawn`: `--processes` was given, so `multiprocessing` defaults to the spawn method.
     - `endpoint`, `token`: the broker that `target_flags` and `target_variables` selected.
     - `database`: the value of `--db`.
     """
@@ -85,33 +92,37 @@ class Application(NamedTuple):
 def load(arguments: WorkerArguments) -> Application:
     """Imports the application at `module:name` and applies the flags to it. Raises CommandError or
     InvalidArgument."""
-    found = _find(arguments.app)
+    declared_app = _import_application(arguments.app)
     concurrency, max_running = arguments.concurrency, arguments.max_running
     database, hint = arguments.database, ""
-    if isinstance(found, Workers):
-        application = Application(found, partial(open_embedded, database) if database else None)
-    elif isinstance(found, mqlite.App):
+    if isinstance(declared_app, Workers):
+        application = Application(
+            declared_app, partial(open_embedded, database) if database else None
+        )
+    elif isinstance(declared_app, mqlite.App):
         if database:
-            found._connection = found._connection.relocated(database)
+            declared_app._connection = declared_app._connection.relocated(database)
         target = Address("", "") if database else arguments.target()
-        application = Application(*found._worker_setup(*target))
+        application = Application(*declared_app._worker_setup(*target))
         hint = "; list the modules with its tasks in App(include=[...])"
     elif database:
         raise CommandError(f"--db cannot be used with {arguments.app}, which opens its own queue")
-    elif isinstance(found, MQ | AsyncMQ):
-        application = Application(found.workers, lambda: found)
+    elif isinstance(declared_app, MQ | AsyncMQ):
+        application = Application(declared_app.workers, lambda: declared_app)
     else:
-        application = Application(*found._worker_setup(*arguments.target()))
-    if hasattr(type(found), "_worker_setup"):
+        application = Application(*declared_app._worker_setup(*arguments.target()))
+    # For an App, `--concurrency` counts tasks per process, so it also sets the limit over all
+    # queues.
+    if hasattr(type(declared_app), "_worker_setup"):
         max_running = max_running or concurrency
         concurrency = concurrency or max_running
     workers = application.workers
     if not list(workers):
         raise CommandError(f"{arguments.app} declares no workers{hint}")
-    changed: RunOptions = {"concurrency": concurrency} if concurrency else {}
+    overrides: RunOptions = {"concurrency": concurrency} if concurrency else {}
     if not arguments.tracebacks:
-        changed["tracebacks"] = False
-    workers.limit(arguments.queues, **changed | cast(RunOptions, arguments.timeouts))
+        overrides["tracebacks"] = False
+    workers.limit(arguments.queues, **overrides | cast(RunOptions, arguments.timeouts))
     workers.pool = read_pool(
         max_running or workers.pool.max_running or None,
         arguments.strict_order or workers.pool.strict_order,
@@ -130,7 +141,7 @@ def _apply_weights(workers: Workers, arguments: WorkerArguments) -> None:
         raise CommandError("--weight and --strict-order require --max-running")
 
 
-def _find(app: str) -> Any:
+def _import_application(app: str) -> Any:
     """Returns the application at `module:name`, or the only one in `module`. The current directory
     is searched first."""
     module, colon, name = app.partition(":")
@@ -140,22 +151,22 @@ def _find(app: str) -> Any:
         module = os.path.relpath(module).removesuffix(".py").replace(os.sep, ".")
     sys.path.insert(0, os.getcwd())
     try:
-        found: Any = import_module(module)
+        imported: Any = import_module(module)
     except (Exception, SystemExit) as error:
         raise CommandError(f"cannot import {module}: {reason(error)}") from None
     if not name:
-        return _only_application(found)
+        return _only_application(imported)
     try:
         for part in name.split("."):
-            found = getattr(found, part)
+            imported = getattr(imported, part)
     except AttributeError:
         raise CommandError(f"{module} has no {name!r}") from None
-    if not _is_application(found):
+    if not _is_application(imported):
         raise CommandError(
-            f"{app} is of type {type(found).__name__}; it must be mqlite.Workers,"
+            f"{app} is of type {type(imported).__name__}; it must be mqlite.Workers,"
             " mqlite.App, or a queue with workers"
         )
-    return found
+    return imported
 
 
 def _is_application(value: object) -> bool:
@@ -172,21 +183,21 @@ def _only_application(module: ModuleType) -> Any:
     a queue without handlers.
     """
     values = vars(module)
-    found = {name: value for name, value in values.items() if _is_application(value)}
+    applications = {name: value for name, value in values.items() if _is_application(value)}
     runnable = {
         name: value
-        for name, value in found.items()
+        for name, value in applications.items()
         if not isinstance(value, MQ | AsyncMQ) or list(value.workers)
     }
     tasks = {name: each._app for name, each in values.items() if type(each) is mqlite.Task}
-    candidates = runnable or tasks or found
+    candidates = runnable or tasks or applications
     if len({*map(id, candidates.values())}) == 1:
         return next(iter(candidates.values()))
-    if not (runnable or found):
+    if not (runnable or applications):
         raise CommandError(
             f"{module.__name__} has no mqlite.App or mqlite.Workers; name the module that has one"
         )
-    choices = " or ".join(f"{module.__name__}:{name}" for name in runnable or found)
+    choices = " or ".join(f"{module.__name__}:{name}" for name in runnable or applications)
     raise CommandError(f"{module.__name__} has several applications; give {choices}")
 
 
@@ -194,16 +205,16 @@ def variables_of(app: str) -> dict[str, str | None]:
     """Returns the environment variables that make a command use this application's queue. Raises
     CommandError, and the errors of opening the queue."""
     with redirect_stdout(sys.stderr):  # The module's own output must not mix with JSON output.
-        found = _find(app)
-        if isinstance(found, Workers):
+        declared_app = _import_application(app)
+        if isinstance(declared_app, Workers):
             return {}
-        if isinstance(found, MQ | AsyncMQ):
-            return _variables_of_handle(found, app)
-        if not isinstance(found, mqlite.App):
+        if isinstance(declared_app, MQ | AsyncMQ):
+            return _variables_of_handle(declared_app, app)
+        if not isinstance(declared_app, mqlite.App):
             raise CommandError(f"{app} works only with 'mqlite worker'; give --db")
-        if named := found._connection.named():
-            return _variables(*named)
-        with found._connection.open() as mq:
+        if location_and_token := declared_app._connection.named():
+            return _variables(*location_and_token)
+        with declared_app._connection.open() as mq:
             return _variables_of_handle(mq, app)
 
 
@@ -216,10 +227,10 @@ def _variables_of_handle(mq: MQ | AsyncMQ, app: str) -> dict[str, str | None]:
         "max_message_bytes": "MQLITE_MAX_MESSAGE_BYTES",
         "max_result_bytes": "MQLITE_MAX_RESULT_BYTES",
     }
-    chosen = {
+    option_variables = {
         name: str(store.options[key]) for key, name in options.items() if key in store.options
     }
-    return _variables(store.location, store.token) | chosen
+    return _variables(store.location, store.token) | option_variables
 
 
 def _variables(location: str, token: str | None) -> dict[str, str | None]:
@@ -231,13 +242,13 @@ def _variables(location: str, token: str | None) -> dict[str, str | None]:
 
 def reason(error: BaseException) -> str:
     """Describes an error in one line, with the innermost traceback location outside of mqlite."""
-    trace, place = error.__traceback__, ""
+    trace, location_text = error.__traceback__, ""
     while trace is not None:
         file = trace.tb_frame.f_code.co_filename
         if not file.startswith(("<", _PACKAGE_DIR)) and "importlib" not in file:
-            place = f" ({os.path.basename(file)}, line {trace.tb_lineno})"
+            location_text = f" ({os.path.basename(file)}, line {trace.tb_lineno})"
         trace = trace.tb_next
-    return f"{type(error).__name__}: {error}{place}"
+    return f"{type(error).__name__}: {error}{location_text}"
 
 
 def open_queue(application: Application, arguments: WorkerArguments) -> MQ | AsyncMQ:
@@ -249,8 +260,8 @@ def open_queue(application: Application, arguments: WorkerArguments) -> MQ | Asy
         mq = mqlite.connect(broker.endpoint, token=broker.token)
     else:
         mq = open_embedded()
-    own = mq.__dict__.get("workers") is application.workers
-    if own or isinstance(mq, AsyncMQ) or not application.workers.needs_loop:
+    has_own_workers = mq.__dict__.get("workers") is application.workers
+    if has_own_workers or isinstance(mq, AsyncMQ) or not application.workers.needs_loop:
         return mq
     if isinstance(mq, mqlite.Client):
         target = mq._target
@@ -287,10 +298,12 @@ class StoreAddress(msgspec.Struct):
         options = {name: value for name, value in source.options.items() if value is not None}
         if "clock" in options or options.get("share") is False:
             return cls(shared=False)
+        # An SSL context cannot be sent to another process, so only the application can open the
+        # queue.
         if "ssl_context" in options:
             return cls()
         options.pop("logger", None)
-        for name in options.keys() & _DURATIONS:
+        for name in options.keys() & _DURATION_OPTIONS:
             options[name] = to_ms(options[name], name) / 1000
         if target is not None:
             location, token = target.base_url, target.token
@@ -322,12 +335,12 @@ class StoreAddress(msgspec.Struct):
     def follow(self, mq: Any, store: Any) -> bool:
         """Updates the credentials of `mq`, which was opened from this address, from a newer child's
         address. Returns False if that address names a different database."""
-        later = msgspec.convert(store, StoreAddress)
-        if later.place != self.place:
+        newer_address = msgspec.convert(store, StoreAddress)
+        if newer_address.place != self.place:
             return False
-        if later.location and _can_change_credentials(mq):
-            _set_driver_variables(later.variables)
-            mq.core.store.location.use_login(later.location)
+        if newer_address.location and _can_change_credentials(mq):
+            _set_driver_variables(newer_address.variables)
+            mq.core.store.location.use_login(newer_address.location)
         return True
 
 
@@ -343,11 +356,11 @@ def _driver_variables() -> dict[bytes, bytes]:
     return {os.fsencode(name): os.fsencode(os.environ[name]) for name in names}
 
 
-def _set_driver_variables(wanted: dict[bytes, bytes]) -> None:
-    present = _driver_variables()
-    for name, value in wanted.items() - present.items():
+def _set_driver_variables(new_variables: dict[bytes, bytes]) -> None:
+    current_variables = _driver_variables()
+    for name, value in new_variables.items() - current_variables.items():
         os.environ[os.fsdecode(name)] = os.fsdecode(value)
-    for name in present.keys() - wanted.keys():
+    for name in current_variables.keys() - new_variables.keys():
         del os.environ[os.fsdecode(name)]
 
 

@@ -1,4 +1,9 @@
-"""The entry point of a child process of `mqlite worker`."""
+"""The entry point of a child process of `mqlite worker`.
+
+The `Link` is the connection to the supervisor, and `link.launch` holds the settings that the
+supervisor sent. The child loads the application, opens its queue, and runs the jobs that it is
+given.
+"""
 
 from __future__ import annotations
 
@@ -66,13 +71,17 @@ def _prepare_process(arguments: WorkerArguments) -> None:
 
 
 def _serve(link: Link, arguments: WorkerArguments) -> None:
+    # A child that joins a running worker leaves the stored schedules alone, because a newer release
+    # may have written them.
     reconciler.suspend(link.launch.joins)
     application = load(arguments)
     set_up_logging(arguments)
     workers, mq = application.workers, open_queue(application, arguments)
-    if (cap := link.launch.max_memory) and (used := memory_of(os.getpid())) >= cap:
+    if (memory_limit := link.launch.max_memory) and (
+        memory_used := memory_of(os.getpid())
+    ) >= memory_limit:
         raise CommandError(
-            f"--max-memory-per-child is {cap >> 20} MiB, but a process needs {used >> 20} MiB before"
+            f"--max-memory-per-child is {memory_limit >> 20} MiB, but a process needs {memory_used >> 20} MiB before"
             " its first job"
         )
     if core := getattr(mq, "core", None):
@@ -82,6 +91,7 @@ def _serve(link: Link, arguments: WorkerArguments) -> None:
         asyncio.run(_serve_async(child, workers, mq))
         return
     with mq:
+        # Create the queues and schedules that the application declares.
         base.run(mq, workers.establish(mq))
         child.serve(mq)
 

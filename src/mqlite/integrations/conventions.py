@@ -36,7 +36,7 @@ _SETTLEMENTS: Final[dict[type, str]] = {
     settling.Reject: "reject",
     settling.Defer: "defer",
 }
-_FIELDS: Final = {
+_ATTRIBUTE_BY_FIELD: Final = {
     "message_id": "messaging.message.id",
     "correlation_id": "messaging.message.conversation_id",
     "seq_number": "messaging.mqlite.message.seq_number",
@@ -62,24 +62,24 @@ class Activity(NamedTuple):
     def span_name(self) -> str:
         """The operation and its destination. A reply queue is omitted, because its name is
         random."""
-        named = self.destination and not self.destination.startswith(REPLIES)
-        return f"{self.name} {self.destination}" if named else self.name
+        shows_destination = self.destination and not self.destination.startswith(REPLIES)
+        return f"{self.name} {self.destination}" if shows_destination else self.name
 
     @property
     def attributes(self) -> SpanAttributes:
-        common: SpanAttributes = {
+        base_attributes: SpanAttributes = {
             "messaging.system.name": "mqlite",
             "messaging.system": "mqlite",  # the attribute's former name, which Sentry still uses
             "messaging.operation.type": self.type,
             "messaging.operation.name": self.name,
         }
         if self.destination:
-            common["messaging.destination.name"] = self.destination
+            base_attributes["messaging.destination.name"] = self.destination
         if self.destination.startswith(REPLIES):
-            common["messaging.destination.temporary"] = True
+            base_attributes["messaging.destination.temporary"] = True
         if len(self.messages) == 1:
-            return common | identify(self.messages[0])
-        return common | {"messaging.batch.message_count": len(self.messages)}
+            return base_attributes | identify(self.messages[0])
+        return base_attributes | {"messaging.batch.message_count": len(self.messages)}
 
 
 def of_request(request: Request[Any]) -> Activity | None:
@@ -108,18 +108,25 @@ def of_handling(call: Handling) -> Activity:
 
 def identify(message: OutMessage | MessageData | settling.LeaseItem) -> SpanAttributes:
     """Returns the attributes that identify a message, as far as it has them."""
-    return {name: value for field, name in _FIELDS.items() if (value := getattr(message, field, 0))}
+    return {
+        name: value
+        for field, name in _ATTRIBUTE_BY_FIELD.items()
+        if (value := getattr(message, field, 0))
+    }
 
 
 def identify_sent(request: Request[Any], response: Any) -> SpanAttributes:
     """Returns the ids that the queue assigned, if the request sent a single message."""
     match request, response:
         case Send(), [seq_number]:
-            return {_FIELDS["seq_number"]: seq_number}
+            return {_ATTRIBUTE_BY_FIELD["seq_number"]: seq_number}
         case Publish(), [published]:
-            return {_FIELDS["message_id"]: published.message_id}
+            return {_ATTRIBUTE_BY_FIELD["message_id"]: published.message_id}
         case Enqueue(), [job]:
-            return {_FIELDS["seq_number"]: job.seq_number, _FIELDS["job_id"]: job.id}
+            return {
+                _ATTRIBUTE_BY_FIELD["seq_number"]: job.seq_number,
+                _ATTRIBUTE_BY_FIELD["job_id"]: job.id,
+            }
     return {}
 
 
@@ -130,14 +137,19 @@ def carrying(request: Request[Any], context: Mapping[str, str]) -> Request[Any]:
     """
     match request:
         case Send() | Publish() if context:
-            return replace(request, messages=[_with(each, context) for each in request.messages])
+            return replace(
+                request, messages=[_with_trace_context(each, context) for each in request.messages]
+            )
         case Enqueue() | Gather() if context:
-            jobs = [replace(job, message=_with(job.message, context)) for job in request.jobs]
+            jobs = [
+                replace(job, message=_with_trace_context(job.message, context))
+                for job in request.jobs
+            ]
             return replace(request, jobs=jobs)
     return request
 
 
-def _with(message: M, context: Mapping[str, str]) -> M:
+def _with_trace_context(message: M, context: Mapping[str, str]) -> M:
     if (message.properties.keys() & context.keys()) - {"baggage"}:
         # Keep the sender's own trace context. Baggage alone does not count, since another tracer
         # may have set it.
@@ -155,14 +167,15 @@ def failures(call: Handling) -> list[BaseException]:
     For an `Abandon` or `Reject` that was raised `from` an exception, it returns that exception. The
     interruption of a canceled job is not a failure.
     """
-    found: dict[int, BaseException] = {}
-    for message, decided in zip(call.messages, call.decided, strict=True):
-        if isinstance(decided, Abandon | Reject):
-            decided = decided.__cause__ or decided
-        elif isinstance(decided, Outcome) or getattr(message, "canceled", False):
+    errors_by_id: dict[int, BaseException] = {}
+    # `decided` has each message's outcome, such as `Abandon`, or the handler's exception.
+    for message, outcome in zip(call.messages, call.decided, strict=True):
+        if isinstance(outcome, Abandon | Reject):
+            outcome = outcome.__cause__ or outcome
+        elif isinstance(outcome, Outcome) or getattr(message, "canceled", False):
             continue
-        found[id(decided)] = decided
-    return [*found.values()]
+        errors_by_id[id(outcome)] = outcome
+    return [*errors_by_id.values()]
 
 
 def error_type(error: BaseException) -> str:

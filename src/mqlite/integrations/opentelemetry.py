@@ -22,7 +22,7 @@ from mqlite.types.messages import MessageData
 
 __all__ = ["instrument", "uninstrument"]
 
-_KINDS: Final = {
+_SPAN_KINDS: Final = {
     "send": SpanKind.PRODUCER,
     "receive": SpanKind.CLIENT,
     "process": SpanKind.CONSUMER,
@@ -45,6 +45,9 @@ def uninstrument() -> None:
 
 
 class _Spans:
+    """The hook that mqlite calls around each request (`requesting`) and each handler call
+    (`handling`). The request or handler runs at the `yield` of the context managers below."""
+
     def __init__(self, tracer: trace.Tracer) -> None:
         self._tracer = tracer
         self._unsettled: OrderedDict[str, SpanContext] = OrderedDict()
@@ -55,8 +58,12 @@ class _Spans:
         activity = conventions.of_request(call.request)
         if activity is None:
             return nullcontext()
-        block = {"send": self._sending, "receive": self._receiving, "settle": self._settling}
-        return block[activity.type](activity, call)
+        tracers_by_type = {
+            "send": self._sending,
+            "receive": self._receiving,
+            "settle": self._settling,
+        }
+        return tracers_by_type[activity.type](activity, call)
 
     @contextmanager
     def _sending(self, activity: Activity, call: Requesting) -> Generator[None]:
@@ -71,13 +78,13 @@ class _Spans:
     @contextmanager
     def _receiving(self, activity: Activity, call: Requesting) -> Generator[None]:
         """Creates the span after the receive has returned, so that empty polls create none."""
-        began = time.time_ns()
+        start_time_ns = time.time_ns()
         yield
         messages = call.result or ()
         failed = isinstance(call.error, Exception) and not isinstance(call.error, Closed)
         if messages or failed:
             activity = activity._replace(messages=messages)
-            with self._span(activity, self._link(messages), began=began) as span:
+            with self._span(activity, self._link(messages), start_time_ns=start_time_ns) as span:
                 _mark_error(span, call.error)
 
     @contextmanager
@@ -95,18 +102,19 @@ class _Spans:
     @contextmanager
     def _settling(self, activity: Activity, call: Requesting) -> Generator[None]:
         links = [
-            Link(known, conventions.identify(lease))
+            Link(span_context, conventions.identify(lease))
             for lease in activity.messages
-            if (known := self._unsettled.pop(lease.lock_token, None))
+            if (span_context := self._unsettled.pop(lease.lock_token, None))
         ]
         parent = None
-        orphan = not trace.get_current_span().get_span_context().is_valid
-        if orphan and len({link.context.span_id for link in links}) == 1:
+        has_no_current_span = not trace.get_current_span().get_span_context().is_valid
+        # Outside any span, make the settlement a child of its messages' span, if they share one.
+        if has_no_current_span and len({link.context.span_id for link in links}) == 1:
             parent = trace.set_span_in_context(NonRecordingSpan(links[0].context))
         with self._span(activity, links, parent) as span:
             yield
-            lost = isinstance(call.result, list) and not all(each.ok for each in call.result)
-            _mark_error(span, LockLost() if lost else call.error)
+            lease_lost = isinstance(call.result, list) and not all(each.ok for each in call.result)
+            _mark_error(span, LockLost() if lease_lost else call.error)
 
     @contextmanager
     def _span(
@@ -114,11 +122,16 @@ class _Spans:
         activity: Activity,
         links: Sequence[Link] = (),
         parent: Context | None = None,
-        began: int | None = None,
+        start_time_ns: int | None = None,
     ) -> Generator[Span]:
         """Starts a span and makes it current for the block, with the baggage of its parent."""
         span = self._tracer.start_span(
-            activity.span_name, parent, _KINDS[activity.type], activity.attributes, links, began
+            activity.span_name,
+            parent,
+            _SPAN_KINDS[activity.type],
+            activity.attributes,
+            links,
+            start_time_ns,
         )
         token = context.attach(trace.set_span_in_context(span, parent))
         try:

@@ -66,16 +66,18 @@ class _SentryHook:
 
 
 def _integration() -> MqliteIntegration | None:
-    found: MqliteIntegration | None = sentry_sdk.get_client().get_integration(MqliteIntegration)
-    return found
+    installed_integration: MqliteIntegration | None = sentry_sdk.get_client().get_integration(
+        MqliteIntegration
+    )
+    return installed_integration
 
 
 @contextmanager
 def _sending(activity: Activity, call: Requesting) -> Generator[None]:
     """Propagates the trace. As in Sentry's own integrations, a send gets a span only inside another
     span."""
-    inside = sentry_sdk.get_current_span() is not None
-    with _span(activity, "queue.publish") if inside else nullcontext() as span:
+    inside_span = sentry_sdk.get_current_span() is not None
+    with _span(activity, "queue.publish") if inside_span else nullcontext() as span:
         headers = dict(sentry_sdk.get_current_scope().iter_trace_propagation_headers())
         call.request = conventions.carrying(call.request, headers)
         yield
@@ -93,6 +95,7 @@ def _handling(call: Handling, integration: MqliteIntegration) -> Generator[None]
         scope.set_tag("mqlite.queue", activity.destination)
         scope.set_context("mqlite", activity.attributes)
         if not integration.local_variables:
+            # The empty prefix matches every module.
             scope.add_event_processor(partial(_without_variables, ""))
         # Drop the span that was current when the receiver started.
         sentry_sdk.get_current_scope().span = None
@@ -102,8 +105,8 @@ def _handling(call: Handling, integration: MqliteIntegration) -> Generator[None]
         with _span(activity, "queue.process") as span:
             retries = max(message.delivery_count for message in call.messages) - 1
             span.set_attribute("messaging.message.retry.count", retries)
-            waited = time.time() * 1000 - min(each.enqueued_at_ms for each in call.messages)
-            span.set_attribute("messaging.message.receive.latency", max(waited, 0.0))
+            waited_ms = time.time() * 1000 - min(each.enqueued_at_ms for each in call.messages)
+            span.set_attribute("messaging.message.receive.latency", max(waited_ms, 0.0))
             yield
             for error in conventions.failures(call):
                 span.status = "error"
@@ -120,20 +123,20 @@ def _span(activity: Activity, op: str) -> Span:
 def _is_unexpected(error: BaseException) -> bool:
     """Returns whether to report the error as an event.
 
-    A handler's deliberate outcomes and SystemExit are not reported. CancelledError is: the task has
-    timed out or lost its lease, and the traceback shows where it hung.
+    A handler's deliberate outcomes and SystemExit are not reported. CancelledError is reported:
+    the task has timed out or lost its lease, and the traceback shows where it hung.
     """
     if isinstance(error, Outcome):
         return isinstance(error, InvalidPayload)
     return isinstance(error, Exception | asyncio.CancelledError)
 
 
-def _without_variables(modules: str, event: Event, hint: Hint) -> Event:
+def _without_variables(module_prefix: str, event: Event, hint: Hint) -> Event:
     """Removes local variables from the frames of modules with this name prefix. mqlite's own frames
     hold bodies and tokens."""
     for part in (event.get("exception", {}), event.get("threads", {})):
         for each in part.get("values", ()):
             for frame in (each.get("stacktrace") or {}).get("frames", ()):
-                if (frame.get("module") or "").startswith(modules):
+                if (frame.get("module") or "").startswith(module_prefix):
                     frame.pop("vars", None)
     return event

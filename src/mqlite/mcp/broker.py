@@ -28,8 +28,8 @@ DEFAULT_ENDPOINT: Final = "http://127.0.0.1:6754"
 MAX_SHOWN: Final = 4000
 """How many characters of an unexpected response an error message quotes."""
 
-_MAX_CALLS: Final = 32
-_CODE: Final = re.compile(r"[a-z_]{1,64}")
+_MAX_CONCURRENT_CALLS: Final = 32
+_ERROR_CODE: Final = re.compile(r"[a-z_]{1,64}")
 
 
 def tool_error(code: str, text: str) -> ToolError:
@@ -63,15 +63,15 @@ class BrokerClient:
         self.target = target
         # A separate limit, so that long polls cannot use up the threads that read and write the MCP
         # protocol.
-        self._limiter = anyio.CapacityLimiter(_MAX_CALLS)
+        self._limiter = anyio.CapacityLimiter(_MAX_CONCURRENT_CALLS)
 
     async def post(self, rpc: Rpc, request: dict[str, Any]) -> str:
         """Sends a request once, without retries, and returns the response's JSON text unchanged.
         Raises ToolError."""
         outcome = await self._exchange(rpc.path, msgspec.json.encode(request))
         if isinstance(outcome, Response) and 200 <= outcome.status < 300:
-            return _object(outcome)
-        raise _failure(outcome, self.target.base_url, rpc.safety is Safety.READ)
+            return _json_object_text(outcome)
+        raise _error_for_outcome(outcome, self.target.base_url, rpc.safety is Safety.READ)
 
     async def _exchange(self, path: str, body: bytes) -> AttemptResult:
         connections = Connections(self.target)
@@ -92,42 +92,44 @@ def _send(connections: Connections, attempt: Attempt) -> AttemptResult:
         return connections.attempt(attempt)
 
 
-def _object(response: Response) -> str:
+def _json_object_text(response: Response) -> str:
     """Returns the response's body if it is a JSON object. Raises ToolError for anything else, such
     as a proxy's HTML page."""
     try:
         text = response.body.decode()
         msgspec.json.decode(text, type=dict[str, msgspec.Raw])
     except (UnicodeDecodeError, msgspec.DecodeError, RecursionError):
-        raise _no_broker(response) from None
+        raise _not_a_broker_error(response) from None
     return text
 
 
-def _failure(outcome: AttemptResult, base_url: str, reads: bool) -> ToolError:
+def _error_for_outcome(outcome: AttemptResult, base_url: str, is_read_only: bool) -> ToolError:
+    """Returns the error for a failed request. `Unreached` means that the request was never sent,
+    and `Lost` that its response did not arrive."""
     if isinstance(outcome, Response) and not from_a_gateway(outcome):
-        return _refusal(outcome)
+        return _error_for_response(outcome)
     if isinstance(outcome, Response):
         outcome = Lost(f"a gateway returned {_excerpt(outcome)}")
-    missing = f"no response from the broker at {base_url}: {outcome.reason[:MAX_SHOWN]}"
-    if reads or isinstance(outcome, Unreached):
-        return tool_error("unavailable", f"{missing}; nothing was done")
-    return tool_error("outcome_unknown", f"{missing}; it may or may not have been done")
+    description = f"no response from the broker at {base_url}: {outcome.reason[:MAX_SHOWN]}"
+    if is_read_only or isinstance(outcome, Unreached):
+        return tool_error("unavailable", f"{description}; nothing was done")
+    return tool_error("outcome_unknown", f"{description}; it may or may not have been done")
 
 
-def _refusal(response: Response) -> ToolError:
+def _error_for_response(response: Response) -> ToolError:
     """Converts the broker's error response.
 
     A broker that lacks the operation responds with not_found. That becomes `unsupported`, because
     an agent would assume a missing queue.
     """
     envelope = envelope_of(response)
-    if envelope is None or not _CODE.fullmatch(envelope.code):
-        return _no_broker(response)
-    lacks = response.status == 404 and envelope.message.startswith(NO_SUCH_PATH)
-    return tool_error("unsupported" if lacks else envelope.code, _excerpt(response))
+    if envelope is None or not _ERROR_CODE.fullmatch(envelope.code):
+        return _not_a_broker_error(response)
+    lacks_operation = response.status == 404 and envelope.message.startswith(NO_SUCH_PATH)
+    return tool_error("unsupported" if lacks_operation else envelope.code, _excerpt(response))
 
 
-def _no_broker(response: Response) -> ToolError:
+def _not_a_broker_error(response: Response) -> ToolError:
     return tool_error(
         "internal",
         "the endpoint's response is not an mqlite broker's; is MQLITE_ENDPOINT right? "

@@ -9,9 +9,12 @@ from mqlite.mcp.forwarding import Hints
 IDEMPOTENT: Final = Hints(idempotent=True)
 DESTRUCTIVE: Final = Hints(destructive=True, idempotent=True)
 
+# Values for the `shown` parameter of `tool`: the arguments that control how a long result is
+# shortened.
 FULL_ONLY: Final = ("full",)
 PAGED: Final = ("offset", "full")
 
+# The constants below map argument names to their descriptions for the agent.
 QUEUE: Final = {"queue": "Name of the queue, or of a subscription."}
 LEASE: Final = {
     **QUEUE,

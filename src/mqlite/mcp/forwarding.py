@@ -25,10 +25,10 @@ from mqlite.requests.checks import json_or_text, json_text
 from mqlite.requests.queues import ListQueues
 from mqlite.wire.contract import BY_REQUEST, Rpc, Safety
 
-Given = Mapping[str, Any]
+ToolArguments = Mapping[str, Any]
 
-_NONE: Final[Mapping[str, Any]] = {}
-_CREATED: Final = "{}\n"
+_EMPTY: Final[Mapping[str, Any]] = {}
+_EMPTY_RESPONSE: Final = "{}\n"
 _KEY_ID: Final = re.compile(r"[0-9a-f]{32}")
 
 
@@ -59,18 +59,18 @@ class Tool(NamedTuple):
     about: str
     arguments: tuple[Argument, ...]
     hints: Hints = Hints()
-    request: Callable[[Given], JsonObject] = dict
+    request: Callable[[ToolArguments], JsonObject] = dict
     run: Callable[[BrokerClient, Tool, JsonObject], Awaitable[str]] = forward
 
 
 def tool(
     request_type: type[Request[Any]],
     about: str,
-    required: Mapping[str, str] = _NONE,
-    optional: Mapping[str, str] = _NONE,
-    kinds: Mapping[str, JsonType] = _NONE,
+    required: Mapping[str, str] = _EMPTY,
+    optional: Mapping[str, str] = _EMPTY,
+    kinds: Mapping[str, JsonType] = _EMPTY,
     shown: Sequence[str] = (),
-    **more: Any,
+    **tool_fields: Any,
 ) -> Tool:
     """Defines the tool for a request type, and names it after that type.
 
@@ -79,45 +79,50 @@ def tool(
     arguments from `_DISPLAY_ARGUMENTS`.
     """
     info: Any = type_info(request_type)
-    known = {field.name: kind_of(field.type) for field in info.fields} | {**kinds}
+    kind_by_name = {field.name: kind_of(field.type) for field in info.fields} | {**kinds}
     arguments = (
-        Argument(name, known.get(name, TEXT), text, described is required)
-        for described in (required, optional)
-        for name, text in described.items()
+        Argument(name, kind_by_name.get(name, TEXT), text, required=descriptions is required)
+        for descriptions in (required, optional)
+        for name, text in descriptions.items()
     )
+    # Convert the class name to snake case: `ListQueues` becomes `list_queues`.
     name = re.sub(r"\B([A-Z])", r"_\1", request_type.__name__).lower()
     return Tool(
         name,
         BY_REQUEST[request_type],
         about,
         (*arguments, *map(_DISPLAY_ARGUMENTS.__getitem__, shown)),
-        **more,
+        **tool_fields,
     )
 
 
-async def call(broker: BrokerClient, tool: Tool, given: Given) -> str:
+async def call(broker: BrokerClient, tool: Tool, tool_arguments: ToolArguments) -> str:
     """Runs a tool and returns the broker's response, shortened if it is too long. Raises
     ToolError."""
-    given = _normalized(tool.arguments, given)
+    tool_arguments = _normalized(tool.arguments, tool_arguments)
     try:
-        check(tool.arguments, given)
-        given, omitted = narrowed(tool.name, given)
+        check(tool.arguments, tool_arguments)
+        tool_arguments, omitted = narrowed(tool.name, tool_arguments)
         request = tool.request(
-            {name: given[name] for name in given if name not in _DISPLAY_ARGUMENTS}
+            {
+                name: tool_arguments[name]
+                for name in tool_arguments
+                if name not in _DISPLAY_ARGUMENTS
+            }
         )
     except InvalidArgument as problem:
         raise tool_error(problem.code, str(problem)) from None
     text = await tool.run(broker, tool, request)
-    return shortened(tool.name, text, given, omitted, reads=tool.rpc.safety is Safety.READ)
+    return shortened(tool.name, text, tool_arguments, omitted, reads=tool.rpc.safety is Safety.READ)
 
 
-def _normalized(expected: Sequence[Argument], given: Given) -> Given:
+def _normalized(expected: Sequence[Argument], tool_arguments: ToolArguments) -> ToolArguments:
     """Drops optional arguments that are null or an empty choice, and converts whole floats to
     integers. Many hosts send those for omitted arguments, and some write every number as a
     float."""
-    normalized = dict(given)
+    normalized = dict(tool_arguments)
     for name, kind, _, required in expected:
-        value = given.get(name)
+        value = tool_arguments.get(name)
         if not required and (value is None or (value == "" and kind.accepted)):
             normalized.pop(name, None)
         elif isinstance(value, float) and value.is_integer() and abs(value) < 2**53:
@@ -125,27 +130,27 @@ def _normalized(expected: Sequence[Argument], given: Given) -> Given:
     return normalized
 
 
-class _Listed(msgspec.Struct):
+class _ListedQueue(msgspec.Struct):
     name: str
     kind: str
 
 
-class _Listing(msgspec.Struct):
-    queues: list[_Listed] | None
+class _QueueListing(msgspec.Struct):
+    queues: list[_ListedQueue] | None
 
 
 async def create_missing(broker: BrokerClient, tool: Tool, request: JsonObject) -> str:
     """Sends CreateQueue only if the queue does not exist, because it would reset an existing
     queue's settings. If a topic or subscription has the name, the broker reports the conflict."""
-    listed = await broker.post(BY_REQUEST[ListQueues], {})
+    response_text = await broker.post(BY_REQUEST[ListQueues], {})
     try:
-        queues = msgspec.json.decode(listed, type=_Listing).queues or []
+        queues = msgspec.json.decode(response_text, type=_QueueListing).queues or []
     except msgspec.ValidationError:
         raise tool_error(
-            "internal", f"ListQueues returned no list of queues: {listed[:MAX_SHOWN]}"
+            "internal", f"ListQueues returned no list of queues: {response_text[:MAX_SHOWN]}"
         ) from None
     if any(queue.name == request["name"] and queue.kind == "queue" for queue in queues):
-        return _CREATED
+        return _EMPTY_RESPONSE
     return await forward(broker, tool, request)
 
 
@@ -171,61 +176,69 @@ async def with_uncounted(broker: BrokerClient, tool: Tool, request: JsonObject) 
     return await forward(broker, tool, request)
 
 
-def one_message(given: Given) -> JsonObject:
-    return {"queue": given["queue"], "messages": [_message(given)]}
+def one_message(tool_arguments: ToolArguments) -> JsonObject:
+    """Builds the request of the `send` tool."""
+    return {"queue": tool_arguments["queue"], "messages": [_message(tool_arguments)]}
 
 
-def one_job(given: Given) -> JsonObject:
-    message = _message(given)
-    job = {name: value for name, value in given.items() if name not in message}
+def one_job(tool_arguments: ToolArguments) -> JsonObject:
+    """Builds the request of the `enqueue` tool, with the message's fields nested in the job."""
+    message = _message(tool_arguments)
+    job = {name: value for name, value in tool_arguments.items() if name not in message}
     return {"jobs": [job | {"message": message}]}
 
 
-def _message(given: Given) -> JsonObject:
-    message = {name: given[name] for name in ("message_id", "group_id", "subject") if name in given}
-    return message | {"body": base64.b64encode(given["body"].encode()).decode()}
+def _message(tool_arguments: ToolArguments) -> JsonObject:
+    message = {
+        name: tool_arguments[name]
+        for name in ("message_id", "group_id", "subject")
+        if name in tool_arguments
+    }
+    return message | {"body": base64.b64encode(tool_arguments["body"].encode()).decode()}
 
 
-def with_result(given: Given) -> JsonObject:
+def with_result(tool_arguments: ToolArguments) -> JsonObject:
     """Decodes the `result` argument, which is JSON in a string so that every argument has a single
     type."""
-    request = dict(given)
+    request = dict(tool_arguments)
     if "result" in request:
         request["result"] = json_text(request["result"], "result")
     return request
 
 
-def with_value(given: Given) -> JsonObject:
-    request = dict(given)
+def with_value(tool_arguments: ToolArguments) -> JsonObject:
+    """Decodes the `value` argument as JSON, or else keeps it as text."""
+    request = dict(tool_arguments)
     if "value" in request:
         request["value"] = json_or_text(request["value"], "value")
     return request
 
 
-def with_start(given: Given) -> JsonObject:
+def with_start(tool_arguments: ToolArguments) -> JsonObject:
     """Renames the `start` argument to the request's `offset`. As a tool argument, `offset` already
     pages through a shortened response."""
-    return {"offset" if name == "start" else name: value for name, value in given.items()}
+    return {"offset" if name == "start" else name: value for name, value in tool_arguments.items()}
 
 
-def with_reason(given: Given) -> JsonObject:
-    request = dict(given)
+def with_reason(tool_arguments: ToolArguments) -> JsonObject:
+    """Renames the `reason` argument to the request's `dead_letter_reason`."""
+    request = dict(tool_arguments)
     if "reason" in request:
         request["dead_letter_reason"] = request.pop("reason")
     return request
 
 
-def bounded(given: Given) -> JsonObject:
+def bounded(tool_arguments: ToolArguments) -> JsonObject:
     """Requires a purge to have either a positive `max` or `all`. The broker treats a missing or
     zero `max` as everything, and that must not happen by accident."""
-    everything, maximum = given.get("all", False), given.get("max")
+    everything, maximum = tool_arguments.get("all", False), tool_arguments.get("max")
     if everything and maximum is not None:
         raise InvalidArgument("max and all are mutually exclusive")
     if not everything and (maximum is None or maximum < 1):
         raise InvalidArgument(
             "max must be 1 or more; to delete every dead letter of the queue, give all: true"
         )
-    return {name: value for name, value in given.items() if name != "all"}
+    return {name: value for name, value in tool_arguments.items() if name != "all"}
 
 
 _MAX_INTEGER: Final = 2**63 - 1
@@ -305,24 +318,24 @@ def schema(expected: Sequence[Argument]) -> dict[str, Any]:
     }
 
 
-def check(expected: Sequence[Argument], given: Mapping[str, Any]) -> None:
+def check(expected: Sequence[Argument], tool_arguments: Mapping[str, Any]) -> None:
     """Raises InvalidArgument for an argument that is unknown, missing, of the wrong type or not an
     accepted value. The message never quotes a value, which may be a secret."""
-    known = {argument.name: argument for argument in expected}
-    for name, value in given.items():
-        if name not in known:
-            accepted = ", ".join(known) or "none"
+    expected_by_name = {argument.name: argument for argument in expected}
+    for name, value in tool_arguments.items():
+        if name not in expected_by_name:
+            accepted = ", ".join(expected_by_name) or "none"
             raise InvalidArgument(f"unknown argument {name!r}; this tool takes {accepted}")
-        _check_kind(name, known[name].kind, value)
-    for name, argument in known.items():
-        if argument.required and name not in given:
+        _check_kind(name, expected_by_name[name].kind, value)
+    for name, argument in expected_by_name.items():
+        if argument.required and name not in tool_arguments:
             raise InvalidArgument(f"{name} is missing; it must be {argument.kind.description}")
 
 
 def _check_kind(name: str, kind: JsonType, value: object) -> None:
-    found = _type_of(value)
-    if found != kind.type:
-        raise InvalidArgument(f"{name} must be {kind.description}, got {found}")
+    actual_type = _type_of(value)
+    if actual_type != kind.type:
+        raise InvalidArgument(f"{name} must be {kind.description}, got {actual_type}")
     if kind.accepted and value not in kind.accepted:
         raise InvalidArgument(f"{name} must be {kind.description}")
     if kind.items and isinstance(value, list):

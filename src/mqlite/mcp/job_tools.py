@@ -1,4 +1,10 @@
-"""The tools for jobs and their steps."""
+"""The MCP tools for jobs and their steps.
+
+`tool` takes the request type, the description for the agent, and the required and optional
+arguments with their descriptions. `kinds` overrides an argument's JSON type, `request` converts the
+arguments to the request, and `shown` adds the arguments that control how a long result is
+shortened.
+"""
 
 from __future__ import annotations
 

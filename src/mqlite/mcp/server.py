@@ -24,8 +24,8 @@ from mqlite.wire.contract import Safety
 NAME: Final = "mqlite-mcp"
 
 _log: Final = get_logger("mqlite.mcp")
-_ID: Final = rb'"id"\s*:\s*(\d+|"[^"\\]*")'
-_EDGE: Final = 512
+_ID_PATTERN: Final = rb'"id"\s*:\s*(\d+|"[^"\\]*")'
+_ID_SEARCH_BYTES: Final = 512
 """The id of an oversized request is searched for in this many bytes at its start and its end."""
 _BY_NAME: Final = {tool.name: tool for tool in TOOLS}
 
@@ -43,7 +43,7 @@ def server(broker: BrokerClient) -> Server[Any]:
     async def list_tools(
         context: Context, params: types.PaginatedRequestParams | None
     ) -> types.ListToolsResult:
-        return types.ListToolsResult(tools=[_listing(tool) for tool in TOOLS])
+        return types.ListToolsResult(tools=[_tool_description(tool) for tool in TOOLS])
 
     async def call_tool(
         context: Context, params: types.CallToolRequestParams
@@ -80,31 +80,34 @@ class _Requests(io.StringIO):
         line = sys.stdin.buffer.readline(MAX_REQUEST_BYTES + 1)
         if len(line) <= MAX_REQUEST_BYTES:
             return line.decode(errors="replace")
-        head, tail = line[:_EDGE], line[-_EDGE:]
+        head, tail = line[:_ID_SEARCH_BYTES], line[-_ID_SEARCH_BYTES:]
         while line and not line.endswith(b"\n"):
             line = sys.stdin.buffer.readline(MAX_REQUEST_BYTES)
-            tail = (tail + line[-_EDGE:])[-_EDGE:]
+            tail = (tail + line[-_ID_SEARCH_BYTES:])[-_ID_SEARCH_BYTES:]
         _log.warning("a request was over the limit of %d bytes", MAX_REQUEST_BYTES)
-        found = re.match(rb"{[^{]*?" + _ID, head) or re.search(_ID + rb"[^{}]*}\s*$", tail)
-        id_ = found[1].decode(errors="replace") if found else "null"
+        # Look for the top-level id: before the first nested object, or after the last one.
+        id_match = re.match(rb"{[^{]*?" + _ID_PATTERN, head) or re.search(
+            _ID_PATTERN + rb"[^{}]*}\s*$", tail
+        )
+        id_ = id_match[1].decode(errors="replace") if id_match else "null"
         return f'{{"jsonrpc": "2.0", "id": {id_}, "method": null}}\n'
 
 
-async def _serve(served: Server[Any]) -> None:
-    async with stdio_server(anyio.wrap_file(_Requests())) as (reading, writing):
-        await served.run(reading, writing, served.create_initialization_options())
+async def _serve(mcp_server: Server[Any]) -> None:
+    async with stdio_server(anyio.wrap_file(_Requests())) as (read_stream, write_stream):
+        await mcp_server.run(read_stream, write_stream, mcp_server.create_initialization_options())
 
 
-def _listing(tool: Tool) -> types.Tool:
-    reads = tool.rpc.safety is Safety.READ
+def _tool_description(tool: Tool) -> types.Tool:
+    is_read_only = tool.rpc.safety is Safety.READ
     return types.Tool(
         name=tool.name,
         description=tool.about,
         input_schema=schema(tool.arguments),
         annotations=types.ToolAnnotations(
-            read_only_hint=reads,
+            read_only_hint=is_read_only,
             destructive_hint=tool.hints.destructive,
-            idempotent_hint=reads or tool.hints.idempotent,
+            idempotent_hint=is_read_only or tool.hints.idempotent,
             open_world_hint=False,
         ),
     )

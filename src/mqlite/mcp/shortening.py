@@ -1,4 +1,10 @@
-"""Shortens a result so that it fits into an agent's context, and says what was left out."""
+"""Shortens an MCP tool's result so that it fits into an agent's context, and says what was left
+out.
+
+It drops uninformative values first, then truncates long fields, and finally drops items from the
+result's main list. Each measure adds a note to the result's `omitted` list, which tells the agent
+how to get the rest.
+"""
 
 from __future__ import annotations
 
@@ -21,55 +27,65 @@ _BUDGET: Final = MAX_RESULT - 1_500  # The rest is reserved for the notes about 
 _FIELD_LENGTHS: Final = (40_000, 16_000, 4_000, 1_000)
 """The lengths to which long fields are cut, tried in order. They are multiples of four, so that a
 truncated base64 body can be decoded."""
-_ONE_ITEM: Final = ("get_job", "cancel_job", "retry_job", "signal_job")
+_SINGLE_ITEM_TOOLS: Final = ("get_job", "cancel_job", "retry_job", "signal_job")
 """The tools whose response is a single item, rather than an object with a list of items."""
-_LOCKING: Final = ("receive", "receive_deferred")
-_LEASE: Final = ("seq_number", "lock_token", "locked_until_ms")
+_LOCKING_TOOLS: Final = ("receive", "receive_deferred")
+_LEASE_FIELDS: Final = ("seq_number", "lock_token", "locked_until_ms")
 _MAX_DEFERRED: Final = 256
 """The same limit as for `receive`. The lock tokens of this many messages always fit into a
 result."""
-_FULL: Final = "call again with full: true"
-_PEEK: Final = "call peek with the message's seq_number as from_seq, max: 1 and full: true"
-_GET_JOB: Final = "call get_job with full: true"
-_WHOLE_FIELD: Final = {
-    **dict.fromkeys((*_LOCKING, "peek"), _PEEK),
+_FULL_HINT: Final = "call again with full: true"
+_PEEK_HINT: Final = "call peek with the message's seq_number as from_seq, max: 1 and full: true"
+_GET_JOB_HINT: Final = "call get_job with full: true"
+_WHOLE_FIELD_HINTS: Final = {
+    **dict.fromkeys((*_LOCKING_TOOLS, "peek"), _PEEK_HINT),
     **dict.fromkeys(
-        ("enqueue", "cancel_job", "retry_job", "signal_job", "list_jobs", "find_jobs"), _GET_JOB
+        ("enqueue", "cancel_job", "retry_job", "signal_job", "list_jobs", "find_jobs"),
+        _GET_JOB_HINT,
     ),
 }
 _CURSORS: Final[dict[str, Callable[[JsonObject, JsonObject], tuple[str, Any]]]] = {
-    "peek": lambda last, following: ("from_seq", following["seq_number"]),
-    "list_jobs": lambda last, following: ("before_seq", last["seq_number"]),
-    "find_jobs": lambda last, following: ("before_seq", last["seq_number"]),
-    "list_steps": lambda last, following: ("after", last["number"]),
-    "list_keys": lambda last, following: ("after_id", last["id"]),
+    "peek": lambda last, next_item: ("from_seq", next_item["seq_number"]),
+    "list_jobs": lambda last, next_item: ("before_seq", last["seq_number"]),
+    "find_jobs": lambda last, next_item: ("before_seq", last["seq_number"]),
+    "list_steps": lambda last, next_item: ("after", last["number"]),
+    "list_keys": lambda last, next_item: ("after_id", last["id"]),
 }
 """For tools with a cursor: the argument and value that continue after the last kept item, given
 that item and the next."""
 
 
-def narrowed(tool: str, given: Mapping[str, Any]) -> tuple[Mapping[str, Any], list[str]]:
+def narrowed(tool: str, arguments: Mapping[str, Any]) -> tuple[Mapping[str, Any], list[str]]:
     """Limits `receive_deferred` to as many messages as fit into a result, so that no lock token is
     lost. Returns the arguments, and notes on what was left out."""
-    if tool != "receive_deferred" or given.get("full"):
-        return given, []
-    seqs = given["seq_numbers"]
+    if tool != "receive_deferred" or arguments.get("full"):
+        return arguments, []
+    seqs = arguments["seq_numbers"]
     if len(seqs) <= _MAX_DEFERRED:
-        return given, []
+        return arguments, []
     note = f"the seq_numbers after the first {_MAX_DEFERRED}, which were not received; call again"
-    return {**given, "seq_numbers": seqs[:_MAX_DEFERRED]}, [f"{note} with those"]
+    return {**arguments, "seq_numbers": seqs[:_MAX_DEFERRED]}, [f"{note} with those"]
 
 
 def shortened(
-    tool: str, text: str, shown: Mapping[str, Any], omitted: Sequence[str], *, reads: bool
+    tool: str,
+    text: str,
+    display_arguments: Mapping[str, Any],
+    omitted: Sequence[str],
+    *,
+    reads: bool,
 ) -> str:
     """Returns the broker's response, shortened if it is too long.
 
-    `shown` has the arguments `full`, `offset` and `section`, and `omitted` has the notes from
+    `display_arguments` has the arguments `full`, `offset` and `section`, and `omitted` has the notes from
     `narrowed`. Items are dropped only if the tool is read-only (`reads`), because a received
     message must keep its lock token.
     """
-    full, offset, section = shown.get("full"), max(shown.get("offset", 0), 0), shown.get("section")
+    full, offset, section = (
+        display_arguments.get("full"),
+        max(display_arguments.get("offset", 0), 0),
+        display_arguments.get("section"),
+    )
     if not (offset or section or omitted) and (full or len(text) <= MAX_RESULT):
         return text
     result: JsonObject = json.loads(text)
@@ -79,28 +95,30 @@ def shortened(
     if tool == "observe" and not full:
         result = _without_zeros(result)
         notes.append("counters that are zero, and histogram buckets; give a section and full: true")
-    listed = (section or "queues") if tool == "observe" else _longest_list(result)
-    if offset and isinstance(result.get(listed), list):
-        result[listed] = result[listed][offset:]
+    list_name = (section or "queues") if tool == "observe" else _longest_list(result)
+    if offset and isinstance(result.get(list_name), list):
+        result[list_name] = result[list_name][offset:]
     if full:
         return _to_json(result)
     if tool == "list_queues" and not _fits(result):
-        result[listed] = [*map(_without_defaults, result[listed])]
-        notes.append(f"settings that have their default; {_FULL}")
+        result[list_name] = [*map(_without_defaults, result[list_name])]
+        notes.append(f"settings that have their default; {_FULL_HINT}")
     if tool == "observe" and not section and not _fits(result) and result.get("messages"):
         _drop_items(result, "messages", minimum=0)
-        kept = len(result["messages"])
-        notes.append(f'messages after the first {kept}; give section: "messages", offset: {kept}')
+        kept_count = len(result["messages"])
+        notes.append(
+            f'messages after the first {kept_count}; give section: "messages", offset: {kept_count}'
+        )
     result = _cut_fields(tool, result, notes)
-    if tool in _LOCKING and not _fits(result):
+    if tool in _LOCKING_TOOLS and not _fits(result):
         notes.append(_keep_only_leases(result))
     if (
         reads
-        and tool not in _ONE_ITEM
+        and tool not in _SINGLE_ITEM_TOOLS
         and not _fits(result)
-        and isinstance(result.get(listed), list)
+        and isinstance(result.get(list_name), list)
     ):
-        notes += _page(tool, result, listed, shown.get("start", offset))
+        notes += _drop_page_items(tool, result, list_name, display_arguments.get("start", offset))
     return _to_json(result | {"omitted": notes} if notes else result)
 
 
@@ -128,8 +146,9 @@ def _without_zeros(value: Any) -> Any:
 def _is_zero(row: Any) -> bool:
     if not isinstance(row, dict):
         return False
-    counted = row["duration_seconds"] if "rpc" in row and "count" not in row else row
-    return bool(counted.get("count") == 0 and not row.get("retries"))
+    # A row of request durations has its count inside its histogram.
+    counter = row["duration_seconds"] if "rpc" in row and "count" not in row else row
+    return bool(counter.get("count") == 0 and not row.get("retries"))
 
 
 def _without_defaults(queue: JsonObject) -> JsonObject:
@@ -142,7 +161,7 @@ def _cut_fields(tool: str, result: JsonObject, notes: list[str]) -> JsonObject:
     be mistaken for the whole value."""
     if _fits(result):
         return result
-    names: set[str] = set()
+    truncated_names: set[str] = set()
 
     def cut(value: Any, length: int) -> Any:
         if isinstance(value, list):
@@ -151,11 +170,12 @@ def _cut_fields(tool: str, result: JsonObject, notes: list[str]) -> JsonObject:
             return value
         item = {}
         for name, field in value.items():
-            text = field if isinstance(field, str) else _to_json(field)
-            if len(text if text is not field else _to_json(text)) <= length:
+            as_json = _to_json(field)
+            text = field if isinstance(field, str) else as_json
+            if len(as_json) <= length:
                 item[name] = field
                 continue
-            names.add(name)
+            truncated_names.add(name)
             start = text[:length]
             # An escaped character takes up to six characters.
             while len(_to_json(start)) > length + 2:
@@ -165,60 +185,63 @@ def _cut_fields(tool: str, result: JsonObject, notes: list[str]) -> JsonObject:
 
     # In `observe`, the long fields are lists of counters, which matter more than additional queues.
     for length in (16_000,) if tool == "observe" else _FIELD_LENGTHS:
-        if tool in _ONE_ITEM:
+        if tool in _SINGLE_ITEM_TOOLS:
             shorter: JsonObject = cut(result, length)
         else:
             shorter = {name: cut(value, length) for name, value in result.items()}
         if _fits(shorter):
             break
-    if names:
+    if truncated_names:
         notes.append(
-            f"the end of long fields ({', '.join(sorted(names))}), whose start is in NAME_truncated;"
-            f" {_WHOLE_FIELD.get(tool, _FULL)}"
+            f"the end of long fields ({', '.join(sorted(truncated_names))}), whose start is in NAME_truncated;"
+            f" {_WHOLE_FIELD_HINTS.get(tool, _FULL_HINT)}"
         )
     return shorter
 
 
-def _drop_items(result: JsonObject, listed: str, minimum: int) -> None:
+def _drop_items(result: JsonObject, list_name: str, minimum: int) -> None:
     """Shortens the list `result[listed]` until the result fits, but not below `minimum` items."""
-    items = result[listed]
-    too_many = bisect_left(
-        range(len(items) + 1), True, key=lambda n: not _fits(result | {listed: items[:n]})
+    items = result[list_name]
+    # Binary search for the smallest number of items that does not fit.
+    first_count_too_long = bisect_left(
+        range(len(items) + 1), True, key=lambda n: not _fits(result | {list_name: items[:n]})
     )
-    result[listed] = items[: max(too_many - 1, minimum)]
+    result[list_name] = items[: max(first_count_too_long - 1, minimum)]
 
 
 def _keep_only_leases(result: JsonObject) -> str:
     """Reduces the later messages to the fields that are needed to settle them, and returns a note
     about that."""
     messages = result["messages"]
-    leases = [{name: each[name] for name in _LEASE if name in each} for each in messages]
+    leases = [{name: each[name] for name in _LEASE_FIELDS if name in each} for each in messages]
 
-    def too_long(whole: int) -> bool:
-        return not _fits(result | {"messages": messages[:whole] + leases[whole:]})
+    def too_long(whole_count: int) -> bool:
+        return not _fits(result | {"messages": messages[:whole_count] + leases[whole_count:]})
 
-    kept = max(bisect_left(range(len(messages) + 1), True, key=too_long) - 1, 0)
-    result["messages"] = messages[:kept] + leases[kept:]
-    first = min(each["seq_number"] for each in leases[kept:])
+    kept_count = max(bisect_left(range(len(messages) + 1), True, key=too_long) - 1, 0)
+    result["messages"] = messages[:kept_count] + leases[kept_count:]
+    first = min(each["seq_number"] for each in leases[kept_count:])
     return (
-        f"the content of the last {len(messages) - kept} messages, which are locked too;"
+        f"the content of the last {len(messages) - kept_count} messages, which are locked too;"
         f' call peek with state: "locked" and from_seq: {first}'
     )
 
 
-def _page(tool: str, result: JsonObject, listed: str, offset: int) -> list[str]:
+def _drop_page_items(tool: str, result: JsonObject, list_name: str, offset: int) -> list[str]:
     """Drops the items that do not fit, and returns a note on how to get them."""
-    items = result[listed]
-    _drop_items(result, listed, minimum=1)
-    kept = len(result[listed])
-    if kept == len(items):
+    items = result[list_name]
+    _drop_items(result, list_name, minimum=1)
+    kept_count = len(result[list_name])
+    if kept_count == len(items):
         return []
-    argument, value = "offset", offset + kept
+    argument, value = "offset", offset + kept_count
     if tool == "list_children":
         argument, result["next_offset"] = "start", value
     elif tool in _CURSORS:
-        argument, value = _CURSORS[tool](items[kept - 1], items[kept])
+        argument, value = _CURSORS[tool](items[kept_count - 1], items[kept_count])
         # Replace the broker's cursor, which would skip the items that were dropped here.
         if tool != "list_jobs":
             result[f"next_{argument}"] = value
-    return [f"{len(items) - kept} more {listed}; call again with {argument}: {_to_json(value)}"]
+    return [
+        f"{len(items) - kept_count} more {list_name}; call again with {argument}: {_to_json(value)}"
+    ]

@@ -2,6 +2,11 @@
 
 Each tool maps to one operation of the broker. There are deliberately few tools with few arguments,
 because every option is another way to misuse a tool.
+
+`tool` takes the request type, the description for the agent, and the required and optional
+arguments with their descriptions. `kinds` overrides an argument's JSON type, `request` converts the
+arguments to the request, `run` replaces the way in which it is sent, and `shown` adds the arguments
+that control how a long result is shortened.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Requests for operators: workers, attempts, failure groups and statistics by task."""
+"""Requests for operators: workers, attempts, failure groups and statistics by task.
+
+Each struct is a request and its JSON form. Each function validates its arguments and returns a
+request, or yields requests and receives their results. `base` turns the functions into methods of
+the queue's handle.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +31,12 @@ from mqlite.types.times import Duration
 
 
 class Heartbeat(Request[HeartbeatReply]):
-    """A worker's periodic report. The `samples` are added only once for each `batch` number, so a
-    retry is safe. Times in the report use the worker's clock, whose current time is
-    `sent_at_ms`."""
+    """A worker's periodic report.
+
+    `samples` are its task statistics since the last report, and `batch` numbers them. The samples
+    of one number are added only once, so a retry is safe. Times use the worker's clock, whose
+    current time is `sent_at_ms`.
+    """
 
     worker: WorkerReport | None = None
     sent_at_ms: Amount = 0
@@ -47,9 +55,11 @@ class DrainWorker(Request[None]):
 
 
 class ListAttempts(Request[list[JobAttempt]]):
-    """Lists the attempts of the job with this `id`, or of a message. `uncounted` adds the runs that
-    did not count as attempts. It is optional because clients of earlier releases cannot decode
-    their outcomes."""
+    """Lists the attempts of the job with this `id`, or of the message `seq_number` in `queue`.
+
+    `uncounted` adds the runs that did not count as attempts, such as snoozes. They are left out by
+    default, because clients of earlier releases cannot decode their outcomes.
+    """
 
     id: str = ""
     queue: str = ""

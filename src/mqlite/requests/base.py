@@ -1,8 +1,10 @@
 """The base class of requests, and the helpers that turn a request function into a method of a
 handle.
 
-A request function validates its arguments and returns a `Request`. If it needs several requests, it
-is a generator that yields them. Handles differ only in `do`, which runs one request.
+A *handle* is the object that `mqlite.open` or `mqlite.connect` returns. A *request function*
+validates its arguments and returns a `Request`. If it needs several requests, it is a generator
+that yields them. Handles differ only in `do`, which runs one request. *Hooks* are the optional
+tracers around requests.
 """
 
 from __future__ import annotations

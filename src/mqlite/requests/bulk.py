@@ -75,23 +75,23 @@ def retry_matching(**options: Unpack[BulkOptions]) -> RequestSteps[int]:
     meanwhile. `progress` is called with the totals after each step. A `dry_run` only counts. Raises
     NotFound.
     """
-    return (yield from _steps("retry", options))
+    return (yield from _run_steps("retry", options))
 
 
 def cancel_matching(**options: Unpack[BulkOptions]) -> RequestSteps[int]:
     """Cancel the unfinished jobs and messages that match, as `cancel_job` does; returns how many.
     Failed jobs and dead letters are unchanged. Takes the options of `retry_matching`."""
-    return (yield from _steps("cancel", options))
+    return (yield from _run_steps("cancel", options))
 
 
 def delete_matching(**options: Unpack[BulkOptions]) -> RequestSteps[int]:
     """Delete the messages that match, with their jobs; returns how many. Finished jobs are deleted
     too if `jobs_only` is true, or if `state` includes `completed` or `canceled`. Takes the options
     of `retry_matching`."""
-    return (yield from _steps("delete", options))
+    return (yield from _run_steps("delete", options))
 
 
-def _steps(action: str, options: BulkOptions) -> RequestSteps[int]:
+def _run_steps(action: str, options: BulkOptions) -> RequestSteps[int]:
     """Sends the steps of an action until it is finished, and returns the total count."""
     request = _first_step(action, options)
     progress = options.get("progress")
@@ -99,29 +99,29 @@ def _steps(action: str, options: BulkOptions) -> RequestSteps[int]:
         raise InvalidArgument(f"progress must be a function, got {type(progress).__name__}")
     total = BulkProgress()
     while True:
-        done: BulkProgress = yield request
-        total = _sum(total, done)
+        step_progress: BulkProgress = yield request
+        total = _add_progress(total, step_progress)
         if progress is not None:
             progress(total)
-        if not done.cursor:
+        if not step_progress.cursor:
             return total.count
-        request.cursor = done.cursor
+        request.cursor = step_progress.cursor
 
 
-def _sum(total: BulkProgress, step: BulkProgress) -> BulkProgress:
+def _add_progress(total: BulkProgress, step: BulkProgress) -> BulkProgress:
     """Adds a step's progress to the total.
 
     A dependent of several failed jobs is restored only by the step that retries the last of them,
     so that step also removes it from `still_canceled`.
     """
     restored = {*step.restored}
-    left = (id_ for id_ in total.still_canceled + step.still_canceled if id_ not in restored)
+    unrestored = (id_ for id_ in total.still_canceled + step.still_canceled if id_ not in restored)
     return BulkProgress(
         examined=total.examined + step.examined,
         count=total.count + step.count,
         cursor=step.cursor,
         restored=tuple(dict.fromkeys(total.restored + step.restored))[:MAX_LISTED],
-        still_canceled=tuple(dict.fromkeys(left))[:MAX_LISTED],
+        still_canceled=tuple(dict.fromkeys(unrestored))[:MAX_LISTED],
     )
 
 

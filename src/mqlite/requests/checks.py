@@ -1,7 +1,8 @@
 """Validates the arguments of the Python API, and converts them to the values that requests take.
 
-The HTTP API clamps some out-of-range values, for compatibility with existing clients. These checks
-refuse them instead, with an error that names the accepted values.
+Most functions are named after the kind of argument that they check. They return the valid value, or
+raise InvalidArgument with a message that names the argument (`field`). The HTTP API clamps some
+out-of-range values, for compatibility with existing clients; these checks refuse them instead.
 """
 
 from __future__ import annotations
@@ -37,9 +38,9 @@ from mqlite.types.times import Duration, When
 T = TypeVar("T")
 M = TypeVar("M", bound=OutMessage)
 
-_SENDABLE: Final = re.compile(r"[!-~]+")
+_VALID_TOKEN: Final = re.compile(r"[!-~]+")
 _PAIR: Final = tuple | list
-_IN_BATCH: Final = "mqlite.message(json=...)"
+_JSON_HINT_FOR_BATCH: Final = "mqlite.message(json=...)"
 
 
 def check_known(given: Mapping[str, object], known: type, what: str) -> None:
@@ -53,47 +54,51 @@ def check_known(given: Mapping[str, object], known: type, what: str) -> None:
 def out_message(body: Body, fields: SendFields) -> OutMessage:
     """Builds and validates a message from the arguments of `send`."""
     if not fields:
-        return OutMessage(body=_bytes(body))
+        return OutMessage(body=_body_bytes(body))
     if "json" in fields:
         if body:
             raise InvalidArgument("give either a body or json, not both")
         body = to_json(fields.pop("json"))
         fields.setdefault("content_type", "application/json")
     try:
-        message = OutMessage(body=_bytes(body), **fields)  # type: ignore[arg-type, misc]  # properties=None, json
+        message = OutMessage(body=_body_bytes(body), **fields)  # type: ignore[arg-type, misc]  # properties=None, json
     except TypeError:
         check_known(fields, SendFields, "field")
         raise
     if message.properties is None:
         message.properties = {}
-    return _checked(message)
+    return _validate_fields(message)
 
 
 def out_messages(messages: Iterable[OutMessage | Body]) -> list[OutMessage]:
     if isinstance(messages, str | bytes | OutMessage) or not isinstance(messages, Iterable):
         raise InvalidArgument("messages must be a collection of messages")
     return [
-        copied(each) if isinstance(each, OutMessage) else OutMessage(body=_bytes(each, _IN_BATCH))
+        copied(each)
+        if isinstance(each, OutMessage)
+        else OutMessage(body=_body_bytes(each, _JSON_HINT_FOR_BATCH))
         for each in collection(messages, "messages", MAX_SEND)
     ]
 
 
 def copied(message: M) -> M:
     """Returns a validated copy, so that the caller's later changes do not affect the request."""
-    return _checked(msgspec.structs.replace(message, body=_bytes(message.body, _IN_BATCH)))
+    return _validate_fields(
+        msgspec.structs.replace(message, body=_body_bytes(message.body, _JSON_HINT_FOR_BATCH))
+    )
 
 
 def leases(items: Iterable[Lease | Leased]) -> list[Lease]:
-    found: list[Lease] = []
+    checked_leases: list[Lease] = []
     for item in collection(items, "leases"):
-        given = getattr(item, "lease", item)
-        if not isinstance(given, _PAIR) or len(given) != 2:
+        pair = getattr(item, "lease", item)
+        if not isinstance(pair, _PAIR) or len(pair) != 2:
             raise InvalidArgument(
-                f"leases[{len(found)}] must be a message or (seq_number, lock_token), got"
-                f" {type(given).__name__}"
+                f"leases[{len(checked_leases)}] must be a message or (seq_number, lock_token), got"
+                f" {type(pair).__name__}"
             )
-        found.append(lease(*given))
-    return found
+        checked_leases.append(lease(*pair))
+    return checked_leases
 
 
 def collection(values: Iterable[T], field: str, max_items: int = MAX_ITEMS) -> list[T]:
@@ -101,10 +106,10 @@ def collection(values: Iterable[T], field: str, max_items: int = MAX_ITEMS) -> l
     the rest."""
     if isinstance(values, str | bytes) or not isinstance(values, Iterable):
         raise InvalidArgument(f"{field} must be a collection, got {type(values).__name__}")
-    found = [*islice(values, max_items + 1)]
-    if len(found) > max_items:
+    items = [*islice(values, max_items + 1)]
+    if len(items) > max_items:
         raise MessageTooLarge(f"{field} has too many items, the limit is {max_items}")
-    return found
+    return items
 
 
 def lease(number: int, lock_token: str) -> Lease:
@@ -153,7 +158,7 @@ def visible(at: When | None, delay: Duration | None) -> When | None:
         return None if at is None else read_when(at, "at")
     if at is not None:
         raise InvalidArgument("give either at or delay, not both")
-    to_ms(delay, "delay")
+    to_ms(delay, "delay")  # only validates
     return delay
 
 
@@ -209,7 +214,7 @@ def text(value: str, field: str) -> str:
             raise InvalidArgument(f"{field} must be text, got {type(value).__name__}")
         value = str.__str__(value)
     if not value.isascii():
-        _encoded(value, field)
+        _encoded(value, field)  # raises for a lone surrogate
     return value
 
 
@@ -219,7 +224,7 @@ def bearer_token(value: str, field: str) -> str:
     token = unwrapped(text(value, field))
     if is_placeholder(token):
         raise InvalidArgument(f"{field}: the token is a variable that was not expanded")
-    if not _SENDABLE.fullmatch(token):
+    if not _VALID_TOKEN.fullmatch(token):
         raise InvalidArgument(f"{field}: a token is printable ASCII without spaces")
     return token
 
@@ -241,16 +246,18 @@ def result(
     encoded = to_json(value, what)
     result_size(len(encoded), max_bytes, what)
     try:
-        level = [msgspec.json.decode(encoded)]
+        values_at_depth = [msgspec.json.decode(encoded)]
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise InvalidArgument(f"{what} cannot be read back: {error}") from None
     # each level takes two brackets, so this cannot be too deep
     if len(encoded) < 2 * MAX_RESULT_DEPTH:
         return msgspec.Raw(encoded)
     for _ in range(MAX_RESULT_DEPTH):
-        nested = [each for each in level if isinstance(each, dict | list)]
-        level = [v for each in nested for v in (each.values() if isinstance(each, dict) else each)]
-        if not level:
+        containers = [each for each in values_at_depth if isinstance(each, dict | list)]
+        values_at_depth = [
+            v for each in containers for v in (each.values() if isinstance(each, dict) else each)
+        ]
+        if not values_at_depth:
             return msgspec.Raw(encoded)
     raise InvalidArgument(f"{what} must be nested less than {MAX_RESULT_DEPTH} deep")
 
@@ -288,7 +295,8 @@ def json_or_text(value: str, field: str) -> Any:
         return value
 
 
-def _bytes(body: Body, otherwise: str = "json=") -> bytes:
+def _body_bytes(body: Body, json_hint: str = "json=") -> bytes:
+    """Converts a body to bytes. For another type, the error suggests `json_hint`."""
     if type(body) is bytes:
         return body
     if isinstance(body, str):
@@ -296,11 +304,11 @@ def _bytes(body: Body, otherwise: str = "json=") -> bytes:
     if isinstance(body, bytes | bytearray | memoryview):
         return bytes(body)
     raise InvalidArgument(
-        f"body must be bytes or text, got {type(body).__name__}; {otherwise} sends it as JSON"
+        f"body must be bytes or text, got {type(body).__name__}; {json_hint} sends it as JSON"
     )
 
 
-def _checked(message: M) -> M:
+def _validate_fields(message: M) -> M:
     for field in MESSAGE_TEXTS:
         value = getattr(message, field)
         if type(value) is not str or not value.isascii():

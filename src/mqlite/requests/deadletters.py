@@ -1,4 +1,8 @@
-"""Requests that redrive or purge dead letters."""
+"""Requests that redrive or purge dead letters.
+
+Each struct is a request and its JSON form. Each function validates its arguments and returns a
+request. `base` turns the functions into methods of the queue's handle.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +57,7 @@ def redrive(
         max=checks.bound(max_messages, "max_messages"),
         older_than_ms=to_ms(older_than, "older_than"),
         rate_per_sec=checks.bound(rate_per_second, "rate_per_second"),
-        seq_numbers=_chosen(seq_numbers),
+        seq_numbers=_optional_seq_numbers(seq_numbers),
         dry_run=checks.flag(dry_run, "dry_run"),
     )
 
@@ -71,10 +75,10 @@ def purge(
         queue=queue,
         max=checks.bound(max_messages, "max_messages"),
         older_than_ms=to_ms(older_than, "older_than"),
-        seq_numbers=_chosen(seq_numbers),
+        seq_numbers=_optional_seq_numbers(seq_numbers),
         dry_run=checks.flag(dry_run, "dry_run"),
     )
 
 
-def _chosen(seq_numbers: Iterable[int] | None) -> list[int] | None:
+def _optional_seq_numbers(seq_numbers: Iterable[int] | None) -> list[int] | None:
     return None if seq_numbers is None else checks.seq_numbers(seq_numbers)

@@ -64,7 +64,7 @@ def uninstall(kind: type[Hook]) -> None:
 
 
 @contextmanager
-def _logged() -> Generator[None]:
+def _log_exceptions() -> Generator[None]:
     try:
         yield
     except Exception:
@@ -75,12 +75,14 @@ def _logged() -> Generator[None]:
         get_logger("mqlite").exception("tracing failed; the operation continues")
 
 
-def _enter(blocks: Iterable[AbstractContextManager[None]]) -> ExitStack:
+def _enter_all(hook_contexts: Iterable[AbstractContextManager[None]]) -> ExitStack:
+    """Enters the hooks' context managers, and returns the stack that exits them. An exception from
+    entering or exiting one is only logged."""
     with ExitStack() as stack:
-        for block in blocks:
-            stack.enter_context(_logged())  # logs an exception from the block's exit
-            with _logged():
-                stack.enter_context(block)
+        for hook_context in hook_contexts:
+            stack.enter_context(_log_exceptions())  # logs an exception from the block's exit
+            with _log_exceptions():
+                stack.enter_context(hook_context)
         return stack.pop_all()
 
 
@@ -90,13 +92,13 @@ def handling(
     """Enters the hooks for a handler call. Returns the function to call with the outcomes when the
     handler has ended."""
     call = Handling(queue, messages)
-    blocks = _enter(hook.handling(call) for hook in installed)
+    hook_contexts = _enter_all(hook.handling(call) for hook in installed)
 
-    def ended(decided: Sequence[BaseException]) -> None:
+    def on_handler_end(decided: Sequence[BaseException]) -> None:
         call.decided = decided
-        blocks.close()
+        hook_contexts.close()
 
-    return ended
+    return on_handler_end
 
 
 @contextmanager
@@ -104,11 +106,11 @@ def requesting(request: Any) -> Generator[Requesting]:
     """Enters the hooks for a request. The `with` block must run the yielded call's `request`, and
     set its `result`."""
     call = Requesting(request)
-    blocks = _enter(hook.requesting(call) for hook in installed)
+    hook_contexts = _enter_all(hook.requesting(call) for hook in installed)
     try:
         yield call
     except BaseException as error:
         call.error = error
         raise
     finally:
-        blocks.close()
+        hook_contexts.close()

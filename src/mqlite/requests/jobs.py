@@ -1,5 +1,10 @@
 """Requests that enqueue, query, cancel and retry jobs, and helpers that build jobs, chains and
-limits."""
+limits.
+
+A *job* is a message that also has a state and a result; an `OutJob` is one that has not been
+enqueued yet. A function that returns a `Request`, or yields requests and receives their results,
+becomes a method of the queue's handle (see `base`).
+"""
 
 from __future__ import annotations
 
@@ -59,6 +64,7 @@ class JobFields(JobOptions, SendFields, total=False):
 
 _OPTIONS: Final = frozenset(JobFields.__annotations__.keys() - SendFields.__annotations__.keys())
 _NO_MESSAGE: Final = OutMessage()
+"""A placeholder until `job` has separated the message's fields from the job's options."""
 
 
 class Enqueue(Request[list[Job]]):
@@ -150,10 +156,12 @@ def enqueue_batch(jobs: Iterable[OutJob | list[OutJob]]) -> Request[list[Job]]:
     """Enqueue up to 10,000 jobs from `mqlite.job` or `mqlite.chain`, for any queues, all or none;
     returns a `Job` for each. A job may come `after` earlier ones in the batch. Raises what
     `enqueue` raises."""
-    given = checks.collection(jobs, "jobs")
-    if any(isinstance(each, list) for each in given):
-        given = [one for each in given for one in (each if isinstance(each, list) else [each])]
-    return Enqueue(jobs=_out_jobs(given, "jobs"))
+    flat_jobs = checks.collection(jobs, "jobs")
+    if any(isinstance(each, list) for each in flat_jobs):
+        flat_jobs = [
+            member for each in flat_jobs for member in (each if isinstance(each, list) else [each])
+        ]
+    return Enqueue(jobs=_out_jobs(flat_jobs, "jobs"))
 
 
 def job(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> OutJob:
@@ -161,44 +169,48 @@ def job(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> OutJob:
     assigned now, so enqueueing it twice creates one job."""
     if fields:
         checks.check_known(fields, JobFields, "field")
-    made = OutJob(queue=checks.text(queue, "queue"), message=_NO_MESSAGE)
+    new_job = OutJob(queue=checks.text(queue, "queue"), message=_NO_MESSAGE)
     if not _OPTIONS.isdisjoint(fields):
-        _take_options(made, fields)
-    made.id = made.id or new_uuid(time_ns() // 1_000_000)
-    made.message = checks.out_message(body, fields)
-    return made
+        _take_options(new_job, fields)
+    new_job.id = new_job.id or new_uuid(time_ns() // 1_000_000)
+    new_job.message = checks.out_message(body, fields)
+    return new_job
 
 
-def _take_options(made: OutJob, fields: JobFields) -> None:
+def _take_options(new_job: OutJob, fields: JobFields) -> None:
     """Validates the job options in `fields`, and moves them to the job. The message's fields
     remain."""
     when = checks.visible(fields.pop("at", None), fields.pop("delay", None))
     if isinstance(when, datetime):
-        made.scheduled_at_ms = to_epoch_ms(when, "at", 0)
+        new_job.scheduled_at_ms = to_epoch_ms(when, "at", 0)
     elif when is not None:
-        made.delay_ms = to_ms(when, "at")
+        new_job.delay_ms = to_ms(when, "at")
     after, limit = fields.pop("after", ()), fields.pop("limit", None)
     if limit is not None and not isinstance(limit, Limit):
         raise InvalidArgument(f"limit must be made by mqlite.limit, got {type(limit).__name__}")
     if after != ():
-        single = isinstance(after, JobRef) or checks.is_uuid(after)
-        before: list[Any] = [after] if single else checks.collection(cast(Any, after), "after")
-        made.after = [id_of(each, "after") for each in before]
-    made.limit = limit
-    made.id = checks.job_id(fields.pop("id", ""), "id")
-    made.ttl_ms = checks.positive_ms(fields.pop("ttl", None), "ttl")
-    made.retain_ms = checks.positive_ms(fields.pop("retain", None), "retain")
-    made.unique = checks.text(fields.pop("unique", ""), "unique")
-    made.debounce_ms = checks.positive_ms(fields.pop("debounce", None), "debounce")
-    made.max_debounce_ms = checks.positive_ms(fields.pop("max_debounce", None), "max_debounce")
-    if made.max_debounce_ms and not made.debounce_ms:
+        is_single_job = isinstance(after, JobRef) or checks.is_uuid(after)
+        predecessors: list[Any] = (
+            [after] if is_single_job else checks.collection(cast(Any, after), "after")
+        )
+        new_job.after = [id_of(each, "after") for each in predecessors]
+    new_job.limit = limit
+    new_job.id = checks.job_id(fields.pop("id", ""), "id")
+    new_job.ttl_ms = checks.positive_ms(fields.pop("ttl", None), "ttl")
+    new_job.retain_ms = checks.positive_ms(fields.pop("retain", None), "retain")
+    new_job.unique = checks.text(fields.pop("unique", ""), "unique")
+    new_job.debounce_ms = checks.positive_ms(fields.pop("debounce", None), "debounce")
+    new_job.max_debounce_ms = checks.positive_ms(fields.pop("max_debounce", None), "max_debounce")
+    if new_job.max_debounce_ms and not new_job.debounce_ms:
         raise InvalidArgument("max_debounce needs debounce")
-    made.if_failed = checks.flag(fields.pop("if_failed", False), "if_failed")
-    made.expire_running = checks.flag(fields.pop("expire_running", True), "expire_running")
-    made.keep_arguments = checks.flag(fields.pop("keep_arguments", True), "keep_arguments")
+    new_job.if_failed = checks.flag(fields.pop("if_failed", False), "if_failed")
+    new_job.expire_running = checks.flag(fields.pop("expire_running", True), "expire_running")
+    new_job.keep_arguments = checks.flag(fields.pop("keep_arguments", True), "keep_arguments")
 
 
 class _Chain(list[OutJob]):
+    """The list that `chain` returns. It explains the mistake if a caller treats it as a job."""
+
     if not TYPE_CHECKING:  # type checkers must still report unknown attributes
 
         def __getattr__(self, name: str) -> Any:
@@ -214,24 +226,27 @@ def chain(*steps: OutJob | Iterable[OutJob], on_failure: OutJob | None = None) -
     failed; otherwise it is canceled.
     """
     chained: list[OutJob] = _Chain()
-    before: list[str] = []
+    previous_step_ids: list[str] = []
     dependencies = 0
     for step in steps:
         if group := _out_jobs(
             [step] if isinstance(step, OutJob) or callable(step) else step, "steps"
         ):
-            dependencies += len(before) * len(group)
+            dependencies += len(previous_step_ids) * len(group)
             if dependencies > MAX_ITEMS:
                 raise MessageTooLarge(
                     f"the chain has more than {MAX_ITEMS} dependencies; put a single job between"
                     " two large groups"
                 )
-            chained += [msgspec.structs.replace(each, after=before + each.after) for each in group]
-            before = [each.id for each in group if not each.if_failed]
+            chained += [
+                msgspec.structs.replace(each, after=previous_step_ids + each.after)
+                for each in group
+            ]
+            previous_step_ids = [each.id for each in group if not each.if_failed]
     if on_failure is not None and chained:
         [handler] = _out_jobs([on_failure], "on_failure")
-        watched = [each.id for each in chained]
-        chained.append(msgspec.structs.replace(handler, after=watched, if_failed=True))
+        all_ids = [each.id for each in chained]
+        chained.append(msgspec.structs.replace(handler, after=all_ids, if_failed=True))
     return chained
 
 
@@ -251,12 +266,12 @@ def get_job(job: JobRef, *, wait: Duration | None = 0) -> RequestSteps[Job]:
     """Return a job with its state, progress, attempts, and result or error. Waits up to `wait` for
     the job to finish; None waits indefinitely. Raises NotFound."""
     id_ = id_of(job, "job")
-    left = MAX_MS if wait is None else to_ms(wait, "wait")
+    remaining_ms = MAX_MS if wait is None else to_ms(wait, "wait")
     while True:
-        found: Job = yield GetJob(id=id_, wait_time_ms=min(left, MAX_WAIT_MS))
-        left -= MAX_WAIT_MS
-        if found.finished or left <= 0:
-            return found
+        current_job: Job = yield GetJob(id=id_, wait_time_ms=min(remaining_ms, MAX_WAIT_MS))
+        remaining_ms -= MAX_WAIT_MS
+        if current_job.finished or remaining_ms <= 0:
+            return current_job
 
 
 def wait_job(
@@ -269,19 +284,19 @@ def wait_job(
     """
     decode = None if type is None else decoder(type)
     if timeout is not None:
-        to_ms(timeout, "timeout")
-    found = yield from get_job(job, wait=timeout)
-    if not found.finished:
-        raise TimeoutError(f"job {found.id} is still {found.state}")
-    if found.state != "completed":
-        raise JobFailed(found)
+        to_ms(timeout, "timeout")  # validates it here, so that an error names `timeout`
+    current_job = yield from get_job(job, wait=timeout)
+    if not current_job.finished:
+        raise TimeoutError(f"job {current_job.id} is still {current_job.state}")
+    if current_job.state != "completed":
+        raise JobFailed(current_job)
     if decode is None:
-        return found.result
+        return current_job.result
     try:
-        return decode(msgspec.json.encode(found.result))
+        return decode(msgspec.json.encode(current_job.result))
     except (msgspec.DecodeError, ValueError) as error:
         raise InvalidArgument(
-            f"the result of job {found.id} does not match the expected type: {describe_mismatch(error)}"
+            f"the result of job {current_job.id} does not match the expected type: {describe_mismatch(error)}"
         ) from None
 
 
@@ -377,10 +392,10 @@ def id_of(job: JobRef, field: str) -> str:
 def _out_jobs(jobs: Iterable[Any], field: str) -> list[OutJob]:
     """Returns validated copies of the jobs. Each must have an id, which makes the request safe to
     retry."""
-    made = checks.collection(jobs, field)
-    for each in made:
+    job_list = checks.collection(jobs, field)
+    for each in job_list:
         if not isinstance(each, OutJob) or not each.id:
             raise InvalidArgument(
                 f"{field} must be made by mqlite.job or task.job, got {type(each).__name__}"
             )
-    return [msgspec.structs.replace(each, message=checks.copied(each.message)) for each in made]
+    return [msgspec.structs.replace(each, message=checks.copied(each.message)) for each in job_list]

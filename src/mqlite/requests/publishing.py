@@ -1,5 +1,10 @@
-"""Requests that publish messages to topics, and that query or cancel a published message by its
-id."""
+"""Requests that publish messages to topics, and that query or cancel a published message by its id.
+A *delivery* is the copy of a published message in one subscription.
+
+Each struct is a request and its JSON form. Each function validates its arguments and returns a
+request, or yields requests and receives their results. `base` turns the functions into methods of
+the queue's handle.
+"""
 
 from __future__ import annotations
 
@@ -81,11 +86,11 @@ def publish_batch(
     topic: str, messages: Iterable[Publication | Body], *, wait: bool = True
 ) -> Request[list[Published]]:
     """Publish bodies or `publication` objects in one transaction. Raises what `publish` raises."""
-    made = [
+    publications = [
         _copied(each) if isinstance(each, Publication) else publication(each)
         for each in checks.collection(messages, "messages", MAX_SEND)
     ]
-    return Publish(topic=topic, messages=made, wait=checks.flag(wait, "wait"))
+    return Publish(topic=topic, messages=publications, wait=checks.flag(wait, "wait"))
 
 
 def _copied(message: Publication) -> Publication:
@@ -110,14 +115,16 @@ def publication(
     if fields.get("message_id"):
         raise _message_id_error()
     message = checks.out_message(body, fields)
-    given = {name: getattr(message, name) for name in message.__struct_fields__}
-    made = Publication(**given, idempotency_key=checks.text(idempotency_key, "idempotency_key"))
+    message_fields = {name: getattr(message, name) for name in message.__struct_fields__}
+    new_publication = Publication(
+        **message_fields, idempotency_key=checks.text(idempotency_key, "idempotency_key")
+    )
     at = checks.visible(at, delay)
     if isinstance(at, datetime):
-        made.scheduled_at_ms = to_epoch_ms(at, "at", 0)
+        new_publication.scheduled_at_ms = to_epoch_ms(at, "at", 0)
     elif at is not None:
-        made.delay_ms = to_ms(at, "at")
-    return made
+        new_publication.delay_ms = to_ms(at, "at")
+    return new_publication
 
 
 def get_message(topic: str, message_id: str) -> Request[MessageStatus]:

@@ -1,4 +1,12 @@
-"""Requests that create, update, pause, delete and list queues."""
+"""Requests that create, update, pause, delete and list queues.
+
+Each struct is a request and its JSON form. Each function validates its arguments and returns a
+request, or yields requests and receives their results. `base` turns the functions into methods of
+the queue's handle.
+
+A queue's *generation* changes when it is deleted and created again, so that a retried delete cannot
+remove the new queue. A *backing queue* holds the messages of a subscription.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Requests that receive messages, and that inspect them without a lease."""
+"""Requests that receive messages, and that inspect them without a lease.
+
+Each struct is a request and its JSON form. Each function validates its arguments and returns a
+request, or yields requests and receives their results. `base` turns the functions into methods of
+the queue's handle.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +29,11 @@ class Receive(Request[Received]):
     - `report_due`: each message includes `visible_at_ms`, from which workers measure how long it
       waited.
     - `worker`: the caller renews the leases for as long as it works on the messages.
-    - `max_last_deliveries`: the most messages that may be on their last allowed delivery.
+    - `max_last_deliveries`: the batch may contain at most this many messages that are on their
+      last allowed delivery.
     - `served_queues`: all queues of the worker, which it tries in that order if `strict_order` is
-      set. These two fields decide which queue gets a limit's slot.
+      set. When jobs in several queues share a concurrency limit, these two fields decide which
+      queue's job runs next.
     """
 
     queue: str = ""
@@ -55,8 +62,11 @@ class Readiness(msgspec.Struct, omit_defaults=True):
 
 
 class WaitForMessages(WatchRequest[Readiness]):
-    """Waits until a queue has a next delivery that differs from the `known` one, or until a queue
-    that is not listed in `missing` turns out not to exist."""
+    """Waits until the result would differ from the caller's previous `Readiness`.
+
+    `known` is the previous `ready`, and `missing` the previous `missing`. The request returns when
+    a queue's next delivery is not the known one, or when another queue turns out not to exist.
+    """
 
     queues: list[str] = []
     known: dict[str, str] = {}
@@ -131,7 +141,7 @@ def receive(
         queue=queue,
         max_messages=checks.batch_size(max_messages),
         wait_time_ms=checks.wait_ms(wait),
-        receive_mode=RECEIVE_AND_DELETE * (checks.receive_mode(mode) == "receive_and_delete"),
+        receive_mode=RECEIVE_AND_DELETE if checks.receive_mode(mode) == "receive_and_delete" else 0,
         receive_attempt_id=checks.text(attempt_id, "attempt_id"),
     )
 
@@ -141,10 +151,10 @@ def wait_for_messages(queues: Iterable[str], *, wait: Duration = 0) -> RequestSt
     first. It takes up to 10,000 queues. Nothing is claimed, so another receiver may get the message
     first. Raises NotFound."""
     names = [checks.text(name, "queue") for name in checks.collection(queues, "queues")]
-    found: Readiness = yield WaitForMessages(queues=names, wait_time_ms=checks.wait_ms(wait))
-    if found.missing:
-        raise NotFound(f"queue {found.missing[0]!r} does not exist")
-    return [name for name in dict.fromkeys(names) if name in found.ready]
+    readiness: Readiness = yield WaitForMessages(queues=names, wait_time_ms=checks.wait_ms(wait))
+    if readiness.missing:
+        raise NotFound(f"queue {readiness.missing[0]!r} does not exist")
+    return [name for name in dict.fromkeys(names) if name in readiness.ready]
 
 
 def receive_deferred(queue: str, seq_numbers: Iterable[int]) -> Request[Received]:
@@ -199,11 +209,11 @@ def peek(
     else:
         request.states = [checks.state(each) for each in states]
     try:
-        found: PeekedMessages = yield request
+        messages: PeekedMessages = yield request
     except Unsupported:
         request.explain = False  # an older broker may still support the other fields
-        found = yield request
-    return found
+        messages = yield request
+    return messages
 
 
 def failures(queue: str, seq_number: int) -> Request[list[Failure]]:

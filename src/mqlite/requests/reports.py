@@ -1,4 +1,9 @@
-"""Requests for a queue's status, metrics and statistics."""
+"""Requests for a queue's status, metrics and statistics.
+
+Each struct is a request and its JSON form. Each function validates its arguments and returns a
+request, or yields requests and receives their results. `base` turns the functions into methods of
+the queue's handle.
+"""
 
 from __future__ import annotations
 
@@ -70,10 +75,10 @@ def history(queue: str = "", *, since_ms: int = 0) -> Request[Samples]:
 def list_stats() -> RequestSteps[list[QueueOverview]]:
     """Return the counts of all queues and backing queues, sorted by name, from one read."""
     try:
-        found: list[QueueOverview] = yield ListStats()
+        overviews: list[QueueOverview] = yield ListStats()
     except Unsupported:  # an older broker needs a request for each queue
-        found = []
+        overviews = []
         for queue in (yield ListQueues()):
             stats = asdict((yield Stats(queue=queue.name)))
-            found.append(QueueOverview(**stats, kind=queue.kind, paused=queue.paused))
-    return found
+            overviews.append(QueueOverview(**stats, kind=queue.kind, paused=queue.paused))
+    return overviews

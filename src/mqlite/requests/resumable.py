@@ -1,5 +1,13 @@
 """Requests for resumable jobs, which save their progress and can wait for a time, a signal or child
-jobs."""
+jobs.
+
+A job's saved results and waits are its *steps*. To wait, a job *parks*: it releases its lease, and
+is run again when the wait is over. To *gather* is to enqueue child jobs and wait for them.
+
+Each struct is a request and its JSON form. Each function validates its arguments and returns a
+request, or yields requests and receives their results. `base` turns the functions into methods of
+the queue's handle.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,10 @@
 """Requests that manage schedules, which send a message to a queue or topic at the times of a cron
-expression."""
+expression.
+
+Each struct is a request and its JSON form. Each function validates its arguments and returns a
+request, or yields requests and receives their results. `base` turns the functions into methods of
+the queue's handle.
+"""
 
 from __future__ import annotations
 
@@ -162,12 +167,12 @@ def next_runs(
 ) -> RequestSteps[list[datetime]]:
     """Return the next times at which a schedule with this cron expression would be due, in UTC.
     Raises InvalidArgument."""
-    found: list[int] = yield NextRuns(
+    times_ms: list[int] = yield NextRuns(
         cron=checks.text(cron, "cron"),
         timezone=checks.text(timezone, "timezone"),
         limit=checks.integer(limit, "limit", 1, MAX_NEXT_RUNS),
     )
-    return [from_epoch_ms(at) for at in found]
+    return [from_epoch_ms(at) for at in times_ms]
 
 
 def list_schedules(
@@ -176,22 +181,21 @@ def list_schedules(
     """List the schedules, sorted by queue or topic and then by name, optionally starting `after` a
     given one. With a `limit`, it returns one page, which also ends at 32 MiB; continue until a page
     is empty."""
-    size = checks.integer(limit, "limit", 0, PAGE) or PAGE
-    found: list[Schedule] = []
+    page_size = checks.integer(limit, "limit", 0, PAGE) or PAGE
+    schedules: list[Schedule] = []
     while True:
         queue, name = (after.queue, after.name) if after else ("", "")
         try:
             page: list[Schedule] = yield PageSchedules(
-                after_queue=queue, after_name=name, limit=size
+                after_queue=queue, after_name=name, limit=page_size
             )
         except Unsupported:  # an older broker has no pages
             page = yield ListSchedules()
-            return [each for each in page if (each.queue, each.name) > (queue, name)][
-                : limit or None
-            ]
-        found += page
+            remaining = [each for each in page if (each.queue, each.name) > (queue, name)]
+            return remaining[: limit or None]
+        schedules += page
         if limit or not page:
-            return found
+            return schedules
         after = page[-1]
 
 

@@ -1,4 +1,9 @@
-"""Requests that send messages, now or later, and that cancel or advance scheduled ones."""
+"""Requests that send messages, now or later, and that cancel or advance scheduled ones.
+
+Each struct is a request and its JSON form. Each function validates its arguments and returns a
+request, or yields requests and receives their results. `base` turns the functions into methods of
+the queue's handle. Yielding `READ_CLOCK` gives the time on the handle's clock.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +18,7 @@ from mqlite.types.integers import Int64
 from mqlite.types.messages import Body, OutMessage, SendFields
 from mqlite.types.times import Duration, When
 
-_SKEW_MS: Final = 5000
+_MAX_CLOCK_SKEW_MS: Final = 5000
 """How far a broker's clock may be ahead of ours without a short delay causing an error."""
 
 
@@ -68,7 +73,9 @@ def send(
     """
     request = Send(queue=queue, messages=[checks.out_message(body, fields)])
     plain = at is None and delay is None and ttl is None
-    numbers: list[int] = (yield request) if plain else (yield from _timed(request, at, delay, ttl))
+    numbers: list[int] = (
+        (yield request) if plain else (yield from _send_with_timing(request, at, delay, ttl))
+    )
     return numbers[0]
 
 
@@ -92,29 +99,36 @@ def send_batch(
     """
     request = Send(queue=queue, messages=checks.out_messages(messages))
     plain = at is None and delay is None and ttl is None
-    numbers: list[int] = (yield request) if plain else (yield from _timed(request, at, delay, ttl))
+    numbers: list[int] = (
+        (yield request) if plain else (yield from _send_with_timing(request, at, delay, ttl))
+    )
     return numbers
 
 
-def _timed(
+def _send_with_timing(
     request: Send, at: When | None, delay: Duration | None, ttl: Duration | None
 ) -> RequestSteps[Any]:
+    """Sends the request with its time to live, and scheduled if `at` or a non-zero `delay` is
+    given."""
     request.ttl_ms = checks.positive_ms(ttl, "ttl")
     when = checks.visible(at, delay)
     if when is None or (delay is not None and not to_ms(delay, "delay")):
         return (yield request)
-    scheduled = _schedule(request, when, (yield READ_CLOCK))
+    scheduled = _as_scheduled(request, when, (yield READ_CLOCK))
     try:
         return (yield scheduled)
     except InvalidArgument:
-        if delay is None or (yield READ_CLOCK) + _SKEW_MS < scheduled.scheduled_enqueue_time_ms:
+        if (
+            delay is None
+            or (yield READ_CLOCK) + _MAX_CLOCK_SKEW_MS < scheduled.scheduled_enqueue_time_ms
+        ):
             raise
     # The HTTP API takes only an absolute time, and refuses one in the past. This delay was so short
     # that it may have passed before the request arrived, so send the message unscheduled.
     return (yield request)
 
 
-def _schedule(request: Send, at: When, now: int) -> ScheduleMessage:
+def _as_scheduled(request: Send, at: When, now: int) -> ScheduleMessage:
     due = to_epoch_ms(at, "at", now)
     if due < 0:
         raise InvalidArgument(f"at must be in the future, got {at!r}")

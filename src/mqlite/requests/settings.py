@@ -18,7 +18,7 @@ from mqlite.requests.base import Fields
 from mqlite.types.integers import MAX_INT64, Int64
 from mqlite.types.queues import SETTING_TYPES, QueueSettings
 
-_POSITIVE: Final = ("lock_duration", "max_delivery_count")
+_MUST_BE_POSITIVE: Final = ("lock_duration", "max_delivery_count")
 _UNBOUNDED: Final = -1
 
 
@@ -30,6 +30,7 @@ def _request_type(kind: Any) -> Any:
     return (str if get_origin(kind) else kind) | None
 
 
+# The struct is built at run time from `SETTING_TYPES`, so type checkers get a stand-in.
 if TYPE_CHECKING:
 
     class ConfigFields(Fields):
@@ -65,31 +66,33 @@ def stored(settings: QueueSettings) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     for name, value in settings.items():
         in_ms = f"{name}_ms"
-        stored_as = in_ms if in_ms in SETTING_TYPES else name
-        fields[stored_as] = _stored(name, value, stored_as)
+        stored_name = in_ms if in_ms in SETTING_TYPES else name
+        fields[stored_name] = _convert_setting(name, value, stored_name)
     return fields
 
 
-def _stored(name: str, value: Any, stored_as: str) -> Any:
+def _convert_setting(name: str, value: Any, stored_name: str) -> Any:
     """Converts one setting to its stored form. This checks its type; the engine checks most
     ranges."""
     if value is None and name.startswith("dlq_"):
+        # For the limits of the dead-letter queue, None means no limit.
         return _UNBOUNDED
-    kind = SETTING_TYPES[stored_as]
-    given: Any
-    if stored_as != name:
-        given = to_ms(value, name)
+    kind = SETTING_TYPES[stored_name]
+    converted: Any
+    # Only durations are renamed, by their suffix `_ms`.
+    if stored_name != name:
+        converted = to_ms(value, name)
     elif kind is int:
-        given = checks.integer(value, name, _UNBOUNDED, MAX_INT64)
+        converted = checks.integer(value, name, _UNBOUNDED, MAX_INT64)
     elif kind is bool:
-        given = checks.flag(value, name)
+        converted = checks.flag(value, name)
     elif kind is float:
-        given = _finite(value, name)
+        converted = _finite(value, name)
     else:
-        given = checks.text(value, name)
-    if name in _POSITIVE and given <= 0:
+        converted = checks.text(value, name)
+    if name in _MUST_BE_POSITIVE and converted <= 0:
         raise InvalidArgument(f"{name} must be positive, got {value!r}")
-    return given
+    return converted
 
 
 def _finite(value: float, field: str) -> float:

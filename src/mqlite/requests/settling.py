@@ -1,4 +1,9 @@
-"""Requests that settle leased messages or renew their leases."""
+"""Requests that settle leased messages or renew their leases.
+
+A receiver holds a message under a *lease*, which its `seq_number` and `lock_token` identify. To
+*settle* the message is to end the lease: complete, abandon, release, reject or defer it. A function
+that yields requests receives their results (see `base`).
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,7 @@ from mqlite.types.times import Duration
 
 T = TypeVar("T")
 
-_PART_BYTES: Final = 16 * 1024 * 1024
+_MAX_RESULT_BYTES_PER_REQUEST: Final = 16 * 1024 * 1024
 _report_decoder = msgspec.msgpack.Decoder(list[AttemptReport | None])
 
 
@@ -113,8 +118,8 @@ def complete(
         queue=queue,
         seq_number=seq_number,
         lock_token=lock_token,
-        result=_result(result),
-        attempt=_report(attempt),
+        result=_encoded_result(result),
+        attempt=_checked_report(attempt),
     )
 
 
@@ -141,16 +146,16 @@ def abandon(
         delay_ms=to_ms(delay, "delay"),
         snooze=checks.flag(snooze, "snooze"),
         error=checks.text(error, "error"),
-        attempt=_report(attempt),
+        attempt=_checked_report(attempt),
     )
     try:
-        dead: bool = yield request
+        dead_lettered: bool = yield request
     except Unsupported:
         if not error or attempt:
             raise
         request.error = ""  # an older broker has no failure history, so retry without the error
-        dead = yield request
-    return dead
+        dead_lettered = yield request
+    return dead_lettered
 
 
 def release(queue: str, seq_number: int, lock_token: str, delay: Duration = 0) -> Request[None]:
@@ -180,7 +185,7 @@ def reject(
         lock_token=lock_token,
         dead_letter_reason=checks.text(reason, "reason"),
         dead_letter_description=checks.text(description, "description"),
-        attempt=_report(attempt),
+        attempt=_checked_report(attempt),
     )
 
 
@@ -200,31 +205,34 @@ def complete_batch(
     """Complete messages in one transaction; returns a result for each, in order. `results` and
     `attempts` are as in `complete`; give one for each message, or none. A batch is split into
     several transactions if it has a result above 64 KiB and its results total more than 16 MiB."""
-    kept = [*map(_result, checks.collection(results, "results"))]
-    reports = _reports(checks.collection(attempts, "attempts"))
-    items = _items(leases)
+    encoded_results = [*map(_encoded_result, checks.collection(results, "results"))]
+    reports = _checked_reports(checks.collection(attempts, "attempts"))
+    items = _lease_items(leases)
     settled: list[SettleResult] = []
-    for part in _parts(kept) if len(kept) == len(items) else [slice(None)]:
+    # Without one result for each message, send the batch whole; the queue validates the lengths.
+    for part in (
+        _request_slices(encoded_results) if len(encoded_results) == len(items) else [slice(None)]
+    ):
         settled += yield CompleteBatch(
-            queue=queue, messages=items[part], results=kept[part], attempts=reports[part]
+            queue=queue, messages=items[part], results=encoded_results[part], attempts=reports[part]
         )
     return settled
 
 
-def _result(value: Any) -> msgspec.Raw | None:
+def _encoded_result(value: Any) -> msgspec.Raw | None:
     """Encodes a result. This checks only the absolute maximum size; the queue checks its configured
     limit."""
     return checks.result(value, max_bytes=LARGEST_RESULT_BYTES)
 
 
-def _parts(results: Sequence[msgspec.Raw | None]) -> list[slice]:
+def _request_slices(results: Sequence[msgspec.Raw | None]) -> list[slice]:
     """Splits a batch with large results, so that each part fits into a request."""
     sizes = [0 if each is None else len(each) for each in results]
     if max(sizes, default=0) <= MAX_RESULT_BYTES:
         return [slice(None)]
     parts, start, total = [], 0, 0
     for index, size in enumerate(sizes):
-        if total and total + size > _PART_BYTES:
+        if total and total + size > _MAX_RESULT_BYTES_PER_REQUEST:
             parts.append(slice(start, index))
             start, total = index, 0
         total += size
@@ -233,7 +241,7 @@ def _parts(results: Sequence[msgspec.Raw | None]) -> list[slice]:
 
 def release_batch(queue: str, leases: Iterable[Lease | Leased]) -> Request[list[SettleResult]]:
     """Release messages in one transaction; returns a result for each, in order."""
-    return ReleaseBatch(queue=queue, messages=_items(leases))
+    return ReleaseBatch(queue=queue, messages=_lease_items(leases))
 
 
 def renew(queue: str, seq_number: int, lock_token: str) -> RequestSteps[RenewResult]:
@@ -253,21 +261,21 @@ def renew(queue: str, seq_number: int, lock_token: str) -> RequestSteps[RenewRes
 def renew_batch(queue: str, leases: Iterable[Lease | Leased]) -> Request[list[RenewResult]]:
     """Renew up to 512 leases in one statement; returns a result for each, in order. Raises
     NotFound."""
-    return RenewBatch(queue=queue, messages=_items(leases))
+    return RenewBatch(queue=queue, messages=_lease_items(leases))
 
 
-def _report(attempt: AttemptReport | None) -> AttemptReport | None:
+def _checked_report(attempt: AttemptReport | None) -> AttemptReport | None:
     """Validates a report by encoding and decoding it, as a broker would. A struct's constructor
     checks nothing."""
-    return None if attempt is None else _reports([attempt])[0]
+    return None if attempt is None else _checked_reports([attempt])[0]
 
 
-def _reports(attempts: list[AttemptReport | None]) -> list[AttemptReport | None]:
+def _checked_reports(attempts: list[AttemptReport | None]) -> list[AttemptReport | None]:
     try:
         return _report_decoder.decode(msgspec.msgpack.encode(attempts)) if attempts else []
     except (TypeError, ValueError, OverflowError, msgspec.ValidationError) as error:
         raise InvalidArgument(f"attempt must be a valid AttemptReport: {error}") from None
 
 
-def _items(leases: Iterable[Lease | Leased]) -> list[LeaseItem]:
+def _lease_items(leases: Iterable[Lease | Leased]) -> list[LeaseItem]:
     return [LeaseItem(seq_number=seq, lock_token=token) for seq, token in checks.leases(leases)]

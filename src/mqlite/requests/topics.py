@@ -1,4 +1,12 @@
-"""Requests that manage topics and subscriptions, and that test filters."""
+"""Requests that manage topics and subscriptions, and that test filters.
+
+Each struct is a request and its JSON form. Each function validates its arguments and returns a
+request, or yields requests and receives their results. `base` turns the functions into methods of
+the queue's handle.
+
+A subscription's messages are in its *backing queue*, which has the same name. That queue's
+*generation* changes when it is deleted and created again.
+"""
 
 from __future__ import annotations
 
@@ -139,9 +147,9 @@ def test_filter(
     checks.text(expr, "expr")
     sample = None
     if message is not None:
-        [sent] = checks.out_messages([message])
+        [checked_message] = checks.out_messages([message])
         now: int = yield READ_CLOCK
-        fields = {name: getattr(sent, name) for name in OutMessage.__struct_fields__}
+        fields = {name: getattr(checked_message, name) for name in OutMessage.__struct_fields__}
         sample = SampleMessage(
             **fields,
             enqueued_at_ms=now
@@ -151,5 +159,5 @@ def test_filter(
             if visible_at is None
             else to_epoch_ms(read_when(visible_at, "visible_at"), "visible_at", now),
         )
-    tried: FilterTest = yield TestFilter(expr=expr, message=sample)
-    return tried
+    outcome: FilterTest = yield TestFilter(expr=expr, message=sample)
+    return outcome

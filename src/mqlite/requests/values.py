@@ -1,4 +1,9 @@
-"""Requests for the key-value store. Each key has a value and a list of items."""
+"""Requests for the key-value store. Each key has a value and a list of items.
+
+Each struct is a request and its JSON form. Each function validates its arguments and returns a
+request, or yields requests and receives their results. `base` turns the functions into methods of
+the queue's handle.
+"""
 
 from __future__ import annotations
 
@@ -65,17 +70,18 @@ def get_values(
     """Return the values of up to 1000 keys, by key. Keys without a value are left out, and so are
     those that still have their `known` version. If that leaves none, it waits for one, for at most
     `wait` (up to 20 s)."""
-    wanted, wait_ms = _keys(keys), checks.wait_ms(wait)
+    remaining_keys, wait_ms = _keys(keys), checks.wait_ms(wait)
     known = known or {}
-    versions = {key: checks.bound(known[key], "known") for key in wanted if key in known}
-    found: dict[str, StoredValue] = {}
-    while wanted:
-        page = yield GetValues(keys=wanted, known=versions, wait_time_ms=wait_ms)
-        found.update((value.key, value) for value in page)
+    versions = {key: checks.bound(known[key], "known") for key in remaining_keys if key in known}
+    values: dict[str, StoredValue] = {}
+    while remaining_keys:
+        page = yield GetValues(keys=remaining_keys, known=versions, wait_time_ms=wait_ms)
+        values.update((value.key, value) for value in page)
+        # A response ends at `PAGE_BYTES`. After a full one, request the other keys without waiting.
         if sum(len(value.data) for value in page) < PAGE_BYTES:
             break
-        wanted, wait_ms = [key for key in wanted if key not in found], 0
-    return found
+        remaining_keys, wait_ms = [key for key in remaining_keys if key not in values], 0
+    return values
 
 
 def delete_values(keys: Iterable[str]) -> Request[None]:

@@ -42,6 +42,7 @@ def console(database: str | None, addr: str | None, no_browser: bool | None) -> 
     from mqlite.broker.serve import serve
 
     token = generate_token()
+    # `visited` opens the database alongside the application that uses it.
     with connect.visited(database) as mq:
 
         def ready(url: str) -> None:

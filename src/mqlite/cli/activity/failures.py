@@ -1,4 +1,8 @@
-"""Commands on attempts and failure groups, and bulk actions on what matches a filter."""
+"""Commands on attempts and failure groups, and bulk actions on what matches a filter.
+
+`session.visit()` opens the queue of a running application. For text output, `named` formats the
+non-empty values of a dict as ` key=value`, and `shown` quotes a value if needed.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ from mqlite.types.activity import BulkProgress, FailureGroup, JobAttempt
 from mqlite.types.jobs import JOB_STATES
 from mqlite.types.messages import STATES
 
-_ERROR_CHARS: Final = 200
+_MAX_ERROR_CHARS: Final = 200
 
 
 @store_command(
@@ -25,11 +29,11 @@ _ERROR_CHARS: Final = 200
 @positional("seq", "[<seq>]", type=SEQ, required=False)
 def attempts(session: Session, name: str, seq: int | None) -> None:
     with session.visit() as mq:
-        found = mq.attempts(queue=name, seq_number=seq) if seq else mq.attempts(name)
-    if session.out.json or not found:
-        session.out.rows(found, str, none="(no attempts)")
+        job_attempts = mq.attempts(queue=name, seq_number=seq) if seq else mq.attempts(name)
+    if session.out.json or not job_attempts:
+        session.out.rows(job_attempts, str, none="(no attempts)")
         return
-    for attempt in found:
+    for attempt in job_attempts:
         session.out.line(_attempt_line(attempt))
         session.out.indented(attempt.traceback)
 
@@ -43,8 +47,8 @@ def _attempt_line(attempt: JobAttempt) -> str:
         "ended": moment(attempt.finished_at_ms) if attempt.finished_at_ms else "",
         "error": attempt.error,
     }
-    of_max = f" of {attempt.max_attempts}" if attempt.max_attempts else ""
-    return f"attempt {attempt.number}{of_max} {attempt.outcome}{named(facts)}"
+    max_suffix = f" of {attempt.max_attempts}" if attempt.max_attempts else ""
+    return f"attempt {attempt.number}{max_suffix} {attempt.outcome}{named(facts)}"
 
 
 @store_command(
@@ -55,8 +59,8 @@ def _attempt_line(attempt: JobAttempt) -> str:
 @option("--task", default="", help="only this task")
 def failure_groups(session: Session, queue: str, task: str) -> None:
     with session.visit() as mq:
-        found = mq.failure_groups(queue, task=task, fresh=True)
-    session.out.rows(found, _group_line, none="(no failures)")
+        groups = mq.failure_groups(queue, task=task, fresh=True)
+    session.out.rows(groups, _group_line, none="(no failures)")
 
 
 def _group_line(group: FailureGroup) -> str:
@@ -67,7 +71,7 @@ def _group_line(group: FailureGroup) -> str:
         "location": group.location,
         "first": moment(group.first_at_ms),
         "last": moment(group.last_at_ms),
-        "error": group.error.partition("\n")[0][:_ERROR_CHARS],
+        "error": group.error.partition("\n")[0][:_MAX_ERROR_CHARS],
     }
     return f"{shown(group.id or '-')} failed={group.dead} retrying={group.retrying}{named(facts)}"
 
@@ -93,34 +97,38 @@ _FILTERS: Final = several(
 )
 
 
-def _bulk(action: str, done: str, help: str, *more: Any) -> Command:
+def _bulk_command(action: str, count_label: str, help: str, *extra_options: Any) -> Command:
+    """Builds the command `bulk <action>`. `count_label` names its count in the output."""
+
     @store_command(f"bulk {action}", help=f"{help} Needs a filter; all given ones must match.")
-    @several(_FILTERS, *more)
-    def act(session: Session, prop: tuple[str, ...], **given: Any) -> None:
-        options: Any = {name: value for name, value in given.items() if value}
+    @several(_FILTERS, *extra_options)
+    def act(session: Session, prop: tuple[str, ...], **flags: Any) -> None:
+        options: Any = {name: value for name, value in flags.items() if value}
         total = BulkProgress()
         with session.visit() as mq, Progress() as progress:
 
-            def show(so_far: BulkProgress) -> None:
+            def show(running_total: BulkProgress) -> None:
                 nonlocal total
-                total = so_far
-                progress.show(f"{so_far.count:,} of {so_far.examined:,} examined")
+                total = running_total
+                progress.show(f"{running_total.count:,} of {running_total.examined:,} examined")
 
             options |= {"properties": read_properties(prop), "progress": show}
             count = getattr(mq, f"{action}_matching")(**options)
-        count_name = f"would_{action}" if given["dry_run"] else done
-        steps = dependents(session, restored=total.restored, still_canceled=total.still_canceled)
-        session.out.done(action=f"bulk-{action}", **{count_name: count}, **steps)
+        count_name = f"would_{action}" if flags["dry_run"] else count_label
+        dependent_fields = dependents(
+            session, restored=total.restored, still_canceled=total.still_canceled
+        )
+        session.out.done(action=f"bulk-{action}", **{count_name: count}, **dependent_fields)
         note_still_canceled(total.still_canceled)
 
     return act
 
 
-retry: Final = _bulk(
+retry: Final = _bulk_command(
     "retry",
     "retried",
     "Retry failed jobs and messages now, including those that wait for a retry.",
     flag("--restore", help="also restore the dependents that their failures have canceled"),
 )
-cancel: Final = _bulk("cancel", "canceled", "Cancel unfinished jobs and messages.")
-delete: Final = _bulk("delete", "deleted", "Delete messages and their jobs.")
+cancel: Final = _bulk_command("cancel", "canceled", "Cancel unfinished jobs and messages.")
+delete: Final = _bulk_command("delete", "deleted", "Delete messages and their jobs.")

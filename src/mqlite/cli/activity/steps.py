@@ -1,5 +1,8 @@
-"""The part of `jobs show` for a resumable job: its saved steps, its children and what it waits
-for."""
+"""The part of `jobs show` for a resumable job: its saved steps, its children and what it waits for.
+
+A resumable job saves a *step* for each result and each wait. The kind "sleep" waits for a time,
+"wait" for a signal, and "gather" for a group of child jobs.
+"""
 
 from __future__ import annotations
 
@@ -16,8 +19,8 @@ from mqlite.queue import MQ
 from mqlite.types.job_steps import JobStep
 from mqlite.types.jobs import Job
 
-_STEPS: Final = 20
-_VALUE_CHARS: Final = 80
+_MAX_SHOWN_STEPS: Final = 20
+_MAX_VALUE_CHARS: Final = 80
 
 
 class SavedSteps(msgspec.Struct, omit_defaults=True):
@@ -49,8 +52,8 @@ class SavedSteps(msgspec.Struct, omit_defaults=True):
             return ""
         until = f" until {moment(step.due_at_ms)}" if step.due_at_ms else ""
         if step.kind == "gather":
-            left = sum(not child.finished for child in self.children[step.name])
-            return f"for {left} of the {step.children} children of {shown(step.name)}"
+            unfinished_count = sum(not child.finished for child in self.children[step.name])
+            return f"for {unfinished_count} of the {step.children} children of {shown(step.name)}"
         return f"{'in sleep' if step.kind == 'sleep' else 'for signal'} {shown(step.name)}{until}"
 
     def lines(self, format_jobs: Callable[[list[Job]], Iterator[str]]) -> Iterator[str]:
@@ -60,9 +63,9 @@ class SavedSteps(msgspec.Struct, omit_defaults=True):
             return
         yield ""
         yield "saved steps:"
-        if earlier := max(len(self.steps) - _STEPS, 0):
-            yield f"  {earlier} earlier ones are in --output json"
-        for step in self.steps[earlier:]:
+        if omitted_count := max(len(self.steps) - _MAX_SHOWN_STEPS, 0):
+            yield f"  {omitted_count} earlier ones are in --output json"
+        for step in self.steps[omitted_count:]:
             children = self.children[step.name] if step.kind == "gather" else []
             yield f"  {step.state:<9} {step.kind} {shown(step.name)}{_details(step, children)}"
             yield from (f"  {line}" for line in format_jobs(children))
@@ -75,5 +78,5 @@ def _details(step: JobStep, children: list[Job]) -> str:
     text = named({"due": moment(step.due_at_ms) if step.due_at_ms else ""})
     if step.value is not None and step.kind != "wait":
         value = msgspec.json.encode(step.value).decode()
-        text += f" value={value[:_VALUE_CHARS]}{'…' if len(value) > _VALUE_CHARS else ''}"
+        text += f" value={value[:_MAX_VALUE_CHARS]}{'…' if len(value) > _MAX_VALUE_CHARS else ''}"
     return text

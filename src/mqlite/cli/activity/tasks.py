@@ -1,4 +1,9 @@
-"""`mqlite task-stats`: counts, throughput, failure rate and times of each task."""
+"""`mqlite task-stats`: counts, throughput, failure rate and times of each task.
+
+`session.visit()` opens the queue of a running application. For text output, `shown` quotes a value
+if needed, and `named` formats the non-empty values of a dict as ` key=value`. `span` formats a
+duration.
+"""
 
 from __future__ import annotations
 
@@ -19,22 +24,26 @@ from mqlite.types.activity import Percentiles, TaskStats
 )
 def task_stats(session: Session, queue: str, window: str) -> None:
     with session.visit() as mq:
-        found = mq.task_stats(queue, window=window, fresh=True)
-    session.out.rows(found, _line, none="(no tasks)")
+        all_stats = mq.task_stats(queue, window=window, fresh=True)
+    session.out.rows(all_stats, _stats_line, none="(no tasks)")
 
 
-def _line(stats: TaskStats) -> str:
+def _stats_line(stats: TaskStats) -> str:
     facts = {"queue": stats.queue, **{state: str(n or "") for state, n in stats.counts.items()}}
     if attempts := stats.succeeded + stats.failed:
         facts |= {
             "attempts": str(attempts),
             "per-minute": f"{60 * stats.per_second:.1f}",
             "failure-rate": f"{stats.failure_rate:.1%}",
-            "waited": _times(stats.waiting),
-            "ran": _times(stats.running),
+            "waited": _percentiles_text(stats.waiting),
+            "ran": _percentiles_text(stats.running),
         }
     return f"{shown(stats.task or '-')}{named(facts)}"
 
 
-def _times(found: Percentiles | None) -> str:
-    return "/".join(map(span, (found.p50_ms, found.p95_ms, found.p99_ms))) if found else ""
+def _percentiles_text(percentiles: Percentiles | None) -> str:
+    return (
+        "/".join(map(span, (percentiles.p50_ms, percentiles.p95_ms, percentiles.p99_ms)))
+        if percentiles
+        else ""
+    )

@@ -1,4 +1,8 @@
-"""Commands that list workers, drain them and check their health."""
+"""Commands that list workers, drain them and check their health.
+
+`session.visit()` opens the queue of a running application. For text output, `shown` quotes a value
+if needed, and `named` formats the non-empty values of a dict as ` key=value`.
+"""
 
 from __future__ import annotations
 
@@ -15,23 +19,24 @@ from mqlite.receiver.process_marks import has_ended
 from mqlite.types.activity import MAX_WORKERS, RunningJob, WorkerInfo
 
 _MIB = 1024 * 1024
-_SHOWN_QUEUES = 10
+_MAX_SHOWN_QUEUES = 10
 
 
 @store_command("workers list", help="List workers, each with the jobs that it runs.")
 def list_workers(session: Session) -> None:
     with session.visit() as mq:
-        workers = _workers(mq)
+        workers = _checked_workers(mq)
     if session.out.json or not workers:
         session.out.rows(workers, str, none="(no workers)")
         return
     for worker in workers:
-        session.out.line(_line(worker))
+        session.out.line(_worker_line(worker))
         for job in worker.running:
             session.out.line(f"  {_job_line(job)}")
 
 
-def _workers(mq: MQ) -> list[WorkerInfo]:
+def _checked_workers(mq: MQ) -> list[WorkerInfo]:
+    """Lists the workers, and marks those as dead whose process on this machine has ended."""
     workers = mq.list_workers()
     if len(workers) >= MAX_WORKERS:
         streams.note(f"there may be more: these are the {MAX_WORKERS:,} workers seen last")
@@ -43,10 +48,10 @@ def _workers(mq: MQ) -> list[WorkerInfo]:
     return workers
 
 
-def _line(worker: WorkerInfo) -> str:
-    queues = worker.queues[:_SHOWN_QUEUES]
-    if more := len(worker.queues) - len(queues):
-        queues.append(f"+{more}")
+def _worker_line(worker: WorkerInfo) -> str:
+    queues = worker.queues[:_MAX_SHOWN_QUEUES]
+    if omitted_count := len(worker.queues) - len(queues):
+        queues.append(f"+{omitted_count}")
     facts = {
         "host": worker.host,
         "pid": str(worker.pid),
@@ -82,19 +87,20 @@ def drain(session: Session, ids: tuple[str, ...], host: str, everyone: bool | No
     if sum(map(bool, (ids, host, everyone))) != 1:
         raise CommandError("give either the ids of workers, --host or --all")
     with session.visit() as mq:
-        workers = _workers(mq)
+        workers = _checked_workers(mq)
         if unknown := set(ids).difference(worker.id for worker in workers):
             raise CommandError(f"worker {min(unknown)!r} does not exist")
-        chosen = [*dict.fromkeys(ids)] or [
+        worker_ids = [*dict.fromkeys(ids)] or [
             worker.id
             for worker in workers
+            # A worker that is listed as dead because of a problem may still be running.
             if (worker.state != "dead" or worker.problem) and host in ("", worker.host)
         ]
-        if host and not chosen:
+        if host and not worker_ids:
             raise CommandError(f"no worker runs on host {host!r}")
-        for id_ in chosen:
+        for id_ in worker_ids:
             mq.drain_worker(id_)
-    session.out.done(action="workers-drain", workers=len(chosen))
+    session.out.done(action="workers-drain", workers=len(worker_ids))
 
 
 @store_command(
@@ -110,7 +116,7 @@ def health(session: Session, host: str, pid: int | None, queue: str) -> None:
     with session.visit() as mq:
         workers = [
             worker
-            for worker in _workers(mq)
+            for worker in _checked_workers(mq)
             if worker.host == host and pid in (None, worker.pid) and queue in ("", *worker.queues)
         ]
     if not workers:

@@ -36,9 +36,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 ResultMeta = dict[str, Any]
 
-_WATCHED: Final = 100
-"""A wait for many results long-polls only this many, and reads the others every `_TICK_S`."""
-_TICK_S: Final = 1.0
+_MAX_POLLED_KEYS: Final = 100
+"""A wait for many results long-polls only this many keys, and reads all keys every
+`_READ_ALL_INTERVAL_S` seconds."""
+_READ_ALL_INTERVAL_S: Final = 1.0
 
 
 class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
@@ -53,14 +54,14 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         super().__init__(url=url, expires_type=float, **kwargs)
         conf = self.app.conf
         self._address = settings.parse_url(url)
-        given = conf.result_backend_transport_options or {}
-        self.options = redis_options.for_backend(self._address, given)
+        transport_options = conf.result_backend_transport_options or {}
+        self.options = redis_options.for_backend(self._address, transport_options)
         settings.check_backend_options(self._address, self.options)
         broker = str(conf.broker_write_url)
-        self._is_broker = (
+        self._shares_broker_database = (
             broker.startswith("mqlite") and settings.parse_url(broker) == self._address
         )
-        if self._is_broker:
+        if self._shares_broker_database:
             inherited = settings.handle_options(self._address, conf.broker_transport_options)
             self.options = inherited | self.options
         self.retry_policy: dict[str, Any] = self.retry_policy | self.options.get("retry_policy", {})
@@ -89,7 +90,12 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         Inside an application's transaction, it passes that transaction instead and does not retry.
         """
         database = self._database
-        connection = database.app_connection() if self._is_broker else database.lock_holder()
+        # `mqlite.integrations.celery.transaction` applies only to the broker's database. In another
+        # database, join only a Django transaction that holds the file's write lock, because a
+        # separate connection would wait for that lock.
+        connection = (
+            database.app_connection() if self._shares_broker_database else database.lock_holder()
+        )
         if connection is not None:
             return call(database.sender(connection))
         policy, retries = self.retry_policy, 0
@@ -106,6 +112,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
             retries += 1
 
     def _get_key_for(self, prefix: Any, id: Any, key: str = "") -> str:
+        """Returns the storage key, or its digest if it is too long or not printable."""
         text = f"{bytes_to_str(prefix)}{bytes_to_str(id)}{key}"
         if text.isprintable() and len(text.encode()) <= MAX_NAME_BYTES:
             return text
@@ -122,10 +129,10 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         return self.mget([key])[0]
 
     def mget(self, keys: list[str]) -> list[bytes | None]:
-        found = self.retrying(
+        stored_values = self.retrying(
             lambda mq: {k: v for part in _chunks(keys) for k, v in mq.get_values(part).items()}
         )
-        return [found[key].data if key in found else None for key in keys]
+        return [stored_values[key].data if key in stored_values else None for key in keys]
 
     def set(self, key: str, value: str | bytes) -> None:
         self._set_with_state(key, value, states.SUCCESS)
@@ -198,6 +205,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         self._ensure_not_eager()
         waiting: dict[str, list[Any]] = {}
         for child in result.results:
+            # A child without `_cache` is a nested group.
             if not hasattr(child, "_cache"):
                 yield child.id, child.results
             elif child._cache:
@@ -222,24 +230,29 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         """Yields each result when it is ready. `on_message` is called for every state that is
         read."""
         pending = {self.get_key_for_task(task_id): task_id for task_id in task_ids}
-        known: dict[str, int] = {}
+        seen_versions: dict[str, int] = {}
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
         read_all_at, rounds = 0.0, 0
         while pending:
             now, wait = time.monotonic(), 0.0
             if now >= read_all_at:
-                keys, read_all_at = [*pending], now + _TICK_S
+                keys, read_all_at = [*pending], now + _READ_ALL_INTERVAL_S
             else:
-                keys = [*islice(pending, _WATCHED)]
-                ticks = len(pending) > _WATCHED or _has_callback(on_interval)
-                wait = min(max(deadline - now, 0), _TICK_S if ticks else MAX_WAIT_MS / 1000)
+                keys = [*islice(pending, _MAX_POLLED_KEYS)]
+                needs_periodic_wakeup = len(pending) > _MAX_POLLED_KEYS or _has_callback(
+                    on_interval
+                )
+                wait = min(
+                    max(deadline - now, 0),
+                    _READ_ALL_INTERVAL_S if needs_periodic_wakeup else MAX_WAIT_MS / 1000,
+                )
                 if wait and self._database.lock_holder() is not None:
                     raise InTransaction(
                         "no worker can store the result while this atomic block holds SQLite's"
                         " write lock; wait for it after the block"
                     )
-            for key, value in self._changed(keys, known, wait).items():
-                known[key] = value.version
+            for key, value in self._changed_values(keys, seen_versions, wait).items():
+                seen_versions[key] = value.version
                 meta = self.decode_result(value.data)
                 if on_message is not None:
                     on_message(meta)
@@ -253,21 +266,23 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
             if time.monotonic() >= deadline:
                 raise ResultTimeout("The operation timed out.")
 
-    def _changed(self, keys: list[str], known: dict[str, int], wait: float) -> dict[str, Any]:
+    def _changed_values(
+        self, keys: list[str], known: dict[str, int], wait: float
+    ) -> dict[str, Any]:
         """Returns the values that differ from the `known` versions.
 
         During an outage it returns none, so that the caller keeps waiting until its timeout.
         """
-        found: dict[str, Any] = {}
+        stored_values: dict[str, Any] = {}
         try:
             for part in _chunks(keys):
-                found |= self._database.mq.get_values(part, known=known, wait=wait)
+                stored_values |= self._database.mq.get_values(part, known=known, wait=wait)
         except MqliteError as error:
             if not is_transient(error):
                 raise
             logger.warning("the result backend is unavailable; retrying: %s", error)
-            time.sleep(min(wait, _TICK_S))
-        return found
+            time.sleep(min(wait, _READ_ALL_INTERVAL_S))
+        return stored_values
 
     # Chords
 

@@ -1,4 +1,14 @@
-"""A kombu channel: declares queues and bindings, publishes, consumes and settles."""
+"""A kombu channel: declares queues and bindings, publishes, consumes and settles.
+
+A `Fetcher` thread receives messages into the channel's `PrefetchWindow`, and rings the `Doorbell`
+to wake Celery's thread, which calls `deliver_next`. The `LeaseKeeper` renews and settles the
+messages' leases.
+
+Terms:
+- A message's `subject` is its task's name; it is empty for events, replies and commands.
+- A *command* is a remote-control message such as `revoke`. It arrives on a ".pidbox" queue.
+- A temporary queue exists as long as its *mark*, a stored value that consumers refresh.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +39,8 @@ from mqlite.types.limits import MAX_BATCH
 from mqlite.types.messages import ReceiveMode
 from mqlite.wire.celery import ExchangeBinding
 
-_tags: Final = count(1)
+_id_counter: Final = count(1)
+"""The source of channel ids and delivery tags."""
 
 
 class ChannelOwner(Protocol):
@@ -60,14 +71,14 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
 
     def __init__(self, transport: ChannelOwner) -> None:
         self.connection: ChannelOwner | None = transport
-        self.channel_id = next(_tags)
+        self.channel_id = next(_id_counter)
         self._transport = transport
         self._consumers: dict[str, _Consumer] = {}
-        self._consumer_of: dict[str, _Consumer] = {}
+        self._consumers_by_queue: dict[str, _Consumer] = {}
         self._window = PrefetchWindow()
         self._fetcher: Fetcher | None = None
         self._command_queue: str | None = None
-        self._failure: Exception | None = None
+        self._fetch_error: Exception | None = None
         self._declared_in_transaction = False
         self._pid = os.getpid()
 
@@ -129,50 +140,52 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             # Give each process its own command queue, so that workers with the same node name all
             # get every command, and none gets commands from before its start.
             name, exclusive = f"{queue}.{self._transport.database.process_id}", True
-        declared = QueueDeclaration.of(
+        declaration = QueueDeclaration.of(
             name, lease_ms, arguments or {}, exclusive=exclusive, auto_delete=auto_delete
         )
-        declared.bindings = self._declared(queue).bindings
-        self._transport.declarations[queue] = declared
-        if declared.expiring:
-            self._mark(declared)
+        declaration.bindings = self._declaration_of(queue).bindings
+        self._transport.declarations[queue] = declaration
+        if declaration.expiring:
+            self._mark(declaration)
         backlog = 0
         # The send will create the queue inside the transaction.
         if self._transport.database.in_app_transaction():
             self._declared_in_transaction = True
         else:
             with suppress(PermissionDenied):  # the token may be allowed only to send
-                backlog = self._admin.ensure(declared)
+                backlog = self._admin.ensure(declaration)
         return queue_declare_ok_t(queue, backlog, 0)
 
     def _mark(self, queue: QueueDeclaration) -> None:
-        """Marks a queue as temporary. If the token is allowed only to send, the queue's worker does
-        that instead."""
+        """Marks a queue as temporary. If the broker's access token may only send, the queue's
+        worker does that instead."""
         with suppress(PermissionDenied):
             self._admin.mark(queue)
 
-    def _declared(self, queue: str) -> QueueDeclaration:
+    def _declaration_of(self, queue: str) -> QueueDeclaration:
+        """Returns this connection's declaration of a queue, or a default one."""
         found = self._transport.declarations.get(queue)
         return found or QueueDeclaration.of(queue, self._transport.options.lease_ms, {})
 
     def _backlog(self, queue: str) -> int:
         try:
-            return self._transport.database.mq.stats(self._declared(queue).name).active
+            return self._transport.database.mq.stats(self._declaration_of(queue).name).active
         except NotFound:
             text = f"NOT_FOUND - no queue {queue!r}"
+            # (50, 10) is AMQP's code for the method queue.declare.
             raise ChannelError(text, (50, 10), "Channel.queue_declare", "404") from None
 
     def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
         binding = self._binding(queue, exchange, routing_key)
-        declared = self._declared(queue)
-        declared.bindings.add(binding)
-        if declared.auto_delete and binding.exchange_type == "fanout":
-            self._mark(declared)  # without a consumer, it would collect broadcasts forever
+        declaration = self._declaration_of(queue)
+        declaration.bindings.add(binding)
+        if declaration.auto_delete and binding.exchange_type == "fanout":
+            self._mark(declaration)  # without a consumer, it would collect broadcasts forever
         self._routing.add([binding])
 
     def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
         unwanted = self._binding(queue, exchange, routing_key)
-        self._declared(queue).bindings.discard(unwanted)
+        self._declaration_of(queue).bindings.discard(unwanted)
         self._routing.remove(lambda binding: binding == unwanted)
 
     def _binding(self, queue: str, exchange: str, routing_key: str | None) -> ExchangeBinding:
@@ -180,14 +193,14 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             (each.exchange_type for each in self._routing.bindings() if each.exchange == exchange),
             "direct",
         )
-        return ExchangeBinding(exchange, kind, routing_key or "", self._declared(queue).name)
+        return ExchangeBinding(exchange, kind, routing_key or "", self._declaration_of(queue).name)
 
     def queue_purge(self, queue: str, **_: Any) -> int:
-        return self._admin.purge(self._declared(queue).name)
+        return self._admin.purge(self._declaration_of(queue).name)
 
     def queue_delete(self, queue: str, if_empty: bool = False, **_: Any) -> None:
         if not (if_empty and self._backlog(queue)):
-            self._admin.delete(self._declared(queue).name)
+            self._admin.delete(self._declaration_of(queue).name)
             self._transport.declarations.pop(queue, None)
 
     # Publishing
@@ -232,8 +245,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             try:
                 self._send(queue, arguments, routed=bool(exchange))
             except MessageTooLarge as error:
-                what = f"task {task!r}" if task else f"the message to {queue!r}"
-                raise MessageTooLarge(f"{what} is too large: {error}") from None
+                description = f"task {task!r}" if task else f"the message to {queue!r}"
+                raise MessageTooLarge(f"{description} is too large: {error}") from None
 
     def _send(self, queue: str, arguments: dict[str, Any], *, routed: bool) -> None:
         sender = self._transport.database.sender()
@@ -242,10 +255,10 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         except NotFound:
             # Recreate a missing queue, unless it was temporary: replies and events for those are
             # dropped.
-            declared = self._transport.declarations.get(queue)
-            durable = arguments["subject"] or (declared and not declared.temporary)
+            declaration = self._transport.declarations.get(queue)
+            durable = arguments["subject"] or (declaration and not declaration.temporary)
             if durable and not (routed and queue in self._routing.temporary_queues()):
-                self._admin.create(self._declared(queue))
+                self._admin.create(self._declaration_of(queue))
                 sender.send(queue, **arguments)
 
     # Consuming
@@ -265,15 +278,16 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         consumer_tag: str,
         **_: Any,
     ) -> str:
-        declared = self._declared(queue)
-        if declared.temporary:
-            self._admin.keep(declared)
+        declaration = self._declaration_of(queue)
+        if declaration.temporary:
+            self._admin.keep(declaration)
         elif self._transport.options.lease_ms:
-            self._admin.set_lease(declared)
+            self._admin.set_lease(declaration)
         if queue.endswith(".pidbox") and ".reply." not in queue:
-            self._command_queue = declared.name
-            self._commands.handled(declared.name, 0)
-        self._consumers[consumer_tag] = _Consumer(declared, callback, bool(no_ack))
+            self._command_queue = declaration.name
+            # Register the command queue; none of its commands has been handled yet.
+            self._commands.handled(declaration.name, 0)
+        self._consumers[consumer_tag] = _Consumer(declaration, callback, bool(no_ack))
         self._consumers_changed()
         return consumer_tag
 
@@ -295,7 +309,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
                 self._admin.delete(queue.name)
 
     def after_reply_message_received(self, queue: str) -> None:
-        if not self._declared(queue).exclusive:
+        if not self._declaration_of(queue).exclusive:
             self.queue_delete(queue)
         self._transport.declarations.pop(queue, None)
 
@@ -303,43 +317,43 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         if self._fetcher is not None:
             self._fetcher.stop()
             self._fetcher = None
-        self._consumer_of = {each.queue.name: each for each in self._consumers.values()}
+        self._consumers_by_queue = {each.queue.name: each for each in self._consumers.values()}
         # The next drain starts a new fetcher, so that several changes share one.
         self._transport.doorbell.ring()
 
     def start_fetching(self) -> None:
-        if self._fetcher is None and self._consumer_of:
+        if self._fetcher is None and self._consumers_by_queue:
             self._fetcher = Fetcher(
                 self._transport.database,
-                [each.queue for each in self._consumer_of.values()],
+                [each.queue for each in self._consumers_by_queue.values()],
                 self._window,
-                self._fetched,
-                self._failed,
+                self._on_fetched,
+                self._on_fetch_error,
                 strict_order=self._transport.options.strict_queue_order,
             )
 
-    def _fetched(self, messages: list[Message]) -> None:
+    def _on_fetched(self, messages: list[Message]) -> None:
         """Takes newly received messages. Runs in the fetcher's thread."""
         self._leases.hold(messages)
         # Let earlier commands, such as a revoke, take effect first. A busy worker skips this extra
         # read.
         if messages[0].subject and not self._window.ahead:
             self._commands.wait_for_commands()
-        if messages[0].queue in self._consumer_of:
+        if messages[0].queue in self._consumers_by_queue:
             self._window.undelivered.extend(messages)
             self._transport.doorbell.ring()
         else:
             self._leases.settle_now("release", messages)
 
-    def _failed(self, error: Exception) -> None:
-        self._failure = error
+    def _on_fetch_error(self, error: Exception) -> None:
+        self._fetch_error = error
         self._transport.doorbell.ring()
 
     def deliver_next(self) -> bool:
         """Passes the next message to its consumer, and returns whether there was one. Raises the
         error that ended the fetcher, if any."""
-        if (failure := self._failure) is not None:
-            self._failure = self._fetcher = None
+        if (failure := self._fetch_error) is not None:
+            self._fetch_error = self._fetcher = None
             raise failure
         window = self._window
         if not window.can_deliver:
@@ -348,13 +362,14 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             message = window.undelivered.popleft()
         except IndexError:  # the fetcher has just released it
             return False
-        consumer, tag = self._consumer_of.get(message.queue), next(_tags)
+        consumer, tag = self._consumers_by_queue.get(message.queue), next(_id_counter)
         if consumer is None:
             self._leases.settle_soon("release", [message])
             return self.deliver_next()
         window.unsettled[tag] = message
         if consumer.no_ack:
             self._settle("complete", [tag], now=False)
+        # Without a small prefetch limit, the delivery itself frees capacity for the fetcher.
         elif not 0 < window.limit <= MAX_BATCH:
             window.notify()
         consumer.callback(envelope.to_kombu(message, self, tag))
@@ -366,9 +381,9 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         mode: ReceiveMode = "receive_and_delete" if no_ack else "peek_lock"
         with suppress(NotFound):
             for message in self._transport.database.mq.receive(
-                self._declared(queue).name, mode=mode
+                self._declaration_of(queue).name, mode=mode
             ):
-                tag = next(_tags)
+                tag = next(_id_counter)
                 if not no_ack:
                     self._leases.hold([message])
                     self._window.unsettled[tag] = message
@@ -382,7 +397,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
 
     def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
         tags = (
-            [tag for tag in self._delivered() if tag <= delivery_tag]
+            [tag for tag in self._unsettled_tags() if tag <= delivery_tag]
             if multiple
             else [delivery_tag]
         )
@@ -395,9 +410,9 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         self._settle(verdict, [delivery_tag], now=not self._transport.has_event_loop)
 
     def basic_recover(self, requeue: bool = False) -> None:
-        self._settle("requeue", self._delivered(), now=True)
+        self._settle("requeue", self._unsettled_tags(), now=True)
 
-    def _delivered(self) -> list[int]:
+    def _unsettled_tags(self) -> list[int]:
         return [*self._window.unsettled.copy()]
 
     def _settle(self, verdict: Verdict, tags: list[int], *, now: bool) -> None:

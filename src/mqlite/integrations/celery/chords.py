@@ -1,8 +1,10 @@
 """Counts the finished parts of a chord, and sends its callback after the last one.
 
-A chord is stored under one key, whose value is the number of parts and whose list holds their
-results. A part that runs twice is appended only once. So the callback is not sent early, and is
-still sent if the last part is rerun after its worker died.
+A Celery chord is a group of tasks (the *header*; each task is a *part*) and a callback that gets
+their results. In mqlite's key-value store, a key has both a value and a list. A chord's key has the
+number of parts as its value, and their results in its list. A part that runs twice is appended only
+once. So the callback is not sent early, and is still sent if the last part is rerun after its
+worker died.
 """
 
 from __future__ import annotations
@@ -63,6 +65,7 @@ class ChordCounter:
     def begin(self, group_id: str, results: Any, *rest: Any) -> None:
         """Saves the header if it has nested groups, because the callback's argument must have the
         same structure."""
+        # `_regen` is Celery's lazy list, which must not be consumed here.
         lazy = isinstance(results, _regen)
         if not lazy and any(isinstance(result, GroupResult) for result in results):
             header = self._backend.app.GroupResult(group_id, results, *rest)
@@ -79,25 +82,30 @@ class ChordCounter:
         self._backend.retrying(lambda mq: mq.append_item(key, b"", id=member, ttl=self._ttl))
 
     def finish_part(self, request: Any, state: str, result: Any) -> None:
+        """Records a part's result, and sends the callback if this part is the last."""
         if not request.group or not request.id:
             return
         backend = self._backend
-        parts, added = keys = self._keys(request.group)
-        position = self._append(parts, request, state, result)
-        found = backend.retrying(lambda mq: mq.get_values(keys))
-        if parts not in found or not found[parts].data:
+        parts_key, added_key = keys = self._keys(request.group)
+        position = self._append(parts_key, request, state, result)
+        values = backend.retrying(lambda mq: mq.get_values(keys))
+        if parts_key not in values or not values[parts_key].data:
             return  # the header is still being sent, or the chord has finished
-        if position == int(found[parts].data) + (found[added].item_count if added in found else 0):
+        if position == int(values[parts_key].data) + (
+            values[added_key].item_count if added_key in values else 0
+        ):
             self._send_callback(request.group, maybe_signature(request.chord, app=backend.app))
             backend.retrying(lambda mq: mq.delete_values(keys))
 
     def _append(self, key: str, request: Any, state: str, result: Any) -> int:
+        """Appends `[index, task id, state, result]` to the chord's list, and returns its position,
+        counted from 1."""
         backend, index = self._backend, request.group_index
         data = backend.encode([index, request.id, state, backend.encode_result(result, state)])
         # The id includes the index, because a header may contain the same frozen signature twice.
-        part = backend.get_key_for_task(request.id, f".{index}")
+        item_id = backend.get_key_for_task(request.id, f".{index}")
         try:
-            return backend.retrying(lambda mq: mq.append_item(key, data, id=part, ttl=self._ttl))
+            return backend.retrying(lambda mq: mq.append_item(key, data, id=item_id, ttl=self._ttl))
         except MessageTooLarge as error:
             if state not in states.EXCEPTION_STATES:
                 raise too_large(error) from None
@@ -111,8 +119,8 @@ class ChordCounter:
             callback.delay(results)
         except Exception as error:
             logger.exception("Chord %r raised: %r", group_id, error)
-            known = isinstance(error, ChordError)
-            failure = error if known else ChordError(f"{stage} error: {error!r}")
+            is_chord_error = isinstance(error, ChordError)
+            failure = error if is_chord_error else ChordError(f"{stage} error: {error!r}")
             self._backend.chord_error_from_stack(callback, failure)
 
     def _results(self, group_id: str) -> Any:

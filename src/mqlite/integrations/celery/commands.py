@@ -9,7 +9,7 @@ from typing import Final
 from mqlite.errors import MqliteError
 from mqlite.integrations.celery.database import SharedDatabase
 
-_WAIT_S: Final = 1.0
+_MAX_WAIT_S: Final = 1.0
 
 
 class CommandOrder:
@@ -21,17 +21,18 @@ class CommandOrder:
         self._handled: dict[str, int] = {}
         """The sequence number of the last handled message, for each command queue that this process
         consumes."""
-        self._progress = threading.Condition()
+        self._changed = threading.Condition()
 
     def handled(self, queue: str, seq_number: int) -> None:
-        with self._progress:
+        """Records that a queue's commands up to this sequence number have been handled."""
+        with self._changed:
             self._handled[queue] = seq_number
-            self._progress.notify_all()
+            self._changed.notify_all()
 
     def forget(self, queue: str) -> None:
-        with self._progress:
+        with self._changed:
             self._handled.pop(queue, None)
-            self._progress.notify_all()
+            self._changed.notify_all()
 
     def wait_for_commands(self) -> None:
         """Wait briefly until the commands that have been sent so far are handled."""
@@ -42,8 +43,10 @@ class CommandOrder:
                     self._wait_for(queue, last.seq_number)
 
     def _wait_for(self, queue: str, number: int) -> None:
-        with self._progress:
-            self._progress.wait_for(lambda: self._handled.get(queue, number) >= number, _WAIT_S)
+        """Waits until the command with this sequence number is handled, or the queue is
+        forgotten."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._handled.get(queue, number) >= number, _MAX_WAIT_S)
 
     def close(self) -> None:
-        """There is nothing to release."""
+        """Does nothing; `SharedDatabase` calls it on each of its helpers."""

@@ -1,4 +1,9 @@
-"""The handle that all Celery connections of a process share, and the application's transaction."""
+"""The mqlite handle that all Celery connections of a process share, and the application's
+transaction.
+
+The *handle* is the result of `mqlite.open` or `mqlite.connect`. An `Outbox` has the same sending
+methods, but writes in a transaction of the application's own connection.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,9 @@ if TYPE_CHECKING:
 logger: Final = logging.getLogger("mqlite.celery")
 TRANSIENT_ERRORS: Final = (Unavailable, OutcomeUnknown)
 
-_connection: Final[ContextVar[Any]] = ContextVar("mqlite_celery_connection", default=None)
+_transaction_connection: Final[ContextVar[Any]] = ContextVar(
+    "mqlite_celery_connection", default=None
+)
 _databases: Final[dict[object, SharedDatabase]] = {}
 
 
@@ -44,11 +51,11 @@ def transaction(connection: Any) -> Generator[None]:
     database: they exist if it commits. It takes the sync connections that `mqlite.outbox` takes."""
     if connection is None or hasattr(connection, "__aenter__"):
         raise InvalidArgument("connection must be a sync database connection or session")
-    token = _connection.set(connection)
+    token = _transaction_connection.set(connection)
     try:
         yield
     finally:
-        _connection.reset(token)
+        _transaction_connection.reset(token)
 
 
 def is_transient(error: BaseException) -> bool:
@@ -63,7 +70,7 @@ class SharedDatabase:
         self.process_id = secrets.token_hex(4)
         self._options = options
         self._mq: MQ | None = None
-        self._opening = threading.Lock()
+        self._open_lock = threading.Lock()
         self._services: dict[Callable[..., Any], Any] = {}
         if address.kind == "sqlite":
             celery_plugin.watch_django()
@@ -72,7 +79,7 @@ class SharedDatabase:
     @property
     def mq(self) -> MQ:
         if self._mq is None:
-            with self._opening:
+            with self._open_lock:
                 self._mq = self._mq or self._open()
         return self._mq
 
@@ -89,7 +96,7 @@ class SharedDatabase:
 
     def app_connection(self) -> Any:
         """The application's connection whose transaction a send joins, or None."""
-        connection = _connection.get()
+        connection = _transaction_connection.get()
         return self.lock_holder() if connection is None else connection
 
     def in_app_transaction(self) -> bool:
@@ -113,8 +120,8 @@ class SharedDatabase:
     def service(self, kind: Callable[[SharedDatabase], S]) -> S:
         """Returns this database's single instance of a helper class. The instance is closed before
         the handle."""
-        found: S = self._services.get(kind) or self._services.setdefault(kind, kind(self))
-        return found
+        instance: S = self._services.get(kind) or self._services.setdefault(kind, kind(self))
+        return instance
 
     def close(self) -> None:
         for service in self._services.values():
@@ -123,9 +130,11 @@ class SharedDatabase:
             self._mq.close()
 
 
-def shared_database(address: DatabaseAddress, given: Mapping[str, Any]) -> SharedDatabase:
-    forks.check()
-    options = handle_options(address, given)
+def shared_database(
+    address: DatabaseAddress, transport_options: Mapping[str, Any]
+) -> SharedDatabase:
+    forks.check()  # clears `_databases` if this process is a new fork
+    options = handle_options(address, transport_options)
     key = (address, *sorted(options.items()))
     return _databases.get(key) or _databases.setdefault(key, SharedDatabase(address, options))
 
@@ -139,5 +148,6 @@ def close_databases() -> None:
 
 # A forked child must not renew, settle or delete what its parent holds.
 forks.on_fork(_databases.clear)
+# Close the databases before gevent patches the standard library.
 forks.before_patch(close_databases)
 anchor_paths()

@@ -29,8 +29,8 @@ def default_directory() -> str:
     It belongs either to an app that was created before this module was loaded, or to a program that
     uses kombu without Celery.
     """
-    early = any("_mqlite_directory" not in vars(app) for app in [*_get_active_apps()])
-    return celery_plugin.start_directory if early else current_directory()
+    has_unpatched_app = any("_mqlite_directory" not in vars(app) for app in [*_get_active_apps()])
+    return celery_plugin.start_directory if has_unpatched_app else current_directory()
 
 
 def anchor_paths() -> None:
@@ -38,7 +38,7 @@ def anchor_paths() -> None:
     init, connection, backend = Celery.__init__, Celery._connection, Celery._get_backend
 
     @wraps(init)
-    def init_here(app: Any, *arguments: Any, **options: Any) -> None:
+    def init_with_directory(app: Any, *arguments: Any, **options: Any) -> None:
         vars(app)["_mqlite_directory"] = current_directory()
         init(app, *arguments, **options)
 
@@ -53,5 +53,5 @@ def anchor_paths() -> None:
         with relative_to(directory_of(app)):
             return backend(app)
 
-    Celery.__init__, Celery._connection = init_here, anchored_connection
+    Celery.__init__, Celery._connection = init_with_directory, anchored_connection
     Celery._get_backend = anchored_backend

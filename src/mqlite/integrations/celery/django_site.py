@@ -26,22 +26,24 @@ from mqlite.integrations.celery import settings
 from mqlite.integrations.celery.directories import directory_of
 from mqlite.stores.urls import relative_to
 
-_PREPARED: Final = "_mqlite_celery_file"
+_FILE_ATTRIBUTE: Final = "_mqlite_celery_file"
 """The attribute of a prepared connection that holds its resolved path."""
 
-_files: Final[set[str]] = set()
+_celery_files: Final[set[str]] = set()
 """The resolved paths of the files that Celery has used in this process."""
 
 
 def adopt(path: str) -> None:
-    """Prepare this thread's open connections to the file, and all later ones."""
-    _files.add(os.path.realpath(path))
+    """Registers a file that Celery uses. Django's connections to it get mqlite's locking: this
+    thread's open ones now, and others when they connect."""
+    _celery_files.add(os.path.realpath(path))
     for connection in _open_connections():
         if connection.vendor == "sqlite":
             prepare_if_shared(connection)
 
 
 def prepare_if_shared(connection: Any) -> None:
+    """Sets up mqlite's locking on a Django connection, if Celery uses the same SQLite file."""
     from mqlite.stores.sqlite.caller_connections import main_file
     from mqlite.stores.transactions.orm import unproxied
 
@@ -52,7 +54,9 @@ def prepare_if_shared(connection: Any) -> None:
         file = os.path.realpath(main_file(driver))
     except InvalidArgument:  # a temporary database has no path
         return
-    if file in _files or any(file in _files_of(app, driver) for app in [*_get_active_apps()]):
+    if file in _celery_files or any(
+        file in _files_of(app, driver) for app in [*_get_active_apps()]
+    ):
         _prepare(connection, file)
 
 
@@ -62,16 +66,16 @@ def _files_of(app: Any, driver: sqlite3.Connection) -> set[str]:
     Reading an app's settings runs its configuration hooks. To avoid that side effect, an
     unconfigured app is skipped unless this database has mqlite's tables.
     """
-    found: set[str] = set()
-    if app.configured or _has_queue(driver):
+    files: set[str] = set()
+    if app.configured or _has_mqlite_tables(driver):
         for url in (app.conf.broker_read_url, app.conf.broker_write_url, app.conf.result_backend):
             if isinstance(url, str) and url.startswith("mqlite+sqlite:"):
                 with suppress(ImproperlyConfigured), relative_to(directory_of(app)):
-                    found.add(os.path.realpath(settings.parse_url(url).location))
-    return found
+                    files.add(os.path.realpath(settings.parse_url(url).location))
+    return files
 
 
-def _has_queue(driver: sqlite3.Connection) -> bool:
+def _has_mqlite_tables(driver: sqlite3.Connection) -> bool:
     with suppress(sqlite3.Error):  # the site's own first query will report the error
         query = "SELECT 1 FROM sqlite_master WHERE name = 'mqlite_ledger'"
         return bool(sqlite3.Cursor(driver).execute(query).fetchall())
@@ -84,15 +88,18 @@ def _prepare(connection: Any, file: str) -> None:
 
     connections = sys.modules["django.db"].connections
     remember_engine(connections)
-    setattr(connection, _PREPARED, file)
-    aliases = django_setup.Aliases(Path(file), False, partial(connections.all, True))
+    setattr(connection, _FILE_ATTRIBUTE, file)
+    # `Aliases` relates this connection to the project's other connections to the file.
+    aliases = django_setup.Aliases(
+        Path(file), False, partial(connections.all, initialized_only=True)
+    )
     connection_setup.configure_for_app(connection, *django_setup.current_or(connection, aliases))
 
 
 def lock_holder(path: str) -> Any:
     """Returns this thread's connection whose transaction holds the file's write lock, or None."""
     for connection in _open_connections():
-        file = getattr(connection, _PREPARED, None)
+        file = getattr(connection, _FILE_ATTRIBUTE, None)
         if file and connection.connection.in_transaction and file == os.path.realpath(path):
             from mqlite.stores.sqlite.transactions import django_setup
 

@@ -13,6 +13,7 @@ class Doorbell:
     def __init__(self) -> None:
         self._rung = threading.Event()
         self._sockets: tuple[socket.socket, socket.socket] | None = None
+        """The reading and the writing end of a socket pair, once an event loop needs one."""
 
     def ring(self) -> None:
         if self._rung.is_set():

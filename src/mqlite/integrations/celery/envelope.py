@@ -1,4 +1,8 @@
-"""Converts between kombu's messages and mqlite's."""
+"""Converts between kombu's messages and mqlite's.
+
+kombu's content encoding, headers and properties are stored as a JSON array in one message property,
+whose name is `ENVELOPE`.
+"""
 
 from __future__ import annotations
 
@@ -30,14 +34,14 @@ def send_arguments(message: dict[str, Any], *, low_priority_first: bool) -> dict
     }
     if "task" in headers:
         # Tasks get no TTL, because the worker must receive an expired task to mark it as revoked.
-        if headers.get("eta") and (delay_ms := _until(headers["eta"])) > 0:
+        if headers.get("eta") and (delay_ms := _ms_until(headers["eta"])) > 0:
             arguments["delay"] = f"{delay_ms}ms"
     elif properties.get("expiration") is not None:
         arguments["ttl"] = f"{max(int(properties['expiration']), 1)}ms"
     return arguments
 
 
-def _until(eta: Any) -> int:
+def _ms_until(eta: Any) -> int:
     """Returns the milliseconds until `eta`, or 0 if it is in a form that only the worker can
     interpret."""
     try:

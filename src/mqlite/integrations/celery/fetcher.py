@@ -1,4 +1,8 @@
-"""Receives messages for the consumers of one channel, in a thread."""
+"""Receives messages for the consumers of one Celery channel, in a thread.
+
+A message is first *claimed* from the database, then *delivered* to Celery under a delivery tag, and
+finally *settled*, when Celery acknowledges or rejects it.
+"""
 
 from __future__ import annotations
 
@@ -17,14 +21,17 @@ from mqlite.integrations.celery.queues import QueueAdmin, QueueDeclaration
 from mqlite.runtime.threads import daemon
 from mqlite.types.limits import MAX_BATCH, MAX_WAIT_MS
 
-_WAIT_S: Final = MAX_WAIT_MS / 1000
+_LONG_POLL_S: Final = MAX_WAIT_MS / 1000
 _BATCH_WINDOW_S: Final = 0.002
+"""How long the fetcher waits for more free capacity before it claims a small batch."""
 _SAMPLE_S: Final = 0.05
+"""The sample period, over which the settlement rate is measured."""
 _MIN_BUSY_RATE: Final = 10
 """A channel claims ahead only if it settles at least this many messages per sample period."""
 _MAX_AHEAD: Final = 128
 _RETRY_S: Final = (0.1, 2.0)
-_JOIN_S: Final = 2.0
+"""The first and the longest pause between retries."""
+_JOIN_TIMEOUT_S: Final = 2.0
 
 
 class PrefetchWindow:
@@ -43,7 +50,8 @@ class PrefetchWindow:
         self.changed = threading.Event()
         self.exhausted = False
         """Whether the fetcher has no capacity, and must be woken by the next settlement."""
-        self._sample = (monotonic(), 0)
+        self._sample_start = (monotonic(), 0)
+        """The time and the total `settled` count at the start of the sample period."""
 
     @property
     def can_deliver(self) -> bool:
@@ -68,19 +76,20 @@ class PrefetchWindow:
 
     def measure(self) -> None:
         """Sets `ahead` from the settlement rate, once per sample period."""
-        now, (began, settled) = monotonic(), self._sample
+        now, (began, settled) = monotonic(), self._sample_start
         if now - began >= _SAMPLE_S:
-            pace = int((self.settled - settled) * _SAMPLE_S / (now - began))
-            busy = 0 < self.limit < pace and pace >= _MIN_BUSY_RATE
-            self.ahead, self._sample = min(pace, _MAX_AHEAD) * busy, (now, self.settled)
+            settled_per_period = int((self.settled - settled) * _SAMPLE_S / (now - began))
+            busy = 0 < self.limit < settled_per_period and settled_per_period >= _MIN_BUSY_RATE
+            self.ahead = min(settled_per_period, _MAX_AHEAD) if busy else 0
+            self._sample_start = (now, self.settled)
 
     def take_back(self, count: int) -> list[Message]:
         """Removes and returns up to `count` undelivered messages, newest first."""
-        taken = []
+        removed = []
         with suppress(IndexError):
             for _ in range(count):
-                taken.append(self.undelivered.pop())
-        return taken
+                removed.append(self.undelivered.pop())
+        return removed
 
 
 class Fetcher:
@@ -101,6 +110,7 @@ class Fetcher:
         *,
         strict_order: bool,
     ) -> None:
+        # A separate handle, whose `close` ends only this fetcher's long poll.
         self._mq = database.mq.blocking()
         self._admin = database.service(QueueAdmin)
         self._leases = database.service(LeaseKeeper)
@@ -119,20 +129,20 @@ class Fetcher:
         self._window.changed.set()
         self._mq.close()  # ends the long poll
         if self._thread is not threading.current_thread():
-            self._thread.join(_JOIN_S)
+            self._thread.join(_JOIN_TIMEOUT_S)
 
     def _run(self) -> None:
-        pause, missing = 0.0, False
+        pause, queue_missing = 0.0, False
         while count := self._wait_for_capacity():
             try:
-                for queue in self._queues.values() if missing else ():
+                for queue in self._queues.values() if queue_missing else ():
                     self._admin.restore(queue)
-                missing = False
+                queue_missing = False
                 if messages := self._receive(count):
                     self._deliver(messages)
                 pause = 0.0
             except NotFound:
-                missing = True
+                queue_missing = True
                 self._stopped.wait(_RETRY_S[0])
             except Exception as error:
                 # Closed means that the process is exiting.
@@ -148,7 +158,7 @@ class Fetcher:
 
     def _wait_for_capacity(self) -> int:
         """Waits for free capacity, and returns how many messages to claim; 0 after `stop`."""
-        window, waited = self._window, False
+        window, waited_for_batch = self._window, False
         while True:
             window.changed.clear()
             window.measure()
@@ -157,16 +167,16 @@ class Fetcher:
             window.exhausted = free <= 0 and not window.ahead
             if self._stopped.is_set():
                 return 0
-            if free > 0 and (waited or free >= window.batch):
+            if free > 0 and (waited_for_batch or free >= window.batch):
                 return min(free, MAX_BATCH)
             if free < 0 and not window.ahead:  # the tasks have become slow
                 self._leases.settle_soon("release", window.take_back(-free))
-            waited = free > 0
-            idle = _BATCH_WINDOW_S if waited else None
-            window.changed.wait(_SAMPLE_S if window.ahead else idle)
+            waited_for_batch = free > 0
+            timeout = _BATCH_WINDOW_S if waited_for_batch else None
+            window.changed.wait(_SAMPLE_S if window.ahead else timeout)
 
     def _receive(self, count: int) -> list[Message]:
-        wait = _SAMPLE_S if self._window.ahead else _WAIT_S
+        wait = _SAMPLE_S if self._window.ahead else _LONG_POLL_S
         if len(self._queues) == 1:
             [name] = self._queues
             return self._mq.receive(name, max_messages=count, wait=wait)

@@ -15,8 +15,8 @@ from celery.exceptions import ImproperlyConfigured
 from mqlite.integrations import celery_plugin
 from mqlite.integrations.celery import settings
 
-_SCHEDULED_SHOWN: Final = 500
-_SCHEDULED_BYTES: Final = 512 * 1024
+_MAX_SCHEDULED_TASKS: Final = 500
+_MAX_SCHEDULED_BYTES: Final = 512 * 1024
 """The reply to `inspect scheduled` must fit in a message."""
 _COMMON_MODULES: Final = ("integrations.celery.transport", "integrations.celery.backend")
 _STORE_MODULES: Final = {
@@ -61,15 +61,19 @@ def prepare_worker(**_: Any) -> None:
     if "mqlite" not in Mingle.compatible_transports:
         Mingle.compatible_transports.add("mqlite")
         Gossip.compatible_transports.add("mqlite")
-        in_memory = Panel.data["scheduled"]
+        scheduled_in_memory = Panel.data["scheduled"]
 
         def scheduled(state: Any, **arguments: Any) -> list[Any]:
-            return [*in_memory(state, **arguments), *_scheduled_in_database(state.consumer)]
+            return [
+                *scheduled_in_memory(state, **arguments),
+                *_scheduled_in_database(state.consumer),
+            ]
 
         Panel.data["scheduled"] = Panel.data["dump_schedule"] = scheduled
 
 
 def _scheduled_in_database(consumer: Any) -> Iterator[dict[str, Any]]:
+    """Yields the scheduled tasks of the worker's queues, in the format of `inspect scheduled`."""
     from celery.worker.request import Request
 
     from mqlite.integrations.celery.envelope import to_kombu
@@ -80,15 +84,15 @@ def _scheduled_in_database(consumer: Any) -> Iterator[dict[str, Any]]:
     size = 0
     for queue in consumer.task_consumer.queues:
         mq = transport.database.mq
-        page = mq.peek(queue.name, state="scheduled", max_messages=_SCHEDULED_SHOWN)
+        page = mq.peek(queue.name, state="scheduled", max_messages=_MAX_SCHEDULED_TASKS)
         if page.next_from_seq:
-            _warn_of_more(queue.name)
-        for stored in page:
-            size += len(stored.body) + sum(map(len, stored.properties.values()))
-            if size > _SCHEDULED_BYTES:
-                _warn_of_more(queue.name)
+            _warn_incomplete(queue.name)
+        for stored_message in page:
+            size += len(stored_message.body) + sum(map(len, stored_message.properties.values()))
+            if size > _MAX_SCHEDULED_BYTES:
+                _warn_incomplete(queue.name)
                 return
-            message = to_kombu(stored, None, 0)
+            message = to_kombu(stored_message, None, 0)
             message.accept = consumer.task_consumer.accept
             with suppress(Exception):  # the worker reports an invalid task when it is due
                 request = Request(message, app=consumer.app, hostname=consumer.hostname)
@@ -96,7 +100,7 @@ def _scheduled_in_database(consumer: Any) -> Iterator[dict[str, Any]]:
                 yield {"eta": request.eta.isoformat(), "priority": 6, "request": request.info()}
 
 
-def _warn_of_more(queue: str) -> None:
+def _warn_incomplete(queue: str) -> None:
     """Logs a warning, because Celery's reply is a plain list that cannot say that it is
     incomplete."""
     logging.getLogger("mqlite.celery").warning(

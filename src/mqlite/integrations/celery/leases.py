@@ -18,13 +18,15 @@ from mqlite.types.limits import MAX_RENEW_BATCH
 from mqlite.types.messages import Lease
 
 Verdict = Literal["complete", "release", "requeue", "reject"]
+"""How to settle a message. "release" returns it without counting the delivery, "requeue" returns it
+without counting a failure, and "reject" makes it a dead letter."""
 
 _BATCH_WINDOW_S: Final = 0.02
 """After a batch of settlements, the thread waits this long to collect the next batch."""
 _RENEW_WINDOW_S: Final = 0.2
 """Renewals that are due this soon join the batch."""
 _RETRY_S: Final = 0.25
-_CLOSE_S: Final = 5.0
+_CLOSE_TIMEOUT_S: Final = 5.0
 _NEVER: Final = float("inf")
 
 
@@ -43,8 +45,8 @@ class LeaseKeeper:
         self._database = database
         self._held: dict[Lease, _HeldMessage] = {}
         self._settlements: deque[tuple[Verdict, Message]] = deque()
-        self._flushing = threading.RLock()
-        self._planning = threading.Lock()
+        self._flush_lock = threading.RLock()
+        self._schedule_lock = threading.Lock()
         self._wake = threading.Event()
         self._renew_at = _NEVER
         self._closed = False
@@ -55,7 +57,7 @@ class LeaseKeeper:
         renew_at = self._renewal_time(min(message.lease_deadline for message in messages))
         for message in messages:
             self._held[message.lease] = _HeldMessage(message, renew_at)
-        with self._planning:
+        with self._schedule_lock:
             if self._thread is None:
                 self._thread = daemon(self._run, "mqlite celery leases")
                 self._thread.start()
@@ -70,6 +72,7 @@ class LeaseKeeper:
             held.still_needed = still_needed
 
     def settle_soon(self, verdict: Verdict, messages: Iterable[Message]) -> None:
+        """Queues the settlements for the background thread."""
         self._settlements.extend((verdict, message) for message in messages)
         if not self._wake.is_set():
             self._wake.set()
@@ -88,7 +91,8 @@ class LeaseKeeper:
         self._closed = True
         self._wake.set()
         if self._thread is not None:
-            self._thread.join(_CLOSE_S)
+            self._thread.join(_CLOSE_TIMEOUT_S)
+        # First send the queued settlements. Only if that succeeds, release the remaining messages.
         self.settle_now("release", ())
         if not self._settlements:
             self.settle_now("release", [held.message for held in list(self._held.values())])
@@ -97,7 +101,7 @@ class LeaseKeeper:
         failing = False
         while not self._closed:
             self._wake.clear()
-            settling = bool(self._settlements)
+            had_settlements = bool(self._settlements)
             try:
                 self._flush()
                 self._renew()
@@ -108,7 +112,7 @@ class LeaseKeeper:
                 time.sleep(_RETRY_S)
                 continue
             failing = False
-            if settling:
+            if had_settlements:
                 time.sleep(_BATCH_WINDOW_S)
             if not self._closed:
                 self._wake.wait(min(self._renew_at - self._now(), 60))
@@ -116,7 +120,7 @@ class LeaseKeeper:
     def _flush(self) -> None:
         """Sends the queued settlements. On a transient error, it keeps the unsent ones and
         raises."""
-        with self._flushing:
+        with self._flush_lock:
             batches: dict[tuple[Verdict, str], list[Message]] = defaultdict(list)
             for _ in range(len(self._settlements)):
                 verdict, message = self._settlements.popleft()
@@ -142,7 +146,7 @@ class LeaseKeeper:
                         _report_lost(message)
             else:
                 for message in messages:
-                    self._return(verdict, message)
+                    self._requeue_or_reject(verdict, message)
         except NotFound:
             pass  # a temporary queue, deleted with its messages
         except MqliteError as error:
@@ -150,7 +154,7 @@ class LeaseKeeper:
                 raise
             logger.error("cannot %s messages of queue %r: %s", verdict, queue, error)
 
-    def _return(self, verdict: Verdict, message: Message) -> None:
+    def _requeue_or_reject(self, verdict: Verdict, message: Message) -> None:
         mq = self._database.mq
         try:
             if verdict == "requeue":
@@ -172,10 +176,10 @@ class LeaseKeeper:
                 due[held.message.queue].append(held)
             else:
                 self._held.pop(key, None)
-        for queue, all_due in due.items():
-            for start in range(0, len(all_due), MAX_RENEW_BATCH):
-                self._renew_batch(queue, all_due[start : start + MAX_RENEW_BATCH])
-        with self._planning:
+        for queue, due_in_queue in due.items():
+            for start in range(0, len(due_in_queue), MAX_RENEW_BATCH):
+                self._renew_batch(queue, due_in_queue[start : start + MAX_RENEW_BATCH])
+        with self._schedule_lock:
             times = [held.renew_at for held in self._held.copy().values()]
             self._renew_at = min(times, default=_NEVER)
 
@@ -192,6 +196,7 @@ class LeaseKeeper:
                 held.renew_at = self._renewal_time(deadline)
 
     def _renewal_time(self, deadline: float) -> float:
+        """Returns when to renew a lease: after a quarter of its remaining time."""
         now = self._now()
         return now + max((deadline - now) / 4, 0.01)
 
@@ -200,6 +205,7 @@ class LeaseKeeper:
 
 
 def _report_lost(message: Message) -> None:
+    """Logs a lost lease if the message is a task. Only tasks have a subject."""
     if message.subject:
         logger.warning(
             "the lease on task %r (%r) was lost; it may run again",

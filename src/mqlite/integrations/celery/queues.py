@@ -24,7 +24,13 @@ from mqlite.types.queues import QueueConfig, QueueSettings
 from mqlite.types.values import MAX_KEYS
 from mqlite.wire.celery import IN_USE_PREFIX, ExchangeBinding
 
-_ARGUMENTS: Final = ("x-expires", "x-message-ttl", "x-max-priority", "x-queue-type", "x-queue-mode")
+_SUPPORTED_ARGUMENTS: Final = (
+    "x-expires",
+    "x-message-ttl",
+    "x-max-priority",
+    "x-queue-type",
+    "x-queue-mode",
+)
 """The supported queue arguments. The last three are accepted but have no effect."""
 
 
@@ -50,10 +56,10 @@ class QueueDeclaration:
     ) -> QueueDeclaration:
         """Builds a declaration from AMQP queue arguments. Raises ImproperlyConfigured for an
         unsupported one."""
-        if unknown := sorted(arguments.keys() - _ARGUMENTS):
+        if unknown := sorted(arguments.keys() - _SUPPORTED_ARGUMENTS):
             raise ImproperlyConfigured(
                 f"queue {name!r}: mqlite does not support the argument {unknown[0]!r};"
-                f" it accepts {', '.join(_ARGUMENTS)}"
+                f" it accepts {', '.join(_SUPPORTED_ARGUMENTS)}"
             )
         ttl = arguments.get("x-message-ttl")
         return cls(
@@ -87,7 +93,7 @@ class QueueAdmin:
         self._routing = database.service(RoutingTable)
         self._in_use: list[QueueDeclaration] = []
         self._closed = threading.Event()
-        self._starting = threading.Lock()
+        self._thread_lock = threading.Lock()
         self._thread: threading.Thread | None = None
 
     def create(self, queue: QueueDeclaration) -> None:
@@ -116,11 +122,14 @@ class QueueAdmin:
         self._routing.add(queue.bindings)
 
     def set_lease(self, queue: QueueDeclaration) -> None:
+        """Sets the queue's lease duration to the declared one, and keeps its other settings."""
         mq = self._database.mq
-        for found in mq.list_queues():
-            if found.name == queue.name and found.config.lock_duration_ms != queue.lease_ms:
-                config = asdict(found.config) | {"lock_duration_ms": queue.lease_ms}
-                mq.do(CreateQueue(name=queue.name, config=ConfigFields(kind=found.kind, **config)))
+        for existing in mq.list_queues():
+            if existing.name == queue.name and existing.config.lock_duration_ms != queue.lease_ms:
+                config = asdict(existing.config) | {"lock_duration_ms": queue.lease_ms}
+                mq.do(
+                    CreateQueue(name=queue.name, config=ConfigFields(kind=existing.kind, **config))
+                )
 
     def purge(self, name: str) -> int:
         """Deletes the ready and scheduled messages, and returns their number."""
@@ -128,9 +137,9 @@ class QueueAdmin:
         with suppress(NotFound):
             backlog = mq.stats(name).active
             while count < backlog and (
-                taken := mq.receive(name, max_messages=MAX_BATCH, mode="receive_and_delete")
+                deleted := mq.receive(name, max_messages=MAX_BATCH, mode="receive_and_delete")
             ):
-                count += len(taken)
+                count += len(deleted)
             start = 0
             while True:
                 page = mq.peek(
@@ -159,10 +168,11 @@ class QueueAdmin:
 
     def keep(self, queue: QueueDeclaration) -> None:
         """Refresh the queue's mark until `stop_keeping`."""
+        # An expiring queue was already marked when it was declared.
         if not queue.expiring:
             self.mark(queue)
         self._in_use.append(queue)
-        with self._starting:
+        with self._thread_lock:
             if self._thread is None:
                 self._thread = daemon(lambda: self._run(queue.lease_ms), "mqlite celery queues")
                 self._thread.start()
@@ -177,6 +187,8 @@ class QueueAdmin:
 
     def _run(self, lease_ms: int) -> None:
         healthy_rounds = 0
+        # Refresh the marks four times per shortest lease; 4000 also converts milliseconds to
+        # seconds.
         while not self._closed.wait(min([lease_ms, *(q.lease_ms for q in self._in_use)]) / 4000):
             try:
                 for queue in self._in_use.copy():
@@ -195,10 +207,10 @@ class QueueAdmin:
         for start in range(0, len(names), MAX_KEYS):
             keys = {_mark_key(name): name for name in names[start : start + MAX_KEYS]}
             for key in keys.keys() - self._database.mq.get_values(keys).keys():
-                if not self._holds_own_tasks(keys[key]):
+                if not self._has_direct_tasks(keys[key]):
                     self.delete(keys[key])
 
-    def _holds_own_tasks(self, name: str) -> bool:
+    def _has_direct_tasks(self, name: str) -> bool:
         """Returns whether the queue has tasks that were sent to one worker, which must wait until
         it returns. Broadcast tasks do not count."""
         for binding in self._routing.bindings():
@@ -210,6 +222,7 @@ class QueueAdmin:
                 page = self._database.mq.peek(
                     name, from_seq=start, max_messages=MAX_PEEK, body_bytes=1
                 )
+                # Only tasks have a subject.
                 if any(message.subject for message in page):
                     return True
                 if not (start := page.next_from_seq):

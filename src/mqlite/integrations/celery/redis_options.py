@@ -51,41 +51,46 @@ _warned: Final[dict[DatabaseAddress, set[str]]] = {}
 """The options for which this process has already warned, by database."""
 
 
-def _ignored_by_broker(given: Mapping[str, Any]) -> set[str]:
+def _ignored_by_broker(options: Mapping[str, Any]) -> set[str]:
     """Returns the names of the broker options to ignore. A key prefix separates applications, so it
     is ignored only if empty."""
     unused = {"result_chord_ordered", "retry_policy"}  # only Redis's result backend reads these
-    if not given.get("global_keyprefix"):
+    if not options.get("global_keyprefix"):
         unused.add("global_keyprefix")
-    return given.keys() & (_IGNORED | unused)
+    return options.keys() & (_IGNORED | unused)
 
 
-def _ignored_by_backend(given: Mapping[str, Any]) -> set[str]:
-    return given.keys() & (_IGNORED | {"queue_order_strategy"})
+def _ignored_by_backend(options: Mapping[str, Any]) -> set[str]:
+    return options.keys() & (_IGNORED | {"queue_order_strategy"})
 
 
-def for_broker(address: DatabaseAddress, given: Mapping[str, Any]) -> dict[str, Any]:
+def for_broker(address: DatabaseAddress, options: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the broker's options without the ignored ones."""
-    kept = _without(address, given, _ignored_by_broker(given))
-    # the application uses Redis's order, in which 0 is the highest priority
-    if "priority_steps" in given:
-        kept.setdefault("priority_order", "low_first")
-    return kept
+    supported = _without(address, options, _ignored_by_broker(options))
+    # `priority_steps` shows that the application expects Redis's order, in which 0 is highest.
+    if "priority_steps" in options:
+        supported.setdefault("priority_order", "low_first")
+    return supported
 
 
-def for_backend(address: DatabaseAddress, given: Mapping[str, Any]) -> dict[str, Any]:
+def for_backend(address: DatabaseAddress, options: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the result backend's options without the ignored ones."""
-    return _without(address, given, _ignored_by_backend(given))
+    return _without(address, options, _ignored_by_backend(options))
 
 
-def _without(address: DatabaseAddress, given: Mapping[str, Any], names: set[str]) -> dict[str, Any]:
+def _without(
+    address: DatabaseAddress, options: Mapping[str, Any], names: set[str]
+) -> dict[str, Any]:
     _warn_once(address, names)
-    return {name: value for name, value in given.items() if name not in names}
+    return {name: value for name, value in options.items() if name not in names}
 
 
 def _warn_once(address: DatabaseAddress, names: set[str]) -> None:
-    """Logs one warning for the ignored options of both an app's broker and its backend, when the
-    first of them is used."""
+    """Warns about ignored options, unless this process has already done so.
+
+    The warning also covers the options of the same app's broker and result backend, so that an app
+    gets one warning and not two.
+    """
     if names <= _warned.get(address, set()):
         return
     addresses = {address}
@@ -102,12 +107,12 @@ def _warn_once(address: DatabaseAddress, names: set[str]) -> None:
 
 def _ignored_by_address(app: Any) -> dict[DatabaseAddress, set[str]]:
     conf = app.conf
-    found: dict[DatabaseAddress, set[str]] = {}
+    names_by_address: dict[DatabaseAddress, set[str]] = {}
     for url, ignored in (
         (conf.broker_write_url, _ignored_by_broker(conf.broker_transport_options or {})),
         (conf.result_backend, _ignored_by_backend(conf.result_backend_transport_options or {})),
     ):
         if isinstance(url, str) and url.startswith("mqlite"):
             with suppress(ImproperlyConfigured), relative_to(directory_of(app)):
-                found.setdefault(parse_url(url), set()).update(ignored)
-    return found
+                names_by_address.setdefault(parse_url(url), set()).update(ignored)
+    return names_by_address

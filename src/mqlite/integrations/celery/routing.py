@@ -39,35 +39,44 @@ class RoutingTable:
     def add(
         self, bindings: Collection[ExchangeBinding] = (), temporary: Collection[str] = ()
     ) -> None:
-        self._change(
+        self._update(
             lambda old: CeleryRoutes(old.bindings.union(bindings), old.temporary.union(temporary))
         )
 
     def remove(self, unwanted: Callable[[ExchangeBinding], bool], temporary: str = "") -> None:
+        """Removes the unwanted bindings, and the queue named `temporary` from the temporary
+        queues."""
+
         def without(old: CeleryRoutes) -> CeleryRoutes:
             kept = frozenset(binding for binding in old.bindings if not unwanted(binding))
             return CeleryRoutes(kept, old.temporary - {temporary})
 
-        self._change(without)
+        self._update(without)
 
     def close(self) -> None:
-        """There is nothing to release."""
+        """Does nothing; `SharedDatabase` calls it on each of its helpers."""
 
     def _read(self, *, cached: bool = True) -> tuple[int, CeleryRoutes]:
+        """Returns the stored value's version and the routes. Version 0 means that nothing is
+        stored."""
         version, routes = self._cached if cached else (0, CeleryRoutes())
-        found = self._database.sender().get_values([ROUTES_KEY], known={ROUTES_KEY: version})
-        if found:
-            version = found[ROUTES_KEY].version
-            routes = msgspec.json.decode(found[ROUTES_KEY].data, type=CeleryRoutes)
+        changed_values = self._database.sender().get_values(
+            [ROUTES_KEY], known={ROUTES_KEY: version}
+        )
+        if changed_values:
+            version = changed_values[ROUTES_KEY].version
+            routes = msgspec.json.decode(changed_values[ROUTES_KEY].data, type=CeleryRoutes)
             # Do not cache inside a transaction, which may roll back.
             if not self._database.in_app_transaction():
                 self._cached = version, routes
         return version, routes
 
-    def _change(self, changed: Callable[[CeleryRoutes], CeleryRoutes]) -> None:
+    def _update(self, transform: Callable[[CeleryRoutes], CeleryRoutes]) -> None:
+        """Replaces the routes with `transform(routes)`, and retries if another process wrote
+        first."""
         while True:
             version, old = self._read(cached=False)
-            new = changed(old)
+            new = transform(old)
             if new == old:
                 return
             with suppress(VersionConflict):

@@ -23,8 +23,8 @@ _EXAMPLES: Final = (
     "mqlite+sqlite:///jobs.db, mqlite+postgresql://user:password@host/database"
     " or mqlite+https://token@host"
 )
-_POSTGRES: Final = re.compile(r"postgres(ql)?(\+\w+)?")
-_FILE: Final = re.compile(r"(mqlite\+sqlite:///)(?!:memory:)([^?;]+)", re.IGNORECASE)
+_POSTGRES_SCHEME: Final = re.compile(r"postgres(ql)?(\+\w+)?")
+_SQLITE_FILE_URL: Final = re.compile(r"(mqlite\+sqlite:///)(?!:memory:)([^?;]+)", re.IGNORECASE)
 _SECRET_PARAMETER: Final = re.compile(r"([?&][^=&]*(?:pass|token|secret|%)[^=&]*=).*", re.I | re.S)
 _HANDLE_OPTIONS: Final = {
     "sqlite": ("max_message_bytes", "synchronous"),
@@ -85,10 +85,11 @@ def parse_url(url: str | None) -> DatabaseAddress:
     kind, (scheme, _, rest) = kind_of(url), _split(url)
     if kind == "postgresql":
         return DatabaseAddress(kind, f"{scheme}://{rest}")
-    return _file(rest) if kind == "sqlite" else _broker(scheme, rest)
+    return _file_address(rest) if kind == "sqlite" else _broker_address(scheme, rest)
 
 
 def _split(url: str | None) -> tuple[str, str, str]:
+    """Returns a URL's scheme without "mqlite+", the separator "://" if present, and the rest."""
     scheme, separator, rest = unwrapped(url or "").removeprefix("mqlite+").partition("://")
     return scheme.lower(), separator, rest
 
@@ -98,16 +99,16 @@ def kind_of(url: str | None) -> str:
     scheme, separator, _ = _split(url)
     if separator and scheme == "sqlite":
         return "sqlite"
-    if separator and _POSTGRES.fullmatch(scheme):
+    if separator and _POSTGRES_SCHEME.fullmatch(scheme):
         return "postgresql"
     if separator and scheme in ("http", "https", "mqlite", "mqlites"):
         return "http"
     advice = "; reach libSQL through `mqlite serve`" if scheme == "libsql" else ""
-    shown = f" {scheme!r}" if separator and scheme.isalnum() else ""
-    raise ImproperlyConfigured(f"unsupported mqlite URL{shown}: expected {_EXAMPLES}{advice}")
+    scheme_text = f" {scheme!r}" if separator and scheme.isalnum() else ""
+    raise ImproperlyConfigured(f"unsupported mqlite URL{scheme_text}: expected {_EXAMPLES}{advice}")
 
 
-def _file(rest: str) -> DatabaseAddress:
+def _file_address(rest: str) -> DatabaseAddress:
     path = unquote(rest[1:])
     if not rest.startswith("/") or path in ("", ":memory:"):
         raise ImproperlyConfigured(
@@ -132,13 +133,13 @@ def _absolute(path: str, directory: str) -> str:
 
 def absolute_url(url: str, directory: str) -> str:
     """The URL, with a relative SQLite path resolved against the directory."""
-    found = _FILE.fullmatch(unwrapped(url))
-    if found is None or os.path.isabs(path := unquote(found[2])):
+    url_match = _SQLITE_FILE_URL.fullmatch(unwrapped(url))
+    if url_match is None or os.path.isabs(path := unquote(url_match[2])):
         return url
-    return found[1] + quote(_absolute(path, directory), safe="/:\\")
+    return url_match[1] + quote(_absolute(path, directory), safe="/:\\")
 
 
-def _broker(scheme: str, rest: str) -> DatabaseAddress:
+def _broker_address(scheme: str, rest: str) -> DatabaseAddress:
     credentials, _, host = rest.rpartition("@")
     user, _, password = credentials.partition(":")
     try:
@@ -157,57 +158,62 @@ def masked(url: str, mask: str = "**") -> str:
     if scheme.lower().endswith("sqlite") and rest.startswith("/"):
         return url
     credentials, at, host = rest.rpartition("@")
+    # The `@` may belong to the query, so the parts cannot be separated safely.
     if "?" in credentials:
         return f"{scheme}://{mask}"
     if at:
         user, colon, _ = credentials.partition(":")
+        # In a broker's URL the user name may be the token, so omit the credentials entirely.
         if "postgres" not in scheme.lower():
             credentials = at = ""
         elif colon:
             credentials = f"{user}:{mask}"
-    host = _SECRET_PARAMETER.sub(lambda found: found[1] + mask, host)
+    host = _SECRET_PARAMETER.sub(lambda url_match: url_match[1] + mask, host)
     return f"{scheme}://{credentials}{at}{host}"
 
 
-def handle_options(address: DatabaseAddress, given: Mapping[str, Any]) -> dict[str, Any]:
+def handle_options(address: DatabaseAddress, options: Mapping[str, Any]) -> dict[str, Any]:
     """Selects the options to pass to `mqlite.open` or `mqlite.connect`."""
-    return {name: given[name] for name in _HANDLE_OPTIONS[address.kind] if name in given}
+    return {name: options[name] for name in _HANDLE_OPTIONS[address.kind] if name in options}
 
 
-def broker_options(address: DatabaseAddress, given: Mapping[str, Any]) -> TransportOptions:
+def broker_options(address: DatabaseAddress, options: Mapping[str, Any]) -> TransportOptions:
     """Validates the broker's transport options. Raises ImproperlyConfigured."""
-    known = (*_BROKER_OPTIONS, *_HANDLE_OPTIONS[address.kind])
-    _check_names("broker_transport_options", given.keys() - _KOMBU_OPTIONS, known)
+    supported = (*_BROKER_OPTIONS, *_HANDLE_OPTIONS[address.kind])
+    _check_names("broker_transport_options", options.keys() - _KOMBU_OPTIONS, supported)
     try:
-        lease_ms = to_ms(given["lease"], "lease") if "lease" in given else None
+        lease_ms = to_ms(options["lease"], "lease") if "lease" in options else None
     except InvalidArgument as error:
         raise ImproperlyConfigured(f"broker_transport_options: {error}") from None
     if lease_ms is not None and lease_ms < 1000:
         raise ImproperlyConfigured("broker_transport_options: lease must be at least 1 second")
     return TransportOptions(
         lease_ms,
-        _is_second_choice(given, "priority_order", "high_first", "low_first"),
-        _is_second_choice(given, "queue_order_strategy", "round_robin", "priority"),
+        _selects_alternative(options, "priority_order", "high_first", "low_first"),
+        _selects_alternative(options, "queue_order_strategy", "round_robin", "priority"),
     )
 
 
-def check_backend_options(address: DatabaseAddress, given: Mapping[str, Any]) -> None:
+def check_backend_options(address: DatabaseAddress, options: Mapping[str, Any]) -> None:
     """Raises ImproperlyConfigured for an unknown option of the result backend."""
-    known = (*_BACKEND_OPTIONS, *_HANDLE_OPTIONS[address.kind])
-    _check_names("result_backend_transport_options", given.keys(), known)
+    supported = (*_BACKEND_OPTIONS, *_HANDLE_OPTIONS[address.kind])
+    _check_names("result_backend_transport_options", options.keys(), supported)
 
 
-def _check_names(setting: str, names: Collection[str], known: Collection[str]) -> None:
+def _check_names(setting: str, names: Collection[str], supported: Collection[str]) -> None:
     for name in sorted(map(str, names)):
-        if name not in known:
-            advice = _ADVICE.get(name, f"with this URL it supports {', '.join(sorted(known))}")
+        if name not in supported:
+            advice = _ADVICE.get(name, f"with this URL it supports {', '.join(sorted(supported))}")
             raise ImproperlyConfigured(f"{setting}: mqlite does not support {name!r}; {advice}")
 
 
-def _is_second_choice(given: Mapping[str, Any], name: str, default: str, other: str) -> bool:
-    value = given.get(name, default)
-    if value not in (default, other):
+def _selects_alternative(
+    options: Mapping[str, Any], name: str, default: str, alternative: str
+) -> bool:
+    """Validates an option with two choices, and returns whether it has the non-default one."""
+    value = options.get(name, default)
+    if value not in (default, alternative):
         raise ImproperlyConfigured(
-            f"broker_transport_options: {name} must be {default!r} or {other!r}, got {value!r}"
+            f"broker_transport_options: {name} must be {default!r} or {alternative!r}, got {value!r}"
         )
-    return bool(value == other)
+    return bool(value == alternative)

@@ -1,5 +1,9 @@
-"""The kombu transport: a connection, whose channels pass their messages to the consumer's
-thread."""
+"""The kombu transport: a connection, whose channels pass their messages to the consumer's thread.
+
+Each channel receives in a background thread, and rings the connection's `Doorbell` when it has
+messages. `forks.check()` returns the current process id, by which a forked child notices that it
+needs a database handle of its own.
+"""
 
 from __future__ import annotations
 
@@ -56,8 +60,8 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
         # `directories`.
         with relative_to(default_directory()):
             self._address = settings.parse_url(self._url)
-        self._given = redis_options.for_broker(self._address, client.transport_options)
-        self.options = settings.broker_options(self._address, self._given)
+        self._transport_options = redis_options.for_broker(self._address, client.transport_options)
+        self.options = settings.broker_options(self._address, self._transport_options)
         self.doorbell = Doorbell()
         self.channels: list[KombuChannel] = []
         self.declarations: dict[str, QueueDeclaration] = {}
@@ -69,7 +73,10 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
     @property
     def database(self) -> SharedDatabase:
         if self._database is None or self._pid != forks.check():
-            self._database, self._pid = shared_database(self._address, self._given), forks.check()
+            self._database, self._pid = (
+                shared_database(self._address, self._transport_options),
+                forks.check(),
+            )
         return self._database
 
     @property
@@ -107,19 +114,20 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
         """Deliver one message. Raises TimeoutError."""
         deadline = None if timeout is None else monotonic() + timeout
         while True:
-            self._prepare()
+            self._reset_doorbell_and_fetch()
             if self._deliver_next():
                 if self.has_event_loop:
                     self.doorbell.ring()  # the loop delivers the rest
                 return
-            left = None if deadline is None else deadline - monotonic()
-            if left is not None and left <= 0:
+            remaining_s = None if deadline is None else deadline - monotonic()
+            if remaining_s is not None and remaining_s <= 0:
                 raise TimeoutError
-            self.doorbell.wait(left)
+            self.doorbell.wait(remaining_s)
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         self._loop = loop
         loop.add_reader(self.doorbell.readable(), self._on_readable)
+        # `ring` does nothing if the doorbell has already rung, so clear it to reach the new socket.
         self.doorbell.clear()
         self.doorbell.ring()
 
@@ -129,10 +137,10 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
             self._loop = None
 
     def _on_readable(self) -> None:
-        self._prepare()
-        until, drained = monotonic() + _TIME_SLICE_S, False
+        self._reset_doorbell_and_fetch()
+        deadline_for_slice, drained = monotonic() + _TIME_SLICE_S, False
         try:
-            while not drained and monotonic() < until:
+            while not drained and monotonic() < deadline_for_slice:
                 drained = not self._deliver_next()
         finally:
             if not drained:
@@ -151,7 +159,7 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
                 return True
         return False
 
-    def _prepare(self) -> None:
+    def _reset_doorbell_and_fetch(self) -> None:
         self.doorbell.clear()
         for channel in self.channels:
             channel.start_fetching()
@@ -172,6 +180,6 @@ def _take_url(client: Any) -> str:
             "mqlite does not support broker_user, broker_password or broker_use_ssl; use the URL"
         )
     url = str(client.hostname or "")
-    if (shown := settings.masked(url)) != url:
-        client.hostname, client.password = shown, url
+    if (masked_url := settings.masked(url)) != url:
+        client.hostname, client.password = masked_url, url
     return url

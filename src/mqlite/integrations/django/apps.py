@@ -1,4 +1,5 @@
-"""Prepares the databases that hold tasks: their connections, and with `migrate` their queues."""
+"""The Django app's configuration. It sets up locking on connections to the SQLite files that hold
+tasks, and makes `migrate` create mqlite's tables and queues."""
 
 from __future__ import annotations
 
@@ -30,9 +31,9 @@ class MqliteConfig(AppConfig):  # type: ignore[misc]  # Django has no types
     label = "mqlite"
 
     def ready(self) -> None:
-        connection_created.connect(_configure)
-        # Without this, an idle worker would treat the commits of web requests as coming from
-        # unconfigured connections.
+        connection_created.connect(_configure_connection)
+        # Record that this process configures all of Django's connections. Otherwise an idle worker
+        # would treat the commits of web requests as coming from unconfigured connections.
         remember_engine(self)
         # Use both signals: migrations and other apps' `post_migrate` receivers may enqueue, and
         # `flush` sends only `post_migrate`.
@@ -53,16 +54,16 @@ def _adopt_databases() -> None:
     A file that does not exist yet gets its absolute path at the first connection.
     """
     for backend in all_backends():
-        if (file := _file_in(backend.config.database)) and file.exists():
+        if (file := _sqlite_file_of(backend.config.database)) and file.exists():
             for settings in connections.settings.values():
                 if settings["NAME"] and file_of(settings).resolve() == file:
                     make_absolute(settings)
     for connection in connections.all(initialized_only=True):
         if connection.connection is not None:  # an earlier app made a query at startup
-            _configure(connection)
+            _configure_connection(connection)
 
 
-def _file_in(alias: str) -> Path | None:
+def _sqlite_file_of(alias: str) -> Path | None:
     """The resolved path of the database, if it is a SQLite file."""
     if alias in connections and connections[alias].vendor == "sqlite":
         connection = connections[alias]
@@ -70,7 +71,7 @@ def _file_in(alias: str) -> Path | None:
     return None
 
 
-def _configure(connection: Any, **_: Any) -> None:
+def _configure_connection(connection: Any, **_: Any) -> None:
     """Sets up locking for a new connection to a SQLite file that holds tasks.
 
     That includes other aliases for the same file, because the workers' commits affect them too.
@@ -79,20 +80,25 @@ def _configure(connection: Any, **_: Any) -> None:
         return
     file = file_of(connection.settings_dict).resolve()
     for backend in all_backends():
-        if backend.config.database == connection.alias or _file_in(backend.config.database) == file:
+        if (
+            backend.config.database == connection.alias
+            or _sqlite_file_of(backend.config.database) == file
+        ):
             make_absolute(connection.settings_dict)
-            of_thread = partial(connections.all, initialized_only=True)
-            aliases = Aliases(file, bool(backends_in(connection)), of_thread)
+            thread_connections = partial(connections.all, initialized_only=True)
+            # `Aliases` relates this connection to the project's other connections to the file.
+            aliases = Aliases(file, bool(backends_in(connection)), thread_connections)
             configure_for_app(connection, backend.config.sqlite_lock, aliases)
             return
 
 
 def _migrate(using: str, **_: Any) -> None:
     for backend in backends_in(connections[using]):
+        # Opening creates or updates the tables and queues.
         backend.open().close()
         settings = connections[using].settings_dict
-        file, for_tests = _file_in(using), settings["TEST"]["NAME"]
-        if file and for_tests and file == file_of({"NAME": for_tests}).resolve():
+        file, test_database_name = _sqlite_file_of(using), settings["TEST"]["NAME"]
+        if file and test_database_name and file == file_of({"NAME": test_database_name}).resolve():
             atexit.register(_remove_lock_files, file)
 
 

@@ -1,5 +1,9 @@
-"""A backend for Django's Tasks framework, which stores each task as a job in Django's own
-database."""
+"""A backend for Django's Tasks framework, which stores each task as a job in Django's own database.
+
+Terms: a job's *subject* is its task's import path. `TaskRules` holds a task's validated mqlite
+options, such as retries and timeouts. A `Route` is the handler that a worker uses for one subject.
+An `Outbox` enqueues jobs in a transaction of Django's connection.
+"""
 
 from __future__ import annotations
 
@@ -78,29 +82,33 @@ class MqliteBackend(BaseTaskBackend):
         super().__init__(alias, params)
         self._rules: dict[Any, TaskRules] = {}
         self._routes: dict[str, Route] = {}
-        where = f"TASKS[{alias!r}]"
+        setting_name = f"TASKS[{alias!r}]"
         try:
             self.config = msgspec.convert(self.options, BackendOptions)
         except msgspec.ValidationError as error:
             known = ", ".join(BackendOptions.__struct_fields__).upper()
-            raise ImproperlyConfigured(f"OPTIONS of {where}: {error}; known are {known}") from None
+            raise ImproperlyConfigured(
+                f"OPTIONS of {setting_name}: {error}; known are {known}"
+            ) from None
         try:
             positive_ms(self.config.retain, "RETAIN")
-            self._unknown = UnknownTasks(self.config.unknown_wait, "UNKNOWN_WAIT")
+            self._unknown_tasks = UnknownTasks(self.config.unknown_wait, "UNKNOWN_WAIT")
             # only builds the request, which validates the settings
             create_queue(alias, **self.config.queue)
             read_options(alias, cast(ReceiverOptions, self.config.worker))
         except mqlite.InvalidArgument as error:
-            raise ImproperlyConfigured(f"OPTIONS of {where}: {error}") from None
+            raise ImproperlyConfigured(f"OPTIONS of {setting_name}: {error}") from None
         if {"batch", "type"} & self.config.worker.keys():
-            raise ImproperlyConfigured(f"WORKER of {where} cannot have batch or type")
+            raise ImproperlyConfigured(f"WORKER of {setting_name} cannot have batch or type")
         self._queue_settings: Any = QUEUE_SETTINGS | self.config.queue
         if not self.queues or isinstance(params.get("QUEUES"), str):
             raise ImproperlyConfigured(
-                f"QUEUES of {where} must name the queues to create, in a list"
+                f"QUEUES of {setting_name} must name the queues to create, in a list"
             )
         if self.config.queue.get("max_delivery_count", self.config.attempts) < self.config.attempts:
-            raise ImproperlyConfigured(f"max_delivery_count of {where} must be at least ATTEMPTS")
+            raise ImproperlyConfigured(
+                f"max_delivery_count of {setting_name} must be at least ATTEMPTS"
+            )
 
     def check(self, **kwargs: Any) -> Iterator[checks.CheckMessage]:
         if not apps.is_installed(_APP):
@@ -110,9 +118,9 @@ class MqliteBackend(BaseTaskBackend):
         """Enqueues the task in the caller's transaction, if there is one: workers see the task
         after the commit, and never after a rollback. Raises TypeError or ValueError for arguments
         that are not JSON."""
-        wanted, call = self._prepare(task, args, kwargs)
+        new_job, call = self._prepare(task, args, kwargs)
         with self._outbox() as outbox:
-            [job] = outbox.enqueue_batch([wanted])
+            [job] = outbox.enqueue_batch([new_job])
         result = results.task_result(self.alias, job, TaskRecord(call))
         signals.task_enqueued.send(type(self), task_result=result)
         return result
@@ -120,8 +128,10 @@ class MqliteBackend(BaseTaskBackend):
     def _prepare(
         self, task: base.Task[..., Any], args: Any, kwargs: Any
     ) -> tuple[mqlite.OutJob, TaskCall]:
+        """Validates a call of a task, and returns the job to enqueue and the call that it
+        stores."""
         self.validate_task(task)
-        if not _is_same(results.find_task(task.module_path).func, task.func):
+        if not _is_same_function(results.find_task(task.module_path).func, task.func):
             raise mqlite.InvalidArgument(
                 f"{task.module_path} names another task, which a worker would run instead; give "
                 "each function its own name"
@@ -145,7 +155,8 @@ class MqliteBackend(BaseTaskBackend):
             yield outbox
 
     def get_result(self, result_id: str) -> base.TaskResult[Any]:
-        """Raises TaskResultDoesNotExist, also once it is no longer retained."""
+        """Returns a task's result. Raises TaskResultDoesNotExist for an unknown id, and for a
+        result that is no longer retained."""
         try:
             stored = database.read_job(self.config.database, self.config.schema, str(result_id))
             return results.task_result(self.alias, stored[0], results.record_of(*stored))
@@ -165,10 +176,10 @@ class MqliteBackend(BaseTaskBackend):
         with database.advising_commit(config.database), ExitStack() as on_failure:
             mq = mqlite.open(database.location(config.database, config.schema), **size_limits())
             on_failure.callback(mq.close)
-            mq.workers = TaskWorkers(self._establish)
+            mq.workers = TaskWorkers(self._set_up_periodic_tasks)
             # Write only if something has changed, because a task may hold a SQLite file's write
             # lock for a long time.
-            for queue in self._outdated(mq.list_queues()):
+            for queue in self._outdated_queues(mq.list_queues()):
                 mq.create_queue(queue, **self._queue_settings)
             for queue in sorted(self.queues):
                 mq.workers.route(queue, self._route, uses_loop=False, **run_options)
@@ -178,26 +189,33 @@ class MqliteBackend(BaseTaskBackend):
     def _needs_migration(self) -> bool:
         """Whether `open` would create or update a table or queue."""
         try:
-            present = database.read_queues(self.config.database, self.config.schema)
+            existing_queues = database.read_queues(self.config.database, self.config.schema)
         except mqlite.SchemaMismatch:
             return True
-        return bool(self._outdated(present))
+        return bool(self._outdated_queues(existing_queues))
 
-    def _outdated(self, present: list[QueueInfo]) -> list[str]:
+    def _outdated_queues(self, existing_queues: list[QueueInfo]) -> list[str]:
         """The names in QUEUES that are missing, or have other settings."""
-        found = {each.name: msgspec.structs.asdict(each.config) for each in present}
-        wanted = stored_settings(self._queue_settings).items()
-        return [name for name in sorted(self.queues) if not wanted <= found.get(name, {}).items()]
+        current_settings = {
+            each.name: msgspec.structs.asdict(each.config) for each in existing_queues
+        }
+        wanted_settings = stored_settings(self._queue_settings).items()
+        return [
+            name
+            for name in sorted(self.queues)
+            if not wanted_settings <= current_settings.get(name, {}).items()
+        ]
 
     def run_task(self, message: mqlite.Delivery) -> Any:
         """A handler that runs the task which a message names."""
         return self._route(message).handler(message)
 
     def _rules_of(self, task: base.Task[..., Any]) -> TaskRules:
+        """Returns a task's rules: its `task_options`, with the backend's OPTIONS as defaults."""
         if task.func not in self._rules:
-            config, own = self.config, options.options_of(task.func)
-            merged: Any = {"retries": config.attempts - 1, "retain": config.retain, **own}
-            if "retries" not in own or "retry_initial_delay" in config.queue:
+            config, task_options = self.config, options.options_of(task.func)
+            merged: Any = {"retries": config.attempts - 1, "retain": config.retain, **task_options}
+            if "retries" not in task_options or "retry_initial_delay" in config.queue:
                 merged.setdefault("backoff", 0)  # the queue's retry policy decides
             max_deliveries = config.queue.get(
                 "max_delivery_count", config.attempts + _SPARE_DELIVERIES
@@ -206,11 +224,12 @@ class MqliteBackend(BaseTaskBackend):
                 task.module_path,
                 options.as_enqueued(task.func, task.takes_context),
                 merged,
-                spare_crashes=0 if "retries" in own else max_deliveries - config.attempts,
+                spare_crashes=0 if "retries" in task_options else max_deliveries - config.attempts,
             )
         return self._rules[task.func]
 
     def _route(self, message: BaseMessage) -> Route:
+        """Returns the route for a message's task, and imports the task at its first message."""
         path = message.subject
         if path not in self._routes:
             try:
@@ -218,7 +237,7 @@ class MqliteBackend(BaseTaskBackend):
             except results.NotATask as error:
                 return Route(partial(_reject, str(error)))
             except Exception as error:  # importing runs the project's code
-                return self._unknown.route(f"cannot import task {path[:255]!r}: {error}")
+                return self._unknown_tasks.route(f"cannot import task {path[:255]!r}: {error}")
             retry = rules.retry
             self._routes[path] = route_of(
                 rules,
@@ -230,7 +249,7 @@ class MqliteBackend(BaseTaskBackend):
             )
         return self._routes[path]
 
-    def _establish(self, _: object) -> RequestSteps[None]:
+    def _set_up_periodic_tasks(self, _: object) -> RequestSteps[None]:
         _import_task_modules()
         tasks = [results.find_task(path) for path in [*options.periodic_paths]]
         schedules = {
@@ -243,6 +262,7 @@ class MqliteBackend(BaseTaskBackend):
         yield from periodic.establish(schedules, self.queues, self._has_loaded)
 
     def _has_loaded(self, path: str) -> bool:
+        """Returns whether this process has imported a task of this backend with this path."""
         module, _, name = path.rpartition(".")
         task = getattr(sys.modules.get(module), name, None)
         return isinstance(task, base.Task) and task.backend == self.alias
@@ -258,8 +278,8 @@ def backends_in(connection: Any) -> list[MqliteBackend]:
 
     An in-memory database has none, so that tests that enqueue nothing can use one.
     """
-    found = [each for each in all_backends() if each.config.database == connection.alias]
-    return found if found and database.is_supported(connection) else []
+    backends = [each for each in all_backends() if each.config.database == connection.alias]
+    return backends if backends and database.is_supported(connection) else []
 
 
 def _refuse_oversized(args: Any, kwargs: Any) -> None:
@@ -277,11 +297,11 @@ def _refuse_oversized(args: Any, kwargs: Any) -> None:
         check_size(size, MAX_MESSAGE_BYTES)
 
 
-def _is_same(found: Any, enqueued: Any) -> bool:
+def _is_same_function(imported: Any, enqueued: Any) -> bool:
     """Returns whether two functions are the same, allowing for a module reload, which creates new
     functions with equal code."""
-    found_code, code = (getattr(each, "__code__", each) for each in (found, enqueued))
-    return found is enqueued or (found_code == code and not enqueued.__closure__)
+    imported_code, code = (getattr(each, "__code__", each) for each in (imported, enqueued))
+    return imported is enqueued or (imported_code == code and not enqueued.__closure__)
 
 
 def _reject(problem: str, _: object) -> mqlite.Reject:

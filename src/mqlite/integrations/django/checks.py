@@ -23,7 +23,7 @@ _KEYS: Final = ("BACKEND", "QUEUES", "OPTIONS")
 def check_settings(**_: Any) -> list[checks.CheckMessage]:
     try:
         backends = all_backends()
-        problems = [problem for backend in backends for problem in _ignored(backend)]
+        problems = [problem for backend in backends for problem in _ineffective_settings(backend)]
     except ImproperlyConfigured as error:
         return [checks.Error(str(error), id="mqlite.E002")]
     for first, second in combinations(backends, 2):
@@ -31,35 +31,39 @@ def check_settings(**_: Any) -> list[checks.CheckMessage]:
     return [checks.Warning(problem, id="mqlite.W001") for problem in problems]
 
 
-def _ignored(backend: MqliteBackend) -> Iterator[str]:
-    where, alias = f"TASKS[{backend.alias!r}]", backend.config.database
+def _ineffective_settings(backend: MqliteBackend) -> Iterator[str]:
+    setting_name, alias = f"TASKS[{backend.alias!r}]", backend.config.database
     for key in task_backends.settings[backend.alias]:
         if key not in _KEYS:
-            yield f"{key!r} in {where} has no effect; its keys are {', '.join(_KEYS)}"
+            yield f"{key!r} in {setting_name} has no effect; its keys are {', '.join(_KEYS)}"
     if "retry_delay" in backend.config.worker:
-        yield f"retry_delay in WORKER of {where} has no effect; set retry_initial_delay in QUEUE"
+        yield f"retry_delay in WORKER of {setting_name} has no effect; set retry_initial_delay in QUEUE"
     if alias not in connections:
-        yield f"DATABASE of {where} is {alias!r}, which is not in DATABASES"
+        yield f"DATABASE of {setting_name} is {alias!r}, which is not in DATABASES"
         return
     connection = connections[alias]
     if connection.vendor == "sqlite" and backend.config.schema != "public":
-        yield f"SCHEMA of {where} has no effect on SQLite"
+        yield f"SCHEMA of {setting_name} has no effect on SQLite"
     if "SQLITE_LOCK" in backend.options:
         if connection.vendor != "sqlite":
-            yield f"SQLITE_LOCK of {where} has no effect on {connection.display_name}"
+            yield f"SQLITE_LOCK of {setting_name} has no effect on {connection.display_name}"
         elif connection.settings_dict["OPTIONS"].get("transaction_mode"):
-            yield f"SQLITE_LOCK of {where} has no effect, since {alias!r} has a transaction_mode"
+            yield f"SQLITE_LOCK of {setting_name} has no effect, since {alias!r} has a transaction_mode"
 
 
 def _conflicts(first: MqliteBackend, second: MqliteBackend) -> Iterator[str]:
     if first.config.database != second.config.database:
         return
-    both = f"TASKS[{first.alias!r}] and TASKS[{second.alias!r}]"
+    setting_names = f"TASKS[{first.alias!r}] and TASKS[{second.alias!r}]"
     if first.config.sqlite_lock != second.config.sqlite_lock:
-        yield f"{both} share a database but not SQLITE_LOCK; that of the first applies"
-    shared = ", ".join(sorted(first.queues & second.queues))
-    if shared and first.config.schema == second.config.schema and first.config != second.config:
+        yield f"{setting_names} share a database but not SQLITE_LOCK; that of the first applies"
+    shared_queues = ", ".join(sorted(first.queues & second.queues))
+    if (
+        shared_queues
+        and first.config.schema == second.config.schema
+        and first.config != second.config
+    ):
         yield (
-            f"{both} share the queues {shared} but not their OPTIONS; a worker applies its own to "
+            f"{setting_names} share the queues {shared_queues} but not their OPTIONS; a worker applies its own to "
             "the tasks of both, so give them different QUEUES"
         )

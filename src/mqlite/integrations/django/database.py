@@ -1,4 +1,9 @@
-"""Accesses the queue through Django's database connections."""
+"""Accesses the queue through Django's database connections.
+
+The `@operation` functions are generators that yield SQL statements and receive their rows. `_read`
+runs one on a Django connection, and `.start()` runs one inside another. `mqlite_ledger` has a row
+for each applied migration.
+"""
 
 from __future__ import annotations
 
@@ -45,8 +50,8 @@ StoredJob = tuple[Job, MessageData | None, list[JobAttempt]]
 
 
 def is_supported(connection: Any) -> bool:
-    on_file = connection.vendor == "sqlite" and not connection.is_in_memory_db()
-    return bool(on_file or connection.vendor == "postgresql")
+    is_sqlite_file = connection.vendor == "sqlite" and not connection.is_in_memory_db()
+    return bool(is_sqlite_file or connection.vendor == "postgresql")
 
 
 def _connection(alias: str) -> Any:
@@ -94,9 +99,13 @@ def location(alias: str, schema: str) -> str:
     with factory.packages_of_postgres():
         from psycopg import pq
 
-    of_libpq = {option.keyword.decode() for option in pq.Conninfo.get_defaults()}
-    given = connection.get_connection_params()
-    query = {name: given[name] for name in given if name in of_libpq and given[name] is not None}
+    libpq_keywords = {option.keyword.decode() for option in pq.Conninfo.get_defaults()}
+    parameters = connection.get_connection_params()
+    query = {
+        name: parameters[name]
+        for name in parameters
+        if name in libpq_keywords and parameters[name] is not None
+    }
     if role := connection.settings_dict["OPTIONS"].get("assume_role"):
         query["options"] = f"{query.get('options', '')} -c role={role}"
     return f"postgresql:///?{urlencode(query | {'schema': schema}, quote_via=quote)}"
@@ -216,9 +225,9 @@ def read_queues(alias: str, schema: str) -> list[QueueInfo]:
 
 def _read(alias: str, schema: str, read: Operation[T]) -> T:
     with _for_reading(alias) as connection:
-        joined = factory.join(connection, SystemClock(), schema)
-        assert not isinstance(joined, AsyncJoinedTransaction)
-        return joined.run(read)
+        joined_transaction = factory.join(connection, SystemClock(), schema)
+        assert not isinstance(joined_transaction, AsyncJoinedTransaction)
+        return joined_transaction.run(read)
 
 
 @operation(reads=True)
@@ -232,10 +241,11 @@ def _read_queues() -> Steps[list[QueueInfo]]:
 @operation(reads=True)
 def _read_job(job_id: str) -> Steps[StoredJob]:
     job = yield from job_tracking.get_job(job_id).start()
-    eventful = job.attempts > 1 or job.error
-    attempts = (yield from timeline.attempts(job_id, "", 0).start()) if eventful else []
+    may_have_failed = job.attempts > 1 or job.error
+    attempts = (yield from timeline.attempts(job_id, "", 0).start()) if may_have_failed else []
     if job.state in ("completed", "canceled"):
         return job, None, attempts
+    # Read the first message from the job's sequence number on, without a filter.
     for message in (yield from browse.look(job.queue, browse.Wanted(), job.seq_number, 1).start()):
         if message.job_id == job_id:
             return job, message, attempts

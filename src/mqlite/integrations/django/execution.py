@@ -1,4 +1,9 @@
-"""Runs one attempt of a Django task, and sends Django's task signals."""
+"""Runs one attempt of a Django task, and sends Django's task signals.
+
+A task *parks* when it gives up its worker to wait for a time, a signal or child jobs. It does so by
+raising an internal exception, and is run again later. The job's `note` stores the worker and start
+time of the attempt, for Django's `TaskResult`.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +63,7 @@ class _ProgressAfterCommit:
         report_progress(message.queue, *message.lease, progress, note)  # checks the arguments
         if message.lost:
             raise mqlite.LockLost("the task was canceled, has timed out, or has lost its lease")
-        self._latest = progress, note
+        self._latest_report = progress, note
         connection = connections[self._alias]
         if all(callback != self._store for _, callback, _ in connection.run_on_commit):
             connection.on_commit(self._store)
@@ -66,7 +71,7 @@ class _ProgressAfterCommit:
     def _store(self) -> None:
         # the transaction has committed, so do not fail the task
         with suppress(mqlite.LockLost, mqlite.Unavailable):
-            self._message.report_progress(*self._latest)
+            self._message.report_progress(*self._latest_report)
 
 
 class _Execution:
@@ -95,32 +100,37 @@ class _Execution:
         result, pid, task = self._start(), os.getpid(), mqlite.current_task()
         context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
         try:
-            returned = _call_as_job(result.task)(*context, *result.args, **result.kwargs)
+            task_return_value = _call_as_job(result.task)(*context, *result.args, **result.kwargs)
             if task._parking:  # the task caught the exception that parks it
                 return
-            self._record.return_value = results.as_json(returned)
-            kept = encode_result(self._message, self._record.for_storage())
+            self._record.return_value = results.as_json(task_return_value)
+            encoded_result = encode_result(self._message, self._record.for_storage())
         except mqlite.Snooze:
             raise
         except BaseException as error:  # a task that calls sys.exit must not end the worker
             if os.getpid() != pid or (task._parking and only_parked(error)):
                 raise
+            # `_blame` marks the timed-out waits and failed child jobs that caused the error, for
+            # `retry_job` to clear. `_rejection` prevents a retry if a step's result is unstorable.
             task._blame(error)
             raise self._fail(task._rejection(error) or error) from error
         if os.getpid() == pid:  # if the task forked, only the original process settles
-            self._message.complete(result=kept)
+            self._message.complete(result=encoded_result)
             self._finish("completed")
 
     def _start(self) -> base.TaskResult[Any]:
         message = self._message
         if message.delivery_count > 1:
-            earlier = message.mq.attempts(queue=message.queue, seq_number=message.seq_number)
-            self._record.errors = results.errors_of(earlier)
+            earlier_attempts = message.mq.attempts(
+                queue=message.queue, seq_number=message.seq_number
+            )
+            self._record.errors = results.errors_of(earlier_attempts)
         try:
             self._record.call = results.call_of(message)
             result = results.task_result(self._backend.alias, self._job, self._record)
         except Exception as error:
             raise InvalidPayload(": ".join(describe(error))) from error
+        # Store the note, so that Django shows the task as running.
         message.report_progress(0, self._job.note)
         signals.task_started.send_robust(type(self._backend), task_result=result)
         return result

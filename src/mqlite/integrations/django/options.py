@@ -30,6 +30,7 @@ def task_options(**options: Unpack[TaskBehavior]) -> Callable[[T], T]:
         )
         path = f"{function.__module__}.{function.__qualname__}"
         takes_context = [each.name for each in parameters(function)][:1] == ["context"]
+        # Building the rules also validates the options.
         if TaskRules(path, as_enqueued(function, takes_context), options).cron:
             periodic_paths[path] = None
         setattr(function, _ATTRIBUTE, options)

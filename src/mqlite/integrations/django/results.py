@@ -26,7 +26,7 @@ from mqlite.types.jobs import MAX_RESULT_BYTES, Job
 from mqlite.types.messages import MessageData
 from mqlite.types.times import from_epoch_ms
 
-_ERROR: Final = re.compile(r"(\w+\.[\w.<>]+): (.*)", re.DOTALL)
+_EXCEPTION_PATH_AND_TRACE: Final = re.compile(r"(\w+\.[\w.<>]+): (.*)", re.DOTALL)
 _UNKNOWN_WORKER: Final = "unknown"
 
 
@@ -94,10 +94,13 @@ def errors_of(attempts: list[JobAttempt]) -> list[str]:
 
     A delivery that was rejected because no attempts were left does not count as an attempt.
     """
-    first = max((place for place, each in enumerate(attempts) if each.number == 1), default=0)
+    # A redrive restarts the numbering of attempts at 1.
+    latest_restart = max(
+        (index for index, each in enumerate(attempts) if each.number == 1), default=0
+    )
     return [
         error_text(each.error_type, each.traceback or each.error) if each.error_type else each.error
-        for each in attempts[first:]
+        for each in attempts[latest_restart:]
         if each.outcome in ("failed", "rejected") and NO_ATTEMPTS_LEFT not in each.error
     ]
 
@@ -111,10 +114,10 @@ def find_task(path: str) -> base.Task[..., Any]:
     message cannot call an arbitrary function."""
     if not all(part.isidentifier() for part in path.split(".")) or "." not in path:
         raise NotATask(f"{path[:255]!r} is not the path of a task")
-    found = import_string(path)
-    if not isinstance(found, base.Task):
+    imported = import_string(path)
+    if not isinstance(imported, base.Task):
         raise NotATask(f"{path} is not declared with @task")
-    return found
+    return imported
 
 
 def task_result(backend: str, job: Job, record: TaskRecord) -> base.TaskResult[Any]:
@@ -122,6 +125,7 @@ def task_result(backend: str, job: Job, record: TaskRecord) -> base.TaskResult[A
     call = record.call
     attempt = _attempt_of(job)
     started_at = _time(attempt.started_at_ms if attempt else 0)
+    # Django expects one worker id for each attempt, but the note has only the latest.
     workers = [_UNKNOWN_WORKER] * job.attempts
     if attempt:
         workers[-1:] = [attempt.worker]
@@ -157,6 +161,7 @@ def _attempt_of(job: Job) -> TaskAttempt | None:
 def _status(job: Job) -> base.TaskResultStatus:
     if job.finished:
         return base.TaskResultStatus("SUCCESSFUL" if job.state == "completed" else "FAILED")
+    # A worker may have claimed the job without starting it; starting sets the note.
     started = job.state == "running" and (job.note or job.progress)
     return base.TaskResultStatus("RUNNING" if started else "READY")
 
@@ -164,8 +169,8 @@ def _status(job: Job) -> base.TaskResultStatus:
 def _task_error(text: str) -> base.TaskError:
     """Converts an error text. A failure without an exception from the task, such as a lost worker,
     is shown as JobFailed."""
-    raised = _ERROR.fullmatch(text)
-    path, trace = raised.groups() if raised else ("mqlite.JobFailed", text)
+    error_match = _EXCEPTION_PATH_AND_TRACE.fullmatch(text)
+    path, trace = error_match.groups() if error_match else ("mqlite.JobFailed", text)
     return base.TaskError(exception_class_path=path, traceback=trace)
 
 

@@ -12,16 +12,16 @@ import mqlite
 
 def job(task: Any, /, *args: Any, **kwargs: Any) -> mqlite.OutJob:
     """A call of a task that is not enqueued yet, for `mqlite.current_task().gather`."""
-    made: mqlite.OutJob = _backend_of(task)._prepare(task, args, kwargs)[0]
-    return made
+    new_job: mqlite.OutJob = _backend_of(task)._prepare(task, args, kwargs)[0]
+    return new_job
 
 
 def signal(task: Any, result_id: str, name: str, value: Any = None) -> mqlite.Job:
     """Send the value that `wait_signal(name)` returns in the run of `task` with this result id.
     Like an enqueue, it is part of the caller's transaction. See `mqlite.TaskJob.signal`."""
     with _backend_of(task)._outbox() as outbox:
-        signaled: mqlite.Job = outbox.signal_job(str(result_id), name, value)
-    return signaled
+        signaled_job: mqlite.Job = outbox.signal_job(str(result_id), name, value)
+    return signaled_job
 
 
 async def asignal(task: Any, result_id: str, name: str, value: Any = None) -> mqlite.Job:

@@ -20,15 +20,15 @@ def __getattr__(alias: str) -> mqlite.Embedded:
         raise AttributeError(alias)
     if not apps.ready:
         django.setup()
-    ours = {each.alias: each for each in all_backends()}
-    if alias not in ours:
-        known = ", ".join(ours) or "none"
-        raise CommandError(f"TASKS has no mqlite backend named {alias!r}; it has: {known}")
-    _log_once()
-    return ours[alias].open()
+    backends = {each.alias: each for each in all_backends()}
+    if alias not in backends:
+        aliases = ", ".join(backends) or "none"
+        raise CommandError(f"TASKS has no mqlite backend named {alias!r}; it has: {aliases}")
+    _remove_duplicate_console_handler()
+    return backends[alias].open()
 
 
-def _log_once() -> None:
+def _remove_duplicate_console_handler() -> None:
     """Removes Django's default console handler, which with DEBUG would duplicate the worker's own
     output."""
     if not settings.LOGGING:

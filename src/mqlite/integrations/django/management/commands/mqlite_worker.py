@@ -12,7 +12,7 @@ from django.core.management.base import BaseCommand
 
 from mqlite import cli
 
-_PASSED_ON: Final = {
+_VALUE_OPTIONS: Final = {
     "--queue": "only this queue; may be repeated",
     "--concurrency": "concurrent tasks per queue and process",
     "--processes": "number of worker processes",
@@ -39,18 +39,18 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django has no types
         parser.add_argument("--backend", default="default", help="its alias in TASKS")
         for flag, text in _SWITCHES.items():
             parser.add_argument(flag, action="store_true", help=text)
-        for flag, text in _PASSED_ON.items():
+        for flag, text in _VALUE_OPTIONS.items():
             parser.add_argument(flag, action="append", default=[], help=text)
 
     def handle(self, *, backend: str, **options: Any) -> None:
-        words = ["worker", f"mqlite.integrations.django.workers:{backend}"]
-        for flag in _PASSED_ON:
-            words += [f"{flag}={value}" for value in options[flag[2:].replace("-", "_")]]
+        worker_arguments = ["worker", f"mqlite.integrations.django.workers:{backend}"]
+        for flag in _VALUE_OPTIONS:
+            worker_arguments += [f"{flag}={value}" for value in options[flag[2:].replace("-", "_")]]
         # A child process cannot load settings that were made with `settings.configure`.
         options["in_process"] |= not settings.SETTINGS_MODULE
-        words += [flag for flag in _SWITCHES if options[flag[2:].replace("-", "_")]]
+        worker_arguments += [flag for flag in _SWITCHES if options[flag[2:].replace("-", "_")]]
         if options["reload"]:
             # The restarted process does not run manage.py, so it needs our import path.
             os.environ["PYTHONPATH"] = os.pathsep.join(sys.path)
-        sys.argv[1:] = words  # --reload restarts the command in sys.argv
+        sys.argv[1:] = worker_arguments  # --reload restarts the command in sys.argv
         sys.exit(cli.main())
