@@ -49,7 +49,7 @@ P = ParamSpec("P")
 V = TypeVar("V")
 _Calls = Iterable[OutJob | list[OutJob]]
 
-_APPLIED_BY_NAME: Final = (
+_WORKER_SIDE_OPTIONS: Final = (
     *("retries", "retry_on", "backoff", "max_backoff", "timeout"),
     *("cron", "every", "timezone"),
 )
@@ -71,17 +71,22 @@ class App:
     """The tasks of a program. `mqlite worker module:app` runs them.
 
     `location` is a SQLite file, a `postgresql://` or `libsql://` URL, a broker's URL (with its
-    `token`), an open sync handle, or a function that opens one. By default it is MQLITE_ENDPOINT,
-    else MQLITE_DB, else `mq.db`. Nothing is opened before the first use, but a relative path refers to
-    the current directory of this call.
+    `token`), an open sync handle, or a function that opens one. The default is MQLITE_ENDPOINT if
+    that is set, then MQLITE_DB, then `mq.db`.
+
+    Nothing is opened before the first use. A relative path refers to the directory that is current
+    when the app is created.
 
     - `concurrency`: how many tasks each worker process runs concurrently.
-    - `queues`: queues to run in addition to those that tasks name; as a mapping, with their weights.
-      With `strict_order`, workers empty them in this order instead of sharing slots by weight.
+    - `queues`: queues to run in addition to those that tasks name. A mapping also gives each queue
+      a weight, which is its share of a busy worker.
+    - `strict_order`: empty the queues in the order given, instead of sharing by weight.
     - `include`: modules with further tasks, which workers import.
     - `unknown_wait`: how long a job waits for a worker that knows its task.
-    - `schema`: the PostgreSQL schema of the tables; with a broker, for enqueueing in a transaction.
-    - `max_result_bytes`: the largest result; from 64 KiB, the default, to the limit on messages.
+    - `schema`: the PostgreSQL schema of the tables. With a broker, it is used only for enqueueing
+      in a transaction.
+    - `max_result_bytes`: the size limit for results, from 64 KiB (the default) up to the size limit
+      for messages.
 
     Other options are defaults for `task`. Raises InvalidArgument.
     """
@@ -101,21 +106,27 @@ class App:
         **defaults: Unpack[AppOptions],
     ) -> None:
         checks.check_known(defaults, AppOptions, "option")
+        # Validate the defaults now, by building the rules of a dummy task.
         TaskRules("app", lambda: None, cast(TaskBehavior, defaults))
         self._connection = AppConnection(location, token, schema, max_result_bytes)
         self._defaults = defaults
         self._include = checks.collection(include, "include")
         self._unknown = UnknownTasks(unknown_wait, "unknown_wait")
-        self._queues = dict.fromkeys(_name(q, "queue") for q in checks.collection(queues, "queues"))
+        self._queues = dict.fromkeys(
+            _validated_name(q, "queue") for q in checks.collection(queues, "queues")
+        )
+        """The queue names, as an ordered set."""
         self._tasks: dict[str, Task[..., Any, Any]] = {}
         self._declarations: dict[str, tuple[Declaration, Mapping[str, Any]]] = {}
         self._routes: dict[str, Route] = {}
+        """For each task name, the handler that workers call, with its timeout and retry rules."""
         self._aliases: dict[str, str] = {}
+        """Maps each alias to its task's name."""
         self._concurrency = checks.integer(concurrency, "concurrency", 1, MAX_CONCURRENCY)
         self._strict_order = checks.flag(strict_order, "strict_order")
         self._weights: dict[str, int] = {**queues} if isinstance(queues, Mapping) else {}
         for queue, weight in self._weights.items():
-            read_options(queue, {"weight": weight})
+            read_options(queue, {"weight": weight})  # only to validate the weight
         if strict_order and len({*self._weights.values()}) > 1:
             warn("the weights of queues have no effect with strict_order")
         warn_of_unused(defaults)
@@ -133,25 +144,40 @@ class App:
     @overload
     def task(self, /, **options: Unpack[TaskOptions]) -> DeclareTask: ...
     def task(self, function: Any = None, /, **options: Unpack[TaskOptions]) -> Any:
-        """Declare the decorated function, sync or async, a task.
+        """Declare the decorated function, sync or async, as a task.
 
-        - `name`: by default `module.function`. Waiting jobs find their task by it.
-          `aliases`: its earlier names, whose jobs it also runs.
-        - `queue` ("default"), `priority` (0; higher runs first).
-        - `retries` (9): attempts after the first. `retry_on`: the exceptions that are retried, or a
-          function of the exception; by default all.
-        - `backoff` ("2s"): the first pause, which doubles up to `max_backoff` ("1h") and has jitter;
-          or a function of the number of the failed attempt.
-        - `timeout`: for each attempt. `ttl`: no attempt starts later than this after the job is due.
+        Name and queue:
+
+        - `name`: the name by which enqueued jobs find the task; by default `module.function`.
+        - `aliases`: earlier names of the task, whose jobs it also runs.
+        - `queue` ("default") and `priority` (0; higher runs first).
+
+        Retries:
+
+        - `retries` (9): the number of attempts after the first.
+        - `retry_on`: the exception classes that are retried, or a function that takes the exception
+          and returns whether to retry. By default all are retried.
+        - `backoff` ("2s"): the pause before the first retry. It doubles up to `max_backoff` ("1h"),
+          with jitter. It can also be a function of the failed attempt's number.
+
+        Times:
+
+        - `timeout`: the time limit for each attempt.
+        - `ttl`: how long after the job is due an attempt may still start.
         - `retain` ("1d"): how long the result is kept.
-        - `unique`: True for a key of all arguments, a template such as "{user_id}", or a function of
-          the arguments. `debounce`: run once, this long after the last call with the key,
-          but at most `max_debounce` after the first.
-        - `limit`: how many run concurrently; or `mqlite.limit` with a key template; or a function of
-          the arguments that returns one.
-        - `cron` with `timezone`, or `every`: also run periodically, without arguments.
+        - `cron` with `timezone`, or `every`: also run the task periodically, without arguments.
 
-        Raises InvalidArgument."""
+        Duplicates and limits:
+
+        - `unique`: the key by which duplicate calls are recognized. It is True for a key made of
+          all arguments, a template such as "{user_id}", or a function of the arguments.
+        - `debounce`: merge calls with the same key into one job, which runs this long after the
+          last call, but at most `max_debounce` after the first.
+        - `limit`: how many of the task's jobs run concurrently. It can also be a `mqlite.limit`
+          with a key template, or a function of the arguments that returns a `mqlite.limit`.
+
+        Raises InvalidArgument.
+        """
         checks.check_known(options, TaskOptions, "option")
         warn_of_unused(options)
         if "timezone" in options and "cron" not in options:
@@ -183,9 +209,11 @@ class App:
     @overload
     def enqueue_batch(self, calls: _Calls, /, *, on: Any = None) -> list[TaskJob[Any]]: ...
     def enqueue_batch(self, calls: _Calls, /, *, on: Any = None) -> list[TaskJob[Any]]:
-        """Enqueue jobs from `task.job` or `mqlite.chain`, up to 10,000, in one transaction: a new
-        one, or the caller's `on`."""
-        return self._handles(self._connection.enqueue(_wanted(calls), self.queues, on))
+        """Enqueue up to 10,000 jobs from `task.job` or `mqlite.chain` in one transaction.
+
+        With `on`, that is the caller's own transaction.
+        """
+        return self._task_jobs(self._connection.enqueue(_validated_jobs(calls), self.queues, on))
 
     @overload
     async def aenqueue_batch(
@@ -195,10 +223,12 @@ class App:
     async def aenqueue_batch(self, calls: _Calls, /, *, on: Any = None) -> list[TaskJob[Any]]: ...
     async def aenqueue_batch(self, calls: _Calls, /, *, on: Any = None) -> list[TaskJob[Any]]:
         """`enqueue_batch` for async callers."""
-        return self._handles(await self._connection.enqueue_async(_wanted(calls), self.queues, on))
+        return self._task_jobs(
+            await self._connection.enqueue_async(_validated_jobs(calls), self.queues, on)
+        )
 
     def get_job(self, id: str | UUID) -> TaskJob[Any]:
-        """The handle of a job of any task."""
+        """Return the `TaskJob` with this id, whichever task it belongs to."""
         return TaskJob(self, checks.job_id(id, "id"))
 
     def on_child_start(self, hook: H) -> H:
@@ -250,6 +280,7 @@ class App:
         return f"<App with {len(self._tasks)} tasks>"
 
     def _declare(self, function: Any, options: TaskOptions) -> Task[..., Any, Any]:
+        """Validates a task, and registers it together with the handler that runs its jobs."""
         if isinstance(function, Task):
             function = function.function
         if not callable(function) or isinstance(function, type):
@@ -265,11 +296,13 @@ class App:
             raise InvalidArgument(
                 f"cannot read the parameters of this task ({error}); call it from a plain function"
             ) from None
-        name = _name(options["name"] if "name" in options else default_name(function), "name")
+        name = _validated_name(
+            options["name"] if "name" in options else default_name(function), "name"
+        )
         declaration = Declaration(function)
-        self._check_free(name, declaration, options)
-        aliases = self._free_aliases(name, options.get("aliases", ()))
-        queue = _name(options.get("queue", DEFAULT_QUEUE), "queue")
+        self._check_name_available(name, declaration, options)
+        aliases = self._validated_aliases(name, options.get("aliases", ()))
+        queue = _validated_name(options.get("queue", DEFAULT_QUEUE), "queue")
         priority = checks.integer(
             options.get("priority", 0), "priority", -MAX_PRIORITY, MAX_PRIORITY
         )
@@ -293,28 +326,32 @@ class App:
         self._queues[queue] = None
         return task
 
-    def _check_free(self, name: str, declaration: Declaration, options: Mapping[str, Any]) -> None:
+    def _check_name_available(
+        self, name: str, declaration: Declaration, options: Mapping[str, Any]
+    ) -> None:
         """Raises InvalidArgument if a different function is already declared with this name."""
         if name not in self._declarations:
             return
-        earlier, its_options = self._declarations[name]
+        earlier, earlier_options = self._declarations[name]
         if declaration.replaces(earlier):
             return
         if not declaration.is_same(earlier):
             raise InvalidArgument(
                 f"there is already a task {name!r}; give one of them another name="
             )
-        if changed := [key for key in _APPLIED_BY_NAME if options.get(key) != its_options.get(key)]:
+        if changed := [
+            key for key in _WORKER_SIDE_OPTIONS if options.get(key) != earlier_options.get(key)
+        ]:
             warn(
                 f"task {name!r} is declared again with another {changed[0]}, which now applies to all"
                 " its jobs; to keep both, give one of them another name="
             )
 
-    def _free_aliases(self, name: str, given: str | Iterable[str]) -> list[str]:
+    def _validated_aliases(self, name: str, option: str | Iterable[str]) -> list[str]:
         """Returns the validated aliases. Raises InvalidArgument if a name would refer to two
         tasks."""
-        listed = [given] if isinstance(given, str) else checks.collection(given, "aliases")
-        aliases = [_name(alias, "aliases") for alias in listed]
+        candidates = [option] if isinstance(option, str) else checks.collection(option, "aliases")
+        aliases = [_validated_name(alias, "aliases") for alias in candidates]
         for each in (name, *aliases):
             owner = each if each in self._tasks else self._aliases.get(each, name)
             if owner != name:
@@ -322,6 +359,7 @@ class App:
         return aliases
 
     def _workers(self) -> Workers:
+        """Builds the workers that run this app's queues."""
         # imported late: a program that only enqueues does not need it
         from mqlite.tasks.workers import TaskWorkers
 
@@ -349,11 +387,13 @@ class App:
         return self._workers(), self._connection.opener(endpoint, token)
 
     def _start(self, mq: MQ | AsyncMQ) -> RequestSteps[None]:
+        """Yields the requests that a worker makes when it starts."""
         self._connection.adopt(mq)
         yield from self._establish()
         yield from unattended.check_other_queues(self.queues)
 
     def _route(self, message: BaseMessage) -> Route:
+        """Returns the handler for a message, whose subject is the task's name."""
         name = self._aliases.get(message.subject, message.subject)
         return self._routes.get(name) or self._unknown.route(f"task {name[:255]!r} is not declared")
 
@@ -361,7 +401,7 @@ class App:
         task = self._tasks.get(self._aliases.get(job.subject, job.subject))
         return job.result if task is None else task._arguments.decode_result(job.result)
 
-    def _handles(self, enqueued: list[Job]) -> list[TaskJob[Any]]:
+    def _task_jobs(self, enqueued: list[Job]) -> list[TaskJob[Any]]:
         return [TaskJob(self, job.id, duplicate=job.duplicate) for job in enqueued]
 
     def _import_tasks(self) -> None:
@@ -385,6 +425,7 @@ class App:
                 )
 
     def _establish(self) -> RequestSteps[None]:
+        """Yields the requests that create the app's queues and schedules."""
         yield from create_queues(self.queues)
         yield from self._check_delivery_limits()
         schedules = {
@@ -403,10 +444,10 @@ class App:
                 )
 
 
-def _name(name: str, field: str) -> str:
+def _validated_name(name: str, field: str) -> str:
     check_name(checks.text(name, field), field)
     return name
 
 
-def _wanted(calls: _Calls) -> list[OutJob]:
+def _validated_jobs(calls: _Calls) -> list[OutJob]:
     return cast(jobs.Enqueue, jobs.enqueue_batch(calls)).jobs

@@ -35,10 +35,10 @@ POSITIONAL_COUNT: Final = "mqlite.positional"
 """The property that says how many arguments of a decorated task were passed by position. The body
 stores them by name, but a wrapper that reads `args` or `kwargs` sees the difference."""
 
-_UNANNOTATED: Final = (
+_UNANNOTATED_HINT: Final = (
     "; without an annotation that resolves at run time, only plain JSON is accepted"
 )
-_UNREADABLE: Final = (msgspec.DecodeError, ValueError, RecursionError)
+_DECODE_ERRORS: Final = (msgspec.DecodeError, ValueError, RecursionError)
 
 
 class TaskBody(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
@@ -58,6 +58,8 @@ class UnknownParameter(Exception):
 class _ParameterCodec(NamedTuple):
     decode: Decode
     exact: bool
+    """Whether to refuse an object that the worker would receive as plain JSON or as another
+    class."""
     annotated: bool
 
 
@@ -68,8 +70,10 @@ class Arguments:
         self._task = task
         self._function = function
         self._wrapped = is_wrapped(function)
-        self._called = _Parameters(task, function, signature_of(function, lenient=True))
-        self._declared = _Parameters(task, function, declared_signature(function))
+        self._outer_parameters = _Parameters(task, function, signature_of(function, lenient=True))
+        """The parameters that a caller sees, allowing for the function's decorators."""
+        self._inner_parameters = _Parameters(task, function, declared_signature(function))
+        """The parameters of the undecorated function."""
 
     def encode(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], limit: Callable[[], int]
@@ -80,7 +84,7 @@ class Arguments:
         Raises TypeError as a direct call would, MessageTooLarge, or InvalidArgument for a value
         that would not arrive unchanged.
         """
-        body = self._called.encode(args, kwargs, limit)
+        body = self._outer_parameters.encode(args, kwargs, limit)
         return body, {POSITIONAL_COUNT: str(len(args))} if self._wrapped else {}
 
     def decode(self, data: bytes, properties: dict[str, str]) -> _Call:
@@ -88,25 +92,26 @@ class Arguments:
         which quotes a value."""
         try:
             body = _read_body(without_bom(data) or b"{}")
-        except _UNREADABLE as error:
+        except _DECODE_ERRORS as error:
             raise InvalidPayload(describe_mismatch(error)) from None
-        count = properties.pop(POSITIONAL_COUNT, "")
+        positional_count = properties.pop(POSITIONAL_COUNT, "")
         if not self._wrapped:
-            return self._called.decode(body)
-        if count.isdecimal() and len(count) < 10:
-            return self._called.decode_as_called(body, int(count))
+            return self._outer_parameters.decode(body)
+        # The length check keeps `int` from failing on a huge number in a malformed message.
+        if positional_count.isdecimal() and len(positional_count) < 10:
+            return self._outer_parameters.decode_as_called(body, int(positional_count))
         if not body.args:
             # Version 0.2.0 stored arguments under the parameter names of the innermost function,
             # and passed them by position.
             with suppress(InvalidPayload, UnknownParameter, InvalidArgument):
-                args, kwargs = self._declared.decode(body)
-                if self._called.accepts(args, kwargs):
+                args, kwargs = self._inner_parameters.decode(body)
+                if self._outer_parameters.accepts(args, kwargs):
                     return args, kwargs
-        return self._called.decode_as_called(body, len(body.args))
+        return self._outer_parameters.decode_as_called(body, len(body.args))
 
     def by_name(self, data: bytes, properties: dict[str, str]) -> dict[str, Any]:
         """Returns a message's arguments by parameter name. Raises the errors of `decode`."""
-        return self._called.by_name(*self.decode(data, properties))
+        return self._outer_parameters.by_name(*self.decode(data, properties))
 
     @cached_property
     def _result_decoder(self) -> Decode | None:
@@ -123,7 +128,7 @@ class Arguments:
             return result
         try:
             return self._result_decoder(msgspec.json.encode(result))
-        except _UNREADABLE as error:
+        except _DECODE_ERRORS as error:
             if self._wrapped:
                 return result  # the annotation is the inner function's, not the wrapper's
             raise InvalidArgument(
@@ -153,9 +158,9 @@ class _Parameters:
             if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)
         }
         ordinary = by_kind.keys() <= {inspect.Parameter.POSITIONAL_OR_KEYWORD}
-        self._names = [*self._parameters] if ordinary else None
-        """The parameter names, if all are ordinary. A call that passes all of them in order can
-        skip the slow `Signature.bind`."""
+        self._ordinary_names = [*self._parameters] if ordinary else None
+        """The parameter names if all are positional-or-keyword, and otherwise None. A call that
+        passes all of them in order can skip the slow `Signature.bind`."""
 
     def accepts(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
         try:
@@ -172,38 +177,39 @@ class _Parameters:
     def encode(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], limit: Callable[[], int]
     ) -> bytes:
-        """Stores arguments by name where Python allows, so that parameters can be added
-        anywhere."""
-        names = self._names
+        """Returns the message body for a call. Arguments are stored by name where Python allows, so
+        that a later version of the task can add parameters anywhere."""
+        names = self._ordinary_names
         if names is None or names[len(args) :] != [*kwargs] or len(args) > len(names):
             try:
                 self._signature.bind(*args, **kwargs)
             except TypeError as error:
                 raise TypeError(f"{self._task}(): {error}") from None
         refuse_oversized((*args, *kwargs.values()), limit)
-        by_position = len(args) > len(self._positional)
+        # If some arguments go to `*args`, those before them must stay positional too.
+        uses_var_args = len(args) > len(self._positional)
         # Each entry has the parameter's name, its key in the body (None if positional) and the
         # value.
-        given = [
-            (name, name if name in self._keywords and not by_position else None, value)
+        entries = [
+            (name, name if name in self._keywords and not uses_var_args else None, value)
             for name, value in zip(self._positional_names(), args, strict=False)
         ]
-        given += [(self._parameter_of(key), key, value) for key, value in kwargs.items()]
-        encoded = [self._json(*each) for each in given]
+        entries += [(self._parameter_of(key), key, value) for key, value in kwargs.items()]
+        encoded = [self._encode_value(*each) for each in entries]
         if (size := sum(map(len, encoded))) > MAX_MESSAGE_BYTES:
             check_size(size, limit())
         body = TaskBody()
-        for (name, key, value), data in zip(given, encoded, strict=True):
+        for (name, key, value), data in zip(entries, encoded, strict=True):
             if key is None:
-                body.args.append(self._checked(name, key, value, data))
+                body.args.append(self._verify_round_trip(name, key, value, data))
             else:
-                body.kwargs[key] = self._checked(name, key, value, data)
+                body.kwargs[key] = self._verify_round_trip(name, key, value, data)
         return msgspec.json.encode(body)
 
     def decode(self, body: TaskBody) -> _Call:
         """Decodes a call, passing as many arguments by position as possible."""
-        if not body.args and [*body.kwargs] == self._names:
-            return tuple(map(self._decoded, body.kwargs, body.kwargs.values())), {}
+        if not body.args and [*body.kwargs] == self._ordinary_names:
+            return tuple(map(self._decode_value, body.kwargs, body.kwargs.values())), {}
         args, kwargs = self.decode_as_called(body, 0)
         bound = self._signature.bind(*args, **kwargs)
         return bound.args, bound.kwargs
@@ -217,8 +223,10 @@ class _Parameters:
             self._signature.bind(*body.args, **body.kwargs)
         except TypeError as error:
             raise InvalidPayload(f"{self._task}(): {error}") from None
-        args = [*map(self._decoded, self._positional_names(), body.args)]
-        kwargs = {k: self._decoded(self._parameter_of(k), raw) for k, raw in body.kwargs.items()}
+        args = [*map(self._decode_value, self._positional_names(), body.args)]
+        kwargs = {
+            k: self._decode_value(self._parameter_of(k), raw) for k, raw in body.kwargs.items()
+        }
         for name in self._positional[len(args) : count]:
             if name not in kwargs or name not in self._keywords:
                 break
@@ -232,32 +240,37 @@ class _Parameters:
     def _parameter_of(self, keyword: str) -> str:
         return keyword if keyword in self._keywords else self._var_kwargs
 
-    def _json(self, name: str, key: str | None, value: Any) -> bytes:
+    def _encode_value(self, name: str, key: str | None, value: Any) -> bytes:
         try:
             return to_json(value)
         except InvalidArgument as error:
-            raise self._refusal(name, key, error) from None
+            raise self._argument_error(name, key, error) from None
 
-    def _checked(self, name: str, key: str | None, value: Any, data: bytes) -> msgspec.Raw:
+    def _verify_round_trip(
+        self, name: str, key: str | None, value: Any, data: bytes
+    ) -> msgspec.Raw:
+        """Returns `data`, the JSON of `value`. Raises InvalidArgument if the worker would not
+        decode it to the same value."""
+        # A default of None makes None valid, even if the annotation omits it.
         if value is None and self._parameters[name].default is None:
             return msgspec.Raw(data)
         codec = self._codec(name)
         try:
             return checked_json(codec.decode, value, data, exact=codec.exact)
         except InvalidArgument as error:
-            raise self._refusal(name, key, error) from None
+            raise self._argument_error(name, key, error) from None
 
-    def _refusal(self, name: str, key: str | None, error: Exception) -> InvalidArgument:
-        hint = "" if self._codec(name).annotated else _UNANNOTATED
+    def _argument_error(self, name: str, key: str | None, error: Exception) -> InvalidArgument:
+        hint = "" if self._codec(name).annotated else _UNANNOTATED_HINT
         return InvalidArgument(f"argument {key or name!r} of {self._task}: {error}{hint}")
 
-    def _decoded(self, name: str, raw: msgspec.Raw) -> Any:
+    def _decode_value(self, name: str, raw: msgspec.Raw) -> Any:
         data = bytes(raw)
         if data == b"null" and self._parameters[name].default is None:
             return None
         try:
             return self._codec(name).decode(data)
-        except _UNREADABLE as error:
+        except _DECODE_ERRORS as error:
             raise InvalidPayload(f"argument {name!r}: {describe_mismatch(error)}") from None
 
     def _codec(self, name: str) -> _ParameterCodec:

@@ -1,4 +1,12 @@
-"""The store or broker of an app, opened at first use."""
+"""Connects an `App` to its database or broker, at first use.
+
+Terms:
+- A handle is an object with queue methods: `MQ` or `AsyncMQ`.
+- The location is the app's first argument: a path, a URL, a handle, a function that opens a handle,
+  or None to use the environment.
+- `on` is the caller's own connection or transaction. Joining it returns a handle whose requests run
+  in that transaction.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +43,7 @@ from mqlite.stores.urls import (
 from mqlite.tasks import unattended
 from mqlite.tasks.execution import QUEUE_SETTINGS
 from mqlite.tasks.options import warn
-from mqlite.tasks.transactions import is_awaited, is_handle
+from mqlite.tasks.transactions import is_async_connection, is_handle
 from mqlite.transport.endpoint import same_endpoint
 from mqlite.types.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES, Job, OutJob
 from mqlite.types.limits import MAX_MESSAGE_BYTES
@@ -46,8 +54,8 @@ T = TypeVar("T")
 
 AppLocation = str | os.PathLike[str] | UrlObject | MQ | Callable[[], MQ] | None
 
-_PUBLIC: Final = "public"
-_BROKER: Final = re.compile(r"(https?|mqlites?)://", re.IGNORECASE)
+_DEFAULT_SCHEMA: Final = "public"
+_BROKER_URL: Final = re.compile(r"(https?|mqlites?)://", re.IGNORECASE)
 
 
 def create_queues(names: Collection[str]) -> RequestSteps[None]:
@@ -58,9 +66,10 @@ def create_queues(names: Collection[str]) -> RequestSteps[None]:
             yield queues.create_queue(name, **QUEUE_SETTINGS)
 
 
-def _create_for(wanted: list[OutJob], names: Collection[str]) -> RequestSteps[None]:
+def _create_queues_for_jobs(new_jobs: list[OutJob], names: Collection[str]) -> RequestSteps[None]:
+    """Creates the app's missing queues, and warns if no running worker serves a new job's queue."""
     yield from create_queues(names)
-    yield from unattended.check_new_queues({job.queue for job in wanted})
+    yield from unattended.check_new_queues({job.queue for job in new_jobs})
 
 
 class AppConnection:
@@ -71,7 +80,7 @@ class AppConnection:
         self,
         location: AppLocation,
         token: str = "",
-        schema: str = _PUBLIC,
+        schema: str = _DEFAULT_SCHEMA,
         max_result_bytes: int | None = None,
     ) -> None:
         """Raises InvalidArgument."""
@@ -88,37 +97,41 @@ class AppConnection:
         self._schema = schema
         self._max_result_bytes = max_result_bytes
         self._directory = current_directory()
-        self._resolved: dict[object, str | os.PathLike[str]] = {}
+        """The directory to which relative paths refer, even after a later `chdir`."""
+        self._resolved_databases: dict[object, str | os.PathLike[str]] = {}
         self._mq: MQ | None = location if isinstance(location, MQ) else None
-        self._locks: dict[object, threading.Lock] = {}
-        self._async: dict[object, tuple[AsyncMQ, AsyncGenerator[None] | None]] = {}
+        self._open_locks: dict[object, threading.Lock] = {}
+        self._async_handles: dict[object, tuple[AsyncMQ, AsyncGenerator[None] | None]] = {}
+        """The async handles, each with the generator that closes it, if any. The key is the event
+        loop for a remote queue, and otherwise None."""
         checks.text(schema, "schema")
         if max_result_bytes is not None:
             checks.integer(
                 max_result_bytes, "max_result_bytes", MAX_RESULT_BYTES, LARGEST_RESULT_BYTES
             )
         if location is not None:
-            for problem in self._unused_options(self._mq):
+            for problem in self._option_warnings(self._mq):
                 warn(problem)
 
     @property
     def mq(self) -> MQ:
         """The sync handle, which is opened at first use."""
         if self._mq is None:
-            # Use a new lock after a fork, when the old one may be held, and after gevent's
-            # patching, when the old one would block all greenlets.
-            with self._locks.setdefault((forks.check(), threading.Lock), threading.Lock()):
+            # The locks are keyed by process id and lock type. After a fork, the old lock may be
+            # held forever. After gevent has replaced `threading.Lock`, it would block all greenlets.
+            with self._open_locks.setdefault((forks.check(), threading.Lock), threading.Lock()):
                 if self._mq is None:
                     self._mq = self.open()
         return self._mq
 
     def adopt(self, handle: MQ | AsyncMQ) -> None:
-        """Shares a worker's handle, whose location the worker's flags may have chosen."""
+        """Uses a worker's handle as the app's own, unless one is open already. Tasks then enqueue
+        to the queue that the worker's flags have selected."""
         if self._mq is None:
             self._mq = handle.blocking()
 
     def open(self) -> MQ:
-        """A new handle, for the caller to close."""
+        """Returns a new handle, which the caller must close."""
         location = self.location
         if isinstance(location, MQ):
             return location.blocking()
@@ -129,7 +142,7 @@ class AppConnection:
                 raise InvalidArgument(
                     f"the location must return a sync handle, got {type(opened).__name__}"
                 )
-            if problem := self._unused_schema(opened):
+            if problem := self._schema_warning(opened):
                 log.warning("%s", problem)
             return opened
         if endpoint := self._endpoint():
@@ -137,8 +150,10 @@ class AppConnection:
         return self._open_database()
 
     def _token_for(self, endpoint: str) -> str:
-        ambient = same_endpoint(endpoint, _variable("MQLITE_ENDPOINT"))
-        return self._token or (_variable("MQLITE_TOKEN") if ambient else "")
+        """Returns the app's token. MQLITE_TOKEN is a fallback only for the broker in
+        MQLITE_ENDPOINT."""
+        is_env_endpoint = same_endpoint(endpoint, _env("MQLITE_ENDPOINT"))
+        return self._token or (_env("MQLITE_TOKEN") if is_env_endpoint else "")
 
     def named(self) -> tuple[str, str | None] | None:
         """Returns (broker URL, token) or (database, None), without opening anything.
@@ -152,20 +167,21 @@ class AppConnection:
         return os.fspath(self._database()), None
 
     def relocated(self, database: str) -> AppConnection:
-        """A connection to another database, in the same schema."""
+        """Returns a connection to another database, with the same schema and result limit."""
         return AppConnection(lambda: _open(self._resolve(database), self._max_result_bytes))
 
     def _open_database(self) -> MQ:
         if self.location is None:
-            for problem in self._unused_options(None):
+            for problem in self._option_warnings(None):
                 log.warning("%s", problem)
         return _open(self._database(), self._max_result_bytes)
 
     def opener(self, endpoint: str, token: str) -> Callable[[], MQ] | None:
-        """Returns the function with which a worker opens the queue, given its command's broker and
-        token.
+        """Returns the function with which `mqlite worker` opens the queue. The arguments come from
+        that command's flags and environment.
 
-        Returns None if the command's own flags and environment are sufficient.
+        Returns None if the app has no settings to add, so that the command can open the queue
+        itself.
         """
         if self.location is not None:
             if endpoint and not same_endpoint(endpoint, self._endpoint()):
@@ -174,10 +190,16 @@ class AppConnection:
                 )
             return self.open
         if endpoint:
-            own = self._token and not token
-            return partial(mqlite.connect, endpoint, token=self._token) if own else None
-        plain = self._schema == _PUBLIC and not (self._token or self._max_result_bytes)
-        return None if plain and self._directory == current_directory() else self._open_database
+            needs_app_token = self._token and not token
+            return partial(mqlite.connect, endpoint, token=self._token) if needs_app_token else None
+        has_default_options = self._schema == _DEFAULT_SCHEMA and not (
+            self._token or self._max_result_bytes
+        )
+        return (
+            None
+            if has_default_options and self._directory == current_directory()
+            else self._open_database
+        )
 
     def result_limit(self) -> int:
         """The `max_result_bytes` with which the app would open a database."""
@@ -190,7 +212,7 @@ class AppConnection:
             return MAX_REQUEST_BYTES if self._endpoint() else _max_message_bytes()
         return MAX_REQUEST_BYTES if isinstance(self.mq, mqlite.Client) else body_limit(self.mq)
 
-    def _unused_options(self, mq: MQ | None) -> Iterator[str]:
+    def _option_warnings(self, mq: MQ | None) -> Iterator[str]:
         """Yields a warning for each option that has no effect on this location."""
         if self._max_result_bytes and (mq or callable(self.location) or self._endpoint()):
             yield (
@@ -203,16 +225,17 @@ class AppConnection:
                 " token belongs in the URL, as authToken"
             )
         if mq is not None:
-            yield from filter(None, [self._unused_schema(mq)])
-        elif self._schema != _PUBLIC and not (callable(self.location) or self._endpoint()):
-            database = self._named_database()
+            yield from filter(None, [self._schema_warning(mq)])
+        elif self._schema != _DEFAULT_SCHEMA and not (callable(self.location) or self._endpoint()):
+            database = self._configured_database()
             if not on_server(database) or on_libsql(database):
                 yield "schema has no effect, because the app's database is not PostgreSQL"
             elif _schema_in(database) not in ("", self._schema):
                 yield "schema has no effect, because the URL names another schema"
 
-    def _unused_schema(self, mq: MQ) -> str:
-        if self._schema == _PUBLIC or not isinstance(mq, mqlite.Embedded):
+    def _schema_warning(self, mq: MQ) -> str:
+        """Returns a warning if a handle that the user opened ignores the app's schema, or ""."""
+        if self._schema == _DEFAULT_SCHEMA or not isinstance(mq, mqlite.Embedded):
             return ""
         if getattr(mq.opened.location, "schema", "") == self._schema:
             return ""
@@ -220,7 +243,7 @@ class AppConnection:
 
     def close(self) -> None:
         """Closes the handles that this connection opened. The next use opens them again."""
-        self._async.clear()
+        self._async_handles.clear()
         if self._mq is not None and self._mq is not self.location:
             mq, self._mq = self._mq, None
             mq.close()
@@ -238,107 +261,118 @@ class AppConnection:
     async def wait_async(self, job_id: str, timeout: Duration | None) -> Job:  # noqa: ASYNC109
         return await self.run_async(jobs.get_job(job_id, wait=timeout))
 
-    def enqueue(self, wanted: list[OutJob], queue_names: Collection[str], on: Any) -> list[Job]:
+    def enqueue(self, new_jobs: list[OutJob], queue_names: Collection[str], on: Any) -> list[Job]:
         """Enqueue, in the transaction `on` if there is one. Creates the queues if one is
         missing."""
-        check_not_awaited(on)
-        target = self.mq if on is None else self._joined(on)
+        refuse_async_connection(on)
+        target = self.mq if on is None else self._join(on)
         try:
-            return run(target, jobs.Enqueue(jobs=wanted))
+            return run(target, jobs.Enqueue(jobs=new_jobs))
         except NotFound:
-            # On SQLite, create the queues inside the caller's transaction, which may hold the write
-            # lock.
-            run(self.mq if on_postgres(on) else target, _create_for(wanted, queue_names))
-        return run(target, jobs.Enqueue(jobs=wanted))
+            # A queue is missing. On SQLite, create it inside the caller's transaction, because that
+            # may hold the write lock and would block a second connection.
+            run(
+                self.mq if on_postgres(on) else target,
+                _create_queues_for_jobs(new_jobs, queue_names),
+            )
+        return run(target, jobs.Enqueue(jobs=new_jobs))
 
     async def enqueue_async(
-        self, wanted: list[OutJob], queue_names: Collection[str], on: Any
+        self, new_jobs: list[OutJob], queue_names: Collection[str], on: Any
     ) -> list[Job]:
         if on is None:
             target: Any = await self.async_handle()
-        elif is_awaited(on):
+        elif is_async_connection(on):
             if self._mq is None and on_postgres(on):
-                await self.async_handle()
-            target = self._joined(on)
+                await self.async_handle()  # opens the store without blocking the loop
+            target = self._join(on)
         else:
-            return self.enqueue(wanted, queue_names, on)  # the connection belongs to this thread
+            return self.enqueue(new_jobs, queue_names, on)  # the connection belongs to this thread
         try:
-            return await run_async(target, jobs.Enqueue(jobs=wanted))
+            return await run_async(target, jobs.Enqueue(jobs=new_jobs))
         except NotFound:
             creator = await self.async_handle() if on_postgres(on) else target
-            await run_async(creator, _create_for(wanted, queue_names))
-        return await run_async(target, jobs.Enqueue(jobs=wanted))
+            await run_async(creator, _create_queues_for_jobs(new_jobs, queue_names))
+        return await run_async(target, jobs.Enqueue(jobs=new_jobs))
 
     def signal(self, request: Request[Job], on: Any) -> Job:
-        return run(self._joined(on), request)
+        return run(self._join(on), request)
 
     async def signal_async(self, request: Request[Job], on: Any) -> Job:
         if on_postgres(on):
             await self.async_handle()  # opens the store without blocking the loop
-        return await run_async(self._joined(on), request)
+        return await run_async(self._join(on), request)
 
-    def _joined(self, on: Any) -> Any:
+    def _join(self, on: Any) -> Any:
+        """Returns a handle whose requests run in the transaction `on`."""
         if is_handle(on):
             return on
         unopened = self._mq is None and not callable(self.location) and not self._endpoint()
-        if unopened and not (on_server(self._named_database()) or on_postgres(on)):
+        if unopened and not (on_server(self._configured_database()) or on_postgres(on)):
+            # Opening the SQLite file now could wait for a lock that `on` itself holds, so
+            # `first_outbox` decides whether to open it.
             from mqlite.embedded.joined import first_outbox
 
             return first_outbox(on, self._database(), lambda: self.mq, _max_message_bytes())
         if join := getattr(self.mq, "join", None):
             return join(on)
+        # A broker's client cannot join a transaction, so write to the tables through `on` itself.
         return mqlite.outbox(on, schema=self._schema)
 
     def _endpoint(self) -> str:
         """Returns the broker's URL, or "" if the location is not a broker."""
         if self.location is None:
-            return _variable("MQLITE_ENDPOINT")
-        is_broker = isinstance(self.location, str) and _BROKER.match(unwrapped(self.location))
+            return _env("MQLITE_ENDPOINT")
+        is_broker = isinstance(self.location, str) and _BROKER_URL.match(unwrapped(self.location))
         return str(self.location) if is_broker else ""
 
-    def _named_database(self) -> str | os.PathLike[str]:
+    def _configured_database(self) -> str | os.PathLike[str]:
         if isinstance(self.location, str | os.PathLike):
             return self.location
         return os.environ.get("MQLITE_DB") or "file:./mq.db"
 
     def _database(self) -> str | os.PathLike[str]:
-        """An absolute path, or a URL with the app's schema. It stays the same after `close`."""
-        named = self._named_database()
-        key = os.fspath(named)
-        if key not in self._resolved:
-            self._resolved[key] = self._resolve(named)
-        return self._resolved[key]
+        """Returns the database as an absolute path, or as a URL with the app's schema. The result
+        is cached, so it stays the same after `close`."""
+        configured = self._configured_database()
+        key = os.fspath(configured)
+        if key not in self._resolved_databases:
+            self._resolved_databases[key] = self._resolve(configured)
+        return self._resolved_databases[key]
 
     def _resolve(self, database: str | os.PathLike[str]) -> str | os.PathLike[str]:
+        """Makes a path absolute, or adds the app's schema to a PostgreSQL URL that has none."""
         if not on_server(database):
             from mqlite.stores.sqlite.location import anchored
 
             return anchored(database, self._directory)
-        if self._schema == _PUBLIC or on_libsql(database) or _schema_in(database):
+        if self._schema == _DEFAULT_SCHEMA or on_libsql(database) or _schema_in(database):
             return database
-        with packages_of_postgres():
+        with packages_of_postgres():  # explains what to install if the import fails
             from mqlite.stores.postgres.earlier_schema import with_schema
 
         return with_schema(normalized(database), self._schema)
 
     async def async_handle(self) -> AsyncMQ:
+        """Returns an async handle for the running event loop. If the queue is not open yet, a
+        thread opens it."""
         mq = self._mq or await asyncio.to_thread(lambda: self.mq)
         key = asyncio.get_running_loop() if mq.remote else None
-        if key not in self._async:
+        if key not in self._async_handles:
             if isinstance(mq, mqlite.Client):
-                for loop in [each for each in self._async.copy() if each.is_closed()]:  # type: ignore[attr-defined]
-                    self._async.pop(loop, None)
+                for loop in [each for each in self._async_handles.copy() if each.is_closed()]:  # type: ignore[attr-defined]
+                    self._async_handles.pop(loop, None)
                 client = mqlite.AsyncClient.like(mq)
                 closing = _close_with_loop(client)
-                self._async[key] = client, closing
-                await anext(closing)
+                self._async_handles[key] = client, closing
+                await anext(closing)  # starting the generator registers it with the loop
             else:
-                self._async[key] = mqlite.AsyncEmbedded(mq.opened), None  # type: ignore[attr-defined]
-        return self._async[key][0]
+                self._async_handles[key] = mqlite.AsyncEmbedded(mq.opened), None  # type: ignore[attr-defined]
+        return self._async_handles[key][0]
 
 
 def _open(database: str | os.PathLike[str], max_result_bytes: int | None) -> MQ:
-    synchronous = _variable("MQLITE_SYNC").upper() or "NORMAL"
+    synchronous = _env("MQLITE_SYNC").upper() or "NORMAL"
     return mqlite.open(database, synchronous=synchronous, **size_limits(max_result_bytes))
 
 
@@ -353,8 +387,8 @@ async def _close_with_loop(client: AsyncMQ) -> AsyncGenerator[None]:
         await client.close()
 
 
-def check_not_awaited(on: Any) -> None:
-    if on is not None and is_awaited(on):
+def refuse_async_connection(on: Any) -> None:
+    if on is not None and is_async_connection(on):
         raise InvalidArgument("on= is an async connection or transaction; await aenqueue")
 
 
@@ -363,19 +397,21 @@ def _schema_in(url: str) -> str:
 
 
 def size_limits(max_result_bytes: int | None = None) -> dict[str, Any]:
-    """The options of `mqlite.open` that limit sizes, from the environment unless given."""
+    """Returns the size limits to pass to `mqlite.open`. The environment supplies those that are not
+    given."""
     return {
         "max_message_bytes": _max_message_bytes(),
-        "max_result_bytes": max_result_bytes or _size("MQLITE_MAX_RESULT_BYTES", MAX_RESULT_BYTES),
+        "max_result_bytes": max_result_bytes
+        or _size_from_env("MQLITE_MAX_RESULT_BYTES", MAX_RESULT_BYTES),
     }
 
 
 def _max_message_bytes() -> int:
-    return _size("MQLITE_MAX_MESSAGE_BYTES", MAX_MESSAGE_BYTES)
+    return _size_from_env("MQLITE_MAX_MESSAGE_BYTES", MAX_MESSAGE_BYTES)
 
 
-def _size(variable: str, default: int) -> int:
-    text = _variable(variable)
+def _size_from_env(variable: str, default: int) -> int:
+    text = _env(variable)
     with suppress(ValueError):
         if (size := int(text or default)) > 0:
             return size
@@ -383,5 +419,5 @@ def _size(variable: str, default: int) -> int:
     return default
 
 
-def _variable(name: str) -> str:
+def _env(name: str) -> str:
     return unwrapped(os.environ.get(name, ""))

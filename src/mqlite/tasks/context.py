@@ -1,4 +1,11 @@
-"""What a running task can know about its job, report, store and wait for."""
+"""Defines `TaskContext`, through which a running task reads its job, stores progress and waits.
+
+A job that waits is parked: it gives up its worker, and later runs its task again from the top.
+Steps and checkpoints are stored values that let such a run, or a retry, skip finished work.
+
+Private methods that return `RequestSteps` are generators of requests. `_run` and `_run_async`
+execute them, so that the sync and async methods share their logic.
+"""
 
 from __future__ import annotations
 
@@ -32,13 +39,17 @@ DecodeResult = Callable[[Job], Any]
 
 
 class TaskContext:
-    """The attempt of a task that is running; see `current_task`.
+    """The running attempt of a task; see `current_task`.
 
-    `id` is the job's, `name` the task's. `attempt` counts from 1 to `max_attempts`. `message` has
-    the queue, the properties and the times."""
+    `id` is the job's id, and `name` is the task's name. `attempt` counts from 1 to `max_attempts`.
+    `message` has the queue, the properties and the times; it is None if the function was called
+    directly, outside of a job.
+    """
 
     _on: Any = None
+    """The transaction from `using`, in which steps and checkpoints are stored."""
     _has_warned = False
+    """Whether this attempt has been warned about calling `job.result()`."""
 
     def __init__(
         self,
@@ -55,20 +66,23 @@ class TaskContext:
 
     @property
     def canceled(self) -> bool:
-        """Whether the task should stop: its job was canceled, it has timed out, or the worker has
-        lost it. What it returns is then dropped."""
+        """Whether the task should stop, because its job was canceled, the attempt has timed out, or
+        the worker has lost the job's lease. The task's result is then discarded."""
         return self.message is not None and self.message.lost
 
     def report_progress(self, progress: float, note: str = "") -> None:
         """Record progress from 0 to 1, with a note. Raises LockLost once the task is `canceled`."""
-        self._run(self._reporting(progress, note))
+        self._run(self._report_progress(progress, note))
 
     async def areport_progress(self, progress: float, note: str = "") -> None:
         """`report_progress` for async tasks."""
-        await self._run_async(self._reporting(progress, note))
+        await self._run_async(self._report_progress(progress, note))
 
     def inputs(self) -> list[Any]:
-        """The results of the previous step of the chain, in order, each as its task's return type."""
+        """Return the results of the jobs that precede this one in its chain, in order.
+
+        Each result is decoded to the return type of its task.
+        """
         return self._run(self._inputs())
 
     async def ainputs(self) -> list[Any]:
@@ -84,20 +98,23 @@ class TaskContext:
         return await self._run_async(self._failed_jobs())
 
     def step(self, name: str, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call `fn` and store its result. Later runs of the job get that result without the call.
+        """Call `fn` and store its result. Later runs of the job get the stored result without
+        calling `fn` again.
 
-        The result is up to 64 KiB of JSON, and is decoded by the return annotation of `fn`. Raises
-        what `fn` raises, LockLost, and InvalidArgument for a nested step or a name that this run has used.
+        The result can be up to 64 KiB of JSON, and is decoded to the return annotation of `fn`.
+
+        Raises the exceptions of `fn`, and LockLost. Raises InvalidArgument if the step is nested in
+        another step, or if this run has already used the name.
         """
         step_calls.check_function(name, fn)
         if self.message is None:
-            return step_calls.not_awaitable(name, fn(*args, **kwargs))
+            return step_calls.require_sync_result(name, fn(*args, **kwargs))
         steps = self._steps
         if stored := self._run(steps.begin_step(name)):
             return step_calls.result_of(name, fn, stored.value)
         transactions.check_transaction(self.message.mq, self._on, awaited=False)
         with steps.inside(name):
-            request = steps.result(name, step_calls.not_awaitable(name, fn(*args, **kwargs)))
+            request = steps.result(name, step_calls.require_sync_result(name, fn(*args, **kwargs)))
             self._save(request, self._on)
         return step_calls.result_of(name, fn, request.value)
 
@@ -116,8 +133,8 @@ class TaskContext:
             result = fn(*args, **kwargs)
             return await result if isawaitable(result) else result
         steps = self._steps
-        async with steps.may_park():
-            with steps.running_async():
+        async with steps.finish_steps_before_parking():
+            with steps.async_step_in_progress():
                 if stored := await self._run_async(steps.begin_step(name)):
                     return step_calls.result_of(name, fn, stored.value)
                 transactions.check_transaction(self.message.mq, self._on, awaited=True)
@@ -128,8 +145,13 @@ class TaskContext:
         return step_calls.result_of(name, fn, request.value)
 
     def checkpoint(self, name: str, value: Any, *, on: Any = None) -> None:
-        """Store a value for `restore`, replacing the last one; with `on`, in that transaction. A
-        draining worker then stops the job. Raises LockLost and MessageTooLarge."""
+        """Store a value for `restore`, replacing the previous value of this name. With `on`, the
+        value is stored in that transaction.
+
+        If the worker is shutting down, the job stops after the checkpoint and runs again later.
+
+        Raises LockLost and MessageTooLarge.
+        """
         if self.message is not None:
             on = self._on if on is None else on
             self._save(self._run(self._steps.checkpoint(name, value)), on)
@@ -140,30 +162,41 @@ class TaskContext:
         if self.message is not None:
             on = self._on if on is None else on
             await self._save_async(await self._run_async(self._steps.checkpoint(name, value)), on)
-            async with self._steps.may_park():
+            async with self._steps.finish_steps_before_parking():
                 self._steps.stop_if_draining()
 
     def restore(self, name: str, default: Any = None, *, type: Any = Any) -> Any:
-        """The last committed value of a checkpoint, decoded to `type`; `default` if there is none."""
-        return self._run(self._restoring(name, default, type))
+        """Return the last committed value of a checkpoint, decoded to `type`, or `default` if there
+        is none."""
+        return self._run(self._restore_checkpoint(name, default, type))
 
     async def arestore(self, name: str, default: Any = None, *, type: Any = Any) -> Any:
         """`restore` for async tasks."""
-        return await self._run_async(self._restoring(name, default, type))
+        return await self._run_async(self._restore_checkpoint(name, default, type))
 
     def sleep(self, name: str, duration: Duration) -> None:
-        """Park the job for this long. It holds no worker meanwhile, and then runs again from the top."""
-        self._run(self._waits("sleep").sleep(name, duration))
+        """Park the job for this long.
+
+        A parked job occupies no worker. Afterwards the task runs again from the top, and this call
+        returns immediately.
+        """
+        self._run(self._job_run_for_wait("sleep").sleep(name, duration))
 
     async def asleep(self, name: str, duration: Duration) -> None:
         """`sleep` for async tasks."""
-        await self._wait_async(self._waits("sleep").sleep(name, duration))
+        await self._wait_async(self._job_run_for_wait("sleep").sleep(name, duration))
 
     def wait_signal(self, name: str, timeout: Duration | None = None, *, type: Any = Any) -> Any:
-        """The value of the job's signal of this name, decoded to `type`. Parks the job until it comes.
-        Raises TimeoutError, and this call then does so in every later run until `job.retry()`. A further
-        call waits anew."""
-        return self._run(self._receiving(name, timeout, type))
+        """Park the job until it receives the named signal, and return the signal's value, decoded
+        to `type`.
+
+        Raises TimeoutError if `timeout` expires first. The timeout is stored, so the same call also
+        raises in later runs of the job, even if the signal has arrived since. If the timeout made
+        the job fail, `job.retry()` clears it.
+
+        To keep waiting after a timeout, call `wait_signal` again.
+        """
+        return self._run(self._receive_signal(name, timeout, type))
 
     async def await_signal(
         self,
@@ -173,54 +206,74 @@ class TaskContext:
         type: Any = Any,
     ) -> Any:
         """`wait_signal` for async tasks."""
-        return await self._wait_async(self._receiving(name, timeout, type))
+        return await self._wait_async(self._receive_signal(name, timeout, type))
 
     def gather(self, name: str, calls: Iterable[OutJob]) -> list[Any]:
-        """Enqueue what `task.job` has made, once, and park the job until these children have ended.
-        Returns their results in order. Raises JobFailed if one failed or was canceled."""
-        return [*map(self._result_of, self._run(self._waits("gather").gather(name, calls)))]
+        """Enqueue child jobs, park this job until they have finished, and return their results in
+        order.
+
+        Build the `calls` with `task.job`. They are enqueued only once, however often this job runs.
+
+        Raises JobFailed if a child failed or was canceled.
+        """
+        return [
+            *map(self._result_of, self._run(self._job_run_for_wait("gather").gather(name, calls)))
+        ]
 
     async def agather(self, name: str, calls: Iterable[OutJob]) -> list[Any]:
         """`gather` for async tasks."""
-        children = await self._wait_async(self._waits("gather").gather(name, calls))
+        children = await self._wait_async(self._job_run_for_wait("gather").gather(name, calls))
         return [*map(self._result_of, children)]
 
     def using(self, *, on: Any) -> TaskContext:
-        """This context, with its steps and checkpoints stored in the transaction `on`. They then take
-        effect together with your own writes, when you commit. Waits do not use it."""
+        """Return a copy of this context that stores steps and checkpoints in the transaction `on`.
+
+        They then take effect together with your own writes, when you commit. Waits do not use the
+        transaction.
+        """
         if self.message is not None:
-            _ = self._steps  # the copy shares them
+            _ = self._steps  # create the `JobRun` now, so that both contexts share it
         other = copy(self)
         other._on = on
         return other
 
     @property
     def _steps(self) -> JobRun:
-        """Made at first use, because most tasks have no steps."""
-        steps: JobRun = vars(self).get("_run_of_job") or vars(self).setdefault(
-            "_run_of_job", JobRun(self.message)
+        """The state of this run's steps and waits.
+
+        It is created at first use, because most tasks have no steps. `setdefault` makes that safe
+        between threads. Other methods test for `_job_run` to avoid creating it.
+        """
+        steps: JobRun = vars(self).get("_job_run") or vars(self).setdefault(
+            "_job_run", JobRun(self.message)
         )
         return steps
 
     @property
     def _parking(self) -> Parking | None:
-        return self._steps.parking if "_run_of_job" in vars(self) else None
+        """The wait at which this run has stopped, or None."""
+        return self._steps.parking if "_job_run" in vars(self) else None
 
     def _blame(self, error: BaseException) -> None:
-        if "_run_of_job" in vars(self):
+        """Records which stored timeouts, signals or child jobs caused the attempt's error, so that
+        retrying the job can reset them."""
+        if "_job_run" in vars(self):
             self._run(self._steps.blame(error))
 
     async def _ablame(self, error: BaseException) -> None:
-        if "_run_of_job" in vars(self) and isinstance(error, Exception):
+        if "_job_run" in vars(self) and isinstance(error, Exception):
             await self._run_async(self._steps.blame(error))
 
     def _rejection(self, error: BaseException) -> Reject | None:
-        """A retry would only repeat the effects of a step whose result cannot be stored."""
-        if "_run_of_job" in vars(self) and error is self._steps.unstorable:
+        """Returns a `Reject` if the error means that a step's result cannot be stored. A retry
+        would only repeat the step's effects."""
+        if "_job_run" in vars(self) and error is self._steps.unstorable:
             return Reject("InvalidResult", str(error))
         return None
 
-    def _waits(self, what: str) -> JobRun:
+    def _job_run_for_wait(self, what: str) -> JobRun:
+        """Returns the `JobRun` for the wait method named `what`. Raises InvalidArgument outside of
+        a job."""
         if self.message is None:
             raise InvalidArgument(
                 f"{what} parks a job, but this function was called directly; enqueue it, in a test"
@@ -228,23 +281,25 @@ class TaskContext:
             )
         return self._steps
 
-    async def _wait_async(self, asked: RequestSteps[T]) -> T:
+    async def _wait_async(self, request_steps: RequestSteps[T]) -> T:
+        """Runs a wait. If the wait parks the job, concurrent async steps finish first."""
         if self.message is None:
-            return self._run(asked)
-        await asyncio.sleep(0)  # so that steps which were started together with the wait have begun
-        async with self._steps.may_park():
-            return await self._run_async(asked)
+            return self._run(request_steps)
+        await asyncio.sleep(0)  # let steps that were scheduled together with this wait begin
+        async with self._steps.finish_steps_before_parking():
+            return await self._run_async(request_steps)
 
-    def _restoring(self, name: str, default: Any, kind: Any) -> RequestSteps[Any]:
+    def _restore_checkpoint(self, name: str, default: Any, kind: Any) -> RequestSteps[Any]:
         stored = None if self.message is None else (yield from self._steps.restore(name))
         return default if stored is None else decoded(stored.value, kind, f"checkpoint {name!r}")
 
-    def _receiving(self, name: str, timeout: Duration | None, kind: Any) -> RequestSteps[Any]:
+    def _receive_signal(self, name: str, timeout: Duration | None, kind: Any) -> RequestSteps[Any]:
         decoded_as = step_calls.checked_type(kind)
-        signal = yield from self._waits("wait_signal").wait_signal(name, timeout)
+        signal = yield from self._job_run_for_wait("wait_signal").wait_signal(name, timeout)
         return (yield from self._steps.decode_signal(signal, decoded_as))
 
     def _save(self, request: SaveCheckpoint, on: Any) -> None:
+        """Stores a step or checkpoint, in the transaction `on` if there is one. Raises LockLost."""
         message: Any = self.message
         message.claim.check()
         if on is None:
@@ -258,19 +313,20 @@ class TaskContext:
         message.claim.check()
         if on is None:
             await self._run_async(saved(request))
-        elif transactions.is_awaited(on):
+        elif transactions.is_async_connection(on):
             await transactions.save_step_async(message.mq, on, request)
             self._steps.note_transaction(on)
         else:
             self._save(request, on)  # the connection belongs to this thread
 
-    def _reporting(self, progress: float, note: str) -> RequestSteps[None]:
+    def _report_progress(self, progress: float, note: str) -> RequestSteps[None]:
         if self.message is not None:
             yield jobs.report_progress(self.message.queue, *self.message.lease, progress, note)
 
     def _inputs(self) -> RequestSteps[list[Any]]:
         results = []
-        for id_ in (yield from jobs.get_job(self.id)).after if self.id else ():
+        predecessor_ids = (yield from jobs.get_job(self.id)).after if self.id else ()
+        for id_ in predecessor_ids:
             results.append(self._result_of((yield from jobs.get_job(id_))))
         return results
 
@@ -280,7 +336,7 @@ class TaskContext:
     def _failed_jobs(self) -> RequestSteps[list[Job]]:
         if not self.id:
             return []
-        before = set((yield from jobs.get_job(self.id)).after)
+        predecessor_ids = set((yield from jobs.get_job(self.id)).after)
         failed: list[Job] = []
         page: list[Job] = yield jobs.list_jobs(workflow=self.id, state="failed", limit=MAX_LISTED)
         while len(page) == MAX_LISTED:
@@ -288,32 +344,38 @@ class TaskContext:
             page = yield jobs.list_jobs(
                 workflow=self.id, state="failed", before_seq=page[-1].seq_number, limit=MAX_LISTED
             )
-        return [job for job in reversed(failed + page) if job.id in before]
+        return [job for job in reversed(failed + page) if job.id in predecessor_ids]
 
-    def _run(self, asked: RequestOrSteps[T]) -> T:
+    def _run(self, request_steps: RequestOrSteps[T]) -> T:
+        """Executes requests synchronously, on the queue from which the message came."""
         message = self.message
         if message is None:
-            return run(None, asked)  # type: ignore[arg-type]  # it makes no request
+            return run(None, request_steps)  # type: ignore[arg-type]  # outside of a job, none is made
         if not isinstance(message, AsyncMessage):
-            return run(message._runner, asked)
+            return run(message._runner, request_steps)
         with message.mq.blocking() as mq:
-            return run(mq, asked)
+            return run(mq, request_steps)
 
-    async def _run_async(self, asked: RequestOrSteps[T]) -> T:
+    async def _run_async(self, request_steps: RequestOrSteps[T]) -> T:
         if isinstance(self.message, AsyncMessage):
-            return await run_async(self.message._runner, asked)
-        return await asyncio.to_thread(self._run, asked)
+            return await run_async(self.message._runner, request_steps)
+        return await asyncio.to_thread(self._run, request_steps)
 
     def __repr__(self) -> str:
         return f"<TaskContext {self.name} job {self.id} attempt {self.attempt}>"
 
 
 _CALLED_DIRECTLY: Final = TaskContext()
+"""The context outside of any job."""
 _running: Final[ContextVar[TaskContext]] = ContextVar("mqlite_task")
 
 
 class TaskScope:
-    """Makes `current_task` describe a message. A task shares the context of its hooks."""
+    """A context manager in which `current_task` describes this message's job.
+
+    If an outer scope has the same message, its context is reused, so that a task and its
+    `around_job` hooks share one.
+    """
 
     def __init__(
         self, message: Any, max_attempts: int = 1, decode: DecodeResult = lambda job: job.result
@@ -331,6 +393,10 @@ class TaskScope:
 
 
 def current_task() -> TaskContext:
-    """The context of the task that is running, also in its `around_job` hooks. In a function that was
-    called directly, its `id` is empty, steps just run, progress and checkpoints are ignored, and waits raise."""
+    """Return the context of the running task. It is also available in `around_job` hooks.
+
+    If the function was called directly, outside of a job, the context's `id` is empty. Steps then
+    simply call their function, progress and checkpoints are ignored, and waits raise
+    InvalidArgument.
+    """
     return _running.get(_CALLED_DIRECTLY)

@@ -1,7 +1,8 @@
 """Keeps a task that another task calls directly from sharing the caller's steps and checkpoints.
 
-The called task chose their names for a job of its own. If they were stored in the caller's job, a
-second call would resume where the first had ended, and skip its work.
+Steps and checkpoints are values that a task stores in its job under a name, so that a later run can
+skip finished work. If a directly called task stored them in the caller's job, a second call would
+find the values of the first call, and skip its work.
 """
 
 from __future__ import annotations
@@ -20,21 +21,26 @@ T = TypeVar("T")
 
 
 def call(function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> T:
+    """Calls a task's function. Inside a running job, the function gets a context that stores
+    nothing."""
     if (caller := current_task()).message is None:
         return function(*args, **kwargs)
     context = _DirectCall(caller)
-    with _current(context):
+    with _as_current_task(context):
         result = function(*args, **kwargs)
-    return cast(T, _awaited(context, result)) if isinstance(result, CoroutineType) else result
+    return (
+        cast(T, _await_in_context(context, result)) if isinstance(result, CoroutineType) else result
+    )
 
 
-async def _awaited(context: TaskContext, coroutine: Coroutine[Any, Any, T]) -> T:
-    with _current(context):
+async def _await_in_context(context: TaskContext, coroutine: Coroutine[Any, Any, T]) -> T:
+    """Sets the context again, because a coroutine's body runs only when it is awaited."""
+    with _as_current_task(context):
         return await coroutine
 
 
 @contextmanager
-def _current(context: TaskContext) -> Generator[None]:
+def _as_current_task(context: TaskContext) -> Generator[None]:
     token = _running.set(context)
     try:
         yield
@@ -47,6 +53,7 @@ class _DirectCall(TaskContext):
     and waits behave as they do outside of a job."""
 
     def __init__(self, caller: TaskContext) -> None:
+        # Share all of the caller's attributes; only the methods differ.
         self.__dict__ = caller.__dict__
 
     def step(self, name: str, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
@@ -63,13 +70,14 @@ class _DirectCall(TaskContext):
     async def acheckpoint(self, name: str, value: Any, *, on: Any = None) -> None:
         pass
 
-    def _restoring(self, name: str, default: Any, kind: Any) -> RequestSteps[Any]:
-        return _CALLED_DIRECTLY._restoring(name, default, kind)
+    def _restore_checkpoint(self, name: str, default: Any, kind: Any) -> RequestSteps[Any]:
+        return _CALLED_DIRECTLY._restore_checkpoint(name, default, kind)
 
-    def _waits(self, what: str) -> JobRun:
-        return _CALLED_DIRECTLY._waits(what)
+    def _job_run_for_wait(self, what: str) -> JobRun:
+        return _CALLED_DIRECTLY._job_run_for_wait(what)
 
     def _warn_of_step(self, name: str) -> None:
+        """Warns once per run that a step is not stored, unless the call is inside a stored step."""
         if not (self._steps.has_warned or self._steps.outer_step()):
             self._steps.has_warned = True
             log.warning(

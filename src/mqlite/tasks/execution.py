@@ -1,4 +1,10 @@
-"""Runs one attempt of a task. A job whose task is unknown is left for a newer worker."""
+"""Runs one attempt of a task, and postpones jobs whose task this worker does not know.
+
+A route is a handler together with its timeout and retry rules. An attempt ends in an outcome:
+`Abandon` retries the job, `Reject` fails it for good, and `Release` returns it without counting the
+attempt. A task that reaches a wait raises `Parked`; its handler then returns a `Parking`, which
+tells the worker to suspend the job.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +40,7 @@ DEFAULT_UNKNOWN_WAIT: Final = "1h"
 
 _SHORTEST_PAUSE_MS: Final = 1000
 _LONGEST_PAUSE_MS: Final = 30_000
-_MAX_REPORTED: Final = 1000
+_MAX_LOGGED_PROBLEMS: Final = 1000
 
 
 def route_of(
@@ -46,14 +52,20 @@ def route_of(
     failed: Callable[[BaseMessage, BaseException], Outcome] | None = None,
 ) -> Route:
     """Returns the route that runs `call` for each message, inside a task context and with the
-    task's retry rules."""
+    task's retry rules.
+
+    `decode` decodes the results of other jobs that the task reads. `failed` replaces the retry
+    policy's function that turns an exception into an outcome.
+    """
     retry = rules.retry
 
-    def checked(message: BaseMessage, result: Any) -> Any:
+    def apply_retry_rules(message: BaseMessage, result: Any) -> Any:
+        """Applies the task's attempt limit and backoff to a returned `Abandon`."""
         return retry.requested(message, result) if isinstance(result, Abandon) else result
 
-    def check_failure(task: TaskContext, error: BaseException) -> None:
-        """Handles exceptions to which the retry options do not apply, by raising their outcome."""
+    def raise_special_outcome(task: TaskContext, error: BaseException) -> None:
+        """Raises a replacement for an exception that must not reach the retry policy as it is.
+        Returns for an ordinary exception."""
         if isinstance(error, Abandon):
             assert task.message is not None
             raise retry.requested(task.message, error) from error.__cause__
@@ -61,14 +73,15 @@ def route_of(
             raise rejection from error
         if isinstance(error, BaseExceptionGroup):
             parked, others = error.split(Parked)
-            if parked and others:  # a group that contains `Parked` would end the worker
+            # `Parked` is not an `Exception`, so a group that contains it would end the worker.
+            if parked and others:
                 raise others
 
     def scope(message: Any) -> TaskScope:
         return TaskScope(message, retry.attempts, decode)
 
     def handler(message: Any) -> Any:
-        retry.admit(message)
+        retry.admit(message)  # raises Reject if no attempt is left
         with scope(message) as task:
             try:
                 result = call(message)
@@ -78,12 +91,13 @@ def route_of(
                     result = asyncio.run(result)
             except BaseException as error:
                 if not (task._parking and only_parked(error)):
+                    # Record which stored timeout, signal or child job caused the failure.
                     task._blame(error)
-                    check_failure(task, error)
+                    raise_special_outcome(task, error)
                     raise
             if not task._parking and isinstance(result, Reject):
                 task._blame(result)
-            return task._parking or checked(message, result)
+            return task._parking or apply_retry_rules(message, result)
 
     async def async_handler(message: Any) -> Any:
         retry.admit(message)
@@ -95,11 +109,11 @@ def route_of(
             except BaseException as error:
                 if not (task._parking and only_parked(error)):
                     await task._ablame(error)
-                    check_failure(task, error)
+                    raise_special_outcome(task, error)
                     raise
             if not task._parking and isinstance(result, Reject):
                 await task._ablame(result)
-            return task._parking or checked(message, result)
+            return task._parking or apply_retry_rules(message, result)
 
     def on_failure(message: BaseMessage, error: BaseException) -> Outcome:
         with scope(message):  # for the functions given as `retry_on` and `backoff`
@@ -121,7 +135,7 @@ class UnknownTasks:
 
     def __init__(self, wait: Duration, option: str) -> None:
         self._wait_ms = to_ms(wait, option)
-        self._reported: set[str] = set()
+        self._logged_problems: set[str] = set()
 
     def outcome(self, message: Any, problem: str) -> Release | Reject:
         """Releases the message without counting an attempt, with a growing delay. Rejects it once
@@ -130,8 +144,11 @@ class UnknownTasks:
         age = max(now - _waiting_since(message, now), 0)
         if age >= self._wait_ms:
             return Reject(UNKNOWN_TASK, problem)
-        if problem not in self._reported and len(self._reported) < _MAX_REPORTED:
-            self._reported.add(problem)
+        if (
+            problem not in self._logged_problems
+            and len(self._logged_problems) < _MAX_LOGGED_PROBLEMS
+        ):
+            self._logged_problems.add(problem)
             log.warning(
                 "%s; its jobs wait up to %g s for a newer worker", problem, self._wait_ms / 1000
             )
@@ -139,6 +156,7 @@ class UnknownTasks:
         return released(f"{UNKNOWN_TASK}: {problem}; waiting for a newer worker", pause / 1000)
 
     def route(self, problem: str) -> Route:
+        """Returns a route whose handler only postpones or rejects the message."""
         return Route(lambda message: self.outcome(message, problem), scope=TaskScope, quiet=True)
 
 
@@ -149,13 +167,18 @@ def _waiting_since(message: Any, now: int) -> int:
     """
     if not message.job_id:
         return int(message.enqueued_at_ms)
+    # `uncounted` includes releases, which do not count as attempts.
     request = ListAttempts(queue=message.queue, seq_number=message.seq_number, uncounted=True)
     try:
         with message.mq.blocking() as mq:
-            ended = [each for each in mq.do(request) if each.outcome != "running"]
+            ended_attempts = [each for each in mq.do(request) if each.outcome != "running"]
     except Unavailable:
         return now
     except MqliteError:
         return int(message.enqueued_at_ms)
-    waits = ended and ended[-1].outcome == "released" and ended[-1].error.startswith(UNKNOWN_TASK)
-    return int(ended[-1].finished_at_ms) if waits else now
+    was_postponed = (
+        ended_attempts
+        and ended_attempts[-1].outcome == "released"
+        and ended_attempts[-1].error.startswith(UNKNOWN_TASK)
+    )
+    return int(ended_attempts[-1].finished_at_ms) if was_postponed else now

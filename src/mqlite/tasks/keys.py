@@ -93,12 +93,12 @@ class TaskKeys:
             return ""
         # Omit default values, so that adding a parameter does not change existing keys.
         declared = self._signature.parameters
-        given = {
+        arguments = {
             name: value
             for name, value in self._signature.bind(*args, **kwargs).arguments.items()
             if not _is_default(value, declared[name].default)
         }
-        return self.scoped(hashlib.sha256(canonical_json(given)).hexdigest()[:32])
+        return self.scoped(hashlib.sha256(canonical_json(arguments)).hexdigest()[:32])
 
     def limit(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Limit | None:
         limit = self._limit
@@ -107,22 +107,24 @@ class TaskKeys:
         if isinstance(limit, Limit):
             key = self._filled(limit.key, "limit", args, kwargs)
             return msgspec.structs.replace(limit, key=storable(key))
-        made = limit(*args, **kwargs)
-        if not isinstance(made, Limit | None):
+        returned_limit = limit(*args, **kwargs)
+        if not isinstance(returned_limit, Limit | None):
             raise InvalidArgument(
                 f"limit of {self._task} must return mqlite.limit(...) or None, got"
-                f" {type(made).__name__}"
+                f" {type(returned_limit).__name__}"
             )
-        return made and msgspec.structs.replace(made, key=storable(made.key))
+        return returned_limit and msgspec.structs.replace(
+            returned_limit, key=storable(returned_limit.key)
+        )
 
     def _filled(
         self, template: str, option: str, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> str:
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
-        known = {name: value for name, value in bound.arguments.items() if value is not SUPPLIED}
+        values = {name: value for name, value in bound.arguments.items() if value is not SUPPLIED}
         try:
-            return template.format_map(known)
+            return template.format_map(values)
         except (AttributeError, LookupError, TypeError, ValueError) as error:
             raise InvalidArgument(
                 f"{option} of {self._task}: cannot fill in {template!r}: {error!r}"
@@ -142,9 +144,9 @@ class TaskKeys:
             )
         for field in fields:
             if re.split(r"[.\[]", field)[0] not in self._signature.parameters:
-                known = ", ".join(self._signature.parameters) or "none"
+                parameter_names = ", ".join(self._signature.parameters) or "none"
                 raise InvalidArgument(
-                    f"{option} names {field!r}, which is not a parameter of {self._task}; it has: {known}"
+                    f"{option} names {field!r}, which is not a parameter of {self._task}; it has: {parameter_names}"
                 )
 
 

@@ -13,38 +13,49 @@ from mqlite.receiver.schedules import PERIODIC
 from mqlite.requests.base import RequestSteps
 from mqlite.types.schedules import Schedule
 
-_MARK: Final = {PERIODIC: "1"}
+_PERIODIC_PROPERTIES: Final = {PERIODIC: "1"}
+"""The message properties that distinguish a task's schedule from one that was created by hand."""
 
 
 def establish(
-    declared: Schedules, queues: Collection[str], is_known: Callable[[str], bool]
+    declared: Schedules, queues: Collection[str], is_task: Callable[[str], bool]
 ) -> RequestSteps[None]:
-    """Create or update the declared schedules, and delete those of known tasks that have moved or
-    are no longer periodic."""
-    return reconcile(_PeriodicTasks(declared, queues, is_known))
+    """Yields the requests that create or update the declared schedules.
+
+    A stored schedule is deleted if its task has moved to another queue or is no longer periodic.
+    `declared` is keyed by (queue, task name), `queues` are the app's queues, and `is_task` returns
+    whether the app has a task of that name.
+    """
+    return reconcile(_PeriodicTasks(declared, queues, is_task))
 
 
 class _PeriodicTasks(DeclaredSchedules):
+    """Tells `reconcile` which schedules should exist, and which stored ones to delete."""
+
     def __init__(
-        self, declared: Schedules, queues: Collection[str], is_known: Callable[[str], bool]
+        self, declared: Schedules, queues: Collection[str], is_task: Callable[[str], bool]
     ) -> None:
         self.wanted = {
-            key: replace(plain, message=replace(plain.message, properties=_MARK))
-            for key, plain in declared.items()
+            key: replace(config, message=replace(config.message, properties=_PERIODIC_PROPERTIES))
+            for key, config in declared.items()
         }
         self._names = {name for _, name in declared}
         self._queues = queues
-        self._is_known = is_known
+        self._is_task = is_task
 
-    def updated(self, known: Schedule) -> None:
-        log.info("the schedule of task %s was updated", known.name)
+    def updated(self, schedule: Schedule) -> None:
+        log.info("the schedule of task %s was updated", schedule.name)
 
     def is_obsolete(self, undeclared: Schedule) -> bool:
+        """Returns whether to delete a stored schedule that the app does not declare.
+
+        The schedule of an unknown task is kept, because a newer worker may have declared it.
+        """
         queue, name = undeclared.queue, undeclared.name
-        ours = queue in self._queues or name in self._names
-        if undeclared.message.properties != _MARK or not ours:
+        belongs_to_app = queue in self._queues or name in self._names
+        if undeclared.message.properties != _PERIODIC_PROPERTIES or not belongs_to_app:
             return False
-        if self._is_known(name):
+        if self._is_task(name):
             log.warning(
                 "task %s is no longer periodic on %s; its schedule was deleted", name, queue
             )

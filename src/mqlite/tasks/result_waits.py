@@ -1,8 +1,9 @@
-"""Detects deadlocks when tasks call `job.result()`, which occupies a worker's slot while it waits.
+"""Detects deadlocks when tasks call `job.result()`.
 
-A task that waits without a timeout keeps refreshing a marker, a stored value named after its job.
-The workers' heartbeats list the running jobs. If every slot holds a marked job, none is left to run
-the awaited job, and the wait fails.
+A worker has one slot for each job that it can run concurrently, and a task keeps its slot while it
+waits. A task that waits without a timeout keeps refreshing a marker: an expiring entry, named after
+its job, in the queue's key-value store. The workers' heartbeats list the running jobs. If every
+slot holds a marked job, no slot is left to run the awaited job, and the wait fails.
 """
 
 from __future__ import annotations
@@ -19,13 +20,16 @@ from mqlite.tasks.context import current_task
 from mqlite.types.activity import WorkerInfo
 from mqlite.types.jobs import Job
 
-_CHECK_S: Final = 1
-_MARK_S: Final = 5
+_CHECK_INTERVAL_S: Final = 1
+_MARKER_TTL_S: Final = 5
 
 
 def guarded(job_id: str, *, forever: bool) -> RequestSteps[Job] | None:
-    """Warns if it is called inside a task. Returns a wait that detects deadlocks if a plain wait
-    could hang, and otherwise None."""
+    """Returns the requests of a wait that detects deadlocks, or None if a plain wait will do.
+
+    Detection needs a wait without a timeout (`forever`), in a job whose worker sends heartbeats.
+    Any call inside a task also logs a warning, once per attempt.
+    """
     task = current_task()
     message: Any = task.message
     if message is None:
@@ -40,21 +44,21 @@ def guarded(job_id: str, *, forever: bool) -> RequestSteps[Job] | None:
     batch = message.claim.batch
     if not (forever and batch and batch.lane.worker.id and message.job_id):
         return None
-    return _wait(job_id, message.job_id, batch.lane.worker.id)
+    return _wait_unless_deadlocked(job_id, message.job_id, batch.lane.worker.id)
 
 
-def _wait(job_id: str, own_id: str, worker_id: str) -> RequestSteps[Job]:
-    job = yield from jobs.get_job(job_id, wait=_CHECK_S)
+def _wait_unless_deadlocked(job_id: str, waiting_job_id: str, worker_id: str) -> RequestSteps[Job]:
+    job = yield from jobs.get_job(job_id, wait=_CHECK_INTERVAL_S)
     if job.finished:
         return job
     is_stuck = False
     while not (job.finished or is_stuck):
         with suppress(Unavailable, PermissionDenied, Unsupported):
-            yield values.set_value(_key(own_id), b"", ttl=_MARK_S)
-            is_stuck = yield from _all_slots_wait(job, own_id, worker_id)
-        job = yield from jobs.get_job(job_id, wait=0 if is_stuck else _CHECK_S)
+            yield values.set_value(_marker_key(waiting_job_id), b"", ttl=_MARKER_TTL_S)
+            is_stuck = yield from _all_slots_wait(job, waiting_job_id, worker_id)
+        job = yield from jobs.get_job(job_id, wait=0 if is_stuck else _CHECK_INTERVAL_S)
     with suppress(MqliteError):
-        yield values.delete_values([_key(own_id)])
+        yield values.delete_values([_marker_key(waiting_job_id)])
     if job.finished:
         return job
     raise Unavailable(
@@ -64,24 +68,26 @@ def _wait(job_id: str, own_id: str, worker_id: str) -> RequestSteps[Job]:
     )
 
 
-def _all_slots_wait(job: Job, own_id: str, worker_id: str) -> RequestSteps[bool]:
+def _all_slots_wait(job: Job, waiting_job_id: str, worker_id: str) -> RequestSteps[bool]:
     """Returns whether every slot of the workers that serve the job's queue holds a waiting task."""
     workers: list[WorkerInfo] = yield activity.list_workers()
     draining = [each for each in workers if each.state == "draining"]
+    # A worker that is shutting down takes no new jobs, but may still finish the awaited one.
     if any(other.job_id == job.id for each in draining for other in each.running):
         return False
     serving = [each for each in workers if job.queue in each.queues and each.state == "running"]
     for worker in serving:
-        ids = {other.job_id for other in worker.running} - {own_id}
-        needed = worker.capacity - (worker.id == worker_id)
-        if len(ids) < needed:
+        other_job_ids = {other.job_id for other in worker.running} - {waiting_job_id}
+        # In the caller's own worker, leave out the caller's slot, which is known to wait.
+        other_slots = worker.capacity - (worker.id == worker_id)
+        if len(other_job_ids) < other_slots:
             return False
-        if needed > 0:
-            marks = yield from values.get_values(map(_key, ids))
-            if len(marks) < needed:
+        if other_slots > 0:
+            markers = yield from values.get_values(map(_marker_key, other_job_ids))
+            if len(markers) < other_slots:
                 return False
     return bool(serving)
 
 
-def _key(job_id: str) -> str:
+def _marker_key(job_id: str) -> str:
     return f"mqlite.waits-for-result.{hashlib.sha256(job_id.encode()).hexdigest()[:32]}"

@@ -1,7 +1,19 @@
-"""One run of a job that saves its place: which steps it skips, and where it stops.
+"""Tracks one run of a resumable job: which steps it skips, and where it stops.
+
+A resumable job runs its task from the top each time, and stores its progress as named `JobStep`
+records: the results of steps, checkpoints, waits (sleep, signal, gather) and received signals.
+
+Terms:
+- A job is parked when it gives up its worker until a wait is over.
+- A worker is draining when it is shutting down and lets its jobs stop at their next step.
+- A stored timeout, failed gather or signal is fatal if it made the attempt fail. Retrying the job
+  clears such a timeout or gather, and a new signal may replace such a signal.
 
 A wait only raises `Parked`. The job is parked after the task's function and hooks have returned, so
 their `finally` blocks and transactions end while the lease is still held.
+
+Functions that return `RequestSteps` are generators: they yield requests and receive the responses,
+so that sync and async tasks share them.
 """
 
 from __future__ import annotations
@@ -36,25 +48,32 @@ from mqlite.types.job_steps import MAX_STEPS, JobStep, StepKind, StepPage
 from mqlite.types.jobs import MAX_ENQUEUE, NOT_NEEDED, Job, OutJob
 from mqlite.types.times import Duration
 
-_step: Final[ContextVar[tuple[JobRun, str] | None]] = ContextVar("mqlite_step", default=None)
-"""The step whose function is running."""
+_current_step: Final[ContextVar[tuple[JobRun, str] | None]] = ContextVar(
+    "mqlite_step", default=None
+)
+"""The run and the name of the step whose function is executing."""
 _SAVE_RETRIES: Final = 2
 
 
 def only_parked(error: BaseException) -> bool:
-    """Whether it is `Parked`, or a task group's exception with nothing else in it."""
+    """Returns whether the error is `Parked`, or an exception group that contains only `Parked`."""
     if isinstance(error, BaseExceptionGroup):
         return error.split(Parked)[1] is None
     return isinstance(error, Parked)
 
 
-def timeouts_of(wait: JobStep) -> int:
+def timeout_count(wait: JobStep) -> int:
+    """Returns how often a signal wait has timed out.
+
+    A run stores that count as the wait's value. A wait that has timed out without a count counts as
+    one.
+    """
     return int(wait.value or wait.state == "timed_out")
 
 
 def saved(request: SaveCheckpoint) -> RequestSteps[None]:
-    """The work is done, so a transient error should not make the job repeat it. Each try waits for the
-    database by itself."""
+    """Sends a save request, and retries it after a transient error, so that the job need not repeat
+    finished work. There is no pause, because each request already waits for the database."""
     for _ in range(_SAVE_RETRIES):
         with suppress(Unavailable, OutcomeUnknown):
             yield request
@@ -67,136 +86,167 @@ class JobRun:
 
     def __init__(self, message: Any) -> None:
         self.parking: Parking | None = None
-        """Where the job stops. Once set, it holds even if the task catches `Parked`."""
+        """The wait at which the job stops. Once it is set, the job stops even if the task catches
+        `Parked`."""
         self.unstorable: BaseException | None = None
-        """Why a step that has run could not be stored. Another attempt would only repeat its effects."""
+        """The error raised because a step's result cannot be stored. It rejects the job, because
+        another attempt would only repeat the step's effects."""
         self.has_warned = False
-        """Of a step in a direct call."""
+        """Whether this run has warned that a directly called task's step is not stored."""
         self._message = message
         self._lease: dict[str, Any] = {
             "queue": message.queue,
             "seq_number": message.seq_number,
             "lock_token": message.lock_token,
         }
-        self._running: set[Any] = set()
+        self._async_steps: set[Any] = set()
+        """One future for each async step in progress, which resolves when the step ends."""
         self._lock = threading.Lock()
-        self._stored: dict[tuple[str, str], JobStep] | None = None
-        self._counted: set[tuple[str, str]] = set()
-        self._used: set[str] = set()
-        self._rewritten: set[str] = set()
-        self._timeouts: Counter[str] = Counter()
+        self._stored_steps: dict[tuple[str, str], JobStep] | None = None
+        """The job's records by (kind, name); None until they are first read."""
+        self._keys_toward_limit: set[tuple[str, str]] = set()
+        """The (kind, name) of each record that counts toward `MAX_STEPS`. Signals do not count."""
+        self._used_names: set[str] = set()
+        self._written_checkpoints: set[str] = set()
+        self._timeouts_raised: Counter[str] = Counter()
+        """How many timeouts this run has raised, by signal name."""
         self._transactions: list[StepTransaction] = []
-        self._raised: list[tuple[BaseException, JobStep]] = []
+        self._raised_errors: list[tuple[BaseException, JobStep]] = []
+        """The errors that stored records have raised in this run, each with its record."""
         self._last_raised: BaseException | None = None
-        """The last of those, until the task begins another step or wait."""
+        """The latest of `_raised_errors`, until the task begins another step or wait."""
         self._step_errors: list[BaseException] = []
+        """Errors that steps' functions raised after a stored record had raised one."""
 
     def begin_step(self, name: str) -> RequestSteps[JobStep | None]:
-        """The stored step, or None if its function must run now. Raises Parked and LockLost."""
+        """Returns the stored step, or None if its function must run now. Raises Parked and
+        LockLost."""
         if (stored := (yield from self._begin("step", name))) is None:
-            self._message.claim.check()
+            self._message.claim.check()  # raises LockLost if the lease is gone
             self.stop_if_draining()
         return stored
 
     @contextmanager
     def inside(self, name: str) -> Generator[None]:
-        """Around the function of a step."""
-        token = _step.set((self, name))
+        """Marks the named step as executing, so that nested steps are detected."""
+        token = _current_step.set((self, name))
         try:
             yield
         except Exception as error:
-            if self._raised:
+            if self._raised_errors:
                 self._step_errors.append(error)
             raise
         finally:
-            _step.reset(token)
+            _current_step.reset(token)
 
     def result(self, name: str, value: Any) -> SaveCheckpoint:
-        """The request that stores a step's result."""
+        """Returns the request that stores a step's result."""
         try:
-            return self._saving("step", name, value, f"the result of step {name!r}")
+            return self._save_request("step", name, value, f"the result of step {name!r}")
         except (InvalidArgument, MessageTooLarge) as error:
             self.unstorable = error
             raise
 
     def checkpoint(self, name: str, value: Any) -> RequestSteps[SaveCheckpoint]:
-        """The request that stores a checkpoint."""
-        yield from self._find("checkpoint", name)
-        self._count("checkpoint", name)
-        self._rewritten.add(name)
-        return self._saving("checkpoint", name, value, f"checkpoint {name!r}")
+        """Returns the request that stores a checkpoint."""
+        yield from self._find("checkpoint", name)  # validates the name and loads the records
+        self._count_toward_limit("checkpoint", name)
+        self._written_checkpoints.add(name)
+        return self._save_request("checkpoint", name, value, f"checkpoint {name!r}")
 
     def restore(self, name: str) -> RequestSteps[JobStep | None]:
+        """Returns the last committed checkpoint of this name, or None."""
         stored = yield from self._find("checkpoint", name)
-        if name in self._rewritten:  # perhaps in a transaction that was rolled back
+        if name in self._written_checkpoints:
+            # This run wrote it, perhaps in a transaction that was rolled back, so read it again.
             yield from self._refresh(name)
             return (yield from self._find("checkpoint", name))
         return stored
 
     def sleep(self, name: str, duration: Duration) -> RequestSteps[None]:
+        """Parks the job, unless an earlier run has already finished this sleep."""
         ms = to_ms(duration, "duration")
         stored = yield from self._begin("sleep", name)
         if stored is None or stored.state != "completed":
             self._park(Park(**self._lease, kind="sleep", name=name, after_ms=ms), f"sleep {name!r}")
 
     def wait_signal(self, name: str, timeout: Duration | None) -> RequestSteps[JobStep]:
-        """Each run first gets the stored timeouts of this name, one for each call, and then waits anew."""
-        ms = None if timeout is None else to_ms(timeout, "timeout")
-        is_first_call = self._stored is None
+        """Returns the signal, raises TimeoutError, or parks the job.
+
+        A task may wait for one name repeatedly, and every run must take the same branches. So if N
+        timeouts are stored, the first N calls of a run raise TimeoutError, and only the next call
+        looks for the signal.
+        """
+        timeout_ms = None if timeout is None else to_ms(timeout, "timeout")
+        records_are_fresh = self._stored_steps is None  # `_begin` is about to read them
         wait = yield from self._begin("wait", name)
-        if wait is None or self._timeouts[name] >= timeouts_of(wait):
+        if wait is None or self._timeouts_raised[name] >= timeout_count(wait):
             now, signal = 0, (yield from self._find("signal", name))
-            if signal is None and not (is_first_call and wait is None):
+            # The signal may have arrived since the records were read, and a stored wait's deadline
+            # must be compared with the store's time.
+            if signal is None and not (records_are_fresh and wait is None):
                 now = yield from self._refresh(name)
                 wait = yield from self._find("wait", name)
                 signal = yield from self._find("signal", name)
             if signal is not None:
                 return signal
-            if not (0 < wait.due_at_ms <= now if wait and wait.state != "timed_out" else ms == 0):
-                request = Park(**self._lease, kind="wait", name=name, after_ms=ms or 0)
+            if wait and wait.state != "timed_out":
+                has_timed_out = 0 < wait.due_at_ms <= now  # 0 means no deadline
+            else:  # a new wait begins
+                has_timed_out = timeout_ms == 0
+            if not has_timed_out:
+                request = Park(**self._lease, kind="wait", name=name, after_ms=timeout_ms or 0)
                 self._park(request, f"signal {name!r}")
-            wait = yield from self._store_failure("wait", name, self._timeouts[name] + 1)
-        self._timeouts[name] += 1
-        self._raise(TimeoutError(f"signal {name!r} did not arrive in time"), wait)
+            wait = yield from self._store_failure("wait", name, self._timeouts_raised[name] + 1)
+        self._timeouts_raised[name] += 1
+        self._raise_for_step(TimeoutError(f"signal {name!r} did not arrive in time"), wait)
 
     def decode_signal(self, signal: JobStep, kind: Any) -> RequestSteps[Any]:
         """Returns the signal's value as this type. If a mismatch fails the attempt, `blame` marks the
         signal as fatal, so that a corrected one can replace it."""
         if signal.fatal:
-            # This run may act on the value, so no sender may replace it from now on.
-            yield self._saving("signal", signal.name, None)
+            # Saving the signal clears its fatal mark. This run may act on the value, so no sender
+            # may replace it from now on.
+            yield self._save_request("signal", signal.name, None)
             yield from self._refresh(signal.name)
             signal = (yield from self._find("signal", signal.name)) or signal
         try:
             return decoded(signal.value, kind, f"signal {signal.name!r}")
         except InvalidArgument as error:
-            self._raise(error, signal)
+            self._raise_for_step(error, signal)
 
     def gather(self, name: str, calls: Iterable[OutJob]) -> RequestSteps[list[Job]]:
-        """The children, which have completed or are failure jobs that were not needed."""
-        wanted = cast(jobs.Enqueue, jobs.enqueue_batch(calls)).jobs
-        if len(wanted) > MAX_ENQUEUE:
+        """Parks the job until its child jobs have finished, and then returns them. The first run
+        also enqueues them.
+
+        Raises JobFailed if a child failed or was canceled. An `on_failure` job that was canceled
+        because nothing failed (`NOT_NEEDED`) does not count.
+        """
+        new_jobs = cast(jobs.Enqueue, jobs.enqueue_batch(calls)).jobs
+        if len(new_jobs) > MAX_ENQUEUE:
             raise MessageTooLarge(
-                f"gather {name!r} has {len(wanted)} children, the limit is {MAX_ENQUEUE}; split them"
+                f"gather {name!r} has {len(new_jobs)} children, the limit is {MAX_ENQUEUE}; split them"
                 " over several calls"
             )
         stored = yield from self._begin("gather", name)
         if stored is None:
-            if not wanted:
+            if not new_jobs:
                 return []
-            self._park(Gather(**self._lease, name=name, jobs=wanted), f"children {name!r}")
+            self._park(Gather(**self._lease, name=name, jobs=new_jobs), f"children {name!r}")
         if stored.state != "failed":
             children = yield from resumable.list_children(self._message.job_id, name)
             if not all(child.finished for child in children):
                 self._park(Gather(**self._lease, name=name), f"children {name!r}")
             if not (
-                lost := [c for c in children if c.state != "completed" and c.error != NOT_NEEDED]
+                unsuccessful := [
+                    c for c in children if c.state != "completed" and c.error != NOT_NEEDED
+                ]
             ):
                 return children
-            # A failure is the cause of the cancellations that follow it in a chain.
-            cause = min(lost, key=lambda child: child.state != "failed")
+            # Prefer a failed child to a canceled one: in a chain, a failure causes cancellations.
+            cause = min(unsuccessful, key=lambda child: child.state != "failed")
             stored = yield from self._store_failure("gather", name, msgspec.to_builtins(cause))
-        self._raise(JobFailed(msgspec.convert(stored.value, Job)), stored)
+        self._raise_for_step(JobFailed(msgspec.convert(stored.value, Job)), stored)
 
     def note_transaction(self, on: Any) -> None:
         """Remember a transaction with a step in it, which must end before the job is parked."""
@@ -209,55 +259,61 @@ class JobRun:
             self._stop(Parking(Park(**self._lease), "the worker is draining"))
 
     def blame(self, error: BaseException) -> RequestSteps[None]:
-        """Mark the stored timeouts and failed children that have caused this failure of the attempt,
-        and only those, for `retry_job` to clear."""
+        """Marks the stored records that caused the attempt's `error` as fatal, and unmarks the
+        others.
+
+        A record caused the error if its own exception is in the error's chain of causes.
+        """
         causes: dict[int, BaseException] = {}
         pending = [error]
         if isinstance(error, Reject) and self._last_raised is not None:
             pending.append(self._last_raised)  # a rejection is often returned, or raised later
         while pending:
-            each = pending.pop()
-            causes[id(each)] = each
-            behind = [*each.exceptions] if isinstance(each, BaseExceptionGroup) else []
-            # A step that fails while a timeout is being handled has failed by itself.
-            if not any(each is other for other in self._step_errors):
-                behind += filter(None, [each.__cause__, each.__context__])
-            pending += [other for other in behind if id(other) not in causes]
-        for raised, step in self._raised:
+            cause = pending.pop()
+            causes[id(cause)] = cause
+            chained = [*cause.exceptions] if isinstance(cause, BaseExceptionGroup) else []
+            # Do not follow the chain of a step's own error. If the step ran in an `except` block for
+            # a timeout, the timeout is its context but not its cause.
+            if not any(cause is other for other in self._step_errors):
+                chained += filter(None, [cause.__cause__, cause.__context__])
+            pending += [other for other in chained if id(other) not in causes]
+        for raised, step in self._raised_errors:
             # Not by identity: asyncio copies a TimeoutError that comes from another thread.
             fatal = any(type(e) is type(raised) and e.args == raised.args for e in causes.values())
             if step.fatal != fatal:
-                request = self._saving(step.kind, step.name, step.value)
+                request = self._save_request(step.kind, step.name, step.value)
                 step.fatal = request.fatal = fatal
                 with suppress(MqliteError):  # the attempt's own error is the one to report
                     yield request
 
     @contextmanager
-    def running_async(self) -> Generator[None]:
-        """Around an async step, until it has stored its result."""
-        self._running.add(done := asyncio.get_running_loop().create_future())
+    def async_step_in_progress(self) -> Generator[None]:
+        """Registers an async step as in progress, until it has stored its result."""
+        self._async_steps.add(done := asyncio.get_running_loop().create_future())
         try:
             yield
         finally:
-            self._running.remove(done)
+            self._async_steps.remove(done)
             done.set_result(None)
 
     @asynccontextmanager
-    async def may_park(self) -> AsyncGenerator[None]:
+    async def finish_steps_before_parking(self) -> AsyncGenerator[None]:
         """Lets the concurrent steps finish before `Parked` unwinds the task. Otherwise a task group would
         cancel them, and `asyncio.gather` would leave them behind."""
         try:
             yield
         except Parked:
-            if self._running and not self.outer_step():
-                await asyncio.wait(self._running)
+            if self._async_steps and not self.outer_step():
+                await asyncio.wait(self._async_steps)
             raise
 
     def outer_step(self) -> str:
-        step = _step.get()
+        """Returns the name of this run's step that the caller is inside, or ""."""
+        step = _current_step.get()
         return step[1] if step is not None and step[0] is self else ""
 
     def _begin(self, kind: StepKind, name: str) -> RequestSteps[JobStep | None]:
+        """Checks that a step or wait may begin now, and returns its stored record, if any."""
         if outer := self.outer_step():
             raise InvalidArgument(
                 f"{kind} {name!r} is nested in step {outer!r}; call it from the task itself"
@@ -265,63 +321,77 @@ class JobRun:
         if self.parking is not None:
             self._stop(self.parking)
         stored = yield from self._find(kind, name)
-        self._count(kind, name)
+        self._count_toward_limit(kind, name)
         self._last_raised = None
-        if kind != "wait":
+        if kind != "wait":  # only a signal wait may repeat its name
             with self._lock:
-                if name in self._used:
+                if name in self._used_names:
                     raise InvalidArgument(
                         f"the name {name!r} was already used in this run; each step, gather and sleep"
                         " needs its own, so in a loop put the index into it"
                     )
-                self._used.add(name)
+                self._used_names.add(name)
         return stored
 
     def _find(self, kind: StepKind, name: str) -> RequestSteps[JobStep | None]:
-        """The first call of a run reads all stored steps."""
+        """Returns a stored record, or None. The first call of a run reads all of the job's
+        records."""
         check_name(name)
-        if self._stored is None:
+        if self._stored_steps is None:
             if not self._message.job_id:
                 raise InvalidArgument(
                     "this message is no job, so it has no steps; enqueue it instead"
                 )
             steps = yield from resumable.list_steps(self._message.job_id)
             with self._lock:
-                if self._stored is None:
-                    self._counted = {(s.kind, s.name) for s in steps if s.kind != "signal"}
-                    self._stored = {(step.kind, step.name): step for step in steps}
-        return self._stored.get((kind, name))
+                if self._stored_steps is None:
+                    self._keys_toward_limit = {
+                        (s.kind, s.name) for s in steps if s.kind != "signal"
+                    }
+                    self._stored_steps = {(step.kind, step.name): step for step in steps}
+        return self._stored_steps.get((kind, name))
 
     def _refresh(self, name: str) -> RequestSteps[int]:
-        """Read the steps of this name again; returns the store's time."""
-        assert self._stored is not None
+        """Reads the records of this name again, and returns the store's time in milliseconds."""
+        assert self._stored_steps is not None
         page: StepPage = yield ListSteps(id=self._message.job_id, name=name)
-        self._stored.update({(step.kind, step.name): step for step in page.steps})
+        self._stored_steps.update({(step.kind, step.name): step for step in page.steps})
         return page.now_ms
 
-    def _count(self, kind: StepKind, name: str) -> None:
-        if len(self._counted) >= MAX_STEPS and (kind, name) not in self._counted:
+    def _count_toward_limit(self, kind: StepKind, name: str) -> None:
+        if (
+            len(self._keys_toward_limit) >= MAX_STEPS
+            and (kind, name) not in self._keys_toward_limit
+        ):
             raise MessageTooLarge(
                 f"the job already has {MAX_STEPS} steps, which is the limit; in a long loop, overwrite"
                 " one checkpoint instead"
             )
-        self._counted.add((kind, name))
+        self._keys_toward_limit.add((kind, name))
 
-    def _saving(self, kind: str, name: str, value: Any, what: str = "the value") -> SaveCheckpoint:
+    def _save_request(
+        self, kind: str, name: str, value: Any, what: str = "the value"
+    ) -> SaveCheckpoint:
         return SaveCheckpoint(**self._lease, kind=kind, name=name, value=checks.result(value, what))
 
     def _store_failure(self, kind: StepKind, name: str, value: Any) -> RequestSteps[JobStep]:
-        """So that later runs take the same branch, even if the signal comes or the child is retried."""
-        yield self._saving(kind, name, value)
+        """Stores a timeout or a failed gather, and returns the record.
+
+        Later runs then take the same branch, even if the signal arrives or the child is retried.
+        """
+        yield self._save_request(kind, name, value)
         yield from self._refresh(name)
         stored = yield from self._find(kind, name)
         assert stored is not None
         return stored
 
-    def _raise(self, error: Exception, step: JobStep) -> NoReturn:
+    def _raise_for_step(self, error: Exception, step: JobStep) -> NoReturn:
+        """Raises the error, and remembers for `blame` which stored record it came from."""
         # Of several timeouts of one wait, only the latest can fail the job.
-        self._raised = [each for each in self._raised if each[1].number != step.number]
-        self._raised.append((error, step))
+        self._raised_errors = [
+            each for each in self._raised_errors if each[1].number != step.number
+        ]
+        self._raised_errors.append((error, step))
         self._last_raised = error
         raise error
 
@@ -329,6 +399,7 @@ class JobRun:
         self._stop(Parking(request, f"waiting for {what}"))
 
     def _stop(self, parking: Parking) -> NoReturn:
+        """Raises `Parked`. The first wait that stops a run determines how the job is parked."""
         self.parking = self.parking or parking
         self.parking.rollbacks = [each.roll_back for each in self._transactions]
         raise Parked(self.parking)

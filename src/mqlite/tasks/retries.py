@@ -1,4 +1,7 @@
-"""Decides whether and when a failed attempt of a task is retried."""
+"""Decides whether and when a failed attempt of a task is retried.
+
+The decision is an outcome: `Abandon` retries the job after a delay, and `Reject` fails it for good.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +26,8 @@ DEFAULT_MAX_BACKOFF_MS: Final = 3_600_000
 NO_ATTEMPTS_LEFT: Final = "no attempts are left"
 _JITTER: Final = 0.25
 _random: Final = random.SystemRandom()
-"""The shared generator is unsuitable: tasks may seed it, and forked processes would share its
-state."""
+"""The source of jitter. The `random` module's own generator is unsuitable: tasks may seed it, and
+forked processes would share its state."""
 
 
 def attempt_of(message: BaseMessage) -> int:
@@ -52,25 +55,28 @@ class RetryPolicy:
         retries = options.get("retries", DEFAULT_RETRIES)
         self.attempts = 1 + checks.integer(retries, "retries", 0, MAX_ATTEMPTS - 1)
         self.max_starts = self.attempts + spare_crashes
+        """The limit on attempts, including the extra ones after crashes."""
         self._retry_on = retry_on = options.get("retry_on", BaseException)
+        # Anything but a predicate function is converted to a tuple of exception classes.
         if not callable(retry_on) or isinstance(retry_on, type):
-            many = isinstance(retry_on, tuple | list | set | frozenset)
-            self._retry_on = kinds = tuple(retry_on) if many else (retry_on,)  # type: ignore[arg-type, assignment]
+            is_collection = isinstance(retry_on, tuple | list | set | frozenset)
+            self._retry_on = classes = tuple(retry_on) if is_collection else (retry_on,)  # type: ignore[arg-type, assignment]
             if not all(
-                isinstance(each, type) and issubclass(each, BaseException) for each in kinds
+                isinstance(each, type) and issubclass(each, BaseException) for each in classes
             ):
                 raise InvalidArgument(
                     "retry_on must be an exception class, a tuple of them, or a function of the"
                     f" exception, got {retry_on!r}"
                 )
         self._backoff = backoff = options.get("backoff", DEFAULT_BACKOFF)
-        self._first_ms = to_ms(DEFAULT_BACKOFF if callable(backoff) else backoff, "backoff")
-        self._longest_ms = checks.positive_ms(options.get("max_backoff"), "max_backoff") or max(
-            DEFAULT_MAX_BACKOFF_MS, self._first_ms
+        self._first_delay_ms = to_ms(DEFAULT_BACKOFF if callable(backoff) else backoff, "backoff")
+        self._max_delay_ms = checks.positive_ms(options.get("max_backoff"), "max_backoff") or max(
+            DEFAULT_MAX_BACKOFF_MS, self._first_delay_ms
         )
 
     def admit(self, message: BaseMessage) -> None:
-        """Raises Reject if no attempt is left, as when the last one's lease expired."""
+        """Raises Reject if the job has no attempt left. That happens if its last attempt ended with
+        an expired lease, so that no worker could reject the job."""
         if attempt_of(message) > self.max_starts:
             raise Reject(
                 "MaxDeliveryCountExceeded",
@@ -80,12 +86,12 @@ class RetryPolicy:
     def failed(
         self, message: BaseMessage, error: BaseException, *, lost: bool = False
     ) -> Abandon | Reject:
-        """The outcome of an attempt that raised, timed out or crashed. `lost` counts it as a
-        crash."""
+        """Returns the outcome of an attempt that raised, timed out or crashed. With `lost`, the
+        attempt counts as a crash whatever the error is."""
         attempt, crashed = attempt_of(message), lost or isinstance(error, WorkerCrashed)
         kind, text = describe(error)
         if attempt < (self.max_starts if crashed else self.attempts) and (
-            crashed or self._retries(error)
+            crashed or self._is_retryable(error)
         ):
             return Abandon(self._delay_ms(attempt) / 1000, f"{kind}: {text}" if text else kind)
         return Reject(kind, text)
@@ -97,7 +103,7 @@ class RetryPolicy:
             return Reject("MaxDeliveryCountExceeded", retry.error)
         return Abandon(retry.delay or self._delay_ms(attempt) / 1000, retry.error)
 
-    def _retries(self, error: BaseException) -> bool:
+    def _is_retryable(self, error: BaseException) -> bool:
         if isinstance(self._retry_on, tuple):
             return isinstance(error, self._retry_on)
         try:
@@ -112,6 +118,9 @@ class RetryPolicy:
                 return to_ms(self._backoff(attempt), "backoff")
             except Exception:
                 log.exception("backoff failed; the default is used")
-        doubled = min(self._first_ms << min(attempt - 1, 60), self._longest_ms)
-        shortest, longest = doubled * (1 - _JITTER), min(doubled * (1 + _JITTER), self._longest_ms)
+        doubled = min(self._first_delay_ms << min(attempt - 1, 60), self._max_delay_ms)
+        shortest, longest = (
+            doubled * (1 - _JITTER),
+            min(doubled * (1 + _JITTER), self._max_delay_ms),
+        )
         return round(_random.uniform(shortest, longest))

@@ -21,12 +21,15 @@ from mqlite.types.jobs import OutJob
 from mqlite.types.schedules import RunJob, ScheduleConfig
 
 _JSON: Final = "application/json"
-_OF_EACH_JOB: Final = ("ttl", "retain", "keep_arguments", "debounce", "max_debounce")
+_OPTIONS_STORED_IN_JOB: Final = ("ttl", "retain", "keep_arguments", "debounce", "max_debounce")
 
 
 class JobTemplate(NamedTuple):
-    """A validated job without the fields that depend on the call's arguments. The `has_` flags say
-    which of those the caller has set explicitly."""
+    """A validated job that still lacks its body, id, unique key and concurrency limit.
+
+    A `has_` flag is true if the caller has set that field with `using`, so that `fill` must keep
+    it.
+    """
 
     job: OutJob
     keys: TaskKeys
@@ -35,6 +38,7 @@ class JobTemplate(NamedTuple):
     has_limit: bool
 
     def fill(self, body: bytes, args: Sequence[Any], kwargs: Mapping[str, Any]) -> OutJob:
+        """Returns the job for one call. `body` is the encoded form of `args` and `kwargs`."""
         job = replace(self.job, message=replace(self.job.message, body=body))
         if not self.has_id:
             job.id = new_uuid(time_ns() // 1_000_000)
@@ -42,7 +46,7 @@ class JobTemplate(NamedTuple):
             job.unique = self.keys.unique(args, kwargs, always=job.debounce_ms > 0)
         if not self.has_limit:
             job.limit = self.keys.limit(args, kwargs)
-        if not job.unique:
+        if not job.unique:  # debouncing merges calls by their unique key
             job.debounce_ms = job.max_debounce_ms = 0
         return job
 
@@ -53,18 +57,20 @@ class TaskRules:
     def __init__(
         self, name: str, function: Callable[..., Any], options: TaskBehavior, spare_crashes: int = 0
     ) -> None:
-        """Raises InvalidArgument."""
+        """Raises InvalidArgument. `spare_crashes` is the number of extra attempts that are allowed
+        only after a worker has crashed."""
         self.name = name
         self.retry = RetryPolicy(options, spare_crashes)
         self.timeout_ms = checks.positive_ms(options.get("timeout"), "timeout")
         self.keys = TaskKeys(name, function, options)
-        self._declared: dict[str, Any] = {
-            key: value for key, value in options.items() if key in _OF_EACH_JOB
+        self._job_options: dict[str, Any] = {
+            key: value for key, value in options.items() if key in _OPTIONS_STORED_IN_JOB
         }
-        jobs.job("", **self._declared)
+        jobs.job("", **self._job_options)  # only to validate the options
         self._timezone = options.get("timezone", "UTC")
-        self.cron = _expression(options)
+        self.cron = _cron_expression(options)
         if self.cron:
+            # Validate the expression, and that the task can be called without arguments.
             Cron.parse(self.cron, self._timezone, short_steps=True)
             try:
                 signature_of(function, lenient=True).bind()
@@ -76,21 +82,24 @@ class TaskRules:
     def template(self, fields: Mapping[str, Any]) -> JobTemplate:
         """Builds a job template. `fields` holds the queue and other arguments of `mqlite.job`,
         which override the task's options. Raises InvalidArgument."""
-        given: dict[str, Any] = {**self._declared, **fields}
-        if "debounce" not in fields and any(given.get(key) for key in ("at", "delay", "after")):
-            given.pop("debounce", None)  # the caller has chosen the time
-        if "max_debounce" not in fields and not given.get("debounce"):
-            given.pop("max_debounce", None)
-        if given.get("unique"):
-            given["unique"] = self.keys.scoped(checks.text(given["unique"], "unique"))
-        if after := given.get("after"):
-            several = isinstance(after, Iterable) and not isinstance(after, str)
-            given["after"] = [getattr(each, "id", each) for each in (after if several else [after])]
-        if given.get("ttl") is not None:
-            given["expire_running"] = False
-        job = jobs.job(given.pop("queue"), subject=self.name, content_type=_JSON, **given)
+        options: dict[str, Any] = {**self._job_options, **fields}
+        if "debounce" not in fields and any(options.get(key) for key in ("at", "delay", "after")):
+            options.pop("debounce", None)  # the caller has chosen the time
+        if "max_debounce" not in fields and not options.get("debounce"):
+            options.pop("max_debounce", None)
+        if options.get("unique"):
+            options["unique"] = self.keys.scoped(checks.text(options["unique"], "unique"))
+        if after := options.get("after"):
+            is_collection = isinstance(after, Iterable) and not isinstance(after, str)
+            options["after"] = [
+                getattr(each, "id", each) for each in (after if is_collection else [after])
+            ]
+        if options.get("ttl") is not None:
+            # A task's `ttl` limits only when an attempt may start.
+            options["expire_running"] = False
+        job = jobs.job(options.pop("queue"), subject=self.name, content_type=_JSON, **options)
         return JobTemplate(
-            job, self.keys, bool(given.get("id")), "unique" in given, "limit" in given
+            job, self.keys, bool(options.get("id")), "unique" in options, "limit" in options
         )
 
     def schedule(self, priority: int, body: bytes = b"{}") -> ScheduleConfig:
@@ -111,7 +120,7 @@ class TaskRules:
         )
 
 
-def _expression(options: TaskBehavior) -> str:
+def _cron_expression(options: TaskBehavior) -> str:
     """The cron expression of `cron` or `every`; empty for a task that is not periodic."""
     if "every" not in options:
         if "cron" in options and not checks.text(options["cron"], "cron").strip():

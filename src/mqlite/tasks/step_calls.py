@@ -1,4 +1,8 @@
-"""Checks the function of a step, and decodes stored values."""
+"""Checks the function that a task passes to `step`, and decodes the values that a job has stored.
+
+A step is a function call whose result is stored as JSON, so that later runs of the job can skip it.
+`kind` is always a type annotation.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,8 @@ def check_function(name: str, fn: Any) -> None:
         )
 
 
-def not_awaitable(name: str, result: T) -> T:
+def require_sync_result(name: str, result: T) -> T:
+    """Returns a sync step's result. Raises InvalidArgument if it is awaitable."""
     if isawaitable(result):
         if iscoroutine(result):
             result.close()
@@ -38,20 +43,25 @@ def not_awaitable(name: str, result: T) -> T:
 
 
 def result_of(name: str, fn: Callable[..., T], value: Any) -> T:
-    """A step's result as the return type of its function. The run that stores it gets the same value
-    as later runs."""
+    """Decodes a step's stored result to the return type of its function.
+
+    The run that stores the result decodes it too, so that all runs get the same value.
+    """
     if isinstance(value, msgspec.Raw):
         value = msgspec.json.decode(value)
     try:
         return cast(T, decoded(value, _result_type(fn), f"the result of step {name!r}"))
     except InvalidArgument:
+        # A `Task` keeps its function in `function`.
         if is_wrapped(getattr(fn, "function", fn)):
             return cast(T, value)  # the annotation is the inner function's, not the wrapper's
         raise
 
 
 def _result_type(fn: Callable[..., Any]) -> Any:
-    key = getattr(fn, "__func__", fn)
+    """Returns the cached type of what `fn` returns; `Any` if JSON cannot be decoded to that
+    type."""
+    key = getattr(fn, "__func__", fn)  # a bound method is a new object at each access
     with suppress(KeyError, TypeError):  # a builtin has no weak references
         return _result_types[key]
     try:
@@ -64,7 +74,7 @@ def _result_type(fn: Callable[..., Any]) -> Any:
 
 
 def checked_type(kind: Any) -> Any:
-    """The type, if JSON can be decoded to it. Raises InvalidArgument."""
+    """Returns the type unchanged. Raises InvalidArgument if JSON cannot be decoded to it."""
     try:
         _decoder(kind)
     except (NameError, TypeError) as error:
@@ -73,7 +83,8 @@ def checked_type(kind: Any) -> Any:
 
 
 def decoded(value: Any, kind: Any, what: str) -> Any:
-    """A stored value as this type. Raises InvalidArgument."""
+    """Converts a stored value to the type `kind`. Raises InvalidArgument, which names the value as
+    `what`."""
     if kind is Any or kind is None:
         return value
     decode = _decoder(kind)

@@ -1,4 +1,9 @@
-"""A declared task, and the handle of one of its jobs."""
+"""Defines `Task`, a function that can be enqueued, and `TaskJob`, which refers to one enqueued
+call.
+
+An `on` argument is the caller's own database connection, session or transaction, in which mqlite
+then writes.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +29,7 @@ P = ParamSpec("P")
 Ret_co = TypeVar("Ret_co", covariant=True)
 V_co = TypeVar("V_co", covariant=True)
 
-_FOREIGN_NAMES = {
+_METHOD_HINTS = {
     **dict.fromkeys(("delay", "send", "defer"), "enqueue(...)"),
     **dict.fromkeys(("kiq", "defer_async"), "aenqueue(...)"),
     **dict.fromkeys(("apply_async", "send_with_options", "schedule"), "using(...).enqueue(...)"),
@@ -58,39 +63,49 @@ class TaskJob(Generic[V_co]):
         self._app = app
 
     def result(self, timeout: Duration | None = None) -> V_co:
-        """Wait for what the task returns. Raises JobFailed if the job failed or was canceled,
-        TimeoutError (the job goes on), and NotFound once it is no longer retained. Inside a task,
-        use `gather` instead."""
+        """Wait for the job to finish, and return the task's result.
+
+        Raises JobFailed if the job failed or was canceled, and NotFound if it is no longer
+        retained. Raises TimeoutError if `timeout` expires; the job itself continues.
+
+        Inside a task, use `gather` instead, which frees the worker while it waits.
+        """
         connection = self._app._connection
-        if wait := result_waits.guarded(self.id, forever=_checked(timeout) is None):
-            return self._result(connection.run(wait))
+        # Inside a task, an unlimited wait could deadlock the workers, so it is guarded.
+        if guarded_wait := result_waits.guarded(
+            self.id, forever=_validated_timeout(timeout) is None
+        ):
+            return self._result(connection.run(guarded_wait))
         return self._result(connection.wait(self.id, timeout))
 
     async def aresult(self, timeout: Duration | None = None) -> V_co:  # noqa: ASYNC109
         """`result` for async callers."""
         connection = self._app._connection
-        if wait := result_waits.guarded(self.id, forever=_checked(timeout) is None):
-            return self._result(await connection.run_async(wait))
+        if guarded_wait := result_waits.guarded(
+            self.id, forever=_validated_timeout(timeout) is None
+        ):
+            return self._result(await connection.run_async(guarded_wait))
         return self._result(await connection.wait_async(self.id, timeout))
 
     def signal(self, name: str, value: Any = None, *, on: Any = None) -> Job:
-        """Send the value that the task's `wait_signal(name)` returns; with `on`, in that
-        transaction.
+        """Send the job a signal. The task's `wait_signal(name)` returns `value`. With `on`, the
+        signal is sent in that transaction.
 
-        Returns the job's `status`. Its `duplicate` is true if the job already has this signal,
-        whose first value is kept. Its `finished` is true if the signal came too late. Raises
-        NotFound.
+        Returns the job's `status`. If the job already has a signal of this name, the first value is
+        kept and `duplicate` is true. If the job had already ended, `finished` is true.
+
+        Raises NotFound.
         """
         request, connection = resumable.signal_job(self.id, name, value), self._app._connection
         if on is None:
             return connection.run(request)
-        if transactions.is_awaited(on):
+        if transactions.is_async_connection(on):
             raise InvalidArgument("on= is an async connection or transaction; await asignal")
         return connection.signal(request, on)
 
     async def asignal(self, name: str, value: Any = None, *, on: Any = None) -> Job:
         """`signal` for async callers."""
-        if on is not None and not transactions.is_awaited(on):
+        if on is not None and not transactions.is_async_connection(on):
             return self.signal(name, value, on=on)  # the connection belongs to this thread
         request, connection = resumable.signal_job(self.id, name, value), self._app._connection
         if on is None:
@@ -98,7 +113,7 @@ class TaskJob(Generic[V_co]):
         return await connection.signal_async(request, on)
 
     def status(self) -> Job:
-        """Its current state, attempts, progress and error. Raises NotFound."""
+        """Return the job's current state, attempts, progress and error. Raises NotFound."""
         return self._app._connection.run(jobs.get_job(self.id))
 
     async def astatus(self) -> Job:
@@ -106,7 +121,8 @@ class TaskJob(Generic[V_co]):
         return await self._app._connection.run_async(jobs.get_job(self.id))
 
     def cancel(self, reason: str = "") -> Job:
-        """Cancel it and the jobs after it, unless it is finished; returns its `status`."""
+        """Cancel the job and the jobs that depend on it, and return its `status`. A finished job is
+        left unchanged."""
         return self._app._connection.run(jobs.cancel_job(self.id, reason))
 
     async def acancel(self, reason: str = "") -> Job:
@@ -114,8 +130,10 @@ class TaskJob(Generic[V_co]):
         return await self._app._connection.run_async(jobs.cancel_job(self.id, reason))
 
     def retry(self) -> Job:
-        """Run it again after it has failed, and restore the jobs that its failure has canceled.
-        Returns and raises as `retry_job`."""
+        """Run a failed job again, and restore the jobs that were canceled because it failed.
+
+        The return value and the errors are those of `mq.retry_job`.
+        """
         return self._app._connection.run(jobs.retry_job(self.id))
 
     async def aretry(self) -> Job:
@@ -123,6 +141,7 @@ class TaskJob(Generic[V_co]):
         return await self._app._connection.run_async(jobs.retry_job(self.id))
 
     def _result(self, job: Job) -> V_co:
+        """Returns the job's decoded result. Raises if the job has not completed."""
         if not job.finished:
             raise TimeoutError(f"job {job.id} is still {job.state}")
         if job.state != "completed":
@@ -134,14 +153,14 @@ class TaskJob(Generic[V_co]):
         return f"<TaskJob {self.id}>"
 
 
-def _checked(timeout: Duration | None) -> Duration | None:
+def _validated_timeout(timeout: Duration | None) -> Duration | None:
     if timeout is not None:
         to_ms(timeout, "timeout")
     return timeout
 
 
 class TaskCaller(Generic[P, V_co]):
-    """A task with options for enqueueing; see `Task.using`."""
+    """A task together with options for enqueueing it. `Task.using` returns one."""
 
     def __init__(
         self,
@@ -155,32 +174,39 @@ class TaskCaller(Generic[P, V_co]):
         self._rules = rules
         self._arguments = arguments
         self._fields = fields
+        """The queue, the priority and the options from `using`, as arguments of `mqlite.job`."""
         self._on = on
         self._template = rules.template(fields)
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskJob[V_co]:
         """Have a worker call the task with these arguments. Raises TypeError as a direct call
         would, and InvalidArgument for a value that does not fit its annotation."""
-        app, wanted = self._app, self._prepare(args, kwargs)
-        [job] = app._connection.enqueue([wanted], app.queues, self._on)
+        app, prepared = self._app, self._prepare(args, kwargs)
+        [job] = app._connection.enqueue([prepared], app.queues, self._on)
         return TaskJob(app, job.id, duplicate=job.duplicate)
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskJob[V_co]:
         """`enqueue` for async callers."""
-        app, wanted = self._app, self._prepare(args, kwargs)
-        [job] = await app._connection.enqueue_async([wanted], app.queues, self._on)
+        app, prepared = self._app, self._prepare(args, kwargs)
+        [job] = await app._connection.enqueue_async([prepared], app.queues, self._on)
         return TaskJob(app, job.id, duplicate=job.duplicate)
 
     def job(self, /, *args: P.args, **kwargs: P.kwargs) -> PreparedJob[V_co]:
-        """The call, checked but not enqueued, for `App.enqueue_batch` and `mqlite.chain`."""
+        """Return a validated call that is not enqueued yet, for `App.enqueue_batch` and
+        `mqlite.chain`."""
         if self._on is not None:
             raise InvalidArgument("pass on= to enqueue_batch, whose jobs share one transaction")
-        made = self._prepare(args, kwargs)
-        return PreparedJob(**{field: getattr(made, field) for field in made.__struct_fields__})
+        prepared = self._prepare(args, kwargs)
+        return PreparedJob(
+            **{field: getattr(prepared, field) for field in prepared.__struct_fields__}
+        )
 
     def using(self, **options: Unpack[EnqueueOptions]) -> TaskCaller[P, V_co]:
-        """The task with options for the calls that follow, such as a `delay`, or a transaction to
-        enqueue `on`. The task itself is unchanged. Raises InvalidArgument."""
+        """Return a copy of the task that enqueues with these options, such as a `delay`, or a
+        transaction as `on`.
+
+        The task itself is unchanged. Raises InvalidArgument.
+        """
         checks.check_known(options, EnqueueOptions, "option")
         on = options.pop("on", self._on)
         if options.get("queue", self._fields["queue"]) not in self._app.queues:
@@ -196,10 +222,11 @@ class TaskCaller(Generic[P, V_co]):
     if not TYPE_CHECKING:  # type checkers must still report unknown attributes
 
         def __getattr__(self, name: str) -> Any:
-            hint = f"; use task.{_FOREIGN_NAMES[name]}" if name in _FOREIGN_NAMES else ""
+            hint = f"; use task.{_METHOD_HINTS[name]}" if name in _METHOD_HINTS else ""
             raise AttributeError(f"a task has no attribute {name!r}{hint}", name=name, obj=self)
 
     def _prepare(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> OutJob:
+        """Encodes the arguments of one call, and returns the job to enqueue."""
         body, properties = self._arguments.encode(args, kwargs, self._app._connection.body_limit)
         job = self._template.fill(body, args, kwargs)
         if properties:
@@ -219,6 +246,7 @@ class Task(TaskCaller[P, V_co], Generic[P, Ret_co, V_co]):
         queue: str,
         priority: int,
     ) -> None:
+        # Copies the function's name and docstring, but not its `__dict__`.
         update_wrapper(self, function, updated=())
         fields = {"queue": queue, "priority": priority}
         super().__init__(app, rules, Arguments(rules.name, function), fields)
@@ -231,7 +259,7 @@ class Task(TaskCaller[P, V_co], Generic[P, Ret_co, V_co]):
         return direct_calls.call(self.function, args, kwargs)
 
     def get_job(self, id: str | UUID) -> TaskJob[V_co]:
-        """The handle of a job that was enqueued earlier, perhaps by another process."""
+        """Return the `TaskJob` of a job that was enqueued earlier, perhaps by another process."""
         return TaskJob(self._app, checks.job_id(id, "id"))
 
     def __reduce__(self) -> str:

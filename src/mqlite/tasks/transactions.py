@@ -1,4 +1,9 @@
-"""Inspects the transaction that a caller passes as `on=`, and lets a task's step join it."""
+"""Inspects the transaction that a caller passes as `on=`, and stores a task's steps in it.
+
+`on` is a driver's connection, an ORM's session, or a handle: one of mqlite's own objects with queue
+methods, such as `mq`. Joining `on` returns a handle whose requests run inside the caller's
+transaction. A step is a function's result that a job stores, so that later runs can skip the call.
+"""
 
 from __future__ import annotations
 
@@ -15,18 +20,24 @@ from mqlite.stores.transactions import orm
 
 
 class RequestHolder(Protocol):
-    """Holds requests until the commit of a transaction that a test's queue cannot join."""
+    """A test double for transactions that a test's queue cannot join. It holds their requests until
+    they commit."""
 
-    def takes(self, on: Any) -> bool: ...
+    def takes(self, on: Any) -> bool:
+        """Returns whether the requests for `on` must be held."""
+        ...
 
-    def add_request(self, on: Any, request: Request[bool]) -> bool: ...
+    def add_request(self, on: Any, request: Request[bool]) -> bool:
+        """Holds the request, and returns whether the step counts as stored."""
+        ...
 
 
 holder_in_test: Final[ContextVar[RequestHolder | None]] = ContextVar("mqlite_holder", default=None)
 """Set while `mqlite.testing` runs a task."""
 
 
-def is_awaited(on: Any) -> bool:
+def is_async_connection(on: Any) -> bool:
+    """Returns whether `on` is async."""
     return isinstance(on, AsyncSending) if is_handle(on) else orm.is_async(on)
 
 
@@ -36,20 +47,20 @@ def is_handle(on: Any) -> bool:
 
 
 def check_transaction(mq: Any, on: Any, *, awaited: bool) -> None:
-    """Raises if the transaction cannot be joined, so that the step fails before it has any
-    effects."""
+    """Raises if the transaction cannot be joined, so that the step fails before it has any effects.
+    `awaited` is true if the caller is async, and so can use an async connection."""
     if on is None:
         return
     if not awaited:
         _refuse_async(on)
-    packages = orm.packages_of(on)
-    # Skip the check for SQLAlchemy on a file: joining would begin its transaction, which may lock
-    # the file while the step runs.
-    on_file = not mq.remote and getattr(mq.opened.location, "path", None)
-    if _holder_for(on) or ("sqlalchemy" in packages and on_file):
+    packages = orm.packages_of(on)  # the libraries that define its class and base classes
+    # Skip the check for SQLAlchemy on SQLite: joining would begin the session's transaction, which
+    # may lock the file while the step runs.
+    is_sqlite_file = not mq.remote and getattr(mq.opened.location, "path", None)
+    if _holder_for(on) or ("sqlalchemy" in packages and is_sqlite_file):
         return
-    _joined(mq, on)
-    if library := _in_autocommit(orm.unproxied(on), packages):
+    _join(mq, on)  # only for the errors that it raises
+    if library := _autocommit_library(orm.unproxied(on), packages):
         raise orm.no_transaction(library)
 
 
@@ -57,7 +68,7 @@ def save_step(mq: Any, on: Any, request: SaveCheckpoint) -> None:
     """Stores a step or checkpoint in the transaction `on`."""
     _refuse_async(on)
     holder = _holder_for(on)
-    stored = holder.add_request(on, request) if holder else run(_joined(mq, on), request)
+    stored = holder.add_request(on, request) if holder else run(_join(mq, on), request)
     _check_stored(request.name, stored)
 
 
@@ -66,7 +77,7 @@ async def save_step_async(mq: Any, on: Any, request: SaveCheckpoint) -> None:
     if holder := _holder_for(on):
         stored = holder.add_request(on, request)
     else:
-        stored = await run_async(_joined(mq, on), request)
+        stored = await run_async(_join(mq, on), request)
     _check_stored(request.name, stored)
 
 
@@ -76,13 +87,13 @@ def _holder_for(on: Any) -> RequestHolder | None:
 
 
 def _refuse_async(on: Any) -> None:
-    if is_awaited(on):
+    if is_async_connection(on):
         raise InvalidArgument(
             "on= is an async connection or transaction; await astep or acheckpoint"
         )
 
 
-def _joined(mq: Any, on: Any) -> Any:
+def _join(mq: Any, on: Any) -> Any:
     """Returns a handle to the worker's queue inside the transaction `on`. Raises the errors of
     `mq.join`."""
     if is_handle(on):
@@ -94,7 +105,7 @@ def _joined(mq: Any, on: Any) -> Any:
     return mq.join(on)
 
 
-def _in_autocommit(on: Any, packages: set[str]) -> str:
+def _autocommit_library(on: Any, packages: set[str]) -> str:
     """Returns the name of the connection's library if it is in autocommit mode, and otherwise
     ""."""
     if "django" in packages:
@@ -111,36 +122,47 @@ def _in_autocommit(on: Any, packages: set[str]) -> str:
 
 
 class StepTransaction:
-    """Remembers the current transaction of `on`, so that it can be rolled back.
+    """Remembers the transaction that is open on `on`, so that it can be rolled back later.
 
-    A task that commits manually leaves its transaction open when a wait or a drain stops the job,
-    and on SQLite that blocks every writer. The transaction counts as open only if it is
-    recognizably the same one, because a pool may have given the connection to other code.
+    A wait or a worker's shutdown can interrupt a task before it reaches its own `commit()`. On
+    SQLite, the transaction that it leaves open blocks every writer.
+
+    Only that same transaction may be rolled back, because a pool may meanwhile have given the
+    connection to other code.
     """
 
     def __init__(self, on: Any) -> None:
         self.on = on
-        self._owner = orm.unproxied(on)
+        self._connection = orm.unproxied(on)
         if "sqlalchemy" in orm.packages_of(on) and hasattr(on, "session_factory"):
-            self._owner = on()
-        self._identity = self._current()
+            self._connection = on()  # a `scoped_session` returns its current session when called
+        self._transaction_id = self._current_transaction_id()
 
     def is_open(self) -> bool:
-        return self._identity is not None and self._current() == self._identity
+        return (
+            self._transaction_id is not None
+            and self._current_transaction_id() == self._transaction_id
+        )
 
     def roll_back(self) -> Any:
         """Rolls the transaction back if it is still open. Returns an awaitable if the connection is
         async."""
-        return self._owner.rollback() if self.is_open() else None
+        return self._connection.rollback() if self.is_open() else None
 
-    def _current(self) -> Any:
-        owner, packages = self._owner, orm.packages_of(self._owner)
+    def _current_transaction_id(self) -> Any:
+        """Returns a value that identifies the open transaction; None if there is none, or if the
+        library offers no such value."""
+        connection, packages = self._connection, orm.packages_of(self._connection)
         if "sqlalchemy" in packages:
-            sync = getattr(owner, "sync_session", None) or getattr(owner, "sync_connection", owner)
-            return sync.get_transaction()
+            sync_connection = getattr(connection, "sync_session", None) or getattr(
+                connection, "sync_connection", connection
+            )
+            return sync_connection.get_transaction()
         if not packages.isdisjoint(("sqlite3", "aiosqlite")):
+            # SQLite has no transaction ids, so the count of changed rows stands in for one: any
+            # later write changes it.
             with suppress(sqlite3.ProgrammingError, ValueError):  # the connection is closed
-                return owner.total_changes if owner.in_transaction else None
+                return connection.total_changes if connection.in_transaction else None
         return None
 
 

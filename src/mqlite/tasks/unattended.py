@@ -15,14 +15,20 @@ from mqlite.tasks.retries import MAX_ATTEMPTS
 _ADVICE: Final = "no running worker has that queue; is the task's module in App(include=[...])?"
 
 
-def check_other_queues(own: Collection[str]) -> RequestSteps[None]:
-    """Warns, when a worker starts, of other task queues that have jobs but no worker. Task queues
-    are recognized by their delivery limit."""
-    # The key may lack the permission, or an older broker may not support the request.
+def check_other_queues(own_queues: Collection[str]) -> RequestSteps[None]:
+    """Warns, when a worker starts, of other task queues that have jobs but no worker.
+
+    A task queue is recognized by its `max_delivery_count`, which apps set to `MAX_ATTEMPTS`.
+    """
+    # The access key may lack the permission, or an older broker may not support the request.
     with suppress(MqliteError):
-        listed = yield queues.list_queues()
-        others = {q.name for q in listed if q.config.max_delivery_count == MAX_ATTEMPTS} - {*own}
-        for name in sorted(others and others - (yield from _attended())):
+        all_queues = yield queues.list_queues()
+        others = {q.name for q in all_queues if q.config.max_delivery_count == MAX_ATTEMPTS} - {
+            *own_queues
+        }
+        if not others:
+            return
+        for name in sorted(others - (yield from _served_queues())):
             for message in (yield from receiving.peek(name, state="active", max_messages=1)):
                 log.warning("task %r waits in queue %r, but %s", message.subject, name, _ADVICE)
 
@@ -31,11 +37,12 @@ def check_new_queues(names: Collection[str]) -> RequestSteps[None]:
     """Warns if an enqueue had to create queues that no running worker serves. Workers create their
     own queues when they start."""
     with suppress(MqliteError):
-        if names and (attended := (yield from _attended())):
+        if names and (attended := (yield from _served_queues())):
             for name in sorted({*names} - attended):
                 log.warning("queue %r was created for a job, but %s", name, _ADVICE)
 
 
-def _attended() -> RequestSteps[set[str]]:
+def _served_queues() -> RequestSteps[set[str]]:
+    """Returns the names of the queues that have a running worker."""
     workers = yield activity.list_workers()
     return {queue for worker in workers if worker.state == "running" for queue in worker.queues}

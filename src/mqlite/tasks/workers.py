@@ -11,7 +11,11 @@ from mqlite.requests.base import RequestSteps
 
 
 class TaskWorkers(Workers):
-    """`Workers` that call `on_start` with their handle, to create queues and schedules."""
+    """`Workers` that create the tasks' queues and schedules at startup.
+
+    `on_start` receives the open queue, and yields the requests that do so. `pool` has the options
+    of `Workers`.
+    """
 
     def __init__(self, on_start: Callable[[Any], RequestSteps[None]], **pool: Any) -> None:
         super().__init__(**pool)
@@ -19,9 +23,12 @@ class TaskWorkers(Workers):
 
     def route(self, queue: str, router: Router, *, uses_loop: bool, **options: Any) -> None:
         super().route(queue, router, uses_loop=uses_loop, **options)
-        vars(self._workers[queue])["__qualname__"] = "tasks"  # for the log
+        # The log names each queue's handler. Show "tasks" instead of the router's own name.
+        vars(self._workers[queue])["__qualname__"] = "tasks"
 
     def establish(self, mq: Any) -> RequestSteps[None]:
+        """Yields the startup requests: those for schedules declared on `Workers`, then those of
+        `on_start`."""
         if self._schedules:
             yield from super().establish(mq)
         yield from self._on_start(mq)
