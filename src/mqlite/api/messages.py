@@ -50,9 +50,12 @@ class BaseMessage(MessageData):
         )
 
 
-def _blocking(
+def _sync_method(
     function: Callable[Concatenate[str, int, str, P], RequestOrSteps[T]],
 ) -> Callable[Concatenate[Message, P], T]:
+    """Turns a function that builds a request into a method of `Message`, which supplies the lease.
+    `described` copies the function's docstring and signature."""
+
     def method(message: Message, /, *args: P.args, **kwargs: P.kwargs) -> T:
         requests = function(message.queue, message.seq_number, message.lock_token, *args, **kwargs)
         return run(message._runner, requests)
@@ -60,9 +63,11 @@ def _blocking(
     return described(method, function, _LEASE_ARGUMENTS)
 
 
-def _awaited(
+def _async_method(
     function: Callable[Concatenate[str, int, str, P], RequestOrSteps[T]],
 ) -> Callable[Concatenate[AsyncMessage, P], Awaitable[T]]:
+    """Like `_sync_method`, for `AsyncMessage`."""
+
     async def method(message: AsyncMessage, /, *args: P.args, **kwargs: P.kwargs) -> T:
         requests = function(message.queue, message.seq_number, message.lock_token, *args, **kwargs)
         return await run_async(message._runner, requests)
@@ -75,13 +80,13 @@ class Message(BaseMessage):
 
     mq: RequestRunner | None = None
 
-    complete = _blocking(settling.complete)
-    abandon = _blocking(settling.abandon)
-    release = _blocking(settling.release)
-    reject = _blocking(settling.reject)
-    defer = _blocking(settling.defer)
-    renew = _blocking(settling.renew)
-    report_progress = _blocking(jobs.report_progress)
+    complete = _sync_method(settling.complete)
+    abandon = _sync_method(settling.abandon)
+    release = _sync_method(settling.release)
+    reject = _sync_method(settling.reject)
+    defer = _sync_method(settling.defer)
+    renew = _sync_method(settling.renew)
+    report_progress = _sync_method(jobs.report_progress)
 
     def inputs(self, type: Any = None) -> list[Any]:
         """Return the results of the jobs that this message's job comes `after`, in that order. Each
@@ -100,13 +105,13 @@ class AsyncMessage(BaseMessage):
 
     mq: AsyncRequestRunner | None = None
 
-    complete = _awaited(settling.complete)
-    abandon = _awaited(settling.abandon)
-    release = _awaited(settling.release)
-    reject = _awaited(settling.reject)
-    defer = _awaited(settling.defer)
-    renew = _awaited(settling.renew)
-    report_progress = _awaited(jobs.report_progress)
+    complete = _async_method(settling.complete)
+    abandon = _async_method(settling.abandon)
+    release = _async_method(settling.release)
+    reject = _async_method(settling.reject)
+    defer = _async_method(settling.defer)
+    renew = _async_method(settling.renew)
+    report_progress = _async_method(jobs.report_progress)
 
     async def inputs(self, type: Any = None) -> list[Any]:
         """The async version of `Message.inputs`."""
@@ -121,8 +126,8 @@ class AsyncMessage(BaseMessage):
 
 def _inputs(job_id: str, type: Any) -> RequestSteps[list[Any]]:
     results = []
-    for before in (yield from jobs.get_job(job_id)).after if job_id else ():
-        results.append((yield from jobs.wait_job(before, timeout=0, type=type)))
+    for predecessor_id in (yield from jobs.get_job(job_id)).after if job_id else ():
+        results.append((yield from jobs.wait_job(predecessor_id, timeout=0, type=type)))
     return results
 
 
@@ -130,10 +135,12 @@ def _not_received() -> TypeError:
     return TypeError("this message was not received from a queue")
 
 
-def wrap_messages(kind: Callable[..., M], queue: str, received: Received, mq: Any) -> list[M]:
-    """Wraps claimed messages in the class `kind`, whose methods settle them through `mq`."""
+def wrap_messages(
+    message_class: Callable[..., M], queue: str, received: Received, mq: Any
+) -> list[M]:
+    """Wraps claimed messages in the class `message_class`, whose methods settle them through `mq`."""
     astuple = msgspec.structs.astuple
     return [
-        kind(*astuple(message), queue, deadline, mq)
+        message_class(*astuple(message), queue, deadline, mq)
         for message, deadline in zip(received.messages, received.deadlines, strict=True)
     ]

@@ -1,4 +1,5 @@
-"""The base classes of handles, with a sync and an async method for each operation.
+"""The base classes of handles, with a sync and an async method for each operation. A handle is an
+open queue: the `mq` that `mqlite.open` or `mqlite.connect` returns.
 
 `blocking` and `awaited` generate these methods from the functions in `mqlite.requests`.
 `mqlite.receiver` needs only these classes; `mqlite.queue` adds receivers and workers to them.
@@ -48,16 +49,19 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 
-def _claiming(
+def _receive_method(
     function: Callable[P, Request[Received]],
 ) -> Callable[Concatenate[BaseMQ, P], list[Message]]:
+    """Like `blocking`, for a request that receives messages. The method returns them as `Message`
+    objects."""
+
     def method(mq: BaseMQ, /, *args: P.args, **kwargs: P.kwargs) -> list[Message]:
         return mq._receive(function(*args, **kwargs))
 
     return described(method, function)
 
 
-def _claiming_async(
+def _async_receive_method(
     function: Callable[P, Request[Received]],
 ) -> Callable[Concatenate[AsyncBaseMQ, P], Awaitable[list[AsyncMessage]]]:
     async def method(mq: AsyncBaseMQ, /, *args: P.args, **kwargs: P.kwargs) -> list[AsyncMessage]:
@@ -73,7 +77,8 @@ def _claiming_async(
 
 
 class Sending:
-    """The operations that an outbox offers. None of them needs a lease."""
+    """The operations that need no lease. An outbox, which writes through the application's own
+    database connection, offers only these."""
 
     send = blocking(sending.send)
     send_batch = blocking(sending.send_batch)
@@ -224,8 +229,8 @@ class BaseMQ(Settling, BaseHandle):
     retry_job = blocking(jobs.retry_job)
     report_progress = blocking(jobs.report_progress)
 
-    receive = _claiming(receiving.receive)
-    receive_deferred = _claiming(receiving.receive_deferred)
+    receive = _receive_method(receiving.receive)
+    receive_deferred = _receive_method(receiving.receive_deferred)
     wait_for_messages = blocking(receiving.wait_for_messages)
     peek = blocking(receiving.peek)
     stats = blocking(receiving.stats)
@@ -261,6 +266,7 @@ class BaseMQ(Settling, BaseHandle):
         """Run a request and return its result. Every operation calls this."""
 
     def _receive(self, request: Any) -> list[Message]:
+        """Runs a receive request, notifies any tracing hooks, and wraps the messages."""
         deliver = partial(wrap_messages, Message, request.queue, mq=self)
         if not hooks.installed:
             return self._claim(request, deliver)
@@ -339,8 +345,8 @@ class AsyncBaseMQ(AsyncSettling, BaseHandle):
     retry_job = awaited(jobs.retry_job)
     report_progress = awaited(jobs.report_progress)
 
-    receive = _claiming_async(receiving.receive)
-    receive_deferred = _claiming_async(receiving.receive_deferred)
+    receive = _async_receive_method(receiving.receive)
+    receive_deferred = _async_receive_method(receiving.receive_deferred)
     wait_for_messages = awaited(receiving.wait_for_messages)
     peek = awaited(receiving.peek)
     stats = awaited(receiving.stats)

@@ -1,5 +1,8 @@
-"""Builds the attempt report (worker, timings and error) that is sent with a message's
-settlement."""
+"""Builds the attempt report (worker, timings and error) that is sent with a message's settlement.
+
+A `Batch` is the messages of one handler call. Its times are milliseconds of `Clock.elapsed`; adding
+the worker's `epoch_ms` converts them to the store's time.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from mqlite.requests import settling
 from mqlite.requests.base import Request
 from mqlite.types.activity import AttemptReport
 
-_REPORTED: Final = (
+_SETTLEMENTS_WITH_REPORT: Final = (
     settling.Complete,
     settling.Abandon,
     settling.Reject,
@@ -41,8 +44,8 @@ def report_of(
     report = AttemptReport(
         worker=batch.lane.worker.id,
         waited_ms=waited_ms(batch, message),
-        ran_ms=None if began is None else ended - began if ended > began else 0,
-        number=max_attempts and message.failure_count + 1,
+        ran_ms=None if began is None else (ended - began if ended > began else 0),
+        number=message.failure_count + 1 if max_attempts else 0,  # only tasks number attempts
         max_attempts=max_attempts,
     )
     if cause is not None:
@@ -58,10 +61,11 @@ def with_report(
     A failure is reported with the traceback of the exception that is currently being handled. Other
     outcomes are reported only for jobs. Any other request is returned unchanged.
     """
-    if batch is None or not isinstance(request, _REPORTED) or request.attempt:
+    if batch is None or not isinstance(request, _SETTLEMENTS_WITH_REPORT) or request.attempt:
         return request
     cause = None
-    if request.snooze or not isinstance(request, settling.Abandon | settling.Reject):
+    is_failure = not request.snooze and isinstance(request, settling.Abandon | settling.Reject)
+    if not is_failure:
         if not message.job_id:
             return request
     elif (error := sys.exception()) is not None:

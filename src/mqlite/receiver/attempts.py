@@ -1,5 +1,13 @@
 """Runs one attempt: calls the handler for a batch, and turns its result into an outcome for each
-message. This code runs in the process that has the handlers."""
+message. This code runs in the process that has the handlers.
+
+Terms:
+- A claim is one leased message. A batch is the claims of one handler call, usually just one.
+- A lane holds the settings and the reporter of one queue.
+- An `Outcome` says how to settle a message. `Decided` is what the handler produced for a message:
+  an outcome or an exception.
+- A job is parked when its task reaches a wait. A `Parking` holds the request that suspends it.
+"""
 
 from __future__ import annotations
 
@@ -63,8 +71,11 @@ class QueueHandler:
         self.may_await = routed or self.is_async
         self._handler = handler
         self._around = around
-        self._prepare = preparing_for(handler, lane.settings.type, lane.settings.batch)
-        self._judge = Judge(lane)
+        self._prepare_call = preparing_for(handler, lane.settings.type, lane.settings.batch)
+        """Takes a batch's messages. Returns the handler's arguments, which are empty if no message
+        could be decoded, and a function that turns the handler's result into one `Decided` per
+        message."""
+        self._outcome_resolver = OutcomeResolver(lane)
 
     def give(
         self, messages: Sequence[BaseMessage], mq: Any, async_mq: Any, kind: type[Claim] = Claim
@@ -101,21 +112,21 @@ class QueueHandler:
     def call(self, batch: Batch) -> list[Decided]:
         """Calls a plain function for the batch, and returns its result for each message. Exceptions
         are returned, not raised."""
-        if batch.once:
+        if batch.once:  # the job must not start twice, so first make its claim durable
             message: Any = batch.claims[0].message
             if release := run(message._runner, secure_claim(message)):
                 return [release]
         handler, messages = self._begin(batch)
-        args, decide = self._prepare(messages)
+        args, results_of = self._prepare_call(messages)
         try:
             result = None
             if not self._around:
                 result = handler(*args) if args else None
             else:
                 try:
-                    with self._hooks(batch, messages):
+                    with self._enter_hooks(batch, messages):
                         result = handler(*args) if args else None
-                except Parked as stop:  # raised in a hook; a task's route catches its own
+                except Parked as stop:  # from a hook; a task's handler returns its `Parking`
                     result = stop.parking
             if type(result) is Parking:
                 message = messages[0]
@@ -123,30 +134,31 @@ class QueueHandler:
                     if iscoroutine(pending := roll_back()):
                         pending.close()  # it cannot be awaited: the task's event loop has ended
                 result = run(message._runner, _park(batch.claims[0], result))
-            return decide(result)
+            return results_of(result)
         except BaseException as error:
-            return decide(error)
+            return results_of(error)
 
     async def call_async(
-        self, batch: Batch, replace: Callable[[BaseException], Decided]
+        self, batch: Batch, map_error: Callable[[BaseException], Decided]
     ) -> list[Decided]:
-        """Like `call`, for a coroutine function. `replace` maps an exception to the result."""
+        """Like `call`, for a coroutine function. `map_error` converts an exception, such as a
+        cancellation, to the result."""
         if batch.once:
             message: Any = batch.claims[0].message
             try:
                 if release := await run_async(message._runner, secure_claim(message)):
                     return [release]
             except BaseException as error:  # its task was canceled
-                return [replace(error)]
+                return [map_error(error)]
         handler, messages = self._begin(batch)
-        args, decide = self._prepare(messages)
+        args, results_of = self._prepare_call(messages)
         try:
             result = None
             if not self._around:
                 result = (await handler(*args)) if args else None
             else:
                 try:
-                    with self._hooks(batch, messages):
+                    with self._enter_hooks(batch, messages):
                         result = (await handler(*args)) if args else None
                 except Parked as stop:
                     result = stop.parking
@@ -156,11 +168,13 @@ class QueueHandler:
                     if isawaitable(pending := roll_back()):
                         await pending
                 result = await run_async(message._runner, _park(batch.claims[0], result))
-            return decide(result)
+            return results_of(result)
         except BaseException as error:
-            return decide(replace(error))
+            return results_of(map_error(error))
 
     def _begin(self, batch: Batch) -> tuple[Handler, list[BaseMessage]]:
+        """Records and logs the start of an attempt. Returns the handler to call, and the
+        messages."""
         messages = []
         for claim in batch.claims:
             claim.batch = batch
@@ -172,7 +186,9 @@ class QueueHandler:
         route = batch.claims[0].route
         return self._handler if route is None else route.handler, messages
 
-    def _hooks(self, batch: Batch, messages: list[BaseMessage]) -> ExitStack:
+    def _enter_hooks(self, batch: Batch, messages: list[BaseMessage]) -> ExitStack:
+        """Enters the route's scope and the `around_job` hooks, and returns the stack that exits
+        them."""
         with ExitStack() as stack:
             if (route := batch.claims[0].route) is not None and route.scope is not None:
                 stack.enter_context(route.scope(messages[0]))
@@ -182,13 +198,15 @@ class QueueHandler:
 
     def outcomes(self, batch: Batch, decided: Sequence[Decided]) -> list[tuple[Claim, Outcome]]:
         """Returns the outcome of each message, and reports failures."""
-        outcomes = self._judge.outcomes(batch.claims, decided)
+        outcomes = self._outcome_resolver.outcomes(batch.claims, decided)
         if batch.began is not None and outcomes and _is_logged(batch):
-            took = batch.claims[0].now() - batch.began
+            duration = batch.claims[0].now() - batch.began
             for claim, outcome in outcomes:
-                final = claim.outcome if claim.settled else outcome
-                how = "lost" if claim.lost and not claim.settled else final.counted_as
-                self.lane.reporter.ended(claim.message, "canceled" if claim.canceled else how, took)
+                final_outcome = claim.outcome if claim.settled else outcome
+                label = "lost" if claim.lost and not claim.settled else final_outcome.counted_as
+                self.lane.reporter.ended(
+                    claim.message, "canceled" if claim.canceled else label, duration
+                )
         return outcomes
 
 
@@ -205,10 +223,10 @@ def _park(claim: Claim, parking: Parking) -> RequestSteps[Outcome]:
         yield request
     except (Unavailable, OutcomeUnknown, LockLost) as error:
         return released(f"not parked: {error}", 1)
-    return RELEASE
+    return RELEASE  # parking has ended the lease, so settling this outcome changes nothing
 
 
-class Judge:
+class OutcomeResolver:
     """Turns the results of handlers into outcomes, and reports the failures among them."""
 
     def __init__(self, lane: QueueLane) -> None:
@@ -218,24 +236,24 @@ class Judge:
         self._keeps_tracebacks = lane.settings.on_error is not None
 
     def outcomes(
-        self, claims: Sequence[Claim], decided: Sequence[Decided]
+        self, claims: Sequence[Claim], results: Sequence[Decided]
     ) -> list[tuple[Claim, Outcome]]:
         """Returns the outcome of each message. An error that fails the whole batch is reported only
         once."""
-        before = [None, *decided]
-        found = None
-        for claim, each, last in zip(claims, decided, before, strict=False):
-            if not isinstance(each, Complete):
-                if each is not last:
-                    found = raised(each, with_traceback=self._stores_tracebacks)
-                claim.raised = found
+        previous_results = [None, *results]
+        error_details = None
+        for claim, result, previous in zip(claims, results, previous_results, strict=False):
+            if not isinstance(result, Complete):
+                if result is not previous:
+                    error_details = raised(result, with_traceback=self._stores_tracebacks)
+                claim.raised = error_details
         outcomes = [
-            (claim, self._outcome(claim, each, already_reported=each is last))
-            for claim, each, last in zip(claims, decided, before, strict=False)
+            (claim, self._outcome(claim, result, already_reported=result is previous))
+            for claim, result, previous in zip(claims, results, previous_results, strict=False)
         ]
-        for each in decided:
-            if each.__traceback__ is not None and not self._keeps_tracebacks:
-                _drop_tracebacks(each)
+        for result in results:
+            if result.__traceback__ is not None and not self._keeps_tracebacks:
+                _drop_tracebacks(result)
         return outcomes
 
     def _outcome(self, claim: Claim, decided: Decided, *, already_reported: bool) -> Outcome:
@@ -244,6 +262,8 @@ class Judge:
         A failure is not reported if that was done for the previous message, or if the lease was
         lost, which is reported separately.
         """
+        # If the handler failed only because a locked database refused its own settlement, its work
+        # is done, so use the outcome that it had requested.
         if claim.blocked is not None and decided is claim.blocked.error:
             decided = claim.blocked.outcome
         if claim.message.job_id and isinstance(decided, Complete):
@@ -262,16 +282,18 @@ class Judge:
             return decided
         if not (already_reported or claim.lost):
             self._reporter.report_message_error(HANDLER_FAILED, decided, claim.message)
-        return self._failure(claim, decided)
+        return self._failure_outcome(claim, decided)
 
-    def _failure(self, claim: Claim, error: BaseException) -> Outcome:
+    def _failure_outcome(self, claim: Claim, error: BaseException) -> Outcome:
+        """Returns the outcome for an exception: the route's choice, or a retry after
+        `retry_delay`."""
         message, delay = claim.message, self._retry_delay
         try:
             if claim.route is not None and claim.route.failed is not None:
                 return claim.route.failed(message, error)
             ms = to_ms(delay(message) if callable(delay) else delay, "retry_delay")
-        except Exception as mistake:
-            self._reporter.report_message_error("retry_delay failed", mistake, message)
+        except Exception as callback_error:
+            self._reporter.report_message_error("retry_delay failed", callback_error, message)
             ms = 0
         return Abandon(ms / 1000, describe(error))
 

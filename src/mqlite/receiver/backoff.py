@@ -11,6 +11,7 @@ from mqlite.clock import Clock
 from mqlite.errors import MqliteError
 
 NEVER: Final = 2**62
+"""A number larger than any real time or count, for "no deadline" and "no limit"."""
 _MAX_WAIT_MS: Final = 3_600_000
 _PERMANENT_ERRORS: Final = (
     errors.Unauthenticated,
@@ -32,9 +33,9 @@ def wait_until(clock: Clock, at: int, wake: threading.Event) -> None:
     # Read `now` first: time that passes between the two reads then shortens the wait instead of
     # extending it.
     now = clock.now()
-    left = min(at - clock.elapsed(), _MAX_WAIT_MS)
-    if left > 0:
-        clock.wait(now + left, wake)
+    remaining_ms = min(at - clock.elapsed(), _MAX_WAIT_MS)
+    if remaining_ms > 0:
+        clock.wait(now + remaining_ms, wake)
 
 
 def is_permanent(error: BaseException) -> bool:

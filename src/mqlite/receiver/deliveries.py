@@ -2,6 +2,9 @@
 
 A `Delivery` is a message together with its `Claim`, the receiver's record of the lease. It checks
 and updates the claim whenever the handler settles or renews the message itself.
+
+A message sends its requests through its `_runner`. A delivery wraps that runner to add these
+checks, and to attach a report of the attempt (timings and error) to a settlement.
 """
 
 from __future__ import annotations
@@ -44,16 +47,16 @@ class Delivery(Message):
     def lost(self) -> bool:
         """Whether the lease is lost. Another consumer may have the message, so stop working on
         it."""
-        return _attached(self.claim).lost
+        return _require_claim(self.claim).lost
 
     @property
     def canceled(self) -> bool:
         """Whether its job was canceled. If so, `lost` is also true."""
-        return _attached(self.claim).canceled
+        return _require_claim(self.claim).canceled
 
     @property
     def _runner(self) -> RequestRunner:
-        return _Guarded(_attached(self.claim), super()._runner)
+        return _GuardedRunner(_require_claim(self.claim), super()._runner)
 
 
 class AsyncDelivery(AsyncMessage):
@@ -67,24 +70,24 @@ class AsyncDelivery(AsyncMessage):
     def lost(self) -> bool:
         """Whether the lease is lost. Another consumer may have the message, so stop working on
         it."""
-        return _attached(self.claim).lost
+        return _require_claim(self.claim).lost
 
     @property
     def canceled(self) -> bool:
         """Whether its job was canceled. If so, `lost` is also true."""
-        return _attached(self.claim).canceled
+        return _require_claim(self.claim).canceled
 
     @property
     def _runner(self) -> AsyncRequestRunner:
-        return _AsyncGuarded(_attached(self.claim), super()._runner)
+        return _AsyncGuardedRunner(_require_claim(self.claim), super()._runner)
 
 
-def _attached(claim: Claim | None) -> Claim:
+def _require_claim(claim: Claim | None) -> Claim:
     assert claim is not None
     return claim
 
 
-class _Guarded:
+class _GuardedRunner:
     """Sends a handler's requests about its message, after checking that it still has the lease."""
 
     def __init__(self, claim: Claim, mq: RequestRunner) -> None:
@@ -94,9 +97,8 @@ class _Guarded:
 
     def do(self, request: Request[T], /) -> T:
         claim = self._claim
-        if (
-            reported := with_report(request, claim.batch, claim.message, claim.now())
-        ) is not request:
+        reported = with_report(request, claim.batch, claim.message, claim.now())
+        if reported is not request:
             with suppress(Unsupported):  # an older broker does not accept reports
                 return cast(T, self._do(reported))
         return self._do(request)
@@ -104,11 +106,11 @@ class _Guarded:
     def _do(self, request: Request[T]) -> T:
         with _guarding(self._claim, request) as on_response:
             return on_response(self._mq.do(request))
-        return cast(T, None)
+        return cast(T, None)  # `_guarding` has suppressed a failed progress report
 
 
-class _AsyncGuarded:
-    """The async version of `_Guarded`."""
+class _AsyncGuardedRunner:
+    """The async version of `_GuardedRunner`."""
 
     def __init__(self, claim: Claim, mq: AsyncRequestRunner) -> None:
         self.clock = mq.clock
@@ -117,9 +119,8 @@ class _AsyncGuarded:
 
     async def do(self, request: Request[T], /) -> T:
         claim = self._claim
-        if (
-            reported := with_report(request, claim.batch, claim.message, claim.now())
-        ) is not request:
+        reported = with_report(request, claim.batch, claim.message, claim.now())
+        if reported is not request:
             with suppress(Unsupported):
                 return cast(T, await self._do(reported))
         return await self._do(request)
@@ -127,7 +128,7 @@ class _AsyncGuarded:
     async def _do(self, request: Request[T]) -> T:
         with _guarding(self._claim, request) as on_response:
             return on_response(await self._mq.do(request))
-        return cast(T, None)
+        return cast(T, None)  # `_guarding` has suppressed a failed progress report
 
 
 @contextmanager
@@ -139,17 +140,19 @@ def _guarding(claim: Claim, request: Request[T]) -> Generator[Callable[[T], T]]:
     if isinstance(request, Settlement) and not isinstance(request, Renew):
         outcome = outcome_of(request)
 
-        def settled(dead: T) -> T:
-            claim.dead = bool(dead) or isinstance(outcome, Reject)
-            return dead
+        def on_settled(is_dead_letter: T) -> T:
+            claim.dead = bool(is_dead_letter) or isinstance(outcome, Reject)
+            return is_dead_letter
 
         try:
             with claim.settling(outcome):
-                yield settled
+                yield on_settled
         except Unavailable as error:
             if error.reason == "database_locked":
                 if isinstance(request, settling.Complete):
                     outcome = Complete(request.result)
+                # If the handler fails with this error, the receiver retries the settlement instead
+                # of counting a failure.
                 claim.blocked = Blocked(error, outcome)
             raise
         return
@@ -174,7 +177,7 @@ def _guarding(claim: Claim, request: Request[T]) -> Generator[Callable[[T], T]]:
 
 
 def give(
-    kind: Callable[..., Delivery | AsyncDelivery],
+    delivery_type: Callable[..., Delivery | AsyncDelivery],
     mq: Any,
     messages: Iterable[BaseMessage],
     claim_type: type[Claim] = Claim,
@@ -183,7 +186,8 @@ def give(
     clock, fields = mq.clock, msgspec.structs.astuple
     claims: list[Claim] = []
     for message in messages:
-        delivery = kind(*fields(message)[:-1], mq)
+        # Copy the message's fields, except the last, which is its handle.
+        delivery = delivery_type(*fields(message)[:-1], mq)
         delivery.claim = claim = claim_type(delivery, clock)
         claims.append(claim)
     return claims

@@ -1,4 +1,12 @@
-"""Runs handlers in this process: plain functions in threads, coroutine functions as tasks."""
+"""Runs handlers in this process: plain functions in threads, coroutine functions as tasks.
+
+Terms:
+- A claim is one leased message, and a batch is the claims of one handler call.
+- A lane holds the settings and state of one queue.
+- `Decided` is a handler's result for one message: an outcome, or an exception.
+
+`state.Executor` documents the methods that the dispatcher calls.
+"""
 
 from __future__ import annotations
 
@@ -91,23 +99,24 @@ class LocalExecutor:
         self.context = copy_context()
         self._mq, self._async_mq, self._claim_type = mq, async_mq, claim_type
         self._max_running = pool.max_running or NEVER
-        awaits = async_mq is not None and any(
+        needs_loop = async_mq is not None and any(
             queue_handler.may_await for queue_handler in queue_handlers
         )
-        self._tasks = _Tasks(self) if awaits else None
-        shared = (
+        self._tasks = _Tasks(self) if needs_loop else None
+        shared_threads = (
             _Threads(self)
             if pool.max_running or len(queue_handlers) > _MAX_QUEUES_WITH_OWN_THREADS
             else None
         )
         self._queues = {
-            queue_handler.lane: _QueueState(queue_handler, shared or _Threads(self))
+            queue_handler.lane: _QueueState(queue_handler, shared_threads or _Threads(self))
             for queue_handler in queue_handlers
         }
         self._admitted: set[Batch] = set()
-        self._blocked: dict[_QueueState, None] = {}
+        self._blocked_queues: dict[_QueueState, None] = {}
         """The queues whose next batch is held up only by `max_running`."""
         self._hanging: set[Batch] = set()
+        """The batches that have timed out, and whose threads are still stuck in the handler."""
 
     def queue_handler(self, batch: Batch) -> QueueHandler:
         return self._queues[batch.lane].queue_handler
@@ -124,9 +133,11 @@ class LocalExecutor:
             self._admit(state)
 
     def _admit(self, state: _QueueState) -> None:
+        """Passes waiting batches to a thread or the event loop, as far as the concurrency limits
+        allow. The caller holds the lock."""
         while state.waiting and state.admitted < state.queue_handler.lane.concurrency:
             if len(self._admitted) >= self._max_running:
-                self._blocked[state] = None
+                self._blocked_queues[state] = None
                 return
             batch = state.waiting.popleft()
             state.admitted += 1
@@ -136,17 +147,18 @@ class LocalExecutor:
             else:
                 state.threads.put(batch)
 
-    def free_place(self, batch: Batch) -> None:
-        """Frees the batch's place, and admits the next batches. The caller holds the lock."""
-        if batch not in self._admitted:
+    def free_capacity(self, batch: Batch) -> None:
+        """Stops counting the batch toward the concurrency limits, and admits the next batches. The
+        caller holds the lock."""
+        if batch not in self._admitted:  # `time_out` has already freed its capacity
             self._hanging.discard(batch)
             return
         self._admitted.remove(batch)
         state = self._queues[batch.lane]
         state.admitted -= 1
-        while self._blocked and len(self._admitted) < self._max_running:
-            first = next(iter(self._blocked))
-            del self._blocked[first]
+        while self._blocked_queues and len(self._admitted) < self._max_running:
+            first = next(iter(self._blocked_queues))
+            del self._blocked_queues[first]
             self._admit(first)
         self._admit(state)
 
@@ -154,16 +166,16 @@ class LocalExecutor:
         """Does nothing, because each start is reported as it happens."""
 
     def take_back(self, batches: Sequence[Batch]) -> list[Batch]:
-        wanted = set(batches)
+        selected = set(batches)
         states = {self._queues[batch.lane] for batch in batches}
         with self.lock:
-            taken = [batch for state in states for batch in _remove(state.waiting, wanted)]
+            withdrawn = [batch for state in states for batch in _extract(state.waiting, selected)]
             ready_queues = [state.threads.ready for state in states]
             ready_queues += [self._tasks.ready] if self._tasks else []
-            for batch in [batch for ready in ready_queues for batch in _remove(ready, wanted)]:
-                self.free_place(batch)
-                taken.append(batch)
-        return taken
+            for batch in [batch for ready in ready_queues for batch in _extract(ready, selected)]:
+                self.free_capacity(batch)
+                withdrawn.append(batch)
+        return withdrawn
 
     def end(self, batch: Batch, decided: Sequence[Decided]) -> bool:
         """Reports the end of an attempt. Returns False if it was already reported."""
@@ -207,14 +219,14 @@ class LocalExecutor:
     def time_out(self, batch: Batch) -> None:
         """Fails the attempt immediately. A thread cannot be stopped, so a new thread replaces the
         stuck one."""
-        threaded = isinstance(batch.claims[0].message, Delivery)
+        runs_in_thread = isinstance(batch.claims[0].message, Delivery)
         if not self.end(batch, [self.timeout_error(batch)] * len(batch.claims)):
             return
         self.interrupt(batch)
         with self.lock:
-            threaded &= batch in self._admitted
-            self.free_place(batch)
-            if not threaded:
+            runs_in_thread &= batch in self._admitted
+            self.free_capacity(batch)
+            if not runs_in_thread:
                 return
             self._hanging.add(batch)
             hanging, queue = len(self._hanging), batch.lane.queue
@@ -248,12 +260,13 @@ class LocalExecutor:
                 state.threads.stop()
 
 
-def _remove(ready: deque[Batch], wanted: Collection[Batch]) -> list[Batch]:
-    found = [batch for batch in ready if batch in wanted]
-    kept = [batch for batch in ready if batch not in wanted]
-    ready.clear()
-    ready.extend(kept)
-    return found
+def _extract(batches: deque[Batch], selected: Collection[Batch]) -> list[Batch]:
+    """Removes the selected batches from the deque, and returns them."""
+    removed = [batch for batch in batches if batch in selected]
+    kept = [batch for batch in batches if batch not in selected]
+    batches.clear()
+    batches.extend(kept)
+    return removed
 
 
 class _Threads:
@@ -266,6 +279,7 @@ class _Threads:
 
     def __init__(self, executor: LocalExecutor) -> None:
         self.ready: deque[Batch] = deque()
+        """The admitted batches that no thread has taken yet."""
         self._executor = executor
         self._has_work = threading.Condition(executor.lock)
         self._threads = 0
@@ -302,21 +316,24 @@ class _Threads:
         self._wake_pending += 1
 
     def _serve(self) -> None:
+        """The body of a thread: calls handlers, each in a fresh copy of the context, until
+        `stop`."""
         executor, context = self._executor, self._executor.context.copy()
         batch, thread = None, threading.get_ident()
-        while (batch := self._next(batch)) is not None:
+        while (batch := self._next_batch(batch)) is not None:
             batch.thread = thread
             if executor.listener.began(batch):
                 executor.end(batch, context.copy().run(executor.queue_handler(batch).call, batch))
             else:
                 executor.end(batch, [])
 
-    def _next(self, done: Batch | None) -> Batch | None:
-        """Frees the place of `done`, and waits for the next batch. Returns None after `stop`."""
+    def _next_batch(self, finished_batch: Batch | None) -> Batch | None:
+        """Frees the capacity of `finished_batch`, and waits for the next batch. Returns None after
+        `stop`."""
         with self._executor.lock:
-            if done is not None:
-                self._wake_pending += 1
-                self._executor.free_place(done)
+            if finished_batch is not None:
+                self._wake_pending += 1  # this thread checks `ready` next, so wake no other
+                self._executor.free_capacity(finished_batch)
             while True:
                 self._wake_pending -= 1
                 if self.ready:
@@ -335,6 +352,7 @@ class _Tasks:
 
     def __init__(self, executor: LocalExecutor) -> None:
         self.ready: deque[Batch] = deque()
+        """The admitted batches that have no task yet."""
         self.shutting_down = False
         self._executor = executor
         self._loop = asyncio.get_running_loop()
@@ -343,14 +361,14 @@ class _Tasks:
         """The task of each batch; None while the task is being created."""
         self._wake_pending = False
         """Whether the event loop will check `ready` without another wake-up."""
-        self._filling = False
+        self._is_starting = False
 
     def put(self, batch: Batch) -> None:
         """Queues a batch for the event loop. The caller holds the executor's lock."""
         self.ready.append(batch)
         if not self._wake_pending:
             self._wake_pending = True
-            self._loop.call_soon_threadsafe(self._fill)
+            self._loop.call_soon_threadsafe(self._start_ready)
 
     def cancel(self, batch: Batch) -> None:
         def cancel() -> None:
@@ -376,17 +394,18 @@ class _Tasks:
             return stacks.of_thread(self._thread)
         return stacks.of_waiting_task(task)
 
-    def _fill(self) -> None:
-        if self._filling:  # re-entered by a task that ran eagerly
+    def _start_ready(self) -> None:
+        """Creates a task for each ready batch. Runs in the event loop."""
+        if self._is_starting:  # re-entered by a task that ran eagerly
             return
-        self._filling = True
+        self._is_starting = True
         try:
-            while (batch := self._next()) is not None:
+            while (batch := self._next_batch()) is not None:
                 self._begin(batch)
         finally:
-            self._filling = False
+            self._is_starting = False
 
-    def _next(self) -> Batch | None:
+    def _next_batch(self) -> Batch | None:
         with self._executor.lock:
             self._wake_pending = bool(self.ready)
             return self.ready.popleft() if self.ready else None
@@ -398,8 +417,8 @@ class _Tasks:
             return
         self._tasks[batch] = task
         for claim in batch.claims:
-            claim.on_lost = partial(self._lost, batch)
-        task.add_done_callback(partial(self._never_ran, batch))
+            claim.on_lost = partial(self._on_claim_lost, batch)
+        task.add_done_callback(partial(self._release_if_never_ran, batch))
         if self.shutting_down:
             task.cancel()
 
@@ -408,12 +427,12 @@ class _Tasks:
         # that would create a reference cycle.
         if self._executor.listener.began(batch):
             current_batch.set(batch)
-            failure = partial(self._failure, batch)
-            self._end(batch, await self._executor.queue_handler(batch).call_async(batch, failure))
+            map_error = partial(self._map_error, batch)
+            self._end(batch, await self._executor.queue_handler(batch).call_async(batch, map_error))
         else:
             self._end(batch, [])
 
-    def _failure(self, batch: Batch, error: BaseException) -> Decided:
+    def _map_error(self, batch: Batch, error: BaseException) -> Decided:
         """Maps a cancellation by the shutdown to a release, if the job may run again. Any other
         exception remains a failure."""
         interrupted = self.shutting_down and isinstance(error, asyncio.CancelledError)
@@ -423,17 +442,17 @@ class _Tasks:
         self._tasks.pop(batch, None)
         self._executor.end(batch, decided)
         with self._executor.lock:
-            self._wake_pending = True
-            self._executor.free_place(batch)
-        self._fill()
+            self._wake_pending = True  # `_start_ready` is called below
+            self._executor.free_capacity(batch)
+        self._start_ready()
 
-    def _never_ran(self, batch: Batch, task: asyncio.Task[None]) -> None:
+    def _release_if_never_ran(self, batch: Batch, task: asyncio.Task[None]) -> None:
         """Releases the batch of a task that was canceled before its first step, and so never ran
         `_call`."""
         if batch in self._tasks:
             self._end(batch, [RELEASE] * len(batch.claims))
 
-    def _lost(self, batch: Batch, claim: Claim) -> None:
+    def _on_claim_lost(self, batch: Batch, claim: Claim) -> None:
         """Cancels the task once all messages of its batch are lost."""
         if batch.lost:
             self.cancel(batch)

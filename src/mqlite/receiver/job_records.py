@@ -11,9 +11,12 @@ from mqlite.api.messages import BaseMessage
 
 ATTRIBUTES: Final = ("job_id", "task", "queue", "attempt")
 
-_ABOUT: Final = "mqlite_job"
-_running: Final[ContextVar[dict[str, Any] | None]] = ContextVar("mqlite job", default=None)
+_EXTRA_KEY: Final = "mqlite_job"
+_current_job_attributes: Final[ContextVar[dict[str, Any] | None]] = ContextVar(
+    "mqlite job", default=None
+)
 _annotating = False
+"""Whether `annotate_all_records` has been called."""
 
 
 def _attributes(message: BaseMessage) -> dict[str, Any]:
@@ -28,7 +31,7 @@ def _attributes(message: BaseMessage) -> dict[str, Any]:
 def about(message: BaseMessage) -> dict[str, Any]:
     """Returns the `extra` for a log record about this message. The logger needs the filter
     `expand`."""
-    return {_ABOUT: _attributes(message)}
+    return {_EXTRA_KEY: _attributes(message)}
 
 
 def expand(record: logging.LogRecord) -> bool:
@@ -37,7 +40,7 @@ def expand(record: logging.LogRecord) -> bool:
     Passing them directly in `extra` would raise if a record factory had already set one of the
     names.
     """
-    vars(record).update(vars(record).pop(_ABOUT, ()))
+    vars(record).update(vars(record).pop(_EXTRA_KEY, ()))
     return True
 
 
@@ -45,7 +48,9 @@ def note_running(messages: Sequence[BaseMessage]) -> None:
     """Records the running job for later log records. Call it in the handler's context."""
     if _annotating:
         first = messages[0]
-        _running.set(_attributes(first) if len(messages) == 1 else {"queue": first.queue})
+        _current_job_attributes.set(
+            _attributes(first) if len(messages) == 1 else {"queue": first.queue}
+        )
 
 
 def annotate_all_records() -> None:
@@ -58,11 +63,11 @@ def annotate_all_records() -> None:
     global _annotating
     if _annotating:
         return
-    _annotating, inner = True, logging.Logger.makeRecord
+    _annotating, original_make_record = True, logging.Logger.makeRecord
 
     def make_record(*args: Any, **kwargs: Any) -> logging.LogRecord:
-        record = inner(*args, **kwargs)
-        for name, value in (_running.get() or {}).items():
+        record = original_make_record(*args, **kwargs)
+        for name, value in (_current_job_attributes.get() or {}).items():
             vars(record).setdefault(name, value)
         return record
 

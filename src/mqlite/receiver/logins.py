@@ -9,7 +9,7 @@ from mqlite.errors import MqliteError, Unauthenticated, Unavailable
 LOGIN_RETRY_MS: Final = 10_000
 """How long `mqlite worker` retries refused credentials. A secret store may lag behind the
 server."""
-_REFUSALS: Final = (
+_REFUSAL_PHRASES: Final = (
     "authentication failed",
     "not permitted to log in",
     "no password supplied",
@@ -25,7 +25,7 @@ text is treated as a transient outage."""
 
 def is_refusal(error: BaseException) -> bool:
     if isinstance(error, Unavailable):
-        return any(words in str(error) for words in _REFUSALS)
+        return any(phrase in str(error) for phrase in _REFUSAL_PHRASES)
     return isinstance(error, Unauthenticated)
 
 
@@ -38,6 +38,7 @@ class LoginWatch:
         self._retry_ms = retry_ms
 
     def accepted(self) -> None:
+        """Records a successful heartbeat."""
         self.since = None
 
     def gives_up(self, error: MqliteError, now: int) -> bool:

@@ -22,9 +22,11 @@ _ON: Final = ("on", "true", "1", "yes")
 _OFF: Final = ("off", "false", "0", "no")
 MAX_CONCURRENCY: Final = 1000
 LARGEST_BATCH: Final = 10_000
+"""The limit for the `batch` option. `MAX_BATCH` is the limit for one receive request."""
 MAX_PREFETCH: Final = 2 * MAX_BATCH
-"""Two full claims, so that the next claim can run while the messages of the previous one are
-handled."""
+"""Two full receive requests, so that the next one can run while the messages of the previous one
+are handled."""
+# These three defaults are in seconds.
 DEFAULT_WAIT: Final = 20
 DEFAULT_DRAIN: Final = 30
 DEFAULT_GRACE: Final = 2
@@ -71,8 +73,11 @@ class ReceiverSettings(msgspec.Struct, frozen=True, kw_only=True):
     auto_renew: bool
     retry_delay: RetryDelay
     wait_ms: int
+    """How long one long poll for messages lasts."""
     drain_ms: int
+    """How long a shutdown waits for running handlers."""
     grace_ms: int
+    """How long an interrupted handler has to end before its process is killed."""
     weight: int
     tracebacks: bool
     on_error: OnError | None
@@ -119,7 +124,7 @@ def read_options(queue: str, options: ReceiverOptions) -> ReceiverSettings:
         raise InvalidArgument("prefetch cannot be combined with batch")
     retry_delay = options.get("retry_delay", 0)
     if not callable(retry_delay):
-        to_ms(retry_delay, "retry_delay")
+        to_ms(retry_delay, "retry_delay")  # only to validate it
     on_error = options.get("on_error")
     if on_error is not None and not callable(on_error):
         raise InvalidArgument(f"on_error must be callable, got {on_error!r}")

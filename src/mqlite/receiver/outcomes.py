@@ -30,6 +30,7 @@ class Outcome(Exception):
     any call depth."""
 
     counted_as: ClassVar[str] = "completed"
+    """The field of the receiver's `Counts` that this outcome increments."""
 
     @property
     def why(self) -> str:
@@ -58,7 +59,7 @@ class Abandon(Outcome):
 
     def __init__(self, delay: Duration = 0, error: str = "") -> None:
         super().__init__(delay, error)
-        to_ms(delay, "delay")
+        to_ms(delay, "delay")  # only to validate it
         self.delay = delay
         self.error = checks.text(error, "error")
 
@@ -140,10 +141,11 @@ def released(reason: str, delay: Duration = 0) -> Release:
 
 
 class Parking(Release):
-    """The outcome of a resumable task that stops at a wait, or because the worker is draining.
+    """The outcome of a task that stops partway, to be resumed by a later run.
 
-    The process that ran the task first calls `rollbacks`, to end the transactions that the task
-    left open, and then sends `request`.
+    That happens when the task waits for a time, a signal or child jobs, or when its worker shuts
+    down. The process that ran the task first calls `rollbacks`, to end the transactions that the
+    task left open. It then sends `request`, which suspends (parks) the job.
     """
 
     def __init__(self, request: settling.Release, reason: str) -> None:
@@ -154,7 +156,7 @@ class Parking(Release):
 
 
 class Parked(BaseException):
-    """Unwinds a task that waits, or that a draining worker stops. Do not catch it."""
+    """Unwinds a task that waits, or whose worker is shutting down. Do not catch it."""
 
     def __init__(self, parking: Parking) -> None:
         super().__init__(parking.reason)
@@ -217,9 +219,12 @@ def settle(
     attempt: AttemptReport | None = None,
 ) -> bool:
     """Settles one message, and returns whether it became a dead letter. Errors of the request
-    propagate."""
+    propagate.
+
+    `result` is the encoded result of a completed job, and `attempt` is the report for its history.
+    """
     target = queue, *lease
-    if attempt is not None and (request := _uncounted(queue, lease, outcome, attempt)):
+    if attempt is not None and (request := _uncounted_settlement(queue, lease, outcome, attempt)):
         with suppress(Unsupported):  # an older broker does not record uncounted attempts
             return bool(run(mq, request))
     match outcome:
@@ -239,11 +244,14 @@ def settle(
     return False
 
 
-def _uncounted(
+def _uncounted_settlement(
     queue: str, lease: Lease, outcome: Outcome, attempt: AttemptReport
 ) -> Settlement[Any] | None:
-    """Returns the request, with its attempt report, for an outcome that is neither a success nor a
-    failure; None for other outcomes."""
+    """Returns the request for a snooze, deferral or release, which count as neither a success nor a
+    failure; None for other outcomes.
+
+    The request is built here so that it can carry the attempt report.
+    """
     target: Any = {
         "queue": queue,
         "seq_number": lease[0],

@@ -1,5 +1,9 @@
 """Builds a handler's arguments from messages, and maps its return value to a result for each
-message."""
+message.
+
+Such a result, `Decided`, is an outcome such as `Complete`, or an exception. `judge` converts one
+returned or raised value to a result.
+"""
 
 from __future__ import annotations
 
@@ -35,102 +39,111 @@ Prepare = Callable[[Sequence[BaseMessage]], Prepared]
 def body_limit(mq: Any) -> int:
     """Returns the largest body that a handle, transaction or outbox accepts, or the default limit
     if that is unknown."""
-    limited = getattr(mq, "core", None) or getattr(mq, "_sender", None)
-    return getattr(limited, "max_message_bytes", MAX_SEND_BYTES)
+    # An embedded handle keeps the limit in `core`, and a transaction or outbox in `_sender`.
+    limit_owner = getattr(mq, "core", None) or getattr(mq, "_sender", None)
+    return getattr(limit_owner, "max_message_bytes", MAX_SEND_BYTES)
 
 
-def preparing_for(handler: Handler, kind: Any = None, batch: int = 0) -> Prepare:
+def preparing_for(handler: Handler, value_type: Any = None, batch: int = 0) -> Prepare:
     """Returns a function that prepares calls of this handler.
 
-    Without `kind`, the handler receives the message. With `kind`, it receives the body decoded to
+    Without `value_type`, the handler receives the message. With `value_type`, it receives the body decoded to
     that type, followed by the message if it takes two arguments. With `batch`, it receives lists of
     these.
 
-    Raises InvalidArgument if JSON cannot be decoded to `kind`, or if the handler cannot be called
+    Raises InvalidArgument if JSON cannot be decoded to `value_type`, or if the handler cannot be called
     in this way.
     """
-    prepare = _preparing_for(handler, kind, batch)
-    return partial(_hooked, prepare) if hooks.installed else prepare
+    prepare = _build_prepare(handler, value_type, batch)
+    return partial(_prepare_with_hooks, prepare) if hooks.installed else prepare
 
 
-def _hooked(prepare: Prepare, messages: Sequence[BaseMessage]) -> Prepared:
+def _prepare_with_hooks(prepare: Prepare, messages: Sequence[BaseMessage]) -> Prepared:
     """Wraps `prepare` to notify tracing hooks of the start and end of a handler call.
 
-    The handler runs between `prepare` and `decide`, in the same thread or task.
+    The handler runs between `prepare` and `to_results`, in the same thread or task.
     """
-    ended = hooks.handling(messages[0].queue, messages)
-    args, decide = prepare(messages)
+    notify_end = hooks.handling(messages[0].queue, messages)
+    args, to_results = prepare(messages)
 
-    def decide_and_notify(result: Any) -> list[Decided]:
-        decided = decide(result)
-        ended(decided)
-        return decided
+    def to_results_and_notify(result: Any) -> list[Decided]:
+        results = to_results(result)
+        notify_end(results)
+        return results
 
-    return args, decide_and_notify
+    return args, to_results_and_notify
 
 
-def _preparing_for(handler: Handler, kind: Any, batch: int) -> Prepare:
+def _build_prepare(handler: Handler, value_type: Any, batch: int) -> Prepare:
     if not callable(handler):
         raise InvalidArgument(f"handler must be a function, got {type(handler).__name__}")
     if is_generator(handler):
         raise InvalidArgument("handler must not be a generator: calling it would do nothing")
-    needed = _needed(handler, 1 if kind is None else 2)
-    if kind is None:
+    argument_count = _argument_count(handler, 1 if value_type is None else 2)
+    if value_type is None:
         if batch:
-            return lambda messages: ((messages,), partial(_decided, len(messages), {}))
-        return lambda messages: ((messages[0],), _judged)
-    if needed == 2:
+            return lambda messages: ((messages,), partial(_batch_results, len(messages), {}))
+        return lambda messages: ((messages[0],), _single_result)
+    if argument_count == 2:
         check_takes_message(handler, parameters(handler)[1], batch=bool(batch))
-    decode = decoder(kind)
+    decode = decoder(value_type)
 
     def prepare(messages: Sequence[BaseMessage]) -> Prepared:
         values: list[Any] = []
         valid: list[BaseMessage] = []
-        refused: dict[int, Decided] = {}
+        decode_errors: dict[int, Decided] = {}
         for index, message in enumerate(messages):
             try:
                 values.append(decoded(decode, message))
                 valid.append(message)
             except BaseException as error:
-                refused[index] = error
+                decode_errors[index] = error
         if not values:
-            return (), lambda _: [*refused.values()]
+            return (), lambda _: [*decode_errors.values()]
         if batch:
-            return (values, valid)[:needed], partial(_decided, len(values), refused)
-        return (values[0], valid[0])[:needed], _judged
+            return (values, valid)[:argument_count], partial(
+                _batch_results, len(values), decode_errors
+            )
+        return (values[0], valid[0])[:argument_count], _single_result
 
     return prepare
 
 
-def _judged(result: Any) -> list[Decided]:
+def _single_result(result: Any) -> list[Decided]:
     return [judge(result)]
 
 
-def _decided(number: int, refused: Mapping[int, Decided], result: Any) -> list[Decided]:
+def _batch_results(
+    message_count: int, decode_errors: Mapping[int, Decided], result: Any
+) -> list[Decided]:
     """Maps a batch handler's return value to a result for each message.
 
-    A list has one entry for each of the `number` messages that the handler received; any other
-    value applies to all of them. `refused` has the results of the messages that could not be
+    A list has one entry for each of the `message_count` messages that the handler received; any other
+    value applies to all of them. `decode_errors` has the results of the messages that could not be
     decoded, by their index in the batch.
     """
-    if isinstance(result, list) and len(result) != number:
+    if isinstance(result, list) and len(result) != message_count:
         result = InvalidArgument(
-            f"the handler returned a list of {len(result)} for {number} messages; return one"
+            f"the handler returned a list of {len(result)} for {message_count} messages; return one"
             " result per message, in order, or None"
         )
-    decided = [*map(judge, result)] if isinstance(result, list) else [judge(result)] * number
-    for index, why in refused.items():
-        decided.insert(index, why)
-    return decided
+    results = [*map(judge, result)] if isinstance(result, list) else [judge(result)] * message_count
+    for index, why in decode_errors.items():
+        results.insert(index, why)
+    return results
 
 
 def annotated_payload(handler: Handler) -> type | None:
     """Returns the class in the annotation of the handler's first parameter, if that clearly is not
     a message type."""
     for first in parameters(handler)[:1]:
-        kind = resolved(handler, first.annotation)
-        if isinstance(kind, type) and kind is not list and not may_be_message(kind):
-            return kind
+        value_type = resolved(handler, first.annotation)
+        if (
+            isinstance(value_type, type)
+            and value_type is not list
+            and not may_be_message(value_type)
+        ):
+            return value_type
     return None
 
 
@@ -139,19 +152,19 @@ def check_takes_message(
 ) -> None:
     """Raises InvalidArgument if the parameter that gets the message is annotated as another
     type."""
-    kind = resolved(handler, parameter.annotation)
-    if not may_be_message(kind, batch=batch):
-        gets, wanted = (
+    value_type = resolved(handler, parameter.annotation)
+    if not may_be_message(value_type, batch=batch):
+        noun, expected_annotation = (
             ("messages", "list[mqlite.Delivery]") if batch else ("message", "mqlite.Delivery")
         )
         raise InvalidArgument(
-            f"handler parameter {parameter.name!r} would get the {gets}, but is annotated as"
-            f" {inspect.formatannotation(kind)}; annotate it as {wanted}, give it a default, or"
+            f"handler parameter {parameter.name!r} would get the {noun}, but is annotated as"
+            f" {inspect.formatannotation(value_type)}; annotate it as {expected_annotation}, give it a default, or"
             " make it a field of the value that is sent"
         )
 
 
-def _needed(handler: Handler, available: int) -> int:
+def _argument_count(handler: Handler, available: int) -> int:
     """Returns how many arguments to pass to the handler. Raises InvalidArgument if it accepts none,
     or requires more than `available`."""
     try:
@@ -159,13 +172,13 @@ def _needed(handler: Handler, available: int) -> int:
     except (TypeError, ValueError):  # a callable that is implemented in C may have no signature
         return 1
     declared = signature.parameters.values()
-    needed = max(sum(p.kind in POSITIONAL and p.default is p.empty for p in declared), 1)
+    argument_count = max(sum(p.kind in POSITIONAL and p.default is p.empty for p in declared), 1)
     try:
-        signature.bind(*[None] * min(needed, available))
+        signature.bind(*[None] * min(argument_count, available))
     except TypeError as error:
         expected = "the message" if available == 1 else "the value and optionally the message"
         raise InvalidArgument(f"handler must take {expected}: {error}") from None
-    return needed
+    return argument_count
 
 
 def decoded(decode: Callable[[bytes], Any], message: BaseMessage) -> Any:

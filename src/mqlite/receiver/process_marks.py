@@ -16,11 +16,12 @@ from pathlib import Path
 
 
 def own_mark() -> str:
-    """Returns this process's mark, or "" if the system does not provide the information."""
+    """Returns this process's mark, "scope:start time", or "" if the system does not provide the
+    information."""
     import psutil  # imported late, to keep the import of a handler's module fast
 
     with suppress(psutil.Error, OSError):
-        return f"{_scope()}:{_started(os.getpid())}"
+        return f"{_scope()}:{_start_time(os.getpid())}"
     return ""
 
 
@@ -28,7 +29,7 @@ def has_ended(pid: int, mark: str) -> bool:
     """Returns True only if the process with this id and mark has certainly ended."""
     import psutil
 
-    scope, _, started = mark.partition(":")
+    scope, _, start_time = mark.partition(":")
     with suppress(psutil.Error, OSError, ValueError, OverflowError):
         if scope != _scope():
             return False
@@ -36,7 +37,7 @@ def has_ended(pid: int, mark: str) -> bool:
             return True
         if psutil.Process(pid).status() == psutil.STATUS_ZOMBIE:
             return True
-        return _started(pid) != started
+        return _start_time(pid) != start_time
     return False
 
 
@@ -56,12 +57,13 @@ def _scope() -> str:
     return blake2b(ascii(facts).encode(), digest_size=8).hexdigest()
 
 
-def _started(pid: int) -> str:
+def _start_time(pid: int) -> str:
     """Returns the process's start time in ticks since boot on Linux, and "" elsewhere.
 
     The start time from psutil is not used, because it can change when the system clock is set.
     """
     if sys.platform == "linux":
+        # `starttime` is the 20th field after the command name, which is in parentheses.
         return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[19].decode()
     else:
         return ""

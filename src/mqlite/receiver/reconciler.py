@@ -21,9 +21,9 @@ _suspended = False
 def suspend(suspended: bool) -> None:
     """Turns reconciliation off or on for the whole process.
 
-    A child that joins a running worker suspends it, because its code may be older than the stored
-    schedules. The flag is global because the application may call `prepare` while it is being
-    imported.
+    A child process that joins a running worker suspends it, because its code may be older than the
+    stored schedules. The flag is global because the application may call `App.prepare` while it is
+    being imported.
     """
     global _suspended
     _suspended = suspended
@@ -35,17 +35,17 @@ class DeclaredSchedules(ABC):
 
     wanted: Schedules
 
-    def prepare(self, present: Mapping[tuple[str, str], Schedule]) -> RequestSteps[None]:
+    def prepare(self, existing_schedules: Mapping[tuple[str, str], Schedule]) -> RequestSteps[None]:
         """Runs before any schedule changes, and may raise."""
-        yield from ()
+        yield from ()  # a generator, so that an override can yield requests
 
-    def is_outdated(self, known: Schedule) -> RequestSteps[bool]:
+    def is_outdated(self, existing: Schedule) -> RequestSteps[bool]:
         yield from ()
-        return not same(known, self.wanted[known.queue, known.name])
+        return not same(existing, self.wanted[existing.queue, existing.name])
 
     @abstractmethod
-    def updated(self, known: Schedule) -> None:
-        """Logs that the stored schedule `known` was updated."""
+    def updated(self, existing: Schedule) -> None:
+        """Logs that the stored schedule `existing` was updated."""
 
     @abstractmethod
     def is_obsolete(self, undeclared: Schedule) -> bool:
@@ -57,23 +57,26 @@ def reconcile(declared: DeclaredSchedules) -> RequestSteps[None]:
     """Create, update and delete schedules. Several processes may do so concurrently."""
     if _suspended:
         return
-    present = {(each.queue, each.name): each for each in (yield from list_schedules())}
-    yield from declared.prepare(present)
+    existing_schedules = {(each.queue, each.name): each for each in (yield from list_schedules())}
+    yield from declared.prepare(existing_schedules)
     for (queue, name), config in declared.wanted.items():
-        known = present.pop((queue, name), None)
+        existing = existing_schedules.pop((queue, name), None)
         with suppress(NameConflict, VersionConflict):  # another process was faster
-            if known is None:
+            if existing is None:
                 yield CreateSchedule(queue=queue, schedule=config)
-            elif (yield from declared.is_outdated(known)):
-                yield UpdateSchedule(queue=queue, name=name, schedule=config, version=known.version)
-                declared.updated(known)
-    for (queue, name), schedule in present.items():
+            elif (yield from declared.is_outdated(existing)):
+                yield UpdateSchedule(
+                    queue=queue, name=name, schedule=config, version=existing.version
+                )
+                declared.updated(existing)
+    for (queue, name), schedule in existing_schedules.items():
         if declared.is_obsolete(schedule):
             with suppress(NotFound):
                 yield DeleteSchedule(queue=queue, name=name)
 
 
 def same(schedule: Schedule, config: ScheduleConfig) -> bool:
+    """Returns whether a stored schedule has exactly these settings."""
     return all(
         getattr(schedule, field) == getattr(config, field) for field in config.__struct_fields__
     )

@@ -50,7 +50,7 @@ def failure_of(request: BaseMessage, why: str) -> OutMessage | None:
 
 
 def send_replies(mq: BaseMQ, claims: Iterable[Claim]) -> None:
-    """Sends the claims' replies, in one batch for each reply queue.
+    """Sends the replies of finished messages (`claims`), in one batch for each reply queue.
 
     Replies to a queue that no longer exists are dropped. If the queue refuses a reply, the caller
     gets an error reply instead. Raises Unavailable and OutcomeUnknown, so that the settlement is
@@ -68,7 +68,7 @@ def send_replies(mq: BaseMQ, claims: Iterable[Claim]) -> None:
         except (Unavailable, OutcomeUnknown):
             raise
         except MqliteError as error:
-            if len(group) > 1:
+            if len(group) > 1:  # send them individually, to find the one that is refused
                 for claim in group:
                     send_replies(mq, [claim])
                 continue

@@ -19,8 +19,8 @@ OnError = Callable[[BaseException, BaseMessage | None], object]
 HANDLER_FAILED: Final = "handler failed"
 
 log: Final = get_logger("mqlite.receiver")
-log.addFilter(expand)
-_PARENT: Final = logging.getLogger("mqlite")
+log.addFilter(expand)  # turns the `extra` from `about` into the job's attributes
+_PARENT_LOGGER: Final = logging.getLogger("mqlite")
 _OWN_FILTERS: Final = [sanitize, expand]
 
 
@@ -30,17 +30,17 @@ def _only_handler() -> LineHandler | None:
     handlers = logging.root.handlers
     if len(handlers) != 1 or type(handler := handlers[0]) is not LineHandler:
         return None
-    untouched = (
-        not (log.handlers or _PARENT.handlers or handler.filters or handler.level)
+    is_default_setup = (
+        not (log.handlers or _PARENT_LOGGER.handlers or handler.filters or handler.level)
         and log.propagate
-        and _PARENT.propagate
+        and _PARENT_LOGGER.propagate
         and log.filters == _OWN_FILTERS
         and handler.formatter is handler.own_formatter
         and logging.getLogRecordFactory() is logging.LogRecord
         # Error trackers replace this method to collect breadcrumbs.
         and getattr(logging.Logger.callHandlers, "__globals__", None) is vars(logging)
     )
-    return handler if untouched else None
+    return handler if is_default_setup else None
 
 
 class Counts(msgspec.Struct, frozen=True):
@@ -79,8 +79,8 @@ class Reporter:
     def report_message_error(self, what: str, error: BaseException, message: BaseMessage) -> None:
         """Reports a failure that concerns one message. `what` describes it, such as "lease
         lost"."""
-        trace = error if what == HANDLER_FAILED else None
-        self._report(f"{what}: {self._describe(message)}", error, message, trace)
+        exc_info_error = error if what == HANDLER_FAILED else None
+        self._report(f"{what}: {self._describe(message)}", error, message, exc_info_error)
 
     def report_queue_error(self, what: str, error: BaseException) -> None:
         """Reports a failure of the whole queue. `what` precedes the queue's name, such as "stopped
@@ -92,10 +92,12 @@ class Reporter:
         text: str,
         error: BaseException,
         message: BaseMessage | None,
-        trace: BaseException | None,
+        exc_info_error: BaseException | None,
     ) -> None:
         if not self.call_on_error(error, message):
-            self.log(logging.WARNING, "%s: %s", text, error, exc_info=trace, message=message)
+            self.log(
+                logging.WARNING, "%s: %s", text, error, exc_info=exc_info_error, message=message
+            )
 
     def call_on_error(self, error: BaseException, message: BaseMessage | None) -> bool:
         """Calls `on_error`, and returns False if there is none."""
@@ -155,6 +157,7 @@ class Reporter:
         return f"message {message.seq_number} of {self._queue!r}{job}"
 
     def add(self, name: str, number: int = 1) -> None:
+        """Adds to the field `name` of the counts."""
         with self._counts_lock:
             self._counts[name] += number
 

@@ -20,12 +20,14 @@ def encode_result(message: Any, value: Any) -> msgspec.Raw | None:
     report its limit.
     """
     encoded = checks.result(value, max_bytes=LARGEST_RESULT_BYTES)
+    # Every queue accepts `MAX_RESULT_BYTES`, so only a larger result needs a request for the
+    # configured limit, which is at most `LARGEST_RESULT_BYTES`.
     if encoded is not None and len(encoded) > MAX_RESULT_BYTES:
-        checks.result_size(len(encoded), _limit(message))
+        checks.result_size(len(encoded), _configured_result_limit(message))
     return encoded
 
 
-def _limit(message: Any) -> int:
+def _configured_result_limit(message: Any) -> int:
     try:
         with message.mq.blocking() as mq:
             return int(mq.do(GetResultLimit()))

@@ -22,10 +22,11 @@ class Route(NamedTuple):
     failed: Callable[[BaseMessage, BaseException], Outcome] | None = None
     """Decides the outcome of a failed attempt: an exception, a timeout or a crash."""
     max_attempts: int = 0
-    """Only shown in reports. 0 means the queue's limit."""
+    """The number of attempts that reports show; it is not enforced here. 0 means the queue's
+    limit."""
     scope: Callable[[Any], AbstractContextManager[object]] | None = None
-    """A context manager that encloses the `around_job` hooks. It is used only if there are such
-    hooks."""
+    """Takes the message, and returns a context manager that encloses the `around_job` hooks. It is
+    used only if there are such hooks."""
     quiet: bool = False
     """Whether to omit the log lines for the start and end of the attempt."""
 

@@ -31,11 +31,12 @@ from mqlite.types.schedules import Schedule, ScheduleConfig
 PREFIX: Final = "cron."
 """The prefix of the queues that are dedicated to cron functions."""
 
-_MODULE: Final = "mqlite.module"
+_MODULE_PROPERTY: Final = "mqlite.module"
 """The property of a schedule's message that records which module declared it."""
 PERIODIC: Final = "mqlite.periodic"
 """The property that distinguishes a periodic task's schedule from one that an operator created."""
 _MARGIN_MS: Final = 10_000
+"""A schedule's next run must be at least this far away for an optional update."""
 
 _log: Final = logging.getLogger("mqlite.receiver")
 
@@ -51,7 +52,7 @@ class CronFunction(NamedTuple):
     def stored(self) -> ScheduleConfig:
         """The schedule with the module recorded in it."""
         message = self.config.message
-        properties = message.properties | {_MODULE: self.module}
+        properties = message.properties | {_MODULE_PROPERTY: self.module}
         return replace(self.config, message=replace(message, properties=properties))
 
 
@@ -71,10 +72,10 @@ def cron_handler(function: Handler) -> Handler:
     parameter for it. Raises InvalidArgument."""
     takes_message = _takes_message(function)
     if takes_message:
-        preparing_for(function)
+        preparing_for(function)  # only to validate its signature
 
     def call(message: BaseMessage) -> Any:
-        message.properties.pop(_MODULE, None)
+        message.properties.pop(_MODULE_PROPERTY, None)
         return function(message) if takes_message else function()
 
     async def call_async(message: BaseMessage) -> Any:
@@ -111,24 +112,27 @@ def establish(declared: Sequence[CronFunction]) -> RequestSteps[None]:
 
 
 class _CronFunctions(DeclaredSchedules):
+    """Tells `reconcile` which schedules should exist. Keys are (queue, schedule name)."""
+
     def __init__(self, declared: Sequence[CronFunction]) -> None:
         self._functions = {(PREFIX + f.config.name, f.config.name): f for f in declared}
         self.wanted = {key: function.stored for key, function in self._functions.items()}
 
-    def prepare(self, present: Mapping[tuple[str, str], Schedule]) -> RequestSteps[None]:
+    def prepare(self, existing_schedules: Mapping[tuple[str, str], Schedule]) -> RequestSteps[None]:
+        """Checks that no schedule belongs to another module, and creates the missing queues."""
         for key, function in self._functions.items():
-            if key in present:
-                _check_owner(present[key], function)
+            if key in existing_schedules:
+                _check_owner(existing_schedules[key], function)
         queues = {each.name for each in (yield ListQueues())} if self.wanted else set()
         for queue, _ in self.wanted:
             if queue not in queues:
                 yield create_queue(queue)
 
-    def is_outdated(self, known: Schedule) -> RequestSteps[bool]:
-        return _outdated(known, self._functions[known.queue, known.name])
+    def is_outdated(self, existing: Schedule) -> RequestSteps[bool]:
+        return _needs_update(existing, self._functions[existing.queue, existing.name])
 
-    def updated(self, known: Schedule) -> None:
-        _report_change(known, self._functions[known.queue, known.name])
+    def updated(self, existing: Schedule) -> None:
+        _report_change(existing, self._functions[existing.queue, existing.name])
 
     def is_obsolete(self, undeclared: Schedule) -> bool:
         if undeclared.queue.startswith(PREFIX):
@@ -144,57 +148,60 @@ class _CronFunctions(DeclaredSchedules):
 def _owner(schedule: Schedule) -> str:
     """Returns the module that declared the schedule; "" if an operator or an earlier version
     created it."""
-    return schedule.message.properties.get(_MODULE, "")
+    return schedule.message.properties.get(_MODULE_PROPERTY, "")
 
 
-def _check_owner(known: Schedule, function: CronFunction) -> None:
+def _check_owner(existing: Schedule, function: CronFunction) -> None:
     """Raises InvalidArgument if the stored schedule belongs to a function in another module.
 
     If the settings are equal or the name is explicit, the function is assumed to have moved.
     """
-    if function.named or _owner(known) in ("", function.module) or _same(known, function.config):
+    if (
+        function.named
+        or _owner(existing) in ("", function.module)
+        or _same_settings(existing, function.config)
+    ):
         return
     raise InvalidArgument(
-        f"schedule {known.name!r} ({known.cron!r}) belongs to a function in module"
-        f" {_owner(known)!r}, and module {function.module!r} declares it differently; give this"
-        f" function another name with cron(..., name=...), or name={known.name!r} if it has moved"
+        f"schedule {existing.name!r} ({existing.cron!r}) belongs to a function in module"
+        f" {_owner(existing)!r}, and module {function.module!r} declares it differently; give this"
+        f" function another name with cron(..., name=...), or name={existing.name!r} if it has moved"
     )
 
 
-def _outdated(known: Schedule, function: CronFunction) -> RequestSteps[bool]:
-    if not _same(known, function.config):
+def _needs_update(existing: Schedule, function: CronFunction) -> RequestSteps[bool]:
+    if not _same_settings(existing, function.config):
         return True
-    if _owner(known) == function.module:
+    if _owner(existing) == function.module:
         return False
-    # An update skips a run that is due, so recording the module can wait for a later start.
+    # Only the recorded module differs. An update would skip a run that is due, so if one is near,
+    # leave the update to a later start.
     now: int = yield READ_CLOCK
-    return known.next_run_at_ms > now + _MARGIN_MS
+    return existing.next_run_at_ms > now + _MARGIN_MS
 
 
-def _report_change(known: Schedule, function: CronFunction) -> None:
+def _report_change(existing: Schedule, function: CronFunction) -> None:
     """Warns of a change that may mean that two functions share a schedule name.
 
     A changed cron expression is reported even within one module, because two programs may have
     modules of the same name.
     """
-    config, owner = function.config, _owner(known)
-    if (known.cron, known.timezone) != (config.cron, config.timezone):
-        change = (
-            f"changed from {known.cron!r} ({known.timezone}) to {config.cron!r} ({config.timezone})"
-        )
+    config, owner = function.config, _owner(existing)
+    if (existing.cron, existing.timezone) != (config.cron, config.timezone):
+        change = f"changed from {existing.cron!r} ({existing.timezone}) to {config.cron!r} ({config.timezone})"
     elif owner not in ("", function.module):
         change = f"moved from module {owner!r} to {function.module!r}"
     else:
         return
     _log.warning(
         "schedule %r %s; if two functions share this name, rename one with cron(..., name=...)",
-        known.name,
+        existing.name,
         change,
     )
 
 
-def _same(schedule: Schedule, config: ScheduleConfig) -> bool:
+def _same_settings(schedule: Schedule, config: ScheduleConfig) -> bool:
     """Returns whether the settings are equal, ignoring the recorded module."""
-    properties = {k: v for k, v in schedule.message.properties.items() if k != _MODULE}
+    properties = {k: v for k, v in schedule.message.properties.items() if k != _MODULE_PROPERTY}
     stored = replace(schedule, message=replace(schedule.message, properties=properties))
     return same(stored, config)

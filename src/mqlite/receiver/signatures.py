@@ -1,4 +1,9 @@
-"""Inspects the parameters and annotations of handlers, looking through their decorators."""
+"""Inspects the parameters and annotations of handlers, looking through their decorators.
+
+A wrapper is the function that a decorator returns, and the inner function is its `__wrapped__`.
+`inspect.signature` reports the inner function's parameters, which is wrong if the wrapper adds or
+removes arguments. `wrappers.forwarding` finds out how a wrapper calls the inner function.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,7 @@ from mqlite.receiver.outcomes import Handler
 
 POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 SUPPLIED: Final = object()
-"""The default of a parameter that a decorator may supply."""
+"""A placeholder default, which makes a parameter optional because a decorator may supply it."""
 
 declared_signature: Callable[..., Signature] = inspect.signature
 if sys.version_info >= (3, 14):
@@ -45,28 +50,28 @@ def is_wrapped(handler: Any) -> bool:
     return handler is not None and (hasattr(handler, "__wrapped__") or is_wrapped(_inner(handler)))
 
 
-def _returns(handler: Any, test: Callable[[Any], bool]) -> bool:
+def _behaves_like(handler: Any, test: Callable[[Any], bool]) -> bool:
     """Returns whether the handler satisfies `test`, or wraps a function that does and returns that
     function's result."""
     if test(handler) or (callable(handler) and test(type(handler).__call__)):
         return True
-    if (inner := _inner(handler)) is None or not _returns(inner, test):
+    if (inner := _inner(handler)) is None or not _behaves_like(inner, test):
         return False
     if isinstance(handler, partial | MethodType) or not hasattr(handler, "__wrapped__"):
         return True
     from mqlite.receiver.wrappers import forwarding
 
-    return bool((passed := forwarding(handler)) and passed.returns_result)
+    return bool((forwarded := forwarding(handler)) and forwarded.returns_result)
 
 
 def is_async(handler: Handler) -> bool:
     """Returns whether the handler's result must be awaited."""
-    return _returns(handler, inspect.iscoroutinefunction)
+    return _behaves_like(handler, inspect.iscoroutinefunction)
 
 
 def is_generator(handler: Handler) -> bool:
     """Returns whether calling the handler only creates a generator, sync or async."""
-    return _returns(handler, inspect.isgeneratorfunction) or _returns(
+    return _behaves_like(handler, inspect.isgeneratorfunction) or _behaves_like(
         handler, inspect.isasyncgenfunction
     )
 
@@ -82,10 +87,15 @@ def signature_of(handler: Any, *, lenient: bool = False) -> Signature:
     if not is_wrapped(handler):
         return declared
     inner = _inner(handler)
-    stated = getattr(handler, "__signature__", None)
-    if stated is not None and stated is not getattr(inner, "__signature__", None):
+    # Trust a `__signature__` that the decorator has set, but not one that `wraps` has copied.
+    explicit_signature = getattr(handler, "__signature__", None)
+    if explicit_signature is not None and explicit_signature is not getattr(
+        inner, "__signature__", None
+    ):
         return declared
 
+    # Let `inspect` apply a partial's or method's bound arguments to a dummy function that has the
+    # inner signature.
     def stand_in() -> None: ...
 
     vars(stand_in)["__signature__"] = signature = signature_of(inner, lenient=lenient)
@@ -93,6 +103,7 @@ def signature_of(handler: Any, *, lenient: bool = False) -> Signature:
         return declared_signature(partial(stand_in, *handler.args, **handler.keywords))
     if type(handler) is MethodType:
         return declared_signature(MethodType(stand_in, handler.__self__))
+    # A callable object and `functools.lru_cache` pass their arguments on unchanged.
     if not hasattr(handler, "__wrapped__") or hasattr(type(handler), "cache_info"):
         return signature
     return _wrapper_signature(handler, signature, lenient)
@@ -103,40 +114,56 @@ def _wrapper_signature(wrapper: Any, inner: Signature, lenient: bool) -> Signatu
     `inner`."""
     from mqlite.receiver.wrappers import Forwarding, code_of, forwarding
 
-    code = code_of(wrapper)
-    own = [*declared_signature(code or _takes_all, follow_wrapped=False).parameters.values()]
-    kinds = {each.kind for each in own}
-    named = [each for each in own if each.kind in (*POSITIONAL, Parameter.KEYWORD_ONLY)]
-    leading = tuple(each.name for each in named if each.kind in POSITIONAL)
-    passed = forwarding(wrapper) or Forwarding(leading)
-    slots = [each.name for each in inner.parameters.values() if each.kind in POSITIONAL]
-    filled = dict(zip(slots, passed.positional, strict=False)) | dict(passed.keywords)
+    wrapper_function = code_of(wrapper)
+    wrapper_parameters = [
+        *declared_signature(
+            wrapper_function or _takes_all, follow_wrapped=False
+        ).parameters.values()
+    ]
+    kinds = {each.kind for each in wrapper_parameters}
+    named_parameters = [
+        each for each in wrapper_parameters if each.kind in (*POSITIONAL, Parameter.KEYWORD_ONLY)
+    ]
+    wrapper_positional = tuple(each.name for each in named_parameters if each.kind in POSITIONAL)
+    forwarded = forwarding(wrapper) or Forwarding(wrapper_positional)
+    inner_positional = [each.name for each in inner.parameters.values() if each.kind in POSITIONAL]
+    # The inner parameters that the wrapper passes explicitly, each with the wrapper's variable that
+    # it passes.
+    source_by_inner_name = dict(zip(inner_positional, forwarded.positional, strict=False)) | dict(
+        forwarded.keywords
+    )
 
     # `functools.wraps` has overwritten the wrapper's annotations, so each of its parameters takes
     # the annotation of the inner parameter to which it is passed.
-    fills = {variable: name for name, variable in filled.items()}
-    found: dict[str, Parameter] = {}
-    for each in named:
-        target = inner.parameters.get(fills.get(each.name, each.name))
-        found[each.name] = each.replace(annotation=target.annotation if target else each.empty)
+    inner_name_by_source = {variable: name for name, variable in source_by_inner_name.items()}
+    effective: dict[str, Parameter] = {}
+    for each in named_parameters:
+        target = inner.parameters.get(inner_name_by_source.get(each.name, each.name))
+        effective[each.name] = each.replace(annotation=target.annotation if target else each.empty)
 
+    # The remaining inner parameters are reachable through the wrapper's `*args` and `**kwargs`.
     takes_args, takes_kwargs = Parameter.VAR_POSITIONAL in kinds, Parameter.VAR_KEYWORD in kinds
     for each in inner.parameters.values():
-        if each.name in filled or each.name in found:
+        if each.name in source_by_inner_name or each.name in effective:
             # Once a parameter is passed by keyword, all later ones must be passed by keyword too.
-            takes_args &= each.name in slots[: len(passed.positional)] or each.name not in slots
+            takes_args &= (
+                each.name in inner_positional[: len(forwarded.positional)]
+                or each.name not in inner_positional
+            )
             continue
         kind = each.kind
         if kind is Parameter.POSITIONAL_OR_KEYWORD and not takes_args:
             kind = Parameter.KEYWORD_ONLY
-        if takes_kwargs if kind >= Parameter.KEYWORD_ONLY else takes_args:
-            supplied = each.name in passed.optional or (lenient and not passed.certain)
-            found[each.name] = (_optional(each) if supplied else each).replace(kind=kind)
-    for name in passed.consumed:
+        is_reachable = takes_kwargs if kind >= Parameter.KEYWORD_ONLY else takes_args
+        if is_reachable:
+            supplied = each.name in forwarded.optional or (lenient and not forwarded.certain)
+            effective[each.name] = (_optional(each) if supplied else each).replace(kind=kind)
+    # Add the keywords that the wrapper takes out of `kwargs` for its own use.
+    for name in forwarded.consumed:
         with suppress(ValueError):  # the key is not a valid identifier
-            found.setdefault(name, Parameter(name, Parameter.KEYWORD_ONLY, default=SUPPLIED))
+            effective.setdefault(name, Parameter(name, Parameter.KEYWORD_ONLY, default=SUPPLIED))
 
-    ordered = sorted(found.values(), key=lambda each: each.kind)
+    ordered = sorted(effective.values(), key=lambda each: each.kind)
     for index, each in enumerate(ordered[1:], 1):
         if each.kind in POSITIONAL and ordered[index - 1].default is not each.empty:
             # Python allows no required parameter after one with a default.
@@ -175,6 +202,8 @@ def resolved(handler: Handler, annotation: Any, *, extras: bool = False) -> Any:
         handler = inner
     names = getattr(handler, "__globals__", {})
     try:
+        # `get_type_hints` resolves all annotations of an object, so give it one that has only this
+        # one.
         holder = SimpleNamespace(__annotations__={"it": annotation})
         return get_type_hints(holder, names, include_extras=extras)["it"]
     except Exception:  # an annotation can be any expression
@@ -195,8 +224,8 @@ def may_be_message(kind: Any, *, batch: bool = False) -> bool:
     origin, arguments = get_origin(kind) or kind, get_args(kind)
     if origin in (Union, UnionType):
         return any(may_be_message(each, batch=batch) for each in arguments)
-    if named := getattr(origin, "__supertype__", None):  # NewType
-        return may_be_message(named, batch=batch)
+    if supertype := getattr(origin, "__supertype__", None):  # NewType
+        return may_be_message(supertype, batch=batch)
     if getattr(origin, "_name", "") == "Literal":
         return False
     if origin in (Any, object) or not isinstance(origin, type):

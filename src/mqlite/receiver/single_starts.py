@@ -1,8 +1,8 @@
 """Makes the claim of a job durable before the job starts, if it must never start twice.
 
-On PostgreSQL a claim is committed without waiting for the disk, so a server crash can undo it and
-the job is delivered again. A durable renewal flushes the claim too, and fails if the claim has
-already been undone.
+A claim is the write that leases a message to a worker. On PostgreSQL it is committed without
+waiting for the disk, so a server crash can undo it and the job is delivered again. A durable
+renewal flushes the claim too, and fails if the claim has already been undone.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ def secure_claim(message: Any) -> RequestSteps[Release | None]:
     """Renews the lease durably. Returns None if the job may start, and a `Release` if it must
     not."""
     mq = message.mq
+    # Only PostgreSQL needs this, but a broker's database is unknown here.
     if not mq.remote and mq.opened.location.backend != "postgresql":
         return None
     seq, token = message.lease

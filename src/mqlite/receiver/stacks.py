@@ -11,7 +11,8 @@ from typing import Any, Final
 
 from mqlite.receiver.attempts import QueueHandler
 
-_CALLERS: Final = (QueueHandler.call.__code__, QueueHandler.call_async.__code__)
+_HANDLER_CALLERS: Final = (QueueHandler.call.__code__, QueueHandler.call_async.__code__)
+"""The code of the functions that call handlers. A handler's own stack begins below these."""
 
 
 def can_be_read() -> bool:
@@ -23,14 +24,14 @@ def can_be_read() -> bool:
 def of_thread(thread: int) -> TracebackType | None:
     """Returns the stack of the handler that a thread is running; None if it runs no handler or is a
     greenlet."""
-    collects = gc.isenabled()
+    gc_was_enabled = gc.isenabled()
     gc.disable()  # in Python 3.11 a collection during this call can deadlock (gh-106883)
     try:
         frame = sys._current_frames().get(thread)
     finally:
-        if collects:
+        if gc_was_enabled:
             gc.enable()
-    return _up_to_caller(_outwards(frame))
+    return _handler_traceback(_frames_outwards(frame))
 
 
 def of_waiting_task(task: asyncio.Task[Any]) -> TracebackType | None:
@@ -41,19 +42,21 @@ def of_waiting_task(task: asyncio.Task[Any]) -> TracebackType | None:
     while frame := getattr(awaited, "cr_frame", None) or getattr(awaited, "gi_frame", None):
         frames.append(frame)
         awaited = getattr(awaited, "cr_await", None) or getattr(awaited, "gi_yieldfrom", None)
-    return _up_to_caller(reversed(frames))
+    return _handler_traceback(reversed(frames))
 
 
-def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
+def _frames_outwards(frame: FrameType | None) -> Iterator[FrameType]:
     while frame is not None:
         yield frame
         frame = frame.f_back
 
 
-def _up_to_caller(frames: Iterator[FrameType]) -> TracebackType | None:
-    inner = None
+def _handler_traceback(frames: Iterator[FrameType]) -> TracebackType | None:
+    """Builds a traceback from frames, innermost first, up to the function that called the handler.
+    Returns None if the frames include no such function."""
+    traceback = None
     for frame in frames:
-        if frame.f_code in _CALLERS:
-            return inner
-        inner = TracebackType(inner, frame, frame.f_lasti, frame.f_lineno or 0)
+        if frame.f_code in _HANDLER_CALLERS:
+            return traceback
+        traceback = TracebackType(traceback, frame, frame.f_lasti, frame.f_lineno or 0)
     return None

@@ -1,11 +1,13 @@
 """The state of a receiver: the messages that it holds, and the queues and processes they belong to.
 
-- A `Claim` is one leased message.
+- A `Claim` is one leased message. To settle it is to send the queue its outcome, such as complete
+  or abandon.
 - A `Batch` has the claims for one handler call.
 - A `QueueLane` is one queue in one process. Its capacity is counted in slots, one for each batch.
 - A `LaneGroup` has the lanes of one process, and the `Executor` that runs their handlers.
 
-These classes all refer to each other, which is why they share a module.
+The dispatcher is the code that receives, renews and settles messages. These classes all refer to
+each other, which is why they share a module.
 """
 
 from __future__ import annotations
@@ -85,22 +87,26 @@ class Claim:
     """The handler may no longer settle the message, though the dispatcher may."""
     canceled = False
     refused = False
-    """The queue has refused to renew the lease."""
+    """Whether the queue has refused to renew the lease."""
     dead = False
     """The handler settled the message itself, and it became a dead letter."""
     outcome: Outcome = COMPLETE
     reply: OutMessage | None = None
+    """The reply to send to the message's `reply_to` queue."""
     result: msgspec.Raw | None = None
+    """The job's encoded result."""
     route: Route | None = None
     batch: Batch | None = None
     """Set when the handler is called."""
     raised: Raised | None = None
+    """The details of the handler's exception."""
     attempt: AttemptReport | None = None
     blocked: Blocked | None = None
     retries = 0
+    """How often the settlement has failed. `retry_at` is when it is tried next."""
     retry_at = 0
     on_lost: Callable[[Claim], object] | None = None
-    _on_settled: Callable[[], object] | None = None
+    _on_settling_ended: Callable[[], object] | None = None
 
     def __init__(self, message: BaseMessage, clock: Clock) -> None:
         self.message = message
@@ -134,44 +140,45 @@ class Claim:
         """Whether the lease should still be renewed.
 
         That includes a canceled job that is still running. The queue refuses its renewal, but the
-        request keeps the job's slot in its concurrency limit.
+        request keeps the job counting toward its concurrency limit.
         """
         if self.canceled:
             return True
         live = self.state in (_HELD, _SETTLING) and not self.refused
         return live and self.renew_at < self.deadline
 
-    def _move(self, event: str) -> bool:
+    def _transition(self, event: str) -> bool:
+        """Applies an event of `TRANSITIONS`, and returns whether the state changed."""
         with self._lock:
             state = TRANSITIONS.get((self.state, event))
             if state is None or (state is _SETTLING and self.lost_at(self._clock.elapsed())):
                 return False
             self.state = state
-            then, self._on_settled = self._on_settled, None
-        if then is not None:
-            then()
+            callback, self._on_settling_ended = self._on_settling_ended, None
+        if callback is not None:
+            callback()
         return True
 
     def hold(self) -> bool:
         """Acquires the right to settle. Returns False if the message is lost, settled or already
         being settled."""
-        return self._move("hold")
+        return self._transition("hold")
 
     def confirm(self) -> None:
         """Records that the queue has confirmed the settlement."""
-        self._move("confirm")
+        self._transition("confirm")
 
     def unhold(self) -> None:
         """Records that the settlement has failed and may be retried."""
-        self._move("unhold")
+        self._transition("unhold")
 
     def give_up(self) -> None:
         """Records that the settlement has failed permanently."""
-        self._move("give_up")
+        self._transition("give_up")
 
     def hand_over(self) -> None:
         """Records, in a child process, that the supervisor will settle the message."""
-        self._move("hand_over")
+        self._transition("hand_over")
 
     def settled_by_handler(self, outcome: Outcome, *, dead: bool) -> None:
         self.outcome, self.dead = outcome, dead
@@ -208,13 +215,13 @@ class Claim:
         """False if the handler has already settled the message with another outcome."""
         return not self.settled or isinstance(self.outcome, Complete)
 
-    def after_settling(self, then: Callable[[], object]) -> bool:
-        """Calls `then` when the settlement in progress ends. Returns False if none is in
+    def after_settling(self, callback: Callable[[], object]) -> bool:
+        """Calls `callback` when the settlement in progress ends. Returns False if none is in
         progress."""
         with self._lock:
             if self.state is not ClaimState.SETTLING:
                 return False
-            self._on_settled = then
+            self._on_settling_ended = callback
             return True
 
     def lose(self) -> bool:
@@ -223,7 +230,7 @@ class Claim:
         Returns False if the message is already lost or settled. Also returns False during a
         settlement, which will detect the loss itself.
         """
-        if not self._move("lose"):
+        if not self._transition("lose"):
             return False
         if self.on_lost is not None:
             self.on_lost(self)
@@ -266,8 +273,8 @@ class Claim:
 
     def renewed(self, requested_at: int, result: RenewResult) -> None:
         """Extends the deadline after a renewal that was requested at the time `requested_at`."""
-        reported = int(result.lease_deadline * 1000)
-        self.deadline = max(self.deadline, reported or requested_at + self.lease_ms)
+        reported_deadline = int(result.lease_deadline * 1000)
+        self.deadline = max(self.deadline, reported_deadline or requested_at + self.lease_ms)
 
     def _loss_reason(self) -> str:
         if self.canceled:
@@ -311,6 +318,7 @@ class Batch:
         self.once = route is not None and not route.repeatable
         """Whether the job must never be started twice."""
         self.max_attempts = route.max_attempts if route else 0
+        """The task's number of attempts, for reports; 0 if the queue's limit applies."""
         self.failure: Exception | None = None
         """If set, the attempt fails with this error, whatever the handler returns."""
         self.thread = 0
@@ -351,8 +359,9 @@ class QueueLane:
         self.worker = WorkerStamp()
         self.draining = False
         self.taken = 0
-        """The number of slots that are reserved for a claim or hold a batch."""
+        """The number of slots in use: reserved for a receive request, or holding a batch."""
         self.unsettled = 0
+        """The number of messages whose handlers have ended, but which are not settled yet."""
         self.recent_ends: deque[int] = deque(maxlen=self.concurrency + settings.prefetch)
         """The times at which the most recent handlers ended, which determine how much is
         prefetched."""
@@ -361,14 +370,15 @@ class QueueLane:
         self.no_backlog = False
         """No backlog is known, so nothing is prefetched."""
         self.redelivered = False
-        """The last claim found a message that had been delivered before."""
+        """Whether the last receive returned a message that had been delivered before."""
         self.rank = 0.0
         """Among the lanes that have messages and free slots, the one with the lowest rank claims
         next."""
         self.filling: Batch | None = None
         """A partial batch that waits for more messages."""
         self.must_start: Batch | None = None
-        """A batch that must start before the next claim, because it may be a final delivery."""
+        """A batch that must start before the lane receives more, because its message may have no
+        deliveries left."""
 
 
 class LaneGroup:
@@ -377,18 +387,20 @@ class LaneGroup:
     def __init__(self, lanes: Sequence[QueueLane], pool: PoolSettings, executor: Executor) -> None:
         self.lanes = {lane.queue: lane for lane in lanes}
         self.executor = executor
-        self.max_running = pool.max_running or NEVER
+        self.max_running = pool.max_running or NEVER  # NEVER is a huge number: no limit
         self.capacity = min(sum(lane.concurrency for lane in lanes), self.max_running)
         self.strict_order = pool.strict_order
         weights = {lane.settings.weight for lane in lanes}
-        self.ordered = bool(pool.max_running) and len(lanes) > 1
-        self.ordered &= pool.strict_order or len(weights) > 1
+        queues_compete = bool(pool.max_running) and len(lanes) > 1
+        self.ordered = queues_compete and (pool.strict_order or len(weights) > 1)
         """Whether some queues have priority. If so, nothing is prefetched, because prefetched
         messages would overtake those of a preferred queue."""
         self.batches: dict[Batch, None] = {}
         """The batches that are running or waiting for a handler."""
         self.taken = 0
+        """The sum of the lanes' `taken`."""
         self.rank = 0.0
+        """The rank of the lane that was last chosen to receive."""
         self.paused = False
         self.problem = ""
         """Why the executor cannot run jobs; empty if it can."""

@@ -13,62 +13,72 @@ from mqlite.receiver.outcomes import Abandon, Decided, InvalidPayload, Outcome, 
 from mqlite.types.activity import MAX_TRACEBACK_BYTES
 
 _HEAD_BYTES: Final = MAX_TRACEBACK_BYTES // 4
-_HALF_LINE: Final = 500
-_PUBLIC: Final = ("mqlite.errors", "mqlite.receiver.outcomes")
-_GAP: Final = "\n[... truncated ...]\n"
-_INSTALLED: Final = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}")
+"""How much of the start of a truncated traceback is kept. The rest comes from its end."""
+_KEPT_CHARS_PER_LINE_END: Final = 500
+_REEXPORTED_MODULES: Final = ("mqlite.errors", "mqlite.receiver.outcomes")
+"""The modules whose exceptions users know as `mqlite.Name`."""
+_TRUNCATION_MARK: Final = "\n[... truncated ...]\n"
+_PACKAGE_FOLDERS: Final = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}")
 
 
 class Raised(NamedTuple):
+    """The details of an exception, as they are stored. `traceback` may be empty."""
+
     error_type: str
     location: str
     traceback: str
 
 
-def raised(decided: Decided, *, with_traceback: bool) -> Raised | None:
-    """Describes a failure; returns None for any other result.
+def raised(result: Decided, *, with_traceback: bool) -> Raised | None:
+    """Returns the details of a handler's failure, or None if there is nothing to describe.
 
-    For `Abandon` and `Reject`, it describes the exception that they were raised from. The traceback
-    has source lines, but no local variables.
+    `result` is an exception or an `Outcome`, which is itself an exception class that handlers
+    return or raise. Of the outcomes, only `Abandon` and `Reject` are failures; for these, the
+    exception that they were raised from is described.
+
+    The traceback has source lines, but no local variables.
     """
-    error: BaseException = decided
-    if isinstance(decided, Outcome):
-        if not isinstance(decided, Abandon | Reject) or isinstance(decided, InvalidPayload):
+    error: BaseException = result
+    if isinstance(result, Outcome):
+        if not isinstance(result, Abandon | Reject) or isinstance(result, InvalidPayload):
             return None
         # Twice, because the task layer wraps a task's `Abandon` in another one.
-        error = _cause_of(_cause_of(decided))
-        if not location_of(error):
+        error = _cause_of(_cause_of(result))
+        if not location_of(error):  # the application's code did not raise it
             return None
-    shown = error
+    outer_error = error
+    # Take the type and location from the only member of a group, but show the whole traceback.
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
-    text = _formatted(shown) if with_traceback and shown.__traceback__ else ""
-    return Raised(_storable(_type_of(error)), _storable(location_of(error)), text)
+    text = _format_traceback(outer_error) if with_traceback and outer_error.__traceback__ else ""
+    return Raised(_storable(_type_name(error)), _storable(location_of(error)), text)
 
 
 def _cause_of(error: BaseException) -> BaseException:
+    """Returns the exception that an outcome was raised from, or else the argument itself."""
     if not isinstance(error, Outcome):
         return error
-    hidden = error.__suppress_context__ and not isinstance(error.__context__, Outcome)
-    return error.__cause__ or (None if hidden else error.__context__) or error
+    # Respect `raise ... from None`, unless it only hides another outcome.
+    context_is_hidden = error.__suppress_context__ and not isinstance(error.__context__, Outcome)
+    return error.__cause__ or (None if context_is_hidden else error.__context__) or error
 
 
-def _type_of(error: BaseException) -> str:
+def _type_name(error: BaseException) -> str:
     kind = type(error)
-    module = "mqlite" if kind.__module__ in _PUBLIC else kind.__module__
+    module = "mqlite" if kind.__module__ in _REEXPORTED_MODULES else kind.__module__
     return (
         kind.__qualname__ if module in ("builtins", "__main__") else f"{module}.{kind.__qualname__}"
     )
 
 
-def _package(frame: FrameType) -> str:
+def _top_level_package(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__", "")).partition(".")[0]
 
 
 @cache
 def _is_library(file: str) -> bool:
-    standard = file.startswith((sysconfig.get_path("stdlib"), "<"))
-    return standard or any(folder in file for folder in _INSTALLED)
+    is_stdlib_or_generated = file.startswith((sysconfig.get_path("stdlib"), "<"))
+    return is_stdlib_or_generated or any(folder in file for folder in _PACKAGE_FOLDERS)
 
 
 def location_of(error: BaseException) -> str:
@@ -76,36 +86,48 @@ def location_of(error: BaseException) -> str:
 
     Library frames are skipped, because unrelated failures would otherwise share one location.
     """
-    frames = [each for each in walk_tb(error.__traceback__) if _package(each[0]) != "mqlite"]
+    frames = [
+        (frame, line)
+        for frame, line in walk_tb(error.__traceback__)
+        if _top_level_package(frame) != "mqlite"
+    ]
     if not frames:
         return ""
-    own = [each for each in frames if not _is_library(each[0].f_code.co_filename)]
-    # If the application is itself installed as a package, use the frames of the handler's package.
-    frame, line = (own or [each for each in frames if _package(each[0]) == _package(frames[0][0])])[
-        -1
+    app_frames = [
+        (frame, line) for frame, line in frames if not _is_library(frame.f_code.co_filename)
     ]
+    if not app_frames:
+        # The application is itself installed as a package, so use the handler's package.
+        handler_package = _top_level_package(frames[0][0])
+        app_frames = [
+            (frame, line) for frame, line in frames if _top_level_package(frame) == handler_package
+        ]
+    frame, line = app_frames[-1]
+    # Shorten the path to the part that matches the module's name, such as "shop/tasks.py".
     parts = frame.f_code.co_filename.replace(os.sep, "/").split("/")
     depth = str(frame.f_globals.get("__name__", "")).count(".") + 1 + (parts[-1] == "__init__.py")
     return f"{'/'.join(parts[-depth:])}:{line} in {frame.f_code.co_name}"
 
 
-def _formatted(error: BaseException) -> str:
+def _format_traceback(error: BaseException) -> str:
     """Formats the traceback from the handler's frame on. A long text is cut in the middle."""
     start = error.__traceback__
-    while start is not None and start.tb_next and _package(start.tb_frame) == "mqlite":
+    while start is not None and start.tb_next and _top_level_package(start.tb_frame) == "mqlite":
         start = start.tb_next
     try:
         lines = "".join(format_exception(type(error), error, start)).splitlines(keepends=True)
     except Exception:  # formatting runs the exception's own code
         return ""
     text = "".join(
-        line if len(line) <= 2 * _HALF_LINE else f"{line[:_HALF_LINE]} ... {line[-_HALF_LINE:]}"
+        line
+        if len(line) <= 2 * _KEPT_CHARS_PER_LINE_END
+        else f"{line[:_KEPT_CHARS_PER_LINE_END]} ... {line[-_KEPT_CHARS_PER_LINE_END:]}"
         for line in lines
     )
     data = text.encode(errors="replace")
     if len(data) > MAX_TRACEBACK_BYTES:
-        tail = MAX_TRACEBACK_BYTES - _HEAD_BYTES - len(_GAP)
-        data = data[:_HEAD_BYTES] + _GAP.encode() + data[-tail:]
+        tail = MAX_TRACEBACK_BYTES - _HEAD_BYTES - len(_TRUNCATION_MARK)
+        data = data[:_HEAD_BYTES] + _TRUNCATION_MARK.encode() + data[-tail:]
     return data.decode(errors="ignore")
 
 

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 
 _Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 
-_READING: Final = ("get", "items", "keys", "values")
+_READ_ONLY_DICT_METHODS: Final = ("get", "items", "keys", "values")
 
 
 class Forwarding(NamedTuple):
@@ -54,63 +54,78 @@ def forwarding(wrapper: Any) -> Forwarding | None:
     definition = function and _definition(function.__code__)
     if not definition:
         return None
-    names = _names_of_wrapped(wrapper, function)
+    wrapped_names = _names_of_wrapped(wrapper, function)
     calls = [
         (node, arguments)
         for node in ast.walk(definition)
-        if isinstance(node, ast.Call) and (arguments := _forwarded(node, names)) is not None
+        if isinstance(node, ast.Call)
+        and (arguments := _forwarded_arguments(node, wrapped_names)) is not None
     ]
     if not calls:
         return None
     # If there are several calls, as under `if "session" in kwargs`, the one with the most arguments
     # shows what callers may omit.
     call, arguments = max(calls, key=lambda each: len(each[1]) + len(each[0].keywords))
-    always = set.intersection(*({each.arg for each in node.keywords} for node, _ in calls))
-    stars = [n for n, each in enumerate(arguments) if isinstance(each, ast.Starred)]
-    own = definition.args
-    consumed, optional, unchanged = _uses(definition, own.kwarg.arg if own.kwarg else "")
-    spread = [_variable(arguments[n].value) for n in stars]  # type: ignore[attr-defined]
-    spread += [_variable(each.value) for each in call.keywords if each.arg is None]
+    keywords_of_every_call = set.intersection(
+        *({each.arg for each in node.keywords} for node, _ in calls)
+    )
+    star_indexes = [n for n, each in enumerate(arguments) if isinstance(each, ast.Starred)]
+    parameters = definition.args
+    consumed, optional, sets_no_other_keys = _kwargs_usage(
+        definition, parameters.kwarg.arg if parameters.kwarg else ""
+    )
+    unpacked_names = [_variable_name(arguments[n].value) for n in star_indexes]  # type: ignore[attr-defined]
+    unpacked_names += [_variable_name(each.value) for each in call.keywords if each.arg is None]
     return Forwarding(
-        positional=tuple(map(_variable, arguments[: stars[0]] if stars else arguments)),
+        positional=tuple(
+            map(_variable_name, arguments[: star_indexes[0]] if star_indexes else arguments)
+        ),
         keywords=tuple(
-            (each.arg, _variable(each.value))
+            (each.arg, _variable_name(each.value))
             for each in call.keywords
-            if each.arg and each.arg in always
+            if each.arg and each.arg in keywords_of_every_call
         ),
         consumed=consumed,
-        optional=(*optional, *(k.arg for k in call.keywords if k.arg and k.arg not in always)),
-        certain=unchanged
-        and spread == [each.arg for each in (own.vararg, own.kwarg) if each]
-        and stars in ([], [len(arguments) - 1])
-        and not (own.vararg and _is_assigned(definition, own.vararg.arg)),
+        optional=(
+            *optional,
+            *(k.arg for k in call.keywords if k.arg and k.arg not in keywords_of_every_call),
+        ),
+        # The result is certain if the call unpacks exactly the wrapper's own `*args` and
+        # `**kwargs`, passes no positional argument after `*args`, and has changed neither in an
+        # unknown way.
+        certain=sets_no_other_keys
+        and unpacked_names == [each.arg for each in (parameters.vararg, parameters.kwarg) if each]
+        and star_indexes in ([], [len(arguments) - 1])
+        and not (parameters.vararg and _is_assigned(definition, parameters.vararg.arg)),
         returns_result=any(
-            ast.unparse(each.func) in names and _is_returned(definition, each) for each, _ in calls
+            ast.unparse(each.func) in wrapped_names and _is_returned(definition, each)
+            for each, _ in calls
         ),
     )
 
 
 @lru_cache(maxsize=256)
-def _parsed(code: CodeType, file: str) -> _Definition | None:
+def _parse_definition(code: CodeType, file: str) -> _Definition | None:
+    """Returns the syntax tree of a function; None if its source is missing or ambiguous."""
     try:
-        lines, first = inspect.getsourcelines(code)
+        lines, first_line = inspect.getsourcelines(code)
         # The `if` makes an indented definition valid.
         indented = lines[0][0].isspace()
         tree = ast.parse("if 1:\n" * indented + "".join(lines))
     except Exception:  # the file may be missing, or may have changed since the import
         return None
-    found = [
+    candidates = [
         node
         for node in ast.walk(tree)
         if isinstance(node, _Definition) and getattr(node, "name", "<lambda>") == code.co_name
     ]
-    is_clear = len(found) == 1 and first == code.co_firstlineno
-    return found[0] if is_clear else None
+    is_unambiguous = len(candidates) == 1 and first_line == code.co_firstlineno
+    return candidates[0] if is_unambiguous else None
 
 
 def _definition(code: CodeType) -> _Definition | None:
     # The file is part of the cache key, because equal code objects may come from different files.
-    return _parsed(code, code.co_filename)
+    return _parse_definition(code, code.co_filename)
 
 
 def _names_of_wrapped(wrapper: Any, function: Any) -> set[str]:
@@ -126,19 +141,20 @@ def _names_of_wrapped(wrapper: Any, function: Any) -> set[str]:
     return {name for name, value in visible.items() if value is wrapper.__wrapped__}
 
 
-def _forwarded(call: ast.Call, names: set[str]) -> list[ast.expr] | None:
+def _forwarded_arguments(call: ast.Call, names: set[str]) -> list[ast.expr] | None:
     """Returns the positional arguments that `f(...)` or a call such as `to_thread(f, *args)` passes
     to the wrapped function; None for an unrelated call."""
     if ast.unparse(call.func) in names:
         return call.args
-    for place, argument in enumerate(call.args):
-        rest = call.args[place + 1 :]
+    for index, argument in enumerate(call.args):
+        rest = call.args[index + 1 :]
         if ast.unparse(argument) in names and any(isinstance(a, ast.Starred) for a in rest):
             return rest
     return None
 
 
-def _variable(node: ast.expr) -> str:
+def _variable_name(node: ast.expr) -> str:
+    """Returns the name if the expression is a plain variable, and otherwise ""."""
     return node.id if isinstance(node, ast.Name) else ""
 
 
@@ -150,56 +166,63 @@ def _is_assigned(definition: _Definition, name: str) -> bool:
 
 
 def _is_returned(definition: _Definition, call: ast.Call) -> bool:
+    """Returns whether the function returns the call's result, directly or through a variable that
+    is assigned only once."""
     if isinstance(definition, ast.Lambda):
         return definition.body is call
-    statements = [*_statements(definition)]
-    variables = {
-        _variable(target)
-        for node in statements
+    nodes = [*_own_nodes(definition)]
+    result_variables = {
+        _variable_name(target)
+        for node in nodes
         if isinstance(node, ast.Assign) and node.value is call
         for target in node.targets
     }
-    assignments = [n for n in statements if isinstance(n, ast.Name) and type(n.ctx) is ast.Store]
-    once = {name for name in variables if [each.id for each in assignments].count(name) == 1}
+    assignments = [n for n in nodes if isinstance(n, ast.Name) and type(n.ctx) is ast.Store]
+    assigned_once = {
+        name for name in result_variables if [each.id for each in assignments].count(name) == 1
+    }
     return any(
         isinstance(node, ast.Return)
         and node.value is not None
-        and (node.value is call or _variable(node.value) in once)
-        for node in statements
+        and (node.value is call or _variable_name(node.value) in assigned_once)
+        for node in nodes
     )
 
 
-def _statements(node: ast.AST) -> Iterator[ast.AST]:
+def _own_nodes(node: ast.AST) -> Iterator[ast.AST]:
     """Yields the nodes of a function, skipping nested functions."""
     for child in ast.iter_child_nodes(node):
         if not isinstance(child, _Definition):
             yield child
-            yield from _statements(child)
+            yield from _own_nodes(child)
 
 
-def _uses(definition: _Definition, kwargs: str) -> tuple[tuple[str, ...], tuple[str, ...], bool]:
+def _kwargs_usage(
+    definition: _Definition, kwargs_name: str
+) -> tuple[tuple[str, ...], tuple[str, ...], bool]:
     """Analyzes how a wrapper uses its `**kwargs`.
 
     Returns the keys that it removes, the keys that it sets, and whether it certainly sets no
     others.
     """
-    consumed, optional, unchanged = [], [], True
+    removed_keys, set_keys, sets_no_other_keys = [], [], True
     parents = {child: node for node in ast.walk(definition) for child in ast.iter_child_nodes(node)}
     for node, parent in parents.items():
-        if not (isinstance(node, ast.Name) and node.id == kwargs):
+        if not (isinstance(node, ast.Name) and node.id == kwargs_name):
             continue
-        key, sets = None, False
-        if isinstance(parent, ast.Subscript):
-            key, sets = parent.slice, isinstance(parent.ctx, ast.Store)
-        elif isinstance(parent, ast.Attribute):
+        key, may_write = None, False
+        if isinstance(parent, ast.Subscript):  # kwargs[key]
+            key, may_write = parent.slice, isinstance(parent.ctx, ast.Store)
+        elif isinstance(parent, ast.Attribute):  # kwargs.method(key, ...)
             key = next(iter(getattr(parents[parent], "args", ())), None)
-            sets = parent.attr not in (*_READING, "pop")
+            may_write = parent.attr not in (*_READ_ONLY_DICT_METHODS, "pop")
         elif not isinstance(parent, ast.Compare | ast.FormattedValue):
-            sets = not (isinstance(parent, ast.keyword) and parent.arg is None)
+            # Any other use may change the dict, except unpacking it as `**kwargs`.
+            may_write = not (isinstance(parent, ast.keyword) and parent.arg is None)
         if not (isinstance(key, ast.Constant) and isinstance(key.value, str)):
-            unchanged &= not sets
-        elif sets:
-            optional.append(key.value)
+            sets_no_other_keys &= not may_write
+        elif may_write:
+            set_keys.append(key.value)
         elif getattr(parent, "attr", "") == "pop" or type(getattr(parent, "ctx", 0)) is ast.Del:
-            consumed.append(key.value)
-    return tuple(consumed), tuple(optional), unchanged
+            removed_keys.append(key.value)
+    return tuple(removed_keys), tuple(set_keys), sets_no_other_keys

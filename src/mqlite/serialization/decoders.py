@@ -1,4 +1,8 @@
-"""Decodes JSON payloads and results to the types that programs declare."""
+"""Decodes JSON payloads and results to the types that programs declare.
+
+msgspec decodes most types. A class that it does not know, such as a path or a pydantic model, is
+called custom. `kind` is always a type annotation.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ from mqlite.errors import InvalidArgument
 
 _UNIONS: Final = (Union, UnionType)
 _MAX_ERROR_CHARS: Final = 500
-_QUOTING: Final = re.compile(
+_QUOTED_VALUE_ERROR: Final = re.compile(
     r"(Invalid (?:enum )?value|Input tag) .*?( - at `[^`]*`| found using '\w+' does.*)?", re.DOTALL
 )
 """Matches the messages in which msgspec and pydantic quote a value that is not among the allowed
@@ -26,22 +30,23 @@ ones."""
 def describe_mismatch(error: Exception) -> str:
     """Describes a decoding error. It names the invalid field but omits its value, which may be
     sensitive."""
-    return _problem(error).encode(errors="backslashreplace").decode()[:_MAX_ERROR_CHARS]
+    return _describe_error(error).encode(errors="backslashreplace").decode()[:_MAX_ERROR_CHARS]
 
 
-def _problem(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     details = getattr(error, "errors", None)
     if details is None:
-        return _unquoted(str(error))
+        return _without_quoted_value(str(error))
     # The text of a pydantic error quotes the input, so build the description from its details.
     found = details(include_input=False, include_url=False, include_context=False)
     return "; ".join(
-        f"{'.'.join(map(str, each['loc'])) or '$'}: {_unquoted(each['msg'])}" for each in found
+        f"{'.'.join(map(str, each['loc'])) or '$'}: {_without_quoted_value(each['msg'])}"
+        for each in found
     )
 
 
-def _unquoted(problem: str) -> str:
-    if quoting := _QUOTING.fullmatch(problem):
+def _without_quoted_value(problem: str) -> str:
+    if quoting := _QUOTED_VALUE_ERROR.fullmatch(problem):
         return quoting[1] + (quoting[2] or "")
     return problem
 
@@ -49,8 +54,8 @@ def _unquoted(problem: str) -> str:
 def decoder(kind: Any) -> Callable[[bytes], Any]:
     """Returns a function that decodes JSON to this type. Raises InvalidArgument if the type is
     unsupported."""
-    custom = _custom_classes(kind)
-    if custom == []:
+    custom_classes = _custom_classes(kind)
+    if custom_classes == []:  # not None, which means that msgspec cannot inspect the type
         return msgspec.json.Decoder(kind).decode
     problem = (
         f"{kind!r}; use a msgspec.Struct, a dataclass, a TypedDict, a pydantic model, or builtin"
@@ -58,10 +63,10 @@ def decoder(kind: Any) -> Callable[[bytes], Any]:
     )
     if pydantic := sys.modules.get("pydantic"):
         try:
-            return _validator(kind)
+            return _pydantic_decoder(kind)
         except pydantic.errors.PydanticUserError as error:
             problem = error.message
-    if custom and all(_is_model(each) or _is_path(each) for each in custom):
+    if custom_classes and all(_is_model(each) or _is_path(each) for each in custom_classes):
         return msgspec.json.Decoder(kind, dec_hook=_decode_custom).decode
     raise InvalidArgument(f"type cannot be decoded from JSON: {problem}")
 
@@ -79,21 +84,22 @@ def annotation_decoder(kind: Any) -> Callable[[bytes], Any]:
     elif Iterable in (kind, origin):
         kind = GenericAlias(list, members or Any)
     try:
-        custom = _custom_classes(kind)
+        custom_classes = _custom_classes(kind)
     except InvalidArgument:
         if origin not in _UNIONS:
             raise
-        custom = None
-    if custom and all(_is_path(each) or _is_base_model(each) for each in custom):
+        custom_classes = None
+    if custom_classes and all(_is_path(each) or _is_base_model(each) for each in custom_classes):
         return msgspec.json.Decoder(kind, dec_hook=_decode_custom).decode
-    if custom != [] and origin in _UNIONS and not any(map(_is_model, members)):
+    if custom_classes != [] and origin in _UNIONS and not any(map(_is_model, members)):
         # Try paths last, because any string decodes as a path, which would normalize it.
         ordered = sorted(members, key=_is_path)
-        return partial(_first_fit, [*map(annotation_decoder, ordered)])
+        return partial(_decode_with_first_match, [*map(annotation_decoder, ordered)])
     return decoder(kind)
 
 
-def _first_fit(decoders: Sequence[Callable[[bytes], Any]], data: bytes) -> Any:
+def _decode_with_first_match(decoders: Sequence[Callable[[bytes], Any]], data: bytes) -> Any:
+    """Returns the result of the first decoder that accepts the data, or raises the first error."""
     errors = []
     for decode in decoders:
         try:
@@ -104,19 +110,21 @@ def _first_fit(decoders: Sequence[Callable[[bytes], Any]], data: bytes) -> Any:
 
 
 def _is_base_model(kind: Any) -> bool:
+    """Returns whether the class is a pydantic `BaseModel`, as opposed to a pydantic dataclass."""
     return _is_model(kind) and hasattr(kind, "model_validate_json")
 
 
-def _validator(kind: Any) -> Callable[[bytes], Any]:
+def _pydantic_decoder(kind: Any) -> Callable[[bytes], Any]:
     from mqlite.serialization.pydantic_models import validator
 
     return validator(sys.modules["pydantic"].TypeAdapter(kind))
 
 
-_model_validator: Final = cache(_validator)
+_cached_pydantic_decoder: Final = cache(_pydantic_decoder)
 
 
 def _is_model(kind: Any) -> bool:
+    """Returns whether pydantic validates this class: a model or a pydantic dataclass."""
     return hasattr(kind, "__pydantic_validator__")
 
 
@@ -131,9 +139,9 @@ def _decode_custom(kind: Any, value: Any) -> Any:
             raise TypeError(f"Expected `str`, got `{type(value).__name__}`")
         return kind(value)
     try:
-        return _model_validator(kind)(msgspec.json.encode(value))
+        return _cached_pydantic_decoder(kind)(msgspec.json.encode(value))
     except ValueError as error:
-        raise ValueError(_problem(error)) from None
+        raise ValueError(_describe_error(error)) from None
 
 
 def _custom_classes(kind: Any) -> list[Any] | None:
@@ -145,21 +153,21 @@ def _custom_classes(kind: Any) -> list[Any] | None:
     if _is_model(kind):
         return None
     try:
-        waiting: list[Any] = [msgspec.inspect.type_info(kind)]
+        pending: list[Any] = [msgspec.inspect.type_info(kind)]
     except TypeError as error:
         if "custom type" in str(error):
             return None
         raise InvalidArgument(f"type cannot be decoded from JSON: {error}") from None
     found, seen = [], set()
-    while waiting:
-        node = waiting.pop()
+    while pending:
+        node = pending.pop()
         if isinstance(node, list | tuple):
-            waiting += node
+            pending += node
         elif isinstance(node, msgspec.inspect.CustomType) or _is_model(getattr(node, "cls", None)):
             found.append(node.cls)
         elif (
             isinstance(node, msgspec.inspect.Type | msgspec.inspect.Field) and id(node) not in seen
         ):
             seen.add(id(node))
-            waiting += (getattr(node, name) for name in node.__struct_fields__)
+            pending += (getattr(node, name) for name in node.__struct_fields__)
     return found

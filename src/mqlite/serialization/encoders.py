@@ -15,7 +15,7 @@ from mqlite.errors import InvalidArgument, MessageTooLarge
 from mqlite.serialization.decoders import describe_mismatch
 from mqlite.types.limits import MAX_MESSAGE_BYTES
 
-_MASK: Final = b"**********"
+_SECRET_MASK: Final = b"**********"
 """What pydantic writes instead of a secret."""
 _MISSING: Final = object()
 _SAMPLED_VALUES: Final = 32
@@ -67,7 +67,7 @@ def checked_json(
         raise InvalidArgument(
             f"the value does not fit the handler's type: {describe_mismatch(error)}"
         ) from None
-    if path := _difference(value, received, "$", exact):
+    if path := _first_difference(value, received, "$", exact):
         raise InvalidArgument(
             f"the value would reach the handler changed at `{path}`: JSON cannot hold it, or the"
             " handler's type excludes or converts it"
@@ -97,7 +97,7 @@ def _encodable(value: Any) -> Any:
         return str(value)
     if hasattr(value, "__pydantic_serializer__"):
         data = value.model_dump_json(by_alias=True).encode()
-        if _MASK in data and _has_secret(value.model_dump()):
+        if _SECRET_MASK in data and _has_secret(value.model_dump()):
             raise TypeError(
                 f"{type(value).__name__} has a secret field, which pydantic replaces with asterisks;"
                 " leave it out, or reveal it with a field_serializer"
@@ -117,7 +117,7 @@ def _has_secret(dumped: Any) -> bool:
     return hasattr(dumped, "get_secret_value")
 
 
-def _difference(sent: Any, received: Any, path: str, exact: bool) -> str:
+def _first_difference(sent: Any, received: Any, path: str, exact: bool) -> str:
     """Returns the path of the first value that is lost or changed, or "" if there is none.
 
     A conversion that follows from the handler's type is not a change. Examples are a dict that
@@ -127,11 +127,16 @@ def _difference(sent: Any, received: Any, path: str, exact: bool) -> str:
         return ""
     if exact and _loses_type(sent, received):
         return path
-    parts = _parts(sent, received)
+    parts = _paired_parts(sent, received)
     if parts is None:
+        # An unequal value counts as changed only if it vanished, or if it kept its type and that
+        # type defines equality. Otherwise the handler's type has converted it.
         comparable = type(sent) is type(received) and _has_equality(type(sent))
         return path if received is None or received is _MISSING or comparable else ""
-    return next(filter(None, (_difference(a, b, path + step, exact) for step, a, b in parts)), "")
+    return next(
+        filter(None, (_first_difference(a, b, path + segment, exact) for segment, a, b in parts)),
+        "",
+    )
 
 
 def _loses_type(sent: Any, received: Any) -> bool:
@@ -143,12 +148,13 @@ def _loses_type(sent: Any, received: Any) -> bool:
         return not isinstance(sent, list | tuple)
     if isinstance(received, bytes | bytearray):
         return True  # a string was decoded as base64
-    if _fields(sent) is not None:
+    if _field_names(sent) is not None:
         return type(sent) is not type(received)
     return type(received) in (str, int, float, bool) and type(sent) is not type(received)
 
 
 def _has_equality(kind: type) -> bool:
+    """Returns whether the class or a base class other than `object` defines `__eq__`."""
     return any("__eq__" in vars(base) for base in kind.__mro__[:-1])
 
 
@@ -161,12 +167,12 @@ def _equal(sent: Any, received: Any) -> bool:
             # another zone.
             return sent.timestamp() == received.timestamp()
         return bool(sent != sent and received != received)  # both are NaN
-    # for example, comparing NumPy arrays gives no single boolean
+    # Values that cannot be compared, such as NumPy arrays, count as equal.
     except (TypeError, ValueError, ArithmeticError):
         return True
 
 
-def _parts(sent: Any, received: Any) -> list[tuple[str, Any, Any]] | None:
+def _paired_parts(sent: Any, received: Any) -> list[tuple[str, Any, Any]] | None:
     """Pairs up the items or fields of two containers, each with its path segment. Returns None if
     they cannot be paired."""
     if isinstance(sent, Mapping) and isinstance(received, Mapping):
@@ -174,18 +180,22 @@ def _parts(sent: Any, received: Any) -> list[tuple[str, Any, Any]] | None:
             return [("[...]", v, received.get(k, _MISSING)) for k, v in sent.items()]
         # Keys that were converted to strings are matched by position.
         pairs = zip(sent.items(), received.values(), strict=True)
-        return [("[...]", value, received.get(key, same)) for (key, value), same in pairs]
+        return [
+            ("[...]", value, received.get(key, at_same_position))
+            for (key, value), at_same_position in pairs
+        ]
     if isinstance(sent, list | tuple) and isinstance(received, list | tuple):
         if len(sent) != len(received):
             return None
         return [(f"[{n}]", *pair) for n, pair in enumerate(zip(sent, received, strict=True))]
-    fields = _fields(sent)
-    if fields is None or _fields(received) is None:
+    fields = _field_names(sent)
+    if fields is None or _field_names(received) is None:
         return None
     return [(f".{n}", getattr(sent, n, _MISSING), getattr(received, n, _MISSING)) for n in fields]
 
 
-def _fields(value: Any) -> list[str] | None:
+def _field_names(value: Any) -> list[str] | None:
+    """Returns the field names of a struct, dataclass or pydantic model; None for other values."""
     if isinstance(value, msgspec.Struct):
         return [*value.__struct_fields__]
     if dataclasses.is_dataclass(value):

@@ -15,8 +15,10 @@ import msgspec
 
 Schema = dict[str, Any]
 
-_RECORDS: Final = ("model-fields", "dataclass-args", "typed-dict")
-_NOT_SCHEMAS: Final = ("default", "metadata", "serialization", "expected")
+_RECORD_TYPES: Final = ("model-fields", "dataclass-args", "typed-dict")
+"""The types of core schemas that have named fields (records)."""
+_NON_SCHEMA_KEYS: Final = ("default", "metadata", "serialization", "expected")
+"""The keys of a schema that hold other data, which is not searched for nested schemas."""
 # Numbers keep their digits, for fields of type Decimal.
 _parse: Final = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
 
@@ -24,15 +26,15 @@ _parse: Final = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
 def validator(adapter: Any) -> Callable[[bytes], Any]:
     """Returns a function that decodes JSON with a pydantic `TypeAdapter`."""
     validate: Callable[..., Any] = adapter.validate_json
-    schemas = [*_schemas(adapter.core_schema)]
+    schemas = [*_nested_schemas(adapter.core_schema)]
     # `by_name` requires pydantic 2.11.
-    if not any(map(_asymmetric, schemas)) or "by_name" not in validate.__annotations__:
+    if not any(map(_is_asymmetric, schemas)) or "by_name" not in validate.__annotations__:
         return validate
     translator = _Translator({each["ref"]: each for each in schemas if "ref" in each})
 
     def read(data: bytes) -> Any:
         try:
-            document = translator.readable(adapter.core_schema, _parse(data))
+            document = translator.translate(adapter.core_schema, _parse(data))
         except msgspec.DecodeError:  # pydantic accepts NaN, which msgspec rejects
             return validate(data)
         return validate(msgspec.json.encode(document), by_name=True)
@@ -43,26 +45,27 @@ def validator(adapter: Any) -> Callable[[bytes], Any]:
 class _ModelField(NamedTuple):
     name: str
     written: str
+    """The key under which serialization writes the field."""
     read: list[str]
     """The keys under which validation looks for the field."""
     schema: Schema
     excluded: bool
 
 
-def _schemas(node: Any) -> Iterator[Schema]:
+def _nested_schemas(node: Any) -> Iterator[Schema]:
     if isinstance(node, dict):
         is_schema = isinstance(node.get("type"), str)
         if is_schema:
             yield node
-        node = [each for key, each in node.items() if not (is_schema and key in _NOT_SCHEMAS)]
+        node = [each for key, each in node.items() if not (is_schema and key in _NON_SCHEMA_KEYS)]
     if isinstance(node, list | tuple):
         for each in node:
-            yield from _schemas(each)
+            yield from _nested_schemas(each)
 
 
-def _asymmetric(schema: Schema) -> bool:
+def _is_asymmetric(schema: Schema) -> bool:
     """Returns whether pydantic writes this schema differently from how it reads it."""
-    if schema["type"] not in _RECORDS:
+    if schema["type"] not in _RECORD_TYPES:
         return bool(schema["type"] == "json")
     # A pydantic dataclass is encoded by msgspec, which ignores aliases.
     by_name = schema["type"] == "dataclass-args"
@@ -73,13 +76,17 @@ def _asymmetric(schema: Schema) -> bool:
 
 
 def _fields(record: Schema) -> list[_ModelField]:
-    given = record["fields"]
-    named = given.items() if isinstance(given, dict) else [(each["name"], each) for each in given]
+    field_schemas = record["fields"]
+    named = (
+        field_schemas.items()
+        if isinstance(field_schemas, dict)
+        else [(each["name"], each) for each in field_schemas]
+    )
     return [
         _ModelField(
             name,
             field.get("serialization_alias", name),
-            _keys(field.get("validation_alias", name)),
+            _alias_keys(field.get("validation_alias", name)),
             field["schema"],
             field.get("serialization_exclude", False),
         )
@@ -87,7 +94,7 @@ def _fields(record: Schema) -> list[_ModelField]:
     ]
 
 
-def _keys(alias: Any) -> list[str]:
+def _alias_keys(alias: Any) -> list[str]:
     """Returns the top-level keys that an alias, `AliasPath` or `AliasChoices` reads."""
     if isinstance(alias, str):
         return [alias]
@@ -95,55 +102,70 @@ def _keys(alias: Any) -> list[str]:
 
 
 class _Translator(NamedTuple):
+    """Rewrites parsed JSON along a core schema. `definitions` has the schemas that others refer to,
+    by `ref`."""
+
     definitions: dict[str, Schema]
 
-    def readable(self, schema: Schema, data: Any, *, exact: bool = False) -> Any:
+    def translate(self, schema: Schema, data: Any, *, in_union: bool = False) -> Any:
         """Translates `data` into the form that validation with `by_name` accepts.
 
-        `exact` is set for the members of a union. An object is then translated only if this member
+        `in_union` is set for the members of a union. An object is then translated only if this member
         could have written it.
         """
         kind = schema["type"]
         if kind == "definition-ref":
-            return self.readable(self.definitions[schema["schema_ref"]], data, exact=exact)
-        if kind in _RECORDS:
-            return self._record(schema, data, exact) if isinstance(data, dict) else data
+            return self.translate(self.definitions[schema["schema_ref"]], data, in_union=in_union)
+        if kind in _RECORD_TYPES:
+            return (
+                self._translate_record(schema, data, in_union) if isinstance(data, dict) else data
+            )
         if kind == "json":
             return data if isinstance(data, str) else msgspec.json.encode(data).decode()
         if kind == "nullable" and data is None:
             return None
+        # For a union, use the first member that changes the data.
         if choices := schema.get("choices"):
             members = choices.values() if isinstance(choices, dict) else choices
             unlabelled = (each[0] if isinstance(each, tuple) else each for each in members)
-            results = (self.readable(each, data, exact=True) for each in unlabelled)
+            results = (self.translate(each, data, in_union=True) for each in unlabelled)
             return next((each for each in results if each != data), data)
         if (items := schema.get("items_schema")) and isinstance(data, list):
+            # A tuple has a schema for each position; the last schema covers all further items.
             items = items if isinstance(items, list) else [items]
             return [
-                self.readable(items[min(place, len(items) - 1)], each, exact=exact)
-                for place, each in enumerate(data)
+                self.translate(items[min(index, len(items) - 1)], each, in_union=in_union)
+                for index, each in enumerate(data)
             ]
         if (values := schema.get("values_schema")) and isinstance(data, dict):
-            return {key: self.readable(values, each, exact=exact) for key, each in data.items()}
+            return {
+                key: self.translate(values, each, in_union=in_union) for key, each in data.items()
+            }
         inner = schema.get("schema") or schema.get("json_schema") or schema.get("lax_schema")
-        return self.readable(inner, data, exact=exact) if inner else data
+        return self.translate(inner, data, in_union=in_union) if inner else data
 
-    def _record(self, schema: Schema, data: dict[str, Any], exact: bool) -> dict[str, Any]:
+    def _translate_record(
+        self, schema: Schema, data: dict[str, Any], in_union: bool
+    ) -> dict[str, Any]:
+        """Drops an object's computed fields, and moves each other field to a key that validation
+        reads."""
         fields = _fields(schema)
         computed = {
             each.get("alias", each["property_name"]) for each in schema.get("computed_fields", ())
         }
-        if exact and not _could_write(fields, computed, data):
+        if in_union and not _could_write(fields, computed, data):
             return data
-        read = {key for field in fields for key in field.read}
-        found = {key: each for key, each in data.items() if key in read or key not in computed}
+        read_keys = {key for field in fields for key in field.read}
+        translated = {
+            key: each for key, each in data.items() if key in read_keys or key not in computed
+        }
         for field in fields:
             key = next((each for each in field.read if each in data), field.name)
-            if key not in data and field.written in found and field.written not in read:
-                found[key] = found.pop(field.written)
-            if key in found:
-                found[key] = self.readable(field.schema, found[key])
-        return found
+            if key not in data and field.written in translated and field.written not in read_keys:
+                translated[key] = translated.pop(field.written)
+            if key in translated:
+                translated[key] = self.translate(field.schema, translated[key])
+        return translated
 
 
 def _could_write(fields: list[_ModelField], computed: set[str], data: dict[str, Any]) -> bool:

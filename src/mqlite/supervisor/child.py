@@ -1,7 +1,9 @@
 """The code of a child process, which runs handlers for the messages that the supervisor sends and
 reports each outcome.
 
-Both sides identify a batch (one handler call) by a number, its ticket.
+A claim is one leased message, and a batch is the claims of one handler call. Both sides identify a
+batch by a number, its ticket, which indexes its record in `slots`, their shared memory. A retired
+child starts no more jobs, and is replaced.
 """
 
 from __future__ import annotations
@@ -57,7 +59,7 @@ class Link:
         self._socket.set_inheritable(False)
         self._socket.settimeout(None)
         self._pid = os.getpid()
-        self._sending = threading.Lock()
+        self._send_lock = threading.Lock()
         self.messages = self._read()
         self.launch = cast(protocol.Launch, next(self.messages))
         # If a job forks, the fork must close the socket, or the supervisor would not see it close
@@ -70,7 +72,7 @@ class Link:
         patched their classes."""
         self._socket = socket.socket(fileno=self._socket.detach())
         self._socket.settimeout(None)
-        self._sending = threading.Lock()
+        self._send_lock = threading.Lock()
 
     @property
     def forked(self) -> bool:
@@ -86,7 +88,7 @@ class Link:
             return
         data = protocol.frame(message)
         try:
-            with self._sending:
+            with self._send_lock:
                 self._socket.sendall(data)
         except OSError:
             processes.end_own_group()
@@ -118,7 +120,7 @@ class _ChildClaim(Claim):
     ticket: int
 
     def __init__(self, message: BaseMessage, clock: Clock) -> None:
-        super().__init__(message, _clock)
+        super().__init__(message, _clock)  # deadlines use the system clock, like the supervisor's
 
     @property
     def draining(self) -> bool:
@@ -126,6 +128,7 @@ class _ChildClaim(Claim):
 
     def lost_at(self, now: int) -> bool:
         if now >= self.deadline and self.state is ClaimState.HELD:
+            # The supervisor may have renewed the lease meanwhile.
             self.deadline = self.child.slots.deadline(self.ticket)
         return super().lost_at(now)
 
@@ -148,7 +151,7 @@ class _ChildExecutor(LocalExecutor):
     listener: Child
 
     def end(self, batch: Batch, decided: Sequence[Decided]) -> bool:
-        # the handler forked, and has now returned in the forked process
+        # If the handler forked and has now returned in the forked process, end that process.
         if self.listener.link.forked:
             os._exit(_exit_status(decided[0]))
         if decided and isinstance(decided[0], Unavailable) and is_refusal(decided[0]):
@@ -204,14 +207,14 @@ class Child:
         }
         self._jobs: dict[int, _Job] = {}
         self._retired = False
-        self._memory = 0
-        self._offers: queue.SimpleQueue[protocol.LogRecords] = queue.SimpleQueue()
+        self._memory_bytes = 0
+        self._log_batches: queue.SimpleQueue[protocol.LogRecords] = queue.SimpleQueue()
 
     def serve(self, mq: Any) -> None:
         """Run plain functions until the supervisor says to exit."""
         ended = threading.Event()
-        with self._workers.hooks.started(), caught(self._signaled):
-            self._begin(
+        with self._workers.hooks.started(), caught(self._on_stop_signal):
+            self._start_serving(
                 _ChildExecutor(
                     [*self._handlers.values()], self._workers.pool, mq, None, _ChildClaim
                 ),
@@ -225,19 +228,21 @@ class Child:
         loop, ended = asyncio.get_running_loop(), asyncio.Event()
         loop.set_default_executor(_TrackingExecutor(thread_name_prefix="asyncio"))
         async with self._workers.hooks.started_async():
-            with mq.blocking() as calls, caught(self._signaled):
+            with mq.blocking() as sync_mq, caught(self._on_stop_signal):
                 executor = _ChildExecutor(
-                    [*self._handlers.values()], self._workers.pool, calls, mq, _ChildClaim
+                    [*self._handlers.values()], self._workers.pool, sync_mq, mq, _ChildClaim
                 )
-                self._begin(executor, partial(loop.call_soon_threadsafe, ended.set))
+                self._start_serving(executor, partial(loop.call_soon_threadsafe, ended.set))
                 await ended.wait()
 
-    def _begin(self, executor: _ChildExecutor, exit_: Callable[[], object]) -> None:
+    def _start_serving(self, executor: _ChildExecutor, request_exit: Callable[[], object]) -> None:
+        """Tells the supervisor that this child is ready, and starts the threads that handle its
+        messages."""
         self._executor = executor
         executor.listener = self
         self._workers.attach(self)
-        reconciler.suspend(False)
-        self._memory = processes.memory_of(os.getpid())
+        reconciler.suspend(False)  # the start is over, so the application may update schedules
+        self._memory_bytes = processes.memory_of(os.getpid())
         queues = [
             Declared.of(
                 getattr(worker, "__qualname__", "a handler"),
@@ -248,13 +253,13 @@ class Child:
         ]
         daemon(self._write_logs, "mqlite supervisor log").start()
         self.link.send(protocol.Hello(os.getpid(), queues, self._workers.pool, self._store))
-        daemon(partial(self._listen, exit_), "mqlite supervisor link").start()
+        daemon(partial(self._listen, request_exit), "mqlite supervisor link").start()
 
-    def _listen(self, exit_: Callable[[], object]) -> None:
+    def _listen(self, request_exit: Callable[[], object]) -> None:
         try:
             for message in self.link.messages:
                 if isinstance(message, protocol.Exit):
-                    exit_()
+                    request_exit()
                 else:
                     self._handle(message)
         except BaseException:  # for example, a thread could not be started
@@ -267,16 +272,16 @@ class Child:
         This has its own thread, because a log handler may be slow, or locked by a job that hangs.
         """
         while True:
-            self.link.send(protocol.Logged(write_offer(self._offers.get())))
+            self.link.send(protocol.Logged(write_offer(self._log_batches.get())))
 
     def _handle(self, message: ToChild) -> None:
         match message:
             case protocol.StartJobs(queue, jobs, worker):
                 self._handlers[queue].lane.worker = worker
-                self._executor.start([self._job(queue, *job) for job in jobs])
+                self._executor.start([self._new_job(queue, *job) for job in jobs])
             case protocol.Revoke(tickets):
-                jobs_ = [job for ticket in tickets if (job := self._jobs.get(ticket))]
-                for batch in self._executor.take_back(jobs_):
+                revoked = [job for ticket in tickets if (job := self._jobs.get(ticket))]
+                for batch in self._executor.take_back(revoked):
                     self.settle(batch, [])
             case protocol.LostFrame(ticket, token, canceled) if job := self._jobs.get(ticket):
                 for claim in job.claims:
@@ -285,21 +290,21 @@ class Child:
             case protocol.TimeOut(ticket) if job := self._jobs.get(ticket):
                 self._time_out(job)
             case protocol.JudgeFrame(queue, ticket, messages, error):
-                job = self._job(queue, ticket, messages)
+                job = self._new_job(queue, ticket, messages)
                 decided = [protocol.error_of(error)] * len(messages)
-                self._call_back(partial(self._executor.end, job, decided))
+                self._run_callback(partial(self._executor.end, job, decided))
             case protocol.Report(queue, error, fields):
                 lane = self._handlers[queue].lane
-                about = None
+                failed_message = None
                 if fields is not None:
                     [claim] = self._executor.give(lane, [protocol.message_of(fields)])
-                    claim.lose()
-                    about = claim.message
-                self._call_back(
-                    partial(lane.reporter.call_on_error, protocol.error_of(error), about)
+                    claim.lose()  # `on_error` may read the message, but not settle it
+                    failed_message = claim.message
+                self._run_callback(
+                    partial(lane.reporter.call_on_error, protocol.error_of(error), failed_message)
                 )
             case protocol.LogRecords():
-                self._offers.put(message)
+                self._log_batches.put(message)
             case protocol.CutOff():
                 self._executor.cut_off([*self._jobs.values()])
 
@@ -319,12 +324,12 @@ class Child:
             return ""
         return f"{other.claims[0]} at {location_of(self._executor.timeout_error(other))}"
 
-    def _call_back(self, call: Callable[[], object]) -> None:
+    def _run_callback(self, call: Callable[[], object]) -> None:
         """Runs an application callback in a new thread, so that it cannot delay the supervisor's
         next message."""
         daemon(call, "mqlite callback").start()
 
-    def _job(self, queue: str, ticket: int, messages: list[protocol.FieldValues]) -> _Job:
+    def _new_job(self, queue: str, ticket: int, messages: list[protocol.FieldValues]) -> _Job:
         lane = self._handlers[queue].lane
         claims = self._executor.give(lane, [*map(protocol.message_of, messages)])
         for claim in cast("list[_ChildClaim]", claims):
@@ -334,13 +339,15 @@ class Child:
         return job
 
     def began(self, batch: Batch) -> bool:
+        """Records the handler's start in shared memory. Returns False if the handler must not
+        run."""
         job, now = cast(_Job, batch), _clock.elapsed()
         claims = [claim for claim in job.claims if not claim.lost_at(now)]
         if not claims or self._retired:
             return False
         job.threads = threading.active_count()
         if self.link.launch.max_memory:
-            self.slots.note_memory(job.ticket, self._memory)
+            self.slots.note_memory(job.ticket, self._memory_bytes)
         if not self.slots.begin(job.ticket, now, job.timeout_ms, job.once, job.max_attempts):
             return False
         job.began, job.claims = now, claims
@@ -350,35 +357,41 @@ class Child:
         batch.ended = _clock.elapsed()
         if batch.failure is not None:
             for claim in batch.claims:
-                claim.interrupt(False)  # so that the timeout is reported
+                claim.interrupt(False)  # undo the interruption, so that the timeout is reported
         return True
 
     def settle(self, batch: Batch, outcomes: Sequence[tuple[Claim, Outcome]]) -> None:
+        """Reports a batch's outcomes to the supervisor, which settles the messages. Without
+        outcomes, the batch is reported as skipped."""
         job = cast(_Job, batch)
-        if cap := self.link.launch.max_memory:
-            self._memory = processes.memory_of(os.getpid())
-            if self._memory > cap:
+        if memory_limit := self.link.launch.max_memory:
+            self._memory_bytes = processes.memory_of(os.getpid())
+            if self._memory_bytes > memory_limit:
                 self._retire("it uses more than --max-memory-per-child")
         del self._jobs[job.ticket]
-        report = self._report(job, outcomes) if outcomes else protocol.Skipped(job.ticket)
+        report = self._build_report(job, outcomes) if outcomes else protocol.Skipped(job.ticket)
         for claim, outcome in outcomes:
             job.lane.reporter.add((claim.outcome if claim.settled else outcome).counted_as)
         for claim in job.claims:
             claim.interrupt(job.failure is not None)
             claim.hand_over()  # the ticket will be reused for another batch
-        bare = type(report) is protocol.Completed and report.result is None
-        if not (bare and self.slots.finish(job.ticket, job.ended)):
+        fits_shared_memory = type(report) is protocol.Completed and report.result is None
+        if not (fits_shared_memory and self.slots.finish(job.ticket, job.ended)):
             self.link.send(report)
         for claim in job.claims:
             claim.clear_references()
 
-    def _report(self, job: _Job, outcomes: Sequence[tuple[Claim, Outcome]]) -> ToSupervisor:
+    def _build_report(self, job: _Job, outcomes: Sequence[tuple[Claim, Outcome]]) -> ToSupervisor:
         """Builds the report of an attempt, using the compact `Completed` where possible."""
         claim, outcome = outcomes[0]
-        special = (
+        needs_full_report = (
             job.lane.settings.batch or claim.reply or job.failure is not None or claim.canceled
         )
-        if isinstance(outcome, Complete) and claim.state is ClaimState.HELD and not special:
+        if (
+            isinstance(outcome, Complete)
+            and claim.state is ClaimState.HELD
+            and not needs_full_report
+        ):
             return protocol.Completed(job.ticket, job.ended, _result_of(claim))
         results = [
             protocol.Result(
@@ -402,7 +415,7 @@ class Child:
             self._retired = True
             self.link.send(protocol.Retire(reason))
 
-    def _signaled(self) -> None:
+    def _on_stop_signal(self) -> None:
         # Use a new thread, because the thread that the signal interrupted may hold the send lock.
         _thread.start_new_thread(self._retire, ("it was sent a signal to stop",))
 

@@ -26,22 +26,23 @@ class ChildSelector(ThreadBell):
     def __init__(self) -> None:
         super().__init__()
         self.readers: dict[ChildHandle, Callable[[ChildHandle], object]] = {}
+        """For each child, the function that reads its reports."""
         self.polled: set[ChildHandle] = set()
         """The children that have prefetched jobs. They are polled at a short interval, because
         waking up for each report would cost more than the jobs themselves."""
         self._selector = selectors.DefaultSelector()
-        self._wakes, self._waker = socket.socketpair()
-        self._waker.setblocking(False)
-        self._selector.register(self._wakes, selectors.EVENT_READ)
+        self._wake_reader, self._wake_writer = socket.socketpair()
+        self._wake_writer.setblocking(False)
+        self._selector.register(self._wake_reader, selectors.EVENT_READ)
         self._registered: dict[ChildHandle, selectors.SelectorKey] = {}
-        self._changed = self._sleeping = False
+        self._needs_update = self._sleeping = False
 
     def set(self) -> None:
         self._set = True
         if self._sleeping:
             self._sleeping = False
             with suppress(OSError):
-                self._waker.send(b"!")
+                self._wake_writer.send(b"!")
 
     def clear(self) -> None:
         self._set = False
@@ -49,12 +50,14 @@ class ChildSelector(ThreadBell):
     def changed(self) -> None:
         """Updates the selector before the next wait. Call it when `readers` has changed, or a
         child's `connected` or `unsent`."""
-        self._changed = True
+        self._needs_update = True
         self.set()
 
     def sleep(self, timeout: float | None) -> None:
-        if self._changed:
-            self._changed = False
+        """Waits for a socket, a wake-up or the timeout, and then calls the readers of the ready and
+        the polled children."""
+        if self._needs_update:
+            self._needs_update = False
             self._register()
         children = [*self.polled]
         if children and timeout != 0 and not self._set:
@@ -63,8 +66,8 @@ class ChildSelector(ThreadBell):
         self._sleeping = True
         with suppress(OSError):  # the watchdog may have just closed a socket
             for key, _ in self._selector.select(0 if self._set else timeout):
-                if key.data is None:
-                    self._wakes.recv(4096)
+                if key.data is None:  # the wake-up socket
+                    self._wake_reader.recv(4096)
                 elif key.data not in children:
                     children.append(key.data)
         self._sleeping = False
@@ -75,19 +78,21 @@ class ChildSelector(ThreadBell):
     def _register(self) -> None:
         """Updates the registered sockets. Old ones are removed first, because a new socket may
         reuse a descriptor."""
-        wanted = {
+        events_by_child = {
             child: selectors.EVENT_READ | (selectors.EVENT_WRITE if child.unsent else 0)
             for child in [*self.readers]
             if child.connected
         }
         for child, key in [*self._registered.items()]:
-            if key.events != wanted.get(child):
+            if key.events != events_by_child.get(child):
                 self._selector.unregister(self._registered.pop(child).fd)
-        for child in wanted.keys() - self._registered.keys():
+        for child in events_by_child.keys() - self._registered.keys():
             with suppress(OSError, ValueError):  # its socket is closed
                 descriptor = child.process.socket.fileno()
-                self._registered[child] = self._selector.register(descriptor, wanted[child], child)
+                self._registered[child] = self._selector.register(
+                    descriptor, events_by_child[child], child
+                )
 
     def close(self) -> None:
-        for each in (self._selector, self._wakes, self._waker):
+        for each in (self._selector, self._wake_reader, self._wake_writer):
             each.close()

@@ -86,35 +86,42 @@ class ChildLife:
     def killed(self) -> bool:
         return self.state is _KILLED
 
-    def _move(self, event: str) -> bool:
+    def _transition(self, event: str) -> bool:
         state = TRANSITIONS.get((self.state, event))
         self.state = state or self.state
         return state is not None
 
     def greet(self, now: int) -> None:
+        """Records the child's first message, which says that it is ready."""
         self.ready_at = now
-        self._move("greet")
+        self._transition("greet")
 
     def respond(self, now: int) -> None:
+        """Records any message from the child, which ends a stall."""
         self.last_message_at = now
-        self._move("respond")
+        self._transition("respond")
 
     def stall(self, now: int) -> None:
+        """Records that the child has failed to start a job in time."""
         self.last_message_at = now
-        self._move("stall")
+        self._transition("stall")
 
     def retire(self) -> bool:
         """Retires the child. Returns False if it was already retired."""
-        return self._move("retire")
+        return self._transition("retire")
 
     def kill_by(self, at: int, reason: str) -> None:
+        """Retires the child, and schedules its kill for `at` unless an earlier one is scheduled."""
         self.retire()
         if at < self.kill_at:
             self.kill_at, self.killed_for = at, reason
 
     def note_overdue(self, overdue: bool, *, may_spare: bool) -> None:
-        """Records whether a handler is overdue. If it has stopped after all, the planned kill is
-        canceled to spare the other jobs."""
+        """Records whether a handler is overdue: still running after its grace period.
+
+        If the handler has stopped after all, and `may_spare` is set, the scheduled kill is canceled
+        to spare the other jobs.
+        """
         if self.has_overdue and not overdue and may_spare and not self.dismissed:
             self.kill_at = NEVER
         self.has_overdue = overdue
@@ -143,9 +150,9 @@ class ChildLife:
         if not (self.connected or self.dismissed):
             self.suspicious = True
             self.kill_by(now + DISCONNECTED_MS, "it has closed its connection to the supervisor")
-        exits = self.connected and not needed and self._move("exit")
-        if exits:
+        should_exit = self.connected and not needed and self._transition("exit")
+        if should_exit:
             self.kill_by(now + (0 if self.ready_at is None else EXIT_MS), "it did not exit in time")
-        if now >= self.kill_at and self._move("kill"):
+        if now >= self.kill_at and self._transition("kill"):
             return "kill"
-        return "exit" if exits else None
+        return "exit" if should_exit else None

@@ -1,4 +1,8 @@
-"""The supervisor's record of one child: its socket, and the batches that it was sent."""
+"""The supervisor's record of one child: its socket, and the batches that it was sent.
+
+A batch is the leased messages (claims) of one handler call. Its ticket is the index of its record
+in `slots`, the memory that the supervisor shares with the child.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +63,8 @@ class Assignment:
     def is_overdue(self, now: int) -> bool:
         """Returns whether the grace period is over. However short that is, the child first gets
         time to report where the handler is."""
-        return self.end_by <= now and not now < self.respond_by < NEVER
+        awaits_response = now < self.respond_by < NEVER
+        return self.end_by <= now and not awaits_response
 
 
 def lease_deadline(batch: Batch) -> int:
@@ -70,7 +75,8 @@ def lease_deadline(batch: Batch) -> int:
 class ChildHandle(ChildLife):
     """Starts a child process, and communicates with it. Raises OSError.
 
-    An `isolated` child runs one batch at a time. `protocol.Launch` explains `joins`.
+    An `isolated` child runs one batch at a time. `joins` is true if the worker is already running;
+    the child then leaves the stored schedules unchanged.
     """
 
     def __init__(
@@ -85,13 +91,16 @@ class ChildHandle(ChildLife):
         self.process.socket.setblocking(False)
         self.isolated = isolated
         self.hello: protocol.Hello | None = None
+        """The child's first message; None until it is ready."""
         self.failure: protocol.Failed | None = None
         """Why the child could not start."""
         self.assignments: dict[int, Assignment] = {}
         self.settling: dict[str, Claim] = {}
         """The claims that handlers are settling themselves, by lock token."""
         self.quota = options.max_jobs or NEVER
+        """How many more batches the child may be sent before it is replaced."""
         self.first_memory = 0
+        """The child's memory use in bytes when it became ready."""
         self.last_ended = 0
         """When the child's most recent job ended."""
         self.unsent = bytearray()

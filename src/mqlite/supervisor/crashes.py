@@ -1,7 +1,11 @@
 """Decides what happens to the jobs that a child process was running when it died or was killed.
 
-A job that caused the end fails. The others are released, or are rerun in isolation if the cause is
-unknown.
+A job that caused the child's end fails. The others are released, or are rerun in isolation if the
+cause is unknown.
+
+A claim is one leased message, and a batch is the claims of one handler call. An assignment is a
+batch that was sent to a child; its ticket indexes its record in `slots`, the memory shared with
+that child. `batch.failure` is set if the handler has timed out.
 """
 
 from __future__ import annotations
@@ -51,6 +55,7 @@ class Findings(NamedTuple):
 
 def examine(child: ChildHandle, code: int, now: int) -> Findings:
     """Classifies the batches that were running in a child that has ended with this exit code."""
+    # An assignment with a `report` has already ended, and its outcome is known.
     running = [each for each in child.running() if each.report is None]
     cause = f"was killed: {child.killed_for}" if child.killed else describe_exit(code)
     # A task cannot stop while another job blocks the event loop, so its timeout does not prove it
@@ -58,16 +63,16 @@ def examine(child: ChildHandle, code: int, now: int) -> Findings:
     starved = [each for each in running if child.slots.starved(each.ticket) and len(running) > 1]
     # Likewise, no job can stop while one holds the GIL. If only one job has timed out, it is
     # assumed to be the one that holds it.
-    silent = [each for each in running if each.respond_by <= now]
-    frozen = silent if len(silent) > 1 else []
-    child.had_bystanders |= bool(starved or frozen)
-    suspects = child.suspicious or bool(starved or frozen) or not child.killed
-    findings = Findings([], [], [], suspects, f"its process {cause}")
+    unresponsive = [each for each in running if each.respond_by <= now]
+    gil_blocked = unresponsive if len(unresponsive) > 1 else []
+    child.had_bystanders |= bool(starved or gil_blocked)
+    may_be_caused_by_job = child.suspicious or bool(starved or gil_blocked) or not child.killed
+    findings = Findings([], [], [], may_be_caused_by_job, f"its process {cause}")
     for each in running:
         batch = each.batch
         if must_stop(batch):
             findings.canceled.append(batch)
-        elif each in frozen:
+        elif each in gil_blocked:
             timeout = TimeoutError(f"{batch.failure}; {_KEEPS_GIL}")
             findings.interrupted.append(Interrupted(batch, timeout))
         elif batch.failure is not None and each not in starved:
@@ -88,8 +93,8 @@ def describe_overdue(child: ChildHandle, overdue: Sequence[Assignment], now: int
     blocked by another."""
     first = min(overdue, key=lambda each: child.slots.starved(each.ticket))
     claim = first.batch.claims[0]
-    lost = "its cancellation" if claim.canceled else "the loss of its lease"
-    reason = f"{claim} has not stopped after {'a timeout' if first.batch.failure else lost}"
+    other_cause = "its cancellation" if claim.canceled else "the loss of its lease"
+    reason = f"{claim} has not stopped after {'a timeout' if first.batch.failure else other_cause}"
     if child.slots.starved(first.ticket):
         return f"{reason}, because another job blocks the event loop"
     if first.respond_by <= now and len(child.running()) > 1:
@@ -104,10 +109,11 @@ def _may_share_blame(child: ChildHandle, batch: Batch) -> bool:
 
 
 def single_attempt(mq: BaseMQ, queues: Collection[str]) -> Collection[str]:
-    """Returns those of the queues that never deliver a message twice.
+    """Returns the names of those queues that never deliver a message twice. The response to
+    `WaitForMessages` lists them.
 
-    If the request fails, it returns all of them. The interrupted attempt then counts as a failure,
-    and the queue decides whether to retry.
+    If the request fails, it returns all the names. The interrupted attempt then counts as a
+    failure, and the queue decides whether to retry.
     """
     try:
         return mq.do(WaitForMessages(queues=[*queues])).single_attempt
@@ -130,12 +136,16 @@ def refresh_leases(renewer: Renewer, batches: Sequence[Batch]) -> bool:
 
 def record_interrupted(mq: BaseMQ, batches: Sequence[Batch], reason: str) -> None:
     """Adds the interrupted attempts to the history of their jobs, which will rerun under the same
-    lease. Errors are ignored, so that they cannot prevent the rerun."""
+    lease.
+
+    A renewal carries each report. Errors are ignored, so that they cannot prevent the rerun.
+    """
     with suppress(MqliteError):
         for batch in batches:
             for claim in [claim for claim in live(batch) if claim.message.job_id]:
                 report = report_of(batch, claim.message, batch.ended, None)
-                report.reason, (seq, token) = reason, claim.lease
+                report.reason = reason
+                seq, token = claim.lease
                 with suppress(LockLost):
                     mq.do(
                         Renew(queue=claim.queue, seq_number=seq, lock_token=token, attempt=report)
@@ -148,9 +158,9 @@ def must_stop(batch: Batch) -> bool:
     A refused renewal does not count: the handler may have settled the message in its own
     transaction.
     """
-    renewed = batch.lane.settings.auto_renew
+    auto_renew = batch.lane.settings.auto_renew
     return all(
-        claim.canceled or (renewed and claim.state is ClaimState.LOST and not claim.refused)
+        claim.canceled or (auto_renew and claim.state is ClaimState.LOST and not claim.refused)
         for claim in batch.claims
     )
 

@@ -21,18 +21,22 @@ from mqlite.supervisor import protocol
 from mqlite.supervisor.children import ChildHandle
 
 _RESPONSE_MS: Final = 1000
+"""How long a child has to acknowledge an offer: one batch of records that was sent to it."""
 _HOLD_MS: Final = 10_000
 """How long a record waits for a child, such as the replacement of one that has crashed."""
 _SHORT_HOLD_MS: Final = 250
 _MAX_OFFERED: Final = 200
 _MAX_HELD: Final = 10_000
-_COPIED: Final = ("created", "msecs", "process", "thread", "threadName", *ATTRIBUTES)
+_COPIED_ATTRIBUTES: Final = ("created", "msecs", "process", "thread", "threadName", *ATTRIBUTES)
 
 _now: Final = SystemClock().elapsed
 _formatter: Final = logging.Formatter()
 
 
 class _HeldRecord:
+    """A record that waits for a child. At the time `until`, it goes to the fallback handler
+    instead."""
+
     def __init__(self, record: logging.LogRecord) -> None:
         self.record = record
         self.until = _now() + _HOLD_MS
@@ -51,11 +55,12 @@ class LogRelay(logging.Handler):
         self.wakers: list[Callable[[], object]] = []
         self._fallback = fallback
         self._held: deque[_HeldRecord] = deque()
-        self._guard = threading.RLock()
+        self._offers_lock = threading.RLock()
         self._offers: dict[ChildHandle, list[_HeldRecord]] = {}
-        """The records that each child has not acknowledged yet. It is offered no more until it
-        does."""
-        self._awaited: ChildHandle | None = None
+        """The records that each child has not acknowledged yet. A child gets no new offer until it
+        has acknowledged the last."""
+        self._awaited_child: ChildHandle | None = None
+        """The child that has the latest offer. No other offer is made before `_awaited_until`."""
         self._awaited_until = 0
 
     @property
@@ -76,15 +81,15 @@ class LogRelay(logging.Handler):
         offer is awaited at a time, which preserves the order."""
         if not self._held:
             return
-        with self._guard:
+        with self._offers_lock:
             if now < self._awaited_until:
                 return
             while self._held and (self._held[0].until <= now or len(self._held) > _MAX_HELD):
-                self._write(self._held.popleft())
+                self._write_to_fallback(self._held.popleft())
             child = next(filter(self._can_take, children), None)
             if child is not None and self._held:
                 offer = self._offers[child] = [*islice(self._held.copy(), _MAX_OFFERED)]
-                self._awaited, self._awaited_until = child, now + _RESPONSE_MS
+                self._awaited_child, self._awaited_until = child, now + _RESPONSE_MS
                 child.send(protocol.LogRecords([e.fields for e in offer], self._awaited_until))
 
     def _can_take(self, child: ChildHandle) -> bool:
@@ -96,17 +101,17 @@ class LogRelay(logging.Handler):
         child will replace it."""
         if last and self._held and self._can_take(child):
             return True
-        return child is self._awaited and now < self._awaited_until
+        return child is self._awaited_child and now < self._awaited_until
 
     def responded(self, child: ChildHandle, written: int) -> None:
         """Records how many of the offered records the child has written; 0 if it has ended."""
-        with self._guard:
+        with self._offers_lock:
             for each in self._offers.pop(child, [])[:written]:
                 each.written = True
             while self._held and self._held[0].written:
                 self._held.popleft()
-            if child is self._awaited:
-                self._awaited, self._awaited_until = None, 0
+            if child is self._awaited_child:
+                self._awaited_child, self._awaited_until = None, 0
 
     def shorten_hold(self, now: int) -> None:
         """Shortens the wait of the held records, because a child failed to start and no replacement
@@ -115,12 +120,12 @@ class LogRelay(logging.Handler):
             each.until = min(each.until, now + _SHORT_HOLD_MS)
 
     def close(self) -> None:
-        with self._guard:
+        with self._offers_lock:
             while self._held:
-                self._write(self._held.popleft())
+                self._write_to_fallback(self._held.popleft())
         super().close()
 
-    def _write(self, held: _HeldRecord) -> None:
+    def _write_to_fallback(self, held: _HeldRecord) -> None:
         if not held.written:
             self._fallback.handle(held.record)
 
@@ -129,19 +134,23 @@ def _fields_of(record: logging.LogRecord) -> protocol.RecordFields:
     trace = record.exc_text
     if record.exc_info and not trace:
         trace = _formatter.formatException(record.exc_info)
-    copied = {name: _plain(vars(record)[name]) for name in _COPIED if name in vars(record)}
+    copied = {
+        name: _serializable(vars(record)[name])
+        for name in _COPIED_ATTRIBUTES
+        if name in vars(record)
+    }
     return protocol.RecordFields(
         record.name,
         record.levelno,
-        _plain(record.pathname),
+        _serializable(record.pathname),
         record.lineno,
         record.funcName,
-        _plain(record.getMessage()),
-        copied | {"exc_text": _plain(trace)},
+        _serializable(record.getMessage()),
+        copied | {"exc_text": _serializable(trace)},
     )
 
 
-def _plain(value: Any) -> Any:
+def _serializable(value: Any) -> Any:
     if value is None or isinstance(value, int | float):
         return value
     return str(value).encode(errors="backslashreplace").decode()

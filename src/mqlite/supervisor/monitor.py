@@ -3,6 +3,14 @@
 The dispatcher's loop thread reads reports as they arrive. Its watchdog thread makes all checks, and
 also reads reports, so that timeouts, kills and crashes are handled while the loop waits for the
 database.
+
+Terms:
+- The main child gets new work. An isolated child runs one suspect, a job that may crash its
+  process. A retired child only finishes its jobs.
+- A batch is the messages of one handler call, and an assignment is a batch that was sent to a
+  child. Its ticket is the index of its record in `slots`, the memory shared with that child.
+- A handler is overdue if it was asked to stop and its grace period is over.
+- The relay passes the supervisor's log records to a child, which writes them.
 """
 
 from __future__ import annotations
@@ -33,7 +41,7 @@ _NEW_LOGIN_MS: Final = 3000
 """While the database refuses the login, a child is replaced at this age, so that the new one reads
 the current credentials."""
 _MAX_ISOLATED: Final = 4
-_MAX_STARTING: Final = 2
+_MAX_SPARE_ISOLATED: Final = 2
 _ISOLATED_IDLE_MS: Final = 1000
 
 
@@ -59,26 +67,27 @@ class Monitor:
         self._pool = pool
         self._relay = pool.shared.relay
         self._selector = pool.shared.selector
-        self._starts = StartWatch(pool.shared.start_ms)
+        self._start_watch = StartWatch(pool.shared.start_ms)
         self._options = options
         self._now = clock.elapsed
         self._timer = pool.run.watchdog.add(self._on_timer)
         self.wake = self._timer.wake
         """Makes the watchdog check the children now."""
-        self._replacing = False
+        self._had_ready_child = False
         """Whether a child has been ready before, so that later ones may have loaded different
         settings."""
         self._relay.wakers.append(self.wake)
         if first is not None:
             self._add(first)
-            self._greeted(first)
-        self._pause_claims()
+            self._on_hello(first)
+        self._update_claim_pause()
         self.wake()
 
     def send(self, child: ChildHandle, message: protocol.ToChild) -> None:
         child.send(message)
         if child.unsent:
             self._selector.changed()
+        # The child has work now, so make sure that a check is due soon.
         if self._timer.at > (now := self._now()) + _RECENT_MS:
             self._timer.due(now + _BUSY_MS)
 
@@ -90,7 +99,7 @@ class Monitor:
         if not keep_work:
             unstarted = self._pool.revoke([*child.assignments.values()])
             self._pool.put_back(unstarted, isolated=child.isolated)
-        self._pause_claims()
+        self._update_claim_pause()
         self.wake()
 
     def kill_busy(self) -> None:
@@ -103,6 +112,7 @@ class Monitor:
 
     @property
     def ending(self) -> bool:
+        """Whether a stop or kill is still waiting for a child to exit."""
         return any(self.stopped or (self.killing_all and c.assignments) for c in self.children)
 
     def close(self) -> None:
@@ -124,9 +134,9 @@ class Monitor:
                 self.children.clear()
                 self._pool.run.abandon()
                 raise
-            pause_ms = self._pause_ms(now)
+            interval_ms = self._check_interval_ms(now)
         # Align the time, so that the checks of all pools share one wake-up.
-        return (now // pause_ms + 1) * pause_ms
+        return (now // interval_ms + 1) * interval_ms
 
     def _on_readable(self, child: ChildHandle) -> None:
         with self._pool.lock:
@@ -141,7 +151,7 @@ class Monitor:
             self._relay.pump(sorted(self.children, key=lambda c: c is not self.main), self._now())
             self._selector.changed()  # some of the records may be unsent
         self._pool.assign()
-        self._pause_claims()
+        self._update_claim_pause()
         self.poll_if_prefetched()
 
     def poll_if_prefetched(self) -> None:
@@ -149,14 +159,16 @@ class Monitor:
         `ChildSelector.polled`."""
         polled = self._selector.polled
         for child in self.children:
-            if (wanted := child is self.main and _has_prefetched(child)) != (child in polled):
-                child.slots.set_polled(wanted)
-                polled.add(child) if wanted else polled.discard(child)
+            if (should_poll := child is self.main and _has_prefetched(child)) != (child in polled):
+                child.slots.set_polled(should_poll)
+                polled.add(child) if should_poll else polled.discard(child)
                 self._selector.set()
                 # The child may be reporting through shared memory right now, so check again soon.
                 self._timer.due(self._now() + _BUSY_MS)
 
-    def _pause_claims(self) -> None:
+    def _update_claim_pause(self) -> None:
+        """Pauses receiving messages while there is no available main child, and resumes it
+        otherwise."""
         if (paused := self.main is None or not self.main.available) != self._pool.group.paused:
             self._pool.run.pause(self._pool.group, paused)
 
@@ -175,7 +187,7 @@ class Monitor:
                 case protocol.Completed():
                     completed.append(message)
                 case protocol.DoneFrame():
-                    self._done(child, message)
+                    self._on_done(child, message)
                 case protocol.HungAt(ticket) if each := child.assignments.get(ticket):
                     pool.hung(each, message)
                 case protocol.Skipped(ticket):
@@ -195,7 +207,7 @@ class Monitor:
                         claim.settled_by_handler(protocol.outcome_of(outcome), dead=dead)
                 case protocol.Hello():
                     child.hello = message
-                    self._greeted(child)
+                    self._on_hello(child)
                 case protocol.Failed():
                     child.failure = message
                 case protocol.Retire(reason):
@@ -212,7 +224,7 @@ class Monitor:
         elif completed and child.retired:
             self.wake()
 
-    def _greeted(self, child: ChildHandle) -> None:
+    def _on_hello(self, child: ChildHandle) -> None:
         """Marks a child as ready. Fails the run if it declares other work than the first child."""
         assert child.hello is not None
         child.process.pid = child.hello.pid
@@ -220,18 +232,19 @@ class Monitor:
         self.wake()
         child.greet(self._now())
         if not child.isolated:
-            self._starts.ready()
+            self._start_watch.ready()
         change = ""
         if not child.hello.same_work(self._pool.hello):
             change = "declares other queues or options"
-        elif self._replacing and not self._pool.shared.follow(child.hello.store):
+        elif self._had_ready_child and not self._pool.shared.follow(child.hello.store):
             change = "uses another database"
-        self._replacing = True
+        self._had_ready_child = True
         if change:
             child.retire()
             self._pool.run.fail(Redeclared(change))
 
-    def _done(self, child: ChildHandle, report: protocol.DoneFrame) -> None:
+    def _on_done(self, child: ChildHandle, report: protocol.DoneFrame) -> None:
+        """Handles the report of an attempt that was not a plain completion."""
         child.last_ended = report.ended
         if (each := child.assignments.get(report.ticket)) is not None:
             interrupted = each.batch.failure is not None or must_stop(each.batch)
@@ -258,18 +271,18 @@ class Monitor:
             if (code := child.process.poll()) is not None:
                 self._reap(child, code, now)
             else:
-                self._check(child, now)
+                self._check_child(child, now)
         reap_orphans()
         self._check_login(now)
         if self.main is not None and self.main.retired:
             self.main = None
-        self._pause_claims()  # pause first, because starting a process takes a while
+        self._update_claim_pause()  # pause first, because starting a process takes a while
         self._check_starts(now)
         self._pool.judge_overdue(now)
-        if not self.stopped and now >= self._starts.next_at:
+        if not self.stopped and now >= self._start_watch.next_at:
             self._spawn_missing(now)
 
-    def _pause_ms(self, now: int) -> int:
+    def _check_interval_ms(self, now: int) -> int:
         pool = self._pool
         busy = any(c.assignments or not c.available for c in self.children)
         if busy or pool.waiting or pool.suspects or self.main is None or self._relay.busy:
@@ -279,10 +292,10 @@ class Monitor:
 
     def _check_starts(self, now: int) -> None:
         if self._pool.run.stopping or (self.main is not None and self.main.hello is not None):
-            self._starts.ready()
+            self._start_watch.ready()
             self._pool.group.problem = ""
         else:
-            self._pool.group.problem = self._starts.problem(now)
+            self._pool.group.problem = self._start_watch.problem(now)
 
     def _check_login(self, now: int) -> None:
         """Replaces the main child while the login is refused, because only a new child reads new
@@ -293,29 +306,33 @@ class Monitor:
         if not main.retired and now - main.ready_at >= _NEW_LOGIN_MS:
             self.retire(main, "the database refuses the login")
 
-    def _check(self, child: ChildHandle, now: int) -> None:
+    def _check_child(self, child: ChildHandle, now: int) -> None:
         """Checks a live child for overdue handlers, excess memory and stalls, and ends it if
         necessary."""
         self._read(child)
         # Check only batches that were sent a while ago. Most quick jobs end before that.
-        aged = [*takewhile(lambda each: now - each.sent >= _BUSY_MS, child.assignments.values())]
-        for each in aged:
+        aged_assignments = [
+            *takewhile(lambda each: now - each.sent >= _BUSY_MS, child.assignments.values())
+        ]
+        for each in aged_assignments:
             self._pool.note_start(each)
             child.slots.extend(each.ticket, lease_deadline(each.batch))
             if each.end_by == NEVER and must_stop(each.batch):
                 each.end_by = now + each.batch.lane.settings.grace_ms
-        running = child.running() if aged or not child.available else []
+        running = child.running() if aged_assignments or not child.available else []
         if overdue := [each for each in running if each.is_overdue(now)]:
             self._end_overdue(child, overdue, [e for e in running if e not in overdue], now)
         child.note_overdue(bool(overdue), may_spare=not self.killing_all)
         if self._options.max_memory and running:
             self._check_memory(child, running, now)
-        self._take_back_late(child, aged, now)
-        idle = child.isolated and child.hello and now - child.last_message_at > _ISOLATED_IDLE_MS
-        if self.stopped or (idle and not child.assignments and not self._pool.suspects):
+        self._take_back_late(child, aged_assignments, now)
+        is_idle_isolated = (
+            child.isolated and child.hello and now - child.last_message_at > _ISOLATED_IDLE_MS
+        )
+        if self.stopped or (is_idle_isolated and not child.assignments and not self._pool.suspects):
             child.retire()
-        needed = child.assignments or self._relay.needs(child, now, last=self.stopped)
-        order = child.next_order(now, running=bool(running), needed=bool(needed))
+        is_needed = child.assignments or self._relay.needs(child, now, last=self.stopped)
+        order = child.next_order(now, running=bool(running), needed=bool(is_needed))
         if order == "exit":
             self.send(child, protocol.Exit())
         elif order == "kill":
@@ -329,6 +346,7 @@ class Monitor:
         """Retires a child in which a handler has not stopped within its grace period, and schedules
         its kill. The other jobs get their drain timeout to finish, as at a shutdown."""
         reason = describe_overdue(child, overdue, now)
+        # Retiring also withdraws the assignments that have not started.
         if not child.retired or len(child.assignments) > len(overdue) + len(others):
             self.retire(child, reason)
         child.had_bystanders |= any(_runs_normally(each, now) for each in others)
@@ -347,26 +365,35 @@ class Monitor:
                     child.kill_by(0, f"{reason}, and the database is locked")
 
     def _check_memory(self, child: ChildHandle, running: list[Assignment], now: int) -> None:
-        cap = self._options.max_memory
+        memory_limit = self._options.max_memory
         memory = child.process.memory()
-        if memory <= cap:
+        if memory <= memory_limit:
             return
         if not child.retired:
             self.retire(child, "it uses more than --max-memory-per-child")
+        # Estimate what the running jobs would use in a new child: its initial size, plus the growth
+        # since they started.
         needed = child.first_memory + memory - min(child.slots.memory(e.ticket) for e in running)
         grace_ms = max(each.batch.lane.settings.grace_ms for each in running)
-        child.exceed_memory(now, memory, needed, cap, grace_ms)
+        child.exceed_memory(now, memory, needed, memory_limit, grace_ms)
 
-    def _take_back_late(self, child: ChildHandle, aged: list[Assignment], now: int) -> None:
+    def _take_back_late(
+        self, child: ChildHandle, aged_assignments: list[Assignment], now: int
+    ) -> None:
         """Releases the batches that the child has not started in time, for example because a job
         holds the GIL. Other workers can then run them."""
-        late = [e for e in aged if now - e.sent > _STALLED_MS and e.ticket in child.assignments]
+        late = [
+            e
+            for e in aged_assignments
+            if now - e.sent > _STALLED_MS and e.ticket in child.assignments
+        ]
         if batches := self._pool.revoke(late):
             child.stall(now)
-            self._pause_claims()
+            self._update_claim_pause()
             self._pool.run.hand_back(batches)
 
     def _reap(self, child: ChildHandle, code: int, now: int) -> None:
+        """Cleans up after a child has exited, and lets the pool deal with its batches."""
         self._read(child)
         child.connected = False
         del self._selector.readers[child]
@@ -378,21 +405,21 @@ class Monitor:
         if child is self.main:
             self.main = None
         if not child.dismissed or (child.hello is None and not self.stopped):
-            self._died(child, code, now)
+            self._on_unexpected_exit(child, code, now)
         self._pool.child_ended(child, code)
 
-    def _died(self, child: ChildHandle, code: int, now: int) -> None:
+    def _on_unexpected_exit(self, child: ChildHandle, code: int, now: int) -> None:
         if child.hello is None:
             failure = child.failure or protocol.Failed(f"it {describe_exit(code)}")
-            self._cannot_start(failure, now)
+            self._on_start_failure(failure, now)
             return
         worked = bool(child.last_ended or child.running())
-        pause_ms = self._starts.crashed(now, child.started, worked=worked)
+        pause_ms = self._start_watch.crashed(now, child.started, worked=worked)
         text = "a process exited with code %d; restarting it in %g s; process %d %s"
         log.warning(text, code, pause_ms / 1000, child.process.pid, describe_exit(code))
 
-    def _cannot_start(self, failure: protocol.Failed, now: int) -> None:
-        pause_ms = self._starts.failed(failure.reason, now, outage=bool(failure.unavailable))
+    def _on_start_failure(self, failure: protocol.Failed, now: int) -> None:
+        pause_ms = self._start_watch.failed(failure.reason, now, outage=bool(failure.unavailable))
         text = "a process failed to start; retrying in %g s: %s"
         log.error(text, pause_ms / 1000, failure.reason)
         self._relay.shorten_hold(now)
@@ -411,12 +438,12 @@ class Monitor:
             if self.main is None and (pool.verdicts or not pool.run.stopping):
                 self.main = self._add(ChildHandle(self._options, now))
             if (
-                len(spare) < min(len(pool.suspects), _MAX_STARTING)
+                len(spare) < min(len(pool.suspects), _MAX_SPARE_ISOLATED)
                 and len(isolated) < _MAX_ISOLATED
             ):
                 self._add(ChildHandle(self._options, now, isolated=True))
         except OSError as error:
-            self._cannot_start(protocol.Failed(str(error)), now)
+            self._on_start_failure(protocol.Failed(str(error)), now)
 
     def _add(self, child: ChildHandle) -> ChildHandle:
         self.children.append(child)

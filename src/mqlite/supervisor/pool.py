@@ -1,10 +1,16 @@
 """The executor that runs handlers in child processes, and decides which batch goes to which child.
 
 A pool normally has one child, the main child. It temporarily has more: a retired child finishes its
-jobs while its replacement starts, and jobs that may crash their process run in isolated children.
+jobs while its replacement starts, and jobs that may crash their process (suspects) run in isolated
+children.
 
 When a crash or kill fails an attempt, the application's retry rules decide the outcome. Only
 children load the application, so the pool requests that decision (a verdict) from the main child.
+
+A claim is one leased message, a batch is the claims of one handler call, and a lane is the state of
+one queue. An assignment is a batch that was sent to a child; its ticket is the index of its record
+in the memory shared with that child (`slots`). `receiver.state.Executor` documents the public
+methods.
 """
 
 from __future__ import annotations
@@ -20,7 +26,7 @@ import msgspec
 
 from mqlite.api.messages import BaseMessage
 from mqlite.errors import MqliteError, Unavailable
-from mqlite.receiver.attempts import Judge, describe
+from mqlite.receiver.attempts import OutcomeResolver, describe
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.dispatcher.run_loop import Run
 from mqlite.receiver.job_records import about
@@ -41,7 +47,7 @@ if TYPE_CHECKING:
 _VERDICT_MS: Final = 15_000
 """How long a failed attempt waits for a child to call the application's `on_error` and
 `retry_delay`."""
-_RESPONSE_MS: Final = 1000
+_TIMEOUT_RESPONSE_MS: Final = 1000
 """A child that does not respond to a timeout message within this time is assumed to be in a C
 call."""
 _MAX_OFFENDERS: Final = 10_000
@@ -93,14 +99,14 @@ class ChildPool:
         self._max_running = hello.pool.max_running or NEVER
         self._assigned: dict[Batch, Assignment] = {}
         self._judged_by_child = {each.queue for each in hello.queues if each.judges}
-        self.group = LaneGroup([self._lane(each) for each in hello.queues], hello.pool, self)
+        self.group = LaneGroup([self._new_lane(each) for each in hello.queues], hello.pool, self)
 
-    def _lane(self, declared: protocol.Declared) -> QueueLane:
-        report = partial(self._report, declared.queue) if declared.reports else None
+    def _new_lane(self, declared: protocol.Declared) -> QueueLane:
+        report = partial(self._forward_error, declared.queue) if declared.reports else None
         settings = msgspec.structs.replace(ReceiverSettings(**declared.settings), on_error=report)
         return QueueLane(settings, self.hello.pool)
 
-    def _report(self, queue: str, error: BaseException, message: BaseMessage | None) -> None:
+    def _forward_error(self, queue: str, error: BaseException, message: BaseMessage | None) -> None:
         """Forwards an error to the application's `on_error` in the main child, or logs it if no
         child is ready."""
         with self.lock:
@@ -125,6 +131,7 @@ class ChildPool:
             else:
                 self.waiting += batches
             self.assign()
+            # Prefetched jobs end in quick succession, so their reports are polled.
             self.monitor.poll_if_prefetched()
         if self.suspects:
             self.monitor.wake()
@@ -141,12 +148,12 @@ class ChildPool:
         main = self.monitor.main
         if main is not None and not main.available:
             main = None
-        others = [c for c in self.monitor.children if c is not main and c.assignments]
+        other_busy_children = [c for c in self.monitor.children if c is not main and c.assignments]
         if main is not None:
             self._request_verdicts(main)
         if not (self.waiting or self.suspects):
             return
-        if not (others or self.suspects):
+        if not (other_busy_children or self.suspects):
             if main is not None:
                 limit = min(len(self.waiting), main.quota, main.slots.free_count)
                 self._send(main, [self.waiting.popleft() for _ in range(limit)])
@@ -164,17 +171,19 @@ class ChildPool:
     ) -> list[Batch]:
         """Removes and returns up to `limit` batches that fit the concurrency limits, and adds them
         to `busy`."""
-        taken: list[Batch] = []
+        removed: list[Batch] = []
         limit = min(limit, self._max_running - busy.total())
         for batch in pending:
-            if len(taken) < limit and busy[batch.lane] < batch.lane.concurrency:
+            if len(removed) < limit and busy[batch.lane] < batch.lane.concurrency:
                 busy[batch.lane] += 1
-                taken.append(batch)
-        for batch in taken:
+                removed.append(batch)
+        for batch in removed:
             pending.remove(batch)
-        return taken
+        return removed
 
     def _send(self, child: ChildHandle, batches: Sequence[Batch]) -> None:
+        """Assigns batches to a child and sends their messages. Retires the child if that uses up
+        its `quota` of jobs."""
         now, held, fields_of = self._now(), ClaimState.HELD, protocol.fields_of
         jobs: dict[str, list[tuple[int, list[protocol.FieldValues]]]] = defaultdict(list)
         for batch in batches:
@@ -202,6 +211,8 @@ class ChildPool:
         return assignment
 
     def _notify_lost(self, claim: Claim) -> None:
+        """Tells the child that runs this message that its lease was lost or its job was
+        canceled."""
         with self.lock:
             if claim.batch and (each := self._assigned.get(claim.batch)):
                 lost = protocol.LostFrame(each.ticket, claim.lease[1], claim.canceled)
@@ -228,14 +239,14 @@ class ChildPool:
     def take_back(self, batches: Sequence[Batch]) -> list[Batch]:
         wanted = set(batches)
         with self.lock:
-            taken = self.revoke(each for b in batches if (each := self._assigned.get(b)))
+            removed = self.revoke(each for b in batches if (each := self._assigned.get(b)))
             for pending in (self.waiting, self.suspects):
                 kept = [batch for batch in pending if batch not in wanted]
-                taken += [batch for batch in pending if batch in wanted]
+                removed += [batch for batch in pending if batch in wanted]
                 pending.clear()
                 pending.extend(kept)
             self.assign()
-        return taken
+        return removed
 
     def revoke(self, assignments: Iterable[Assignment]) -> list[Batch]:
         """Withdraws the assignments that have not started, and returns their batches. The caller
@@ -244,14 +255,14 @@ class ChildPool:
         for each in assignments:
             if each.verdict is None and not each.child.slots.began(each.ticket):
                 by_child[each.child].append(each.ticket)
-        taken = []
+        removed = []
         for child, tickets in by_child.items():
             revoked = child.slots.revoke(tickets)
             for ticket in revoked:
-                taken.append(child.assignments[ticket].batch)
+                removed.append(child.assignments[ticket].batch)
                 self.unassign(child.assignments[ticket])
             self.monitor.send(child, protocol.Revoke(revoked))
-        return taken
+        return removed
 
     def put_back(self, batches: Sequence[Batch], *, isolated: bool) -> None:
         """Queues batches again for the next child, or releases them during a shutdown. The caller
@@ -272,7 +283,7 @@ class ChildPool:
             if each and began and began + batch.timeout_ms <= self._now():
                 batch.failure = batch.timeout_error()
                 each.end_by = min(each.end_by, self._now() + batch.lane.settings.grace_ms)
-                each.respond_by = min(each.respond_by, self._now() + _RESPONSE_MS)
+                each.respond_by = min(each.respond_by, self._now() + _TIMEOUT_RESPONSE_MS)
                 self.monitor.send(each.child, protocol.TimeOut(each.ticket))
 
     def hung(self, assignment: Assignment, report: protocol.HungAt) -> None:
@@ -323,6 +334,7 @@ class ChildPool:
 
     def finish(self, batch: Batch, outcomes: dict[Claim, Outcome]) -> None:
         """Settles a batch. Claims without an outcome are released."""
+        # After a timeout, report where the handler hung instead of where the error was raised.
         if (hung_at := batch.hung_at) is not None:
             for claim in batch.claims:
                 if claim.raised is not None and claim.raised.error_type == hung_at.error_type:
@@ -335,61 +347,71 @@ class ChildPool:
 
         The child's descendants must be dead too, and all its messages must have been read.
         """
+        # Settlements that the child had begun itself will never be confirmed.
         for claim in child.settling.values():
             claim.unhold()
         for each in child.assignments.values():
             self.note_start(each)
-        found = crashes.examine(child, code, self._now())
+        findings = crashes.examine(child, code, self._now())
         unstarted = []
         for each in [*child.assignments.values()]:
             if each.report is not None:
                 each.report.ended = self._now()  # the work that it left running has ended only now
-                self._remember(each.batch, child)
+                self._mark_offender(each.batch, child)
                 self.done(each, each.report)
                 continue
             self.unassign(each)
             if each.verdict is None and not child.slots.began(each.ticket):
                 unstarted.append(each.batch)
         self.put_back(unstarted, isolated=child.isolated)
-        for batch in found.canceled:
+        for batch in findings.canceled:
             self.finish(batch, {})
-        for batch, error in found.guilty:
-            self._remember(batch, child)
+        for batch, error in findings.guilty:
+            self._mark_offender(batch, child)
             self._fail(batch, error)
-        for batch, _ in found.interrupted:
+        for batch, _ in findings.interrupted:
             batch.ended = self._now()
-        if found.interrupted and not self.monitor.killing_all:
-            self.run.loop.call_soon(partial(self._resume, found))
+        if findings.interrupted and not self.monitor.killing_all:
+            self.run.loop.call_soon(partial(self._rerun_or_release, findings))
 
-    def _remember(self, batch: Batch, child: ChildHandle) -> None:
+    def _mark_offender(self, batch: Batch, child: ChildHandle) -> None:
         """Marks the messages to run in isolation from now on. A job that was killed for its timeout
         is marked only if that affected other jobs."""
         if batch.failure is not None and not child.had_bystanders:
             return
         for claim in batch.claims:
             self._offenders[claim.queue, claim.lease[0]] = None
+        # Forget all but the newest offenders.
         for key in [*self._offenders][:-_MAX_OFFENDERS]:
             self._offenders.pop(key, None)
 
-    def _resume(self, found: crashes.Findings) -> None:
+    def _rerun_or_release(self, findings: crashes.Findings) -> None:
         """Reruns suspects in isolation, and releases other interrupted batches. This calls the
         queue, so it runs on the loop's thread."""
-        single = crashes.single_attempt(self._mq, {e.batch.lane.queue for e in found.interrupted})
-        rerunnable = [b for b, _ in found.interrupted if not (b.once or b.lane.queue in single)]
+        single_attempt_queues = crashes.single_attempt(
+            self._mq, {e.batch.lane.queue for e in findings.interrupted}
+        )
+        rerunnable = [
+            b
+            for b, _ in findings.interrupted
+            if not (b.once or b.lane.queue in single_attempt_queues)
+        ]
         rerun = (
-            found.suspects and rerunnable and crashes.refresh_leases(self.run.renewer, rerunnable)
+            findings.suspects
+            and rerunnable
+            and crashes.refresh_leases(self.run.renewer, rerunnable)
         )
         if rerun:
-            crashes.record_interrupted(self._mq, rerunnable, found.cause)
+            crashes.record_interrupted(self._mq, rerunnable, findings.cause)
         with self.lock:
-            for each in found.interrupted:
+            for each in findings.interrupted:
                 if each.batch not in rerunnable:
                     self._fail(each.batch, each.error)
             if rerun:
                 log.warning("rerunning %d jobs, each in a process of its own", len(rerunnable))
                 self.put_back(rerunnable, isolated=True)
             else:
-                self.run.hand_back(rerunnable, released(found.cause))
+                self.run.hand_back(rerunnable, released(findings.cause))
         self.monitor.wake()
 
     def _fail(self, batch: Batch, error: Exception) -> None:
@@ -403,7 +425,7 @@ class ChildPool:
         ):
             self.verdicts[batch] = error, self._now() + _VERDICT_MS
         else:
-            self._judge_here(batch, error)
+            self._decide_in_supervisor(batch, error)
 
     def _request_verdicts(self, child: ChildHandle) -> None:
         for batch, (error, _) in self.verdicts.items():
@@ -423,11 +445,11 @@ class ChildPool:
                 del self.verdicts[batch]
                 if (each := self._assigned.get(batch)) is not None:
                     self.unassign(each)
-                self._judge_here(batch, error)
+                self._decide_in_supervisor(batch, error)
 
-    def _judge_here(self, batch: Batch, error: Exception) -> None:
+    def _decide_in_supervisor(self, batch: Batch, error: Exception) -> None:
         claims = live(batch)
-        outcomes = dict(Judge(batch.lane).outcomes(claims, [error] * len(claims)))
+        outcomes = dict(OutcomeResolver(batch.lane).outcomes(claims, [error] * len(claims)))
         if batch.once:
             outcomes = dict.fromkeys(claims, Reject(type(error).__name__, str(error)))
         self.finish(batch, outcomes)

@@ -27,17 +27,23 @@ _BOOTSTRAP: Final = (
     + (f"import {__name__}; {__name__}.adopt_socket(); " if sys.platform == "win32" else "")
     + "import {0}; {0}.main()"
 )
+"""The child's program. It restores the parent's `sys.path`, and calls `main` of the module
+`{0}`."""
 
 
 _child_pids: Final[set[int]] = set()
 """The ids of our children. `reap_orphans` must not reap them, because their `Process` needs the
 exit code."""
-_starting: Final = threading.Lock()
+_spawn_lock: Final = threading.Lock()
 
 
 class Process:
     """A new interpreter that calls `main` of the module `entry`. As with multiprocessing's `spawn`,
-    it inherits no Python state. Raises OSError."""
+    it inherits no Python state.
+
+    `memory` is the descriptor of the shared memory that the child inherits, or its tag on Windows.
+    `variables` is the child's environment. Raises OSError.
+    """
 
     def __init__(self, entry: str, memory: int | str, variables: Mapping[str, str]) -> None:
         self.socket, child_socket = socket.socketpair()
@@ -48,7 +54,7 @@ class Process:
             _PATH_VARIABLE: os.pathsep.join(map(str, sys.path)),
         }
         try:
-            with child_socket, _starting:
+            with child_socket, _spawn_lock:
                 self._popen, self._group_handle = _spawn(command, environment, child_socket, memory)
                 _child_pids.add(self._popen.pid)
         except BaseException:
@@ -96,7 +102,7 @@ def reap_orphans() -> None:
     """Reaps orphaned processes if this is process 1, which in a container inherits those that jobs
     leave behind."""
     if sys.platform == "linux" and os.getpid() == 1:
-        with _starting, suppress(ChildProcessError):
+        with _spawn_lock, suppress(ChildProcessError):
             while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
                 if ended.si_pid in _child_pids:  # leave it to its `Process`; a later call continues
                     return
@@ -128,11 +134,12 @@ if sys.platform == "win32":
 
     _kernel: Final = ctypes.WinDLL("kernel32", use_last_error=True)
     _kernel.CreateJobObjectW.restype = wintypes.HANDLE
+    # The information class, size and layout of JOBOBJECT_EXTENDED_LIMIT_INFORMATION.
     _EXTENDED_LIMITS: Final = 9
     _LIMITS_BYTES: Final = 144 if sys.maxsize > 2**32 else 112
-    _FLAGS_AT: Final = 4
+    _LIMIT_FLAGS_INDEX: Final = 4
     _KILL_ON_CLOSE: Final = 0x2000
-    _SUSPENDED: Final = 4
+    _CREATE_SUSPENDED: Final = 4
 
     def _spawn(
         command: list[str],
@@ -151,9 +158,9 @@ if sys.platform == "win32":
             subprocess.DEVNULL if stream is None or stream.closed else stream
             for stream in (sys.__stdin__, sys.__stdout__, sys.__stderr__)
         ]
-        reading, writing = os.pipe()
-        with open(reading, "rb"), open(writing, "wb") as pipe:
-            handle = msvcrt.get_osfhandle(reading)
+        read_fd, write_fd = os.pipe()
+        with open(read_fd, "rb"), open(write_fd, "wb") as pipe:
+            handle = msvcrt.get_osfhandle(read_fd)
             os.set_handle_inheritable(handle, True)
             popen = subprocess.Popen(
                 command,
@@ -162,7 +169,7 @@ if sys.platform == "win32":
                 stdout=streams[1],
                 stderr=streams[2],
                 startupinfo=subprocess.STARTUPINFO(lpAttributeList={"handle_list": [handle]}),
-                creationflags=subprocess.CREATE_NEW_PROCESS_GROUP | _SUSPENDED,
+                creationflags=subprocess.CREATE_NEW_PROCESS_GROUP | _CREATE_SUSPENDED,
             )
             try:
                 pipe.write(child_socket.share(popen.pid))
@@ -171,7 +178,7 @@ if sys.platform == "win32":
                 raise
         job = wintypes.HANDLE(_kernel.CreateJobObjectW(None, None))
         limits = (ctypes.c_uint32 * (_LIMITS_BYTES // 4))()
-        limits[_FLAGS_AT] = _KILL_ON_CLOSE
+        limits[_LIMIT_FLAGS_INDEX] = _KILL_ON_CLOSE
         _kernel.SetInformationJobObject(job, _EXTENDED_LIMITS, limits, _LIMITS_BYTES)
         _kernel.AssignProcessToJobObject(job, wintypes.HANDLE(int(popen._handle)))  # type: ignore[attr-defined]
         psutil.Process(popen.pid).resume()
@@ -199,23 +206,25 @@ else:
         child_socket: socket.socket,
         memory: int | str,
     ) -> tuple[subprocess.Popen[bytes], Any]:
-        reading, writing = os.pipe()
+        read_fd, write_fd = os.pipe()
         try:
-            inherited = child_socket.fileno(), int(memory), reading
+            inherited = child_socket.fileno(), int(memory), read_fd
             popen = subprocess.Popen(
                 command, env=environment, pass_fds=inherited, start_new_session=True
             )
             if (set_signal := getattr(fcntl, "F_SETSIG", None)) is not None:
-                with suppress(OSError):  # the group gets SIGKILL when our end of the pipe closes
-                    fcntl.fcntl(reading, fcntl.F_SETOWN, -popen.pid)
-                    fcntl.fcntl(reading, set_signal, signal.SIGKILL)
-                    fcntl.fcntl(reading, fcntl.F_SETFL, os.O_ASYNC)
+                # Have Linux send SIGKILL to the child's group when the pipe becomes readable. Nothing
+                # is ever written, so that happens only when this process closes its end or dies.
+                with suppress(OSError):
+                    fcntl.fcntl(read_fd, fcntl.F_SETOWN, -popen.pid)
+                    fcntl.fcntl(read_fd, set_signal, signal.SIGKILL)
+                    fcntl.fcntl(read_fd, fcntl.F_SETFL, os.O_ASYNC)
         except BaseException:
-            os.close(writing)
+            os.close(write_fd)
             raise
         finally:
-            os.close(reading)
-        return popen, writing
+            os.close(read_fd)
+        return popen, write_fd
 
     def _end_group(pid: int, group_handle: Any) -> None:
         with suppress(OSError):

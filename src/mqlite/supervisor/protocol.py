@@ -27,6 +27,9 @@ FieldValues = tuple[Any, ...]
 
 
 class _Frame(msgspec.Struct, tag=True, array_like=True, gc=False):
+    """The base class of protocol messages. They are called frames, to distinguish them from queue
+    messages."""
+
     pass
 
 
@@ -94,6 +97,8 @@ class CutOff(_Frame):
 
 
 class RecordFields(msgspec.Struct, array_like=True):
+    """A log record of the supervisor, as plain data."""
+
     logger: str
     level: int
     path: str
@@ -112,6 +117,8 @@ class LogRecords(_Frame):
 
 
 class Exit(_Frame):
+    """Run the stop hooks and exit."""
+
     pass
 
 
@@ -145,9 +152,9 @@ class Declared(msgspec.Struct):
     @classmethod
     def of(cls, name: str, settings: ReceiverSettings, *, routed: bool) -> Declared:
         delay, reports = settings.retry_delay, settings.on_error is not None
-        plain = msgspec.structs.asdict(settings) | {"type": None, "on_error": None}
-        plain["retry_delay"] = 0 if callable(delay) else to_ms(delay, "retry_delay") / 1000
-        return cls(name, plain, routed or reports or callable(delay), reports)
+        plain_settings = msgspec.structs.asdict(settings) | {"type": None, "on_error": None}
+        plain_settings["retry_delay"] = 0 if callable(delay) else to_ms(delay, "retry_delay") / 1000
+        return cls(name, plain_settings, routed or reports or callable(delay), reports)
 
     @property
     def queue(self) -> str:
@@ -178,6 +185,8 @@ Decision = tuple[str, dict[str, Any]]
 
 
 class Result(msgspec.Struct, array_like=True):
+    """How one message of a batch is to be settled. `raised` describes the handler's exception."""
+
     token: str
     outcome: Decision
     result: bytes | None
@@ -230,7 +239,8 @@ class SettlingFrame(_Frame):
 
 
 class SettledFrame(_Frame):
-    """A handler has settled its message itself. If `outcome` is None, the settlement failed."""
+    """A handler has settled its message itself. If `outcome` is None, the settlement failed. `dead`
+    is true if the message became a dead letter."""
 
     token: str
     outcome: Decision | None
@@ -271,14 +281,14 @@ ToSupervisor = (
 
 READ_BYTES: Final = 1 << 16
 """Each read allocates this much, and a larger block would be mapped and unmapped every time."""
-_HEADER: Final = 4
-_FIELDS: Final = len(BaseMessage.__struct_fields__)
+_HEADER_BYTES: Final = 4
+_MESSAGE_FIELD_COUNT: Final = len(BaseMessage.__struct_fields__)
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def frame(message: ToChild | ToSupervisor) -> bytes:
     data = _encode(message)
-    return len(data).to_bytes(_HEADER) + data
+    return len(data).to_bytes(_HEADER_BYTES) + data
 
 
 class Frames(Generic[T]):
@@ -292,14 +302,14 @@ class Frames(Generic[T]):
         """Adds data, and yields the messages that are now complete. Raises msgspec.DecodeError."""
         buffer = self._buffer
         buffer += data
-        while len(buffer) >= (end := _HEADER + int.from_bytes(buffer[:_HEADER])):
-            body = buffer[_HEADER:end]
+        while len(buffer) >= (end := _HEADER_BYTES + int.from_bytes(buffer[:_HEADER_BYTES])):
+            body = buffer[_HEADER_BYTES:end]
             del buffer[:end]
             yield self._decode(body)
 
 
 def fields_of(message: BaseMessage) -> FieldValues:
-    return msgspec.structs.astuple(message)[:_FIELDS]
+    return msgspec.structs.astuple(message)[:_MESSAGE_FIELD_COUNT]
 
 
 def message_of(fields: FieldValues) -> Message:
@@ -309,7 +319,7 @@ def message_of(fields: FieldValues) -> Message:
 _OUTCOMES: Final = {
     kind.__name__: kind for kind in (Complete, Abandon, Snooze, Reject, Defer, Release)
 }
-_ATTRIBUTES: Final = {
+_OUTCOME_ATTRIBUTES: Final = {
     name: [
         attribute
         for base in kind.__mro__
@@ -318,19 +328,22 @@ _ATTRIBUTES: Final = {
     ]
     for name, kind in _OUTCOMES.items()
 }
+"""The attributes to send for each outcome class. `answer` is sent separately, as the result or the
+reply, and `counted_as` is a class constant."""
 
 
 def decision_of(outcome: Outcome) -> Decision:
     """Encodes an outcome. An application's subclass is encoded as the built-in outcome that it
     derives from."""
     name = next(name for name, kind in _OUTCOMES.items() if isinstance(outcome, kind))
-    values = {attribute: getattr(outcome, attribute) for attribute in _ATTRIBUTES[name]}
+    values = {attribute: getattr(outcome, attribute) for attribute in _OUTCOME_ATTRIBUTES[name]}
     if "delay" in values:
         values["delay"] = to_ms(values["delay"], "delay") / 1000
     return name, values
 
 
 def outcome_of(decision: Decision) -> Outcome:
+    """Rebuilds an outcome from `decision_of`, without calling its constructor."""
     kind = _OUTCOMES[decision[0]]
     outcome = kind.__new__(kind)
     vars(outcome).update(decision[1])
@@ -338,6 +351,7 @@ def outcome_of(decision: Decision) -> Outcome:
 
 
 def error_fields(error: BaseException) -> tuple[str, str]:
+    """Returns an error's class name and text, the form in which frames carry it."""
     return type(error).__name__, str(error)
 
 

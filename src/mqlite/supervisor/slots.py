@@ -19,6 +19,8 @@ from typing import Final
 
 CAPACITY: Final = 32_768
 
+# The memory is an array of 64-bit integers: the slots, then a ring buffer, then two flags.
+# These are the offsets of the fields within a slot, which the methods of `Slots` explain.
 _BEGAN: Final = 0
 """When the handler started, on the monotonic clock that all processes share; 0 until then."""
 _TIMEOUT: Final = 1
@@ -28,15 +30,18 @@ _DEADLINE: Final = 4
 _MAX_ATTEMPTS: Final = 5
 _MEMORY: Final = 6
 _STARVED: Final = 7
-_WIDTH: Final = 8
-_RING: Final = _WIDTH * CAPACITY
-"""The offset of a ring buffer of plain completions. Each entry packs the end time and the ticket
-plus 1 into one integer, so that it is written atomically."""
+_FIELDS_PER_SLOT: Final = 8
+_RING: Final = _FIELDS_PER_SLOT * CAPACITY
+"""The offset of a ring buffer of plain completions: attempts that succeeded without a result. Each
+entry packs the end time and the ticket plus 1 into one integer, so that it is written atomically. 0
+marks an empty entry."""
 _TICKET_BITS: Final = 16
 _POLLED: Final = _RING + CAPACITY
+"""The offset of the flag that says that the supervisor is polling the ring buffer."""
 _DRAINING: Final = _POLLED + 1
+"""The offset of the flag that says that the worker is shutting down."""
 _SIZE: Final = 8 * (_DRAINING + 1)
-_VISIBLE_S: Final = 0.001
+_WRITE_VISIBILITY_S: Final = 0.001
 
 
 class Slots:
@@ -50,10 +55,10 @@ class Slots:
         else:
             self._memory = mmap.mmap(int(self.name), _SIZE)
         self._numbers = memoryview(self._memory).cast("q")
-        self._free: list[int] = []
-        self._used = 0
-        self._cursor = 0
-        self._finishing = threading.Lock()
+        self._free_tickets: list[int] = []
+        self._next_unused_ticket = 0
+        self._ring_index = 0
+        self._ring_lock = threading.Lock()
 
     def close_name(self) -> None:
         """Closes the file descriptor once it is no longer needed to open the memory. The mapping
@@ -63,33 +68,36 @@ class Slots:
 
     @property
     def free_count(self) -> int:
-        return CAPACITY - self._used + len(self._free)
+        return CAPACITY - self._next_unused_ticket + len(self._free_tickets)
 
     def take(self, deadline: int) -> int:
         """Allocates a slot and returns its ticket, which stays in use until the child has reported
-        on it."""
-        if self._free:
-            ticket = self._free.pop()
+        on it. `deadline` is the end of the batch's lease."""
+        if self._free_tickets:
+            ticket = self._free_tickets.pop()
         else:
-            ticket, self._used = self._used, self._used + 1
-        at = ticket * _WIDTH
-        self._numbers[at + _BEGAN] = self._numbers[at + _REVOKED] = 0
-        self._numbers[at + _STARVED] = 0
-        self._numbers[at + _DEADLINE] = deadline
+            ticket, self._next_unused_ticket = (
+                self._next_unused_ticket,
+                self._next_unused_ticket + 1,
+            )
+        offset = ticket * _FIELDS_PER_SLOT
+        self._numbers[offset + _BEGAN] = self._numbers[offset + _REVOKED] = 0
+        self._numbers[offset + _STARVED] = 0
+        self._numbers[offset + _DEADLINE] = deadline
         return ticket
 
     def free(self, ticket: int) -> None:
-        self._free.append(ticket)
+        self._free_tickets.append(ticket)
 
     def begin(self, ticket: int, now: int, timeout_ms: int, once: bool, max_attempts: int) -> bool:
         """Records the start, in the child, right before it calls the handler. Returns False if the
         batch was revoked."""
-        numbers, at = self._numbers, ticket * _WIDTH
-        numbers[at + _TIMEOUT], numbers[at + _ONCE] = timeout_ms, once
-        numbers[at + _MAX_ATTEMPTS] = min(max_attempts, 2**53)
-        numbers[at + _BEGAN] = now
-        if numbers[at + _REVOKED]:
-            numbers[at + _BEGAN] = 0
+        numbers, offset = self._numbers, ticket * _FIELDS_PER_SLOT
+        numbers[offset + _TIMEOUT], numbers[offset + _ONCE] = timeout_ms, once
+        numbers[offset + _MAX_ATTEMPTS] = min(max_attempts, 2**53)
+        numbers[offset + _BEGAN] = now
+        if numbers[offset + _REVOKED]:
+            numbers[offset + _BEGAN] = 0
             return False
         return True
 
@@ -98,9 +106,9 @@ class Slots:
         supervisor is not polling the ring buffer."""
         if not self._numbers[_POLLED]:
             return False
-        with self._finishing:
-            self._numbers[_RING + self._cursor] = ended << _TICKET_BITS | ticket + 1
-            self._cursor = (self._cursor + 1) % CAPACITY
+        with self._ring_lock:
+            self._numbers[_RING + self._ring_index] = (ended << _TICKET_BITS) | (ticket + 1)
+            self._ring_index = (self._ring_index + 1) % CAPACITY
         return True
 
     def set_polled(self, polled: bool) -> None:
@@ -116,9 +124,9 @@ class Slots:
     def finished(self) -> Iterator[tuple[int, int]]:
         """Yields the ticket and end time of each new completion, in the supervisor."""
         numbers = self._numbers
-        while number := numbers[_RING + self._cursor]:
-            numbers[_RING + self._cursor] = 0
-            self._cursor = (self._cursor + 1) % CAPACITY
+        while number := numbers[_RING + self._ring_index]:
+            numbers[_RING + self._ring_index] = 0
+            self._ring_index = (self._ring_index + 1) % CAPACITY
             ended, ticket = divmod(number, 1 << _TICKET_BITS)
             yield ticket - 1, ended
 
@@ -130,47 +138,49 @@ class Slots:
         of them sees both. The sleep substitutes for a memory barrier, which Python lacks.
         """
         for ticket in tickets:
-            self._numbers[ticket * _WIDTH + _REVOKED] = 1
+            self._numbers[ticket * _FIELDS_PER_SLOT + _REVOKED] = 1
         if tickets:
-            time.sleep(_VISIBLE_S)
+            time.sleep(_WRITE_VISIBILITY_S)
         return [ticket for ticket in tickets if not self.began(ticket)]
 
     def began(self, ticket: int) -> int:
-        return self._numbers[ticket * _WIDTH + _BEGAN]
+        return self._numbers[ticket * _FIELDS_PER_SLOT + _BEGAN]
 
     def timeout_ms(self, ticket: int) -> int:
-        return self._numbers[ticket * _WIDTH + _TIMEOUT]
+        return self._numbers[ticket * _FIELDS_PER_SLOT + _TIMEOUT]
 
     def once(self, ticket: int) -> bool:
         """Returns whether the job must never be started twice."""
-        return bool(self._numbers[ticket * _WIDTH + _ONCE])
+        return bool(self._numbers[ticket * _FIELDS_PER_SLOT + _ONCE])
 
     def note_memory(self, ticket: int, size: int) -> None:
         """Records the child's memory use. The child calls this before `begin`."""
-        self._numbers[ticket * _WIDTH + _MEMORY] = size
+        self._numbers[ticket * _FIELDS_PER_SLOT + _MEMORY] = size
 
     def memory(self, ticket: int) -> int:
         """Returns the child's memory use before the handler started. It is recorded only with a
         memory limit."""
-        return self._numbers[ticket * _WIDTH + _MEMORY]
+        return self._numbers[ticket * _FIELDS_PER_SLOT + _MEMORY]
 
     def note_starved(self, ticket: int) -> None:
         """Records, in the child, that another task occupied the event loop when the handler timed
         out."""
-        self._numbers[ticket * _WIDTH + _STARVED] = 1
+        self._numbers[ticket * _FIELDS_PER_SLOT + _STARVED] = 1
 
     def starved(self, ticket: int) -> bool:
-        return bool(self._numbers[ticket * _WIDTH + _STARVED])
+        """Returns whether another task occupied the event loop when the handler timed out."""
+        return bool(self._numbers[ticket * _FIELDS_PER_SLOT + _STARVED])
 
     def max_attempts(self, ticket: int) -> int:
-        return self._numbers[ticket * _WIDTH + _MAX_ATTEMPTS]
+        return self._numbers[ticket * _FIELDS_PER_SLOT + _MAX_ATTEMPTS]
 
     def deadline(self, ticket: int) -> int:
         """Returns the time until which the lease is known to be valid."""
-        return self._numbers[ticket * _WIDTH + _DEADLINE]
+        return self._numbers[ticket * _FIELDS_PER_SLOT + _DEADLINE]
 
     def extend(self, ticket: int, deadline: int) -> None:
-        self._numbers[ticket * _WIDTH + _DEADLINE] = deadline
+        """Records the lease's new end after a renewal."""
+        self._numbers[ticket * _FIELDS_PER_SLOT + _DEADLINE] = deadline
 
 
 def _create() -> int | str:

@@ -7,6 +7,7 @@ from typing import Final
 _MAX_FAILURES: Final = 3
 _SLOW_START_MS: Final = 15_000
 _HEALTHY_MS: Final = 10_000
+"""A child that has lived this long is replaced without a backoff."""
 _FIRST_PAUSE_MS: Final = 250
 _LONGEST_PAUSE_MS: Final = 60_000
 _OUTAGE_PAUSE_MS: Final = 2000
@@ -20,13 +21,14 @@ class StartWatch:
 
     def __init__(self, usual_ms: int) -> None:
         self.next_at = self._pause_ms = 0
-        self._limit_ms = max(_SLOW_START_MS, 3 * usual_ms)
-        self._missing_since: int | None = None
+        self._start_timeout_ms = max(_SLOW_START_MS, 3 * usual_ms)
+        self._no_child_since: int | None = None
         self._failures = 0
-        self._reason = ""
+        self._last_failure_reason = ""
 
     def ready(self) -> None:
-        self._missing_since, self._failures = None, 0
+        """Records that a child is ready."""
+        self._no_child_since, self._failures = None, 0
 
     def failed(self, reason: str, now: int, *, outage: bool) -> int:
         """Records that a child ended before it was ready, and returns the backoff.
@@ -34,13 +36,14 @@ class StartWatch:
         During a database `outage` the backoff stays short, so that the worker recovers quickly.
         """
         self._failures += 1
-        self._reason = reason
+        self._last_failure_reason = reason
         if outage:
-            self._pause_ms = _OUTAGE_PAUSE_MS // 2
+            self._pause_ms = _OUTAGE_PAUSE_MS // 2  # `_back_off` doubles it
         return self._back_off(now)
 
     def crashed(self, now: int, started: int, *, worked: bool) -> int:
-        """Records that a ready child ended unexpectedly, and returns the backoff."""
+        """Records that a ready child ended unexpectedly, and returns the backoff. `worked` says
+        whether the child had started any job."""
         if worked or now - started > _HEALTHY_MS:
             self._pause_ms = 0
             return 0
@@ -54,9 +57,13 @@ class StartWatch:
     def problem(self, now: int) -> str:
         """Returns why the pool cannot run jobs, or "" while this may still be an ordinary
         replacement. Call it only while no child is ready."""
-        if self._missing_since is None:
-            self._missing_since = now
-        overdue = now - self._missing_since >= self._limit_ms
+        if self._no_child_since is None:
+            self._no_child_since = now
+        overdue = now - self._no_child_since >= self._start_timeout_ms
         if self._failures >= _MAX_FAILURES or (self._failures and overdue):
-            return f"its child processes fail to start: {self._reason}"
-        return f"no child process has started within {self._limit_ms // 1000} s" if overdue else ""
+            return f"its child processes fail to start: {self._last_failure_reason}"
+        return (
+            f"no child process has started within {self._start_timeout_ms // 1000} s"
+            if overdue
+            else ""
+        )

@@ -41,7 +41,11 @@ class StartFailed(MqliteError):
 
 def start_child(options: ChildOptions, relay: LogRelay, *, joins: bool) -> ChildHandle:
     """Starts a child and waits until it is ready. Retries while the database is locked. Raises
-    StartFailed."""
+    StartFailed.
+
+    `joins` is true if the worker is already running; the child then leaves the stored schedules
+    unchanged. `relay` holds the supervisor's log records until a child can write them.
+    """
     while True:
         try:
             return _start_child(options, relay, joins)
@@ -69,6 +73,7 @@ def _wait_for_hello(child: ChildHandle, relay: LogRelay) -> None:
         selector.register(child.process.socket, selectors.EVENT_READ)
         while True:
             child.flush()
+            # No child is ready, so this only writes records that have waited too long to stderr.
             relay.pump((), SystemClock().elapsed())
             selector.select(_POLL_S)
             code = child.process.poll()
@@ -110,6 +115,7 @@ class Supervisor:
         self._processes = processes
         self._runs: list[Run] = []
         self._offenders: Offenders = {}
+        """The messages that have crashed a child, and therefore run in a process of their own."""
 
     def run(
         self,
@@ -121,8 +127,12 @@ class Supervisor:
         """Runs until a signal or a permanent error. Returns whether every handler finished, or
         raises the error.
 
-        After Redeclared, it can be called again with a new child. `SharedByPools` explains
-        `follow`. `show` is called periodically, and returns the seconds until its next call.
+        `first` is the child from `start_child`. If a later child declares other handlers, this
+        raises Redeclared, and can be called again with a new child.
+
+        `follow` receives each new child's connection settings, adopts its credentials, and returns
+        False if it uses another database. `show` displays the status; it is called periodically,
+        and returns the seconds until its next call.
         """
         assert first.hello is not None
         assert first.ready_at is not None
@@ -131,6 +141,7 @@ class Supervisor:
         gc.freeze()
         gc.set_threshold(_GC_THRESHOLD)
         start_ms = first.ready_at - first.started
+        # Only a new child reads new credentials, so allow time for a few to start.
         login = LoginWatch(LOGIN_RETRY_MS + 3 * start_ms)
         selector = ChildSelector()
         shared = SharedByPools(
@@ -155,6 +166,7 @@ class Supervisor:
                 monitor.close()
 
     def _stop(self, abandon: bool) -> None:
+        """Handles a handler's call of `workers.stop()` or `workers.abandon()`."""
         if self._processes is None:
             run = self._runs[-1]
             run.abandon() if abandon else run.stop()

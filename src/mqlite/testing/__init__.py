@@ -62,31 +62,38 @@ def open_app(
     hooks: bool = False,
     empty: bool = False,
 ) -> Generator[Embedded]:
-    """For the block, the app uses a new queue in memory, or `mq`, and runs without a worker: `work`
-    runs the jobs that are due, and so does `job.result()`, which skips over delays and retry pauses.
+    """Connect the app to a test queue for the duration of the block: a new one in memory, or `mq`.
 
-    - `raise_errors`: these calls raise what a task raises, and JobFailed if a job fails otherwise.
-    - `hooks`: run the start and stop hooks around the block. If one is async, they run around each
-      call that runs jobs, on its event loop.
+    No worker is needed. `work` runs the jobs that are due. So does `job.result()`, which also skips
+    over delays and retry pauses.
+
+    - `raise_errors`: make those calls raise a task's exception, or JobFailed if a job fails in
+      another way.
+    - `hooks`: run the start and stop hooks around the block. If a hook is async, the hooks instead
+      run around each call that runs jobs, on that call's event loop.
     - `empty`: first delete the jobs, messages and schedules of the app's queues in `mq`.
     """
     with ExitStack() as stack:
-        opened = mq or stack.enter_context(open_memory())
-        if isinstance(opened.clock, _OffsetClock):
+        test_mq = mq or stack.enter_context(open_memory())
+        if isinstance(test_mq.clock, _OffsetClock):
             # Release the file for the next test. This handle reopens it if it is used again.
-            stack.callback(opened.opened.suspend)
-        sender = opened.core.sender
+            stack.callback(test_mq.opened.suspend)
+        # Allow the app's own result size in this queue, until the block ends.
+        sender = test_mq.core.sender
         stack.callback(setattr, sender, "max_result_bytes", sender.max_result_bytes)
         sender.max_result_bytes = max(sender.max_result_bytes, app._connection.result_limit())
         if empty:
-            apps.empty(app, opened)
-        stack.enter_context(apps.connected(app, opened, raise_errors=raise_errors, hooks=hooks))
-        yield opened
+            apps.empty(app, test_mq)
+        stack.enter_context(apps.connected(app, test_mq, raise_errors=raise_errors, hooks=hooks))
+        yield test_mq
 
 
 def enqueued(task: Task[..., Any, Any]) -> list[dict[str, Any]]:
-    """The arguments of the task's jobs inside `open_app`, by name, oldest first: those that wait,
-    and those that have run. Defaults are left out."""
+    """Return the arguments of each of the task's jobs, oldest first. Use it inside `open_app`.
+
+    Each job is a dict by parameter name, without default values. Both waiting jobs and jobs that
+    have run are included.
+    """
     if not isinstance(task, Task):
         raise InvalidArgument(f"enqueued takes a task, got {type(task).__name__}")
     return apps.inline(task._app).enqueued(task)
@@ -131,7 +138,7 @@ def drain(mq: Embedded, queue: str, handler: Handler, **options: Unpack[Receiver
     Without a retry delay, a failing message is handled again until it is dead-lettered.
     """
     check_sync(mq, instead="drain_async")
-    inline = Inline(mq, _plain(_queue_handler(queue, handler, options)))
+    inline = Inline(mq, _require_sync(_queue_handler(queue, handler, options)))
     while inline.run():
         pass
     return inline.counts
@@ -142,26 +149,29 @@ async def drain_async(
 ) -> Counts:
     """`drain` for an async handle. The handler may be sync or async."""
     check_async(mq, instead="drain")
-    with mq.blocking() as calls:
-        inline = Inline(calls, _queue_handler(queue, handler, options), mq)
+    with mq.blocking() as sync_mq:
+        inline = Inline(sync_mq, _queue_handler(queue, handler, options), mq)
         while await inline.run_async():
             pass
     return inline.counts
 
 
 def work(mq: Embedded | App, workers: Workers | None = None) -> dict[str, Counts]:
-    """`drain` for all workers, those declared with `mq.worker` or the ones given, until nothing is
-    due in any of their queues, including messages they send each other. Creates the schedules
-    declared with `cron`. Returns counts by queue. Raises InvalidArgument if there are no workers.
+    """Run all handlers until nothing is due in any of their queues, and return the counts by queue.
 
-    Given an app inside `open_app`, it runs that app's jobs, sync and async."""
+    The handlers are those of `workers`, or by default those declared with `mq.worker`. Messages
+    that they send each other are handled too, and the schedules declared with `cron` are created.
+    Raises InvalidArgument if there are no handlers.
+
+    Given an app inside `open_app`, it runs that app's jobs, sync and async.
+    """
     if isinstance(mq, App):
         return apps.inline(mq).work()
     check_sync(mq, instead="work_async")
     workers = workers or mq.workers
     queue_handlers = workers.prepare()
     run(mq, workers.establish(mq))
-    inlines = [Inline(mq, _plain(each)) for each in queue_handlers]
+    inlines = [Inline(mq, _require_sync(each)) for each in queue_handlers]
     while any(inline.run() for inline in inlines):
         pass
     return {inline.queue: inline.counts for inline in inlines}
@@ -175,8 +185,8 @@ async def work_async(mq: AsyncEmbedded | App, workers: Workers | None = None) ->
     workers = workers or mq.workers
     queue_handlers = workers.prepare()
     await run_async(mq, workers.establish(mq))
-    with mq.blocking() as calls:
-        inlines = [Inline(calls, each, mq) for each in queue_handlers]
+    with mq.blocking() as sync_mq:
+        inlines = [Inline(sync_mq, each, mq) for each in queue_handlers]
         while await _run_one(inlines):
             pass
     return {inline.queue: inline.counts for inline in inlines}
@@ -193,7 +203,7 @@ def _queue_handler(queue: str, handler: Handler, options: ReceiverOptions) -> Qu
     return QueueHandler(QueueLane(read_options(queue, options), PoolSettings()), handler)
 
 
-def _plain(work: QueueHandler) -> QueueHandler:
-    if work.is_async:
+def _require_sync(queue_handler: QueueHandler) -> QueueHandler:
+    if queue_handler.is_async:
         raise InvalidArgument("handler is a coroutine function; use the _async helper")
-    return work
+    return queue_handler

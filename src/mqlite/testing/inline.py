@@ -1,4 +1,8 @@
-"""Runs handlers on the test's own thread, one message at a time."""
+"""Runs handlers on the test's own thread, one message at a time.
+
+A claim is one leased message, and a batch is the claims of one handler call. A batch without claims
+means that no message was due.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +26,10 @@ class Inline:
     """Passes the due messages of one queue to a handler, and settles them as a receiver would."""
 
     def __init__(
-        self, calls: MQ, queue_handler: QueueHandler, async_mq: AsyncMQ | None = None
+        self, mq: MQ, queue_handler: QueueHandler, async_mq: AsyncMQ | None = None
     ) -> None:
         self.queue = queue_handler.lane.queue
-        self._calls = calls
+        self._mq = mq
         self._handler = queue_handler
         self._async_mq = async_mq
         self._reporter = queue_handler.lane.reporter
@@ -36,31 +40,35 @@ class Inline:
 
     def run(self) -> bool:
         """Handles the next message or batch. Returns whether there was one."""
-        batch = self._next()
-        if not _is_awaited(batch):
-            return bool(batch.claims) and self._end(batch, self._handler.call(batch))
+        batch = self._receive_batch()
+        if not _has_async_handler(batch):
+            return bool(batch.claims) and self._settle_batch(batch, self._handler.call(batch))
         if asyncio._get_running_loop() is not None:
-            self._calls.release(self.queue, *batch.claims[0].lease)
+            self._mq.release(self.queue, *batch.claims[0].lease)
             raise InvalidArgument("an event loop is running; await work_async or aresult")
-        return self._end(batch, asyncio.run(self._handler.call_async(batch, lambda error: error)))
+        return self._settle_batch(
+            batch, asyncio.run(self._handler.call_async(batch, lambda error: error))
+        )
 
     async def run_async(self, *, in_thread: bool = False) -> bool:
         """Like `run`, but awaits an async handler. `in_thread` runs a plain function in a thread,
         so that it can start its own event loop."""
-        batch = self._next()
-        if _is_awaited(batch):
-            return self._end(batch, await self._handler.call_async(batch, lambda error: error))
+        batch = self._receive_batch()
+        if _has_async_handler(batch):
+            return self._settle_batch(
+                batch, await self._handler.call_async(batch, lambda error: error)
+            )
         if batch.claims and in_thread:
-            return self._end(batch, await asyncio.to_thread(self._handler.call, batch))
-        return bool(batch.claims) and self._end(batch, self._handler.call(batch))
+            return self._settle_batch(batch, await asyncio.to_thread(self._handler.call, batch))
+        return bool(batch.claims) and self._settle_batch(batch, self._handler.call(batch))
 
-    def _next(self) -> Batch:
+    def _receive_batch(self) -> Batch:
         lane = self._handler.lane
-        most = min(lane.settings.batch or 1, MAX_BATCH)
-        messages = self._calls.receive(self.queue, max_messages=most)
-        return Batch(lane, self._handler.give(messages, self._calls, self._async_mq), 0)
+        batch_size = min(lane.settings.batch or 1, MAX_BATCH)
+        messages = self._mq.receive(self.queue, max_messages=batch_size)
+        return Batch(lane, self._handler.give(messages, self._mq, self._async_mq), 0)
 
-    def _end(self, batch: Batch, decided: list[Decided]) -> Literal[True]:
+    def _settle_batch(self, batch: Batch, decided: list[Decided]) -> Literal[True]:
         """Settles the batch. An exception that would stop a worker, such as SystemExit, is raised
         again here."""
         for claim, outcome in self._handler.outcomes(batch, decided):
@@ -71,28 +79,28 @@ class Inline:
         return True
 
     def _settle(self, claim: Claim, outcome: Outcome, report: AttemptReport) -> None:
-        send_replies(self._calls, [claim])
+        send_replies(self._mq, [claim])
         if claim.settled:
-            self._settled(claim, claim.outcome, dead=claim.dead)
+            self._report_settled(claim, claim.outcome, dead=claim.dead)
             return
         try:
             if not claim.hold():
                 raise LockLost(f"the lease on {claim} expired")
-            dead = settle(self._calls, claim.queue, claim.lease, outcome, claim.result, report)
+            dead = settle(self._mq, claim.queue, claim.lease, outcome, claim.result, report)
         except LockLost as error:
             self._reporter.add("lost")
             self._reporter.report_message_error("lease lost", error, claim.message)
         else:
             claim.confirm()
-            self._settled(claim, outcome, dead=dead)
+            self._report_settled(claim, outcome, dead=dead)
 
-    def _settled(self, claim: Claim, outcome: Outcome, *, dead: bool) -> None:
+    def _report_settled(self, claim: Claim, outcome: Outcome, *, dead: bool) -> None:
         self._reporter.add(outcome.counted_as)
         if dead:
             self._reporter.dead_lettered(claim.message, outcome.why)
             claim.reply = failure_of(claim.message, outcome.why)
-            send_replies(self._calls, [claim])
+            send_replies(self._mq, [claim])
 
 
-def _is_awaited(batch: Batch) -> bool:
+def _has_async_handler(batch: Batch) -> bool:
     return bool(batch.claims) and isinstance(batch.claims[0].message, AsyncDelivery)

@@ -6,7 +6,8 @@ jobs.
 
 In both cases this module holds the jobs, enqueues them when the session commits, and drops them
 when it rolls back. A test that shares the transaction sees its rows before the commit, so it is
-shown the jobs too. Signals and steps are held in the same way.
+shown the jobs too. The signals that are sent to jobs, and the steps that tasks store, are held in
+the same way. `on` is always the session or connection that the application passed as `on=`.
 """
 
 from __future__ import annotations
@@ -25,13 +26,13 @@ T = TypeVar("T")
 
 
 class _HeldBatch:
-    """The jobs of one enqueue call, or another request: a signal or a step. `added` is None until
+    """The jobs of one enqueue call, or another request: a signal or a step. `enqueued_ids` is None until
     the batch is sent, and then has the ids of the new jobs."""
 
     def __init__(self, jobs: list[OutJob], request: Request[Any] | None = None) -> None:
         self.jobs = jobs
         self.request = request
-        self.added: list[str] | None = None
+        self.enqueued_ids: list[str] | None = None
 
     def send(self, target: Any) -> list[Job]:
         """Sends the jobs or the request, and returns the enqueued jobs."""
@@ -81,16 +82,18 @@ class HeldJobs:
         self._sessions: dict[Any, _OpenTransaction] = {}
         self._connections: dict[Any, _OpenTransaction] = {}
         self._listeners: list[tuple[Any, str, Callable[..., None]]] = []
-        self._committed_on: dict[Any, list[str]] = {}
+        self._ids_by_fixture_connection: dict[Any, list[str]] = {}
 
     def takes(self, on: Any) -> bool:
         """Returns whether jobs for the transaction `on` must be held here. Raises InvalidArgument
         if the queue can neither hold them nor join it."""
-        if on is None or hasattr(on, "enqueue_batch"):
+        if on is None or hasattr(on, "enqueue_batch"):  # or one of mqlite's own transactions
             return False
         in_memory = self._mq.opened.database is None
         if "sqlalchemy" in packages_of(on):
-            return in_memory or (on_postgres(on) and _outer_connection(_sync(on)) is not None)
+            return in_memory or (
+                on_postgres(on) and _outer_connection(_sync_session_or_connection(on)) is not None
+            )
         if in_memory:
             raise InvalidArgument(
                 "a test queue in memory takes only SQLAlchemy's sessions and connections as on=; for"
@@ -98,26 +101,32 @@ class HeldJobs:
             )
         return False
 
-    def add(self, on: Any, wanted: list[OutJob]) -> list[Job]:
-        """Hold these jobs. Returns and raises what enqueueing them would."""
-        held = self._held(_sync(on))
-        ids = {job.id for job in wanted}
-        related = any(job.unique or job.after for job in wanted)
+    def add(self, on: Any, new_jobs: list[OutJob]) -> list[Job]:
+        """Holds these jobs. Returns and raises what enqueueing them would.
+
+        To find that out, it enqueues them in a trial transaction, after the held batches that could
+        affect the result.
+        """
+        held = self._transaction_of(_sync_session_or_connection(on))
+        ids = {job.id for job in new_jobs}
+        may_depend_on_held = any(job.unique or job.after for job in new_jobs)
         with suppress(_Undo), self._mq.transaction() as trial:
             for batch in held.batches():
-                if batch.added is None and (related or any(job.id in ids for job in batch.jobs)):
+                if batch.enqueued_ids is None and (
+                    may_depend_on_held or any(job.id in ids for job in batch.jobs)
+                ):
                     batch.send(trial)
-            enqueued = trial.enqueue_batch(wanted)
+            enqueued = trial.enqueue_batch(new_jobs)
             raise _Undo
-        held.levels[-1].append(_HeldBatch(wanted))
+        held.levels[-1].append(_HeldBatch(new_jobs))
         return enqueued
 
     def add_request(self, on: Any, request: Request[T]) -> T:
         """Hold a signal or a step. Returns and raises what sending it would."""
-        held = self._held(_sync(on))
+        held = self._transaction_of(_sync_session_or_connection(on))
         with suppress(_Undo), self._mq.transaction() as trial:
             for batch in held.batches():
-                if batch.added is None:
+                if batch.enqueued_ids is None:
                     batch.send(trial)
             result = run(trial, request)
             raise _Undo
@@ -134,18 +143,20 @@ class HeldJobs:
         for held in (*shared, *self._connections.values()):
             self._enqueue(held, held.batches())
         batches = [batch for held in self._sessions.values() for batch in held.batches()]
-        return [job.id for batch in batches if batch.added is None for job in batch.jobs]
+        return [job.id for batch in batches if batch.enqueued_ids is None for job in batch.jobs]
 
     def close(self) -> None:
         for listener in self._listeners:
             from sqlalchemy import event
 
             event.remove(*listener)
-        for connection in self._committed_on:
-            self._delete(self._committed_on[connection])
+        for connection in self._ids_by_fixture_connection:
+            self._delete(self._ids_by_fixture_connection[connection])
 
-    def _held(self, owner: Any) -> _OpenTransaction:
-        if hasattr(owner, "get_bind"):
+    def _transaction_of(self, owner: Any) -> _OpenTransaction:
+        """Returns the held batches of a session or connection, and starts watching it if it is
+        new."""
+        if hasattr(owner, "get_bind"):  # a Session
             if not owner.in_transaction():
                 owner.begin()  # so that a rollback or `close` has a transaction to end
             return self._sessions.get(owner) or self._watch_session(owner)
@@ -212,26 +223,28 @@ class HeldJobs:
         self._listeners.append((target, name, listener))
 
     def _finish(self, held: _OpenTransaction, batches: list[_HeldBatch], *, keep: bool) -> None:
+        """Enqueues the batches after a commit. After a rollback, deletes those that were already
+        enqueued."""
         if keep:
             self._enqueue(held, batches)
         else:
-            self._delete([id_ for batch in batches for id_ in batch.added or ()])
+            self._delete([id_ for batch in batches for id_ in batch.enqueued_ids or ()])
 
     def _enqueue(self, held: _OpenTransaction, batches: list[_HeldBatch]) -> None:
         for batch in batches:
-            if batch.added is None:
+            if batch.enqueued_ids is None:
                 enqueued = batch.send(self._mq)
-                batch.added = [job.id for job in enqueued if not job.duplicate]
+                batch.enqueued_ids = [job.id for job in enqueued if not job.duplicate]
                 if held.outer is not None:
-                    self._until_rollback(held.outer).extend(batch.added)
+                    self._ids_to_roll_back(held.outer).extend(batch.enqueued_ids)
 
-    def _until_rollback(self, outer: Any) -> list[str]:
+    def _ids_to_roll_back(self, outer: Any) -> list[str]:
         """Returns the list of job ids that the fixture's rollback will delete."""
-        if outer not in self._committed_on:
-            ids = self._committed_on[outer] = []
+        if outer not in self._ids_by_fixture_connection:
+            ids = self._ids_by_fixture_connection[outer] = []
             self._listen(outer, "rollback", lambda _: self._delete(ids))
             self._listen(outer, "commit", lambda _: ids.clear())
-        return self._committed_on[outer]
+        return self._ids_by_fixture_connection[outer]
 
     def _delete(self, ids: list[str]) -> None:
         """Delete these jobs with their workflows, and empty the list."""
@@ -240,7 +253,7 @@ class HeldJobs:
                 self._mq.delete_matching(workflow=ids.pop(), jobs_only=True)
 
 
-def _sync(on: Any) -> Any:
+def _sync_session_or_connection(on: Any) -> Any:
     """The `Session` or `Connection` behind a scoped or async one."""
     if hasattr(on, "session_factory"):
         on = on()
@@ -253,7 +266,12 @@ def _outer_connection(session: Any) -> Any:
     bind: Any = getattr(session, "bind", None)
     if not hasattr(bind, "get_nested_transaction") or not bind.in_transaction():
         return None
-    # SQLAlchemy has no public API that says who owns the transaction.
-    used = getattr(session.get_transaction(), "_connections", {}).get(bind)
-    owns = used is not None and used[1] is bind.get_transaction() and used[2]
+    # SQLAlchemy has no public API that says who owns the transaction. Its private entry begins with
+    # (connection, transaction, whether the session commits that transaction).
+    connection_entry = getattr(session.get_transaction(), "_connections", {}).get(bind)
+    owns = (
+        connection_entry is not None
+        and connection_entry[1] is bind.get_transaction()
+        and connection_entry[2]
+    )
     return None if owns else bind

@@ -12,6 +12,7 @@ import msgspec
 HEARTBEAT_MS: Final = 5_000
 DEAD_AFTER_MS: Final = 30_000
 REMOVED_AFTER_MS: Final = 5 * 60_000
+"""A worker that has sent no heartbeat for this long is no longer listed."""
 MAX_WORKERS: Final = 10_000
 MAX_RUNNING: Final = 1_000
 """The most running jobs that one heartbeat lists."""
@@ -33,10 +34,11 @@ BOUNDS_MS: Final[tuple[int, ...]] = tuple(
         }
     )
 )
-"""The upper bounds of the buckets of a duration histogram. Do not change them: stored histograms
-refer to them by index."""
+"""The upper bounds of the buckets of a duration histogram: about ten for each power of ten, from 1
+ms. Do not change them: stored histograms refer to them by index."""
 
 Amount = Annotated[int, msgspec.Meta(ge=0, le=2**53)]
+"""A count or time that every JSON parser can represent exactly."""
 WorkerState = Literal["running", "draining", "dead"]
 AttemptOutcome = Literal[
     "running",
@@ -150,9 +152,9 @@ class TimeHistogram(msgspec.Struct, omit_defaults=True):
         """Returns the estimated percentiles, or None for an empty histogram."""
         if not (total := sum(self.buckets.values())):
             return None
-        return Percentiles(*(self._at(share * total) for share in (0.5, 0.95, 0.99)))
+        return Percentiles(*(self._duration_at(share * total) for share in (0.5, 0.95, 0.99)))
 
-    def _at(self, rank: float) -> int:
+    def _duration_at(self, rank: float) -> int:
         """Returns the duration at this rank, interpolated within its bucket."""
         for bucket, count in sorted(self.buckets.items()):
             if count >= rank:

@@ -1,7 +1,7 @@
 """Public types for jobs.
 
-A job is a tracked message: it has a state and a result, and may wait for other jobs or for a slot
-of a limit. Units are those of `mqlite.types`.
+A job is a tracked message: it has a state and a result, and may wait for other jobs or for a
+concurrency or rate limit. Times and durations are in milliseconds.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ MAX_ENQUEUE: Final = 10_000
 MAX_DEPENDENCIES: Final = 100_000
 """The most ids in all `after` lists of one request."""
 MAX_LIMIT: Final = 10_000
+"""The largest `concurrency` or `rate` of a `Limit`."""
 MAX_RESULT_BYTES: Final = 64 * 1024
 """The default of `max_result_bytes`."""
 LARGEST_RESULT_BYTES: Final = 30 * 1024 * 1024
@@ -90,18 +91,23 @@ class OutJob(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fi
 class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     """A snapshot of a job.
 
-    Before a job is `queued` for a worker, it may be `scheduled` until `due_at_ms`, also for a
-    retry; `blocked` while it is `waiting_for` jobs that it comes `after`; or `limited` until its
-    `limit_key` has a free slot. It ends as `completed`, with a `result`, or as `failed` or
-    `canceled`. `error` holds the reason, or the last attempt's error.
+    Before a job is `queued` for a worker, it may be in one of three waiting states. It is
+    `scheduled` until `due_at_ms`, also before a retry. It is `blocked` until the jobs in `after`
+    have finished; `waiting_for` counts the unfinished ones. It is `limited` until the limit
+    `limit_key` lets it run.
+
+    A job ends as `completed`, with a `result`, or as `failed` or `canceled`. `error` holds the
+    reason, or the last attempt's error.
 
     Its handler reports `progress`, from 0 to 1, and `note`. `step` is its depth in the workflow.
     `duplicate` means that an enqueue returned this earlier job with the same `id` or `unique` key.
     Only `get_job`, `cancel_job` and `retry_job` return `result` and `after`.
 
     `arguments` is the body of its message as text, or only its beginning if `arguments_cut` is
-    true. An enqueue does not return it. Only `retry_job` returns the ids of the dependents that it
-    has `restored`, and of those that are `still_canceled`, at most 1,000 of each.
+    true. An enqueue does not return it.
+
+    Only `retry_job` returns the ids of the dependent jobs that it has `restored`, and of those that
+    are `still_canceled`, at most 1,000 of each.
     """
 
     id: str

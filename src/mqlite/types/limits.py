@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 MAX_SEND: Final = 100_000
+"""The most messages in one send. `MAX_SEND_BYTES` limits their total size."""
 MAX_SEND_BYTES: Final = 1024 * 1024 * 1024
 MAX_ITEMS: Final = 1_000_000
 """The most items in a list argument that has no stricter limit."""
@@ -12,7 +13,9 @@ MAX_SUBSCRIPTIONS: Final = 10_000
 MAX_FAN_OUT: Final = 1_000_000
 """The most deliveries that one call creates in the subscriptions of a topic."""
 MAX_BATCH: Final = 256
+"""The most messages in one receive."""
 MAX_WAIT_MS: Final = 20_000
+"""The longest wait of one long poll."""
 MAX_RENEW_BATCH: Final = 512
 MAX_DEFERRED_BATCH: Final = 10_000
 MAX_PEEK: Final = 1000
@@ -21,9 +24,11 @@ MAX_NAME_BYTES: Final = 255
 MAX_PRIORITY: Final = 1000
 MAX_ERROR_BYTES: Final = 16 * 1024
 MAX_MESSAGE_BYTES: Final = 1024 * 1024
+"""The default limit on a message's body."""
 MAX_TEXT_BYTES: Final = 64 * 1024
+"""The limit on each text field of a message, such as `subject`."""
 MAX_PROPERTIES: Final = 2_000
 MAX_PROPERTIES_BYTES: Final = 1024 * 1024
 RESPONSE_BODY_BYTES: Final = 32 * 1024 * 1024
-"""The size at which a response takes no more messages. It counts their bodies, properties and text
-fields."""
+"""A response includes no further messages once their bodies, properties and text fields reach this
+size."""

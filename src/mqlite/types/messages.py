@@ -59,6 +59,7 @@ class OutMessage(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknow
 
 MESSAGE_TEXTS: Final = [each.name for each in fields(OutMessage) if each.type is str]
 texts_of: Final = attrgetter(*MESSAGE_TEXTS)
+"""Returns the values of a message's text fields, as a tuple."""
 
 
 class Publication(OutMessage, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):

@@ -21,6 +21,7 @@ class QueueConfig(msgspec.Struct, kw_only=True, frozen=True):
     """A queue's settings. For `dlq_*`, 0 inherits the limit given to `mqlite.open` or the broker,
     and -1 is unlimited."""
 
+    # The text in each annotation is the help for that setting's command-line option.
     lock_duration_ms: Annotated[int, "lease of a delivery (0: 30s)"] = 30_000
     max_delivery_count: Annotated[int, "deliveries before a message is dead-lettered (0: 10)"] = 10
     default_ttl_ms: Annotated[int, "default time to live (0: unlimited)"] = 0

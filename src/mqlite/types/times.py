@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Final
 
 Duration = timedelta | str | int | float
+"""A length of time: a `timedelta`, a number of seconds, or text such as "5m"."""
 When = datetime | Duration
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)

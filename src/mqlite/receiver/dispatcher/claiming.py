@@ -1,7 +1,12 @@
-"""Claims (receives) messages for all queues of a dispatcher.
+"""Claims (receives and leases) messages for all queues of a dispatcher.
 
-A claim is made whenever a queue has a free slot and may have messages. A slot is the capacity for
-one handler call, and a lane is the dispatcher's state for one queue.
+A receive request is sent whenever a queue has a free slot and may have messages.
+
+Terms:
+- A `Claim` object is one leased message, and a `Batch` is the messages of one handler call.
+- A slot is the capacity for one handler call, and a lane is the dispatcher's state for one queue.
+- A hint is a notification that a queue may have messages.
+- A message is on its final delivery if one more failure would make it a dead letter.
 """
 
 from __future__ import annotations
@@ -28,11 +33,12 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _POLL_HEAD_START_S: Final = 0.2
+"""How long a long poll is given to reach the broker before a shutdown interrupts it."""
 _MAX_LISTED_QUEUES: Final = 100
 """A claim over HTTP lists the worker's queues only if there are at most this many."""
 
 
-class _PendingClaim:
+class _PendingReceive:
     """A receive request for reserved slots, kept until it succeeds.
 
     It requests `max_messages` messages, of which at most `max_final` may be on their final
@@ -44,20 +50,29 @@ class _PendingClaim:
         self.reservation = reservation
         self.lane = lane = reservation.lane
         self.filling = lane.filling
+        """The partial batch that this request adds to, if any."""
         self.id = secrets.token_hex(16) if remote else ""
         self.failures = self.retry_at = 0
-        size, idle = lane.settings.batch, reservation.idle
+        batch_size, idle = (
+            lane.settings.batch,
+            reservation.idle,
+        )  # batch_size is 0 for single messages
         # A message on its final delivery is claimed only for an idle handler. If it were prefetched
         # and this process were killed, it would become a dead letter without ever having been
         # started.
-        self.singly = lane.group.executor.dies_with_handlers and not size
+        self.singly = lane.group.executor.dies_with_handlers and not batch_size
+        """Whether to claim at most one final delivery, because a handler that crashes would take
+        the other held messages with it."""
         if self.filling is None:
-            self.max_messages = min(size or reservation.slots, MAX_BATCH)
+            self.max_messages = min(batch_size or reservation.slots, MAX_BATCH)
             self.wait_ms = lane.settings.wait_ms if idle else 0
         else:
-            self.max_messages = min(size - len(self.filling.claims), MAX_BATCH)
+            self.max_messages = min(batch_size - len(self.filling.claims), MAX_BATCH)
             self.wait_ms = min(max(fill_deadline(lane) - now, 0), lane.settings.wait_ms)
-        self.max_final = self.max_messages if size else min(idle, 1) if self.singly else idle
+        if batch_size:
+            self.max_final = self.max_messages
+        else:
+            self.max_final = min(idle, 1) if self.singly else idle
 
 
 class Claimer:
@@ -91,12 +106,12 @@ class Claimer:
         self._wait_for_queues = wait_for_queues
         queues = [*inflight.groups[0].lanes]
         self._long_polls = mq.remote and len(queues) == 1
-        named = len(queues) > 1 and not (mq.remote and len(queues) > _MAX_LISTED_QUEUES)
-        self._served = queues if named else []
+        lists_queues = len(queues) > 1 and not (mq.remote and len(queues) > _MAX_LISTED_QUEUES)
+        self._served_queues = queues if lists_queues else []
         """The worker's queues, which each claim lists if there are several."""
-        self._pending: _PendingClaim | None = None
+        self._pending: _PendingReceive | None = None
         self._old_broker = self._failing = self._stopped = False
-        self._began_s = 0.0
+        self._request_began_s = 0.0
         self._responded = threading.Event()
 
     @property
@@ -120,24 +135,24 @@ class Claimer:
         gives the poll time to reach the broker. Otherwise the request in `_recover_claimed` could
         overtake the poll and miss its messages.
         """
-        self._responded.wait(max(self._began_s + _POLL_HEAD_START_S - time.monotonic(), 0))
+        self._responded.wait(max(self._request_began_s + _POLL_HEAD_START_S - time.monotonic(), 0))
         self._hints.claims.close()
 
     def _step(self, now: int) -> int:
         """Makes or retries one claim. Returns when to run again; 0 means immediately."""
         if self._pending is None and (reservation := self._inflight.reserve()):
-            self._pending = _PendingClaim(reservation, now, remote=self._remote)
+            self._pending = _PendingReceive(reservation, now, remote=self._remote)
         claimed = False
         if (pending := self._pending) is not None and (self._stopped or pending.retry_at <= now):
             claimed = self._claim(pending)
-        self._hints.pass_on()
+        self._hints.pass_on()  # give unused wake-ups to other receivers
         if self._pending is not None:
             return 0 if self._stopped else self._pending.retry_at
         if self._stopped:
             self._begin(self._inflight.take_unfilled())  # `begin` releases them, as we are stopping
         return 0 if claimed and self._inflight.has_ready else self._inflight.fill_deadline()
 
-    def _claim(self, pending: _PendingClaim) -> bool:
+    def _claim(self, pending: _PendingReceive) -> bool:
         """Receives messages for the reserved slots. Returns False if the claim must be retried."""
         lane, claims = pending.lane, []
         try:
@@ -153,32 +168,32 @@ class Claimer:
         self._admit(pending, claims)
         return True
 
-    def _admit(self, pending: _PendingClaim, claims: list[Claim]) -> None:
+    def _admit(self, pending: _PendingReceive, claims: list[Claim]) -> None:
         """Puts new claims into batches and starts them. A partial batch is kept until it is full or
         its `batch_wait` has passed."""
         lane, batch, now = pending.lane, pending.filling, self._now()
-        size, batches = lane.settings.batch, []
+        batch_size, batches = lane.settings.batch, []
         # A shutdown may have released the batch that was being filled.
         if batch is None or not self._inflight.add(batch, claims):
-            parts = [claims] if size and claims else [[claim] for claim in claims]
+            parts = [claims] if batch_size and claims else [[claim] for claim in claims]
             batches = [Batch(lane, part, now) for part in parts]
             self._inflight.admit(pending.reservation, batches, singly=pending.singly)
-            batch = batches[0] if size and batches else None
+            batch = batches[0] if batch_size and batches else None
         self._track_claims(claims)
-        if size:
-            if batch is not None and len(batch.claims) < size:
-                more = len(claims) == pending.max_messages
-                if more or now < batch.claimed + lane.settings.batch_wait_ms:
+        if batch_size:
+            if batch is not None and len(batch.claims) < batch_size:
+                may_have_more = len(claims) == pending.max_messages
+                if may_have_more or now < batch.claimed + lane.settings.batch_wait_ms:
                     self._inflight.fill(lane, batch)
                     return
             self._inflight.fill(lane, None)
             batches = [batch] if batch else []
         self._begin(batches)
 
-    def _receive(self, pending: _PendingClaim) -> list[Message] | None:
+    def _receive(self, pending: _PendingReceive) -> list[Message] | None:
         """Returns the messages, or None after a transient error. Raises permanent errors."""
         lane = pending.lane
-        self._began_s = time.monotonic()
+        self._request_began_s = time.monotonic()
         if self._stopped:
             return self._recover_claimed(pending) if pending.failures and self._remote else []
         if self._remote:
@@ -189,7 +204,7 @@ class Claimer:
             if self._wait_for_queues and isinstance(error, NotFound):
                 self._hints.missing(lane)
                 return []
-            self._failed(pending, error)
+            self._on_failure(pending, error)
             return None
         finally:
             if self._remote:
@@ -201,14 +216,16 @@ class Claimer:
         # Decide whether to claim again without waiting for a hint. A local store sends a hint
         # whenever a claim leaves messages behind, so claiming a single job need not be followed by
         # an empty claim.
-        full = len(messages) == pending.max_messages and (self._remote or pending.max_messages > 1)
-        if self._long_polls or full or not pending.max_final:
+        got_full_response = len(messages) == pending.max_messages and (
+            self._remote or pending.max_messages > 1
+        )
+        if self._long_polls or got_full_response or not pending.max_final:
             self._inflight.may_have_messages([lane.queue])
         else:
             self._hints.emptied()
         return messages
 
-    def _request(self, pending: _PendingClaim) -> list[Message]:
+    def _request(self, pending: _PendingReceive) -> list[Message]:
         """Sends the receive request. If an older broker rejects the newer fields, it is sent again
         without them."""
         # During an outage the request does not long-poll, so that the recovery is logged
@@ -221,13 +238,14 @@ class Claimer:
         )
         if not self._old_broker:
             request.report_due = True
-            request.served_queues = self._served
-            request.strict_order = bool(self._served) and self._inflight.strict_order
+            request.served_queues = self._served_queues
+            request.strict_order = bool(self._served_queues) and self._inflight.strict_order
             request.worker = pending.lane.settings.auto_renew
             request.max_last_deliveries = (
                 pending.max_final if pending.max_final < pending.max_messages else None
             )
         try:
+            # `hints.claims` is the queue handle that is reserved for these requests.
             return self._hints.claims._receive(request)
         except Unsupported:
             if self._old_broker:
@@ -235,7 +253,7 @@ class Claimer:
             self._old_broker = True
             return self._request(pending)
 
-    def _failed(self, pending: _PendingClaim, error: MqliteError) -> None:
+    def _on_failure(self, pending: _PendingReceive, error: MqliteError) -> None:
         """Schedules a retry, or raises a permanent error.
 
         A local store's first failure is retried immediately. An HTTP client has already done that
@@ -251,7 +269,7 @@ class Claimer:
             self._failing = True
             pending.lane.reporter.report_queue_error("cannot receive from", error)
 
-    def _recover_claimed(self, pending: _PendingClaim) -> list[Message]:
+    def _recover_claimed(self, pending: _PendingReceive) -> list[Message]:
         """Fetches any messages that the interrupted poll had claimed, so that they can be
         released."""
         lane = pending.lane

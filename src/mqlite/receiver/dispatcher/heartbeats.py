@@ -1,7 +1,10 @@
 """Sends a worker's heartbeats, which report that it is alive, its running jobs and its statistics.
 
-Attempts are aggregated in memory and written with a later heartbeat, so the statistics cost no
-write per job.
+Attempts are aggregated in memory into samples, one for each queue and task. The samples are written
+with a later heartbeat, so the statistics cost no write per job.
+
+A claim is one leased message, and a `Batch` is the claims of one handler call. A lane is the state
+of one queue in one process, and a group has all lanes of a process.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from mqlite.receiver.attempt_reports import report_of, waited_ms
 from mqlite.receiver.dispatcher.timers import Scheduler
 from mqlite.receiver.logins import LoginWatch
 from mqlite.receiver.process_marks import own_mark
-from mqlite.receiver.replies import PREFIX as REPLIES
+from mqlite.receiver.replies import PREFIX as REPLY_QUEUE_PREFIX
 from mqlite.receiver.reports import log
 from mqlite.receiver.state import Batch, Claim, LaneGroup, QueueLane, WorkerStamp
 from mqlite.requests.activity import Heartbeat
@@ -44,7 +47,7 @@ if TYPE_CHECKING:
 
 _CHECK_INTERVAL_S: Final = 1.0
 """The interval between checks for changes that are worth a heartbeat."""
-_FAILED: Final = {"completed": False, "abandoned": True, "rejected": True}
+_IS_FAILURE: Final = {"completed": False, "abandoned": True, "rejected": True}
 """The outcomes that count in the statistics, and whether each is a failure."""
 _MAX_PROBLEM_CHARS: Final = 500
 _LAST_BUCKET: Final = len(BOUNDS_MS) - 1
@@ -88,18 +91,19 @@ class Heartbeats:
         for group in run.groups:
             for lane in group.lanes.values():
                 lane.worker = self._worker
-        self._supported = not all(
-            q.startswith(REPLIES) for q in run.lanes
-        )  # The receiver of `mq.call` replies is not a worker.
-        self._mark = ""
-        self._ended: deque[tuple[str, str, bool, int | None, int | None]] = deque()
+        # The receiver of `mq.call` replies is not a worker, and sends no heartbeats.
+        self._enabled = not all(queue.startswith(REPLY_QUEUE_PREFIX) for queue in run.lanes)
+        self._process_mark = ""
+        """Lets other processes on this machine detect that this one has ended."""
+        self._new_attempts: deque[tuple[str, str, bool, int | None, int | None]] = deque()
         """The attempts that are not aggregated yet: queue, task, whether it failed, and its waiting
         and running time."""
         self._samples: dict[tuple[str, str], TaskSample] = {}
         self._unconfirmed: list[TaskSample] = []
         """The samples that were sent, but not confirmed by a response."""
-        self._batch = 0
-        self._reported: object = None
+        self._samples_number = 0
+        """The serial number of `_unconfirmed`, by which the store recognizes a resend."""
+        self._last_sent_status: object = None
         self._due_s = self._samples_due_s = 0.0
         self._failing = False
         self._timer = scheduler.add(self._step)
@@ -111,14 +115,14 @@ class Heartbeats:
 
     def leave(self) -> None:
         """Send the last heartbeat."""
-        if self._supported:
+        if self._enabled:
             self._report(last=True)
 
     def record(self, batch: Batch, claim: Claim) -> None:
         """Records an attempt that ended with `claim.outcome`, and attaches its report to the
         claim."""
-        failed = _FAILED.get(claim.outcome.counted_as)
-        if batch.began is None or not self._supported:
+        failed = _IS_FAILURE.get(claim.outcome.counted_as)
+        if batch.began is None or not self._enabled:
             return
         message, ended = claim.message, batch.ended or self._clock.elapsed()
         if failed is None:  # recorded in a job's history, but not in the statistics
@@ -130,18 +134,18 @@ class Heartbeats:
             waited, ran = report.waited_ms, report.ran_ms
         else:
             waited, ran = waited_ms(batch, message), max(ended - batch.began, 0)
-        self._ended.append((claim.queue, message.subject, failed, waited, ran))
+        self._new_attempts.append((claim.queue, message.subject, failed, waited, ran))
 
     def _step(self, now: int) -> None:
-        if self._supported:
+        if self._enabled:
             self._report(last=False)
             self._timer.due_in(_CHECK_INTERVAL_S)
 
     def _report(self, *, last: bool) -> None:
         """Sends a heartbeat if one is due, the status has changed, or this is the `last` one."""
-        self._mark = self._mark or own_mark()
+        self._process_mark = self._process_mark or own_mark()
         self._aggregate()
-        running, draining = self._running(), self._run.stopping
+        running, draining = self._running_jobs(), self._run.stopping
         status = (
             [(job.seq_number, job.delivery_count) for job in running],
             draining,
@@ -150,35 +154,35 @@ class Heartbeats:
         now_s, period_s = time.monotonic(), HEARTBEAT_MS / 1000 - _CHECK_INTERVAL_S
         # Writing samples takes a dozen statements and the rest only one, so samples are sent less
         # often.
-        if sampled := bool(self._samples) and (last or now_s >= self._samples_due_s):
+        if sends_samples := bool(self._samples) and (last or now_s >= self._samples_due_s):
             self._samples_due_s = now_s + period_s
-        if not (last or sampled or status != self._reported or now_s >= self._due_s):
+        if not (last or sends_samples or status != self._last_sent_status or now_s >= self._due_s):
             return
         try:
-            if last and self._unconfirmed:
+            if last and self._unconfirmed:  # resend these first, to make way for the final samples
                 self._send(running, draining=True, stopped=False)
-            # An unconfirmed batch is resent under the same number, so that it counts only once.
-            if sampled and not self._unconfirmed:
+            # Unconfirmed samples are resent under the same number, so that they count only once.
+            if sends_samples and not self._unconfirmed:
                 self._unconfirmed, self._samples = [*self._samples.values()], {}
-                self._batch += 1
+                self._samples_number += 1
             self._send(running, draining=draining, stopped=last)
         except (Unsupported, Closed):  # an older broker, or the handle was closed
-            self._supported = False
+            self._enabled = False
         except MqliteError as error:
-            self._failed(error)
+            self._on_failure(error)
         else:
-            self._reported, self._failing = status, False
+            self._last_sent_status, self._failing = status, False
             self._due_s = time.monotonic() + period_s
             if self._login is not None:
                 self._login.accepted()
 
-    def _failed(self, error: MqliteError) -> None:
+    def _on_failure(self, error: MqliteError) -> None:
         if not self._failing:  # debug level, because failed claims already report an outage
             log.debug("cannot send a heartbeat: %s", error)
         if isinstance(error, PermissionDenied):
             # After a key rotation, the old id belongs to another credential.
             self._worker.id = self._new_id()
-        self._reported, self._failing = None, True
+        self._last_sent_status, self._failing = None, True
         if self._login and self._login.gives_up(error, self._clock.elapsed()):
             self._run.fail(error)
 
@@ -191,10 +195,10 @@ class Heartbeats:
             queues=[*self._run.lanes],
             capacity=sum(group.capacity for group in self._run.groups),
             busy=self._run.running.total(),
-            memory_bytes=self._memory(),
+            memory_bytes=self._memory_bytes(),
             running=running,
             problem=self._problem(),
-            process_mark=self._mark,
+            process_mark=self._process_mark,
         )
         requested_at = self._clock.elapsed()
         reply = self._mq.do(
@@ -202,12 +206,13 @@ class Heartbeats:
                 worker=worker,
                 draining=draining,
                 stopped=stopped,
-                batch=self._batch,
+                batch=self._samples_number,
                 samples=self._unconfirmed,
             )
         )
         self._unconfirmed = []
-        # The store read its clock between the request and the response.
+        # `epoch_ms` is the offset from `clock.elapsed()` to the store's time. The store read its
+        # clock between the request and the response, so clamp the offset to that range.
         earliest, latest = reply.now_ms - self._clock.elapsed(), reply.now_ms - requested_at
         self._worker.epoch_ms = min(max(self._worker.epoch_ms, earliest), latest)
         if reply.drain and not draining:
@@ -221,29 +226,30 @@ class Heartbeats:
 
     def _aggregate(self) -> None:
         """Adds the recorded attempts to the samples, one for each queue and task."""
-        samples, take = self._samples, self._ended.popleft
+        samples, take = self._samples, self._new_attempts.popleft
         # Count equal entries first: under load, most attempts have identical timings.
-        ended = Counter([take() for _ in range(len(self._ended))])
-        for (queue, task, failed, waited, ran), number in ended.items():
+        attempt_counts = Counter([take() for _ in range(len(self._new_attempts))])
+        for (queue, task, failed, waited, ran), count in attempt_counts.items():
             if (sample := samples.get((queue, task))) is None:
+                # Beyond `MAX_TASKS`, all further tasks share one sample.
                 key = (queue, task[:MAX_TASK_CHARS]) if len(samples) < MAX_TASKS else (OTHER, OTHER)
                 sample = samples.setdefault(key, TaskSample(queue=key[0], task=key[1]))
-            sample.failed += number if failed else 0
-            sample.succeeded += 0 if failed else number
-            _count(sample.running, ran, number)
-            _count(sample.waiting, waited, number)
+            sample.failed += count if failed else 0
+            sample.succeeded += 0 if failed else count
+            _add_to_histogram(sample.running, ran, count)
+            _add_to_histogram(sample.waiting, waited, count)
 
-    def _running(self) -> list[RunningJob]:
+    def _running_jobs(self) -> list[RunningJob]:
         """Returns the running jobs, oldest first, up to MAX_RUNNING."""
-        found = [
+        started = [
             (began, pid, batch, message)
             for pid, batches in self._run.processes().items()
             for batch in batches
             if (began := batch.began) is not None
             for claim in batch.claims
-            if (message := claim.message).seq_number
+            if (message := claim.message).seq_number  # 0 if the claim has just finished
         ]
-        found.sort(key=lambda each: each[0])
+        started.sort(key=lambda each: each[0])
         return [
             RunningJob(
                 queue=message.queue,
@@ -251,16 +257,16 @@ class Heartbeats:
                 job_id=message.job_id,
                 task=message.subject[:MAX_TASK_CHARS],
                 delivery_count=message.delivery_count,
-                number=batch.max_attempts and message.failure_count + 1,
+                number=message.failure_count + 1 if batch.max_attempts else 0,
                 max_attempts=batch.max_attempts,
                 pid=pid,
                 started_at_ms=max(began + self._worker.epoch_ms, 0),
                 waited_ms=waited_ms(batch, message),
             )
-            for began, pid, batch, message in found[:MAX_RUNNING]
+            for began, pid, batch, message in started[:MAX_RUNNING]
         ]
 
-    def _memory(self) -> int:
+    def _memory_bytes(self) -> int:
         import psutil  # imported late, to keep the import of a handler's module fast
 
         total = 0
@@ -270,7 +276,7 @@ class Heartbeats:
         return total
 
 
-def _count(histogram: TimeHistogram, ms: int | None, number: int) -> None:
+def _add_to_histogram(histogram: TimeHistogram, ms: int | None, number: int) -> None:
     if ms is None:
         return
     bucket = bisect_left(BOUNDS_MS, ms, 0, _LAST_BUCKET)

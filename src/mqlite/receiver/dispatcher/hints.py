@@ -2,6 +2,10 @@
 
 A store in this process sends them through a callback, so no extra thread is needed. A broker is
 long-polled from background threads.
+
+To claim is to receive and lease messages; a `Claim` object is one leased message, and `InFlight`
+tracks those that are held. A lane is the dispatcher's state for one queue. A handle is an open
+queue object such as `mq`.
 """
 
 from __future__ import annotations
@@ -31,7 +35,7 @@ _RECHECK_MS: Final = 1000
 """The polling interval for two changes that wake no receiver: a missing queue is created, or a
 released message is ready again in a queue that was already reported as ready."""
 _POLL_MS: Final = 50
-_OLD_BROKER_MS: Final = 250
+_OLD_BROKER_POLL_MS: Final = 250
 _MAX_UNCHECKED: Final = 2
 """If more queues than this were woken, one query first finds those that have messages."""
 
@@ -51,47 +55,49 @@ class QueueHints(ABC):
         self._inflight = inflight
         self._lanes = inflight.groups[0].lanes
         self._wait_ms = min(lane.settings.wait_ms for lane in self._lanes.values())
-        self._missing: set[str] = set()
-        self._canceled: frozenset[str] = frozenset()
+        self._missing_queues: set[str] = set()
+        self._canceled_job_ids: frozenset[str] = frozenset()
         self._has_jobs = False
         self._stopped = False
 
     def missing(self, lane: QueueLane) -> None:
         """Records that a claim failed because the lane's queue does not exist."""
-        if lane.queue not in self._missing:
-            self._missing.add(lane.queue)
+        if lane.queue not in self._missing_queues:
+            self._missing_queues.add(lane.queue)
             text = "waiting for queue %r, which does not exist; 'mqlite create-queue' creates it"
             lane.reporter.log(logging.WARNING, text, lane.queue)
         self.emptied()
 
     def found(self, lane: QueueLane) -> None:
         """Records that the lane's queue exists."""
-        if lane.queue in self._missing:
-            self._missing.discard(lane.queue)
+        if lane.queue in self._missing_queues:
+            self._missing_queues.discard(lane.queue)
             lane.reporter.log(logging.WARNING, "queue %r exists now", lane.queue)
 
     def claimed(self, claims: Iterable[Claim]) -> None:
         """Starts watching new claims for cancellation, and applies cancellations that are already
         known."""
-        if self._canceled:
+        if self._canceled_job_ids:
             self._cancel(claims)
         if not self._has_jobs and any(claim.message.job_id for claim in claims):
             self._has_jobs = True
             self._watch_cancellations()
 
     def _cancel(self, claims: Iterable[Claim]) -> None:
+        """Marks and reports the claims whose jobs are known to be canceled."""
         for claim in claims:
             message = claim.message
-            if message.job_id in self._canceled and claim.cancel():
+            if message.job_id in self._canceled_job_ids and claim.cancel():
                 claim.lane.reporter.canceled(message)
 
     def _read_cancellations(self, mq: BaseMQ, wait_ms: int) -> None:
-        request = CanceledJobs(known=[*self._canceled], wait_time_ms=wait_ms)
+        """Updates the ids of canceled jobs, waiting up to `wait_ms` for a change."""
+        request = CanceledJobs(known=[*self._canceled_job_ids], wait_time_ms=wait_ms)
         if len(self._lanes) == 1 and mq.remote:  # the only form that an older broker accepts
             [request.queue] = self._lanes
         else:
             request.queues = [*self._lanes]
-        self._canceled = frozenset(mq.do(request))
+        self._canceled_job_ids = frozenset(mq.do(request))
 
     @abstractmethod
     def _watch_cancellations(self) -> None: ...
@@ -112,67 +118,70 @@ class QueueHints(ABC):
 
 
 class StoreHints(QueueHints):
-    """Hints from a store in this process. Its timers all run on the scheduler `claims`."""
+    """Hints from a store in this process. Its timers run on the thread that also claims."""
 
-    def __init__(self, mq: BaseMQ, inflight: InFlight, claims: Scheduler) -> None:
+    def __init__(self, mq: BaseMQ, inflight: InFlight, scheduler: Scheduler) -> None:
         super().__init__(mq, inflight)
-        self._timer = claims.add(self._take)
-        self._recheck = claims.add(self._check_missing)
-        self._fallback = claims.add(self._check_all)
-        self._fallback.due(mq.clock.elapsed() + self._wait_ms)
+        self._timer = scheduler.add(self._handle_notifications)
+        self._missing_timer = scheduler.add(self._check_missing)
+        self._fallback_timer = scheduler.add(self._check_all)
+        self._fallback_timer.due(mq.clock.elapsed() + self._wait_ms)
         self.claims, self._subscription = mq._subscribe(self._timer.wake)
         self._must_read_cancellations = False
 
-    def _take(self, now: int) -> None:
+    def _handle_notifications(self, now: int) -> None:
         """Handles the store's notifications of new messages and cancellations."""
+        # Poll if the store cannot send notifications.
         if not self._subscription.is_notified():
-            self._fallback.due(now + _POLL_MS)
+            self._fallback_timer.due(now + _POLL_MS)
         if self._stopped:
             self._subscription.leave_queues()
         elif woken := self._subscription.take_woken():
-            self._check(woken)
+            self._mark_ready(woken)
         if self._has_jobs:
             with suppress(MqliteError):
                 self._must_read_cancellations |= self._subscription.take_cancellations(self._lanes)
                 if self._must_read_cancellations:
                     # Claims are made on this thread too, so a cancellation can only concern a job
                     # that is already held. Earlier results need not be kept.
-                    self._canceled = frozenset()
+                    self._canceled_job_ids = frozenset()
                     if held := self._inflight.held():
                         self._read_cancellations(self._mq, 0)
                         self._cancel(held)
                     self._must_read_cancellations = False
 
-    def _check(self, queues: Collection[str], max_unchecked: int = _MAX_UNCHECKED) -> None:
-        """Marks those of the queues as ready that may have messages."""
+    def _mark_ready(self, queues: Collection[str], max_unchecked: int = _MAX_UNCHECKED) -> None:
+        """Tells `InFlight` which of these queues may have messages."""
         if len(queues) > max_unchecked:
             with suppress(MqliteError):  # the claims will report the error
+                # Maps each queue that exists to whether it has messages.
                 states = self._subscription.states(queues)
                 # Also claim from queues that were deleted or created, so that the change is logged.
-                queues = [
-                    q for q in queues if states.get(q) or (q in states) == (q in self._missing)
-                ]
+                existence_changed = {
+                    q for q in queues if (q in states) == (q in self._missing_queues)
+                }
+                queues = [q for q in queues if states.get(q) or q in existence_changed]
         self._inflight.may_have_messages(queues)
 
     def _check_missing(self, now: int) -> None:
-        if self._missing and not self._stopped:
-            self._recheck.due_in(_RECHECK_MS / 1000)
-            self._check([*self._missing], max_unchecked=0)
+        if self._missing_queues and not self._stopped:
+            self._missing_timer.due_in(_RECHECK_MS / 1000)
+            self._mark_ready([*self._missing_queues], max_unchecked=0)
 
     def _check_all(self, now: int) -> int:
         """Checks all queues periodically, in case a wake-up was lost or the store sends none."""
         self._must_read_cancellations = True
         self._timer.wake()
         if not self._stopped:
-            self._check(self._lanes)
+            self._mark_ready(self._lanes)
         return now + max(self._wait_ms, _POLL_MS)
 
     def _watch_cancellations(self) -> None:
         self._timer.wake()
 
     def emptied(self) -> None:
-        if self._missing:
-            self._recheck.due_in(_RECHECK_MS / 1000)
+        if self._missing_queues:
+            self._missing_timer.due_in(_RECHECK_MS / 1000)
 
     def pass_on(self) -> None:
         self._subscription.pass_on()
@@ -193,7 +202,7 @@ class _LongPolls:
         self.stopped = False
         self.failures = 0
         self._mq = mq
-        self._polls: BaseMQ | None = None
+        self._poll_mq: BaseMQ | None = None
         self._wake = threading.Event()
         self._thread = daemon(partial(self._run, poll), f"mqlite {name}")
 
@@ -204,17 +213,17 @@ class _LongPolls:
     def stop(self, timeout: float) -> None:
         self.stopped = True
         self._wake.set()
-        polls, self._polls = self._polls, None
-        if polls is not None:
+        poll_mq, self._poll_mq = self._poll_mq, None
+        if poll_mq is not None:
             # Close in another thread, because closing may wait for a connection attempt.
-            daemon(polls.close, "mqlite closing").start()
+            daemon(poll_mq.close, "mqlite closing").start()
             self._thread.join(timeout)
 
     def _run(self, poll: Callable[[BaseMQ], object]) -> None:
-        with suppress(MqliteError), self._mq.blocking() as polls:
-            self._polls = polls
+        with suppress(MqliteError), self._mq.blocking() as poll_mq:
+            self._poll_mq = poll_mq
             while not self.stopped:
-                poll(polls)
+                poll(poll_mq)
 
     def pause(self, ms: int) -> None:
         wait_until(self._mq.clock, self._mq.clock.elapsed() + ms, self._wake)
@@ -234,84 +243,87 @@ class BrokerHints(QueueHints):
         super().__init__(mq, inflight)
         self.claims = mq.blocking()
         self._fail = fail
-        self._seen = Readiness()
+        self._last_readiness = Readiness()
         self._emptied = threading.Event()
-        self._queues = _LongPolls("queue watch", mq, self._poll_queues)
-        self._jobs = _LongPolls("cancellations", mq, self._poll_jobs)
+        """Set when a claim has emptied a queue, so that the poller continues."""
+        self._queue_poller = _LongPolls("queue watch", mq, self._poll_queues)
+        self._cancellation_poller = _LongPolls("cancellations", mq, self._poll_cancellations)
 
     def emptied(self) -> None:
-        self._queues.start()
+        self._queue_poller.start()
         self._emptied.set()
 
-    def _poll_queues(self, polls: BaseMQ) -> None:
+    def _poll_queues(self, poll_mq: BaseMQ) -> None:
         self._emptied.clear()
         try:
-            self._wait_for_messages(polls, self._seen)
-            self._queues.failures = 0
+            self._wait_for_messages(poll_mq, self._last_readiness)
+            self._queue_poller.failures = 0
         except Unsupported:  # an older broker cannot report readiness, so poll with claims
-            threading.Event().wait(_OLD_BROKER_MS / 1000)
+            threading.Event().wait(_OLD_BROKER_POLL_MS / 1000)
             self._inflight.may_have_messages(self._lanes)
         except MqliteError as error:
-            if not self._queues.stopped:
-                self._failed(error)
+            if not self._queue_poller.stopped:
+                self._on_failure(error)
 
-    def _wait_for_messages(self, polls: BaseMQ, before: Readiness) -> None:
-        """Long-polls for a change since `before` in which queues are ready or missing."""
-        if len(self._lanes) == 1 and not self._missing:
+    def _wait_for_messages(self, poll_mq: BaseMQ, previous: Readiness) -> None:
+        """Long-polls until the ready or missing queues differ from `previous`."""
+        if len(self._lanes) == 1 and not self._missing_queues:
             self._emptied.wait(_RECHECK_MS / 1000)
-            self._seen = Readiness()
+            self._last_readiness = Readiness()
             return
-        unsure = before.ready or before.missing or self._missing
-        self._seen = seen = polls.do(
+        needs_recheck = previous.ready or previous.missing or self._missing_queues
+        self._last_readiness = readiness = poll_mq.do(
             WaitForMessages(
                 queues=[*self._lanes],
-                known=before.ready,
-                missing=before.missing,
-                wait_time_ms=min(self._wait_ms, _RECHECK_MS) if unsure else self._wait_ms,
+                known=previous.ready,
+                missing=previous.missing,
+                wait_time_ms=min(self._wait_ms, _RECHECK_MS) if needs_recheck else self._wait_ms,
             )
         )
-        changed = self._missing.symmetric_difference(seen.missing)
-        if not self._inflight.may_have_messages([*seen.ready, *changed]) and seen.ready:
+        changed = self._missing_queues.symmetric_difference(readiness.missing)
+        if not self._inflight.may_have_messages([*readiness.ready, *changed]) and readiness.ready:
             self._emptied.wait(_POLL_MS / 1000)  # all handlers of those queues are busy
 
-    def _failed(self, error: MqliteError) -> None:
+    def _on_failure(self, error: MqliteError) -> None:
         reporter = next(iter(self._lanes.values())).reporter
         if is_permanent(error):
             reporter.report_queue_error("stopped receiving from", error)
-            self._queues.stopped = True
+            self._queue_poller.stopped = True
             self._fail(error)
             return
-        self._queues.failures += 1
-        if self._queues.failures > 1:
+        self._queue_poller.failures += 1
+        if self._queue_poller.failures > 1:
             reporter.report_queue_error("cannot receive from", error)
-        self._queues.pause(backoff_ms(self._queues.failures, error))
+        self._queue_poller.pause(backoff_ms(self._queue_poller.failures, error))
 
     def _watch_cancellations(self) -> None:
-        self._jobs.start()
+        self._cancellation_poller.start()
 
-    def _poll_jobs(self, polls: BaseMQ) -> None:
+    def _poll_cancellations(self, poll_mq: BaseMQ) -> None:
         try:
-            self._wait_for_cancellations(polls)
-            self._jobs.failures = 0
+            self._wait_for_cancellations(poll_mq)
+            self._cancellation_poller.failures = 0
         except MqliteError as error:
             if is_permanent(error) and not isinstance(error, NotFound):
                 raise
-            self._jobs.failures += 1
-            self._jobs.pause(backoff_ms(self._jobs.failures))
+            self._cancellation_poller.failures += 1
+            self._cancellation_poller.pause(backoff_ms(self._cancellation_poller.failures))
         self._cancel(self._inflight.held())
 
-    def _wait_for_cancellations(self, polls: BaseMQ) -> None:
+    def _wait_for_cancellations(self, poll_mq: BaseMQ) -> None:
         try:
-            self._read_cancellations(polls, MAX_WAIT_MS)
+            self._read_cancellations(poll_mq, MAX_WAIT_MS)
         except Unsupported:  # an older broker takes only one queue per request
             if len(self._lanes) == 1:
                 raise
-            self._jobs.pause(_RECHECK_MS)
+            self._cancellation_poller.pause(_RECHECK_MS)
             queues = {claim.queue for claim in self._inflight.held() if claim.message.job_id}
-            self._canceled = frozenset(i for q in queues for i in polls.do(CanceledJobs(queue=q)))
+            self._canceled_job_ids = frozenset(
+                i for q in queues for i in poll_mq.do(CanceledJobs(queue=q))
+            )
 
     def stop_claiming(self) -> None:
-        self._queues.stop(0)
+        self._queue_poller.stop(0)
 
     def stop(self, timeout: float) -> None:
-        self._jobs.stop(timeout)
+        self._cancellation_poller.stop(timeout)

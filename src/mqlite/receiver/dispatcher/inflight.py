@@ -1,7 +1,13 @@
 """Tracks the messages that a dispatcher holds, and decides from which queue to claim how many more.
 
-A lane is the state of one queue in one process, a group has all lanes of a process, and a slot is a
-lane's capacity for one batch (one handler call).
+Terms:
+- To claim is to receive and lease messages; a `Claim` object is one leased message.
+- A batch is the messages of one handler call.
+- A lane is the state of one queue in one process, and a group has all lanes of a process.
+- A slot is a lane's capacity for one batch. `taken` counts the slots in use.
+- To prefetch is to claim messages for which no handler is free yet.
+
+`QueueLane` in `state.py` documents the fields of a lane.
 """
 
 from __future__ import annotations
@@ -21,8 +27,8 @@ MAX_UNSETTLED: Final = 2 * MAX_BATCH
 """How many finished messages of a queue may wait to be settled before claims pause."""
 PREFETCH_WINDOW_MS: Final = 50
 """A lane prefetches as many messages as its handlers finished within this period."""
-_RANK: Final = attrgetter("rank")
-_TAKEN: Final = attrgetter("taken")
+_BY_RANK: Final = attrgetter("rank")
+_BY_SLOTS_TAKEN: Final = attrgetter("taken")
 
 
 class SlotReservation(NamedTuple):
@@ -53,19 +59,24 @@ class InFlight:
     """Called when `reserve` may succeed again."""
 
     def __init__(
-        self, groups: Sequence[LaneGroup], clock: Clock, draining: Callable[[], object]
+        self,
+        groups: Sequence[LaneGroup],
+        clock: Clock,
+        on_change_while_stopped: Callable[[], object],
     ) -> None:
-        """After `stop`, the callback `draining` is called whenever the held messages change."""
+        """After `stop`, the callback `on_change_while_stopped` is called whenever the held messages change."""
         self.groups = groups
         self.strict_order = groups[0].strict_order
         self.stopped = False
         self._rotation = [*groups]
+        """The groups, least recently chosen first, so that equally busy processes take turns."""
         self._clock = clock
-        self._draining = draining
+        self._on_change_while_stopped = on_change_while_stopped
         self._lock = threading.Lock()
-        self._ready = dict.fromkeys(groups[0].lanes)
+        self._ready_queues = dict.fromkeys(groups[0].lanes)
         """The queues that may have messages."""
-        self._filling: dict[QueueLane, None] = {}
+        self._filling_lanes: dict[QueueLane, None] = {}
+        """The lanes with a partial batch that waits for more messages."""
         self._unsettled: dict[Claim, None] = {}
 
     def reserve(self) -> SlotReservation | None:
@@ -74,12 +85,12 @@ class InFlight:
         with self._lock:
             if self.stopped:
                 return None
-            for lane in self._filling:
-                if lane.queue in self._ready or fill_deadline(lane) <= self._clock.elapsed():
-                    self._ready.pop(lane.queue, None)
-                    return SlotReservation(lane, 0, 1)
-            for group in sorted(self._rotation, key=_TAKEN):
-                if not group.paused and (reservation := self._choose(group)):
+            for lane in self._filling_lanes:
+                if lane.queue in self._ready_queues or fill_deadline(lane) <= self._clock.elapsed():
+                    self._ready_queues.pop(lane.queue, None)
+                    return SlotReservation(lane, slots=0, idle=1)
+            for group in sorted(self._rotation, key=_BY_SLOTS_TAKEN):
+                if not group.paused and (reservation := self._reserve_in_group(group)):
                     self._rotation.remove(group)
                     self._rotation.append(group)
                     return reservation
@@ -87,22 +98,22 @@ class InFlight:
 
     @property
     def has_ready(self) -> bool:
-        return bool(self._ready)
+        return bool(self._ready_queues)
 
     def fill_deadline(self) -> int:
         """Returns the earliest time at which a partial batch must start."""
-        return min(map(fill_deadline, self._filling), default=NEVER)
+        return min(map(fill_deadline, self._filling_lanes), default=NEVER)
 
-    def _choose(self, group: LaneGroup) -> SlotReservation | None:
+    def _reserve_in_group(self, group: LaneGroup) -> SlotReservation | None:
         """Reserves slots in the group's lowest-ranked lane that may have messages and has free
         slots."""
-        for lane in sorted([group.lanes[queue] for queue in self._ready], key=_RANK):
-            if slots := min(self._free(lane), 1 if lane.settings.batch else MAX_BATCH):
-                idle = min(self._idle(lane), slots)
-                # Cleared before the claim, so that a hint that arrives during it is not lost.
-                del self._ready[lane.queue]
+        for lane in sorted([group.lanes[queue] for queue in self._ready_queues], key=_BY_RANK):
+            if slots := min(self._free_slots(lane), 1 if lane.settings.batch else MAX_BATCH):
+                idle = min(self._idle_handlers(lane), slots)
+                # Cleared before the claim, so that a notification during it is not lost.
+                del self._ready_queues[lane.queue]
                 group.rank = lane.rank
-                self._take(lane, slots)
+                self._add_taken_slots(lane, slots)
                 return SlotReservation(lane, slots, idle)
             if lane.taken < lane.concurrency and group.taken >= group.max_running:
                 # This lane waits for `max_running`, so later lanes must not prefetch and keep the
@@ -110,28 +121,29 @@ class InFlight:
                 break
         return None
 
-    def _idle(self, lane: QueueLane) -> int:
+    def _idle_handlers(self, lane: QueueLane) -> int:
         """Returns how many more handlers the lane could start immediately."""
         return max(min(lane.concurrency - lane.taken, lane.group.max_running - lane.group.taken), 0)
 
-    def _free(self, lane: QueueLane) -> int:
+    def _free_slots(self, lane: QueueLane) -> int:
         """Returns how many slots the lane may reserve now, including those for prefetching. Also
         updates its `refill_at`."""
-        slots, idle = lane.concurrency, self._idle(lane)
+        slots, idle = lane.concurrency, self._idle_handlers(lane)
+        # If prefetching is allowed, add slots according to how many handlers ended recently.
         if not (lane.redelivered or lane.group.ordered) and not lane.no_backlog:
-            since = self._clock.elapsed() - PREFETCH_WINDOW_MS
-            while lane.recent_ends and lane.recent_ends[0] <= since:
+            window_start = self._clock.elapsed() - PREFETCH_WINDOW_MS
+            while lane.recent_ends and lane.recent_ends[0] <= window_start:
                 lane.recent_ends.popleft()
             slots = max(slots, len(lane.recent_ends))
         lane.refill_at = max(slots // 2, lane.concurrency - 1)
-        first = lane.must_start
-        if lane.taken > lane.refill_at or (first and first.began is None):
+        must_start = lane.must_start
+        if lane.taken > lane.refill_at or (must_start and must_start.began is None):
             return 0
         max_held = lane.concurrency + (0 if lane.redelivered else MAX_UNSETTLED)
         free = max(min(slots, max_held - lane.unsettled) - lane.taken, 0)
         return free if slots > lane.concurrency else min(free, idle)
 
-    def _take(self, lane: QueueLane, slots: int) -> None:
+    def _add_taken_slots(self, lane: QueueLane, slots: int) -> None:
         lane.taken += slots
         lane.group.taken += slots
 
@@ -140,22 +152,25 @@ class InFlight:
     ) -> None:
         """Assigns the reserved slots to these batches, and frees the remaining slots.
 
-        With `singly`, a message that may be on its final delivery must start before the next claim.
+        Set `singly` if a crashing handler would kill the dispatcher too. A message that may be on
+        its final delivery must then start before the next claim, so that another message's crash
+        cannot use up that delivery.
         """
         lane, slots, idle = reservation
         with self._lock:
             lane.group.batches.update(dict.fromkeys(batches))
-            self._take(lane, len(batches) - slots)
+            self._add_taken_slots(lane, len(batches) - slots)
+            # Only a claim that fills more slots than there are idle handlers shows a backlog.
             lane.no_backlog = len(batches) < slots or slots <= idle
-            counts = [c.message.delivery_count for b in batches for c in b.claims]
-            lane.redelivered = max(counts, default=0) > 1
+            delivery_counts = [c.message.delivery_count for b in batches for c in b.claims]
+            lane.redelivered = max(delivery_counts, default=0) > 1
             # A claim returns at most one final delivery, and stops before a second one.
-            maybe_last = singly and (len(batches) == 1 or lane.redelivered)
-            lane.must_start = batches[-1] if maybe_last else None
+            may_be_final_delivery = singly and (len(batches) == 1 or lane.redelivered)
+            lane.must_start = batches[-1] if may_be_final_delivery else None
             if not self.strict_order:
                 lane.rank += len(batches) / lane.settings.weight
             if self.stopped:
-                self._draining()
+                self._on_change_while_stopped()
 
     def began(self, batch: Batch) -> None:
         """Lets claims resume if they were waiting for this batch to start."""
@@ -167,13 +182,13 @@ class InFlight:
         with self._lock:
             lane.filling = batch
             if batch is None:
-                self._filling.pop(lane, None)
+                self._filling_lanes.pop(lane, None)
             else:
-                self._filling[lane] = None
+                self._filling_lanes[lane] = None
 
     def take_unfilled(self) -> list[Batch]:
         """Returns the partial batches, and stops filling them."""
-        batches = [lane.filling for lane in self._filling if lane.filling]
+        batches = [lane.filling for lane in self._filling_lanes if lane.filling]
         for batch in batches:
             self.fill(batch.lane, None)
         return batches
@@ -188,26 +203,26 @@ class InFlight:
     def may_have_messages(self, queues: Iterable[str]) -> bool:
         """Marks the queues as worth a claim. Returns whether any was not marked before."""
         with self._lock:
-            new = [queue for queue in queues if queue not in self._ready]
+            new = [queue for queue in queues if queue not in self._ready_queues]
             for queue in new:
-                self._ready[queue] = None
+                self._ready_queues[queue] = None
                 for group in () if self.strict_order else self.groups:
                     lane = group.lanes[queue]
                     # A queue must not accumulate priority while it is empty.
                     lane.rank = max(lane.rank, group.rank)
-            if self._ready:
+            if self._ready_queues:
                 self.may_claim()
         return bool(new)
 
     def ended(self, batches: Iterable[Batch]) -> list[Batch]:
         """Frees the batches' slots, and marks their messages as waiting to be settled. Returns the
         batches that had not ended before."""
-        ended, changed, now = [], False, self._clock.elapsed()
+        ended, can_claim_again, now = [], False, self._clock.elapsed()
         with self._lock:
             for batch in batches:
                 lane = batch.lane
                 group = lane.group
-                if group.batches.pop(batch, True):
+                if group.batches.pop(batch, True):  # values are None, so True means not found
                     continue
                 ended.append(batch)
                 for claim in batch.claims:
@@ -222,11 +237,11 @@ class InFlight:
                     lane.recent_ends.clear()
                 else:
                     lane.recent_ends.append(now)
-                    lane.no_backlog &= lane.queue not in self._ready
+                    lane.no_backlog &= lane.queue not in self._ready_queues
                 if lane.taken <= lane.refill_at or group.taken == group.max_running - 1:
-                    changed = True
-            if changed or self.stopped:
-                self._changed()
+                    can_claim_again = True
+            if can_claim_again or self.stopped:
+                self._notify_change()
         return ended
 
     def settled(self, claims: Iterable[Claim]) -> None:
@@ -237,7 +252,7 @@ class InFlight:
                     del self._unsettled[claim]
                     claim.lane.unsettled -= 1
                 claim.clear_references()
-            self._changed()
+            self._notify_change()
 
     def stop(self) -> None:
         """Makes all further reservations fail."""
@@ -257,17 +272,19 @@ class InFlight:
 
     def prefetched(self) -> list[Batch]:
         """Returns the batches for which no handler is free, newest first."""
-        batches, found = self.batches(), []
-        held = Counter(batch.lane for batch in batches)
-        totals = Counter(batch.lane.group for batch in batches)
+        batches, surplus = self.batches(), []
+        per_lane = Counter(batch.lane for batch in batches)
+        per_group = Counter(batch.lane.group for batch in batches)
         for batch in reversed(batches):
             lane = batch.lane
-            over = held[lane] > lane.concurrency or totals[lane.group] > lane.group.max_running
-            if batch.began is None and over:
-                found.append(batch)
-                held[lane] -= 1
-                totals[lane.group] -= 1
-        return found
+            exceeds_limit = (
+                per_lane[lane] > lane.concurrency or per_group[lane.group] > lane.group.max_running
+            )
+            if batch.began is None and exceeds_limit:
+                surplus.append(batch)
+                per_lane[lane] -= 1
+                per_group[lane.group] -= 1
+        return surplus
 
     def has_prefetched(self, lane: QueueLane) -> bool:
         """Returns whether the lane has batches that wait for a handler.
@@ -284,10 +301,10 @@ class InFlight:
         with self._lock:
             return not (self._unsettled or any(group.taken for group in self.groups))
 
-    def _changed(self) -> None:
+    def _notify_change(self) -> None:
         if self.stopped:
-            self._draining()
-        elif self._ready:
+            self._on_change_while_stopped()
+        elif self._ready_queues:
             self.may_claim()
 
 

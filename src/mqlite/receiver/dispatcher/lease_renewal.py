@@ -1,5 +1,9 @@
 """Renews leases on a dedicated thread, so that a handler that blocks its event loop or is busy
-computing does not lose its lease."""
+computing does not lose its lease.
+
+A `Claim` is one leased message. Its `deadline` is when the lease ends, and `renew_at` is when it is
+next renewed, both in milliseconds of `clock.elapsed()`.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +34,10 @@ _BATCH_FRACTION: Final = 0.1
 """Renewals that are due within this fraction of the remaining lease are sent in the same
 request."""
 _RETRY_MS: Final = 100
-_POSTPONED_MS: Final = 500
-_SLEEP_CHECK_MS: Final = 1000
+_POSTPONED_RETRY_MS: Final = 500
+"""The longest pause before a renewal is retried that a locked database has postponed."""
+_SUSPEND_CHECK_MS: Final = 1000
+"""The interval between checks of whether the machine was suspended."""
 _ASSUMED_LEASE_MS: Final = 3000
 """The assumed duration of a lease if the broker reports neither its length nor its end."""
 
@@ -54,46 +60,56 @@ class Renewer:
     ) -> None:
         self.scheduler = Scheduler(mq.clock, fail)
         self._timer = self.scheduler.add(self._renew_due)
-        self._retry = self.scheduler.add(self._retry_postponed)
+        self._postponed_timer = self.scheduler.add(self._retry_postponed)
         self._clock = mq.clock
         self._held = held
         self._mq = mq
         self._reporter = reporter
         self._lost = lost
         self._fail = fail
-        self._reported: set[bool] = set()
+        self._reported_permanence: set[bool] = set()
+        """The kinds of error reported in the current outage: True for permanent, False for
+        transient."""
         self._postponed: list[Claim] = []
-        self._batches = True
-        self._sleep = SleepWatch(mq.clock)
+        self._supports_batches = True
+        self._suspend_watch = SleepWatch(mq.clock)
 
     def keep(self, claims: Sequence[Claim]) -> None:
         """Schedules the next renewal of claims that were received or renewed together."""
-        now, fraction, first = self._clock.elapsed(), random.uniform(*_RENEW_AFTER), NEVER
+        now, fraction, next_due = self._clock.elapsed(), random.uniform(*_RENEW_AFTER), NEVER
         for claim in claims:
             lease_ms = claim.lease_ms or claim.deadline - now
             claim.renew_at = claim.deadline - lease_ms + int(lease_ms * fraction)
-            first = min(first, claim.renew_at)
-        self._timer.due(min(first, now + _SLEEP_CHECK_MS) if self._sleep.applies else first)
+            next_due = min(next_due, claim.renew_at)
+        self._timer.due(
+            min(next_due, now + _SUSPEND_CHECK_MS) if self._suspend_watch.applies else next_due
+        )
 
     def _renew_due(self, now: int) -> int:
         """Renews the leases that are due, and those of the same queues that are due soon. Returns
         the next due time."""
-        live = [claim for claim in self._held() if claim.wants_renewal]
+        renewable = [claim for claim in self._held() if claim.wants_renewal]
         # After a system suspend, the leases may have expired by the queue's clock.
-        if self._sleep.has_slept():
-            for claim in live:
+        if self._suspend_watch.has_slept():
+            for claim in renewable:
                 claim.renew_at = min(claim.renew_at, now)
-        queues = {claim.queue for claim in live if claim.renew_at <= now}
+        queues = {claim.queue for claim in renewable if claim.renew_at <= now}
         due: dict[str, list[Claim]] = defaultdict(list)
-        for claim in live:
+        for claim in renewable:
             soon = now + max(claim.deadline - now, 0) * _BATCH_FRACTION
             if claim.queue in queues and claim.renew_at <= soon:
                 due[claim.queue].append(claim)
         for claims in due.values():
             for start in range(0, len(claims), MAX_RENEW_BATCH):
                 self.renew(claims[start : start + MAX_RENEW_BATCH])
-        first = min((claim.renew_at for claim in live if claim.wants_renewal), default=NEVER)
-        return min(first, now + _SLEEP_CHECK_MS) if live and self._sleep.applies else first
+        next_due = min(
+            (claim.renew_at for claim in renewable if claim.wants_renewal), default=NEVER
+        )
+        return (
+            min(next_due, now + _SUSPEND_CHECK_MS)
+            if renewable and self._suspend_watch.applies
+            else next_due
+        )
 
     def _retry_postponed(self, now: int) -> None:
         """Retries the renewals that a locked database has postponed.
@@ -111,66 +127,67 @@ class Renewer:
         responded."""
         requested_at = self._clock.elapsed()
         try:
-            results = self._results(claims[0].queue, [claim.lease for claim in claims])
+            results = self._request_renewals(claims[0].queue, [claim.lease for claim in claims])
         except Exception as error:
             if not self.scheduler.stopped:  # otherwise the shutdown caused the error
-                self._not_renewed(claims, error)
+                self._on_failure(claims, error)
             return False
-        self._reported.clear()
+        self._reported_permanence.clear()
         renewed, refused = [], []
         for claim, result in zip(claims, results, strict=True):
             if not result.ok:
+                # Only a canceled job uses this retry time; see `Claim.wants_renewal`.
                 claim.refuse(requested_at + max(claim.lease_ms // 3, _RETRY_MS))
                 refused.append(claim)
                 continue
             claim.renewed(requested_at, result)
             # The lease was not fully extended, because the database is locked. Retry soon.
             if 0 < result.lease_ms < claim.lease_ms * (1 - _RENEW_AFTER[0]):
-                pause = min(_POSTPONED_MS, result.lease_ms // 4)
+                pause = min(_POSTPONED_RETRY_MS, result.lease_ms // 4)
                 claim.renew_at = requested_at + pause
                 self._postponed.append(claim)
                 self._timer.due(claim.renew_at)
-                self._retry.due_in(pause / 1000)
+                self._postponed_timer.due_in(pause / 1000)
             else:
                 renewed.append(claim)
         self.keep(renewed)
         self._lost(refused, "was lost")  # this skips claims that are being settled
         return True
 
-    def _results(self, queue: str, leases: list[Lease]) -> list[RenewResult]:
+    def _request_renewals(self, queue: str, leases: list[Lease]) -> list[RenewResult]:
         """Renews the leases in one request, or one at a time on an older broker."""
-        if self._batches:
+        if self._supports_batches:
             try:
                 return self._mq.renew_batch(queue, leases)
             except Unsupported as error:
-                self._batches = False
+                self._supports_batches = False
                 self._reporter(queue).report_queue_error(
                     "falling back to individual lease renewals for", error
                 )
-        return [self._result(queue, lease) for lease in leases]
+        return [self._request_renewal(queue, lease) for lease in leases]
 
-    def _result(self, queue: str, lease: Lease) -> RenewResult:
+    def _request_renewal(self, queue: str, lease: Lease) -> RenewResult:
         try:
             return self._mq.renew(queue, *lease)
         except LockLost:
             return RenewResult(lease[0], False)
 
-    def _not_renewed(self, claims: Sequence[Claim], error: Exception) -> None:
+    def _on_failure(self, claims: Sequence[Claim], error: Exception) -> None:
         """Handles a failed renewal, and schedules retries until the leases end.
 
         During an outage, only the first transient and the first permanent error are reported. A
         permanent error also stops the receiver.
         """
         permanent = is_permanent(error)
-        if permanent not in self._reported:
+        if permanent not in self._reported_permanence:
             self._reporter(claims[0].queue).report_queue_error("cannot renew leases of", error)
-        self._reported.add(permanent)
+        self._reported_permanence.add(permanent)
         if permanent:
             self._fail(error)
         now = self._clock.elapsed()
         for claim in claims:
-            left = claim.deadline - now
-            pause = min(max(left // 4, _RETRY_MS), left // 2)
+            remaining_ms = claim.deadline - now
+            pause = min(max(remaining_ms // 4, _RETRY_MS), remaining_ms // 2)
             claim.renew_at = now + (max(pause, _RETRY_MS) if claim.canceled else pause)
             self._timer.due(claim.renew_at)
 
@@ -188,13 +205,13 @@ def keeping_async(
 ) -> Generator[list[AsyncDelivery]]:
     """See `AsyncMQ.keeping`."""
     claims = give(AsyncDelivery, mq, messages)
-    calls = mq.blocking()
+    sync_mq = mq.blocking()
     try:
-        with _keeping(calls, claims, on_error) as deliveries:
+        with _keeping(sync_mq, claims, on_error) as deliveries:
             yield deliveries
     finally:
         # Close in another thread, because closing waits for calls in progress.
-        daemon(calls.close, "mqlite closing").start()
+        daemon(sync_mq.close, "mqlite closing").start()
 
 
 @contextmanager
@@ -206,7 +223,7 @@ def _keeping(mq: BaseMQ, claims: list[Claim], on_error: OnError | None) -> Gener
         raise InvalidArgument(
             f"messages must all be from one queue, got messages from {', '.join(queues)}"
         )
-    if not all(claim.lease[1] for claim in claims):
+    if not all(claim.lease[1] for claim in claims):  # the lock token
         raise InvalidArgument("messages must be locked; receive_and_delete locks none")
 
     def lost(gone: Sequence[Claim], how: str) -> None:
@@ -215,7 +232,7 @@ def _keeping(mq: BaseMQ, claims: list[Claim], on_error: OnError | None) -> Gener
         for claim in gone:
             claim.lose()
 
-    reporter = Reporter("".join(queues), on_error)
+    reporter = Reporter("".join(queues), on_error)  # there is at most one queue
     renewer = Renewer(mq, lambda: claims, lambda _: reporter, lost, lambda error: None)
     for claim in claims:
         if not claim.deadline:
@@ -226,8 +243,7 @@ def _keeping(mq: BaseMQ, claims: list[Claim], on_error: OnError | None) -> Gener
         renewer.scheduler.start("lease renewal")
         yield [claim.message for claim in claims]
     finally:
-        renewer.scheduler.stop(
-            0
-        )  # Do not wait for the thread: a renewal in progress may hang until `mq` is closed.
+        # Do not wait for the thread: a renewal in progress may hang until `mq` is closed.
+        renewer.scheduler.stop(timeout=0)
         for claim in claims:
             claim.clear_references()

@@ -10,6 +10,10 @@ A dispatcher has three threads, however many queues and child processes there ar
 
 With a database server or a broker, each request costs a round trip and requests can overlap. Claims
 and heartbeats then get threads of their own, as do a broker's long polls.
+
+Terms: a `Claim` is one leased message, and a `Batch` is the claims of one handler call. A lane is the
+state of one queue in one process, and a `LaneGroup` has a process's lanes and the executor that runs
+its handlers. A hint is a notification that a queue may have messages.
 """
 
 from __future__ import annotations
@@ -42,7 +46,7 @@ if TYPE_CHECKING:
 HARD_STOP_MS: Final = 1000
 """At a shutdown, the time allowed for canceled handlers to end, and then again for the last
 settlements."""
-_KILLED_S: Final = 10
+_KILL_WAIT_S: Final = 10
 """How long the shutdown waits for killed processes to end."""
 _INTERRUPTED: Final = Reject("Interrupted", "the worker stopped, and the job has only one attempt")
 
@@ -68,53 +72,57 @@ class Run:
     ) -> None:
         self.error: BaseException | None = None
         self.clean = True
+        """Whether all handlers finished, and all their messages were settled."""
         self.groups = groups
         self.lanes = lanes = groups[0].lanes
         self._wait_for_queues = wait_for_queues
         self._clock = clock = mq.clock
         self._stopped_at = 0
         self._abandoned = False
-        self._failing = threading.Lock()
-        self.loop = loop = Scheduler(clock, self._crashed, bell)
-        self.watchdog = Scheduler(clock, self._crashed)
-        self._alarm = self.watchdog.add(lambda now: None)
+        self._error_lock = threading.Lock()
+        self.loop = loop = Scheduler(clock, self._on_dispatcher_error, bell)
+        self.watchdog = Scheduler(clock, self._on_dispatcher_error)
+        self._wake_timer = self.watchdog.add(lambda now: None)
+        """A timer that does nothing but wake the watchdog at a deadline of the shutdown."""
         self._inflight = inflight = InFlight(groups, clock, self.watchdog.bell.set)
-        self._claims = self._reports = loop
+        self._claim_scheduler = self._heartbeat_scheduler = loop
         if mq._on_server:
-            self._claims, self._reports = (Scheduler(clock, self._crashed) for _ in range(2))
+            self._claim_scheduler, self._heartbeat_scheduler = (
+                Scheduler(clock, self._on_dispatcher_error) for _ in range(2)
+            )
         self._hints: QueueHints = (
             BrokerHints(mq, inflight, self.fail)
             if mq.remote
-            else StoreHints(mq, inflight, self._claims)
+            else StoreHints(mq, inflight, self._claim_scheduler)
         )
         self._claimer = Claimer(
             mq,
             inflight,
             self._hints,
-            self._claims,
+            self._claim_scheduler,
             self._track_claims,
-            self._begin,
+            self._start_batches,
             self.fail,
             wait_for_queues=wait_for_queues,
         )
         inflight.may_claim = self._claimer.timer.wake
         self._settler = Settler(mq, inflight, loop, self.fail)
-        self._skipped = SkippedRuns(mq, inflight.held, self._reports)
-        self._heartbeats = Heartbeats(mq, self, self._reports, login)
-        self._deadlines = DeadlineWatch(inflight, self.watchdog, self._lost, self._take_back)
+        self._skipped_runs = SkippedRuns(mq, inflight.held, self._heartbeat_scheduler)
+        self._heartbeats = Heartbeats(mq, self, self._heartbeat_scheduler, login)
+        self._deadlines = DeadlineWatch(inflight, self.watchdog, self._report_lost, self._take_back)
         self.renewer = Renewer(
-            mq, inflight.held, lambda queue: lanes[queue].reporter, self._lost, self.fail
+            mq, inflight.held, lambda queue: lanes[queue].reporter, self._report_lost, self.fail
         )
 
     def start(self) -> None:
         self._claimer.timer.wake()
         self.renewer.scheduler.start("lease renewal")
-        if self._reports is self.loop:
+        if self._heartbeat_scheduler is self.loop:
             self.loop.start("loop", self._heartbeats.leave)
         else:
             self.loop.start("loop")
-            self._claims.start("claims")
-            self._reports.start("heartbeats", self._heartbeats.leave)
+            self._claim_scheduler.start("claims")
+            self._heartbeat_scheduler.start("heartbeats", self._heartbeats.leave)
 
     def watch(self) -> None:
         """Runs the watchdog on this thread, until the run has been stopped and has shut down."""
@@ -166,12 +174,13 @@ class Run:
         """Stops the run because of an error. The first error is kept in `error`."""
         if self._wait_for_queues and isinstance(error, NotFound):
             return
-        with self._failing:
+        with self._error_lock:
+            # During a shutdown, failed requests are expected and do not count.
             if self.error is None and not (self.stopping and isinstance(error, MqliteError)):
                 self.error = error
         self.stop()
 
-    def _crashed(self, error: Exception) -> None:
+    def _on_dispatcher_error(self, error: Exception) -> None:
         log.error("the dispatcher has failed", exc_info=error)
         self.fail(error)
 
@@ -184,9 +193,11 @@ class Run:
             self.fail(error)
 
     def began(self, batch: Batch) -> bool:
+        """Called by the executor before it starts a handler. Removes expired claims from the batch,
+        and returns whether any are left."""
         now = self._clock.elapsed()
         if lost := [claim for claim in batch.claims if claim.lost_at(now)]:
-            self._lost(lost, "expired before its handler started")
+            self._report_lost(lost, "expired before its handler started")
             batch.claims = [claim for claim in batch.claims if claim not in lost]
         self.began_at(batch, now)
         return bool(batch.claims)
@@ -199,6 +210,8 @@ class Run:
             self._deadlines.handlers.due(at + batch.timeout_ms)
 
     def ended(self, batch: Batch) -> bool:
+        """Called by the executor when an attempt ends. Returns False if the batch had already
+        ended."""
         return bool(self._inflight.ended((batch,)))
 
     def completed(self, batches: Sequence[Batch]) -> None:
@@ -215,43 +228,49 @@ class Run:
         self._settler.put(held)
 
     def settle(self, batch: Batch, outcomes: Iterable[tuple[Claim, Outcome]]) -> None:
-        """Passes the messages to the settler, except those that their handler has settled
-        itself."""
-        left = []
+        """Passes the messages to the settler, except those that their handler has settled itself.
+
+        `claim.hold()` acquires the exclusive right to settle a message, and fails if the message is
+        lost, settled or being settled.
+        """
+        to_settle = []
         for claim, outcome in outcomes:
             if claim.settled:
                 self._heartbeats.record(batch, claim)
             if claim.hold():
                 claim.outcome = outcome
                 self._heartbeats.record(batch, claim)
-                left.append(claim)
+                to_settle.append(claim)
             elif claim.settled and claim.reply is not None:
-                left.append(claim)  # to send the reply; completing it again has no effect
+                to_settle.append(claim)  # to send the reply; completing it again has no effect
             elif claim.settled and claim.dead and claim.message.reply_to:
-                left.append(claim)  # so that the caller is notified
+                to_settle.append(claim)  # so that the caller is notified
             elif claim.settled:
                 batch.lane.reporter.add(claim.outcome.counted_as)
                 self._inflight.settled([claim])
             # Another thread or task of the handler may be settling the message right now. If so,
             # decide again when it has finished.
             elif not claim.after_settling(partial(self.settle, batch, [(claim, outcome)])):
-                self._lost([claim], "expired")
+                self._report_lost([claim], "expired")
                 self._settler.forget(claim)
-        self._settler.put(left)
+        self._settler.put(to_settle)
 
     def hand_back(self, batches: Sequence[Batch], release: Outcome = CUT_OFF) -> None:
-        """Release messages whose handlers have not begun, or will not end in time."""
+        """Releases the messages of handlers that have not started, or will not end in time.
+
+        A job that has started and must never start twice is rejected instead.
+        """
         for batch in self._inflight.ended(batches):
             outcome = _INTERRUPTED if batch.once and batch.began is not None else release
-            held = [claim for claim in batch.claims if claim.forfeit(outcome)]
+            forfeited = [claim for claim in batch.claims if claim.forfeit(outcome)]
             for claim in batch.claims:
-                if claim in held:
+                if claim in forfeited:
                     self._heartbeats.record(batch, claim)
                 else:
                     self._settler.forget(claim)
-            self._settler.put(held)
+            self._settler.put(forfeited)
 
-    def _lost(self, claims: Sequence[Claim], how: str) -> None:
+    def _report_lost(self, claims: Sequence[Claim], how: str) -> None:
         """Marks the claims as lost, and reports them.
 
         All are marked before any is reported, because `on_error` may be slow.
@@ -271,20 +290,23 @@ class Run:
         if not claims or self.stopping:
             return
         now = self._clock.elapsed()
-        if late := [claim for claim in claims if claim.deadline - now < claim.lease_ms // 4]:
+        if expiring_soon := [
+            claim for claim in claims if claim.deadline - now < claim.lease_ms // 4
+        ]:
             # The lease is counted from the start of the request, so a long poll may have used up
             # most of it.
-            self.renewer.renew(late)
+            self.renewer.renew(expiring_soon)
         if claims[0].lane.settings.auto_renew:
             self.renewer.keep(claims)
         else:
-            for claim in late:
-                claim.renew_at = claim.deadline
+            for claim in expiring_soon:
+                claim.renew_at = claim.deadline  # no further renewal
         self._hints.claimed(claims)
-        self._skipped.claimed(claims)
+        self._skipped_runs.claimed(claims)
         self._deadlines.leases.due(min([claim.deadline for claim in claims]))
 
-    def _begin(self, batches: list[Batch]) -> None:
+    def _start_batches(self, batches: list[Batch]) -> None:
+        """Passes batches of one queue to their executor, or releases them during a shutdown."""
         if not batches:
             return
         if self.stopping:
@@ -298,7 +320,7 @@ class Run:
             self._take_back(batches)
 
     def _take_back(self, batches: Sequence[Batch]) -> None:
-        """Releases those of the batches whose handlers have not started."""
+        """Releases the batches whose handlers have not started, and leaves the others running."""
         for group in {batch.lane.group for batch in batches}:
             self.hand_back(group.executor.take_back([b for b in batches if b.lane.group is group]))
 
@@ -308,7 +330,7 @@ class Run:
         for group in self.groups:
             group.executor.drain()
         self._take_back(self._inflight.batches())
-        self._wait(self._drain_deadline)
+        self._wait_until_empty(self._drain_deadline)
         if self._inflight.batches():
             self.clean = False
             interrupted = [group.executor.cut_off([*group.batches]) for group in self.groups]
@@ -316,7 +338,7 @@ class Run:
                 self._wait_briefly()
             for group in self.groups:
                 group.executor.kill()
-            self.watchdog.run_until(self._processes_have_ended, _KILLED_S)
+            self.watchdog.run_until(self._processes_have_ended, _KILL_WAIT_S)
             self.hand_back(self._inflight.batches())
         self._wait_briefly()
 
@@ -330,13 +352,13 @@ class Run:
 
     def _wait_briefly(self) -> None:
         until = self._clock.elapsed() + HARD_STOP_MS
-        self._wait(lambda: until)
+        self._wait_until_empty(lambda: until)
 
-    def _wait(self, deadline: Callable[[], int]) -> None:
+    def _wait_until_empty(self, deadline: Callable[[], int]) -> None:
         """Waits until no message is held, or until the deadline."""
 
         def done() -> bool:
-            self._alarm.due(until := deadline())
+            self._wake_timer.due(until := deadline())
             return self._inflight.empty or self._clock.elapsed() >= until
 
         self.watchdog.run_until(done)
@@ -353,13 +375,13 @@ class Run:
         for group in self.groups:
             group.executor.stop()
         self.watchdog.run_until(self._processes_have_ended)
-        self._give_up()
-        self._claims.stop(0)
+        self._report_unconfirmed()
+        self._claim_scheduler.stop(0)
         self.loop.stop(0)
-        self._reports.stop(wait_s)
+        self._heartbeat_scheduler.stop(wait_s)
         self._hints.stop(wait_s)
 
-    def _give_up(self) -> None:
+    def _report_unconfirmed(self) -> None:
         """Reports the claims and settlements that the queue has not confirmed by the end of the
         shutdown."""
         self._settler.given_up = True

@@ -1,4 +1,8 @@
-"""Sends the outcomes of handlers to the queue; completions and releases go in batches."""
+"""Settles messages: sends the outcomes of handlers to the queue. Completions and releases go in
+batches.
+
+A `Claim` is one leased message, and `InFlight` tracks all claims until they are settled.
+"""
 
 from __future__ import annotations
 
@@ -58,10 +62,12 @@ class Settler:
         self._clock = mq.clock
         self._fail = fail
         self._timer = loop.add(self._step)
-        self._new: deque[Claim] = deque()
-        self._requests: deque[Callable[[], object]] = deque()
-        self._failed: list[Claim] = []
+        self._new_claims: deque[Claim] = deque()
+        self._pending_sends: deque[Callable[[], object]] = deque()
+        self._claims_to_retry: list[Claim] = []
         self._batch_until_s = 0.0
+        """The `monotonic` time until which new claims are collected for a batch; 0 if none is being
+        collected."""
         self._stopped = False
         self.given_up = False
         """Set when the shutdown has reported what is still unsettled."""
@@ -72,22 +78,22 @@ class Settler:
         self._timer.wake()
 
     def put(self, claims: Sequence[Claim]) -> None:
-        """Queues claims to be settled with their `outcome`. The caller must have called `hold` on
-        each."""
-        self._new.extend(claims)
-        if claims and (not self._batch_until_s or len(self._new) >= _FLUSH_SIZE):
+        """Queues claims to be settled with their `outcome`. The caller must have acquired the right
+        to settle each, with `Claim.hold`."""
+        self._new_claims.extend(claims)
+        if claims and (not self._batch_until_s or len(self._new_claims) >= _FLUSH_SIZE):
             self._timer.wake()
 
     def forget(self, claim: Claim) -> None:
         """Drops a claim whose attempt has ended with nothing to settle."""
         if claim.canceled:
-            self._requests.append(partial(self._free_limit, claim))
+            self._pending_sends.append(partial(self._release_canceled_job, claim))
             self._timer.wake()
         else:
             self._inflight.settled([claim])
 
-    def _free_limit(self, claim: Claim) -> None:
-        """Releases a canceled job, which otherwise keeps its slot in a concurrency limit until its
+    def _release_canceled_job(self, claim: Claim) -> None:
+        """Releases a canceled job, which otherwise counts toward its concurrency limit until its
         lease would have ended."""
         with suppress(MqliteError):
             self._release([claim])
@@ -96,39 +102,41 @@ class Settler:
     def _step(self, now: int) -> int:
         """Sends settlements for one time slice. Returns when to run again; 0 means immediately."""
         began_s = monotonic()
-        if not self._requests and not self._waits_for_batch(began_s):
-            self._plan(self._due(NEVER if self._stopped else now))
-        while self._requests:
-            self._requests.popleft()()
+        if not self._pending_sends and not self._waits_for_batch(began_s):
+            self._queue_sends(self._take_due(NEVER if self._stopped else now))
+        while self._pending_sends:
+            self._pending_sends.popleft()()
             if monotonic() - began_s >= _TIME_SLICE_S:
                 break
-        if self._requests or (self._new and not self._batch_until_s):
+        if self._pending_sends or (self._new_claims and not self._batch_until_s):
             return 0
         if self._batch_until_s:
             self._timer.due_in(self._batch_until_s - monotonic())
             return NEVER
-        retries = [0 if self._stopped else claim.retry_at for claim in self._failed]
-        return min(retries, default=NEVER)
+        retry_times = [0 if self._stopped else claim.retry_at for claim in self._claims_to_retry]
+        return min(retry_times, default=NEVER)
 
     def _waits_for_batch(self, now_s: float) -> bool:
         """Returns whether to wait for messages that are about to finish, to batch them."""
-        until_s, new = self._batch_until_s, self._new
+        until_s, new = self._batch_until_s, self._new_claims
         if not until_s and new and self._inflight.has_prefetched(new[0].lane):
             until_s = now_s + _BATCH_WINDOW_S
         waits = now_s < until_s and len(new) < _FLUSH_SIZE and not self._stopped
         self._batch_until_s = until_s if waits else 0.0
         return waits
 
-    def _due(self, now: int) -> list[Claim]:
+    def _take_due(self, now: int) -> list[Claim]:
         """Takes the new claims, and the failed ones whose retry is due."""
-        take = self._new.popleft
-        claims = [take() for _ in range(min(len(self._new), MAX_BATCH))]
-        if self._failed and len(claims) < MAX_BATCH:
-            claims += [claim for claim in self._failed if claim.retry_at <= now]
-            self._failed = [claim for claim in self._failed if claim.retry_at > now]
+        take = self._new_claims.popleft
+        claims = [take() for _ in range(min(len(self._new_claims), MAX_BATCH))]
+        if self._claims_to_retry and len(claims) < MAX_BATCH:
+            claims += [claim for claim in self._claims_to_retry if claim.retry_at <= now]
+            self._claims_to_retry = [
+                claim for claim in self._claims_to_retry if claim.retry_at > now
+            ]
         return claims
 
-    def _plan(self, claims: Sequence[Claim]) -> None:
+    def _queue_sends(self, claims: Sequence[Claim]) -> None:
         """Queues the requests for these claims. Completions and immediate releases are batched by
         queue."""
         batchable: dict[tuple[str, bool], list[Claim]] = defaultdict(list)
@@ -144,8 +152,8 @@ class Settler:
             settle_all = self._complete if completes else self._release
             for start in range(0, len(group), MAX_BATCH):
                 part = group[start : start + MAX_BATCH]
-                self._requests.append(partial(self._settle_batch, part, settle_all))
-        self._requests += [partial(self._settle_one, claim) for claim in individual]
+                self._pending_sends.append(partial(self._settle_batch, part, settle_all))
+        self._pending_sends += [partial(self._settle_one, claim) for claim in individual]
 
     def _complete(self, claims: Sequence[Claim]) -> list[SettleResult]:
         leases, results = [each.lease for each in claims], [each.result for each in claims]
@@ -180,37 +188,40 @@ class Settler:
                 self._settle_one(claim)
             return
         except Exception as error:
-            held = isinstance(error, Unavailable) and error.reason == "open_transaction"
+            is_locked = isinstance(error, Unavailable) and error.reason == "open_transaction"
             # An application's open transaction has locked one of the messages, for example to
             # cancel its job. Settle them individually, so that it does not block the others.
-            if held and len(claims) > 1:
+            if is_locked and len(claims) > 1:
                 for claim in claims:
                     self._settle_batch([claim], settle_all)
             else:
-                self._not_settled(claims, error)
+                self._on_failure(claims, error)
             return
         settled = [claim for claim, result in zip(claims, results, strict=True) if result.ok]
         for claim, result in zip(claims, results, strict=True):
             if not result.ok:
-                self._lost(claim, LockLost(f"{claim} was settled after its lease was lost"))
-        self._settled(settled)
+                self._on_lease_lost(
+                    claim, LockLost(f"{claim} was settled after its lease was lost")
+                )
+        self._on_settled(settled)
 
     def _settle_one(self, claim: Claim) -> None:
         try:
+            # `claim.dead` means that the handler has already dead-lettered the message.
             dead = claim.dead or settle(
                 self._mq, claim.queue, claim.lease, claim.outcome, claim.result, claim.attempt
             )
         except LockLost as error:
-            self._lost(claim, error)
+            self._on_lease_lost(claim, error)
         except Exception as error:
             if isinstance(error, Unsupported) and claim.attempt is not None:
                 claim.attempt = None  # an older broker does not accept reports
                 return self._settle_one(claim)
-            self._not_settled([claim], error)
+            self._on_failure([claim], error)
         else:
             if dead:
                 self._report_dead_letter(claim)
-            self._settled([claim])
+            self._on_settled([claim])
 
     def _report_dead_letter(self, claim: Claim) -> None:
         """Logs a new dead letter, and notifies a caller that waits for its reply."""
@@ -224,42 +235,42 @@ class Settler:
                 "cannot notify the caller", error, claim.message
             )
 
-    def _settled(self, claims: Sequence[Claim]) -> None:
+    def _on_settled(self, claims: Sequence[Claim]) -> None:
         for claim in claims:
             claim.confirm()
         if claims:
             claims[0].lane.reporter.add(claims[0].outcome.counted_as, len(claims))
             self._inflight.settled(claims)
 
-    def _lost(self, claim: Claim, error: LockLost) -> None:
+    def _on_lease_lost(self, claim: Claim, error: LockLost) -> None:
         claim.give_up()
         claim.lane.reporter.add("lost")
         claim.lane.reporter.report_message_error("lease lost", error, claim.message)
         if claim.message.job_id:  # the job may just have been canceled
-            self._free_limit(claim)
+            self._release_canceled_job(claim)
         else:
             self._inflight.settled([claim])
 
-    def _not_settled(self, claims: Sequence[Claim], error: Exception) -> None:
+    def _on_failure(self, claims: Sequence[Claim], error: Exception) -> None:
         """Schedules a retry of a failed settlement, or gives up if the error is permanent, the
         lease has ended or the worker is stopping."""
         if self.given_up:
             return
         now = self._clock.elapsed()
         permanent = is_permanent(error)
-        given_up = [
+        hopeless = [
             claim for claim in claims if permanent or self._stopped or now >= claim.deadline
         ]
         for claim in claims:
             claim.retries += 1
             claim.retry_at = min(now + backoff_ms(claim.retries, error), claim.deadline)
-        self._failed += [claim for claim in claims if claim not in given_up]
+        self._claims_to_retry += [claim for claim in claims if claim not in hopeless]
         what = "may not be settled" if isinstance(error, OutcomeUnknown) else "not settled"
-        for claim in given_up:
+        for claim in hopeless:
             claim.give_up()
             claim.lane.reporter.report_message_error(what, error, claim.message)
-        claims[0].lane.reporter.add("unsettled", len(given_up))
+        claims[0].lane.reporter.add("unsettled", len(hopeless))
         # InvalidArgument is the handler's mistake, and no reason to stop the worker.
         if permanent and not isinstance(error, InvalidArgument):
             self._fail(error)
-        self._inflight.settled(given_up)
+        self._inflight.settled(hopeless)

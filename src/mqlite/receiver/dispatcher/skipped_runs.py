@@ -18,13 +18,15 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _POLL_MS: Final = 1000
-_RUNS_READ: Final = 20
+_MAX_RUNS_READ: Final = 20
 
-_Key = tuple[str, str]
+_ScheduleKey = tuple[str, str]
 """The queue and name of a schedule."""
 
 
-def _schedule_of(claim: Claim) -> _Key | None:
+def _schedule_of(claim: Claim) -> _ScheduleKey | None:
+    """Returns the schedule that sent a leased message, or None. A cron function has a queue of its
+    own, and a periodic task's message has a marker property."""
     if claim.queue.startswith(PREFIX):
         return claim.queue, claim.queue.removeprefix(PREFIX)
     message = claim.message
@@ -43,31 +45,34 @@ class SkippedRuns:
         self._timer = scheduler.add(self._check)
         self._mq = mq
         self._held = held
-        self._since: dict[_Key, int] = {}
-        """Runs that were skipped before this time are not logged."""
-        self._logged: dict[_Key, set[str]] = {}
+        self._watched_since: dict[_ScheduleKey, int] = {}
+        """The schedules that are being polled. Runs that were skipped before the given time are not
+        logged."""
+        self._logged_run_ids: dict[_ScheduleKey, set[str]] = {}
 
     def claimed(self, claims: Iterable[Claim]) -> None:
+        """Starts watching the schedules of newly received messages."""
         for claim in claims:
             if key := _schedule_of(claim):
-                self._since.setdefault(key, claim.message.enqueued_at_ms)
+                self._watched_since.setdefault(key, claim.message.enqueued_at_ms)
                 self._timer.wake()
 
     def _check(self, now: int) -> int:
-        watched = self._since.copy()
+        """Polls the watched schedules, and returns when to poll again."""
+        watched = self._watched_since.copy()
         running = {*map(_schedule_of, self._held())}
         for key, since in watched.items():
             if key not in running:
-                del self._since[key]
+                del self._watched_since[key]
             with suppress(MqliteError):  # failed claims already report an outage
-                self._log(key, since)
-        return now + _POLL_MS if self._since else NEVER
+                self._log_new_skips(key, since)
+        return now + _POLL_MS if self._watched_since else NEVER
 
-    def _log(self, key: _Key, since: int) -> None:
+    def _log_new_skips(self, key: _ScheduleKey, since: int) -> None:
         queue, name = key
-        runs = self._mq.schedule_runs(name, queue=queue, limit=_RUNS_READ)
+        runs = self._mq.schedule_runs(name, queue=queue, limit=_MAX_RUNS_READ)
         skipped = [run for run in runs if run.status == "skipped" and run.finished_at_ms >= since]
         for run in reversed(skipped):
-            if run.id not in self._logged.get(key, ()):
+            if run.id not in self._logged_run_ids.get(key, ()):
                 log.warning("skipped a run of schedule %r: %s", name, run.error)
-        self._logged[key] = {run.id for run in skipped}
+        self._logged_run_ids[key] = {run.id for run in skipped}

@@ -1,4 +1,8 @@
-"""Runs several recurring functions (duties) on one thread, each when its timer is due."""
+"""Runs several recurring functions (duties) on one thread, each when its timer is due.
+
+There are two kinds of time. `at` and `now` are milliseconds of the queue's `Clock.elapsed`, which a
+test may control. Names that end in `_s` are real seconds of `monotonic`.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +30,12 @@ class ThreadBell(InterruptibleEvent):
     until_s = inf
 
     def wait(self, timeout: float | None = None) -> bool:
-        left = min(self.until_s - monotonic(), inf if timeout is None else timeout)
-        self.sleep(None if left == inf else max(left, 0))
+        remaining_s = min(self.until_s - monotonic(), inf if timeout is None else timeout)
+        self.sleep(None if remaining_s == inf else max(remaining_s, 0))
         return self.is_set()
 
     def sleep(self, timeout: float | None) -> None:
+        """Blocks until the event is set or the timeout expires. A subclass may do I/O meanwhile."""
         super().wait(timeout)
 
     def close(self) -> None:
@@ -97,7 +102,7 @@ class Scheduler:
         self._timers.append(timer := Timer(duty, self.bell))
         return timer
 
-    def start(self, name: str, last: Callable[[], object] = bool) -> None:
+    def start(self, name: str, last: Callable[[], object] = lambda: None) -> None:
         """Run the timers on a new thread until `stop`, and then call `last`."""
 
         def run() -> None:
@@ -145,14 +150,15 @@ class Scheduler:
             bell.clear()
             if done() or monotonic() >= end_s:
                 return
-            at, at_s = 0 if self._calls else NEVER, end_s
+            # Sleep until the earliest timer is due, by either kind of time.
+            at, at_s = (0 if self._calls else NEVER), end_s
             for timer in self._timers:
                 at, at_s = min(at, 0 if timer.woken else timer.at), min(at_s, timer.at_s)
             bell.until_s = at_s
             if at == NEVER:
                 bell.wait()
             elif at <= self._clock.elapsed():
-                # does not block, but lets a supervisor's bell read its children's reports
+                # This does not block, but lets a subclass of the bell poll its sockets.
                 bell.sleep(0)
             else:
                 wait_until(self._clock, at, bell)

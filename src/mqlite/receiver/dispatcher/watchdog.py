@@ -1,6 +1,7 @@
 """Enforces the deadlines of leases and handlers.
 
-This code never calls the queue, so a slow database cannot delay it.
+This code never calls the queue, so a slow database cannot delay it. A claim is one leased message,
+and a batch is the claims of one handler call. Each `_check` method returns when it is next due.
 """
 
 from __future__ import annotations
@@ -49,11 +50,11 @@ class DeadlineWatch:
 
     def _check_handlers(self, now: int) -> int:
         batches = self._inflight.batches()
-        waiting = [batch.claimed for batch in batches if batch.began is None]
-        first = min(waiting, default=NEVER) + PREFETCH_WAIT_MS
-        if first <= now:
+        claim_times = [batch.claimed for batch in batches if batch.began is None]
+        next_due = min(claim_times, default=NEVER) + PREFETCH_WAIT_MS
+        if next_due <= now:
             self._take_back(self._inflight.prefetched())
-            first = now + PREFETCH_WAIT_MS
+            next_due = now + PREFETCH_WAIT_MS
         self._timed_out = {b: self._timed_out[b] for b in batches if b in self._timed_out}
         for batch in batches:
             began = batch.began
@@ -63,5 +64,5 @@ class DeadlineWatch:
                 self._timed_out[batch] = began
                 batch.lane.group.executor.time_out(batch)
             else:
-                first = min(first, began + batch.timeout_ms)
-        return first
+                next_due = min(next_due, began + batch.timeout_ms)
+        return next_due

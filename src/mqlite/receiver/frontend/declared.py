@@ -32,10 +32,12 @@ if TYPE_CHECKING:
     from mqlite.api.operations import AsyncBaseMQ, AsyncSending, BaseMQ, Sending
 
 A = TypeVar("A")
+"""The result of an async handler, once it is awaited."""
 P = ParamSpec("P")
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
 T = TypeVar("T")
+"""The type of the values that a handler receives."""
 
 
 class SendOptions(MessageFields, total=False):
@@ -66,6 +68,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     routed = False
     """Whether the function is a `Router`, which selects a handler for each message."""
     uses_loop = False
+    """Whether the queue needs an event loop, because a handler is a coroutine function."""
 
     if TYPE_CHECKING:
 
@@ -79,7 +82,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     ) -> Awaitable[int]: ...
     def send(self, mq: Any, value: T, /, **options: Unpack[SendOptions]) -> Any:
         """Send a value to this handler's queue. Takes the options of `mq.send`."""
-        return mq.send(self.queue, json=self._checked(value, mq), **options)
+        return mq.send(self.queue, json=self._validated(value, mq), **options)
 
     @overload
     def send_batch(
@@ -91,9 +94,9 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     ) -> Awaitable[list[int]]: ...
     def send_batch(self, mq: Any, values: Iterable[T], /, **options: Any) -> Any:
         """Send several values in one transaction. The options apply to each of them."""
-        when = {name: options.pop(name) for name in ("at", "delay", "ttl") if name in options}
-        messages = [sending.message(json=self._checked(value, mq), **options) for value in values]
-        return mq.send_batch(self.queue, messages, **when)
+        timing = {name: options.pop(name) for name in ("at", "delay", "ttl") if name in options}
+        messages = [sending.message(json=self._validated(value, mq), **options) for value in values]
+        return mq.send_batch(self.queue, messages, **timing)
 
     @overload
     def call(
@@ -120,7 +123,9 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     def call(self, mq: Any, value: T, /, **options: Unpack[CallOptions]) -> Any:
         """Send a value and wait for the handler's return value, decoded to its declared return
         type. Takes the options of `mq.call`."""
-        return mq.call(self.queue, json=self._checked(value, mq), type=self._result_type, **options)
+        return mq.call(
+            self.queue, json=self._validated(value, mq), type=self._result_type, **options
+        )
 
     @overload
     def enqueue(self, mq: Sending, value: T, /, **options: Unpack[JobOptions]) -> Job: ...
@@ -130,11 +135,11 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     ) -> Awaitable[Job]: ...
     def enqueue(self, mq: Any, value: T, /, **options: Unpack[JobOptions]) -> Any:
         """Enqueue a value as a job for this handler. Takes the options of `mq.enqueue`."""
-        return mq.enqueue(self.queue, json=self._checked(value, mq), **options)
+        return mq.enqueue(self.queue, json=self._validated(value, mq), **options)
 
     def job(self, value: T, /, **options: Unpack[JobOptions]) -> OutJob:
         """Create a job for this handler without enqueueing it; see `mqlite.job`."""
-        return jobs.job(self.queue, json=self._checked(value, None), **options)
+        return jobs.job(self.queue, json=self._validated(value, None), **options)
 
     @overload
     def wait(
@@ -165,7 +170,9 @@ class Worker(partial[Any], Generic[T, P, R_co]):
         `mq.wait_job`."""
         return mq.wait_job(job, timeout=timeout, type=self._result_type)
 
-    def _checked(self, value: T, mq: Any) -> Any:
+    def _validated(self, value: T, mq: Any) -> Any:
+        """Returns the value to send as JSON. Raises if the handler's `type` would reject or change
+        it."""
         if self._decode is None:
             return value
         data = to_json(value)

@@ -15,7 +15,8 @@ from mqlite.receiver.signatures import is_async, is_generator, signature_of
 
 
 class Hooks:
-    """Start hooks run in the order of their declaration, stop hooks in reverse."""
+    """The declared hooks. Start hooks run in the order of their declaration, and stop hooks in
+    reverse."""
 
     def __init__(self) -> None:
         self.around: list[AroundJob] = []
@@ -23,23 +24,25 @@ class Hooks:
         self._stop: list[Handler] = []
 
     def add_start(self, hook: Handler) -> None:
-        self._start.append(_checked(hook, "on_child_start", 0))
+        self._start.append(_check_signature(hook, "on_child_start", 0))
 
     def add_stop(self, hook: Handler) -> None:
-        self._stop.insert(0, _checked(hook, "on_child_stop", 0))
+        self._stop.insert(0, _check_signature(hook, "on_child_stop", 0))
 
     def add_around(self, hook: Handler) -> None:
-        _checked(hook, "around_job", 1)
+        _check_signature(hook, "around_job", 1)
         if is_async(hook) or inspect.isasyncgenfunction(inspect.unwrap(hook)):
             raise InvalidArgument("around_job takes a plain function, also for async handlers")
         self.around.append(contextmanager(hook) if is_generator(hook) else hook)
 
     @property
     def use_loop(self) -> bool:
+        """Whether a start or stop hook is async, and so needs an event loop."""
         return any(map(is_async, (*self._start, *self._stop)))
 
     @contextmanager
     def started(self) -> Iterator[None]:
+        """Runs the start hooks on entry, and the stop hooks on exit."""
         if self.use_loop:
             raise InvalidArgument("a hook is a coroutine function; use run_async")
         for hook in self._start:
@@ -48,7 +51,7 @@ class Hooks:
             yield
         finally:
             for hook in self._stop:
-                with _logged():
+                with _log_stop_hook_error():
                     hook()
 
     @asynccontextmanager
@@ -59,7 +62,7 @@ class Hooks:
             yield
         finally:
             for hook in self._stop:
-                with _logged():
+                with _log_stop_hook_error():
                     await _call(hook)
 
 
@@ -69,18 +72,19 @@ async def _call(hook: Handler) -> None:
 
 
 @contextmanager
-def _logged() -> Iterator[None]:
+def _log_stop_hook_error() -> Iterator[None]:
     try:
         yield
     except Exception:
         log.exception("an on_child_stop hook failed")
 
 
-def _checked(hook: Handler, name: str, arguments: int) -> Handler:
+def _check_signature(hook: Handler, name: str, argument_count: int) -> Handler:
+    """Returns the hook. Raises InvalidArgument if it cannot be called with that many arguments."""
     try:
-        signature_of(hook, lenient=True).bind(*[None] * arguments)
+        signature_of(hook, lenient=True).bind(*[None] * argument_count)
     except TypeError as error:
-        takes = "the message" if arguments else "no arguments"
+        takes = "the message" if argument_count else "no arguments"
         raise InvalidArgument(f"{name} needs a function that takes {takes}: {error}") from None
     except ValueError:  # a callable that is implemented in C may have no signature
         pass

@@ -1,4 +1,9 @@
-"""The managed consumer of one queue: `mq.receiver(queue).run(handler)`."""
+"""The managed consumer of one queue: `mq.receiver(queue).run(handler)`.
+
+A `Run` is a running dispatcher: the threads that claim, renew and settle messages. Its executor
+calls the handlers, and a lane holds its state for one queue. A handle is an open queue object such
+as `mq`; only async handles have `__aenter__`.
+"""
 
 from __future__ import annotations
 
@@ -24,13 +29,13 @@ if TYPE_CHECKING:
 
 
 def check_sync(mq: object, *, instead: str) -> None:
-    """Raises InvalidArgument for an async handle, naming the function that takes one."""
+    """Raises InvalidArgument for an async handle. The message suggests the function `instead`."""
     if hasattr(mq, "__aenter__"):
         raise InvalidArgument(f"mq is async: await {instead}")
 
 
 def check_async(mq: object, *, instead: str) -> None:
-    """Raises InvalidArgument for a sync handle, naming the function that takes one."""
+    """Raises InvalidArgument for a sync handle. The message suggests the function `instead`."""
     if not hasattr(mq, "__aenter__"):
         raise InvalidArgument(f"mq is not async: call {instead}, or pass an async handle")
 
@@ -39,37 +44,39 @@ def begin_run(
     mq: BaseHandle,
     queue_handlers: Sequence[QueueHandler],
     pool: PoolSettings,
-    starting: Callable[[Run], object],
-    finished: Callable[[], object],
+    on_starting: Callable[[Run], object],
+    on_finished: Callable[[], object],
     *,
     wait_for_queues: bool = False,
 ) -> Run:
     """Starts a dispatcher whose handlers run in this process, and returns it.
 
-    With an async handle, coroutine handlers run in the current event loop. `starting` is called
-    with the dispatcher before its threads start, and `finished` after it has shut down.
+    With an async handle, coroutine handlers run in the current event loop. `on_starting` is called
+    with the dispatcher before its threads start, and `on_finished` after it has shut down.
     """
-    awaits = hasattr(mq, "__aenter__")
-    calls = mq.blocking() if awaits else cast("BaseMQ", mq)
-    executor = LocalExecutor(queue_handlers, pool, calls, mq if awaits else None)
+    is_async_handle = hasattr(mq, "__aenter__")
+    sync_mq = mq.blocking() if is_async_handle else cast("BaseMQ", mq)
+    executor = LocalExecutor(queue_handlers, pool, sync_mq, mq if is_async_handle else None)
     group = LaneGroup([queue_handler.lane for queue_handler in queue_handlers], pool, executor)
     # Only `mqlite worker` sets `wait_for_queues`. It exits if its credentials are refused, so that
     # a process manager can restart it with new ones.
     login = LoginWatch() if wait_for_queues else None
-    executor.listener = run = Run(calls, [group], wait_for_queues=wait_for_queues, login=login)
+    executor.listener = run = Run(sync_mq, [group], wait_for_queues=wait_for_queues, login=login)
 
     def watch() -> None:
         try:
             run.watch()
-            if awaits:  # Closing waits for calls in progress, which may hang, so limit the wait.
-                closing = daemon(calls.close, "mqlite closing")
-                closing.start()
-                closing.join(HARD_STOP_MS / 1000)
+            if is_async_handle:
+                # Close the sync handle that was created above. Closing waits for calls in progress,
+                # which may hang, so limit the wait.
+                closing_thread = daemon(sync_mq.close, "mqlite closing")
+                closing_thread.start()
+                closing_thread.join(HARD_STOP_MS / 1000)
         finally:
-            finished()
+            on_finished()
 
-    mq._runs.add(run)
-    starting(run)
+    mq._runs.add(run)  # so that closing the handle ends the run
+    on_starting(run)
     run.start()
     daemon(watch, "mqlite watchdog").start()
     return run
@@ -177,5 +184,5 @@ class AsyncReceiver(_Receiver):
 
 def receiver_on(mq: BaseHandle, queue: str, options: ReceiverOptions) -> Receiver | AsyncReceiver:
     """Returns a sync or async receiver, to match the handle."""
-    kind = AsyncReceiver if hasattr(mq, "__aenter__") else Receiver
-    return kind(mq, queue, options)
+    receiver_class = AsyncReceiver if hasattr(mq, "__aenter__") else Receiver
+    return receiver_class(mq, queue, options)

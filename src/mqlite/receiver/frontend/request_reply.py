@@ -33,7 +33,7 @@ from mqlite.types.times import Duration
 if TYPE_CHECKING:
     from mqlite.api.operations import AsyncBaseMQ, BaseHandle, BaseMQ
 
-_INBOX: Final = re.compile(re.escape(PREFIX) + "[0-9a-f]{16}")
+_REPLY_QUEUE_NAME: Final = re.compile(re.escape(PREFIX) + "[0-9a-f]{16}")
 """Matches the names of reply queues. Any other queue belongs to the application."""
 _TICK_S: Final = 60
 """The interval of the message that shows that a reply queue's owner is alive."""
@@ -49,26 +49,31 @@ class PendingCall:
     """A call that waits for its reply. The callback `on_reply` is called when the reply arrives."""
 
     def __init__(
-        self, queue: str, timeout: Duration, kind: Any, clock: Clock, on_reply: Callable[[], object]
+        self,
+        queue: str,
+        timeout: Duration,
+        reply_type: Any,
+        clock: Clock,
+        on_reply: Callable[[], object],
     ) -> None:
         self.id = secrets.token_hex(16)
         self.timeout_ms = max(to_ms(timeout, "timeout"), 1)
-        self.until = clock.elapsed() + self.timeout_ms
+        self.deadline = clock.elapsed() + self.timeout_ms
         self.reply: BaseMessage | BaseException | None = None
         self._queue = queue
-        self._decode = None if kind is None else decoder(kind)
+        self._decode = None if reply_type is None else decoder(reply_type)
         self._on_reply = on_reply
 
     def resolve(self, reply: BaseMessage | BaseException) -> None:
         self.reply = reply
         self._on_reply()
 
-    def fields(self, given: SendFields) -> dict[str, Any]:
+    def fields(self, caller_fields: SendFields) -> dict[str, Any]:
         """Returns the options for sending the request. Its TTL is the timeout, so that no worker
         starts on it after the caller has given up."""
-        if own := given.keys() & {"reply_to", "correlation_id", "ttl"}:
-            raise InvalidArgument(f"{min(own)} cannot be passed to call(), which sets it")
-        return {**given, "correlation_id": self.id, "ttl": f"{self.timeout_ms}ms"}
+        if reserved := caller_fields.keys() & {"reply_to", "correlation_id", "ttl"}:
+            raise InvalidArgument(f"{min(reserved)} cannot be passed to call(), which sets it")
+        return {**caller_fields, "correlation_id": self.id, "ttl": f"{self.timeout_ms}ms"}
 
     def result(self) -> Any:
         """Returns the decoded reply. Raises TimeoutError, CallFailed, or the error that ended the
@@ -97,17 +102,18 @@ def call(
     queue: str,
     body: Body,
     timeout: Duration,
-    kind: Any,
+    reply_type: Any,
     fields: SendFields,
 ) -> Any:
     """See `MQ.call`."""
     replied = InterruptibleEvent()
-    pending = PendingCall(queue, timeout, kind, mq.clock, replied.set)
+    pending = PendingCall(queue, timeout, reply_type, mq.clock, replied.set)
     options = pending.fields(fields)
-    with inbox.expecting(pending) as replies:
-        mq.send(queue, body, reply_to=replies or run_uninterrupted(inbox.open), **options)
-        while pending.reply is None and mq.clock.elapsed() < pending.until:
-            wait_until(mq.clock, pending.until, replied)
+    with inbox.expecting(pending) as reply_queue:
+        mq.send(queue, body, reply_to=reply_queue or run_uninterrupted(inbox.open), **options)
+        while pending.reply is None and mq.clock.elapsed() < pending.deadline:
+            wait_until(mq.clock, pending.deadline, replied)
+    # The master process of a preforking server must not keep the receiver's threads.
     if forks.in_master():
         inbox.close()
     return pending.result()
@@ -119,34 +125,34 @@ async def call_async(
     queue: str,
     body: Body,
     timeout: Duration,  # noqa: ASYNC109
-    kind: Any,
+    reply_type: Any,
     fields: SendFields,
 ) -> Any:
     """See `AsyncMQ.call`."""
     replied = asyncio.Event()
     wake = partial(asyncio.get_running_loop().call_soon_threadsafe, replied.set)
     clock = mq.clock
-    pending = PendingCall(queue, timeout, kind, clock, wake)
+    pending = PendingCall(queue, timeout, reply_type, clock, wake)
     options = pending.fields(fields)
-    with inbox.expecting(pending) as replies:
-        replies = replies or await asyncio.to_thread(inbox.open)
-        await mq.send(queue, body, reply_to=replies, **options)
-        while pending.reply is None and (left := pending.until - clock.elapsed()) > 0:
-            await clock.wait_async(clock.now() + left, replied)
+    with inbox.expecting(pending) as reply_queue:
+        reply_queue = reply_queue or await asyncio.to_thread(inbox.open)
+        await mq.send(queue, body, reply_to=reply_queue, **options)
+        while pending.reply is None and (remaining_ms := pending.deadline - clock.elapsed()) > 0:
+            await clock.wait_async(clock.now() + remaining_ms, replied)
     return pending.result()
 
 
 class Inbox:
-    """Receives the replies to all calls of one handle, in a queue that exists only while calls are
-    made.
+    """Receives the replies to all calls of one handle (one open `mq`), in a queue that exists only
+    while calls are made.
 
-    A live owner always keeps one scheduled message, the tick, in its queue, and replaces it every
-    minute. An empty reply queue has therefore been orphaned by a crash, and any process may delete
-    it.
+    The owning process always keeps one scheduled message, the tick, in its reply queue, and
+    replaces it every minute. An empty reply queue has therefore been orphaned by a crash, and any
+    process may delete it.
     """
 
     def __init__(self, mq: BaseHandle) -> None:
-        forks.check()
+        forks.check()  # after a fork, this runs `_reset_all`
         self._handle = mq
         self.reset()
         _inboxes.add(self)
@@ -156,9 +162,9 @@ class Inbox:
         self._receiver: Receiver | AsyncReceiver | None = None
         self._calls: dict[str, PendingCall] = {}
         self._queue = ""
-        self._used = False
+        self._called_since_tick = False
         self._lock = threading.Lock()
-        self._opening = threading.Lock()
+        self._open_lock = threading.Lock()
         self._deleted = InterruptibleEvent()
 
     @contextmanager
@@ -168,7 +174,7 @@ class Inbox:
         forks.check()
         with self._lock:
             self._calls[call.id] = call
-            self._used = True
+            self._called_since_tick = True
             queue = self._queue
         try:
             yield queue
@@ -178,11 +184,11 @@ class Inbox:
 
     def open(self) -> str:
         """Returns the name of the reply queue, and creates the queue if necessary."""
-        with self._opening:
+        with self._open_lock:
             if not self._queue:
                 mq = self._handle.blocking()
                 try:
-                    self._queue = self._begin(mq)
+                    self._queue = self._start_receiving(mq)
                 except BaseException:
                     mq.close()
                     raise
@@ -195,10 +201,10 @@ class Inbox:
             self._receiver.abandon()
             self._deleted.wait(1)
 
-    def _begin(self, mq: BaseMQ) -> str:
+    def _start_receiving(self, mq: BaseMQ) -> str:
         """Deletes orphaned reply queues, creates a new one and starts receiving from it."""
-        others = [each for each in mq.list_queues() if _INBOX.fullmatch(each.name)]
-        for other in random.sample(others, min(len(others), _MAX_ORPHAN_CHECKS)):
+        reply_queues = [each for each in mq.list_queues() if _REPLY_QUEUE_NAME.fullmatch(each.name)]
+        for other in random.sample(reply_queues, min(len(reply_queues), _MAX_ORPHAN_CHECKS)):
             with suppress(MqliteError):  # it may be in use, or gone, by now
                 if not mq.peek(other.name, max_messages=1):
                     mq.delete_queue(other.name, generation=other.generation)
@@ -206,12 +212,12 @@ class Inbox:
         self._deleted.clear()
         options = ReceiverOptions(concurrency=_CONCURRENCY, on_error=lambda error, message: None)
         self._receiver = receiver = receiver_on(self._handle, queue, options)
-        arrived = partial(self._arrived, mq, queue)
-        receiver.begin(arrived, partial(self._ended, mq, queue, receiver))
+        on_message = partial(self._on_message, mq, queue)
+        receiver.begin(on_message, partial(self._on_receiver_ended, mq, queue, receiver))
         return queue
 
-    def _arrived(self, mq: BaseMQ, queue: str, message: BaseMessage) -> None:
-        if not message.correlation_id:
+    def _on_message(self, mq: BaseMQ, queue: str, message: BaseMessage) -> None:
+        if not message.correlation_id:  # only a tick has none
             self._tick(mq, queue)
             return
         with self._lock:
@@ -224,15 +230,17 @@ class Inbox:
         now = mq.clock.elapsed()
         with self._lock:
             # Drop expired calls: an interrupted caller may not have unregistered its own.
-            self._calls = {id: each for id, each in self._calls.items() if each.until > now}
-            if not self._used and not self._calls and self._receiver is not None:
+            self._calls = {id: each for id, each in self._calls.items() if each.deadline > now}
+            if not self._called_since_tick and not self._calls and self._receiver is not None:
                 self._receiver.stop()
                 self._queue = ""
                 return
-            self._used = False
+            self._called_since_tick = False
         mq.send(queue, delay=_TICK_S)
 
-    def _ended(self, mq: BaseMQ, queue: str, receiver: Receiver | AsyncReceiver) -> None:
+    def _on_receiver_ended(
+        self, mq: BaseMQ, queue: str, receiver: Receiver | AsyncReceiver
+    ) -> None:
         """Cleans up after the receiver has stopped, whether because it was idle or has failed."""
         calls: list[PendingCall] = []
         with self._lock:
@@ -272,5 +280,6 @@ def _close_all() -> None:
 
 
 forks.on_fork(_reset_all)
+# Threads and locks do not survive gevent's monkey patching, so start afresh after it.
 forks.before_patch(_close_all)
 forks.on_patch(_reset_all)

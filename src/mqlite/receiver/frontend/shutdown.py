@@ -1,4 +1,8 @@
-"""Waits for a dispatcher (a `Run`) to end, and stops it on a signal or an interruption."""
+"""Waits for a `Run`, the threads that claim and settle messages, to end.
+
+A first SIGINT or SIGTERM stops the run, which lets running handlers finish. A second one, or an
+exception in the waiting thread, abandons it: the handlers' messages are requeued immediately.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ Begin = Callable[[Callable[[], object]], Run]
 # Waits must time out regularly, because a waiting main thread can miss a signal: if it arrives just
 # before the wait, if the system delivers it to another thread, and always on Windows.
 SIGNAL_POLL_S: Final = 0.2 if sys.platform == "win32" else 1.0
-_STOPPING: Final = (signal.SIGINT, signal.SIGTERM)
+_STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 
 class _Waiter:
@@ -35,10 +39,10 @@ class _Waiter:
         self.run: Run | None = None
         self._notify = notify
         self._ended = False
-        self._signals = self._processed = 0
+        self._signals_received = self._signals_processed = 0
 
     @property
-    def live(self) -> bool:
+    def is_running(self) -> bool:
         return self.run is not None and not self._ended
 
     def begin(self, begin: Begin) -> None:
@@ -48,21 +52,21 @@ class _Waiter:
 
         self.run = begin(ended)
 
-    def signaled(self) -> None:
+    def on_signal_received(self) -> None:
         """Counts a signal. Stopping the run is not safe in a signal handler, so `process_signals`
         does that later."""
-        self._signals += 1
+        self._signals_received += 1
         self._notify()
 
     def process_signals(self) -> None:
-        while self.run is not None and self._processed < self._signals:
-            self._processed += 1
+        while self.run is not None and self._signals_processed < self._signals_received:
+            self._signals_processed += 1
             running = self.run.running.total()
-            if self._processed == 1:
-                then = "; a second signal requeues their messages" if running else ""
-                log.info("stopping: waiting for %d running handlers%s", running, then)
+            if self._signals_processed == 1:
+                hint = "; a second signal requeues their messages" if running else ""
+                log.info("stopping: waiting for %d running handlers%s", running, hint)
                 self.run.stop()
-            elif self._processed == 2:
+            elif self._signals_processed == 2:
                 log.info("requeuing the messages of %d running handlers", running)
                 self.run.abandon()
 
@@ -85,12 +89,12 @@ def run_until_stopped(begin: Begin, *, handle_signals: bool) -> bool:
     waiter = _Waiter(partial(wakeups.put, None))
 
     def wait() -> None:
-        while waiter.live:
+        while waiter.is_running:
             with suppress(queue.Empty):
                 wakeups.get(timeout=SIGNAL_POLL_S)
                 run_uninterrupted(waiter.process_signals)
 
-    with caught(waiter.signaled) if handle_signals else nullcontext():
+    with caught(waiter.on_signal_received) if handle_signals else nullcontext():
         try:
             # An interrupt during the start would leave a run that cannot be stopped.
             run_uninterrupted(partial(waiter.begin, begin))
@@ -112,14 +116,14 @@ async def run_until_stopped_async(begin: Begin, *, handle_signals: bool) -> bool
             loop.call_soon_threadsafe(wakeups.put_nowait, None)
 
     async def wait() -> None:
-        while waiter.live:
+        while waiter.is_running:
             with suppress(TimeoutError):
                 async with asyncio.timeout(SIGNAL_POLL_S):
                     await wakeups.get()
                 waiter.process_signals()
 
     waiter = _Waiter(notify)
-    with caught(waiter.signaled) if handle_signals else nullcontext():
+    with caught(waiter.on_signal_received) if handle_signals else nullcontext():
         try:
             waiter.begin(begin)
             await wait()
@@ -131,8 +135,8 @@ async def run_until_stopped_async(begin: Begin, *, handle_signals: bool) -> bool
 
 
 def watch_here(run: Run) -> bool:
-    """Like `run_until_stopped`, but this thread serves as the run's watchdog. That saves the
-    supervisor a thread."""
+    """Like `run_until_stopped`, but this thread also runs the run's watchdog, which enforces its
+    deadlines. That saves the supervisor process a thread."""
 
     def check(now: int) -> None:
         waiter.process_signals()
@@ -141,14 +145,14 @@ def watch_here(run: Run) -> bool:
     timer = run.watchdog.add(check)
     waiter = _Waiter(timer.wake)
     waiter.run = run
-    with caught(waiter.signaled):
+    with caught(waiter.on_signal_received):
         timer.wake()
         run.start()
         run.watch()
     return waiter.result()
 
 
-_replaced: Final[dict[object, dict[int, Any]]] = {}
+_replaced_handlers: Final[dict[object, dict[int, Any]]] = {}
 """The signal handlers that each active `caught` has replaced, oldest first."""
 
 
@@ -163,8 +167,8 @@ def _restore_in_child() -> None:
 
     After a fork from a thread, Python 3.15 can miss a signal that has a Python handler.
     """
-    while _replaced:
-        _restore(_replaced.popitem()[1])
+    while _replaced_handlers:
+        _restore(_replaced_handlers.popitem()[1])
 
 
 if hasattr(os, "register_at_fork"):
@@ -180,23 +184,23 @@ def caught(notify_signal: Callable[[], object]) -> Generator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    owner = os.getpid()
-    before: dict[int, Any] = {}
+    owner_pid = os.getpid()
+    previous_handlers: dict[int, Any] = {}
 
     def on_signal(number: int, frame: FrameType | None) -> None:
-        if os.getpid() == owner:
+        if os.getpid() == owner_pid:
             notify_signal()
             return
         # A child that was forked by C code inherits this handler. Restore the original one and send
         # the signal again, so that the child stops normally.
-        signal.signal(number, before[number] or signal.SIG_DFL)
+        signal.signal(number, previous_handlers[number] or signal.SIG_DFL)
         os.kill(os.getpid(), number)
 
-    for stopping in _STOPPING:
-        before[stopping] = signal.signal(stopping, on_signal)
+    for stop_signal in _STOP_SIGNALS:
+        previous_handlers[stop_signal] = signal.signal(stop_signal, on_signal)
     try:
-        _replaced[on_signal] = before
+        _replaced_handlers[on_signal] = previous_handlers
         yield
     finally:
-        _replaced.pop(on_signal, None)
-        _restore(before)
+        _replaced_handlers.pop(on_signal, None)
+        _restore(previous_handlers)

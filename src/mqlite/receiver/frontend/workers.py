@@ -67,8 +67,10 @@ class Workers:
         self._workers: dict[str, Worker[Any, ..., Any]] = {}
         self._schedules: list[CronFunction] = []
         self._lanes: list[QueueLane] = []
+        """The state of each queue in the current run, which includes its counts."""
         self._run: Running | None = None
         self._pid = 0
+        """The process in which the current run was started."""
 
     @overload
     def worker(
@@ -85,9 +87,10 @@ class Workers:
         """Declare the decorated function as the handler of a queue, and turn it into a `Worker`.
         Takes the options of `receiver`. Raises InvalidArgument, also if the queue already has a
         handler."""
-        read_options(queue, options)
+        read_options(queue, options)  # only to validate them
 
         def declare(handler: Handler) -> Worker[Any, ..., Any]:
+            # Raises now if the handler cannot be called with these options.
             preparing_for(handler, options.get("type"), options.get("batch", 0))
             if queue in self._workers:
                 raise InvalidArgument(f"queue {queue!r} already has a worker")
@@ -145,7 +148,7 @@ class Workers:
         when the workers start. Each run is handled once, however many processes run the workers.
         Its messages use a dedicated queue, `cron.<name>`. Raises InvalidArgument.
         """
-        Cron.parse(cron, settings.get("timezone", "UTC"))
+        Cron.parse(cron, settings.get("timezone", "UTC"))  # only to validate it
 
         def declare(handler: H) -> H:
             config = schedule_config(name or getattr(handler, "__name__", ""), cron, settings)
@@ -212,7 +215,12 @@ class Workers:
         return await self.run_here_async(mq, handle_signals=handle_signals)
 
     def run_here(self, mq: BaseMQ, *, handle_signals: bool, wait_for_queues: bool = False) -> bool:
-        begin = self._begin(mq, wait_for_queues)
+        """Create the schedules and run the handlers in this process.
+
+        With `wait_for_queues`, a queue that does not exist yet is waited for instead of ending the
+        run.
+        """
+        begin = self._run_starter(mq, wait_for_queues)
         base.run(mq, self.establish(mq))
         with self.hooks.started():
             return run_until_stopped(begin, handle_signals=handle_signals)
@@ -220,7 +228,8 @@ class Workers:
     async def run_here_async(
         self, mq: AsyncBaseMQ, *, handle_signals: bool, wait_for_queues: bool = False
     ) -> bool:
-        begin = self._begin(mq, wait_for_queues)
+        """`run_here` for an async handle."""
+        begin = self._run_starter(mq, wait_for_queues)
         await base.run_async(mq, self.establish(mq))
         async with self.hooks.started_async():
             return await run_until_stopped_async(begin, handle_signals=handle_signals)
@@ -233,15 +242,15 @@ class Workers:
 
     def stop(self) -> None:
         """Stop the current run; see `Receiver.stop`."""
-        if run := self._running():
+        if run := self._current_run():
             run.stop()
 
     def abandon(self) -> None:
         """`stop`, without waiting for handlers; see `Receiver.abandon`."""
-        if run := self._running():
+        if run := self._current_run():
             run.abandon()
 
-    def _running(self) -> Running | None:
+    def _current_run(self) -> Running | None:
         if self._run is not None and os.getpid() != self._pid:
             raise WrongProcess("these workers were started before a fork")
         return self._run
@@ -251,6 +260,7 @@ class Workers:
         queue_handlers = [
             QueueHandler(
                 QueueLane(read_options(worker.queue, worker.options), self.pool),
+                # A `Worker` is a `partial`. Call its function directly unless it binds arguments.
                 worker if worker.args or worker.keywords else worker.func,
                 routed=worker.routed,
                 around=self.hooks.around,
@@ -264,7 +274,8 @@ class Workers:
         """Make `stop`, `abandon` and `running` refer to this run."""
         self._run, self._pid = run, os.getpid()
 
-    def _begin(self, mq: BaseMQ | AsyncBaseMQ, wait_for_queues: bool) -> Begin:
+    def _run_starter(self, mq: BaseMQ | AsyncBaseMQ, wait_for_queues: bool) -> Begin:
+        """Returns a function that starts a run of all handlers."""
         queue_handlers = self.prepare()
         return partial(
             begin_run, mq, queue_handlers, self.pool, self.attach, wait_for_queues=wait_for_queues
