@@ -47,12 +47,12 @@ def body_limit(mq: Any) -> int:
 def preparing_for(handler: Handler, value_type: Any = None, batch: int = 0) -> Prepare:
     """Returns a function that prepares calls of this handler.
 
-    Without `value_type`, the handler receives the message. With `value_type`, it receives the body decoded to
-    that type, followed by the message if it takes two arguments. With `batch`, it receives lists of
-    these.
+    Without `value_type`, the handler receives the message. With it, the handler receives the body
+    decoded to that type, followed by the message if it takes two arguments. `batch` is the batch
+    size; unless it is 0, the handler receives lists of these.
 
-    Raises InvalidArgument if JSON cannot be decoded to `value_type`, or if the handler cannot be called
-    in this way.
+    Raises InvalidArgument if JSON cannot be decoded to `value_type`, or if the handler cannot be
+    called in this way.
     """
     prepare = _build_prepare(handler, value_type, batch)
     return partial(_prepare_with_hooks, prepare) if hooks.installed else prepare
@@ -159,8 +159,8 @@ def check_takes_message(
         )
         raise InvalidArgument(
             f"handler parameter {parameter.name!r} would get the {noun}, but is annotated as"
-            f" {inspect.formatannotation(value_type)}; annotate it as {expected_annotation}, give it a default, or"
-            " make it a field of the value that is sent"
+            f" {inspect.formatannotation(value_type)}; annotate it as {expected_annotation}, give it a"
+            " default, or make it a field of the value that is sent"
         )
 
 

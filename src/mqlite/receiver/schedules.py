@@ -188,7 +188,10 @@ def _report_change(existing: Schedule, function: CronFunction) -> None:
     """
     config, owner = function.config, _owner(existing)
     if (existing.cron, existing.timezone) != (config.cron, config.timezone):
-        change = f"changed from {existing.cron!r} ({existing.timezone}) to {config.cron!r} ({config.timezone})"
+        change = (
+            f"changed from {existing.cron!r} ({existing.timezone})"
+            f" to {config.cron!r} ({config.timezone})"
+        )
     elif owner not in ("", function.module):
         change = f"moved from module {owner!r} to {function.module!r}"
     else:

@@ -146,7 +146,8 @@ class TaskKeys:
             if re.split(r"[.\[]", field)[0] not in self._signature.parameters:
                 parameter_names = ", ".join(self._signature.parameters) or "none"
                 raise InvalidArgument(
-                    f"{option} names {field!r}, which is not a parameter of {self._task}; it has: {parameter_names}"
+                    f"{option} names {field!r}, which is not a parameter of {self._task};"
+                    f" it has: {parameter_names}"
                 )
 
 

@@ -26,8 +26,10 @@ T = TypeVar("T")
 
 
 class _HeldBatch:
-    """The jobs of one enqueue call, or another request: a signal or a step. `enqueued_ids` is None until
-    the batch is sent, and then has the ids of the new jobs."""
+    """The jobs of one enqueue call, or another request: a signal or a step.
+
+    `enqueued_ids` is None until the batch is sent, and then has the ids of the new jobs.
+    """
 
     def __init__(self, jobs: list[OutJob], request: Request[Any] | None = None) -> None:
         self.jobs = jobs

@@ -64,7 +64,7 @@ class InFlight:
         clock: Clock,
         on_change_while_stopped: Callable[[], object],
     ) -> None:
-        """After `stop`, the callback `on_change_while_stopped` is called whenever the held messages change."""
+        """After `stop`, `on_change_while_stopped` is called whenever the held messages change."""
         self.groups = groups
         self.strict_order = groups[0].strict_order
         self.stopped = False
