@@ -136,11 +136,20 @@ def test_a_waiting_job_is_shown_and_signaled(ok: Ok, cli: Run, mq: Embedded) -> 
         found = json.loads(ok("jobs", "show", "a", "--output=json"))
         assert [child["result"] for child in found["children"]["labels"]] == [2, 4]
         assert (len(found["steps"]), found["waiting"]["name"]) == (3, "approved")
+        assert ok("jobs", "list").count("awaits-signal=approved") == 1
         assert "must be JSON" in cli("jobs", "signal", "a", "approved", "{broken").err
         assert "duplicate" not in ok("jobs", "signal", "a", "approved", "yes")
         assert "duplicate=true" in ok("jobs", "signal", "a", "approved", "false")
         assert job.result() == "yes"
         assert "is already completed" in cli("jobs", "signal", "a", "other").err
+
+
+def test_a_failed_job_keeps_a_signal_for_its_retry(cli: Run, mq: Embedded) -> None:
+    mq.enqueue("q", id="a")
+    mq.receive("q")[0].reject()
+    done = cli("jobs", "signal", "a", "amount", "5")
+    assert (done.code, "needs a retry" in done.err) == (0, True)
+    assert [step.value for step in mq.list_steps("a")] == [5]
 
 
 def test_a_debounced_enqueue_replaces_the_body_of_the_waiting_job(ok: Ok, mq: Embedded) -> None:

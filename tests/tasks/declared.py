@@ -29,6 +29,13 @@ async def calls() -> None:
     first, *_ = app.enqueue_batch(mqlite.chain(bare.job("a"), on_failure=fetch.job("u")))
     bare.using(after=[first, bare.job("a"), "id"])
 
+    task = mqlite.current_task()
+    assert_type(task.wait_signal("go", "1h", type=int), int)
+    assert_type(await task.await_signal("go", type=list[int]), list[int])
+    assert_type(task.restore("row", type=int), int | None)
+    task.wait_signal("go", type=int | None)
+
+    task.restore("row", 0, type=int).upper()  # error
     bare.enqueue(1)  # error
     bare.enqueue()  # error
     bare.job("a", height=1)  # error

@@ -17,7 +17,7 @@ import msgspec
 
 import mqlite
 from mqlite.cli import streams
-from mqlite.cli.activity.steps import SavedSteps
+from mqlite.cli.activity.steps import SavedSteps, awaited_signal
 from mqlite.cli.command import (
     DURATION,
     SEQ,
@@ -137,13 +137,16 @@ def list_jobs(
             if not page.next_before_seq:
                 break
             filters["before_seq"] = page.next_before_seq
-    session.out.rows(jobs, _job_line, none="(no jobs)")
+        session.out.rows(
+            jobs, lambda job: _job_line(job, awaited_signal(mq, job)), none="(no jobs)"
+        )
     if len(jobs) == limit:
         streams.note(f"there may be more: --before {jobs[-1].seq_number}")
 
 
-def _job_line(job: Job) -> str:
-    values = {"queue": job.queue, "subject": job.subject, **_status_fields(job), "error": job.error}
+def _job_line(job: Job, signal_name: str = "") -> str:
+    values = {"queue": job.queue, "subject": job.subject, "awaits-signal": signal_name}
+    values |= {**_status_fields(job), "error": job.error}
     return f"{job.state:<9} {shown(job.id)}{named(values)}{_arguments_text(job, _MAX_ARGUMENT_CHARS, ' arguments=')}"
 
 
@@ -265,7 +268,7 @@ def wait(session: Session, job_id: str, timeout: str | None) -> None:
 @store_command(
     "jobs signal",
     help="Send a job the signal that it waits for, or will wait for. The value is JSON, or else a"
-    " text. Fails if the job has finished.",
+    " text. Fails if the job has completed.",
 )
 @_ID
 @positional("name", "<name>")
@@ -274,9 +277,11 @@ def signal(session: Session, job_id: str, name: str, value: str | None) -> None:
     decoded = None if value is None else json_or_text(value, "the value")
     with session.connect() as mq:
         job = mq.signal_job(job_id, name, decoded)
-    if job.finished and not job.duplicate:
-        raise CommandError(f"job {job.id} is already {job.state}, so the signal has no effect")
+    if job.state == "completed" and not job.duplicate:
+        raise CommandError(f"job {job.id} is already completed, so the signal has no effect")
     _print_outcome(session, "jobs-signal", job)
+    if job.finished and not job.duplicate:
+        streams.note(f"the signal is stored, but the job is {job.state}: it needs a retry to run")
 
 
 @store_command(

@@ -140,7 +140,7 @@ JOB_TOOLS: Final = (
         resumable.SignalJob,
         "Send a job the signal that it waits for, or will wait for. The first signal of a name wins"
         " and cannot be taken back; a later one returns duplicate: true. If the job's state is"
-        " completed, failed or canceled, the signal came too late. Safe to retry.",
+        " completed, the signal came too late; a failed job keeps it for retry_job. Safe to retry.",
         {**JOB_ID, "name": "The name of the signal."},
         {
             "value": 'What the job receives: a string that holds JSON, such as {"ok": true}, or a text.'

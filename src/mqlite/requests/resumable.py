@@ -89,8 +89,8 @@ def signal_job(job: JobRef, name: str, value: Any = None) -> Request[Job]:
     `value`. The value is up to 64 KiB of JSON.
 
     Returns the job. Its `duplicate` is true if it already has a signal with this name, which is
-    kept unless it failed the task by not fitting its `type`. Its `finished` is true if the signal
-    came too late. Raises NotFound, MessageTooLarge.
+    kept unless it failed the task by not fitting its `type`. Its `finished` is true if the job had
+    already ended; a failed job keeps the signal for `retry_job`. Raises NotFound, MessageTooLarge.
     """
     return SignalJob(
         id=id_of(job, "job"),

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 T = TypeVar("T")
+D = TypeVar("D")
 
 DecodeResult = Callable[[Job], Any]
 
@@ -165,11 +166,23 @@ class TaskContext:
             async with self._steps.finish_steps_before_parking():
                 self._steps.stop_if_draining()
 
+    @overload
+    def restore(self, name: str, default: D, *, type: type[T]) -> T | D: ...
+    @overload
+    def restore(self, name: str, *, type: type[T]) -> T | None: ...
+    @overload
+    def restore(self, name: str, default: Any = None, *, type: Any = ...) -> Any: ...
     def restore(self, name: str, default: Any = None, *, type: Any = Any) -> Any:
         """Return the last committed value of a checkpoint, decoded to `type`, or `default` if there
         is none."""
         return self._run(self._restore_checkpoint(name, default, type))
 
+    @overload
+    async def arestore(self, name: str, default: D, *, type: type[T]) -> T | D: ...
+    @overload
+    async def arestore(self, name: str, *, type: type[T]) -> T | None: ...
+    @overload
+    async def arestore(self, name: str, default: Any = None, *, type: Any = ...) -> Any: ...
     async def arestore(self, name: str, default: Any = None, *, type: Any = Any) -> Any:
         """`restore` for async tasks."""
         return await self._run_async(self._restore_checkpoint(name, default, type))
@@ -186,6 +199,12 @@ class TaskContext:
         """`sleep` for async tasks."""
         await self._wait_async(self._job_run_for_wait("sleep").sleep(name, duration))
 
+    @overload
+    def wait_signal(self, name: str, timeout: Duration | None = None, *, type: type[T]) -> T: ...
+    @overload
+    def wait_signal(
+        self, name: str, timeout: Duration | None = None, *, type: Any = ...
+    ) -> Any: ...
     def wait_signal(self, name: str, timeout: Duration | None = None, *, type: Any = Any) -> Any:
         """Park the job until it receives the named signal, and return the signal's value, decoded
         to `type`.
@@ -198,6 +217,22 @@ class TaskContext:
         """
         return self._run(self._receive_signal(name, timeout, type))
 
+    @overload
+    async def await_signal(
+        self,
+        name: str,
+        timeout: Duration | None = None,  # noqa: ASYNC109
+        *,
+        type: type[T],
+    ) -> T: ...
+    @overload
+    async def await_signal(
+        self,
+        name: str,
+        timeout: Duration | None = None,  # noqa: ASYNC109
+        *,
+        type: Any = ...,
+    ) -> Any: ...
     async def await_signal(
         self,
         name: str,

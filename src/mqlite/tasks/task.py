@@ -92,7 +92,8 @@ class TaskJob(Generic[V_co]):
         signal is sent in that transaction.
 
         Returns the job's `status`. If the job already has a signal of this name, the first value is
-        kept and `duplicate` is true. If the job had already ended, `finished` is true.
+        kept and `duplicate` is true. If the job had already ended, `finished` is true; a failed job
+        keeps the signal for its `retry`.
 
         Raises NotFound.
         """

@@ -14,8 +14,9 @@ import msgspec
 
 from mqlite.cli.output import named, shown
 from mqlite.cli.times import moment
-from mqlite.errors import Unsupported
+from mqlite.errors import NotFound, Unsupported
 from mqlite.queue import MQ
+from mqlite.requests.resumable import ListSteps
 from mqlite.types.job_steps import JobStep
 from mqlite.types.jobs import Job
 
@@ -69,6 +70,17 @@ class SavedSteps(msgspec.Struct, omit_defaults=True):
             children = self.children[step.name] if step.kind == "gather" else []
             yield f"  {step.state:<9} {step.kind} {shown(step.name)}{_details(step, children)}"
             yield from (f"  {line}" for line in format_jobs(children))
+
+
+def awaited_signal(mq: MQ, job: Job) -> str:
+    """Returns the name of the signal that the job waits for, or an empty string."""
+    if job.state not in ("scheduled", "blocked") or job.waiting_for:
+        return ""
+    try:
+        wait = mq.do(ListSteps(id=job.id, limit=1)).waiting
+    except (Unsupported, NotFound):  # The broker is older, or the job has just been deleted.
+        return ""
+    return wait.name if wait and wait.kind == "wait" else ""
 
 
 def _details(step: JobStep, children: list[Job]) -> str:
