@@ -10,6 +10,8 @@ READY := $(VENV)/ready
 SERVING := $(VENV)/serving
 LOWEST := $(VENV)/lowest
 NEWEST_PYTHON := 3.15
+# The slow tests of code that depends on interpreter internals; see docs/dependencies.md.
+INTERPRETER_TESTS := tests/interrupts tests/processes tests/supervisor
 # Many tests wait for the disk or for other processes, so three at a time keep two cores busy.
 PYTEST := $(BIN)/pytest -n 3 --dist worksteal -q
 # A working environment keeps its Python, because a second version would not see its packages.
@@ -25,7 +27,7 @@ unexport PYTHONDONTWRITEBYTECODE
 help:
 	@echo 'make serve        run a broker on $(ADDR) with its database in $(DATA)/'
 	@echo 'make test         run the fast tests: a few minutes, no server or browser'
-	@echo 'make test-newest  run the fast tests on Python $(NEWEST_PYTHON), from PATH or conda-forge'
+	@echo 'make test-newest  run the fast, interrupt, process and supervisor tests on Python $(NEWEST_PYTHON)'
 	@echo 'make test-slow    run all other tests, with PostgreSQL, libSQL and a browser'
 	@echo 'make test-libsql  run all tests of the contract on libSQL, of which make test-slow runs a part'
 	@echo 'make test-lowest  run those of the broker with the lowest versions of what it needs'
@@ -50,13 +52,14 @@ test: $(READY)
 
 test-newest:
 	python=$$(sh tools/get_python.sh $(NEWEST_PYTHON)) && \
-		PYTHON=$$python $(MAKE) test VENV=$(VENV)/python$(NEWEST_PYTHON)
+		PYTHON=$$python $(MAKE) test test-slow VENV=$(VENV)/python$(NEWEST_PYTHON) \
+		SLOW='$(INTERPRETER_TESTS)'
 
 # A program that cannot be had skips its tests; with CI=true it fails them.
 test-slow: $(READY)
 	-@$(BIN)/python -m pip install --quiet --disable-pip-version-check --group servers
 	-@sh tools/get_programs.sh
-	$(PYTEST) -m slow
+	$(PYTEST) -m slow $(SLOW)
 
 test-libsql: $(READY)
 	-@sh tools/get_programs.sh

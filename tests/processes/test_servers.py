@@ -59,6 +59,8 @@ class Server:
     def __init__(self, command, folder, **environment):
         name, *arguments = command.split()
         program = Path(sys.executable).with_name(name)
+        if name == "uwsgi" and sys.version_info >= (3, 15):
+            pytest.skip("uWSGI does not build on Python 3.15")
         if not (program.exists() and find_spec("gevent")):
             external.missing(f"{name} or gevent", INSTALL)
         self.log = folder / "server.log"
