@@ -23,20 +23,28 @@ from mqlite.stores.urls import normalized
 Rows = Generator[Row, None, None]
 ProgressCallback = Callable[[str], object]
 
-_TRANSIENT: Final = ("mqlite_effects", "mqlite_locks")
+_TRANSIENT_TABLES: Final = ("mqlite_effects", "mqlite_locks")
 """Not copied: pending wake-ups and lock rows have no meaning in a newly opened database."""
-_BOOKKEEPING: Final = (*_TRANSIENT, "mqlite_ledger", "mqlite_meta", "mqlite_catalogue")
+_BOOKKEEPING_TABLES: Final = (
+    *_TRANSIENT_TABLES,
+    "mqlite_ledger",
+    "mqlite_meta",
+    "mqlite_catalogue",
+)
 """The mqlite tables that are not copied, because the target has its own."""
 _CHUNK_ROWS: Final = 5_000
 _CHUNK_BYTES: Final = 8 * 1024 * 1024
-_PROGRESS_EVERY: Final = 1_000
+_ROWS_PER_PROGRESS_MESSAGE: Final = 1_000
 
 _SELECT_TABLES: Final = r"""
     SELECT name, sql LIKE '%AUTOINCREMENT%' FROM sqlite_master
      WHERE type = 'table' AND name LIKE 'mqlite\_%' ESCAPE '\' ORDER BY rowid
 """
-_COUNT_APPLIED: Final = "SELECT count(*) FROM mqlite_ledger"
+"""Selects each table's name, and whether it has AUTOINCREMENT, in creation order."""
+_COUNT_MIGRATIONS: Final = "SELECT count(*) FROM mqlite_ledger"
 _CREATE_UNFINISHED: Final = f"CREATE TABLE IF NOT EXISTS {UNFINISHED} (source TEXT NOT NULL)"
+"""Creates the table that marks the target as an unfinished copy. Its one row names the source. The
+table is dropped once the copy is verified."""
 _SELECT_UNFINISHED: Final = f"SELECT source FROM {UNFINISHED}"
 _INSERT_UNFINISHED: Final = f"INSERT INTO {UNFINISHED} (source) VALUES (?)"
 _DROP_UNFINISHED: Final = f"DROP TABLE IF EXISTS {UNFINISHED}"
@@ -55,21 +63,22 @@ class CopiedTable(NamedTuple):
     numbered: bool
 
     def key_of(self, row: Row) -> Row:
-        return tuple(row[place] for place in self.key)
+        return tuple(row[index] for index in self.key)
 
     def describe(self, row: Row) -> str:
         """Describes a row for an error message, by the parts of its key that are not binary."""
         key = zip(self.key_names, self.key_of(row), strict=True)
-        shown = (f"{name} {value!r}" for name, value in key if not isinstance(value, bytes))
-        return ", ".join([self.name, *shown])
+        key_parts = (f"{name} {value!r}" for name, value in key if not isinstance(value, bytes))
+        return ", ".join([self.name, *key_parts])
 
     @property
     def key_names(self) -> list[str]:
         names = [*self.columns]
-        return [names[place] for place in self.key]
+        return [names[index] for index in self.key]
 
     @property
     def order(self) -> str:
+        """The columns of the primary key, as an SQL list."""
         return ", ".join(self.key_names)
 
     def where_after(self, key: Row) -> str:
@@ -109,7 +118,8 @@ class Database(Protocol):
 
 
 class Kind(Protocol):
-    """A backend's module for copies. Both functions raise the same errors as `copy`."""
+    """The interface of each backend's `copying` module. Both functions raise the same errors as
+    `copy`."""
 
     def source(self, database: str) -> AbstractContextManager[Database]:
         """Opens an existing queue, without changing it."""
@@ -128,16 +138,19 @@ class Copied(NamedTuple):
     left_behind: list[str]
 
 
-class _Common(NamedTuple):
-    """The prefix of a table that is identical on both sides: its number of rows, the key of its
-    last row, and whether it covers the whole table."""
+class _CommonPrefix(NamedTuple):
+    """The first rows of a table, as far as they are identical in the source and the target.
+
+    `rows` is their number, and `last` is the key of the last one, or empty. `equal` is true if the
+    whole table is identical.
+    """
 
     rows: int
     last: Row
     equal: bool
 
 
-_NOTHING: Final = _Common(0, (), False)
+_EMPTY_PREFIX: Final = _CommonPrefix(0, (), False)
 
 
 def copy(
@@ -150,28 +163,35 @@ def copy(
     to meanwhile. `progress` receives progress messages. Raises InvalidArgument, DatabaseLocked,
     SchemaMismatch, Unavailable.
     """
-    with kind_of(source).source(normalized(source)) as old:
-        if old.execute(_COUNT_APPLIED) != [(len(migrations()),)]:
+    with kind_of(source).source(normalized(source)) as source_db:
+        if source_db.execute(_COUNT_MIGRATIONS) != [(len(migrations()),)]:
             raise SchemaMismatch(
-                f"{old.name} is from an earlier version: upgrade it with 'mqlite migrate'"
+                f"{source_db.name} is from an earlier version: upgrade it with 'mqlite migrate'"
             )
-        own = {*_BOOKKEEPING, *(table.name for table in tables())}
-        left_behind = sorted({*old.table_names()} - own)
-        with kind_of(target).target(normalized(target)) as new:
-            begun, reader = _begin(new, old.name), _Source(old, progress)
-            if begun:
-                _fill(reader, new)
-            counts, difference = _compare(reader, new)
-            if difference and not begun:
-                raise InvalidArgument(f"{new.name} has a queue already: give an empty database")
+        queue_tables = {*_BOOKKEEPING_TABLES, *(table.name for table in tables())}
+        left_behind = sorted({*source_db.table_names()} - queue_tables)
+        with kind_of(target).target(normalized(target)) as target_db:
+            is_unfinished, reader = (
+                _mark_unfinished(target_db, source_db.name),
+                _SourceReader(source_db, progress),
+            )
+            if is_unfinished:
+                _copy_missing_rows(reader, target_db)
+            counts, difference = _compare(reader, target_db)
+            # A complete queue that equals the source is accepted, so that a finished copy can be
+            # run again.
+            if difference and not is_unfinished:
+                raise InvalidArgument(
+                    f"{target_db.name} has a queue already: give an empty database"
+                )
             if difference:
                 raise Unavailable(
-                    f"{new.name} differs from the source after the copy ({difference}): stop every "
+                    f"{target_db.name} differs from the source after the copy ({difference}): stop every "
                     "program that has the source open, and run the same command again",
                     reason="storage",
                 )
-            new.execute(_DROP_UNFINISHED)
-        return Copied(old.name, new.name, counts, left_behind)
+            target_db.execute(_DROP_UNFINISHED)
+        return Copied(source_db.name, target_db.name, counts, left_behind)
 
 
 @cache
@@ -181,20 +201,23 @@ def tables() -> Sequence[CopiedTable]:
         for migration in migrations():
             connection.executescript(migration.script)
         return [
-            _described(connection, name, bool(numbered))
+            _read_table_schema(connection, name, bool(numbered))
             for name, numbered in connection.execute(_SELECT_TABLES).fetchall()
-            if name not in _TRANSIENT
+            if name not in _TRANSIENT_TABLES
         ]
 
 
-def _described(connection: sqlite3.Connection, name: str, numbered: bool) -> CopiedTable:
+def _read_table_schema(connection: sqlite3.Connection, name: str, numbered: bool) -> CopiedTable:
+    """Reads the columns and the primary key of a table."""
     columns = connection.execute(f"PRAGMA table_info({name})").fetchall()
-    key = sorted((place, number) for number, *_, place in columns if place)
+    # Each row starts with a column's index, name and type. It ends with the column's position in
+    # the primary key, which is 0 if it is not part of the key.
+    key = sorted((key_position, index) for index, *_, key_position in columns if key_position)
     types = {column: type_ for _, column, type_, *_ in columns}
-    return CopiedTable(name, types, tuple(number for _, number in key), numbered)
+    return CopiedTable(name, types, tuple(index for _, index in key), numbered)
 
 
-class _Source:
+class _SourceReader:
     """Reads the source and reports progress."""
 
     def __init__(self, database: Database, progress: ProgressCallback) -> None:
@@ -202,79 +225,88 @@ class _Source:
         self._progress = progress
         self._totals: dict[str, int] = {}
 
-    def rows(self, doing: str, table: CopiedTable, prefix: _Common = _NOTHING) -> Rows:
-        """Yields the rows after the common prefix. `doing` labels the progress messages."""
+    def rows(
+        self, activity: str, table: CopiedTable, prefix: _CommonPrefix = _EMPTY_PREFIX
+    ) -> Rows:
+        """Yields the rows after the common prefix. `activity` labels the progress messages."""
         if table.name not in self._totals:
             [(total,)] = self.database.execute(f"SELECT count(*) FROM {table.name}")
             self._totals[table.name] = total
         with closing(self.database.rows(table, prefix.last)) as rows:
             for number, row in enumerate(rows, prefix.rows):
-                if number % _PROGRESS_EVERY == 0:
+                if number % _ROWS_PER_PROGRESS_MESSAGE == 0:
                     self._progress(
-                        f"{doing} {table.name}: {number:,} of {self._totals[table.name]:,}"
+                        f"{activity} {table.name}: {number:,} of {self._totals[table.name]:,}"
                     )
                 yield row
 
 
-def _begin(new: Database, source: str) -> bool:
+def _mark_unfinished(target: Database, source: str) -> bool:
     """Marks the target as an unfinished copy. Returns False instead if it already holds a complete
     queue. Raises InvalidArgument if it holds an unfinished copy of another source."""
-    with new.transaction():
-        new.execute(_CREATE_UNFINISHED)
-        begun = new.execute(_SELECT_UNFINISHED)
-        if not begun:
-            if any(new.execute(f"SELECT 1 FROM {table.name} LIMIT 1") for table in tables()):
-                new.execute(_DROP_UNFINISHED)
+    with target.transaction():
+        target.execute(_CREATE_UNFINISHED)
+        recorded_sources = target.execute(_SELECT_UNFINISHED)
+        if not recorded_sources:
+            if any(target.execute(f"SELECT 1 FROM {table.name} LIMIT 1") for table in tables()):
+                target.execute(_DROP_UNFINISHED)
                 return False
-            new.execute(_INSERT_UNFINISHED, (source,))
-        elif begun != [(source,)]:
+            target.execute(_INSERT_UNFINISHED, (source,))
+        elif recorded_sources != [(source,)]:
             raise InvalidArgument(
-                f"{new.name} has an unfinished copy of {begun[0][0]}: resume that copy, or delete it"
+                f"{target.name} has an unfinished copy of {recorded_sources[0][0]}: resume that copy, or delete it"
             )
     return True
 
 
-def _fill(old: _Source, new: Database) -> None:
+def _copy_missing_rows(source: _SourceReader, target: Database) -> None:
     """Copies the missing rows, starting at the first difference."""
-    for place, table in enumerate(tables()):
-        common = _common(table, old.rows("looking at", table), new.rows(table))
+    for index, table in enumerate(tables()):
+        common = _common_prefix(table, source.rows("looking at", table), target.rows(table))
         if not common.equal:
-            _delete_from_difference(new, tables()[place:], common.last)
-            for rows in _chunks(old.rows("copying", table, common)):
-                _insert(new, table, rows)
+            _delete_from_difference(target, tables()[index:], common.last)
+            for rows in _chunks(source.rows("copying", table, common)):
+                _insert(target, table, rows)
         if table.numbered:
-            new.number_after(table, old.database.last_number(table))
+            target.number_after(table, source.database.last_number(table))
 
 
-def _compare(old: _Source, new: Database) -> tuple[dict[str, int], str]:
-    """Returns the number of matching rows by table, and the first difference, if there is one."""
+def _compare(source: _SourceReader, target: Database) -> tuple[dict[str, int], str]:
+    """Returns the number of matching rows by table, and a description of the first difference. The
+    description is empty if all rows match."""
     counts = {}
     for table in tables():
-        common = _common(table, old.rows("comparing", table), new.rows(table))
+        common = _common_prefix(table, source.rows("comparing", table), target.rows(table))
         counts[table.name] = common.rows
         if not common.equal:
             return counts, f"{table.name} differs after {common.rows:,} rows"
     return counts, ""
 
 
-def _common(table: CopiedTable, old: Rows, new: Rows) -> _Common:
-    count, last, equal = 0, None, True
-    with closing(old), closing(new):
-        for row, copied in zip_longest(old, new):
-            if row != copied:
+def _common_prefix(table: CopiedTable, source_rows: Rows, target_rows: Rows) -> _CommonPrefix:
+    count, last_row, equal = 0, None, True
+    with closing(source_rows), closing(target_rows):
+        for row, target_row in zip_longest(source_rows, target_rows):
+            if row != target_row:
                 equal = False
                 break
-            count, last = count + 1, row
-    return _Common(count, table.key_of(last) if last else (), equal)
+            count, last_row = count + 1, row
+    return _CommonPrefix(count, table.key_of(last_row) if last_row else (), equal)
 
 
-def _delete_from_difference(new: Database, affected: Sequence[CopiedTable], last: Row) -> None:
+def _delete_from_difference(
+    target: Database, affected: Sequence[CopiedTable], last_key: Row
+) -> None:
     """Deletes the target's rows from the first difference on, because the source has changed since
-    they were copied. Later tables go first, since they refer to earlier ones."""
-    table, *later = affected
-    for each in reversed(later):
-        new.execute(f"DELETE FROM {each.name}")
-    new.execute(f"DELETE FROM {table.name} {table.where_after(last)}", last)
+    they were copied.
+
+    That means the rows after `last_key` in the first affected table, and all rows of the later
+    tables. Later tables go first, since they refer to earlier ones.
+    """
+    table, *later_tables = affected
+    for later_table in reversed(later_tables):
+        target.execute(f"DELETE FROM {later_table.name}")
+    target.execute(f"DELETE FROM {table.name} {table.where_after(last_key)}", last_key)
 
 
 def _chunks(rows: Iterable[Row]) -> Iterator[list[Row]]:
@@ -290,13 +322,14 @@ def _chunks(rows: Iterable[Row]) -> Iterator[list[Row]]:
         yield chunk
 
 
-def _insert(new: Database, table: CopiedTable, rows: Sequence[Row]) -> None:
-    """Inserts the rows. If one cannot be stored, bisects to name it in an InvalidArgument."""
+def _insert(target: Database, table: CopiedTable, rows: Sequence[Row]) -> None:
+    """Inserts the rows. If the target refuses them, this retries each half to find the bad row, and
+    raises an InvalidArgument that names it."""
     try:
-        new.insert(table, rows)
+        target.insert(table, rows)
     except InvalidArgument as error:
         if len(rows) == 1:
             raise InvalidArgument(f"{table.describe(rows[0])}: {error}") from error
         middle = len(rows) // 2
         for half in (rows[:middle], rows[middle:]):
-            _insert(new, table, half)
+            _insert(target, table, half)

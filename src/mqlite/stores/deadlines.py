@@ -10,57 +10,66 @@ from typing import Final
 from mqlite.durations import MAX_MS
 
 UNKNOWN: Final = 0
+"""The deadline is not known without a query. As a time, it is long past, so the work counts as
+due."""
 NEVER: Final = MAX_MS
+"""There is no work of this kind."""
 
 
 class Deadlines:
-    """The next deadline of each kind of work.
+    """The next deadline of each kind of work, such as expiring leases, in epoch milliseconds.
 
-    A maintenance pass reads it from the database, and each committed `Due` effect can then lower
-    it. It is `UNKNOWN` while a pass runs, and after a pass has failed. A concurrent commit is not
-    missed: either the pass sees its rows, or `note` records it.
+    Each kind has a *maintenance pass*, which does the due work and then reads the next deadline
+    from the database. Afterwards, each commit that adds earlier work lowers the deadline
+    through `note`.
+
+    A deadline is `UNKNOWN` while its pass runs, and after the pass has failed. A commit during the
+    pass is not missed: either the pass sees its rows, or `note` records it.
     """
 
     def __init__(self) -> None:
         self.on_sooner: Callable[[], None] = lambda: None
         """Called when a known deadline moves earlier."""
         self._lock = threading.Lock()
-        self._known: dict[str, int] = {}
+        self._deadlines: dict[str, int] = {}
         """The deadline of each kind whose pass has completed."""
-        self._noted: dict[str, int] = {}
+        self._earliest_noted: dict[str, int] = {}
         """The earliest time reported for each kind since its pass last started."""
 
     def earliest(self, kind: str) -> int:
         """Returns epoch milliseconds, `UNKNOWN` if a query is needed, or `NEVER` if there is no
         work."""
-        return self._known.get(kind, UNKNOWN)
+        return self._deadlines.get(kind, UNKNOWN)
 
     def note(self, kind: str, at: int) -> None:
         """Records that work of `kind` becomes due at `at`. Call it only after the commit."""
-        if at >= self._noted.get(kind, NEVER):
-            return  # safe without the lock: a pass that resets `_noted` queries afterwards
+        if at >= self._earliest_noted.get(kind, NEVER):
+            # This check needs no lock. If a pass resets `_earliest_noted` concurrently, it queries
+            # the database afterwards, and sees this commit.
+            return
         with self._lock:
-            if at < self._noted.get(kind, NEVER):
-                self._noted[kind] = at
-            known = self._known.get(kind)
-            sooner = known is not None and at < known
-            if sooner:
-                self._known[kind] = at
-        if sooner:
+            if at < self._earliest_noted.get(kind, NEVER):
+                self._earliest_noted[kind] = at
+            deadline = self._deadlines.get(kind)
+            is_sooner = deadline is not None and at < deadline
+            if is_sooner:
+                self._deadlines[kind] = at
+        if is_sooner:
             self.on_sooner()
 
     def invalidate(self, now: int) -> None:
         """Makes every pass due now, because there may have been a commit whose effects were
         lost."""
-        for kind in self._known.copy():
+        for kind in self._deadlines.copy():
             self.note(kind, now)
 
     @contextmanager
     def refreshing(self, kind: str) -> Iterator[None]:
-        """Wraps a pass that queries the earliest work of `kind` and reports it through `note`."""
+        """Wraps a pass that queries the earliest work of `kind` and reports it through `note`. If
+        the pass raises, the deadline stays unknown."""
         with self._lock:
-            self._known.pop(kind, None)
-            self._noted.pop(kind, None)
+            self._deadlines.pop(kind, None)
+            self._earliest_noted.pop(kind, None)
         yield
         with self._lock:
-            self._known[kind] = self._noted.get(kind, NEVER)
+            self._deadlines[kind] = self._earliest_noted.get(kind, NEVER)

@@ -1,6 +1,8 @@
 """Executes the steps of an operation: the part that is the same for every database.
 
-An operation is a generator. It yields steps, such as SQL statements, and is sent their results.
+An *operation* is one transaction, written as a generator. It yields *steps*, such as SQL
+statements, and is sent their results. An *effect* is a step that is only collected here, such as a
+wake-up for receivers; it is published after the commit. `engine/steps.py` documents each step.
 """
 
 from __future__ import annotations
@@ -72,6 +74,7 @@ class Driver(ABC):
     the `effects` after the commit."""
 
     combines = False
+    """Whether statements run in their PostgreSQL form, which may write to several tables."""
 
     def __init__(
         self,
@@ -80,21 +83,30 @@ class Driver(ABC):
         earliest: Callable[[str], int] = unknown_deadline,
         effects: list[Effect] | None = None,
     ) -> None:
+        """`names` caches queues and topics. `earliest` returns the next deadline of a kind of
+        maintenance work. Several drivers may share one `effects` list."""
         self.effects: list[Effect] = [] if effects is None else effects
         self.repeatable = False
         """Whether the operation has declared that it is safe to run again."""
         self.has_space: Callable[[int], bool] = lambda size: True
         """Handles the `HasSpace` step. A store that keeps a disk reserve replaces it."""
         self.unlocked = False
-        """This and the next four attributes supply the results of steps in `engine/steps.py`."""
+        """Whether the operation is running outside a transaction, without the write lock."""
         self.in_caller = False
+        """Whether the operation is part of an application's transaction on a store with concurrent
+        writers."""
         self.expects_follow_ups: Callable[[], bool] = bool
+        """Returns whether an application's transaction has recently left work for after its commit.
+        The default, `bool`, returns False."""
         self.holder = ""
+        """The text that identifies this process in its lease tokens, or "" if there is none."""
         self.postponed: Callable[[], int] = int
+        """Returns the time until which workers' leases do not expire. The default, `int`, returns
+        0."""
         self._clock = clock
         self._names = names
         self._earliest = earliest
-        emit = self.effects.append
+        collect_effect = self.effects.append
         self._handlers: dict[type, Callable[[Any], Any]] = {
             Statement: self._statement,
             tuple: self._statements,
@@ -110,18 +122,18 @@ class Driver(ABC):
             FollowUpsExpected: lambda _: self.expects_follow_ups(),
             Holder: lambda _: self.holder,
             Postponed: lambda _: self.postponed(),
-            Repeatable: self._may_repeat,
+            Repeatable: self._mark_repeatable,
             Resolve: self._resolve,
             QueueById: self._queue_by_id,
             Earliest: self._earliest_of,
             HasSpace: self._has_space,
-            Due: emit,
-            Ready: emit,
-            Gone: emit,
-            HeldBack: emit,
-            Signal: emit,
-            Event: emit,
-            Unrouted: emit,
+            Due: collect_effect,
+            Ready: collect_effect,
+            Gone: collect_effect,
+            HeldBack: collect_effect,
+            Signal: collect_effect,
+            Event: collect_effect,
+            Unrouted: collect_effect,
             Changed: self._changed,
         }
 
@@ -131,11 +143,13 @@ class Driver(ABC):
 
     def take_effects(self) -> list[Effect]:
         """Returns the effects collected so far, and clears the list."""
-        taken = self.effects.copy()
+        effects = self.effects.copy()
         self.effects.clear()
-        return taken
+        return effects
 
     def _drive(self, steps: Steps[T]) -> T:
+        """Runs the generator to its end, passing each step to its handler, and returns its
+        result."""
         handlers, send = self._handlers, steps.send
         step_result: Any = None
         try:
@@ -147,18 +161,26 @@ class Driver(ABC):
             return result
 
     @abstractmethod
-    def _statement(self, step: Statement) -> list[Row]: ...
+    def _statement(self, step: Statement) -> list[Row]:
+        """Runs one statement, and returns its rows."""
+        ...
 
     @abstractmethod
-    def _many(self, step: Many) -> None: ...
+    def _many(self, step: Many) -> None:
+        """Runs one statement for each row of parameters."""
+        ...
 
     @abstractmethod
-    def _insert(self, step: Insert) -> list[int]: ...
+    def _insert(self, step: Insert) -> list[int]:
+        """Inserts rows, and returns their new keys."""
+        ...
 
     def _counted(self, step: Counted) -> int:
+        """Runs a write, and returns the number of rows that it changed."""
         return len(self._statement(Statement(_returning(step.sql), step.params)))
 
     def _recorded(self, step: Recorded) -> int:
+        """Writes a record of each row and then deletes the rows. Returns their number."""
         self._statement(Statement(step.record, step.params))
         return self._counted(Counted(step.sql, step.params))
 
@@ -166,30 +188,32 @@ class Driver(ABC):
         return [self._statement(statement) for statement in step]
 
     def _last(self, step: Last) -> list[Row] | list[int]:
+        """Runs the operation's final statement. A subclass may commit in the same round trip."""
         step_result: list[Row] | list[int] = self._handlers[step.step.__class__](step.step)
         return step_result
 
     def _now(self, step: Now) -> int:
         return self._clock.now()
 
-    def _may_repeat(self, step: Repeatable) -> None:
+    def _mark_repeatable(self, step: Repeatable) -> None:
         self.repeatable = True
 
     def _resolve(self, step: Resolve) -> Queue | Topic | None:
-        found = self._names.known(step.name)
-        if found is None:
-            found = self._drive(catalog.load(step.name))
-            if found is not None:
-                self._names.remember(found)
-        return found
+        """Looks up a queue or topic by name, in the cache and then in the database."""
+        target = self._names.known(step.name)
+        if target is None:
+            target = self._drive(catalog.load(step.name))
+            if target is not None:
+                self._names.remember(target)
+        return target
 
     def _queue_by_id(self, step: QueueById) -> Queue | None:
-        found = self._names.known_queue(step.id)
-        if found is None:
-            found = self._drive(catalog.load_by_id(step.id))
-            if found is not None:
-                self._names.remember(found)
-        return found
+        queue = self._names.known_queue(step.id)
+        if queue is None:
+            queue = self._drive(catalog.load_by_id(step.id))
+            if queue is not None:
+                self._names.remember(queue)
+        return queue
 
     def _earliest_of(self, step: Earliest) -> int:
         return self._earliest(step.kind)
@@ -198,5 +222,6 @@ class Driver(ABC):
         return self.has_space(step.size)
 
     def _changed(self, step: Changed) -> None:
+        """Drops a changed queue or topic from the cache, and collects the change as an effect."""
         self._names.changed(step.name)
         self.effects.append(step)

@@ -47,43 +47,47 @@ class Publisher:
     ) -> None:
         self.listeners: list[Callable[[Sequence[Event]], None]] = []
         self.mirror: Callable[[Event], None] | None = None
-        """Also counts each event in shared memory, for other processes."""
+        """If set, it also counts each event in shared memory, where other processes can read it."""
         self._waiters = waiters
         self._deadlines = deadlines
         self._meter = meter
         self._logger = logger
-        self._counted = 0
+        self._events_counted = 0
         """How many events of the current transaction have been counted."""
 
     def publish(self, effects: Sequence[Effect]) -> None:
+        """Publishes the effects of one transaction. `engine/steps.py` describes each kind."""
         events: list[Event] = []
-        ready: dict[int, int] = {}
+        ready_by_queue: dict[int, int] = {}
         for effect in effects:
             if type(effect) is Event:
                 events.append(effect)
             elif type(effect) is Ready:
-                ready[effect.queue_id] = ready.get(effect.queue_id, 0) + effect.number
+                ready_by_queue[effect.queue_id] = (
+                    ready_by_queue.get(effect.queue_id, 0) + effect.number
+                )
             elif isinstance(effect, Due):
                 self._deadlines.note(effect.kind, effect.at)
-            elif isinstance(effect, HeldBack):
+            elif isinstance(effect, HeldBack):  # the queue was paused
                 self._waiters.wake_all(effect.queue_id)
             elif isinstance(effect, Signal):
                 self._waiters.wake_all(effect.channel)
-            elif isinstance(effect, Gone):
+            elif isinstance(effect, Gone):  # the queue was deleted
                 self._waiters.wake_all(effect.queue_id)
                 self._meter.gone(effect.queue_id, effect.name)
-            elif isinstance(effect, Unrouted):
+            elif isinstance(effect, Unrouted):  # a subscription's filter failed
                 report(self._logger, effect)
-        for queue_id, count in ready.items():
+        for queue_id, count in ready_by_queue.items():
             self._waiters.ready(queue_id, count)
         if events and self.listeners:
             self._notify_listeners(events)
-        for event in events[self._counted :]:
+        # After an interrupted call, skip the events that it has already counted.
+        for event in events[self._events_counted :]:
             self._meter.count(event)
-            self._counted += 1
+            self._events_counted += 1
             if self.mirror is not None:
                 self.mirror(event)
-        self._counted = 0
+        self._events_counted = 0
 
     def _notify_listeners(self, events: Sequence[Event]) -> None:
         for listener in self.listeners:

@@ -30,7 +30,8 @@ def open_store(
     """Opens the store for a database, and brings its schema up to date.
 
     `database` is a path, a `file:` URI, `:memory:`, or a PostgreSQL or libSQL URL. With a `clock`,
-    no background thread runs. Raises InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable.
+    no background thread runs. `share` lets other processes open the same SQLite file. Raises
+    InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable.
     """
     if on_libsql(database):
         from mqlite.stores.libsql.store import LibsqlStore
@@ -38,7 +39,7 @@ def open_store(
         return LibsqlStore(
             normalized(database), clock=clock, synchronous=synchronous, logger=logger
         )
-    if on_server(database):
+    if on_server(database):  # any other server is PostgreSQL
         with packages_of_postgres():
             from mqlite.stores.postgres.store import PostgresStore
 
@@ -77,10 +78,11 @@ def copy(source: str, target: str, progress: ProgressCallback) -> Copied:
     """Runs `copying.copy`, choosing the backend for each side."""
     from mqlite.stores import copying
 
-    return copying.copy(source, target, progress, _kind)
+    return copying.copy(source, target, progress, _copying_module)
 
 
-def _kind(database: str) -> Kind:
+def _copying_module(database: str) -> Kind:
+    """Returns the module that opens this database as the source or target of a copy."""
     if on_libsql(database):
         from mqlite.stores.libsql import copying as libsql
 

@@ -1,10 +1,15 @@
-"""Futures (*tickets*) by which threads and tasks wait for a store's thread to run their operation.
+"""Futures by which threads and tasks wait for a store's thread to run their operation.
+
+Terms: a *ticket* is such a future, together with its request. The *backlog* is the queue of tickets
+that have not started. The *writer lock* gives one thread the use of a SQLite store's writing
+connection. A *settlement* completes or otherwise ends the delivery of a message.
 
 The waiting side enforces its own deadline: a thread in `SyncTicket.wait`, and the tasks of an event
 loop with one shared timer in `WaitingTasks`. So a wait ends even if the store's thread is stuck.
 
-A signal handler can raise almost anywhere in a waiting thread. `runtime/interrupts.py` explains the
-idioms, such as `map(lock.acquire, ...)`, that keep locks consistent despite that.
+A signal handler can raise almost anywhere in a waiting thread; that is an *interrupt*. `(x,) =
+map(lock.acquire, ...)` and `taken(lock)` acquire a lock in such a way that an interrupt cannot lose
+the result. See `runtime/interrupts.py`.
 """
 
 from __future__ import annotations
@@ -87,11 +92,12 @@ class TransactionLockHandle(LockHandle):
 
     def __init__(self, lock: threading.Lock, undo: Callable[[], None] | None = None) -> None:
         super().__init__(lock)
-        ending = self._ending(undo)
-        next(ending)
-        self.give_back = ending.close
+        releaser = self._release_when_closed(undo)
+        next(releaser)
+        self.give_back = releaser.close
 
-    def _ending(self, undo: Callable[[], None] | None) -> Generator[None]:
+    def _release_when_closed(self, undo: Callable[[], None] | None) -> Generator[None]:
+        """A generator that pauses at its `yield`, and does the cleanup when it is closed."""
         try:
             yield
         finally:
@@ -132,11 +138,13 @@ class Ticket:
     ) -> None:
         self.operation = operation
         self.deadline = deadline
+        # If the lock was granted to a caller that has stopped waiting, it must be released again.
         self.abandoned = abandoned if lock_handle is None else lambda _: lock_handle.take_back()
         self.lock_handle = lock_handle
         self.started = False
         self.size = 0 if operation is None else operation.size
         self.settles = operation is None or operation.settles
+        """Whether the ticket may use the part of the backlog that is kept free of sends."""
         self.result: Any = None
         self.error: BaseException | None = None
         self._prepare()
@@ -166,6 +174,7 @@ class SyncTicket(Ticket):
     __slots__ = ("_caller_left", "_done")
 
     def _prepare(self) -> None:
+        """Creates `_done`, a lock that stays locked until the ticket has its outcome."""
         self._caller_left = False
         self._done = threading.Lock()
         self._done.acquire()
@@ -182,8 +191,8 @@ class SyncTicket(Ticket):
     def wait(
         self, join: Callable[[Ticket], None], drop: Drop, on_timeout: Callable[[], Exception]
     ) -> Any:
-        """Joins the backlog and waits for the result. Raises the operation's error, or
-        `on_timeout()` if the operation has not started by the deadline."""
+        """Adds the ticket to the backlog with `join`, and waits for the result. Raises the
+        operation's error, or `on_timeout()` if the operation has not started by the deadline."""
         error: BaseException | None
         try:
             join(self)
@@ -192,7 +201,7 @@ class SyncTicket(Ticket):
                 error = self.error
             else:
                 error = on_timeout()
-                if not drop(self):
+                if not drop(self):  # it has started, so wait for the real outcome
                     with self._done:
                         error = self.error
             if error is None:
@@ -225,7 +234,8 @@ class AsyncTicket(Ticket):
         self.loop = asyncio.get_running_loop()
         self.waiter: Any = waiter or self.loop.create_future()
         self.watched: dict[AsyncTicket, None] = {}
-        """The collection in `WaitingTasks` from which `deliver` removes this ticket."""
+        """The tickets whose deadlines `WaitingTasks` checks, as an ordered set. `deliver` removes
+        this ticket from it."""
 
     @property
     def wanted(self) -> bool:
@@ -279,7 +289,8 @@ class WaitingTasks:
         self._drop = drop
         self._on_timeout = on_timeout
         self._waiting: dict[AsyncTicket, None] = {}
-        self._ticking = False  # not the timer's handle, which would keep a closed loop alive
+        # This is only a flag, because the timer's handle would keep a closed loop alive.
+        self._timer_is_set = False
         self.arrivals: list[AsyncTicket] = []
         """The tickets that arrived in the current iteration of the loop."""
 
@@ -287,9 +298,9 @@ class WaitingTasks:
         """Fails the ticket with `on_timeout()` if it has not started by its deadline."""
         self._waiting[ticket] = None
         ticket.watched = self._waiting
-        if not self._ticking:
-            ticket.loop.call_later(_DEADLINE_CHECK_S, self._tick, ticket.loop)
-            self._ticking = True
+        if not self._timer_is_set:
+            ticket.loop.call_later(_DEADLINE_CHECK_S, self._expire_overdue, ticket.loop)
+            self._timer_is_set = True
 
     async def wait(self, ticket: AsyncTicket) -> Any:
         """Waits for the ticket's result. Raises the operation's error, or `on_timeout()` at the
@@ -306,7 +317,9 @@ class WaitingTasks:
                 ticket.report_abandoned()
             raise
 
-    def _tick(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _expire_overdue(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Fails the overdue tickets that have not started, and sets the timer again if any are
+        still waiting."""
         try:
             now = monotonic()
             for ticket in [each for each in self._waiting if each.deadline <= now]:
@@ -314,9 +327,9 @@ class WaitingTasks:
                     ticket.error = self._on_timeout()
                     ticket.deliver()
         finally:
-            self._ticking = bool(self._waiting)
-            if self._ticking:
-                loop.call_later(_DEADLINE_CHECK_S, self._tick, loop)
+            self._timer_is_set = bool(self._waiting)
+            if self._timer_is_set:
+                loop.call_later(_DEADLINE_CHECK_S, self._expire_overdue, loop)
 
 
 class TasksByLoop:
@@ -328,7 +341,7 @@ class TasksByLoop:
         self._loops: WeakKeyDictionary[asyncio.AbstractEventLoop, WaitingTasks] = (
             WeakKeyDictionary()
         )
-        self._adding = threading.Lock()
+        self._lock_for_new_loops = threading.Lock()
 
     async def wait(self, ticket: AsyncTicket) -> Any:
         """See `WaitingTasks.wait`."""
@@ -338,7 +351,7 @@ class TasksByLoop:
         """Returns the `WaitingTasks` of this loop, creating it on first use."""
         tasks = self._loops.get(loop)
         if tasks is None:
-            with self._adding:
+            with self._lock_for_new_loops:
                 tasks = self._loops[loop] = WaitingTasks(self._drop, self._on_timeout)
         return tasks
 
@@ -347,19 +360,21 @@ class Admission:
     """Limits the number and the total size of waiting operations."""
 
     def __init__(self, max_pending: int = MAX_PENDING, max_bytes: int = MAX_PENDING_BYTES) -> None:
-        self._limits = {
+        self._limits_by_settles = {
             True: (max_pending, max_bytes),
             False: (int(max_pending * _SEND_SHARE), int(max_bytes * _SEND_SHARE)),
         }
+        """The maximum number and total size, by `Ticket.settles`."""
 
-    def check(self, ticket: Ticket, waiting: int, size: int) -> None:
-        """Raises Unavailable if the ticket does not fit behind `waiting` tickets of `size`
-        bytes."""
-        max_count, max_bytes = self._limits[ticket.settles]
+    def check(self, ticket: Ticket, waiting_count: int, waiting_bytes: int) -> None:
+        """Raises Unavailable if the ticket does not fit into a backlog of this length and size."""
+        max_count, max_bytes = self._limits_by_settles[ticket.settles]
         # An empty backlog accepts any size, or an oversized operation could never run.
-        if waiting >= max_count or (waiting and size + ticket.size > max_bytes):
+        if waiting_count >= max_count or (
+            waiting_count and waiting_bytes + ticket.size > max_bytes
+        ):
             raise Unavailable(
-                f"{waiting} operations ({size} bytes) are already waiting for the database",
+                f"{waiting_count} operations ({waiting_bytes} bytes) are already waiting for the database",
                 reason="overloaded",
                 retry_after=1,
             )
@@ -375,12 +390,16 @@ class Backlog:
         self.waited_s = 0.0
         """Their total waiting time."""
         self._tickets: OrderedDict[Ticket, float] = OrderedDict()
+        """Each ticket, with the monotonic time at which it was added."""
         self.waiting = self._tickets.keys()
         """A live view of the tickets, which can be tested for emptiness without a call."""
         self._bytes = 0
         self._closed = False
-        self._ended = False
+        self._drained = False
+        """Whether the backlog was found empty after `close`, so that the writer thread has
+        ended."""
         self._idle = False
+        """Whether the writer thread is blocked on `_wakeup`."""
         self._lock = threading.Lock()
         self._wakeup = threading.Lock()
         """Used as a semaphore: releasing it wakes the idle writer thread."""
@@ -395,10 +414,11 @@ class Backlog:
             self._append(ticket)
 
     def follow_up(self, ticket: Ticket) -> None:
-        """Appends a follow-up to accepted work, ignoring the limits and `close`. Raises Closed once
-        the backlog has been drained."""
+        """Appends a ticket that finishes work that was accepted earlier, such as undoing a claim.
+        It is accepted even if the backlog is full or closing. Raises Closed once the backlog has
+        been drained."""
         with self._lock:
-            if self._ended:
+            if self._drained:
                 raise Closed
             self._append(ticket)
 
@@ -418,7 +438,7 @@ class Backlog:
                 if self._tickets:
                     return True
                 if self._closed:
-                    self._ended = True
+                    self._drained = True
                     return False
                 self._idle = True
             self._wakeup.acquire()
@@ -467,8 +487,8 @@ class Backlog:
             self._wakeup.release()
 
     def _remove_first(self, ticket: Ticket) -> None:
-        _, since = self._tickets.popitem(last=False)
+        _, added_at = self._tickets.popitem(last=False)
         self.waits += 1
-        self.waited_s += monotonic() - since
+        self.waited_s += monotonic() - added_at
         ticket.started = True
         self._bytes -= ticket.size

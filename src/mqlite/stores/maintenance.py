@@ -1,6 +1,8 @@
 """Schedules the maintenance passes, such as expiring leases or deleting old rows.
 
-A pass runs when its work becomes due, and also at a fixed interval as a fallback.
+A *pass* is a generator of operations, each of which is one transaction. It runs at a fixed interval
+(`Pass.every_ms`). If it names a kind of timed work (`Pass.due`), it also runs at that work's next
+deadline, and the interval is only a fallback.
 """
 
 from __future__ import annotations
@@ -24,21 +26,24 @@ from mqlite.stores.plan_driver import Stop, drive
 PassRunner = Callable[[Operation[Any]], Any]
 
 _MIN_GAP_S: Final = 0.005
-"""The minimum pause between two runs of a pass, so that one that leaves due work does not spin."""
-_EARLY: Final = 0.95
-"""A pass may run after this fraction of its period, so that passes of equal period share a
-wake-up."""
-_CALLER_S: Final = 1.0
+"""The minimum pause between two runs of a pass. Without it, a pass that leaves due work undone
+would run in a tight loop."""
+_EARLY_FRACTION: Final = 0.95
+"""A pass may run after this fraction of its interval, so that passes with equal intervals share one
+wake-up of the thread."""
+_CALLER_LIMIT_S: Final = 1.0
 """The longest time that a caller's thread spends on maintenance."""
-_LONG_S: Final = 0.05
+_LONG_PASS_S: Final = 0.05
 """After this time a pass counts as long, and lets urgent passes run between its operations."""
 _RETRY_MS: Final = 1000
+"""The pause before a failed pass with deadlines runs again."""
 _DEFERRED_MS: Final = 100
 """The extra delay for due work while another process has priority."""
-_DEFERRED_CADENCE: Final = 5
-"""The factor by which slow periodic passes are stretched in that case."""
+_DEFERRED_INTERVAL_FACTOR: Final = 5
+"""While another process has priority, intervals above `_URGENT_MS` are multiplied by this."""
 _URGENT_MS: Final = 1000
-"""A pass that runs at least this often, like the checkpoint, may interrupt a long pass."""
+"""A pass is *urgent* if it has deadlines, or runs at least this often. Urgent passes may run
+between the operations of a long pass."""
 
 
 class Maintenance:
@@ -59,22 +64,25 @@ class Maintenance:
         self._deadlines = deadlines
         self._meter = meter
         self._stop = Stop(InterruptibleEvent())
+        """The request to stop the thread. Its event is also set to wake the thread for new work."""
         self._run_lock = threading.RLock()
         self._thread: threading.Thread | None = None
         # A deadline is unknown until its pass has run, so passes with deadlines run immediately.
-        self._ran = {each.name: float("-inf") if each.due else monotonic() for each in passes}
-        """When (monotonic) each pass last ended."""
+        self._last_ended_at = {
+            pass_.name: float("-inf") if pass_.due else monotonic() for pass_ in passes
+        }
+        """When (monotonic) each pass last ended. Minus infinity makes a pass due immediately."""
         self._requested: set[str] = set()
         self.periodic = True
         """If false, a pass runs only when its work is known to be due."""
         self.defers: Callable[[], bool] = lambda: False
         """Returns whether another process has priority. Passes are then delayed, so that the other
         process usually does the work."""
-        meter.declare([each.name for each in passes])
+        meter.declare([pass_.name for pass_ in passes])
 
     def enable(self) -> None:
         """Marks the passes as enabled in the metrics."""
-        self._meter.enable([each.name for each in self._passes])
+        self._meter.enable([pass_.name for pass_ in self._passes])
 
     def start(self) -> None:
         """Starts the thread that runs the passes."""
@@ -86,22 +94,22 @@ class Maintenance:
 
     def run_all(self) -> None:
         """Runs every pass once, in order."""
-        for each in self._passes:
-            self._run(each)
+        for pass_ in self._passes:
+            self._run(pass_)
 
     def run_due(self, run: PassRunner | None = None) -> None:
         """Runs the passes that may be due, on a caller's thread in a process without the
         maintenance thread. Work that takes more than a second is left for the next call."""
-        until = monotonic() + _CALLER_S
+        deadline = monotonic() + _CALLER_LIMIT_S
 
-        def run_in_time(operation: Operation[Any]) -> Any:
-            if monotonic() >= until:
+        def run_before_deadline(operation: Operation[Any]) -> Any:
+            if monotonic() >= deadline:
                 raise Canceled("a caller waits")
             return (run or self._run_operation)(operation)
 
-        for each in self._passes:
-            if each.due is not None and self._deadlines.earliest(each.due) <= self._clock.now():
-                self._run(each, run=run_in_time)
+        for pass_ in self._passes:
+            if pass_.due is not None and self._deadlines.earliest(pass_.due) <= self._clock.now():
+                self._run(pass_, run=run_before_deadline)
 
     def request(self, name: str) -> None:
         """Schedules the named pass to run soon. Thread-safe."""
@@ -115,53 +123,60 @@ class Maintenance:
             self._thread.join()
 
     def _loop(self) -> None:
-        urgent = [each for each in self._passes if each.due or each.every_ms <= _URGENT_MS]
+        urgent = [pass_ for pass_ in self._passes if pass_.due or pass_.every_ms <= _URGENT_MS]
         while not self._stop.requested:
-            for each in self._passes:
-                if self._wait_ms(each) <= 0 and not self._stop.requested:
-                    self._run(each, urgent)
+            for pass_ in self._passes:
+                if self._ms_until_next_run(pass_) <= 0 and not self._stop.requested:
+                    self._run(pass_, urgent)
             self._stop.event.clear()
-            wait_ms = min((self._wait_ms(each) for each in self._passes), default=NEVER)
+            wait_ms = min((self._ms_until_next_run(pass_) for pass_ in self._passes), default=NEVER)
             if wait_ms > 0 and not self._stop.requested:
                 self._clock.wait(min(self._clock.now() + wait_ms, NEVER), self._stop.event)
 
-    def _wait_ms(self, each: Pass) -> int:
-        """Returns the time until the pass should next run."""
-        since = monotonic() - self._ran[each.name]
+    def _ms_until_next_run(self, pass_: Pass) -> int:
+        """Returns the milliseconds until the pass should next run. Zero or less means now."""
+        since_last_s = monotonic() - self._last_ended_at[pass_.name]
         defers = self.defers()
-        every_ms = each.every_ms * (
-            _DEFERRED_CADENCE if defers and each.every_ms > _URGENT_MS else 1
+        every_ms = pass_.every_ms * (
+            _DEFERRED_INTERVAL_FACTOR if defers and pass_.every_ms > _URGENT_MS else 1
         )
-        if not self.periodic and since != float("inf"):
+        # The first run is needed even without `periodic`, because it finds the pass's deadline.
+        if not self.periodic and since_last_s != float("inf"):
             every_ms = NEVER
-        if since >= every_ms * _EARLY / 1000 or each.name in self._requested:
+        if since_last_s >= every_ms * _EARLY_FRACTION / 1000 or pass_.name in self._requested:
             return 0
-        cadence = int(every_ms - since * 1000) + 1
-        if each.due is None:
-            return cadence
-        earliest = self._deadlines.earliest(each.due)
+        interval_left_ms = int(every_ms - since_last_s * 1000) + 1
+        if pass_.due is None:
+            return interval_left_ms
+        earliest = self._deadlines.earliest(pass_.due)
         if earliest == UNKNOWN:  # the pass has failed, so its work may be overdue
-            return min(cadence, int(_RETRY_MS - since * 1000))
-        gap = int((_MIN_GAP_S - since) * 1000)
-        return min(cadence, max(earliest + _DEFERRED_MS * defers - self._clock.now(), gap))
+            return min(interval_left_ms, int(_RETRY_MS - since_last_s * 1000))
+        gap_left_ms = int((_MIN_GAP_S - since_last_s) * 1000)
+        return min(
+            interval_left_ms,
+            max(earliest + (_DEFERRED_MS if defers else 0) - self._clock.now(), gap_left_ms),
+        )
 
-    def _run(self, each: Pass, urgent: Sequence[Pass] = (), run: PassRunner | None = None) -> None:
-        """Run a pass. If it takes long, the `urgent` ones that fall due run between its operations."""
-        self._requested.discard(each.name)
-        others = [other for other in urgent if other is not each]
-        long_from = monotonic() + _LONG_S
+    def _run(self, pass_: Pass, urgent: Sequence[Pass] = (), run: PassRunner | None = None) -> None:
+        """Runs one pass. Once it has taken `_LONG_PASS_S`, any `urgent` pass that becomes due runs
+        between its operations. `run` replaces the store's function for running an operation."""
+        self._requested.discard(pass_.name)
+        others = [other for other in urgent if other is not pass_]
+        long_after = monotonic() + _LONG_PASS_S
 
         def run_operation(operation: Operation[Any]) -> Any:
-            if monotonic() >= long_from:
+            if monotonic() >= long_after:
                 for other in others:
-                    if self._wait_ms(other) <= 0 and not self._stop.requested:
+                    if self._ms_until_next_run(other) <= 0 and not self._stop.requested:
                         self._run(other, others)
             return (run or self._run_operation)(operation)
 
-        refreshing = nullcontext() if each.due is None else self._deadlines.refreshing(each.due)
-        with self._run_lock, self._meter.run(each.name) as measured:
+        # A pass with deadlines also reports its next one, which `refreshing` records.
+        refreshing = nullcontext() if pass_.due is None else self._deadlines.refreshing(pass_.due)
+        # The meter times the pass. It also logs and suppresses the pass's error.
+        with self._run_lock, self._meter.run(pass_.name) as measured:
             try:
                 with refreshing:
-                    drive(each.start(), measured.watched(run_operation), self._clock, self._stop)
+                    drive(pass_.start(), measured.watched(run_operation), self._clock, self._stop)
             finally:
-                self._ran[each.name] = monotonic()
+                self._last_ended_at[pass_.name] = monotonic()

@@ -9,7 +9,7 @@ from mqlite.engine.catalog import Queue, Topic
 
 
 class Names(Protocol):
-    """A cache of queues and topics, which saves a runner from querying the database."""
+    """A cache of queues and topics, which saves an operation from querying the database."""
 
     def known(self, name: str, /) -> Queue | Topic | None:
         """Returns the queue or topic with this name, or None if it is not cached."""
@@ -53,6 +53,7 @@ class NameCache:
         self._by_name: dict[str, Queue | Topic] = {}
         self._by_id: dict[int, Queue] = {}
         self.known: Callable[[str], Queue | Topic | None] = self._by_name.get
+        """Implements `Names.known`. It is the dictionary's own method, because that is faster."""
 
     def known_queue(self, id_: int) -> Queue | None:
         return self._by_id.get(id_)
@@ -64,9 +65,9 @@ class NameCache:
 
     def changed(self, name: str) -> None:
         self.version += 1
-        gone = self._by_name.pop(name, None)
-        if isinstance(gone, Queue):
-            self._by_id.pop(gone.id, None)
+        removed = self._by_name.pop(name, None)
+        if isinstance(removed, Queue):
+            self._by_id.pop(removed.id, None)
 
     def clear(self) -> None:
         """Empties the cache, for example after a transaction that changed names was rolled back."""

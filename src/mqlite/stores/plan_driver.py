@@ -1,4 +1,8 @@
-"""Executes a *plan*: a generator that yields operations, pauses and blocking functions."""
+"""Executes a *plan*: a generator for long-running work, which can be stopped between its steps.
+
+A plan yields three kinds of step: an `Operation` (one transaction), a `Pause`, or `Work` (a
+blocking function). It is sent the result of each.
+"""
 
 from __future__ import annotations
 
@@ -41,8 +45,8 @@ def drive(
     while (step := plan_run.next(stop)) is not None:
         if isinstance(step, Pause):
             end = clock.elapsed() + step.ms
-            while (left := _time_left(clock, end, stop)) > 0:
-                clock.wait(clock.now() + left, stop.event)
+            while (remaining_ms := _time_left(clock, end, stop)) > 0:
+                clock.wait(clock.now() + remaining_ms, stop.event)
             continue
         try:
             plan_run.step_result = step.function() if isinstance(step, Work) else run(step)
@@ -62,8 +66,8 @@ async def drive_async(
     while (step := plan_run.next(stop)) is not None:
         if isinstance(step, Pause):
             end = clock.elapsed() + step.ms
-            while (left := _time_left(clock, end, stop)) > 0:
-                await clock.wait_async(clock.now() + left, stop.event)
+            while (remaining_ms := _time_left(clock, end, stop)) > 0:
+                await clock.wait_async(clock.now() + remaining_ms, stop.event)
             continue
         try:
             if isinstance(step, Work):
@@ -92,17 +96,22 @@ class _PlanRun(Generic[T]):
                 step = self._advance()
                 if not stop.requested:
                     return step
+                # Skip the step. The next iteration throws this error into the plan.
                 self.error = Canceled("stopped before it was done")
         except StopIteration as end:
             self.result = end.value
             return None
 
     def _advance(self) -> Operation[Any] | Pause | Work:
+        """Resumes the plan with the outcome of its last step, and returns the step that it
+        yields."""
         step_result, self.step_result = self.step_result, None
         error, self.error = self.error, None
         return self._plan.send(step_result) if error is None else self._plan.throw(error)
 
 
 def _time_left(clock: Clock, end: int, stop: Stop[Any]) -> int:
+    """Returns the milliseconds until `end`, or 0 if a stop was requested. Also clears the event, so
+    that the next wait blocks."""
     stop.event.clear()
     return 0 if stop.requested else end - clock.elapsed()

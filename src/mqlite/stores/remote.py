@@ -1,4 +1,11 @@
-"""What the stores on a server have in common: a few threads run the operations, and callers wait."""
+"""The base class of the stores on a database server, and their retry loop.
+
+A caller wraps its operation in a *ticket* (a future), and waits for a thread pool to run it.
+
+A pre-forking web server such as uWSGI may open the store in its *master* process, where no
+background thread may run (`forks.in_master`). The threads are then deferred, and callers run the
+maintenance themselves.
+"""
 
 from __future__ import annotations
 
@@ -41,10 +48,11 @@ T = TypeVar("T")
 
 
 class MustBeAlone(Exception):
-    """The operation changes queues or topics that concurrent operations rely on.
+    """The operation changes queues or topics that concurrent operations rely on, so it must run
+    while no other transaction writes.
 
-    It must restart and lock them exclusively before it reads any, or two such operations would
-    deadlock.
+    It must restart, and take the exclusive lock before it reads anything. If two such operations
+    upgraded their shared locks instead, they would deadlock.
     """
 
 
@@ -68,9 +76,9 @@ class RemoteStore(Store):
     ) -> None:
         super().__init__(location, clock, default_clock, logger)
         self.names = names
-        self._publishing = threading.Lock()
-        self._deferred = False
-        """Whether the background threads have yet to start: see `forks.in_master`."""
+        self._publish_lock = threading.Lock()
+        self._threads_deferred = False
+        """Whether the background threads have yet to start, because this was a master process."""
         self._tasks = TasksByLoop(lambda ticket: self._pool_for(ticket).drop(ticket), timeout_error)
         self._maintenance = self._maintained_by(())
 
@@ -80,9 +88,9 @@ class RemoteStore(Store):
 
     def admit(self) -> None:
         super().admit()
-        if self._deferred and not forks.in_master():
-            # without a master, the process that loaded the app becomes a worker
-            run_uninterrupted(self._start_deferred)
+        if self._threads_deferred and not forks.in_master():
+            # A server that does not fork turns the process that loaded the app into its worker.
+            run_uninterrupted(self._start_deferred_threads)
 
     def run(
         self,
@@ -121,6 +129,7 @@ class RemoteStore(Store):
             ticket = AsyncTicket(operation, monotonic() + timeout, abandoned)
             self._pool_for(ticket).join(ticket)
             result: T | Contended = await self._tasks.wait(ticket)
+        # The pool delivers Contended as a result: see `Store.submit`.
         if isinstance(result, Contended):
             raise result
         return result
@@ -157,10 +166,11 @@ class RemoteStore(Store):
     def publish_effects(self, effects: Sequence[Effect]) -> None:
         """Publish committed effects in this process."""
         if effects:
-            with self._publishing:  # several threads commit
+            with self._publish_lock:  # several threads commit
                 try:
                     self._publisher.publish(effects)
-                except BaseException:  # raised by a signal handler, so finish publishing first
+                except BaseException:
+                    # A signal handler has raised. Finish publishing, which is safe to repeat.
                     self._publisher.publish(effects)
                     raise
 
@@ -171,15 +181,15 @@ class RemoteStore(Store):
     def maintain_with(self, passes: Sequence[Pass]) -> None:
         self._maintenance = self._maintained_by(passes)
         if self._background and forks.in_master():
-            self._deferred = True
+            self._threads_deferred = True
             self.waiters.poll = self.catch_up
         elif self._background:
             self._start_threads()
 
-    def _start_deferred(self) -> None:
+    def _start_deferred_threads(self) -> None:
         with self._starting:
-            if self._deferred and not self.closing:
-                self._deferred, self.waiters.poll = False, None
+            if self._threads_deferred and not self.closing:
+                self._threads_deferred, self.waiters.poll = False, None
                 self._start_threads()
 
     def _start_threads(self) -> None:
@@ -190,7 +200,7 @@ class RemoteStore(Store):
 
     def catch_up(self) -> None:
         self.admit()
-        if self._deferred:
+        if self._threads_deferred:
             self.deadlines.invalidate(self.clock.now())
             self._maintenance.run_due()
 
@@ -208,24 +218,29 @@ def with_retries(
     retried: Callable[[], None],
     pause_after: Callable[[Exception], float | None],
 ) -> T:
-    """Calls `work`, and retries it until the deadline (monotonic seconds) after each error for
-    which `pause_after` returns a pause.
+    """Calls `work`, and retries it until the deadline (monotonic seconds).
+
+    `pause_after` returns the seconds to wait after an error, or None if the error is permanent.
+    `retried` is called before each retry.
 
     If one attempt may have committed and the later ones fail, this raises Unacknowledged, because
-    their error would wrongly imply that nothing was written.
+    their error would wrongly imply that nothing was written. The exception is a refusal by the
+    operation itself, such as NotFound, which is raised unchanged.
     """
-    uncertain: Unacknowledged | None = None
+    unacknowledged: Unacknowledged | None = None
     while True:
         try:
             return work()
         except Exception as error:
             if isinstance(error, Unacknowledged):
-                uncertain = error
+                unacknowledged = error
             pause = pause_after(error)
             if pause is None or monotonic() + pause >= deadline:
-                refused = isinstance(error, MqliteError) and not isinstance(error, Unavailable)
-                if uncertain is None or refused:
+                is_definite_refusal = isinstance(error, MqliteError) and not isinstance(
+                    error, Unavailable
+                )
+                if unacknowledged is None or is_definite_refusal:
                     raise
-                raise uncertain from error
+                raise unacknowledged from error
         retried()
         time.sleep(random.uniform(pause / 2, pause * 1.5))

@@ -28,34 +28,38 @@ from mqlite.stores.transactions.lifecycle import (
 T = TypeVar("T")
 
 _CANCEL_AFTER_S: Final = 0.1
+"""How long an interrupted statement may keep running before each attempt to cancel it."""
 
 
 class ShieldedTransaction(HeldTransaction):
-    """A `HeldTransaction` whose calls run in order on a thread of its own. Only the wait for a
-    call can be interrupted."""
+    """A caller's open transaction, whose calls run in order on a thread of its own. A signal
+    handler can interrupt only the wait for a call.
 
-    _inner: BackendTransaction
+    `give_back` releases the transaction: its thread rolls back whatever is uncommitted, and ends.
+    """
+
+    _transaction: BackendTransaction
 
     def __init__(self, store: object) -> None:
         self.store = store
         self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         """The calls for the transaction's thread. None ends that thread."""
-        self._begun = self._given_back = self._interrupted = False
-        self._ended = InterruptibleEvent()
-        ending = self._ending()
-        next(ending)
-        self.give_back = ending.close
+        self._begun = self._released = self._interrupted = False
+        self._thread_ended = InterruptibleEvent()
+        ender = self._end_when_closed()
+        next(ender)
+        self.give_back = ender.close
 
     def begin(self, begin: Callable[[], BackendTransaction]) -> None:
         """Opens the transaction for the calling context. Raises the errors of `begin`."""
 
-        def open_inner() -> None:
-            self._inner, self._begun = begin(), True
+        def open_transaction() -> None:
+            self._transaction, self._begun = begin(), True
 
-        serving = ThreadCall(self._serve)
+        serve_call = ThreadCall(self._serve)
         try:
-            serving.start()
-            self._call(open_inner)
+            serve_call.start()
+            self._call(open_transaction)
             self.belongs_to_context()
         except BaseException:
             self.give_back()
@@ -63,59 +67,67 @@ class ShieldedTransaction(HeldTransaction):
 
     @property
     def open(self) -> bool:
-        return self._begun and not self._given_back and self._inner.open
+        return self._begun and not self._released and self._transaction.open
 
     def run(self, operation: Operation[T]) -> T:
-        return self._call(partial(self._inner.run, operation))
+        return self._call(partial(self._transaction.run, operation))
 
     def execute(self, sql: str, parameters: Parameters = ()) -> Any:
-        return self._call(partial(self._inner.execute, sql, parameters))
+        return self._call(partial(self._transaction.execute, sql, parameters))
 
     def executemany(self, sql: str, rows: Iterable[Parameters]) -> Any:
         # The rows may come from something that belongs to the caller's thread, such as a cursor.
-        return self._call(partial(self._inner.executemany, sql, list(rows)))
+        return self._call(partial(self._transaction.executemany, sql, list(rows)))
 
     def commit(self) -> None:
-        self._call(self._inner.commit)
+        self._call(self._transaction.commit)
 
     def rollback(self) -> None:
         was_open = self.open
         self.give_back()
         if was_open and not sys.is_finalizing():  # other threads do not run during finalization
-            self._ended.wait(UNDOING_S if self._interrupted else WAIT_S)
+            # Wait for the rollback, but only briefly if that delays an interrupt such as Ctrl-C.
+            self._thread_ended.wait(UNDOING_S if self._interrupted else WAIT_S)
 
     def _call(self, work: Callable[[], T]) -> T:
+        """Runs `work` on the transaction's thread, and returns its result."""
         call = ThreadCall(work)
-        if self._given_back:
+        if self._released:
             raise TransactionClosed(ENDED)
         try:
             self._calls.put(call)
             return call.result()
         except BaseException:
+            # If the call itself has not failed, the exception came from a signal handler.
             self._interrupted |= not call.failed
             raise
 
-    def _ending(self) -> Generator[None]:
-        """A generator whose `close` is `give_back`. That is a C call, which no interrupt can
-        skip."""
+    def _end_when_closed(self) -> Generator[None]:
+        """A generator that pauses at its `yield`, and tells the thread to end when it is closed.
+
+        Its `close` method serves as `give_back`. That method is a single C call, so an interrupt
+        cannot skip it.
+        """
         try:
             yield
         finally:
-            self._given_back = True
+            self._released = True
             self._calls.put(None)
             if self._interrupted and self._begun:
                 _thread.start_new_thread(detach, (self._cancel_until_ended,))
 
     def _serve(self) -> None:
+        """The transaction's thread: runs the calls, and then rolls back unless one has
+        committed."""
         try:
             for call in iter(self._calls.get, None):
                 call()
             if self._begun:
-                self._inner.rollback()
+                self._transaction.rollback()
         finally:
-            self._ended.set()
+            self._thread_ended.set()
 
     def _cancel_until_ended(self) -> None:
         """Cancels the interrupted statement, so that it does not delay the rollback."""
-        while not self._ended.wait(_CANCEL_AFTER_S):
-            self._inner.cancel()
+        while not self._thread_ended.wait(_CANCEL_AFTER_S):
+            self._transaction.cancel()

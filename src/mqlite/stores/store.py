@@ -1,4 +1,9 @@
-"""The base class of the stores: their interface, and the lifecycle that they share."""
+"""The base class of the stores: their interface, and the lifecycle that they share.
+
+Terms: an *operation* is one transaction of the engine, written as a generator. A *maintenance pass*
+is recurring background work, such as expiring leases. A *lease* is a receiver's temporary hold on a
+message. The *calling context* is the caller's `contextvars` context.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +54,8 @@ def parse_synchronous(text: str) -> str:
 
 
 class Contended(Unavailable):
-    """A batched operation needs a lock that is held. Its members should be retried separately."""
+    """An operation that serves several callers needs a lock that another transaction holds. Their
+    requests should be retried separately."""
 
     def __init__(self) -> None:
         super().__init__("another transaction holds a required lock", reason="database_locked")
@@ -64,8 +70,8 @@ class Store(ABC):
 
     schema_version: Final = SCHEMA_VERSION
     visitable: ClassVar[bool] = False
-    """Whether a process that opens the store with `visit` skips maintenance, and so need not
-    write."""
+    """Whether a short-lived process, such as a CLI command, may open the store without running
+    maintenance, so that it need not write."""
     leaves_leases = False
     """Whether `close` must let this process's leases expire normally, instead of ending them."""
     merges: ClassVar[bool] = False
@@ -99,9 +105,12 @@ class Store(ABC):
         """Listeners for committed message events. They run on any thread, must be quick, and must
         run no operation."""
         self._background = clock is None
+        """Whether background threads may run."""
+        # `forks.check` returns the current process id.
         self._pid = forks.check()
         self._starting = threading.Lock()
-        self._closing = threading.Lock()
+        """Held while the background threads start or stop."""
+        self._close_lock = threading.Lock()
         self._closed = False
 
     def _name_of(self, queue_id: int) -> str | None:
@@ -109,12 +118,13 @@ class Store(ABC):
         return None if queue is None else queue.name
 
     def admit(self) -> None:
-        """Raises unless the caller may run an operation now."""
+        """Raises Closed, WrongProcess or InTransaction unless the caller may run an operation
+        now."""
         if self.closing:
             raise Closed
         if forks.pid != self._pid:
             raise WrongProcess
-        if held_here():
+        if held_here():  # the calling context has opened a transaction on some store
             refuse_inside(self)
 
     @property
@@ -169,8 +179,9 @@ class Store(ABC):
 
     @abstractmethod
     def post(self, operation: Operation[Any]) -> None:
-        """Run a follow-up to accepted work, even while closing, and discard its result. Does
-        nothing once the store is closed."""
+        """Runs an operation that finishes work that was accepted earlier, such as undoing a claim.
+        It runs even while the store is closing, and its result is discarded. Does nothing once the
+        store is closed."""
 
     @abstractmethod
     def begin(self) -> HeldTransaction:
@@ -187,10 +198,12 @@ class Store(ABC):
 
     @abstractmethod
     def maintain_with(self, passes: Sequence[Pass]) -> None:
-        """Install the engine's maintenance passes; called once. Without an injected clock they run
-        in the background, from `start` on at the latest."""
+        """Installs the engine's maintenance passes; called once. Unless a clock was injected, they
+        run in the background. A store may delay that until `start` is called."""
 
     def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
+        """Creates the scheduler for these passes. A subclass may add passes or change their
+        intervals."""
         return Maintenance(
             passes, self._run_admitted, self.clock, self.deadlines, self.recorder.maintenance
         )
@@ -205,12 +218,12 @@ class Store(ABC):
         maintenance. A `broker` takes precedence in maintenance."""
 
     def leave_maintenance(self) -> None:  # noqa: B027
-        """Lets this process skip periodic maintenance, because another process is sure to run
-        it."""
+        """Leaves periodic maintenance to another process, which is known to run it."""
 
     @abstractmethod
     def catch_up(self) -> None:
-        """Run overdue maintenance before a request that depends on it, unless a thread does that."""
+        """Runs overdue maintenance before a request that depends on it. Does nothing if a
+        background thread runs the maintenance."""
 
     def maintain(self) -> None:
         """Run every maintenance pass once, in order."""
@@ -269,7 +282,7 @@ class Store(ABC):
         refuse_inside(self)
         self.closing = True
         self.waiters.close()
-        with self._closing:
+        with self._close_lock:
             if not self._closed:
                 with self._starting:
                     self._maintenance.stop()

@@ -1,9 +1,14 @@
-"""The thread pool that runs operations on a database server. Each caller waits on a `Ticket`.
+"""The thread pool that runs operations on a database server.
 
 Each operation has its own transaction, but concurrent operations of one kind are merged
 (`Operation.merge`) to share round trips and a commit. If a merged operation fails or would wait for
 a lock, its parts are retried separately. Callers' threads run nothing, so an exception from a
 signal handler cannot damage the work of others.
+
+Terms: a *ticket* is one caller's operation, and the future on which that caller waits. A *batch* is
+the tickets that one thread runs together; often there is only one. A *lane* is a queue of tickets
+with its own concurrency limit. A *settlement* ends the delivery of a message, and has priority.
+Several dictionaries here are keyed by `Ticket.settles`, which is true for settlements.
 """
 
 from __future__ import annotations
@@ -26,8 +31,8 @@ MERGED: Final = 128
 """The maximum number of operations that are merged into one."""
 MERGED_BYTES: Final = 1024 * 1024
 _BATCHES_IN_FLIGHT: Final = 2
-"""Batches of one kind in flight: one commits while the next is built. With more, each batch would
-be smaller."""
+"""How many batches of one merge key may run concurrently: one commits while the next is built. With
+more, each batch would be smaller."""
 
 RunOperation = Callable[[Operation[Any], float, bool], Any]
 """Runs an operation with a deadline (monotonic seconds). Unless the third argument is true, it
@@ -37,21 +42,27 @@ raises Contended instead of waiting long for a lock."""
 class _Lane:
     """A queue of tickets with its own concurrency limit.
 
-    `free` is how many more batches may start, and `batch_size` is the size limit of a batch. If
-    `waits_for_locks` is set, its operations may wait for locks until their deadline.
+    `free_batches` is how many more batches may start, and `batch_size` is the most tickets in a
+    batch. `key` is the merge key of the lane's operations, or None if they are not merged. If
+    `waits_for_locks` is set, they may wait for locks until their deadline.
     """
 
     def __init__(
-        self, free: int, *, key: Hashable = None, batch_size: int = 1, waits_for_locks: bool = False
+        self,
+        free_batches: int,
+        *,
+        key: Hashable = None,
+        batch_size: int = 1,
+        waits_for_locks: bool = False,
     ) -> None:
-        self.free = free
+        self.free_batches = free_batches
         self.key = key
         self.batch_size = batch_size
         self.waits_for_locks = waits_for_locks
         self.waiting: OrderedDict[Ticket, None] = OrderedDict()
-        self.latest = 0
-        """The size of the previous batch."""
-        self.announced = False
+        self.previous_batch_size = 0
+        """The number of tickets in the lane's previous batch."""
+        self.is_ready = False
         """Whether the lane is in the pool's queue of ready lanes."""
 
 
@@ -72,21 +83,25 @@ class OperationPool:
         self._run = run
         self._pause = pause
         self._connections = connections
-        self._workers = connections + settling
+        self._max_threads = connections + settling
         self._admission = Admission()
         self._lock = threading.Lock()
         self._queued: dict[Ticket, _Lane] = {}
         self._bytes = 0
-        self._singles = {each: _Lane(self._workers) for each in (False, True)}
+        self._unmerged_lanes = {settles: _Lane(self._max_threads) for settles in (False, True)}
         # An operation that waits for a lock occupies a connection, so limit those to half.
-        waiting = max(connections // 2, 1)
-        self._lock_waiters = {each: _Lane(waiting, waits_for_locks=True) for each in (False, True)}
-        self._merging: dict[Hashable, _Lane] = {}
-        self._ready: dict[bool, deque[_Lane]] = {False: deque(), True: deque()}
-        """The lanes that can start a batch, keyed by whether they hold settlements."""
-        self._running = {False: 0, True: 0}
+        max_lock_waits = max(connections // 2, 1)
+        self._lock_wait_lanes = {
+            settles: _Lane(max_lock_waits, waits_for_locks=True) for settles in (False, True)
+        }
+        """The lanes for operations that met a held lock, and run again with a longer timeout."""
+        self._merge_lanes: dict[Hashable, _Lane] = {}
+        self._ready_lanes: dict[bool, deque[_Lane]] = {False: deque(), True: deque()}
+        """The lanes that can start a batch, in the order in which they became ready."""
+        self._running_batches = {False: 0, True: 0}
         self._wakeup: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._idle = 0
+        """The number of threads that wait on `_wakeup`."""
         self._closed = False
         self._threads: list[threading.Thread] = []
         self._start_worker()
@@ -103,12 +118,13 @@ class OperationPool:
             self._append(ticket, self._lane_of(ticket))
 
     def follow_up(self, ticket: Ticket) -> None:
-        """Queues a follow-up to accepted work, ignoring the limits and `finish`. Raises Closed once
-        the pool has been drained."""
+        """Queues a ticket that finishes work that was accepted earlier, such as undoing a claim. It
+        is accepted even if the pool is full or closing. Raises Closed once the pool has been
+        drained."""
         with self._lock:
             if self._closed and not self.busy:
                 raise Closed
-            self._append(ticket, self._singles[ticket.settles])
+            self._append(ticket, self._unmerged_lanes[ticket.settles])
 
     def drop(self, ticket: Ticket) -> bool:
         """Removes the ticket. Returns False if it has already started."""
@@ -134,7 +150,7 @@ class OperationPool:
     @property
     def busy(self) -> bool:
         """Whether any operation is running or waiting."""
-        return bool(self._queued) or any(self._running.values())
+        return bool(self._queued) or any(self._running_batches.values())
 
     def _wake_if_drained(self) -> None:
         """Wakes all threads once no work is left, so that they exit."""
@@ -145,11 +161,11 @@ class OperationPool:
     def _lane_of(self, ticket: Ticket) -> _Lane:
         merge = ticket.operation.merge if ticket.operation else None
         if merge is None:
-            return self._singles[ticket.settles]
-        lane = self._merging.get(merge.key)
+            return self._unmerged_lanes[ticket.settles]
+        lane = self._merge_lanes.get(merge.key)
         if lane is None:
             lane = _Lane(_BATCHES_IN_FLIGHT, key=merge.key, batch_size=MERGED)
-            self._merging[merge.key] = lane
+            self._merge_lanes[merge.key] = lane
         return lane
 
     def _append(self, ticket: Ticket, lane: _Lane) -> None:
@@ -158,124 +174,126 @@ class OperationPool:
         self._queued[ticket] = lane
         self._bytes += ticket.size
         lane.waiting[ticket] = None
-        self._announce(lane, ticket.settles)
+        self._mark_ready(lane, ticket.settles)
 
-    def _announce(self, lane: _Lane, settles: bool) -> None:
+    def _mark_ready(self, lane: _Lane, settles: bool) -> None:
         """Marks the lane as ready if it may start a batch, and wakes an idle thread."""
-        if lane.free and not lane.announced:
-            self._ready[settles].append(lane)
+        if lane.free_batches and not lane.is_ready:
+            self._ready_lanes[settles].append(lane)
             if self._idle:
                 self._wakeup.put(None)
                 self._idle -= 1
-            lane.announced = True
+            lane.is_ready = True
 
     def _start_worker(self) -> None:
         number = len(self._threads) + 1
-        thread = daemon(self._work, f"mqlite-store-{number}")
+        thread = daemon(self._worker_loop, f"mqlite-store-{number}")
         self._threads.append(thread)
         thread.start()
 
-    def _work(self) -> None:
+    def _worker_loop(self) -> None:
         while True:
             with self._lock:
-                found = self._take()
-                if found is None:
+                batch = self._next_batch()
+                if batch is None:
                     if self._closed and not self.busy:
                         return
                     self._idle += 1
-            if found is None:
+            if batch is None:
                 self._wakeup.get()
                 continue
-            lane, tickets = found
+            lane, tickets = batch
             self._wait_for_more(lane, tickets)
             settles = tickets[0].settles
             retries: list[tuple[Ticket, _Lane]] = []
             try:
-                retries = self._serve(lane, tickets)
+                retries = self._run_batch(lane, tickets)
             finally:
                 with self._lock:
-                    for ticket, other in retries:
+                    for ticket, retry_lane in retries:
                         ticket.started = False
-                        self._append(ticket, other)
-                    self._running[settles] -= 1
-                    lane.free += 1
+                        self._append(ticket, retry_lane)
+                    self._running_batches[settles] -= 1
+                    lane.free_batches += 1
                     if lane.waiting:
-                        self._announce(lane, settles)
+                        self._mark_ready(lane, settles)
                     else:
-                        self._forget(lane)
+                        self._drop_if_unused(lane)
                     if self._closed:
                         self._wake_if_drained()
 
-    def _take(self) -> tuple[_Lane, list[Ticket]] | None:
+    def _next_batch(self) -> tuple[_Lane, list[Ticket]] | None:
         """Returns the next batch and its lane, if any can start. Settlements go first."""
         for settles in (True, False):
-            ready = self._ready[settles]
-            while ready and (settles or self._running[False] < self._connections):
+            ready = self._ready_lanes[settles]
+            while ready and (settles or self._running_batches[False] < self._connections):
                 lane = ready.popleft()
-                lane.announced = False
-                tickets = self._take_from(lane, [])
+                lane.is_ready = False
+                tickets = self._fill_batch(lane, [])
                 if tickets:
-                    lane.free -= 1
-                    self._running[settles] += 1
+                    lane.free_batches -= 1
+                    self._running_batches[settles] += 1
                     if lane.waiting:
-                        self._announce(lane, settles)
-                    if not self._idle and len(self._threads) < self._workers:
+                        self._mark_ready(lane, settles)
+                    if not self._idle and len(self._threads) < self._max_threads:
                         self._start_worker()
                     return lane, tickets
-                self._forget(lane)
+                self._drop_if_unused(lane)
         return None
 
-    def _forget(self, lane: _Lane) -> None:
+    def _drop_if_unused(self, lane: _Lane) -> None:
         """Drops the lane of a merge key once it has no batch in flight."""
-        if lane.key is not None and lane.free == _BATCHES_IN_FLIGHT:
-            self._merging.pop(lane.key, None)
+        if lane.key is not None and lane.free_batches == _BATCHES_IN_FLIGHT:
+            self._merge_lanes.pop(lane.key, None)
 
     def _wait_for_more(self, lane: _Lane, tickets: list[Ticket]) -> None:
         """Waits briefly if this batch is smaller than the previous one. Callers that got their
         results together tend to send their next requests at almost the same time."""
-        if len(tickets) < lane.latest and (pause := self._pause()) > 0:
+        if len(tickets) < lane.previous_batch_size and (pause := self._pause()) > 0:
             time.sleep(pause)
             with self._lock:
-                self._take_from(lane, tickets)
-        lane.latest = len(tickets)
+                self._fill_batch(lane, tickets)
+        lane.previous_batch_size = len(tickets)
 
-    def _take_from(self, lane: _Lane, taken: list[Ticket]) -> list[Ticket]:
-        """Move waiting tickets to `taken`, up to the size of a batch, and return it."""
-        capacity = MERGED_BYTES - sum(ticket.size for ticket in taken)
-        while lane.waiting and len(taken) < lane.batch_size:
+    def _fill_batch(self, lane: _Lane, batch: list[Ticket]) -> list[Ticket]:
+        """Moves the lane's waiting tickets into `batch` until that is full, and returns it."""
+        capacity = MERGED_BYTES - sum(ticket.size for ticket in batch)
+        while lane.waiting and len(batch) < lane.batch_size:
             ticket = next(iter(lane.waiting))
-            if taken and ticket.size > capacity:
+            if batch and ticket.size > capacity:
                 break
             del lane.waiting[ticket], self._queued[ticket]
             self._bytes -= ticket.size
             capacity -= ticket.size
             ticket.started = True
-            taken.append(ticket)
-        return taken
+            batch.append(ticket)
+        return batch
 
-    def _serve(self, lane: _Lane, tickets: list[Ticket]) -> list[tuple[Ticket, _Lane]]:
-        """Runs the tickets and delivers their outcomes. Returns those that must run again, each
-        with its new lane."""
-        separately: Sequence[Ticket] = ()
+    def _run_batch(self, lane: _Lane, tickets: list[Ticket]) -> list[tuple[Ticket, _Lane]]:
+        """Runs the tickets and delivers their outcomes. Returns the tickets that must run again
+        instead, each with its new lane."""
+        to_retry: Sequence[Ticket] = ()
         if len(tickets) == 1:
             [ticket] = tickets
             try:
                 self._run_single(ticket, waits_for_locks=lane.waits_for_locks)
             except Contended:
-                return [(ticket, self._lock_waiters[ticket.settles])]
+                return [(ticket, self._lock_wait_lanes[ticket.settles])]
         elif not self._run_merged(tickets):
-            separately = [ticket for ticket in tickets if ticket.wanted]
-            tickets = [ticket for ticket in tickets if ticket not in separately]
+            to_retry = [ticket for ticket in tickets if ticket.wanted]
+            tickets = [ticket for ticket in tickets if ticket not in to_retry]
         deliver_outcomes(tickets)
-        return [(ticket, self._singles[ticket.settles]) for ticket in separately]
+        return [(ticket, self._unmerged_lanes[ticket.settles]) for ticket in to_retry]
 
     def _run_single(self, ticket: Ticket, *, waits_for_locks: bool) -> None:
+        """Runs one ticket, and stores its result or error. Raises Contended if it must run again in
+        a lane that waits for locks."""
         operation = ticket.operation
         assert operation is not None
         try:
             ticket.result = self._run(operation, ticket.deadline, waits_for_locks)
         except Contended as error:
-            if operation.several:
+            if operation.several:  # it serves several callers
                 ticket.result = error  # not a failure: the caller retries the members separately
             elif ticket.wanted:
                 raise
@@ -293,6 +311,8 @@ class OperationPool:
         try:
             results = self._run(operation, max(ticket.deadline for ticket in tickets), False)
         except BaseException as error:
+            # An outage or an unknown outcome concerns all tickets. Any other error may be caused by
+            # only one of them.
             if isinstance(error, Contended) or not isinstance(error, Unavailable | OutcomeUnknown):
                 return False
             for ticket in tickets:

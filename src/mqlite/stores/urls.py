@@ -14,7 +14,10 @@ from mqlite.errors import InvalidArgument
 from mqlite.runtime.text_input import unwrapped
 
 _SERVER_URL: Final = re.compile(r"(postgres(?:ql)?)(\+\w+)?://|(libsql|https?)://", re.IGNORECASE)
-_UNEXPANDED: Final = r"\$\{[^}]*\}|[:/=]\$[A-Z_][A-Z0-9_]*(?:[:@&]|$)"
+"""Group 1 is a PostgreSQL scheme, and group 2 its SQLAlchemy driver, such as `+psycopg`. Group 3 is
+a libSQL scheme."""
+_UNEXPANDED_VARIABLE: Final = r"\$\{[^}]*\}|[:/=]\$[A-Z_][A-Z0-9_]*(?:[:@&]|$)"
+"""Matches a shell variable, `${NAME}` or `$NAME`, that was left in a URL."""
 _DRIVER_OPTIONS: Final = frozenset(
     """
     async_fallback command_timeout direct_tls max_cacheable_statement_size
@@ -23,7 +26,7 @@ _DRIVER_OPTIONS: Final = frozenset(
     """.split()  # noqa: SIM905
 )
 """Parameters of SQLAlchemy, asyncpg and psycopg, which concern only the application's connections."""
-_PARTS: Final = re.compile(r"((?:[^/@]*@)?[^?]*)\??(.*)", re.DOTALL)
+_ADDRESS_AND_QUERY: Final = re.compile(r"((?:[^/@]*@)?[^?]*)\??(.*)", re.DOTALL)
 """Splits a URL into the part before the query, and the query. A password may contain a question
 mark."""
 
@@ -56,33 +59,34 @@ def url_text(location: Any) -> Any:
     if not hasattr(type(location), "render_as_string"):
         return location
     text = location.render_as_string(hide_password=False)
-    # A driver's name makes `normalized` read the URL as SQLAlchemy does.
+    # Add a driver's name, because only then does `normalized` decode the URL by SQLAlchemy's rules.
     return re.sub(r"^postgresql://", "postgresql+psycopg://", text)
 
 
 def on_server(database: str | os.PathLike[str]) -> TypeGuard[str]:
     """Whether `database` is a PostgreSQL or libSQL URL."""
-    return _scheme(database) is not None
+    return _match_scheme(database) is not None
 
 
 def on_libsql(database: str | os.PathLike[str]) -> TypeGuard[str]:
     """Whether `database` is a libSQL URL."""
-    scheme = _scheme(database)
+    scheme = _match_scheme(database)
     return scheme is not None and bool(scheme[3])
 
 
-def _scheme(database: str | os.PathLike[str]) -> re.Match[str] | None:
+def _match_scheme(database: str | os.PathLike[str]) -> re.Match[str] | None:
+    """Matches `_SERVER_URL`, ignoring whitespace and quotes around the name."""
     return _SERVER_URL.match(unwrapped(database)) if isinstance(database, str) else None
 
 
 def normalized(database: str) -> str:
     """Returns a server's URL without whitespace, quotes and SQLAlchemy's own options. A file name
     is returned unchanged. Raises InvalidArgument, whose message never quotes the URL."""
-    scheme = _scheme(database)
+    scheme = _match_scheme(database)
     if scheme is None:
         return database
     rest = scheme.string[scheme.end() :]
-    if re.search(_UNEXPANDED, f"/{rest}"):
+    if re.search(_UNEXPANDED_VARIABLE, f"/{rest}"):
         raise InvalidArgument(
             "the database URL has a variable that was not expanded; a literal $ is written %24"
         )
@@ -93,24 +97,25 @@ def normalized(database: str) -> str:
 
 def _for_libpq(rest: str, driver: str) -> str:
     """Converts the part of a PostgreSQL URL after the scheme from SQLAlchemy's form to libpq's."""
-    parts = _PARTS.fullmatch(rest)
+    parts = _ADDRESS_AND_QUERY.fullmatch(rest)
     assert parts is not None
-    place = parts[1].replace(" ", "%20") if driver else parts[1]
-    kept, hosts = [], []
+    address = parts[1].replace(" ", "%20") if driver else parts[1]
+    parameters, hosts = [], []
     for pair in filter(None, parts[2].split("&")):
         name, _, value = pair.partition("=")
         if name == "ssl" and value != "true":
             pair = f"sslmode={value}"
         elif name in ("options", "application_name") and driver:
+            # SQLAlchemy reads a plus sign as a space, and libpq does not.
             pair = pair.replace("+", "%20")
         if name == "host" and re.fullmatch(r"[\w.-]+:\d+", unquote(value)):
             hosts.append(unquote(value).split(":"))
         elif name not in _DRIVER_OPTIONS:
-            kept.append(pair)
+            parameters.append(pair)
     if hosts:  # SQLAlchemy's form for several servers is host=one:5432&host=two:5432
         names, ports = zip(*hosts, strict=True)
-        kept += [f"host={','.join(names)}", f"port={','.join(ports)}"]
-    return f"{place}?{'&'.join(kept)}" if kept else place
+        parameters += [f"host={','.join(names)}", f"port={','.join(ports)}"]
+    return f"{address}?{'&'.join(parameters)}" if parameters else address
 
 
 def current_directory() -> str:

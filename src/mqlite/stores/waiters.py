@@ -1,9 +1,12 @@
 """Keeps the receivers that wait for messages, in FIFO order for each queue.
 
-A receiver registers (gets a `ThreadWaiter`) before it claims, so a message that arrives between an empty
-claim and the wait still wakes it. A woken receiver that finds nothing keeps its position. One that
-leaves with an unused wake-up passes it on. If this process has no receiver left to wake, other
-processes are notified.
+A receiver registers (gets a `ThreadWaiter` or `TaskWaiter`) before it tries to claim a message, so
+a message that arrives between an empty claim and the wait still wakes it. A woken receiver that
+finds nothing keeps its position. A receiver that leaves with an unused wake-up passes it on to the
+next. If this process has no receiver left to wake, other processes are notified.
+
+A *channel* is a queue's id, or the number of a `Signal` such as the end of a job; a `queue_id` here
+may be either. A *watcher* is a waiter that claims nothing, and only observes channels.
 """
 
 from __future__ import annotations
@@ -35,14 +38,15 @@ class Waiters:
         self.on_wait: Callable[[int], None] | None = None
         """Called with a queue's id each time a receiver begins to wait on it."""
         self.poll: Callable[[], None] | None = None
-        """Set if no thread can listen for other processes. A waiting thread then calls it every 50
-        ms."""
+        """A function that checks for other processes' work. It is set if no background thread can
+        do that; a waiting thread then calls it every `_POLL_MS`."""
         self._clock = clock
         self._lock = threading.Lock()
         self._positions = count()
         self._sleeping: dict[int, list[_Registration]] = {}
-        self._watching: dict[int, set[_Registration]] = {}
-        """Waiters that claim nothing. Every event wakes all of them, without using up a wake-up."""
+        """The receivers that have not been woken, by queue, sorted by position."""
+        self._watchers: dict[int, set[_Registration]] = {}
+        """The watchers by channel. Every event wakes all of them, without using up a wake-up."""
 
     def join(self, queue_id: int) -> ThreadWaiter:
         """Registers a thread as the queue's last waiter. Raises Closed."""
@@ -58,16 +62,16 @@ class Waiters:
 
     def waiting(self, queue_id: int) -> int:
         """Returns how many receivers of the queue have not been woken."""
-        return len(self._sleeping.get(queue_id, ())) + len(self._watching.get(queue_id, ()))
+        return len(self._sleeping.get(queue_id, ())) + len(self._watchers.get(queue_id, ()))
 
     def queues(self) -> list[int]:
         """Returns the ids of the queues and signals that have waiters."""
-        return [*{*self._sleeping.copy(), *self._watching.copy()}]
+        return [*{*self._sleeping.copy(), *self._watchers.copy()}]
 
     def ready(self, queue_id: int, messages: int) -> None:
         """Wakes one receiver for each message, the longest-waiting first."""
         woken = 0
-        if queue_id in self._sleeping or queue_id in self._watching:
+        if queue_id in self._sleeping or queue_id in self._watchers:
             with self._lock:
                 woken = self._wake(queue_id, messages)
         if woken < messages and self.notify_others is not None:
@@ -104,25 +108,25 @@ class Waiters:
             self._insert(waiter)
 
     def watch(self, waiter: _Registration, channels: Collection[int]) -> None:
-        """Adds a waiter that is woken by every event of these queues and signals. Raises Closed."""
+        """Adds a watcher, which is woken by every event on these channels. Raises Closed."""
         with self._lock:
             if self.closed:
                 raise Closed
             waiter.channels = channels
             for channel in channels:
-                self._watching.setdefault(channel, set()).add(waiter)
+                self._watchers.setdefault(channel, set()).add(waiter)
                 if self.on_wait is not None:
                     self.on_wait(channel)
 
     def rearm(self, waiter: _Registration) -> None:
         """Returns a woken waiter to its original position."""
         with self._lock:
-            if waiter.channels:
+            if waiter.channels:  # a watcher stays registered, so only its flag is reset
                 waiter.woken = self.closed
             elif waiter.woken and not self.closed:
                 self._remove(waiter)
                 self._insert(waiter)
-                waiter.woken, waiter.was_woken = False, True
+                waiter.woken, waiter.used_wakeup = False, True
 
     def leave(self, waiter: _Registration, *, failed: bool = False) -> None:
         """Removes the waiter, and passes on a wake-up that it did not use. Idempotent.
@@ -132,16 +136,16 @@ class Waiters:
         """
         with self._lock:
             for channel in waiter.channels:
-                watching = self._watching.get(channel, set())
-                watching.discard(waiter)
-                if not watching:
-                    self._watching.pop(channel, None)
+                watchers = self._watchers.get(channel, set())
+                watchers.discard(waiter)
+                if not watchers:
+                    self._watchers.pop(channel, None)
             if waiter.channels:
                 return
             self._remove(waiter)
-            unused = waiter.woken or (failed and waiter.was_woken)
-            waiter.woken = waiter.was_woken = False
-        if unused:
+            has_unused_wakeup = waiter.woken or (failed and waiter.used_wakeup)
+            waiter.woken = waiter.used_wakeup = False
+        if has_unused_wakeup:
             self.ready(waiter.queue_id, 1)
 
     def _insert(self, waiter: _Registration) -> None:
@@ -157,18 +161,18 @@ class Waiters:
         """Removes the waiter from its list. Even a woken one may be there, if `_wake` was
         interrupted."""
         waiting = self._sleeping.get(waiter.queue_id, [])
-        at = bisect_left(waiting, waiter.position, key=_position_of)
-        if waiting[at : at + 1] == [waiter]:
-            del waiting[at]
+        index = bisect_left(waiting, waiter.position, key=_position_of)
+        if waiting[index : index + 1] == [waiter]:
+            del waiting[index]
             if not waiting:
                 del self._sleeping[waiter.queue_id]
 
     def _wake(self, queue_id: int, number: int | None) -> int:
-        """Wakes the first `number` receivers of the queue, or all for None. Returns how many it
-        woke."""
+        """Wakes the first `number` receivers of the queue, or all of them for None, and also its
+        watchers. Returns how many receivers it woke."""
         waiting = self._sleeping.get(queue_id, [])
         loops: dict[asyncio.AbstractEventLoop, list[_Registration]] = {}
-        for waiter in (*waiting[:number], *self._watching.get(queue_id, ())):
+        for waiter in (*waiting[:number], *self._watchers.get(queue_id, ())):
             waiter.woken = True
             if waiter.loop is None:
                 waiter.event.set()
@@ -178,26 +182,28 @@ class Waiters:
             with suppress(RuntimeError):  # a closed loop has no tasks left to wake
                 loop.call_soon_threadsafe(_set_all, sleepers)
         # Remove them last, so that after an interrupt a second call wakes them again.
-        before = len(waiting)
+        count_before = len(waiting)
         if waiting:
             del waiting[:number]
             if not waiting:
                 del self._sleeping[queue_id]
-        return before - len(waiting)
+        return count_before - len(waiting)
 
 
 class _Registration:
-    """One receiver's registration. `woken` is the real state; the event only ends the sleep."""
+    """One waiter's registration. `woken` says whether it has a pending wake-up; the event only ends
+    its sleep, and may be set for other reasons."""
 
     event: threading.Event | asyncio.Event
     loop: asyncio.AbstractEventLoop | None
     channels: Collection[int] = ()
+    """The channels of a watcher. It is empty for a receiver."""
 
     def __init__(self, waiters: Waiters, clock: Clock, queue_id: int) -> None:
         self.queue_id = queue_id
         self.position = 0
-        self.woken = self.was_woken = False
-        """`woken` is a pending wake-up. `was_woken` is set once a wake-up has been used."""
+        self.woken = self.used_wakeup = False
+        """`used_wakeup` is set once the waiter was woken, and went back to claim."""
         self._waiters = waiters
         self._clock = clock
 

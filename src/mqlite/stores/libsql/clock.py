@@ -13,7 +13,9 @@ SERVER_TIME: Final = "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)
 """SQL: epoch milliseconds."""
 _SELECT_TIME: Final = Query(f"SELECT {SERVER_TIME}")
 _ROUNDING_MS: Final = 2
+"""The tolerance for a measurement, because all times are rounded to milliseconds."""
 _JUMP_S: Final = 0.5
+"""A change of the wall clock by more than this, relative to the monotonic clock, is a jump."""
 
 
 class LibsqlClock(SystemClock):
@@ -22,7 +24,8 @@ class LibsqlClock(SystemClock):
 
     def __init__(self) -> None:
         self._ahead_ms = 0
-        self._origin = float("inf")
+        """How far the server's clock is ahead of this machine's."""
+        self._wall_offset_s = float("inf")
         """Wall time minus monotonic time at the last measurement. A change reveals a jump."""
 
     def now(self) -> int:
@@ -31,20 +34,23 @@ class LibsqlClock(SystemClock):
     @property
     def unverified(self) -> bool:
         """Whether the difference is unknown, or this machine's clock has jumped since it was measured."""
-        return abs(time.time() - time.monotonic() - self._origin) > _JUMP_S
+        return abs(time.time() - time.monotonic() - self._wall_offset_s) > _JUMP_S
 
     def measure(
         self, server: Server, deadline: float, queries: Sequence[Query] = ()
     ) -> list[QueryResult]:
         """Reads the server's time, and returns the results of `queries`, which share the round
         trip. Raises the same errors as `Stream.execute`."""
-        origin = time.time() - time.monotonic()
-        before = super().now()
-        clock, *results = Stream(server).execute([_SELECT_TIME, *queries], deadline, last=True)
-        [(server_time,)] = clock.rows()
-        lowest, highest = server_time - super().now(), server_time - before
+        wall_offset_s = time.time() - time.monotonic()
+        sent_at = super().now()
+        time_result, *results = Stream(server).execute(
+            [_SELECT_TIME, *queries], deadline, last=True
+        )
+        [(server_time,)] = time_result.rows()
+        # The server read its clock at some point between the request and the response.
+        min_ahead_ms, max_ahead_ms = server_time - super().now(), server_time - sent_at
         # A slow response must not replace a better estimate that agrees with it.
-        if not lowest - _ROUNDING_MS <= self._ahead_ms <= highest + _ROUNDING_MS:
-            self._ahead_ms = (lowest + highest) // 2
-        self._origin = origin
+        if not min_ahead_ms - _ROUNDING_MS <= self._ahead_ms <= max_ahead_ms + _ROUNDING_MS:
+            self._ahead_ms = (min_ahead_ms + max_ahead_ms) // 2
+        self._wall_offset_s = wall_offset_s
         return results

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from mqlite.stores.copying import CopiedTable, Rows
 
 _TIMEOUT_S: Final = 30.0
-_PARAMETERS: Final = 30_000
+_MAX_PARAMETERS: Final = 30_000
 """The most parameters in one statement."""
 _FETCH_ROWS: Final = 2_000
 _FETCH_BYTES: Final = 4 * 1024 * 1024
@@ -39,35 +39,44 @@ _FETCH_BYTES: Final = 4 * 1024 * 1024
 
 
 class LibsqlSide(SqliteSide):
-    """A `Database` on a libSQL server, which cannot be locked against other clients."""
+    """One side of a copy (a `copying.Database`) on a libSQL server. The server cannot be locked
+    against other clients."""
 
     def __init__(self, location: LibsqlLocation, server: Server) -> None:
         self.name = str(location)
         self._server = server
-        self._open: Stream | None = None
+        self._transaction_stream: Stream | None = None
 
     def execute(self, sql: str, parameters: Row = ()) -> list[Row]:
-        stream = self._open or Stream(self._server)
+        """Runs a statement in the open transaction, or else on a stream (a server session) that is
+        closed with the same request."""
+        stream = self._transaction_stream or Stream(self._server)
         deadline = monotonic() + _TIMEOUT_S
-        [result] = stream.execute([Query(sql, parameters)], deadline, last=self._open is None)
+        [result] = stream.execute(
+            [Query(sql, parameters)], deadline, last=self._transaction_stream is None
+        )
         return result.rows()
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
-        self._open = Stream(self._server)
+        self._transaction_stream = Stream(self._server)
         try:
             self.execute("BEGIN IMMEDIATE")
             yield
             self.execute("COMMIT")
         finally:
-            self._open.close()
-            self._open = None
+            self._transaction_stream.close()
+            self._transaction_stream = None
 
     def rows(self, table: CopiedTable, after: Row = ()) -> Rows:
-        texts = (name for name, type_ in table.columns.items() if type_ in ("TEXT", "BLOB"))
-        size = " + ".join(["64", *(f"coalesce({octets(name)}, 0)" for name in texts)])
-        [(widest,)] = self.execute(f"SELECT max({size}) FROM {table.name}")
-        limit = min(_FETCH_ROWS, max(1, _FETCH_BYTES // (widest or 1)))
+        """Streams the rows in pages, which are sized so that even the widest rows fit into a
+        response."""
+        sized_columns = (name for name, type_ in table.columns.items() if type_ in ("TEXT", "BLOB"))
+        row_bytes_sql = " + ".join(
+            ["64", *(f"coalesce({octets(name)}, 0)" for name in sized_columns)]
+        )
+        [(widest_row_bytes,)] = self.execute(f"SELECT max({row_bytes_sql}) FROM {table.name}")
+        limit = min(_FETCH_ROWS, max(1, _FETCH_BYTES // (widest_row_bytes or 1)))
         while True:
             try:
                 page = self.execute(f"{table.select(after)} LIMIT {limit}", after)
@@ -84,16 +93,19 @@ class LibsqlSide(SqliteSide):
     def insert(self, table: CopiedTable, rows: Sequence[Row]) -> None:
         into = f"INSERT INTO {table.name} ({', '.join(table.columns)}) VALUES "
         values = f"({', '.join('?' * len(table.columns))})"
-        size = _PARAMETERS // len(table.columns)
-        parts = [rows[at : at + size] for at in range(0, len(rows), size)]
+        rows_per_statement = _MAX_PARAMETERS // len(table.columns)
+        parts = [
+            rows[start : start + rows_per_statement]
+            for start in range(0, len(rows), rows_per_statement)
+        ]
         queries = [
             Query(into + ", ".join([values] * len(part)), [*chain.from_iterable(part)], rows=False)
             for part in parts
         ]
-        whole = [Query("BEGIN IMMEDIATE", rows=False), *queries, Query("COMMIT", rows=False)]
+        transaction = [Query("BEGIN IMMEDIATE", rows=False), *queries, Query("COMMIT", rows=False)]
         deadline = monotonic() + _TIMEOUT_S
         try:
-            Stream(self._server).execute(whole, deadline, undo="ROLLBACK", last=True)
+            Stream(self._server).execute(transaction, deadline, undo="ROLLBACK", last=True)
         except sqlite3.Error as error:
             if not (isinstance(error, sqlite3.IntegrityError) or row_too_large(error)):
                 raise
@@ -106,10 +118,12 @@ def source(database: str) -> Iterator[LibsqlSide]:
     with _connected(database) as (location, server):
         side = LibsqlSide(location, server)
         deadline = monotonic() + _TIMEOUT_S
-        ledger = open_with_retries(lambda: schema.check(server, location, deadline), deadline)
-        if not ledger:
+        applied_migrations = open_with_retries(
+            lambda: schema.check(server, location, deadline), deadline
+        )
+        if not applied_migrations:
             raise SchemaMismatch(f"{location} holds no queue")
-        if schema.heartbeats(server, len(ledger), deadline):
+        if schema.heartbeats(server, len(applied_migrations), deadline):
             raise DatabaseLocked(
                 f"a worker is running on {location}: stop it, or wait {DEAD_AFTER_MS // 1000} s "
                 "if it was killed"

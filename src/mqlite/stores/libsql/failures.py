@@ -19,16 +19,18 @@ T = TypeVar("T")
 
 _PAUSE_S: Final = 0.04
 _RESTART_PAUSE_S: Final = 0.25
-_CODES: Final = {
+"""The pause before a retry while the server may be restarting. `_PAUSE_S` applies to other
+retries."""
+_SQLITE_CODES: Final = {
     "TRANSACTION_TIMEOUT": sqlite3.SQLITE_BUSY,
     "TRANSACTION_BUSY": sqlite3.SQLITE_BUSY,
     "BLOCKED": sqlite3.SQLITE_READONLY,
     "RESPONSE_TOO_LARGE": sqlite3.SQLITE_TOOBIG,
 }
 """Maps the server's own error codes to the closest ones of SQLite."""
-_BROKER: Final = "if it is a broker, use mqlite.connect or MQLITE_ENDPOINT"
-_DENIED: Final = (401, 403)
-_BUSY: Final = ("database is locked", "database table is locked", "database is busy")
+_BROKER_HINT: Final = "if it is a broker, use mqlite.connect or MQLITE_ENDPOINT"
+_DENIED_STATUSES: Final = (401, 403)
+_BUSY_MESSAGES: Final = ("database is locked", "database table is locked", "database is busy")
 
 
 class Unreachable(ServerFailure):
@@ -60,15 +62,15 @@ LOST: Final = (Unreachable, ResponseLost, Refused)
 
 def statement_error(code: str, message: str) -> sqlite3.Error:
     """Returns the error that `sqlite3` would raise for this failure."""
-    number = _CODES.get(code, sqlite3.SQLITE_ERROR)
+    sqlite_code = _SQLITE_CODES.get(code, sqlite3.SQLITE_ERROR)
     if code.startswith("SQLITE_"):
-        number = getattr(sqlite3, code, number)
-    if any(words in message for words in _BUSY):
-        number = sqlite3.SQLITE_BUSY
-    constraint = number == sqlite3.SQLITE_CONSTRAINT or "constraint failed" in message
-    kind = sqlite3.IntegrityError if constraint else sqlite3.OperationalError
-    error = kind(message)
-    error.sqlite_errorcode = number
+        sqlite_code = getattr(sqlite3, code, sqlite_code)
+    if any(words in message for words in _BUSY_MESSAGES):
+        sqlite_code = sqlite3.SQLITE_BUSY
+    is_constraint = sqlite_code == sqlite3.SQLITE_CONSTRAINT or "constraint failed" in message
+    error_type = sqlite3.IntegrityError if is_constraint else sqlite3.OperationalError
+    error = error_type(message)
+    error.sqlite_errorcode = sqlite_code
     error.sqlite_errorname = code
     return error
 
@@ -82,32 +84,36 @@ def pause_after(error: Exception) -> float | None:
         return _PAUSE_S
     if isinstance(error, NoDatabase):
         return _RESTART_PAUSE_S
-    if not isinstance(error, Refused) or error.status in _DENIED:
+    if not isinstance(error, Refused) or error.status in _DENIED_STATUSES:
         return None
+    # If the server has dropped an open transaction, the operation can start again. Status 429 is a
+    # rate limit.
     return _PAUSE_S if error.kept or error.status == 429 else None
 
 
 def open_with_retries(
     work: Callable[[], T], deadline: float, retried: Callable[[], None] = lambda: None
 ) -> T:
-    """Like `with_retries`, for the first requests, when a missing database may mean a wrong
-    address.
+    """Like `with_retries`, for the first requests to a server.
 
-    That raises InvalidArgument. It is retried first only if the response came from sqld, which may
-    be restarting.
+    At this point a missing database may mean a wrong address, which raises InvalidArgument. The
+    request is retried first only if the response came from sqld, which may be restarting.
     """
 
     def pause(error: Exception) -> float | None:
-        foreign = isinstance(error, NoDatabase) and "Namespace" not in str(error)
-        return None if foreign else pause_after(error)
+        # sqld calls a database a "Namespace" in its error messages.
+        from_other_server = isinstance(error, NoDatabase) and "Namespace" not in str(error)
+        return None if from_other_server else pause_after(error)
 
     try:
         return with_retries(work, deadline, retried, pause)
     except NoDatabase as error:
-        # a running sqld always has this database
+        # A running sqld always has the database `default`, so the address is not wrong.
         if error.status != 404 or "`default`" in str(error):
             raise
-        raise InvalidArgument(f"there is no libSQL database at this address; {_BROKER}") from error
+        raise InvalidArgument(
+            f"there is no libSQL database at this address; {_BROKER_HINT}"
+        ) from error
 
 
 def is_too_large(error: BaseException) -> bool:
@@ -116,18 +122,22 @@ def is_too_large(error: BaseException) -> bool:
 
 
 def row_too_large(error: BaseException) -> bool:
+    """Whether a statement has failed because a row or parameter, and not its response, is too
+    large."""
     return getattr(error, "sqlite_errorname", None) == "SQLITE_TOOBIG"
 
 
 def reraise(error: BaseException, *, callers_sql: bool = False) -> NoReturn:
     """Raises the error in translated form, or unchanged if it is not a database failure. Errors of
     `sqlite3` pass through only for the caller's own SQL."""
-    found = translated(error)
-    if found is None and isinstance(error, sqlite3.Error) and not callers_sql:
-        found = Unavailable(f"the database server refuses a statement ({error})", reason="storage")
-    if found is None:
+    translation = translated(error)
+    if translation is None and isinstance(error, sqlite3.Error) and not callers_sql:
+        translation = Unavailable(
+            f"the database server refuses a statement ({error})", reason="storage"
+        )
+    if translation is None:
         raise error
-    raise found from error
+    raise translation from error
 
 
 def translated(error: BaseException) -> MqliteError | None:
@@ -147,9 +157,9 @@ def translated(error: BaseException) -> MqliteError | None:
         )
     if not isinstance(error, Refused):
         return None
-    if error.status in _DENIED:
+    if error.status in _DENIED_STATUSES:
         return Unavailable(
-            f"the database server refuses the token of {TOKEN}; {_BROKER}", reason="storage"
+            f"the database server refuses the token of {TOKEN}; {_BROKER_HINT}", reason="storage"
         )
     if isinstance(error, NoDatabase):
         return Unavailable(

@@ -1,7 +1,11 @@
 """A client for Hrana, libSQL's HTTP protocol. Each batch of statements takes one round trip.
 
 A transaction that spans several round trips uses one *stream*. The server identifies the stream by
-a *baton*, a token that is valid only for the next request.
+a *baton*, a token that is valid only for the next request. *sqld* is the libSQL server.
+
+The private structs mirror the protocol's JSON. An HTTP response is a `_Pipeline`, which has a
+`_Result` for each request in the body. The result of a batch has a result or error for each
+statement.
 """
 
 from __future__ import annotations
@@ -46,13 +50,13 @@ PATH: Final = "/v2/pipeline"
 RESPONSE_TIMEOUT_S: Final = 10.0
 """The response timeout. It exceeds the 5 s after which a server ends a blocking transaction."""
 _CONNECT_S: Final = 5.0
-_PAUSE_S: Final = 0.04
+_FIRST_PAUSE_S: Final = 0.04
 """The pause before the first retry of a request that did not reach the server. It then doubles."""
-_CLOSE: Final = {"type": "close"}
-_REASON_CHARS: Final = 500
-_EXPIRED: Final = "STREAM_EXPIRED"
-_SHUT_DOWN: Final = "Namespace store has shutdown"
-_PARAMETER_BYTES: Final = 5_000_000
+_CLOSE_REQUEST: Final = {"type": "close"}
+_MAX_REASON_CHARS: Final = 500
+_EXPIRED_CODE: Final = "STREAM_EXPIRED"
+_SHUTDOWN_MESSAGE: Final = "Namespace store has shutdown"
+_MAX_PARAMETER_BYTES: Final = 5_000_000
 _REDIRECT_HINT: Final = "; it redirects to another host, to which the token is not sent"
 
 
@@ -117,8 +121,8 @@ class _Pipeline(msgspec.Struct):
 
 
 _encode_json: Final = msgspec.json.Encoder().encode
-_pipelines: Final = msgspec.json.Decoder(_Pipeline)
-_errors: Final = msgspec.json.Decoder(_Error)
+_pipeline_decoder: Final = msgspec.json.Decoder(_Pipeline)
+_error_decoder: Final = msgspec.json.Decoder(_Error)
 
 
 class Server:
@@ -131,6 +135,7 @@ class Server:
         self.latest_s = 0.0
         """The duration of the last round trip."""
         self.in_use = 0
+        """The number of connections with a request in flight."""
         self.on_retry: Callable[[], None] = lambda: None
         """Called before a request that did not reach the server is sent again."""
         headers = {
@@ -142,15 +147,17 @@ class Server:
             headers["Authorization"] = f"Bearer {location.token}"
         self._headers = headers
         self._idle: defaultdict[str, IdleConnections] = defaultdict(IdleConnections)
+        """The idle connections, by base URL."""
         self._lock = threading.Lock()
 
     def post(self, base: str, body: bytes, deadline: float) -> Response:
         """Sends a request and returns the response.
 
         A request that cannot have reached the server is retried until the deadline (monotonic
-        seconds), and then raises Unreachable. Raises Unheard if it was sent, but no response came.
+        seconds), and then raises Unreachable. Raises ResponseLost if it was sent, but no
+        response came.
         """
-        pause = _PAUSE_S
+        pause = _FIRST_PAUSE_S
         while True:
             started = monotonic()
             result = self._attempt(base, body)
@@ -172,7 +179,9 @@ class Server:
         return sum(map(len, [*self._idle.values()]))
 
     def _attempt(self, base: str, body: bytes) -> AttemptResult:
-        connection = self._take(base)
+        """Sends the request once. Returns the response, `Unreached` if the request was not sent, or
+        another failure if its response was lost."""
+        connection = self._take_connection(base)
         try:
             try:
                 if connection.sock is None:
@@ -199,11 +208,11 @@ class Server:
     def _tls(self) -> ssl.SSLContext:
         return ssl.create_default_context()
 
-    def _take(self, base: str) -> HttpClientConnection:
+    def _take_connection(self, base: str) -> HttpClientConnection:
         with self._lock:
             self.in_use += 1
-            if found := self._idle[base].take():
-                return found
+            if connection := self._idle[base].take():
+                return connection
         tls = self._tls if urlsplit(base).scheme == "https" else None
         return HttpClientConnection(Origin(base, self._headers, tls), _CONNECT_S)
 
@@ -220,7 +229,9 @@ class Stream:
     def __init__(self, server: Server) -> None:
         self._server = server
         self._base = server.location.base
-        self._declined = False
+        self._redirect_declined = False
+        """Whether the server has named another URL for this stream, to which the token must not
+        go."""
         self._baton: str | None = None
         self.open = False
         """Whether the stream has started and has not been closed."""
@@ -230,25 +241,28 @@ class Stream:
     ) -> list[QueryResult]:
         """Runs the statements as one batch, and returns their results.
 
-        If one fails, the server runs `undo`, and this raises the error as `sqlite3` would. `last`
-        closes the stream afterwards. Also raises Refused, and the errors of `Server.post`.
+        If one fails, the server runs the SQL `undo`, and this raises the error as `sqlite3` would.
+        `last` closes the stream afterwards. Also raises Refused, and the errors of `Server.post`.
         """
-        steps: list[dict[str, Any]] = [{"stmt": _statement(each)} for each in queries]
-        for number, step in enumerate(steps[1:]):
-            step["condition"] = {"type": "ok", "step": number}
+        steps: list[dict[str, Any]] = [{"stmt": _encode_statement(each)} for each in queries]
+        # Each statement runs only if the previous one has succeeded.
+        for previous, step in enumerate(steps[1:]):
+            step["condition"] = {"type": "ok", "step": previous}
         if undo:
-            failed = {"type": "not", "cond": {"type": "ok", "step": len(queries) - 1}}
-            steps.append({"stmt": {"sql": undo, "want_rows": False}, "condition": failed})
+            last_did_not_succeed = {"type": "not", "cond": {"type": "ok", "step": len(queries) - 1}}
+            steps.append(
+                {"stmt": {"sql": undo, "want_rows": False}, "condition": last_did_not_succeed}
+            )
         batch = self._send([{"type": "batch", "batch": {"steps": steps}}], deadline, last=last)[0]
         if batch.error is not None:
-            raise _failure(batch.error, queries)
+            raise _statement_failure(batch.error, queries)
         if batch.response is None or batch.response.result is None:
             raise ResponseLost("invalid libSQL response; check the database URL")
-        found = batch.response.result
-        for query, error in zip(queries, found.step_errors, strict=False):
+        outcome = batch.response.result
+        for query, error in zip(queries, outcome.step_errors, strict=False):
             if error is not None:
-                raise query.raises() if query.raises else _failure(error, [query])
-        results = [each for each in found.step_results[: len(queries)] if each is not None]
+                raise query.raises() if query.raises else _statement_failure(error, [query])
+        results = [each for each in outcome.step_results[: len(queries)] if each is not None]
         if len(results) != len(queries):
             raise ResponseLost("invalid libSQL response; check the database URL")
         return results
@@ -262,12 +276,14 @@ class Stream:
     def _send(
         self, requests: list[dict[str, Any]], deadline: float, *, last: bool
     ) -> list[_Result]:
+        """Sends the protocol requests in one HTTP request, and returns their results. Keeps the
+        baton for the next call."""
         if self.open and self._baton is None:
             raise Refused(200, "it has ended the transaction", kept=True)
         baton = self._baton
         try:
             body = _encode_json(
-                {"baton": baton, "requests": [*requests, _CLOSE] if last else requests}
+                {"baton": baton, "requests": [*requests, _CLOSE_REQUEST] if last else requests}
             )
         except UnicodeEncodeError:
             raise InvalidArgument("a text with a lone surrogate cannot be stored") from None
@@ -275,13 +291,15 @@ class Stream:
         response = self._server.post(self._base, body, deadline)
         if response.status != 200:
             refusal = _refusal(
-                response, kept=baton is not None, hint=_REDIRECT_HINT * self._declined
+                response,
+                kept=baton is not None,
+                hint=_REDIRECT_HINT if self._redirect_declined else "",
             )
             if requests and isinstance(refusal, Refused):
                 self._baton = baton  # for `close`: the transaction may still hold the write lock
             raise refusal
         try:
-            pipeline = _pipelines.decode(response.body)
+            pipeline = _pipeline_decoder.decode(response.body)
         except (msgspec.DecodeError, RecursionError):
             raise ResponseLost("invalid libSQL response; check the database URL") from None
         if len(pipeline.results) < len(requests):
@@ -289,62 +307,68 @@ class Stream:
         self.open = not last
         self._baton = None if last else pipeline.baton
         if pipeline.base_url:
-            onward = self._server.location.onward(pipeline.base_url)
-            self._declined = onward is None
-            self._base = onward or self._base
+            redirect_base = self._server.location.onward(pipeline.base_url)
+            self._redirect_declined = redirect_base is None
+            self._base = redirect_base or self._base
         return pipeline.results
 
 
 def _refusal(response: Response, *, kept: bool, hint: str) -> Exception:
-    """Returns the error for a status other than 200. A 5xx status may come from a proxy after the
-    server received the request, so its outcome counts as unknown."""
+    """Returns the error for a status other than 200.
+
+    A 5xx status may come from a proxy after the server received the request, so its outcome counts
+    as unknown. `kept` is whether the request continued an open transaction, and `hint` is appended
+    to the message.
+    """
     try:
-        error = _errors.decode(response.body)
+        error = _error_decoder.decode(response.body)
     except (msgspec.DecodeError, RecursionError):
         error = _Error(_plain_text(response.body))
     if error.code and error.code.startswith("SQL"):
-        return _failure(error)
+        return _statement_failure(error)
     status = f"HTTP status {response.status}"
-    message_text = (error.message or error.error)[:_REASON_CHARS]
-    if response.status == 404 or message_text == _SHUT_DOWN:
+    message_text = (error.message or error.error)[:_MAX_REASON_CHARS]
+    if response.status == 404 or message_text == _SHUTDOWN_MESSAGE:
         return NoDatabase(response.status, (message_text or status) + hint, kept=kept)
-    if response.status >= 500 and error.code != _EXPIRED:
+    if response.status >= 500 and error.code != _EXPIRED_CODE:
         return ResponseLost(f"{status}: {message_text}" if message_text else status)
     return Refused(response.status, (message_text or status) + hint, kept=kept)
 
 
 def _plain_text(body: bytes) -> str:
     """Returns sqld's one-line explanation of a protocol error, or "" for a proxy's error page."""
-    text = body[:_REASON_CHARS].decode(errors="replace").strip()
+    text = body[:_MAX_REASON_CHARS].decode(errors="replace").strip()
     return text if text.isprintable() and not text.startswith(("<", "{", "[")) else ""
 
 
-def _failure(error: _Error, queries: Sequence[Query] = ()) -> Exception:
+def _statement_failure(error: _Error, queries: Sequence[Query] = ()) -> Exception:
     code = error.code or ""
     # sqld has the same code for a parameter over its size limit as for a missing one.
-    if code == "ARGS_INVALID" and ("too big" in error.message or any(map(_oversized, queries))):
+    if code == "ARGS_INVALID" and (
+        "too big" in error.message or any(map(_has_oversized_parameter, queries))
+    ):
         code = "SQLITE_TOOBIG"
     return statement_error(code, error.message)
 
 
-def _oversized(query: Query) -> bool:
+def _has_oversized_parameter(query: Query) -> bool:
     values = query.params.values() if isinstance(query.params, Mapping) else query.params
     return any(
-        len(each.encode() if isinstance(each, str) else each) > _PARAMETER_BYTES
+        len(each.encode() if isinstance(each, str) else each) > _MAX_PARAMETER_BYTES
         for each in values
         if isinstance(each, str | bytes | bytearray | memoryview)
     )
 
 
-def _statement(query: Query) -> dict[str, Any]:
-    found: dict[str, Any] = {"sql": query.sql, "want_rows": query.rows}
+def _encode_statement(query: Query) -> dict[str, Any]:
+    statement: dict[str, Any] = {"sql": query.sql, "want_rows": query.rows}
     if isinstance(query.params, Mapping):
-        found["named_args"] = [
+        statement["named_args"] = [
             {"name": name, "value": _encode(value)} for name, value in query.params.items()
         ]
     else:
-        found["args"] = [_encode(value) for value in query.params]
-    return found
+        statement["args"] = [_encode(value) for value in query.params]
+    return statement
 
 
 def _encode(value: Any) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from mqlite.errors import InvalidArgument
 from mqlite.requests.checks import bearer_token
 
 TOKEN: Final = "MQLITE_DB_AUTH_TOKEN"
+"""The name of the environment variable that holds the token."""
 
 
 @dataclass(frozen=True)
@@ -48,12 +49,12 @@ class LibsqlLocation:
         The target must be the same host or a subdomain, and must not downgrade HTTPS to HTTP.
         """
         try:
-            other = parse_location(url)
+            target = parse_location(url)
         except InvalidArgument:
             return None
-        readable = self.base.startswith("https:") and other.base.startswith("http:")
-        below = f".{other.host}".endswith(f".{self.host}")
-        return other.base if below and not readable else None
+        is_downgrade = self.base.startswith("https:") and target.base.startswith("http:")
+        is_same_or_subdomain = f".{target.host}".endswith(f".{self.host}")
+        return target.base if is_same_or_subdomain and not is_downgrade else None
 
 
 def parse_location(url: str) -> LibsqlLocation:
@@ -61,6 +62,7 @@ def parse_location(url: str) -> LibsqlLocation:
     message never quotes the URL, since that may hold a credential."""
     try:
         parts = urlsplit(url)
+        # Reading the port and encoding the host only validate them: both raise ValueError.
         host, _ = parts.hostname or "", parts.port
         host.encode("idna")
     except ValueError:
@@ -72,12 +74,12 @@ def parse_location(url: str) -> LibsqlLocation:
             f"the database URL takes no user, options or token: put the token in {TOKEN}"
         )
     scheme = parts.scheme.lower()
-    secure = "http" if scheme == "http" else "https"
+    http_scheme = "http" if scheme == "http" else "https"
     token = os.environ.get(TOKEN, "").strip()
     return LibsqlLocation(
         scheme,
         host,
-        f"{secure}://{parts.netloc}{parts.path.rstrip('/')}",
+        f"{http_scheme}://{parts.netloc}{parts.path.rstrip('/')}",
         bearer_token(token, TOKEN) if token else "",
     )
 

@@ -1,5 +1,9 @@
-"""The cache of queues and topics. Any process may change them, so the server checks the cache's
-version in the same round trip as the statements that rely on it."""
+"""The cache of queues and topics ("names") of a libSQL store.
+
+The *catalog version* is a random text in the database, which is replaced whenever a queue or topic
+changes. Any process may do that. So the server checks the cache's version in the same round trip as
+the statements that rely on it. It also checks the number of the last migration.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +18,13 @@ from mqlite.stores.libsql.hrana import Query
 from mqlite.stores.name_cache import NameCache
 from mqlite.stores.sqlite.name_cache import CATALOG_VERSION, SET_VERSION
 
-_MIGRATION: Final = "(SELECT max(version) FROM mqlite_ledger)"
-SELECT_VERSIONS: Final = Query(f"SELECT {CATALOG_VERSION}, {_MIGRATION}")
+_LAST_MIGRATION: Final = "(SELECT max(version) FROM mqlite_ledger)"
+SELECT_VERSIONS: Final = Query(f"SELECT {CATALOG_VERSION}, {_LAST_MIGRATION}")
 _CHECK_VERSIONS: Final = f"""
-    SELECT json(CASE WHEN {CATALOG_VERSION} = ? AND {_MIGRATION} = ? THEN '0' ELSE 'outdated' END)
+    SELECT json(CASE WHEN {CATALOG_VERSION} = ? AND {_LAST_MIGRATION} = ? THEN '0' ELSE 'outdated' END)
 """
-"""If a version differs, this fails on purpose with malformed JSON, which stops the rest of its
-batch."""
+"""Takes the expected catalog version and migration. If either differs, this fails on purpose with
+malformed JSON, which stops the rest of its batch."""
 
 
 class OutdatedNames(Exception):
@@ -38,8 +42,8 @@ class NamesAtVersion(NameCache):
     def successor(self) -> NamesAtVersion:
         """Returns a copy under a new version, for a transaction that changes queues or topics."""
         copy = NamesAtVersion(os.urandom(7).hex())
-        for found in self._by_name.copy().values():
-            copy.remember(found)
+        for entry in self._by_name.copy().values():
+            copy.remember(entry)
         return copy
 
 
@@ -80,61 +84,73 @@ class TransactionNames:
     """The names as one transaction sees them. Its changes stay private until it has committed."""
 
     def __init__(self, shared: LibsqlNames, *, reads: bool, cached: bool) -> None:
+        """`reads` means that the operation writes nothing. Unless `cached` is set, the transaction
+        starts with an empty cache."""
         self._shared = shared
-        self._reads = reads
+        self._read_only = reads
         self._cache = shared.latest if cached else NamesAtVersion(None)
-        self._used = self._checked = self._changed = False
+        self._used_cache = self._version_checked = self._changed_names = False
 
     def known(self, name: str) -> Queue | Topic | None:
         found = self._cache.known(name)
-        self._used |= found is not None
+        self._used_cache |= found is not None
         return found
 
     def known_queue(self, id_: int) -> Queue | None:
         found = self._cache.known_queue(id_)
-        self._used |= found is not None
+        self._used_cache |= found is not None
         return found
 
     def remember(self, found: Queue | Topic) -> None:
-        # The statements of a read share no snapshot, so their version is not known.
-        if not self._reads:
+        # A read-only operation runs without a transaction, so the catalog version of this entry is
+        # not known.
+        if not self._read_only:
             self._cache.remember(found)
-            self._used = True
+            self._used_cache = True
 
     def changed(self, name: str) -> None:
-        if not self._changed:
-            self._cache, self._changed = self._cache.successor(), True
+        if not self._changed_names:
+            self._cache, self._changed_names = self._cache.successor(), True
         self._cache.changed(name)
 
     def undone(self) -> None:
         """Discards cached changes after a rollback to a savepoint, which may have undone them."""
-        if self._changed:
+        if self._changed_names:
             self._cache.clear()
 
     @property
     def unchecked(self) -> bool:
         """Whether a cached name was used, and the server has not confirmed the version yet."""
-        return self._used and not self._checked
+        return self._used_cache and not self._version_checked
 
     def check(self, *, begins: bool, commits: bool) -> list[Query]:
-        """Returns the query, if any, that must precede the next statements to read or verify the
-        version. Pass its result row to `checked`."""
-        if begins and not self._reads:  # a settlement may continue in a second transaction
-            self._checked = False
+        """Returns the query, if any, that must precede the next statements. Pass its result row to
+        `checked`.
+
+        If cached names were used, the query verifies their version. Otherwise a writing transaction
+        reads the version, to choose the cache that it may use later. `begins` and `commits` say
+        whether the next request starts or ends the transaction.
+        """
+        if begins and not self._read_only:  # a settlement may continue in a second transaction
+            self._version_checked = False
         if self.unchecked:
             versions = (self._cache.catalog, migrations()[-1].version)
             return [Query(_CHECK_VERSIONS, versions, raises=OutdatedNames)]
-        return [] if self._checked or self._reads or commits else [SELECT_VERSIONS]
+        return [] if self._version_checked or self._read_only or commits else [SELECT_VERSIONS]
 
     def checked(self, row: Row) -> None:
         """Records the result of the query from `check`. Raises SchemaMismatch."""
-        if not self._used:
+        if not self._used_cache:
             self._cache = self._shared.at(*row)
-        self._checked = True
+        self._version_checked = True
 
     def before_commit(self) -> list[Query]:
-        return [Query(SET_VERSION.text, (self._cache.catalog,), rows=False)] * self._changed
+        """Returns the statement that stores the new catalog version, if names were changed."""
+        if not self._changed_names:
+            return []
+        return [Query(SET_VERSION.text, (self._cache.catalog,), rows=False)]
 
     def committed(self) -> None:
-        if self._changed:
+        """Shares the changed cache with the rest of the process."""
+        if self._changed_names:
             self._shared.latest = self._cache

@@ -1,4 +1,11 @@
-"""Drives an operation's steps on a libSQL server, in as few round trips as possible."""
+"""Drives an operation's steps on a libSQL server, in as few round trips as possible.
+
+"Names" are the cached queues and topics, which the server validates (`name_cache.py`). A *claim*
+takes ready messages for a receiver. A *signal* wakes waiters in other processes (`signals.py`). The
+server, *sqld* or the hosted Turso, limits the size of rows and responses. After such an error the
+store runs the operation again with a *row limit*, which makes it claim and read fewer rows at a
+time.
+"""
 
 from __future__ import annotations
 
@@ -37,47 +44,47 @@ from mqlite.stores.libsql.text_lists import with_plain_lists
 
 T = TypeVar("T")
 
-_ROWS: Final = 500
+_MAX_INSERT_ROWS: Final = 500
 """The most rows in one INSERT, since a statement takes at most 32,766 parameters."""
-_BEGIN: Final = Query("BEGIN IMMEDIATE", rows=False)
-_READ: Final = Query("BEGIN", rows=False)
+_BEGIN_WRITE: Final = Query("BEGIN IMMEDIATE", rows=False)
+_BEGIN_READ: Final = Query("BEGIN", rows=False)
 _COMMIT: Final = Query("COMMIT", rows=False)
 _ROLLBACK: Final = "ROLLBACK"
 
-_JOINED: Final = """
+_LEASES_BY_JOIN: Final = """
       FROM json_each(?) AS lease
      WHERE m.seq = json_extract(lease.value, '$[0]')
        AND m.lock_token = json_extract(lease.value, '$[1]')
 """
-_CHOSEN: Final = """
+_LEASES_BY_SUBQUERY: Final = """
      WHERE m.seq IN (
         SELECT held.seq FROM json_each(?) AS lease CROSS JOIN mqlite_messages AS held
             ON held.seq = json_extract(lease.value, '$[0]')
            AND held.lock_token = json_extract(lease.value, '$[1]'))
 """
 _TURSO_VARIANTS: Final = {
-    sql: sql.text.replace(_JOINED, _CHOSEN)
+    sql: sql.text.replace(_LEASES_BY_JOIN, _LEASES_BY_SUBQUERY)
     for sql in (renew.RENEW_BATCH, lease_expiry.RELEASE_SEVERAL)
 }
 """Rewritten statements. With the originals, Turso would scan all messages for each lease."""
-_BUDGETED: Final = frozenset({receive.CLAIM, receive.MEASURE, receive.TAKE})
+_CLAIM_STATEMENTS: Final = frozenset({receive.CLAIM, receive.MEASURE, receive.TAKE})
 """The claim statements, whose last two parameters limit the number and total size of the
 messages."""
-_ROW_BYTES: Final = 4_990_000
+_MAX_ROW_BYTES: Final = 4_990_000
 """sqld limits a row to 5,000,000 bytes. The margin is for integer columns and the record's
 header."""
-_FIRST_PAGE: Final = 512
+_FIRST_PAGE_ROWS: Final = 512
 """The page size in rows after a query's response first turns out to be too large."""
-_TEXT_BYTES: Final = 1024 * 1024
+_MAX_TEXT_BYTES: Final = 1024 * 1024
 """The limit for a row's text as JSON, so that a message and its payload fit into one response."""
 
 
 class LibsqlRunner(Driver):
     """Runs one operation, or a caller's whole transaction.
 
-    Statements whose results are not needed are buffered, and sent with the next one whose result
-    is. BEGIN is sent with the first batch, and COMMIT with the last. A read-only operation normally
-    keeps no transaction open between requests.
+    A statement whose result is not needed is buffered, and sent with the next request. BEGIN is
+    sent with the first request, and COMMIT with the last. A read-only operation normally keeps no
+    transaction open between requests.
     """
 
     def __init__(
@@ -93,32 +100,37 @@ class LibsqlRunner(Driver):
         cached: bool = True,
         row_limit: int = 0,
     ) -> None:
-        """`row_limit` limits the messages claimed and the rows read at a time. It is set for a
-        retry after a response or row was too large. Unless `cached` is set, queues and topics are
-        read from the database, and OutdatedNames cannot occur."""
+        """Without an `operation`, the runner serves a caller's transaction.
+
+        - `holder` returns the text that identifies this process in its lease tokens.
+        - Unless `cached` is set, names are read from the database, and OutdatedNames cannot occur.
+        - `row_limit` limits the messages claimed and the rows read at a time; 0 means no limit.
+        """
         self.claims = False
         """Whether the operation has tried to claim several messages."""
         self._row_limit = row_limit
-        self._taken = 0
+        self._messages_taken = 0
         self.largest_row_limit = 0
-        """The largest row limit that a statement has used, among those that can use a smaller
-        one."""
-        self._reads = operation is not None and operation.reads
-        self.names = TransactionNames(names, reads=self._reads, cached=cached)
+        """The most rows that a claim or a divisible query has requested at a time. If a response is
+        too large, the store retries with half of this."""
+        self._read_only = operation is not None and operation.reads
+        self.names = TransactionNames(names, reads=self._read_only, cached=cached)
         super().__init__(clock, self.names, earliest)
         self._handlers[Holder] = lambda _: holder()
         self.repeatable = operation is not None and operation.repeatable
-        self._held = operation is None
+        self._is_callers_transaction = operation is None
         """Whether this is a caller's transaction, which stays open between operations."""
-        self._sent = False
-        self._recorded_effects = 0
+        self._has_sent = False
+        self._effects_at_commit = 0
+        """How many effects had been collected when COMMIT was sent. Their signals were stored with
+        it."""
         self._deadline = deadline
         self._stream = Stream(server)
         self._buffered: list[Query] = []
 
     def open(self) -> None:
         """Begin a transaction for a caller."""
-        self._send([_BEGIN], [])
+        self._send([_BEGIN_WRITE], [])
 
     def run_and_commit(self, operation: Operation[T]) -> T:
         """Runs and commits the operation. The cached names are checked even if it ran no statement,
@@ -132,14 +144,16 @@ class LibsqlRunner(Driver):
         return result
 
     def _check_names(self) -> None:
-        if self.names.unchecked and (self._reads or not self._sent):  # never after a commit
+        """Has the server confirm the cached names, if no request has done so yet. This is skipped
+        once a write was sent, because a committed operation must not run again."""
+        if self.names.unchecked and (self._read_only or not self._has_sent):
             self._send([], [], last=True)
 
     def has_ended(self) -> bool:
         """Whether the transaction has ended, since some errors roll back more than their statement.
         The test is a BEGIN, which fails inside a transaction."""
         try:
-            self._stream.execute([_READ], self._deadline)
+            self._stream.execute([_BEGIN_READ], self._deadline)
         except sqlite3.Error:
             return False
         except LOST:
@@ -155,11 +169,11 @@ class LibsqlRunner(Driver):
         if self._buffered or self._stream.open:
             self._flush([], commit=True)
         self._check_names()
-        if late := signals.recording(self.effects[self._recorded_effects :]):
+        if late_signals := signals.recording(self.effects[self._effects_at_commit :]):
             # These signals came after the commit. If they are lost, waiters only wake at their
             # timeout.
             with suppress(sqlite3.Error, *LOST):
-                self._stream.execute(late, self._deadline, last=True)
+                self._stream.execute(late_signals, self._deadline, last=True)
         self.names.committed()
 
     def abort(self) -> None:
@@ -172,11 +186,11 @@ class LibsqlRunner(Driver):
 
     def execute(self, queries: Sequence[Query]) -> list[QueryResult]:
         """Runs statements inside the transaction, after the buffered ones."""
-        waiting = self._buffered
+        buffered = self._buffered
         try:
             return self._flush(queries)
         except (InvalidArgument, TypeError, ValueError):  # invalid values, so nothing was sent
-            self._buffered = waiting
+            self._buffered = buffered
             raise
 
     def buffer(self, query: Query) -> None:
@@ -191,33 +205,43 @@ class LibsqlRunner(Driver):
         else:
             self.buffer(query)
 
-    def undo(self, begun: Query, *undoing: Query) -> None:
-        """Drops the buffered statements from `begun` on. If `begun` was already sent, buffers the
-        `undoing` statements instead."""
-        if begun in self._buffered:
-            del self._buffered[self._buffered.index(begun) :]
+    def undo(self, savepoint: Query, *rollback_queries: Query) -> None:
+        """Undoes everything since the statement `savepoint`. If that is still buffered, it is
+        dropped with all later statements. If it was already sent, `rollback_queries` are buffered
+        instead."""
+        if savepoint in self._buffered:
+            del self._buffered[self._buffered.index(savepoint) :]
         else:
-            self._buffered = [*undoing]
+            self._buffered = [*rollback_queries]
 
     def _flush(self, queries: Sequence[Query], *, commit: bool = False) -> list[QueryResult]:
+        """Sends the buffered statements and `queries` in one request, with BEGIN if needed, and
+        with COMMIT if `commit` is set. Returns the results of `queries`."""
         if not (queries or commit):
             return []
-        before = self._buffered
+        buffered = self._buffered
         self._buffered = []
-        if self._reads and not self._row_limit:
+        # A read ends its transaction in the same request, unless it must read in pages.
+        if self._read_only and not self._row_limit:
             if len(queries) == 1:
                 return self._send([], queries, last=True)
-            return self._send([_READ], [*queries, _COMMIT], undo=_ROLLBACK, last=True)[:-1]
-        begin = [] if self._held or self._stream.open else [_READ if self._reads else _BEGIN]
+            return self._send([_BEGIN_READ], [*queries, _COMMIT], undo=_ROLLBACK, last=True)[:-1]
+        begin = (
+            []
+            if self._is_callers_transaction or self._stream.open
+            else [_BEGIN_READ if self._read_only else _BEGIN_WRITE]
+        )
         if not commit:
-            return self._send(begin, [*before, *queries])[len(before) :]
-        self._recorded_effects = len(self.effects)
-        ending = [*self.names.before_commit(), *signals.recording(self.effects), _COMMIT]
+            return self._send(begin, [*buffered, *queries])[len(buffered) :]
+        self._effects_at_commit = len(self.effects)
+        commit_queries = [*self.names.before_commit(), *signals.recording(self.effects), _COMMIT]
         try:
-            results = self._send(begin, [*before, *queries, *ending], undo=_ROLLBACK, last=True)
+            results = self._send(
+                begin, [*buffered, *queries, *commit_queries], undo=_ROLLBACK, last=True
+            )
         except ResponseLost as error:
             raise unknown(error, repeatable=self.repeatable) from None
-        return results[len(before) : -len(ending)]
+        return results[len(buffered) : -len(commit_queries)]
 
     def _send(
         self,
@@ -227,47 +251,55 @@ class LibsqlRunner(Driver):
         undo: str = "",
         last: bool = False,
     ) -> list[QueryResult]:
-        """One round trip, in which the versions of names and schema are checked after `begin`.
-        Returns the results of `queries`."""
+        """Sends `begin`, the check of the cached names, and `queries` in one round trip. Returns
+        the results of `queries`. The server runs the SQL `undo` if a statement fails, and `last`
+        closes the stream."""
         check = self.names.check(begins=bool(begin), commits=last)
-        self._sent = True
-        every = [*begin, *check, *queries]
-        results = self._stream.execute(every, self._deadline, undo=undo, last=last)[len(begin) :]
+        self._has_sent = True
+        batch = [*begin, *check, *queries]
+        results = self._stream.execute(batch, self._deadline, undo=undo, last=last)[len(begin) :]
         if check:
             self.names.checked(results.pop(0).rows()[0])
         return results
 
-    def _query(self, step: Statement) -> Query:
+    def _to_query(self, step: Statement) -> Query:
         """Converts a step into a query whose response fits within the server's size limit."""
-        if step.sql in _BUDGETED:
-            *which, number, size = step.params
+        if step.sql in _CLAIM_STATEMENTS:
+            *other_params, max_messages, max_bytes = step.params
             if self._row_limit:
-                number = min(number, self._row_limit - self._taken)
-            self.claims, self.largest_row_limit = True, max(self.largest_row_limit, number)
-            return Query(step.sql.text, (*which, number, min(size, PORTION_BYTES)))
+                max_messages = min(max_messages, self._row_limit - self._messages_taken)
+            self.claims, self.largest_row_limit = True, max(self.largest_row_limit, max_messages)
+            return Query(
+                step.sql.text, (*other_params, max_messages, min(max_bytes, PORTION_BYTES))
+            )
         if _is_divisible(step.sql):
-            self.largest_row_limit = max(self.largest_row_limit, self._row_limit or 2 * _FIRST_PAGE)
+            self.largest_row_limit = max(
+                self.largest_row_limit, self._row_limit or 2 * _FIRST_PAGE_ROWS
+            )
         return Query(*with_plain_lists(_TURSO_VARIANTS.get(step.sql, step.sql.text), step.params))
 
     def _statement(self, step: Statement) -> list[Row]:
-        query = self._query(step)
-        if self._row_limit and step.sql not in _BUDGETED and _is_divisible(step.sql):
+        query = self._to_query(step)
+        if self._row_limit and step.sql not in _CLAIM_STATEMENTS and _is_divisible(step.sql):
             return self._in_pages(query)
         [result] = self._flush([query])
         rows = result.rows()
-        if step.sql is receive.TAKE:  # the receive attempt records all taken messages in one row
-            self._taken += len(rows)
+        if step.sql is receive.TAKE:
+            # These messages are also saved in one row, for a retry of the receive. So the row limit
+            # applies to their total.
+            self._messages_taken += len(rows)
         return rows
 
     def _in_pages(self, query: Query) -> list[Row]:
         """Fetches a statement's rows in pages. The transaction keeps the pages consistent."""
         rows: list[Row] = []
+        # This UPDATE cannot be paged with OFFSET, so split its list of sequence numbers.
         if query.sql == receive.LOCK.text:
-            *lease, listed = query.params
-            seqs = msgspec.json.decode(listed)
-            for at in range(0, len(seqs), self._row_limit):
-                some = msgspec.json.encode(seqs[at : at + self._row_limit]).decode()
-                rows += self._flush([Query(query.sql, (*lease, some))])[0].rows()
+            *lease_params, seqs_json = query.params
+            seqs = msgspec.json.decode(seqs_json)
+            for start in range(0, len(seqs), self._row_limit):
+                page_json = msgspec.json.encode(seqs[start : start + self._row_limit]).decode()
+                rows += self._flush([Query(query.sql, (*lease_params, page_json))])[0].rows()
             return rows
         while True:
             sql = f"SELECT * FROM ({query.sql}) LIMIT {self._row_limit} OFFSET {len(rows)}"
@@ -279,7 +311,7 @@ class LibsqlRunner(Driver):
     def _statements(self, step: tuple[Statement, ...]) -> list[list[Row]]:
         if self._row_limit:
             return super()._statements(step)
-        return [result.rows() for result in self._flush([*map(self._query, step)])]
+        return [result.rows() for result in self._flush([*map(self._to_query, step)])]
 
     def _many(self, step: Many) -> None:
         self._buffered += [
@@ -287,20 +319,25 @@ class LibsqlRunner(Driver):
         ]
 
     def _recorded(self, step: Recorded) -> int:
-        both = [Query(sql.text, step.params, rows=False) for sql in (step.record, step.sql)]
-        _, result = self._flush(both, commit=not (self._held or self._stream.open))
+        """Records and deletes rows in one request. If that request begins the transaction, it also
+        commits."""
+        queries = [Query(sql.text, step.params, rows=False) for sql in (step.record, step.sql)]
+        _, result = self._flush(
+            queries, commit=not (self._is_callers_transaction or self._stream.open)
+        )
         return result.affected_row_count
 
     def _insert(self, step: Insert) -> list[int]:
-        return _keys(self._flush(_inserts(step)))
+        return _new_keys(self._flush(_insert_queries(step)))
 
     def _last(self, step: Last) -> list[Row] | list[int]:
+        """Sends the operation's final statement together with COMMIT, where that is possible."""
         last = step.step
-        if self._held or self._reads or isinstance(last, Many):
+        if self._is_callers_transaction or self._read_only or isinstance(last, Many):
             return super()._last(step)
         if isinstance(last, Insert):
-            return _keys(self._flush(_inserts(last), commit=True))
-        [result] = self._flush([self._query(last)], commit=True)
+            return _new_keys(self._flush(_insert_queries(last), commit=True))
+        [result] = self._flush([self._to_query(last)], commit=True)
         return result.rows()
 
 
@@ -314,29 +351,32 @@ def _check_size(row: Sequence[Any]) -> None:
     return. Such a message would block the head of its queue forever."""
     texts = [each for each in row if isinstance(each, str)]
     size = sum(map(utf8_bytes, texts)) + sum(len(each) for each in row if isinstance(each, bytes))
-    if size > _ROW_BYTES or len(msgspec.json.encode(texts)) > _TEXT_BYTES:
+    if size > _MAX_ROW_BYTES or len(msgspec.json.encode(texts)) > _MAX_TEXT_BYTES:
         raise MessageTooLarge(
-            f"on libSQL the limit is {_ROW_BYTES} bytes for body and properties together, and "
-            f"{_TEXT_BYTES} bytes of JSON each for the properties and for the other text fields "
+            f"on libSQL the limit is {_MAX_ROW_BYTES} bytes for body and properties together, and "
+            f"{_MAX_TEXT_BYTES} bytes of JSON each for the properties and for the other text fields "
             "of a message"
         )
 
 
-def _inserts(step: Insert) -> list[Query]:
+def _insert_queries(step: Insert) -> list[Query]:
     for row in step.rows:
         _check_size(row)
-    parts = [step.rows[at : at + _ROWS] for at in range(0, len(step.rows), _ROWS)]
+    parts = [
+        step.rows[start : start + _MAX_INSERT_ROWS]
+        for start in range(0, len(step.rows), _MAX_INSERT_ROWS)
+    ]
     return [
-        Query(_insert_of(step.into.text, step.values, len(rows)), [*chain.from_iterable(rows)])
+        Query(_insert_sql(step.into.text, step.values, len(rows)), [*chain.from_iterable(rows)])
         for rows in parts
     ]
 
 
-def _keys(results: Sequence[QueryResult]) -> list[int]:
+def _new_keys(results: Sequence[QueryResult]) -> list[int]:
     """Returns the new keys in row order. Keys ascend, but RETURNING may list them in any order."""
     return sorted(key for result in results for (key,) in result.rows())
 
 
 @cache
-def _insert_of(into: str, values: str, rows: int) -> str:
+def _insert_sql(into: str, values: str, rows: int) -> str:
     return f"{into}{', '.join([values] * rows)} RETURNING {key_column(into)}"

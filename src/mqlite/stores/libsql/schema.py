@@ -32,6 +32,7 @@ _SELECT_HEARTBEATS: Final = f"""
     SELECT worker_id, seen_at FROM mqlite_workers
      WHERE stopped = 0 AND abs(seen_at - {SERVER_TIME}) < ?
 """
+"""Selects the workers whose last heartbeat is less than `?` milliseconds old."""
 HEARTBEAT_WAIT_S: Final = 7.0
 """Longer than the 5 seconds between two heartbeats of a worker."""
 _POLL_S: Final = 0.25
@@ -47,33 +48,41 @@ def migrate(
 ) -> tuple[Migration, ...]:
     """Applies the missing migrations in one transaction, and returns them.
 
-    `unfinished` accepts an unfinished copy, so that it can be resumed. Raises SchemaMismatch,
-    DatabaseLocked, and the errors of `Stream.execute`.
+    `unfinished` accepts the target of an interrupted `mqlite copy`, so that the copy can be
+    resumed. Raises SchemaMismatch, DatabaseLocked, and the errors of `Stream.execute`.
     """
 
-    def missing() -> tuple[Migration, ...]:
+    def find_missing() -> tuple[Migration, ...]:
         return not_applied(check(server, location, deadline, unfinished=unfinished), location)
 
-    todo = missing()
-    if todo and todo[0].version <= _SHARING_MIGRATION:
+    pending = find_missing()
+    if pending and pending[0].version <= _SHARING_MIGRATION:
         started = monotonic()
-        running = _worker_is_running(server, todo[0].version - 1, deadline)
+        worker_running = _worker_is_running(server, pending[0].version - 1, deadline)
+        # The wait for a heartbeat does not count against the deadline.
         deadline += monotonic() - started
-        todo = missing() if running else todo  # the worker may be a new one that has just migrated
-        if running and todo:
+        pending = (
+            find_missing() if worker_running else pending
+        )  # the worker may be a new one that has just migrated
+        if worker_running and pending:
             raise DatabaseLocked(
                 f"a worker of an older version of mqlite uses {location}, which must be upgraded: "
                 "stop all of that version's processes first"
             )
-    while todo:
+    while pending:
         try:
-            Stream(server).execute([*_steps(todo, now)], deadline, undo="ROLLBACK", last=True)
+            Stream(server).execute(
+                [*_migration_queries(pending, now)], deadline, undo="ROLLBACK", last=True
+            )
             break
         except sqlite3.Error:
-            tried, todo = todo, missing()  # another process may have migrated meanwhile
-            if todo == tried:
+            attempted, pending = (
+                pending,
+                find_missing(),
+            )  # another process may have migrated meanwhile
+            if pending == attempted:
                 raise
-    return todo
+    return pending
 
 
 def check(
@@ -81,15 +90,15 @@ def check(
 ) -> list[Row]:
     """Returns the rows of the applied migrations, or none if the database has no queue. Raises
     SchemaMismatch if it must not be opened."""
-    [found] = Stream(server).execute([_SELECT_TABLES], deadline, last=True)
-    tables = {name for (name,) in found.rows()}
+    [result] = Stream(server).execute([_SELECT_TABLES], deadline, last=True)
+    tables = {name for (name,) in result.rows()}
     if UNFINISHED in tables and not unfinished:
         raise unfinished_copy(location)
     if "mqlite_ledger" in tables:
-        [found] = Stream(server).execute(
+        [result] = Stream(server).execute(
             [Query(migration_ledger.SELECT_APPLIED)], deadline, last=True
         )
-        return found.rows()
+        return result.rows()
     if tables >= GO_TABLES:
         raise SchemaMismatch(f"{location} belongs to the Go program mqlite: give another database")
     return []
@@ -100,36 +109,37 @@ def heartbeats(server: Server, applied: int, deadline: float) -> set[Row]:
     migrations that the database has."""
     if applied < _WORKERS_MIGRATION:
         return set()
-    [found] = Stream(server).execute(
+    [result] = Stream(server).execute(
         [Query(_SELECT_HEARTBEATS, (DEAD_AFTER_MS,))], deadline, last=True
     )
-    return {tuple(row) for row in found.rows()}
+    return {tuple(row) for row in result.rows()}
 
 
 def _worker_is_running(server: Server, applied: int, deadline: float) -> bool:
     """Whether a worker is alive. This waits for a new heartbeat, because a broker that was just
     stopped leaves recent ones behind."""
-    first = latest = heartbeats(server, applied, deadline)
-    end = monotonic() + HEARTBEAT_WAIT_S
-    while latest and latest <= first and monotonic() < end:
+    initial = latest = heartbeats(server, applied, deadline)
+    give_up_at = monotonic() + HEARTBEAT_WAIT_S
+    # Both are sets. While `latest` is a subset of `initial`, no new heartbeat has arrived.
+    while latest and latest <= initial and monotonic() < give_up_at:
         sleep(_POLL_S)
         latest = heartbeats(server, applied, deadline + HEARTBEAT_WAIT_S)
-    return not latest <= first
+    return not latest <= initial
 
 
-def _steps(todo: tuple[Migration, ...], now: int) -> Iterator[Query]:
+def _migration_queries(pending: tuple[Migration, ...], now: int) -> Iterator[Query]:
     yield Query("BEGIN IMMEDIATE", rows=False)
-    yield from _statements(migration_ledger.LEDGER_TABLES)
-    for each in todo:
+    yield from _split_script(migration_ledger.LEDGER_TABLES)
+    for each in pending:
         # Record the migration first, so that the primary key keeps its script from running twice.
         row = (each.version, each.name, each.checksum, now)
         yield Query(migration_ledger.INSERT_APPLIED, row, rows=False)
-        yield from _statements(each.script)
+        yield from _split_script(each.script)
     yield Query(migration_ledger.INSERT_VERSION, (SCHEMA_VERSION,), rows=False)
     yield Query("COMMIT", rows=False)
 
 
-def _statements(script: str) -> Iterator[Query]:
+def _split_script(script: str) -> Iterator[Query]:
     statement = ""
     for line in script.splitlines(keepends=True):
         statement += line

@@ -1,8 +1,9 @@
 """Passes signals, such as the end of a job, to other processes.
 
-One row of `mqlite_meta` holds the total number of signals, followed by the channels of the latest
-ones, newest first. A transaction updates it with its commit. So a poll reads one row, however many
-callers wait.
+Each signal has a number, its *channel*, which starts at `Signal.FIRST`. One row of `mqlite_meta`
+holds a text of fixed-width fields: the total number of signals so far, followed by the channels of
+the latest signals, newest first. A transaction updates that row when it commits. So a poll reads
+one row, however many callers wait.
 """
 
 from __future__ import annotations
@@ -15,19 +16,22 @@ from mqlite.stores.libsql.hrana import Query
 
 KEPT: Final = 256
 """How many of the latest signals the row keeps."""
-_COUNT: Final = 16
-_CHANNEL: Final = 8
-"""The widths of the count, in decimal digits, and of a channel, in hexadecimal digits."""
-_COUNTED: Final = f"CAST(substr(value, 1, {_COUNT}) AS INTEGER)"
-_ADD: Final = f"""
-    INSERT INTO mqlite_meta (key, value) VALUES ('signals', printf('%0{_COUNT}d', ?1) || ?2)
-    ON CONFLICT (key) DO UPDATE SET value = printf('%0{_COUNT}d', {_COUNTED} + ?1)
-        || substr(?2 || substr(value, {_COUNT + 1}), 1, {KEPT * _CHANNEL})
+_COUNT_DIGITS: Final = 16
+"""The width of the total number, which is decimal."""
+_CHANNEL_DIGITS: Final = 8
+"""The width of a channel, which is hexadecimal and relative to `Signal.FIRST`."""
+_STORED_COUNT: Final = f"CAST(substr(value, 1, {_COUNT_DIGITS}) AS INTEGER)"
+_ADD_SIGNALS: Final = f"""
+    INSERT INTO mqlite_meta (key, value) VALUES ('signals', printf('%0{_COUNT_DIGITS}d', ?1) || ?2)
+    ON CONFLICT (key) DO UPDATE SET value = printf('%0{_COUNT_DIGITS}d', {_STORED_COUNT} + ?1)
+        || substr(?2 || substr(value, {_COUNT_DIGITS + 1}), 1, {KEPT * _CHANNEL_DIGITS})
 """
+"""Adds `?1` to the total, and puts the encoded channels `?2` in front of the older ones."""
 _SELECT_NEW: Final = f"""
-    SELECT {_COUNTED}, substr(value, {_COUNT + 1}, {_CHANNEL} * min(max({_COUNTED} - ?, 0), {KEPT}))
+    SELECT {_STORED_COUNT}, substr(value, {_COUNT_DIGITS + 1}, {_CHANNEL_DIGITS} * min(max({_STORED_COUNT} - ?, 0), {KEPT}))
       FROM mqlite_meta WHERE key = 'signals'
 """
+"""Selects the total, and the channels that were added since the total was `?`."""
 
 
 def recording(effects: Sequence[Effect]) -> list[Query]:
@@ -35,25 +39,26 @@ def recording(effects: Sequence[Effect]) -> list[Query]:
     channels = [*{each.channel for each in effects if isinstance(each, Signal)}]
     if not channels:
         return []
-    text = "".join(f"{channel - Signal.FIRST:0{_CHANNEL}x}" for channel in channels[:KEPT])
-    return [Query(_ADD, (len(channels), text), rows=False)]
+    text = "".join(f"{channel - Signal.FIRST:0{_CHANNEL_DIGITS}x}" for channel in channels[:KEPT])
+    return [Query(_ADD_SIGNALS, (len(channels), text), rows=False)]
 
 
 class SignalReader:
     """Reads the signals that are new to this process."""
 
     def __init__(self) -> None:
-        self._count = 0
+        self._seen_count = 0
 
     def query(self) -> Query:
-        return Query(_SELECT_NEW, (self._count,))
+        """Returns the query whose rows `read` takes."""
+        return Query(_SELECT_NEW, (self._seen_count,))
 
     def read(self, rows: Sequence[Row]) -> set[int] | None:
-        """Returns the channels signaled since the last call, or None if there were too many to
-        keep."""
+        """Returns the channels signaled since the last call. Returns None if some are no longer in
+        the row, so that any channel may have been signaled."""
         count, text = rows[0] if rows else (0, "")
-        new, self._count = count - self._count, count
-        if not 0 <= new <= KEPT:
+        new_count, self._seen_count = count - self._seen_count, count
+        if not 0 <= new_count <= KEPT:
             return None
-        starts = range(0, len(text), _CHANNEL)
-        return {Signal.FIRST + int(text[at : at + _CHANNEL], 16) for at in starts}
+        starts = range(0, len(text), _CHANNEL_DIGITS)
+        return {Signal.FIRST + int(text[start : start + _CHANNEL_DIGITS], 16) for start in starts}

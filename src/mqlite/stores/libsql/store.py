@@ -42,17 +42,18 @@ from mqlite.stores.thread_pool import OperationPool
 
 T = TypeVar("T")
 
-_WRITERS: Final = 4
-_SETTLING: Final = 2
+_WRITER_THREADS: Final = 4
+_SETTLEMENT_THREADS: Final = 2
 """Extra writer threads for settlements, so that finished work does not wait behind sends."""
-_READERS: Final = 4
-_SHARE: Final = 0.1
+_READER_THREADS: Final = 4
+_BATCH_WAIT_FRACTION: Final = 0.1
 """The fraction of a round trip that a batch waits for more operations."""
-_PAUSE_S: Final = 0.005
-"""The upper limit for that wait."""
+_MAX_BATCH_WAIT_S: Final = 0.005
+"""The longest time that a batch waits for more operations."""
 _MIN_PASS_PERIOD_MS: Final = 60_000
-"""The shortest period of a maintenance pass. The watcher reports work that falls due."""
-_CLOSE_S: Final = 1.0
+"""The shortest interval of a maintenance pass. It can be long, because the `Watcher` polls for work
+that becomes due, and that starts the pass too."""
+_END_LEASES_S: Final = 1.0
 _SELECT_SIZE: Final = Query(
     "SELECT page_count * page_size FROM pragma_page_count(), pragma_page_size()"
 )
@@ -93,23 +94,29 @@ class LibsqlStore(RemoteStore):
         except Exception as error:
             self.server.close()
             reraise(error)
-        self._gate = Gate()
-        self._holder = os.urandom(4).hex()
+        self._write_gate = Gate()
+        """Makes this process's writes wait while a caller's transaction is open."""
+        self._lease_mark = os.urandom(4).hex()
+        """A random text in this store's lease tokens, by which `close` finds its leases."""
         self._has_claimed = False
         self._watcher = Watcher(
             self.server, self._server_clock, self.names, self.waiters, self.deadlines, self._logger
         )
         self._thread_pool = OperationPool(
-            self._run, _WRITERS, _SETTLING, lambda: min(_SHARE * self.server.latest_s, _PAUSE_S)
+            self._run,
+            _WRITER_THREADS,
+            _SETTLEMENT_THREADS,
+            lambda: min(_BATCH_WAIT_FRACTION * self.server.latest_s, _MAX_BATCH_WAIT_S),
         )
-        self._read_pool = OperationPool(self._run, _READERS, 0)
+        self._read_pool = OperationPool(self._run, _READER_THREADS, 0)
 
     def _migrate(self, deadline: float) -> Sequence[Migration]:
         applied = schema.migrate(self.server, self.location, self.clock.now(), deadline)
-        self._set_clock(deadline)
+        self._sync_clock(deadline)
         return applied
 
-    def _set_clock(self, deadline: float) -> None:
+    def _sync_clock(self, deadline: float) -> None:
+        """Measures the server's time, if it is not known or this machine's clock has jumped."""
         if self._background and self._server_clock.unverified:
             self._server_clock.measure(self.server, deadline)
 
@@ -129,10 +136,10 @@ class LibsqlStore(RemoteStore):
         """Runs the operation in its own transaction, and retries it when that is safe."""
 
         def run() -> T:
-            self._set_clock(deadline)
+            self._sync_clock(deadline)
             if operation.reads:
                 return self._run_once(operation, deadline)
-            with self._gate.shared(deadline):
+            with self._write_gate.shared(deadline):
                 return self._run_once(operation, deadline)
 
         try:
@@ -143,6 +150,11 @@ class LibsqlStore(RemoteStore):
     def _run_once(
         self, operation: Operation[T], deadline: float, *, cached: bool = True, row_limit: int = 0
     ) -> T:
+        """Runs and commits the operation, and publishes its effects.
+
+        It starts again without the name cache if that was outdated, and with a smaller `row_limit`
+        if a response was too large. See `LibsqlRunner` for both options.
+        """
         runner = LibsqlRunner(
             self.server,
             self.clock,
@@ -150,7 +162,7 @@ class LibsqlStore(RemoteStore):
             deadline,
             self.deadlines.earliest,
             operation=operation,
-            holder=self._mark,
+            holder=self._mark_for_claim,
             cached=cached,
             row_limit=row_limit,
         )
@@ -161,33 +173,41 @@ class LibsqlStore(RemoteStore):
             if isinstance(error, OutdatedNames):
                 self.names.forget()
                 return self._run_once(operation, deadline, cached=False, row_limit=row_limit)
+            # Only an operation that adds messages has a `size`.
             if isinstance(error, OutcomeUnknown) and (operation.size or operation.settles):
                 # The commit may have made messages ready or scheduled them, so check everything.
                 self.deadlines.invalidate(self.clock.now())
                 self.waiters.wake()
-            # Fewer messages help with an oversized row only if it records a receive attempt.
-            divisible = runner.largest_row_limit > 1 and (runner.claims or not row_too_large(error))
-            if is_too_large(error) and divisible:
+            # A smaller row limit shrinks a response. It shrinks an oversized row only in a claim,
+            # which saves all its messages in one row for a retry of the receive.
+            can_shrink = runner.largest_row_limit > 1 and (
+                runner.claims or not row_too_large(error)
+            )
+            if is_too_large(error) and can_shrink:
                 return self._run_once(
                     operation, deadline, cached=cached, row_limit=runner.largest_row_limit // 2
                 )
             raise
         self.publish_effects(runner.take_effects())
+        # A result with leases validates itself, since they may have expired during the commit.
         recheck = getattr(result, "recheck", None)
         return result if recheck is None else recheck(self.clock.now())
 
-    def _mark(self) -> str:
-        """Returns the mark in this store's lease tokens, by which `close` finds its leases."""
+    def _mark_for_claim(self) -> str:
+        """Returns the mark for a new lease token, and records that `close` may have leases to
+        end."""
         self._has_claimed = True
-        return self._holder
+        return self._lease_mark
 
     def _begin(self) -> LibsqlTransaction:
         deadline = monotonic() + WAIT_S
-        lock_handle = TransactionLockHandle(self._gate.lock)
+        lock_handle = TransactionLockHandle(self._write_gate.lock)
 
         def begin() -> LibsqlRunner:
-            self._set_clock(deadline)
-            runner = LibsqlRunner(self.server, self.clock, self.names, deadline, holder=self._mark)
+            self._sync_clock(deadline)
+            runner = LibsqlRunner(
+                self.server, self.clock, self.names, deadline, holder=self._mark_for_claim
+            )
             try:
                 runner.open()
             except BaseException:
@@ -196,7 +216,7 @@ class LibsqlStore(RemoteStore):
             return runner
 
         try:
-            self._gate.take(lock_handle, deadline)
+            self._write_gate.take(lock_handle, deadline)
             runner = with_retries(begin, deadline, self._meter.retried, pause_after)
         except BaseException as error:
             lock_handle.give_back()
@@ -231,19 +251,33 @@ class LibsqlStore(RemoteStore):
             [size] = Stream(self.server).execute([_SELECT_SIZE], monotonic(), last=True)
         except (sqlite3.Error, *LOST) as error:
             self._meter.failed("read", "probe", started, translated(error) or error)
-            return Probe(None, None, None, None, False, False)
+            return Probe(
+                ping_s=None,
+                free_pages=None,
+                file_bytes=None,
+                log_bytes=None,
+                in_place=False,
+                sends_refused=False,
+            )
         self._meter.succeeded("read", started)
-        return Probe(perf_counter() - started, None, size.rows()[0][0], None, True, False)
+        return Probe(
+            ping_s=perf_counter() - started,
+            free_pages=None,
+            file_bytes=size.rows()[0][0],
+            log_bytes=None,
+            in_place=True,
+            sends_refused=False,
+        )
 
     def pool(self) -> Pool:
         idle, in_use = self.server.idle, self.server.in_use
         return Pool(
-            max_open=_WRITERS + _SETTLING + _READERS,
+            max_open=_WRITER_THREADS + _SETTLEMENT_THREADS + _READER_THREADS,
             open=idle + in_use,
             in_use=in_use,
             idle=idle,
-            waits=self._gate.waits,
-            wait_duration_seconds=self._gate.waited_s,
+            waits=self._write_gate.waits,
+            wait_duration_seconds=self._write_gate.waited_s,
         )
 
     def _drain(self, timeout: float) -> None:
@@ -254,9 +288,13 @@ class LibsqlStore(RemoteStore):
 
     def _end_leases(self) -> None:
         """End the leases of this store's own receivers. If that fails, they expire normally."""
-        recover = lease_expiry.recover(self._holder)
+        recover = lease_expiry.recover(self._lease_mark)
         with suppress(MqliteError):
-            while self._run(recover, monotonic() + _CLOSE_S, False) >= lease_expiry.CHUNK:
+            # Each run ends one chunk of leases, and returns their number.
+            while (
+                self._run(recover, monotonic() + _END_LEASES_S, waits_for_locks=False)
+                >= lease_expiry.CHUNK
+            ):
                 pass
 
     def _release(self) -> None:

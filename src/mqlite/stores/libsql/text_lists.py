@@ -1,9 +1,12 @@
-"""Rewrites the JSON lists that a server would misread or refuse.
+"""Rewrites the JSON list parameters that a libSQL server would misread or refuse.
 
-Turso's `json_each` does not decode escapes, and in an IN it takes texts such as "12" for numbers.
-sqld refuses a parameter over 5 MB, and a statement with more than 32,766 parameters. So each text
-gets a prefix and percent escapes, which SQL removes again, and a long list is split into a few
-parameters.
+The engine passes a list as one JSON parameter, which SQL reads with `json_each(?)`. That has two
+problems:
+
+- Turso's `json_each` does not decode escapes, and inside an IN it takes texts such as "12" for
+  numbers. So each text gets the prefix "/" and percent escapes, which SQL removes again.
+- sqld, the self-hosted server, refuses a parameter over 5 MB, and a statement with more than 32,766
+  parameters. So a long list is split into a few parameters.
 """
 
 from __future__ import annotations
@@ -13,12 +16,15 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-_LIST: Final = re.compile(r"json_each\(\?\)(?!\s+AS\b)")
-_MISREAD: Final = re.compile(r'\\|"[-+.\deE ]+"')
-_ESCAPED: Final = re.compile(r'[\x00-\x1f"\\%]')
+_LIST_PARAMETER: Final = re.compile(r"json_each\(\?\)(?!\s+AS\b)")
+"""Matches the use of a list of plain values. Lists that have an alias hold rows, and are left
+alone."""
+_MISREAD_TEXT: Final = re.compile(r'\\|"[-+.\deE ]+"')
+"""Matches a JSON escape, or a text that looks like a number."""
+_NEEDS_ESCAPE: Final = re.compile(r'[\x00-\x1f"\\%]')
 _PART_CHARS: Final = 1_000_000
 """The most characters in one parameter. A character takes up to four bytes."""
-_NESTED: Final = 12
+_MAX_NESTED_CALLS: Final = 12
 """The most nested calls of `replace`, because the stack of SQLite's parser is small."""
 
 
@@ -27,51 +33,61 @@ def with_plain_lists(sql: str, params: Sequence[Any]) -> tuple[str, Sequence[Any
     if "json_each(?)" not in sql:
         return sql, params
     rewritten = False
-    for found in reversed([*_LIST.finditer(sql)]):
-        index = sql.count("?", 0, found.start())
-        listed = params[index]
-        if listed.startswith('["') and (len(listed) > _PART_CHARS or _MISREAD.search(listed)):
-            table, parts = _table_of_texts(json.loads(listed))
-        elif len(listed) > _PART_CHARS and listed[1].isdigit():
-            table, parts = _table_of("value", listed[1:-1].split(","))
+    # Go backwards, so that a replacement does not move the matches that remain.
+    for match in reversed([*_LIST_PARAMETER.finditer(sql)]):
+        index = sql.count("?", 0, match.start())
+        json_list = params[index]
+        if json_list.startswith('["') and (
+            len(json_list) > _PART_CHARS or _MISREAD_TEXT.search(json_list)
+        ):
+            subquery, parts = _select_texts(json.loads(json_list))
+        elif len(json_list) > _PART_CHARS and json_list[1].isdigit():
+            subquery, parts = _select_items("value", json_list[1:-1].split(","))
         else:
             continue
-        sql = f"{sql[: found.start()]}({table}) AS texts{sql[found.end() :]}"
+        sql = f"{sql[: match.start()]}({subquery}) AS texts{sql[match.end() :]}"
         params, rewritten = (*params[:index], *parts, *params[index + 1 :]), True
-    if rewritten:  # in a correlated subquery, Turso finds the column only by its full name
+    if rewritten:
+        # In a correlated subquery, Turso finds the column `value` only by its full name. (`line` is
+        # a message's FIFO group.)
         sql = sql.replace("line = value", "line = texts.value")
     return sql, params
 
 
-def _table_of_texts(texts: Sequence[str]) -> tuple[str, list[str]]:
+def _select_texts(texts: Sequence[str]) -> tuple[str, list[str]]:
     """Returns a query that yields the texts as `value`, and its parameters."""
-    codes: set[int] = set()
+    escaped_codes: set[int] = set()
 
-    def escape(found: re.Match[str]) -> str:
-        codes.add(ord(found[0]))
-        return f"%{ord(found[0]):02x}"
+    def escape(match: re.Match[str]) -> str:
+        escaped_codes.add(ord(match[0]))
+        return f"%{ord(match[0]):02x}"
 
-    items = [f'"/{_ESCAPED.sub(escape, text)}"' for text in texts]
-    table, parts = _table_of("substr(value, 2)", items)
-    ordered = sorted(codes, key=lambda code: code == ord("%"))
-    for at in range(0, len(ordered), _NESTED):
+    items = [f'"/{_NEEDS_ESCAPE.sub(escape, text)}"' for text in texts]
+    subquery, parts = _select_items("substr(value, 2)", items)
+    # Decode the percent sign last, or it could form a new escape with the following characters.
+    decoding_order = sorted(escaped_codes, key=lambda code: code == ord("%"))
+    for start in range(0, len(decoding_order), _MAX_NESTED_CALLS):
         value = "value"
-        for code in ordered[at : at + _NESTED]:
+        for code in decoding_order[start : start + _MAX_NESTED_CALLS]:
             value = f"replace({value}, '%{code:02x}', char({code}))"
-        table = f"SELECT {value} AS value FROM ({table})"
-    return table, parts
+        subquery = f"SELECT {value} AS value FROM ({subquery})"
+    return subquery, parts
 
 
-def _table_of(value: str, items: Sequence[str]) -> tuple[str, list[str]]:
-    parts = [*_parts(items)]
-    return " UNION ALL ".join([f"SELECT {value} AS value FROM json_each(?)"] * len(parts)), parts
+def _select_items(expression: str, items: Sequence[str]) -> tuple[str, list[str]]:
+    """Returns a query that yields `expression` for each of the JSON `items`, and its parameters."""
+    parts = [*_json_lists(items)]
+    return " UNION ALL ".join(
+        [f"SELECT {expression} AS value FROM json_each(?)"] * len(parts)
+    ), parts
 
 
-def _parts(items: Sequence[str]) -> Iterator[str]:
-    first = size = 0
-    for at, item in enumerate(items):
+def _json_lists(items: Sequence[str]) -> Iterator[str]:
+    """Joins the JSON `items` into lists of about `_PART_CHARS` characters at most."""
+    start = size = 0
+    for index, item in enumerate(items):
         if size and size + len(item) > _PART_CHARS:
-            yield f"[{','.join(items[first:at])}]"
-            first, size = at, 0
+            yield f"[{','.join(items[start:index])}]"
+            start, size = index, 0
         size += len(item) + 1
-    yield f"[{','.join(items[first:])}]"
+    yield f"[{','.join(items[start:])}]"

@@ -1,4 +1,4 @@
-"""Transactions that callers hold open, each on a stream of its own."""
+"""Transactions that callers hold open (`mq.transaction()`), each in a server session of its own."""
 
 from __future__ import annotations
 
@@ -18,15 +18,16 @@ from mqlite.stores.transactions.lifecycle import BackendTransaction, Parameters
 
 T = TypeVar("T")
 
-_SAVE: Final = Query("SAVEPOINT mqlite_member", rows=False)
-_UNDO: Final = Query("ROLLBACK TO mqlite_member", rows=False)
-_RELEASE: Final = Query("RELEASE mqlite_member", rows=False)
+_SAVEPOINT: Final = Query("SAVEPOINT mqlite_member", rows=False)
+_ROLLBACK_TO_SAVEPOINT: Final = Query("ROLLBACK TO mqlite_member", rows=False)
+_RELEASE_SAVEPOINT: Final = Query("RELEASE mqlite_member", rows=False)
 
 
 class LibsqlCursor:
     """The result of a caller's statement, with the interface of a `sqlite3` cursor."""
 
     def __init__(self, result: QueryResult) -> None:
+        # As in the DB-API, each column has seven fields, of which only the name is known.
         self.description = [(each.name, *[None] * 6) for each in result.cols] or None
         self.rowcount = result.affected_row_count if self.description is None else -1
         self.lastrowid = None if result.last_insert_rowid is None else int(result.last_insert_rowid)
@@ -63,38 +64,45 @@ class LibsqlTransaction(BackendTransaction):
         return self._lock_handle.held
 
     def _check(self) -> None:
+        """Raises if the transaction has ended. Otherwise gives the next call a new deadline."""
         super()._check()
         self._runner.until(monotonic() + WAIT_S)
 
     def _run(self, operation: Operation[T]) -> T:
+        """Runs an operation in a savepoint. If it fails, its statements, effects and changes to the
+        name cache are undone."""
         runner = self._runner
-        mark = len(runner.effects)
-        runner.buffer(_SAVE)
+        effects_before = len(runner.effects)
+        runner.buffer(_SAVEPOINT)
         try:
             result = runner.run(operation)
-            runner.buffer_or_flush(_RELEASE)
+            runner.buffer_or_flush(_RELEASE_SAVEPOINT)
         except BaseException as error:
-            del runner.effects[mark:]
+            del runner.effects[effects_before:]
             runner.names.undone()
-            runner.undo(_SAVE, _UNDO, _RELEASE)
-            self._refuse(error)
+            runner.undo(_SAVEPOINT, _ROLLBACK_TO_SAVEPOINT, _RELEASE_SAVEPOINT)
+            self._raise_translated(error)
         return result
 
     def executemany(self, sql: str, rows: Iterable[Parameters]) -> LibsqlCursor:
         self._check()
+        # This refuses a statement that would end the transaction, and notes the use of savepoints.
         self._savepoints.see(sql)
-        return self._query(sql, rows)
+        return self._run_callers_sql(sql, rows)
 
     def _execute(self, sql: str, parameters: Parameters) -> LibsqlCursor:
-        return self._query(sql, [parameters])
+        return self._run_callers_sql(sql, [parameters])
 
-    def _query(self, sql: str, rows: Iterable[Parameters]) -> LibsqlCursor:
+    def _run_callers_sql(self, sql: str, rows: Iterable[Parameters]) -> LibsqlCursor:
+        """Runs the statement once for each row of parameters. The cursor has the rows of the last
+        run, and the total number of changes."""
+        # A rollback to a savepoint may undo changes of queues or topics that are already cached.
         if "rollback" in sql.lower():
             self._runner.names.undone()
         try:
             results = self._runner.execute([Query(sql, row) for row in rows])
         except BaseException as error:
-            self._refuse(error, callers_sql=True)
+            self._raise_translated(error, callers_sql=True)
         last = results[-1] if results else QueryResult()
         last.affected_row_count = sum(each.affected_row_count for each in results)
         return LibsqlCursor(last)
@@ -115,7 +123,7 @@ class LibsqlTransaction(BackendTransaction):
     def _rollback(self) -> None:
         self._runner.abort()
 
-    def _refuse(self, error: BaseException, *, callers_sql: bool = False) -> NoReturn:
+    def _raise_translated(self, error: BaseException, *, callers_sql: bool = False) -> NoReturn:
         """Raises the translated error. If that error ended the transaction on the server, this
         closes it here too, because the next statement would otherwise autocommit."""
         if isinstance(error, LOST) or (

@@ -3,6 +3,10 @@
 A poll reads the state itself, so it also makes up for a lost response, an outage or a process that
 has died. Turso bills by rows read: while nothing is ready, a poll reads a few rows, whatever the
 number of queues and messages.
+
+Callers wait on *channels*. A channel below `Signal.FIRST` is a queue's id; any other is a signal,
+such as the end of a job. Some polls also *refresh*: they read the server's time, the version of the
+cached queues and topics, and the deadlines of maintenance work.
 """
 
 from __future__ import annotations
@@ -30,32 +34,36 @@ from mqlite.stores.libsql.name_cache import SELECT_VERSIONS, LibsqlNames
 from mqlite.stores.libsql.signals import SignalReader
 from mqlite.stores.waiters import Waiters
 
-_SHORTEST_S: Final = 0.05
-_LONGEST_S: Final = 0.5
-_BACKOFF: Final = 0.25
+_MIN_PAUSE_S: Final = 0.05
+_MAX_PAUSE_S: Final = 0.5
+_PAUSE_FRACTION: Final = 0.25
 """While a caller waits, the pause between polls is this fraction of the time since the last
 activity."""
-_DEADLINES_S: Final = 1.0
-"""How often deadlines and versions are read in a process that does more than send."""
-_SENDER_S: Final = 10.0
-"""The poll interval of a process that has only sent so far."""
-_STOP_S: Final = 1.0
+_REFRESH_S: Final = 1.0
+"""The refresh interval of a process that does more than send. It is also the pause after a failed
+poll."""
+_SENDER_REFRESH_S: Final = 10.0
+"""The refresh interval of a process that has only sent so far."""
+_STOP_TIMEOUT_S: Final = 1.0
 
-_READY: Final = "state = 'active' AND head = 1"
+_IS_CLAIMABLE: Final = "state = 'active' AND head = 1"
 SELECT_READY: Final = f"""
     SELECT q.id FROM mqlite_queues AS q
      WHERE q.id IN (SELECT value FROM json_each(CASE WHEN EXISTS (
-                SELECT 1 FROM mqlite_messages WHERE queue_id >= ? AND queue_id <= ? AND {_READY})
+                SELECT 1 FROM mqlite_messages WHERE queue_id >= ? AND queue_id <= ? AND {_IS_CLAIMABLE})
             THEN ? ELSE '[]' END))
        AND q.paused = 0
-       AND (SELECT m.seq FROM mqlite_messages AS m WHERE m.queue_id = q.id AND {_READY}
+       AND (SELECT m.seq FROM mqlite_messages AS m WHERE m.queue_id = q.id AND {_IS_CLAIMABLE}
              ORDER BY m.priority DESC, m.sort_at, m.seq LIMIT 1) IS NOT NULL
        AND coalesce((
             SELECT t.paused FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
              WHERE s.queue_id = q.id), 0) = 0
 """
-"""Selects the awaited queues that have a message. The CASE avoids reading a row for each queue
-while all of them are empty."""
+"""Selects the awaited queues that have a claimable message, and are not paused.
+
+The parameters are the lowest id, the highest id, and all ids as JSON. The CASE avoids reading a row
+for each queue while all of them are empty.
+"""
 SELECT_DEADLINES: Final = Query(f"SELECT {due_times.COLUMNS}")
 
 
@@ -78,13 +86,15 @@ class Watcher:
         self._deadlines = deadlines
         self._logger = logger
         self._signals = SignalReader()
-        self._catalog: str | None = None
+        self._catalog_version: str | None = None
         self._awaited: set[int] = set()
-        self._ready: set[int] = set()
-        self._period_s = _SENDER_S
-        self._polled = self._refreshed = self._last_activity = monotonic()
+        """The channels that had waiters at the last poll."""
+        self._ready_queues: set[int] = set()
+        """The awaited queues that had a message at the last poll."""
+        self._refresh_every_s = _SENDER_REFRESH_S
+        self._polled_at = self._refreshed_at = self._last_activity = monotonic()
         self._failing = self._stopped = False
-        self._poke = InterruptibleEvent()
+        self._wakeup = InterruptibleEvent()
         self._thread = daemon(self._run, "mqlite-watcher")
 
     def start(self) -> None:
@@ -92,47 +102,50 @@ class Watcher:
         self._thread.start()
 
     def attend(self) -> None:
-        """Polls deadlines more often, because this process does more than send and needs timely
-        maintenance."""
-        if self._period_s != _DEADLINES_S:
-            self._period_s = _DEADLINES_S
-            self._poke.set()
+        """Switches to the short refresh interval, because this process does more than send, and
+        needs timely maintenance."""
+        if self._refresh_every_s != _REFRESH_S:
+            self._refresh_every_s = _REFRESH_S
+            self._wakeup.set()
 
     def stop(self) -> None:
         self._stopped = True
-        self._poke.set()
+        self._wakeup.set()
         if self._thread.ident is not None:
-            self._thread.join(_STOP_S)
+            self._thread.join(_STOP_TIMEOUT_S)
 
     def _on_wait(self, channel: int) -> None:
-        """Wakes the polling thread. Only a new channel resets the backoff, not a renewed long
-        poll."""
+        """Wakes the polling thread when a caller begins to wait. Only a new channel counts as
+        activity; a caller that resumes its wait does not."""
         if channel not in self._awaited:
             self._last_activity = monotonic()
-        self._poke.set()
+        self._wakeup.set()
 
     def _run(self) -> None:
         try:
             while True:
-                self._poke.clear()
+                self._wakeup.clear()
                 if self._stopped:
                     return
-                if (pause := self._next_poll() - monotonic()) > 0:
-                    self._poke.wait(pause)
+                if (pause := self._next_poll_at() - monotonic()) > 0:
+                    self._wakeup.wait(pause)
                 else:
                     self._try_poll()
         finally:
             # the store may have closed during a slow poll, which left a connection open
             self._server.close()
 
-    def _next_poll(self) -> float:
+    def _next_poll_at(self) -> float:
         if self._failing:
-            return self._polled + _DEADLINES_S
-        refresh = self._refreshed + self._period_s
+            return self._polled_at + _REFRESH_S
+        refresh_at = self._refreshed_at + self._refresh_every_s
         if not self._waiters.queues():
-            return refresh
-        pause = min(max((self._polled - self._last_activity) * _BACKOFF, _SHORTEST_S), _LONGEST_S)
-        return min(self._polled + pause, refresh)
+            return refresh_at
+        pause = min(
+            max((self._polled_at - self._last_activity) * _PAUSE_FRACTION, _MIN_PAUSE_S),
+            _MAX_PAUSE_S,
+        )
+        return min(self._polled_at + pause, refresh_at)
 
     def _try_poll(self) -> None:
         try:
@@ -144,33 +157,38 @@ class Watcher:
                     "cannot poll the database; retrying: %s", translated(error) or error
                 )
             self._failing = True
-        self._polled = monotonic()
+        self._polled_at = monotonic()
 
     def _poll(self) -> None:
+        """Reads new signals and ready queues in one request, refreshes if that is due, and wakes
+        the waiters."""
         self._awaited = {*self._waiters.queues()}
         queues = sorted(id_ for id_ in self._awaited if id_ < Signal.FIRST)
         queries = [self._signals.query()]
         if queues:
             queries.append(Query(SELECT_READY, (queues[0], queues[-1], json.dumps(queues))))
-        if monotonic() >= self._refreshed + self._period_s:
+        if monotonic() >= self._refreshed_at + self._refresh_every_s:
             queries += [SELECT_VERSIONS, SELECT_DEADLINES]
             *results, versions, earliest = self._clock.measure(self._server, monotonic(), queries)
             self._note_versions(*versions.rows()[0])
             for due in due_times.due_in(earliest.rows()[0], self._clock.now()):
                 self._deadlines.note(due.kind, due.at)
-            self._refreshed = monotonic()
+            self._refreshed_at = monotonic()
         else:
             results = Stream(self._server).execute(queries, monotonic(), last=True)
         self._wake_signaled(results[0].rows())
         self._wake_receivers({id_ for (id_,) in results[1].rows()} if queues else set())
 
     def _note_versions(self, catalog: str, migration: int) -> None:
+        """Drops the cached queues and topics if they have changed. Raises SchemaMismatch if a newer
+        version has migrated the database."""
         self._names.at(catalog, migration)
-        if catalog != self._catalog:  # an awaited queue may have been paused or deleted
-            self._catalog = catalog
+        if catalog != self._catalog_version:  # an awaited queue may have been paused or deleted
+            self._catalog_version = catalog
             self._waiters.wake()
 
     def _wake_signaled(self, rows: Sequence[Row]) -> None:
+        # None means that some signals were missed, so all their waiters must check.
         signaled = self._signals.read(rows)
         for channel in self._waiters.queues():
             if channel >= Signal.FIRST and (signaled is None or channel in signaled):
@@ -178,8 +196,8 @@ class Watcher:
                 self._waiters.wake_all(channel)
 
     def _wake_receivers(self, ready: set[int]) -> None:
-        if ready - self._ready:
+        if ready - self._ready_queues:
             self._last_activity = monotonic()
-        self._ready = ready
+        self._ready_queues = ready
         for queue_id in ready:
             self._waiters.wake_one(queue_id)

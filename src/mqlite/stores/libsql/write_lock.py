@@ -1,4 +1,4 @@
-"""A shared/exclusive lock for the writers of this process."""
+"""A shared/exclusive lock for this process's writes to a libSQL server."""
 
 from __future__ import annotations
 
@@ -13,11 +13,15 @@ from mqlite.stores.futures import LockHandle
 
 
 class Gate:
-    """Lets operations write concurrently, but gives a caller's transaction exclusive access.
+    """Lets ordinary operations write concurrently, but gives a caller's open transaction
+    (`mq.transaction()`) exclusive access.
 
-    Other writers of this process wait here, because the server ends a transaction that another
-    writer is waiting for. Holding `lock` keeps new writers out. The methods raise Unavailable at
-    their deadline (monotonic seconds).
+    The server ends an open transaction if another writer is waiting for it. So the other writers of
+    this process wait here instead.
+
+    An operation holds `lock` only for a moment, to add itself to `_active_writers`. A transaction
+    keeps `lock`, which stops new operations, and then waits for the active ones to finish. The
+    methods raise Unavailable at their deadline (monotonic seconds).
     """
 
     def __init__(self) -> None:
@@ -26,46 +30,55 @@ class Gate:
         """The number of operations that had to wait, and then got access."""
         self.waited_s = 0.0
         """Their total waiting time."""
-        self._inside = 0
-        self._writer_left = threading.Condition()
+        self._active_writers = 0
+        """The number of operations that have shared access."""
+        self._writer_finished = threading.Condition()
 
     @contextmanager
     def shared(self, deadline: float) -> Iterator[None]:
         """Holds shared access for the block."""
-        self._take(deadline)
-        with self._writer_left:
-            self._inside += 1
+        self._acquire_counting_waits(deadline)
+        with self._writer_finished:
+            self._active_writers += 1
         self.lock.release()
         try:
             yield
         finally:
-            with self._writer_left:
-                self._inside -= 1
-                self._writer_left.notify_all()
+            with self._writer_finished:
+                self._active_writers -= 1
+                self._writer_finished.notify_all()
 
     def take(self, lock_handle: LockHandle, deadline: float) -> None:
-        """Takes exclusive access until `lock_handle` is released. If this raises, the
-        lock may still be held, so the caller must always release the handle."""
+        """Takes exclusive access, which lasts until the caller releases `lock` through
+        `lock_handle`.
+
+        The handle records whether it holds the lock. It may do so even if this raises, so the
+        caller must always release it.
+        """
+        # This is `lock.acquire(True, timeout)`. With `map`, an exception from a signal handler
+        # cannot come between acquiring the lock and recording that.
         (lock_handle.held,) = map(self.lock.acquire, (True,), (max(0.0, deadline - monotonic()),))
         if not lock_handle.held:
-            raise _locked()
-        with self._writer_left:
-            if not self._writer_left.wait_for(
-                lambda: not self._inside, max(0.0, deadline - monotonic())
+            raise _timeout_error()
+        with self._writer_finished:
+            if not self._writer_finished.wait_for(
+                lambda: not self._active_writers, max(0.0, deadline - monotonic())
             ):
-                raise _locked()
+                raise _timeout_error()
 
-    def _take(self, deadline: float) -> None:
+    def _acquire_counting_waits(self, deadline: float) -> None:
+        """Acquires `lock`, and updates the statistics if it had to wait."""
+        # `taken` acquires a lock within a timeout, by default 0, and returns whether it did.
         if taken(self.lock):
             return
         started = monotonic()
         if not taken(self.lock, max(0.0, deadline - started)):
-            raise _locked()
+            raise _timeout_error()
         self.waits += 1
         self.waited_s += monotonic() - started
 
 
-def _locked() -> Unavailable:
+def _timeout_error() -> Unavailable:
     return Unavailable(
         "a transaction is open on the database, and nothing else can be written",
         reason="database_locked",

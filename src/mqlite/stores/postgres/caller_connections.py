@@ -1,7 +1,8 @@
-"""Adapts the connections that callers pass in.
+"""Adapts the PostgreSQL connections that applications pass in, to send in their transactions.
 
 We create our own cursors on the driver's connection, so that our adapters and row factories and the
-caller's do not affect each other.
+caller's do not affect each other. The code that uses these cursors is sync. On an async connection
+it awaits through `wait_for`, which switches greenlets.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from mqlite.stores.transactions.orm import (
     unwrap,
 )
 
-_SUPPORTED: Final = (
+_SUPPORTED_HINT: Final = (
     "on PostgreSQL use one of psycopg 3 or asyncpg, a SQLAlchemy"
     " Connection or Session over these (`postgresql+psycopg://`), or Django's over psycopg 3"
 )
@@ -40,6 +41,7 @@ _SUPPORTED: Final = (
 class PostgresCaller(NamedTuple):
     """A caller's connection.
 
+    - `cursor` returns a new sync cursor.
     - `check` raises InvalidArgument if there is no transaction, or TransactionClosed if the joined
       one has ended.
     - `setting` returns a setting that the server reports to its clients.
@@ -57,51 +59,52 @@ def recognise(connection: Any) -> PostgresCaller:
     async, or a Django connection. Async calls wait through `wait_for`. Raises InvalidArgument for
     anything else."""
     wait: Callable[[Any], Any] = wait_for if is_async(connection) else lambda result: result
-    found = unwrap(connection, wait)
-    if "asyncpg" in packages_of(found.driver):
-        if found.transaction is not None and not found.driver.is_in_transaction():
+    unwrapped = unwrap(connection, wait)
+    if "asyncpg" in packages_of(unwrapped.driver):
+        if unwrapped.transaction is not None and not unwrapped.driver.is_in_transaction():
             # SQLAlchemy sends BEGIN only with the first statement
-            wait(found.wrapper.exec_driver_sql("SELECT 1"))
-        return _on_asyncpg(found)
-    if not isinstance(found.driver, psycopg.Connection | psycopg.AsyncConnection):
-        raise unsupported(found.driver, _SUPPORTED)
-    return _on_psycopg(found)
+            wait(unwrapped.wrapper.exec_driver_sql("SELECT 1"))
+        return _adapt_asyncpg(unwrapped)
+    if not isinstance(unwrapped.driver, psycopg.Connection | psycopg.AsyncConnection):
+        raise unsupported(unwrapped.driver, _SUPPORTED_HINT)
+    return _adapt_psycopg(unwrapped)
 
 
-def _on_asyncpg(found: Unwrapped) -> PostgresCaller:
-    connection = found.driver
+def _adapt_asyncpg(unwrapped: Unwrapped) -> PostgresCaller:
+    connection = unwrapped.driver
 
     def check() -> None:
-        found.check()
+        unwrapped.check()
         if not connection.is_in_transaction():
-            raise no_transaction(found.orm or "asyncpg")
+            raise no_transaction(unwrapped.orm or "asyncpg")
 
     return PostgresCaller(
         lambda: _AsyncpgCursor(connection),
         check,
         lambda name: getattr(connection.get_settings(), name),
-        lambda: hasattr(found.transaction, "xid"),
+        # Only SQLAlchemy's two-phase transactions have an `xid`.
+        lambda: hasattr(unwrapped.transaction, "xid"),
     )
 
 
-def _on_psycopg(found: Unwrapped) -> PostgresCaller:
-    connection = found.driver
+def _adapt_psycopg(unwrapped: Unwrapped) -> PostgresCaller:
+    connection = unwrapped.driver
 
     def check() -> None:
-        found.check()
+        unwrapped.check()
         if connection.autocommit and connection.info.transaction_status == TransactionStatus.IDLE:
-            raise no_transaction(found.orm or "psycopg")
+            raise no_transaction(unwrapped.orm or "psycopg")
         if connection.pgconn.pipeline_status != PipelineStatus.OFF:
             raise InvalidArgument("the connection is in pipeline mode; join it outside of that")
 
-    def cursor() -> _Cursor | _Awaited:
+    def cursor() -> _Cursor | _SyncCursorAdapter:
         if isinstance(connection, psycopg.Connection):
             return _Cursor(connection, row_factory=tuple_row)
-        return _Awaited(_AsyncCursor(connection, row_factory=tuple_row))
+        return _SyncCursorAdapter(_AsyncCursor(connection, row_factory=tuple_row))
 
     def two_phase() -> bool:
-        if found.transaction is not None:
-            return hasattr(found.transaction, "xid")
+        if unwrapped.transaction is not None:
+            return hasattr(unwrapped.transaction, "xid")
         return bool(getattr(connection, "_tpc", None))  # psycopg has no public API for this
 
     return PostgresCaller(
@@ -110,6 +113,8 @@ def _on_psycopg(found: Unwrapped) -> PostgresCaller:
 
 
 class _Cursor(RawCursor[Row]):
+    """A psycopg cursor with our adapters, which cancels its statement if it is interrupted."""
+
     adapters: AdaptersMap = ADAPTERS
 
     def execute(self, *args: Any, **kwargs: Any) -> Self:
@@ -129,7 +134,7 @@ class _AsyncCursor(AsyncRawCursor[Row]):
     adapters: AdaptersMap = ADAPTERS
 
 
-class _Awaited:
+class _SyncCursorAdapter:
     """Wraps an async cursor for sync code, which waits through `wait_for`."""
 
     def __init__(self, cursor: _AsyncCursor) -> None:
@@ -149,7 +154,7 @@ class _Awaited:
         return wait_for(self._cursor.fetchall())
 
 
-_PLACE: Final = re.compile(r"\$(\d+)")
+_PLACEHOLDER: Final = re.compile(r"\$(\d+)")
 
 
 class _AsyncpgCursor:
@@ -161,6 +166,7 @@ class _AsyncpgCursor:
 
     def __init__(self, connection: Any) -> None:
         self.rownumber = 0
+        """As in psycopg, a value other than None means that there are rows to fetch."""
         self._connection = connection
         self._rows: list[Row] = []
 
@@ -183,13 +189,15 @@ class _AsyncpgCursor:
             rows = await statement.fetch()
         except asyncpg.PostgresError as error:
             raise errors.lookup(error.sqlstate)(str(error)) from error
-        return [tuple(map(_to_int, row)) for row in rows]
+        return [tuple(map(_decimal_to_int, row)) for row in rows]
 
 
 def _with_values(sql: str, parameters: Sequence[Any]) -> str:
+    """Returns the statement with each `$n` replaced by the literal of its parameter."""
     values = [Literal(value).as_string(ADAPTERS) for value in parameters]
-    return _PLACE.sub(lambda place: values[int(place[1]) - 1], sql)
+    return _PLACEHOLDER.sub(lambda match: values[int(match[1]) - 1], sql)
 
 
-def _to_int(value: Any) -> Any:
+def _decimal_to_int(value: Any) -> Any:
+    """Converts `numeric` values, which PostgreSQL returns for a sum of integers."""
     return int(value) if isinstance(value, Decimal) else value

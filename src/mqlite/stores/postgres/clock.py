@@ -9,7 +9,7 @@ from mqlite.clock import SystemClock
 from mqlite.stores.postgres.connections import Connection
 
 SYNC_EVERY_S: Final = 10.0
-_SAMPLES: Final = 5
+_MAX_SAMPLES: Final = 5
 _SELECT_TIME: Final = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000000)::bigint"
 
 
@@ -18,24 +18,29 @@ class DatabaseClock(SystemClock):
     measurement it is this machine's time."""
 
     def __init__(self) -> None:
-        self._ahead = time.time_ns() - time.monotonic_ns()
-        self._set = False
+        self._offset_ns = time.time_ns() - time.monotonic_ns()
+        """The server's time minus this machine's monotonic time."""
+        self._measured = False
 
     def now(self) -> int:
-        return (time.monotonic_ns() + self._ahead) // 1_000_000
+        return (time.monotonic_ns() + self._offset_ns) // 1_000_000
 
     def measure(self, connection: Connection) -> None:
-        """Measures the server's time over an autocommit connection, and adjusts the clock."""
+        """Measures the server's time over an autocommit connection, and adjusts the clock.
+
+        The server reads its clock at some point during the round trip. So each sample gives a range
+        for the offset, and the current offset is kept if it lies within that range.
+        """
         samples = []
-        for _ in range(_SAMPLES):
+        for _ in range(_MAX_SAMPLES):
             sent_at = time.monotonic_ns()
             [(server_time,)] = connection.execute(_SELECT_TIME).fetchall()
             samples.append((time.monotonic_ns() - sent_at, server_time - sent_at))
-            took, highest = samples[-1]
-            if self._set and highest - took <= self._ahead <= highest:
+            round_trip_ns, max_offset_ns = samples[-1]
+            if self._measured and max_offset_ns - round_trip_ns <= self._offset_ns <= max_offset_ns:
                 return
-        self._set = True
-        took, highest = min(samples)  # the fastest round trip has the smallest error
+        self._measured = True
+        round_trip_ns, max_offset_ns = min(samples)  # the fastest round trip has the smallest error
         # A busy process measures slow round trips. Keep an earlier estimate that agrees with them.
-        if not highest - took <= self._ahead <= highest:
-            self._ahead = highest - took // 2
+        if not max_offset_ns - round_trip_ns <= self._offset_ns <= max_offset_ns:
+            self._offset_ns = max_offset_ns - round_trip_ns // 2

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 from typing import Any, Final, NamedTuple
 
-_TYPES: Final = {int: "bigint", str: "text", bytes: "bytea"}
-_PLAIN_ROW: Final = re.compile(r"\bVALUES \((\?(?:, \?)*)\)")
+_SQL_TYPES: Final = {int: "bigint", str: "text", bytes: "bytea"}
+_VALUES_OF_PLACEHOLDERS: Final = re.compile(r"\bVALUES \((\?(?:, \?)*)\)")
 
 
 class Columns(NamedTuple):
@@ -27,7 +27,11 @@ class Columns(NamedTuple):
 
     @classmethod
     def of(cls, rows: Sequence[Sequence[Any]]) -> Columns:
-        """Converts rows to columns. There must be at least one row."""
+        """Converts rows to columns. There must be at least one row.
+
+        A column of NULLs gets no parameter. If several rows are all equal, the last parameter is
+        their number.
+        """
         shape: list[tuple[str, bool]] = []
         parameters: list[Any] = []
         if len(rows) == 1:
@@ -38,10 +42,10 @@ class Columns(NamedTuple):
             if column.count(first) == len(column):
                 if first is not None:
                     parameters.append(first)
-                shape.append(("" if first is None else _TYPES[_kind(column)], False))
+                shape.append(("" if first is None else _SQL_TYPES[_base_type(column)], False))
             else:
                 parameters.append(array(column))
-                shape.append((_TYPES[_kind(column)], True))
+                shape.append((_SQL_TYPES[_base_type(column)], True))
         if not any(is_array for _, is_array in shape):
             parameters.append(len(rows))
         return cls(tuple(shape), parameters)
@@ -49,19 +53,25 @@ class Columns(NamedTuple):
 
 @cache
 def _shape_of(*types: type) -> tuple[tuple[str, bool], ...]:
-    """The shape of a single row."""
-    names = (next((_TYPES[k] for k in _TYPES if issubclass(each, k)), "") for each in types)
+    """Returns the `Columns.shape` of a single row whose values have these types."""
+    names = (
+        next((_SQL_TYPES[base] for base in _SQL_TYPES if issubclass(value_type, base)), "")
+        for value_type in types
+    )
     return tuple((name, False) for name in names)
 
 
-def _kind(column: Sequence[Any]) -> type:
+def _base_type(column: Sequence[Any]) -> type:
     """Returns the base type of a column that is not all NULL. Values may be subclasses, such as
     enums."""
     value = next(value for value in column if value is not None)
-    return next(kind for kind in _TYPES if isinstance(value, kind))
+    return next(kind for kind in _SQL_TYPES if isinstance(value, kind))
 
 
-def _literal(write: Callable[[Any], str]) -> Callable[[Iterable[Any]], str]:
+def _array_formatter(write: Callable[[Any], str]) -> Callable[[Iterable[Any]], str]:
+    """Returns a function that formats a column as an array literal, using `write` for each
+    value."""
+
     def literal(column: Iterable[Any]) -> str:
         values = ",".join(["NULL" if each is None else write(each) for each in column])
         return f"{{{values}}}"
@@ -70,21 +80,22 @@ def _literal(write: Callable[[Any], str]) -> Callable[[Iterable[Any]], str]:
 
 
 def _text(value: str) -> str:
+    """Quotes a text as an element of an array literal."""
     if "\\" in value or '"' in value:
         value = value.replace("\\", "\\\\").replace('"', '\\"')
     return '"' + value + '"'  # an f-string would give an enum member's name, not its value
 
 
-_LITERALS: Final = {
-    int: _literal("{:d}".format),
-    str: _literal(_text),
-    bytes: _literal(lambda value: f'"\\\\x{value.hex()}"'),
+_ARRAY_FORMATTERS: Final = {
+    int: _array_formatter("{:d}".format),
+    str: _array_formatter(_text),
+    bytes: _array_formatter(lambda value: f'"\\\\x{value.hex()}"'),
 }
 
 
 def array(column: Sequence[Any]) -> str:
     """Returns the values as an array literal. At least one value must not be None."""
-    return _LITERALS[_kind(column)](column)
+    return _ARRAY_FORMATTERS[_base_type(column)](column)
 
 
 @cache
@@ -104,24 +115,25 @@ def insert(
     number of parameters that precede the columns. If no column is an array, a last parameter gives
     the number of rows, unless `single` is set.
     """
+    # These are the parts of the template around its placeholders.
     pieces = values.strip().removeprefix("(").removesuffix(")").split("?")
-    chosen, arrays, number = [pieces[0]], [], before
-    for index, ((kind, is_array), piece) in enumerate(zip(shape, pieces[1:], strict=True)):
-        number += bool(kind)
+    select_list, arrays, parameter_number = [pieces[0]], [], before
+    for index, ((sql_type, is_array), piece) in enumerate(zip(shape, pieces[1:], strict=True)):
+        parameter_number += bool(sql_type)  # a column of NULLs has no parameter
         if is_array:
-            arrays.append((f"c{index}", f"${number}::{kind}[]"))
-            chosen += [f"c{index}", piece]
+            arrays.append((f"c{index}", f"${parameter_number}::{sql_type}[]"))
+            select_list += [f"c{index}", piece]
         else:
-            chosen += [f"${number}::{kind}" if kind else "NULL", piece]
+            select_list += [f"${parameter_number}::{sql_type}" if sql_type else "NULL", piece]
     into = into.rstrip().removesuffix("VALUES")
     if single:  # with the row count as a parameter, the server would replan every execution
-        return f"{into} SELECT {''.join(chosen)} {source and f'FROM {source}'}"
+        return f"{into} SELECT {''.join(select_list)} {source and f'FROM {source}'}"
     if arrays:
-        names, given = zip(*arrays, strict=True)
-        rows = f"unnest({', '.join(given)}) WITH ORDINALITY AS v ({', '.join(names)}, n)"
+        names, array_parameters = zip(*arrays, strict=True)
+        rows = f"unnest({', '.join(array_parameters)}) WITH ORDINALITY AS v ({', '.join(names)}, n)"
     else:
-        rows = f"generate_series(1, ${number + 1}::bigint) AS v (n)"
-    return f"{into} SELECT {''.join(chosen)} FROM {source and f'{source}, '}{rows} ORDER BY n"
+        rows = f"generate_series(1, ${parameter_number + 1}::bigint) AS v (n)"
+    return f"{into} SELECT {''.join(select_list)} FROM {source and f'{source}, '}{rows} ORDER BY n"
 
 
 @cache
@@ -130,17 +142,23 @@ def for_each(sql: str, shape: tuple[tuple[str, bool], ...]) -> str:
 
     At least two of the sets must differ. Each result row starts with the number of its set, from 1.
     """
-    values, arrays, number = [], [], 0
-    for index, (kind, is_array) in enumerate(shape):
-        number += bool(kind)
+    values, arrays, parameter_number = [], [], 0
+    for index, (sql_type, is_array) in enumerate(shape):
+        parameter_number += bool(sql_type)  # a column of NULLs has no parameter
         if is_array:
-            arrays.append((f"c{index}", f"${number}::{kind}[]"))
-        values.append(f"v.c{index}" if is_array else f"${number}::{kind}" if kind else "NULL")
-    names, given = zip(*arrays, strict=True)
-    select = re.sub(r"\$(\d+)", lambda found: values[int(found[1]) - 1], sql)
+            arrays.append((f"c{index}", f"${parameter_number}::{sql_type}[]"))
+        values.append(
+            f"v.c{index}"
+            if is_array
+            else f"${parameter_number}::{sql_type}"
+            if sql_type
+            else "NULL"
+        )
+    names, array_parameters = zip(*arrays, strict=True)
+    select = re.sub(r"\$(\d+)", lambda match: values[int(match[1]) - 1], sql)
     # OFFSET keeps the planner from flattening the subquery into a join, which would lose its order.
     return f"""
-        SELECT v.n, found.* FROM unnest({", ".join(given)}) WITH ORDINALITY AS v ({", ".join(names)}, n),
+        SELECT v.n, found.* FROM unnest({", ".join(array_parameters)}) WITH ORDINALITY AS v ({", ".join(names)}, n),
                LATERAL ({select} OFFSET 0) AS found"""
 
 
@@ -148,7 +166,7 @@ def for_each(sql: str, shape: tuple[tuple[str, bool], ...]) -> str:
 def split_insert(sql: str) -> tuple[str, str, str] | None:
     """Splits a single-row INSERT into the text before VALUES, the placeholders, and the rest.
     Returns None for any other statement."""
-    found = _PLAIN_ROW.search(sql)
-    if found is None:
+    match = _VALUES_OF_PLACEHOLDERS.search(sql)
+    if match is None:
         return None
-    return sql[: found.start()], found[1], sql[found.end() :]
+    return sql[: match.start()], match[1], sql[match.end() :]

@@ -32,9 +32,11 @@ from mqlite.stores.postgres.silence import WatchedConnection, is_direct as is_di
 from mqlite.stores.transactions.orm import unproxied
 
 CONNECTIONS: Final = 8
+"""The default size of a process's connection pool."""
 _OWN_PARAMETERS: Final = ("schema", "connections")
 _URL: Final = re.compile(r"(\w+://(?:[^/@]*@)?)([^?]*)\??(.*)", re.DOTALL)
-_SCHEMA: Final = re.compile(r"[a-z_][a-z0-9_]{0,62}")
+"""Splits a URL into the scheme with any credentials, the hosts with the database, and the query."""
+_SCHEMA_NAME: Final = re.compile(r"[a-z_][a-z0-9_]{0,62}")
 _KEEPALIVES: Final = {
     "keepalives_idle": 30,
     "keepalives_interval": 10,
@@ -60,12 +62,12 @@ class PostgresLocation:
     def __str__(self) -> str:
         hosts = str(self.parameters.get("host", "")).split(",")
         ports = str(self.parameters.get("port", "")).split(",")
-        ports *= len(hosts) if len(ports) == 1 else 1
+        ports *= len(hosts) if len(ports) == 1 else 1  # a single port applies to all hosts
         pairs = zip(hosts, ports, strict=False)
-        where = ",".join(quote(host, safe=":[]") + (port and f":{port}") for host, port in pairs)
+        servers = ",".join(quote(host, safe=":[]") + (port and f":{port}") for host, port in pairs)
         database = quote(self.parameters.get("dbname", ""), safe="")
         schema = "" if self.schema == "public" else f"?schema={self.schema}"
-        return f"postgresql://{where}/{database}{schema}"
+        return f"postgresql://{servers}/{database}{schema}"
 
     def __repr__(self) -> str:
         return f"<PostgresLocation {self}>"
@@ -91,13 +93,14 @@ class PostgresLocation:
 def parse_location(url: str) -> PostgresLocation:
     """Parses a URL with libpq's parameters, plus `schema` (default `public`) and `connections`
     (default 8). Raises InvalidArgument, whose message never quotes a possible password."""
-    found = _URL.fullmatch(url)
-    credentials, place, query = found.groups() if found else ("", "@", "")
+    match = _URL.fullmatch(url)
+    # Without a match, the "@" makes a check below refuse the URL.
+    credentials, address, query = match.groups() if match else ("", "@", "")
     pairs = [pair for pair in query.split("&") if pair]
-    own = {name: unquote(value) for name, _, value in (p.partition("=") for p in pairs)}
-    theirs = "&".join(pair for pair in pairs if pair.partition("=")[0] not in _OWN_PARAMETERS)
+    options = {name: unquote(value) for name, _, value in (p.partition("=") for p in pairs)}
+    libpq_query = "&".join(pair for pair in pairs if pair.partition("=")[0] not in _OWN_PARAMETERS)
     try:
-        parameters = conninfo_to_dict(f"{credentials}{place}{theirs and '?'}{theirs}")
+        parameters = conninfo_to_dict(f"{credentials}{address}{libpq_query and '?'}{libpq_query}")
     except psycopg.ProgrammingError:
         raise InvalidArgument(
             "the database URL is not valid: it takes libpq's parameters, schema and connections"
@@ -107,26 +110,30 @@ def parse_location(url: str) -> PostgresLocation:
         raise InvalidArgument(
             "the database URL is not valid: it is UTF-8, and % is written %25"
         ) from None
-    if "@" in place or re.search(r"[^\d,]", str(parameters.get("port", ""))):
+    if "@" in address or re.search(r"[^\d,]", str(parameters.get("port", ""))):
         raise InvalidArgument(
             "the database URL is not valid: in a name or password, / is written %2F and @ %40"
         )
-    schema = own.get("schema", "public")
+    schema = options.get("schema", "public")
     check_schema(schema)
-    number = own.get("connections", str(CONNECTIONS))
-    if not number.isdecimal() or not 1 <= int(number) <= 1000:
+    connections = options.get("connections", str(CONNECTIONS))
+    if not connections.isdecimal() or not 1 <= int(connections) <= 1000:
         raise InvalidArgument("connections must be a number from 1 to 1000")
-    return PostgresLocation(parameters, schema, int(number))
+    return PostgresLocation(parameters, schema, int(connections))
 
 
 def _unknown_parameter(query: str) -> str:
     """Returns an error suffix that names the first unknown parameter, unless that may be part of an
     unescaped password."""
-    known = {*_OWN_PARAMETERS, "ssl", *(each.keyword.decode() for each in Conninfo.get_defaults())}
+    known_names = {
+        *_OWN_PARAMETERS,
+        "ssl",
+        *(each.keyword.decode() for each in Conninfo.get_defaults()),
+    }
     for name in [] if "@" in query else re.findall(r"(?:^|&)([^=&]*)=", query):
         if "password" in name:
             break
-        if name not in known and re.fullmatch(r"[A-Za-z_]{1,40}", name):
+        if name not in known_names and re.fullmatch(r"[A-Za-z_]{1,40}", name):
             return f", not {name!r}"
     return ""
 
@@ -134,7 +141,7 @@ def _unknown_parameter(query: str) -> str:
 def check_schema(name: str) -> None:
     """Raises InvalidArgument unless the name is a plain identifier, since it is interpolated into
     SQL."""
-    if not _SCHEMA.fullmatch(name):
+    if not _SCHEMA_NAME.fullmatch(name):
         raise InvalidArgument("schema must be a name of lower-case letters, digits and _")
 
 
@@ -156,7 +163,7 @@ class _IntegerLoader(Loader):
 
 def _adapters() -> AdaptersMap:
     adapters = AdaptersMap(psycopg.adapters)
-    # or a statement is prepared again for each integer width
+    # Send every integer as int8. Otherwise a statement is prepared again for each integer width.
     adapters.register_dumper(int, Int8Dumper)
     adapters.register_dumper(bool, _BoolDumper)
     adapters.register_loader("numeric", _IntegerLoader)
@@ -166,7 +173,7 @@ def _adapters() -> AdaptersMap:
 ADAPTERS: Final = _adapters()
 
 
-class _Unflushed(WatchedConnection):
+class _AsyncCommitConnection(WatchedConnection):
     """A connection whose commits do not wait for the server's disk."""
 
     def commit(self) -> None:
@@ -180,9 +187,13 @@ class _Unflushed(WatchedConnection):
 def connect(
     location: PostgresLocation, timeout: float | None = None, *, flushed: bool = True
 ) -> Connection:
-    """Opens an autocommit connection. `timeout` applies unless the URL or the environment sets one.
-    Raises the driver's OperationalError."""
+    """Opens an autocommit connection. Raises the driver's OperationalError.
+
+    `timeout` applies unless the URL or the environment sets one. With `flushed=False`, commits do
+    not wait for the server's disk.
+    """
     connection = _open(location, timeout, flushed=flushed)
+    # If the connection stops responding, it uses this to check on the server: see `silence.py`.
     connection.connect_again = partial(_open_same_server, location)
     return connection
 
@@ -192,9 +203,9 @@ def _open_same_server(
 ) -> WatchedConnection:
     """Opens another connection to the same server as `silent`, even if the URL names several."""
     info = silent.info
-    same = {"host": info.host, "hostaddr": info.hostaddr, "port": info.port}
-    quick = {"connect_timeout": ceil(timeout), "target_session_attrs": "any"}
-    parameters = location.parameters | same | quick
+    same_server = {"host": info.host, "hostaddr": info.hostaddr, "port": info.port}
+    fail_fast = {"connect_timeout": ceil(timeout), "target_session_attrs": "any"}
+    parameters = location.parameters | same_server | fail_fast
     return _open(replace(location, parameters=parameters, prepares=False), timeout, flushed=True)
 
 
@@ -210,7 +221,7 @@ def _open(location: PostgresLocation, timeout: float | None, *, flushed: bool) -
     if forks.patched("select"):
         _wait_cooperatively()
     parameters.update(location.parameters, client_encoding="UTF8")
-    opened = (WatchedConnection if flushed else _Unflushed).connect(
+    opened = (WatchedConnection if flushed else _AsyncCommitConnection).connect(
         **parameters,
         autocommit=True,
         context=ADAPTERS,
@@ -246,7 +257,7 @@ def may_prepare(connection: Connection) -> bool:
     with connection.transaction():
         connection.pgconn.prepare(name.encode(), b"SELECT 1")
         select = "SELECT 1 FROM pg_prepared_statements WHERE name = $1"
-        raw = connection.execute(select, (name,)).fetchall()
-        if raw:
+        name_reached_server = connection.execute(select, (name,)).fetchall()
+        if name_reached_server:
             connection.execute(f"DEALLOCATE {name}")
-    return not raw
+    return not name_reached_server

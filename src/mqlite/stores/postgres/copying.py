@@ -24,19 +24,20 @@ from mqlite.stores.postgres.translation import statement
 if TYPE_CHECKING:
     from mqlite.stores.copying import CopiedTable, Rows
 
-_TYPES: Final = {"INTEGER": "int8", "TEXT": "text", "BLOB": "bytea", "REAL": "float8"}
+_POSTGRES_TYPES: Final = {"INTEGER": "int8", "TEXT": "text", "BLOB": "bytea", "REAL": "float8"}
 _FETCH_ROWS: Final = 2_000
 _FETCH_BYTES: Final = 16 * 1024 * 1024
 _TIMEOUT_S: Final = 2.0
-"""How long to wait for other connections to go. The server lists a closed one for a little
-longer."""
+"""How long to wait for other programs to disconnect. The server still lists a connection for a
+moment after it was closed."""
 _POLL_S: Final = 0.05
-_LOCK_S: Final = 10
-_SELECT_OTHERS: Final = """
+_LOCK_TIMEOUT_S: Final = 10
+_SELECT_OTHER_PROGRAMS: Final = """
     SELECT DISTINCT application_name FROM pg_stat_activity
      WHERE datname = current_database() AND starts_with(application_name, left($1, 63))
        AND pid <> pg_backend_pid()
 """
+"""Selects the other connections whose name starts with `$1`. The server cuts names at 63 bytes."""
 _SELECT_TABLES: Final = """
     SELECT CASE WHEN schemaname = $1 THEN tablename::text ELSE schemaname || '.' || tablename END
       FROM pg_tables
@@ -44,10 +45,11 @@ _SELECT_TABLES: Final = """
        AND (schemaname = $1 OR NOT starts_with(tablename, 'mqlite_'))
 """
 _SEQUENCE: Final = "pg_get_serial_sequence($1, $2)::regclass"
+"""SQL: the sequence that numbers the column `$2` of the table `$1`."""
 
 
 class PostgresSide:
-    """A `Database` on a connection that only the copy uses."""
+    """One side of a copy (a `copying.Database`), on a connection that only the copy uses."""
 
     def __init__(self, location: PostgresLocation, connection: Connection) -> None:
         self.name = str(location)
@@ -55,27 +57,31 @@ class PostgresSide:
         self._connection = connection
 
     def execute(self, sql: str, parameters: Row = ()) -> list[Row]:
-        cursor = self._connection.execute(self._own(statement(sql)), parameters)
+        """Translates a statement from SQLite's dialect, runs it in the queue's schema, and returns
+        its rows."""
+        cursor = self._connection.execute(self._qualified(statement(sql)), parameters)
         return cursor.fetchall() if cursor.description else []
 
     def transaction(self) -> AbstractContextManager[object]:
         return self._connection.transaction()
 
     def rows(self, table: CopiedTable, after: Row = ()) -> Rows:
-        texts = (name for name, type_ in table.columns.items() if type_ in ("TEXT", "BLOB"))
-        sizes = ", ".join(["1", *(f"octet_length({name})" for name in texts)])
-        [(widest,)] = self.execute(f"SELECT max(greatest({sizes})) FROM {table.name}")
+        """Streams the rows through a server-side cursor, fetching fewer at a time if they are
+        wide."""
+        sized_columns = (name for name, type_ in table.columns.items() if type_ in ("TEXT", "BLOB"))
+        sizes = ", ".join(["1", *(f"octet_length({name})" for name in sized_columns)])
+        [(widest_value_bytes,)] = self.execute(f"SELECT max(greatest({sizes})) FROM {table.name}")
         with self.transaction(), RawServerCursor(self._connection, table.name) as cursor:
-            cursor.itersize = min(_FETCH_ROWS, max(1, _FETCH_BYTES // (widest or 1)))
-            cursor.execute(self._own(statement(table.select(after))), after, binary=True)
+            cursor.itersize = min(_FETCH_ROWS, max(1, _FETCH_BYTES // (widest_value_bytes or 1)))
+            cursor.execute(self._qualified(statement(table.select(after))), after, binary=True)
             yield from cursor
 
     def insert(self, table: CopiedTable, rows: Sequence[Row]) -> None:
         columns = ", ".join(table.columns)
-        sql = self._own(f"COPY {table.name} ({columns}) FROM STDIN (FORMAT BINARY)")
+        sql = self._qualified(f"COPY {table.name} ({columns}) FROM STDIN (FORMAT BINARY)")
         try:
             with self.transaction(), self._connection.cursor().copy(sql) as copy:
-                copy.set_types([_TYPES[type_] for type_ in table.columns.values()])
+                copy.set_types([_POSTGRES_TYPES[type_] for type_ in table.columns.values()])
                 for row in rows:
                     copy.write_row(row)
         except psycopg.IntegrityError as error:
@@ -91,19 +97,22 @@ class PostgresSide:
         return [name for (name,) in self._connection.execute(_SELECT_TABLES, (self._schema,))]
 
     def last_number(self, table: CopiedTable) -> int:
+        """Returns the highest id that the table has ever assigned."""
         sql = f"SELECT coalesce(pg_sequence_last_value({_SEQUENCE}), 0)"
-        [(last,)] = self._connection.execute(sql, self._numbers_of(table)).fetchall()
+        [(last,)] = self._connection.execute(sql, self._sequence_parameters(table)).fetchall()
         return int(last)
 
     def number_after(self, table: CopiedTable, last: int) -> None:
+        """Makes the table assign only ids above `last`."""
+        # A sequence cannot be set to 0. It is then set to 1, and marked as not yet used.
         sql = f"SELECT setval({_SEQUENCE}, greatest($3, 1), $3 > 0)"
-        self._connection.execute(sql, (*self._numbers_of(table), last))
+        self._connection.execute(sql, (*self._sequence_parameters(table), last))
 
-    def _own(self, sql: str) -> str:
+    def _qualified(self, sql: str) -> str:
         return qualified(self._schema, sql)
 
-    def _numbers_of(self, table: CopiedTable) -> Row:
-        return self._own(table.name), table.key_names[0]
+    def _sequence_parameters(self, table: CopiedTable) -> Row:
+        return self._qualified(table.name), table.key_names[0]
 
 
 @contextmanager
@@ -117,9 +126,9 @@ def source(database: str) -> Iterator[PostgresSide]:
             raise unfinished_copy(location)
         connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
         # The timeout is long enough for autovacuum, which yields its locks after a second.
-        connection.execute(f"SET LOCAL lock_timeout = '{_LOCK_S}s'")
-        locked = qualified(location.schema, ", ".join(tables))
-        connection.execute(f"LOCK TABLE {locked} IN EXCLUSIVE MODE")
+        connection.execute(f"SET LOCAL lock_timeout = '{_LOCK_TIMEOUT_S}s'")
+        table_list = qualified(location.schema, ", ".join(tables))
+        connection.execute(f"LOCK TABLE {table_list} IN EXCLUSIVE MODE")
         yield PostgresSide(location, connection)
 
 
@@ -131,7 +140,7 @@ def target(database: str) -> Iterator[PostgresSide]:
         yield PostgresSide(location, connection)
         # The copy is complete even if the vacuum times out, or another role owns the tables.
         with suppress(psycopg.errors.InsufficientPrivilege, psycopg.errors.QueryCanceled):
-            # without statistics, the server plans for empty tables
+            # This also collects statistics, without which the server plans for empty tables.
             schema.vacuum(location, full=False)
 
 
@@ -141,9 +150,11 @@ def _exclusive_connection(database: str) -> Iterator[tuple[PostgresLocation, Con
     location = replace(parse_location(database), prepares=False)  # the URL may lead to a pooler
     try:
         with connect(location) as connection:
-            until = time.monotonic() + _TIMEOUT_S
-            while others := connection.execute(_SELECT_OTHERS, (location.program,)).fetchall():
-                if time.monotonic() > until:
+            deadline = time.monotonic() + _TIMEOUT_S
+            while others := connection.execute(
+                _SELECT_OTHER_PROGRAMS, (location.program,)
+            ).fetchall():
+                if time.monotonic() > deadline:
                     raise DatabaseLocked(
                         f"{location} is in use: stop the brokers and programs that have it open"
                         f" ({', '.join(name for (name,) in others)})"

@@ -1,4 +1,8 @@
-"""Applies the `schema` option of an app, which version 0.2.0 ignored for a database URL."""
+"""Applies the `schema` option of an app to its database URL.
+
+Version 0.2.0 ignored that option, and created its tables in the schema `public`. An upgraded app
+must keep using those tables, because they may hold waiting jobs.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from mqlite.stores.postgres.connections import Connection, check_schema, connect
 from mqlite.stores.postgres.schema import tables
 from mqlite.stores.store import WAIT_S
 
-_LAST_MIGRATION: Final = 12
+_LAST_OLD_MIGRATION: Final = 12
 """The last migration of version 0.2.0."""
 _SELECT_APPLIED: Final = "SELECT version, applied_at FROM public.mqlite_ledger"
 _SELECT_MESSAGE: Final = "SELECT 1 FROM public.mqlite_messages LIMIT 1"
@@ -29,11 +33,13 @@ def with_schema(url: str, schema: str) -> str:
     """
     check_schema(schema)
     public = parse_location(url)
-    wanted = f"{url}{'&' if _has_query(url) else '?'}schema={schema}"
+    url_with_schema = f"{url}{'&' if _has_query(url) else '?'}schema={schema}"
     try:
         with connect(public, WAIT_S) as connection:
-            if "mqlite_ledger" not in tables(connection, public) or not _is_earlier(connection):
-                return wanted
+            if "mqlite_ledger" not in tables(connection, public) or not _created_by_old_version(
+                connection
+            ):
+                return url_with_schema
             if not tables(connection, replace(public, schema=schema)):
                 _log.warning(
                     "using the tables that an earlier version created in schema public, and not"
@@ -52,18 +58,21 @@ def with_schema(url: str, schema: str) -> str:
         pass  # tables that this role cannot read were never this app's
     except psycopg.Error as error:
         failures.reraise(error)
-    return wanted
+    return url_with_schema
 
 
 def _has_query(url: str) -> bool:
     """Whether the URL has a query. A question mark in the password does not count."""
     rest = url.partition("://")[2]
-    credentials, at, place = rest.partition("@")
-    return "?" in (place if at and "/" not in credentials else rest)
+    credentials, at, address = rest.partition("@")
+    return "?" in (address if at and "/" not in credentials else rest)
 
 
-def _is_earlier(connection: Connection) -> bool:
-    """Whether version 0.2.0 or earlier created the tables. A new schema gets all its migrations
-    with one timestamp, so the next migration is then missing or has a later one."""
-    applied = {row[0]: row[1] for row in connection.execute(_SELECT_APPLIED)}
-    return bool(applied.get(_LAST_MIGRATION + 1) != applied.get(1))
+def _created_by_old_version(connection: Connection) -> bool:
+    """Whether version 0.2.0 or earlier created the tables in `public`.
+
+    A new schema gets all its migrations with one timestamp. So if an old version created it, the
+    first migration after 0.2.0 is missing, or has a later timestamp than migration 1.
+    """
+    applied_at = {row[0]: row[1] for row in connection.execute(_SELECT_APPLIED)}
+    return bool(applied_at.get(_LAST_OLD_MIGRATION + 1) != applied_at.get(1))

@@ -21,9 +21,9 @@ from mqlite.stores.postgres.connections import Connection
 
 T = TypeVar("T")
 
-_SOON_S: Final = 0.007
+_SHORT_PAUSE_S: Final = 0.007
 """The pause before retrying after a conflict or a dropped connection."""
-_LATER_S: Final = 0.2
+_LONG_PAUSE_S: Final = 0.2
 """The pause before retrying a server that could not be reached."""
 
 CONFLICTS: Final = (
@@ -32,24 +32,25 @@ CONFLICTS: Final = (
     errors.LockNotAvailable,
     errors.UniqueViolation,
 )
-_READ_ONLY: Final = "25006"
-_IDLE_TOO_LONG: Final = ("57P05", "25P03")
-"""The server closed the connection while it waited for a command, so it did not run that."""
-_ENDED: Final = ("57P01", "57P02", "57P03", "25P04", *_IDLE_TOO_LONG)
-"""The server has closed the connection, or is about to."""
+_READ_ONLY_CODE: Final = "25006"
+_IDLE_TIMEOUT_CODES: Final = ("57P05", "25P03")
+"""The SQLSTATEs of an idle timeout. The server closed the connection before our command arrived, so
+the command did not run."""
+_DISCONNECT_CODES: Final = ("57P01", "57P02", "57P03", "25P04", *_IDLE_TIMEOUT_CODES)
+"""The SQLSTATEs with which the server closes a connection, for example when it shuts down."""
 
 # A refused connection has no SQLSTATE, only a message. If the server localizes it, nothing here
 # matches, and the error gets the generic reason.
-_FULL: Final = (
+_TOO_MANY_CONNECTIONS_TEXTS: Final = (
     "too many clients",
     "too many connections",
     "remaining connection slots",
     "no more connections allowed",
 )
-_STANDBY: Final = ("session is read-only", "server is in hot standby mode")
-_TRANSIENT: Final = (
-    *_FULL,
-    *_STANDBY,
+_STANDBY_TEXTS: Final = ("session is read-only", "server is in hot standby mode")
+_TRANSIENT_TEXTS: Final = (
+    *_TOO_MANY_CONNECTIONS_TEXTS,
+    *_STANDBY_TEXTS,
     "starting up",
     "shutting down",
     "in recovery mode",
@@ -57,28 +58,29 @@ _TRANSIENT: Final = (
     "not accepting connections",
 )
 
-_REFUSED: Final = ("storage", "the database server refuses the statement")
+_STATEMENT_REFUSED: Final = ("storage", "the database server refuses the statement")
 _REASONS: Final = {
     "53100": ("disk_full", "the disk of the database server is full"),
-    _READ_ONLY: ("read_only", "the database server is read-only"),
+    _READ_ONLY_CODE: ("read_only", "the database server is read-only"),
     "42501": ("read_only", "the role lacks a required privilege"),
     "42P01": ("database_gone", "the tables of the queue are gone"),
     "3F000": ("database_gone", "the schema of the queue is gone"),
     "57014": ("overloaded", "the database server has canceled the statement"),
     "25P03": ("storage", "idle_in_transaction_session_timeout has rolled the transaction back"),
     "25P04": ("storage", "transaction_timeout has rolled the transaction back"),
-    "42P10": _REFUSED,  # caused by a publication with a row filter or column list
+    "42P10": _STATEMENT_REFUSED,  # caused by a publication with a row filter or column list
     "42939": ("storage", "the database server refuses the name"),
     "53": ("overloaded", "the database server is short of resources"),
     "55P03": ("database_locked", "another transaction holds a required lock"),
     "40": ("database_locked", "another transaction holds a required lock"),
 }
-"""Keyed by SQLSTATE, or by its class, which is the first two characters."""
+"""The `reason` and message of Unavailable, by SQLSTATE or by its class, which is the first two
+characters."""
 
 
 class FenceBusy(errors.LockNotAvailable):
-    """An operation gave up waiting for the exclusive lock of `fence.py`, to let other writers
-    continue."""
+    """An operation timed out waiting for the *fence*, the table lock that excludes all other
+    writers (`fence.py`). It gives up early, because new writers queue behind its request."""
 
 
 def with_retries(work: Callable[[], T], deadline: float, retried: Callable[[], None]) -> T:
@@ -93,28 +95,29 @@ def with_retries(work: Callable[[], T], deadline: float, retried: Callable[[], N
 
 
 def while_fenced(work: Callable[[], T], deadline: float) -> T:
-    """Retry `work` after FenceBusy only. Raises the driver's errors."""
+    """Retries `work` until the deadline, but only after FenceBusy. Raises the driver's errors."""
     return remote.with_retries(
-        work, deadline, lambda: None, lambda e: _LATER_S if isinstance(e, FenceBusy) else None
+        work, deadline, lambda: None, lambda e: _LONG_PAUSE_S if isinstance(e, FenceBusy) else None
     )
 
 
 def _retry_pause(error: Exception) -> float | None:
     """Returns the pause before a retry, or None if the error is permanent."""
     if isinstance(error, remote.Unacknowledged):
-        return _SOON_S
+        return _SHORT_PAUSE_S
     if not isinstance(error, psycopg.Error):
         return None
     if isinstance(error, FenceBusy):
-        return _LATER_S
-    if isinstance(error, CONFLICTS) or error.sqlstate in (_READ_ONLY, *_ENDED):
-        return _SOON_S
+        return _LONG_PAUSE_S
+    if isinstance(error, CONFLICTS) or error.sqlstate in (_READ_ONLY_CODE, *_DISCONNECT_CODES):
+        return _SHORT_PAUSE_S
     if error.sqlstate is not None or not isinstance(error, psycopg.OperationalError):
         return None
     text = str(error)
-    if "FATAL:" in text and not _mentions(text, _TRANSIENT):
+    if "FATAL:" in text and not _mentions(text, _TRANSIENT_TEXTS):
         return None
-    return _LATER_S if text.startswith("connection") else _SOON_S
+    # psycopg's message starts with "connection" if connecting has failed.
+    return _LONG_PAUSE_S if text.startswith("connection") else _SHORT_PAUSE_S
 
 
 def lost_insert_race(error: BaseException) -> bool:
@@ -133,7 +136,9 @@ def committing(connection: Connection, *, repeatable: bool) -> Iterator[None]:
     try:
         yield
     except psycopg.Error as error:
-        if error.sqlstate in _IDLE_TOO_LONG or not (connection.closed or error.sqlstate in _ENDED):
+        if error.sqlstate in _IDLE_TIMEOUT_CODES or not (
+            connection.closed or error.sqlstate in _DISCONNECT_CODES
+        ):
             raise
         raise (remote.Unacknowledged if repeatable else OutcomeUnknown)(
             "the connection to the database was lost while it committed: the operation may"
@@ -146,10 +151,10 @@ def reraise(error: BaseException) -> NoReturn:
 
     The driver's message may contain the host and the role, but never the password.
     """
-    found = _translated(error) if isinstance(error, psycopg.Error) else None
-    if found is None:
+    translation = _translated(error) if isinstance(error, psycopg.Error) else None
+    if translation is None:
         raise error
-    raise found from error
+    raise translation from error
 
 
 def _translated(error: psycopg.Error) -> MqliteError | None:
@@ -160,21 +165,25 @@ def _translated(error: psycopg.Error) -> MqliteError | None:
     if isinstance(error, errors.InFailedSqlTransaction):
         return TransactionNotWritable("a statement of the transaction has failed: roll it back")
     code = error.sqlstate or ""
-    found = _REASONS.get(code) or _REASONS.get(code[:2])
-    if found is None and isinstance(error, psycopg.OperationalError):
-        refused = code and not code.startswith(("08", "57P"))
-        found = _REFUSED if refused else _without_code(str(error))
-    if found is None:
+    reason_and_text = _REASONS.get(code) or _REASONS.get(code[:2])
+    if reason_and_text is None and isinstance(error, psycopg.OperationalError):
+        # Class 08 is for connection errors, and 57P for shutdowns.
+        is_statement_error = code and not code.startswith(("08", "57P"))
+        reason_and_text = (
+            _STATEMENT_REFUSED if is_statement_error else _reason_from_text(str(error))
+        )
+    if reason_and_text is None:
         return None
-    reason, text = found
-    retry = None if reason in ("read_only", "disk_full", "database_gone") else 1
-    return Unavailable(f"{text} ({_first_line(error)})", reason=reason, retry_after=retry)
+    reason, text = reason_and_text
+    retry_after = None if reason in ("read_only", "disk_full", "database_gone") else 1
+    return Unavailable(f"{text} ({_first_line(error)})", reason=reason, retry_after=retry_after)
 
 
-def _without_code(text: str) -> tuple[str, str]:
-    if _mentions(text, _FULL):
+def _reason_from_text(text: str) -> tuple[str, str]:
+    """Returns the reason and message for a connection error, judging by its text."""
+    if _mentions(text, _TOO_MANY_CONNECTIONS_TEXTS):
         return "overloaded", "the database server has reached its connection limit"
-    if _mentions(text, _STANDBY):
+    if _mentions(text, _STANDBY_TEXTS):
         return "read_only", (
             "the database server is read-only: it is a standby, or"
             " default_transaction_read_only is on"

@@ -1,9 +1,14 @@
-"""The fence that keeps a queue from being deleted or reordered while a transaction writes to it.
+"""The *fence*: a lock that keeps a queue from being deleted or reordered during a write to it.
 
-It is a lock on the table `mqlite_catalogue`: ROW SHARE for every writer, EXCLUSIVE for the few
-operations that must run alone. Readers pass both. A shared row lock would use a multixact whenever
-two writers overlap. An advisory lock would be taken after its statement's snapshot, whereas a table
-lock is taken before it, so one statement can both wait and check the catalogue's version.
+It is a lock on the table `mqlite_catalogue`, whose one row counts the changes of queues and topics.
+Every writer takes it in ROW SHARE mode, and the few operations that must run alone take it in
+EXCLUSIVE mode. Neither mode blocks readers.
+
+Two alternatives would be worse:
+
+- A shared row lock makes the server allocate a multixact whenever two writers overlap.
+- An advisory lock is taken after its statement's snapshot. A table lock is taken before it, so one
+  statement can both wait for the lock and check the catalogue's version.
 """
 
 from __future__ import annotations
@@ -12,15 +17,17 @@ from typing import Final
 
 SHARED: Final = "LOCK TABLE mqlite_catalogue IN ROW SHARE MODE"
 EXCLUSIVE: Final = "LOCK TABLE mqlite_catalogue IN EXCLUSIVE MODE; SET LOCAL mqlite.alone = on"
+"""The setting `mqlite.alone` shows the trigger in `GUARD` that this transaction holds the lock."""
 EXCLUSIVE_WAIT_MS: Final = 250
 """New writers queue behind a request for the exclusive lock, so it gives up soon and is retried."""
 SHARED_CONDITION: Final = "NOT EXISTS (SELECT FROM mqlite_catalogue WHERE false FOR KEY SHARE)"
 """Always true. It takes the table lock of `SHARED` within another statement, and locks no row."""
 
 IS_GUARDED: Final = "to_regproc('mqlite_guard') IS NOT NULL"
+"""SQL: whether the schema has `GUARD`."""
 SHARED_IN_ANY_SCHEMA: Final = f"SELECT FROM mqlite_catalogue WHERE NOT {IS_GUARDED} FOR KEY SHARE"
-"""`SHARED` for a joined transaction, which cannot upgrade the schema. If the schema lacks `GUARD`,
-this also locks the catalogue's row, as the previous release expects."""
+"""Like `SHARED`, for an application's own transaction, which cannot upgrade the schema. If the
+schema lacks `GUARD`, this also locks the catalogue's row, as the previous release expects."""
 GUARD: Final = """
 CREATE FUNCTION mqlite_guard() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -35,8 +42,8 @@ CREATE CONSTRAINT TRIGGER guard AFTER UPDATE ON mqlite_queues INITIALLY DEFERRED
           OR (OLD.ordering_mode = 'strict_fifo') <> (NEW.ordering_mode = 'strict_fifo'))
     EXECUTE FUNCTION mqlite_guard();
 """
-"""A trigger that refuses deletions and reorderings by the previous release.
+"""A trigger that keeps the previous release from deleting a queue or changing its ordering.
 
-That release locks the catalogue's row instead of the table. The row lock implies ROW SHARE on the
-table, so its writers are fenced, but its deletions would not wait for our writers.
+That release locks the catalogue's row instead of the table. A row lock implies ROW SHARE on the
+table, so our deletions wait for its writers. But its deletions would not wait for our writers.
 """

@@ -1,9 +1,11 @@
 """Keeps claims fast while an old snapshot stops the server from removing finished messages.
 
-Their dead entries then stay at the front of the index of ready messages, and every claim would
-visit them all. After a slow claim, a probe counts them. If there are many, claims start at a
-*floor* for each priority: the first ready message that the probe saw, or the last one that this
-process claimed.
+A *claim* takes the first ready messages of a queue, by scanning an index. The dead entries of
+finished messages stay at the front of that index, and every claim would visit them all.
+
+So after a slow claim, a *probe* query counts the dead entries. If there are many, later claims
+start at a *floor* for each priority. The floor is the first ready message that the probe saw, or
+the last one that this process claimed, whichever comes first.
 
 A message can become ready below a floor, through a retry or a late commit. The next probe finds it,
 and probes repeat as long as there are floors. FIFO groups keep their order, because only the first
@@ -36,40 +38,42 @@ QUEUE_PARAMETER: Final = {
 
 SLOW_S: Final = 0.001
 """A claim that takes this long triggers a probe."""
-_MANY: Final = 2000
+_MANY_DEAD_ENTRIES: Final = 2000
 """This many dead entries about double the time of a claim."""
 _IDLE_PAUSE_S: Final = 1.0
 """The minimum pause between probes while there are no floors."""
 _MIN_PAUSE_S: Final = 0.1
 _PAUSE_FACTOR: Final = 20
-"""The pause between probes, in multiples of a probe's duration."""
+"""The pause between probes while there are floors, in multiples of a probe's duration."""
 _PAUSE_FACTOR_IF_EMPTY: Final = 4
-_PRIORITIES: Final = 32
-_PRIORITY: Final = MessageData.__struct_fields__.index("priority")
+"""The same factor after a claim that found nothing, and so may have missed a message."""
+_MAX_PRIORITIES: Final = 32
+_PRIORITY_COLUMN: Final = MessageData.__struct_fields__.index("priority")
 
-_VISITED: Final = "pg_stat_get_xact_tuples_returned('mqlite_messages_ready'::regclass)"
-_FIRST: Final = """
+_ENTRIES_VISITED: Final = "pg_stat_get_xact_tuples_returned('mqlite_messages_ready'::regclass)"
+_SELECT_FIRST_READY: Final = """
     SELECT priority, sort_at, seq FROM mqlite_messages
      WHERE queue_id = $1 AND state = 'active' AND head = 1 {}
      ORDER BY priority DESC, sort_at, seq LIMIT 1
 """
 PROBE: Final = f"""
-    SELECT {_VISITED}, ARRAY(
+    SELECT {_ENTRIES_VISITED}, ARRAY(
         WITH RECURSIVE firsts AS (
-            ({_FIRST.format("")})
+            ({_SELECT_FIRST_READY.format("")})
             UNION ALL
-            SELECT next.* FROM firsts, LATERAL ({_FIRST.format("AND priority < firsts.priority")}) AS next)
-        SELECT ARRAY[priority, sort_at, seq] FROM firsts LIMIT {_PRIORITIES}), {_VISITED}
+            SELECT next.* FROM firsts, LATERAL ({_SELECT_FIRST_READY.format("AND priority < firsts.priority")}) AS next)
+        SELECT ARRAY[priority, sort_at, seq] FROM firsts LIMIT {_MAX_PRIORITIES}), {_ENTRIES_VISITED}
 """
 """Selects the first ready message of each priority. The counter of visited index entries is read
 before and after, which shows how many dead entries the scan passed."""
-_SCAN: Final = re.compile(
+_READY_SCAN: Final = re.compile(
     r"FROM \S+\.mqlite_messages(?: AS this)?\s+WHERE\s+(queue_id = \$\d AND state = 'active' AND head = 1"
     r".*?)ORDER BY priority DESC, sort_at, seq\s+(LIMIT (?:nullif\(.*?\)|[$\d]+(?: \+ 1)?))"
     r"( FOR UPDATE SKIP LOCKED)?",
     re.DOTALL,
 )
-_LOWEST: Final = (-MAX_INT64, 0)
+"""Matches the index scan in a claim. The groups are its conditions, its LIMIT and its row lock."""
+_LOWEST_POSITION: Final = (-MAX_INT64, 0)
 
 Position = tuple[int, int]
 """A message's position within its priority: `sort_at` and `seq`."""
@@ -77,9 +81,10 @@ Position = tuple[int, int]
 
 @cache
 def from_floors(sql: str, parameters: int, schema: str) -> str:
-    """Rewrites the statement to scan only `Floors.spans`, which are appended to its parameters."""
+    """Rewrites a claim to scan only `Floors.spans`. The four arrays of those spans become
+    additional parameters, after the statement's own `parameters`."""
     spans = ", ".join(f"${parameters + number}::bigint[]" for number in range(1, 5))
-    return _SCAN.sub(
+    return _READY_SCAN.sub(
         rf"""FROM unnest({spans}) AS span (high, low, first_at, first_seq), LATERAL (
             SELECT * FROM "{schema}".mqlite_messages
              WHERE \1 AND priority BETWEEN low AND high AND (sort_at, seq) >= (first_at, first_seq)
@@ -89,17 +94,19 @@ def from_floors(sql: str, parameters: int, schema: str) -> str:
 
 
 class Floors:
-    """Where claims on one queue start. Threads share it without a lock: a race only costs a
-    probe."""
+    """The floors of one queue. Threads share them without a lock: a race only costs a probe."""
 
     def __init__(self) -> None:
         self.spans: Sequence[str] = ()
-        """Ranges of priorities with their floors, as four arrays; empty while scans are cheap."""
+        """The ranges of priorities to scan, as four array literals: each range's highest and lowest
+        priority, and the `sort_at` and `seq` of its floor. It is empty while scans are cheap."""
         self.expected = 0
-        """The number of messages made ready by this process since the last probe, minus those
-        claimed."""
-        self._claimed: dict[int, Position] = {}
-        self._slow = False
+        """The number of messages that this process has made ready since the last probe, and has not
+        claimed yet. If a claim finds nothing although some are expected, they may be below a
+        floor."""
+        self._last_claimed: dict[int, Position] = {}
+        """The position of the last claimed message, by priority."""
+        self._last_claim_was_slow = False
         self._probed_at = float("-inf")
         self._probe_s = 0.0
 
@@ -107,7 +114,7 @@ class Floors:
         """Whether to probe before a claim, or after one that was `empty`."""
         elapsed = monotonic() - self._probed_at
         if not self.spans:
-            return self._slow and elapsed >= _IDLE_PAUSE_S
+            return self._last_claim_was_slow and elapsed >= _IDLE_PAUSE_S
         if empty:
             return self.expected > 0 or elapsed >= _PAUSE_FACTOR_IF_EMPTY * self._probe_s
         return elapsed >= max(_PAUSE_FACTOR * self._probe_s, _MIN_PAUSE_S)
@@ -115,27 +122,33 @@ class Floors:
     def probe(self, fetch: Callable[[], list[Row]]) -> None:
         """Set or drop the floors; `fetch` runs `PROBE`."""
         started = self._probed_at = monotonic()
-        self._slow, self.expected = False, 0
-        [(before, firsts, after)] = fetch()
-        if after - before >= _MANY and not self.spans:
-            # The first scan marks entries that no snapshot needs, so measure again without them.
+        self._last_claim_was_slow, self.expected = False, 0
+        [(visited_before, first_messages, visited_after)] = fetch()
+        if visited_after - visited_before >= _MANY_DEAD_ENTRIES and not self.spans:
+            # During a scan the server marks the entries that no snapshot needs, and later scans skip
+            # them. So measure again.
             started = monotonic()
-            [(before, firsts, after)] = fetch()
-        floors = self._claimed.copy()
-        for priority, *first in firsts:
-            floors[priority] = min(tuple(first), floors.get(priority, tuple(first)))
-        self.spans = _spans(floors) if after - before >= _MANY else ()
+            [(visited_before, first_messages, visited_after)] = fetch()
+        floors = self._last_claimed.copy()
+        for priority, *position in first_messages:
+            floors[priority] = min(tuple(position), floors.get(priority, tuple(position)))
+        self.spans = (
+            _spans_from_floors(floors)
+            if visited_after - visited_before >= _MANY_DEAD_ENTRIES
+            else ()
+        )
         self._probed_at = monotonic()
         self._probe_s = self._probed_at - started
 
     def note(self, claimed: Sequence[Row], seconds: float) -> None:
         """Records a claim's rows and its duration."""
-        self._slow = seconds >= SLOW_S
+        self._last_claim_was_slow = seconds >= SLOW_S
         if claimed:
             last = claimed[-1]
-            if len(self._claimed) >= _PRIORITIES:
-                self._claimed = {}
-            self._claimed[last[_PRIORITY]] = last[columns.WIDTH], last[0]
+            if len(self._last_claimed) >= _MAX_PRIORITIES:
+                self._last_claimed = {}
+            # A claimed row starts with `seq`, and has `sort_at` after the message's own columns.
+            self._last_claimed[last[_PRIORITY_COLUMN]] = last[columns.WIDTH], last[0]
 
 
 class QueueFloors(dict[int, Floors]):
@@ -156,14 +169,14 @@ class QueueFloors(dict[int, Floors]):
                 self.pop(effect.queue_id, None)
 
 
-def _spans(floors: dict[int, Position]) -> list[str]:
+def _spans_from_floors(floors: dict[int, Position]) -> list[str]:
     """Returns the four arrays of `Floors.spans`. Priorities without a floor are scanned in full."""
     spans: list[tuple[Any, ...]] = []
     high = MAX_INT64
     for priority in sorted(floors, reverse=True):
         if priority < high:
-            spans.append((high, priority + 1, *_LOWEST))
+            spans.append((high, priority + 1, *_LOWEST_POSITION))
         spans.append((priority, priority, *floors[priority]))
         high = priority - 1
-    spans.append((high, -MAX_INT64, *_LOWEST))
+    spans.append((high, -MAX_INT64, *_LOWEST_POSITION))
     return [array(column) for column in zip(*spans, strict=True)]

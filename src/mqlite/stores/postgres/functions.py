@@ -38,8 +38,9 @@ _OPTIONS: Final = {
     "at": "timestamptz DEFAULT NULL",
     "ttl": "interval DEFAULT NULL",
 }
-_TEXTS: Final = ", ".join(name for name, kind in _OPTIONS.items() if kind.startswith("text"))
-_STORED_AS: Final = {
+"""The function's optional arguments, which follow `queue` and `body`, with their declarations."""
+_TEXT_OPTIONS: Final = ", ".join(name for name, kind in _OPTIONS.items() if kind.startswith("text"))
+_COLUMN_EXPRESSIONS: Final = {
     "queue_id": "target.id",
     "state": "CASE WHEN due > 0 THEN 'scheduled' ELSE 'active' END",
     "sort_at": "CASE target.claim_order WHEN 'due_time' THEN visible ELSE 0 END",
@@ -61,33 +62,42 @@ _STORED_AS: Final = {
         for name in ("message_id", "correlation_id", "reply_to", "content_type", "subject")
     },
 }
-"""The expressions for columns that are not simply the argument of the same name. A NULL argument,
-which a trigger may pass from a nullable column, counts as omitted."""
+"""The expressions for columns that are not simply the argument of the same name. They use the
+variables of `_SEND`. A NULL argument, which a trigger may pass from a nullable column, counts as
+omitted."""
 
 
-def _with(sql: Sql, *values: str) -> str:
+def _inline_parameters(sql: Sql, *values: str) -> str:
     """Returns the statement with these expressions in place of its parameters."""
     text = statements.text(sql)
-    return re.sub(r"\$(\d+)(::text\[\])?", lambda found: values[int(found[1]) - 1], text)
+    return re.sub(r"\$(\d+)(::text\[\])?", lambda match: values[int(match[1]) - 1], text)
 
 
 def _lock(kind: LockKind, text: str) -> str:
-    """Returns SQL that locks the key `text` in the target queue, as an application's transaction
-    does."""
+    """Returns PL/pgSQL that locks a key in the target queue, as an application's transaction does.
+    `text` is the SQL expression for the key."""
     name = f"target.id || E'\\n' || {text}"
-    names = f"ARRAY[{name}]", "ARRAY[]::text[]", f"ARRAY['{locks.row_name(kind, '')}' || {name}]"
+    # These are the three lists of `locks.KeyLocks`. An application takes no engine lock, so the
+    # second list is empty.
+    lock_parameters = (
+        f"ARRAY[{name}]",
+        "ARRAY[]::text[]",
+        f"ARRAY['{locks.row_name(kind, '')}' || {name}]",
+    )
     rows, advisory = (
-        _with(Sql.no_lock(sql), *names).strip() for sql in (locks.LOCK_ROWS, locks.LOCK_ADVISORY)
+        _inline_parameters(Sql.no_lock(sql), *lock_parameters).strip()
+        for sql in (locks.LOCK_ROWS, locks.LOCK_ADVISORY)
     )
     return f"{rows}; {advisory.replace('SELECT', 'PERFORM', 1)}"
 
 
 _COLUMNS: Final = re.findall(r"\w+", send.INTO_MESSAGES.text.partition("(")[2].rpartition(")")[0])
+"""The column names in the engine's INSERT for messages."""
 _INSERT: Final = f"""
-    {send.INTO_MESSAGES.text} ({", ".join(_STORED_AS.get(name, name) for name in _COLUMNS)})
+    {send.INTO_MESSAGES.text} ({", ".join(_COLUMN_EXPRESSIONS.get(name, name) for name in _COLUMNS)})
     RETURNING seq INTO number;
 """
-_TEXT_LIMITS: Final = "".join(
+_TEXT_LIMIT_CHECKS: Final = "".join(
     f"""ELSIF octet_length({name}) > {MAX_TEXT_BYTES} THEN
         RAISE '{name} is over the limit of {MAX_TEXT_BYTES} bytes' USING ERRCODE = 'program_limit_exceeded';
     """
@@ -130,14 +140,14 @@ BEGIN
        OR (SELECT count(*) FROM jsonb_object_keys(properties)) > {MAX_PROPERTIES} THEN
         RAISE 'properties are over the limit of {MAX_PROPERTIES_BYTES} bytes of JSON, or {MAX_PROPERTIES} keys'
             USING ERRCODE = 'program_limit_exceeded';
-    {_TEXT_LIMITS}
+    {_TEXT_LIMIT_CHECKS}
     ELSIF at IS NOT NULL AND due <= sent_at THEN
         RAISE 'at must be in the future' USING ERRCODE = 'invalid_parameter_value';
     ELSIF ttl IS NOT NULL AND life <= 0 THEN
         RAISE 'ttl must be positive' USING ERRCODE = 'invalid_parameter_value';
     END IF;
     IF getdatabaseencoding() = 'SQL_ASCII' THEN -- it accepts bytes that no receiver could decode
-        PERFORM convert_to(concat_ws(' ', {_TEXTS}, described), 'UTF8');
+        PERFORM convert_to(concat_ws(' ', {_TEXT_OPTIONS}, described), 'UTF8');
     END IF;
     {fence.SHARED};
     SELECT * INTO target FROM mqlite_queues WHERE name = queue AND deleted_at IS NULL;
@@ -164,7 +174,7 @@ BEGIN
     END IF;
     IF target.dedup_window_ms > 0 THEN
         {_lock("dedup", "identity")};
-        FOR known IN {_with(dedup.SELECT_KNOWN, "target.id", "identity", "sent_at - target.dedup_window_ms")}
+        FOR known IN {_inline_parameters(dedup.SELECT_KNOWN, "target.id", "identity", "sent_at - target.dedup_window_ms")}
         LOOP
             IF known.body_digest <> digest THEN
                 RAISE 'message_id % was already used with another body', quote_literal(message_id)
@@ -176,11 +186,11 @@ BEGIN
     place := CASE target.ordering_mode WHEN 'strict_fifo' THEN '' ELSE nullif(group_id, '') END;
     IF place IS NOT NULL THEN
         {_lock("group_send", "place")};
-        {_with(fifo.SELECT_TAKEN, "target.id", "place").strip().replace("SELECT", "PERFORM", 1)};
+        {_inline_parameters(fifo.SELECT_TAKEN, "target.id", "place").strip().replace("SELECT", "PERFORM", 1)};
         first := CASE WHEN FOUND THEN 0 ELSE 1 END;
     END IF;
     IF first = 0 THEN
-        {_with(follow_ups.INSERT, "'group'", "target.id", "place", "0")};
+        {_inline_parameters(follow_ups.INSERT, "'group'", "target.id", "place", "0")};
     END IF;
     IF length(body) + octet_length(described) > {content.INLINE_BYTES} THEN
         {content.INTO_PAYLOADS.text} (body, described) RETURNING id INTO payload;
@@ -190,7 +200,7 @@ BEGIN
     END IF;
     {_INSERT}
     IF target.dedup_window_ms > 0 THEN
-        {_with(dedup.REMEMBER, "target.id", "identity", "digest", "number", "sent_at")};
+        {_inline_parameters(dedup.REMEMBER, "target.id", "identity", "digest", "number", "sent_at")};
     END IF;
     IF (due = 0 OR first = 0) AND {MAY_NOTIFY} THEN
         PERFORM pg_notify('CHANNEL', CASE first WHEN 1 THEN target.id::text ELSE '{FOLLOW_UP}' END);
@@ -198,31 +208,50 @@ BEGIN
     RETURN number;
 END
 """
+"""The body of the function for a `bytea` message. It validates the arguments, sends to each
+subscription if `queue` is a topic, checks for a duplicate, inserts the message, and notifies
+receivers. Its variables:
+
+- `target`: the queue's row.
+- `due`: the argument `at` in epoch milliseconds, or 0. `visible`: when it can first be claimed.
+- `life`: the time to live in milliseconds, or 0.
+- `described`: the properties as JSON text.
+- `identity`: the key for duplicate detection. `known`: an earlier message with that key.
+- `place`: the FIFO group, or NULL. `first`: 1 unless that group has earlier messages.
+- `payload`: the id of the separate row for a large body, or NULL.
+- `number`: the new message's sequence number, which is returned.
+"""
 _SEND_TEXT: Final = f"""
     SELECT mqlite_send(queue, convert_to(body, 'UTF8'), {", ".join(_OPTIONS)})
 """
-_KINDS: Final = {"bytea": ("plpgsql", _SEND), "text": ("sql", _SEND_TEXT)}
+"""The body of the function for a `text` message."""
+_OVERLOADS: Final = {"bytea": ("plpgsql", _SEND), "text": ("sql", _SEND_TEXT)}
+"""The language and body of each function, by the type of its `body` argument."""
 _SELECT_SOURCES: Final = """
     SELECT prosrc FROM pg_proc WHERE proname = 'mqlite_send' AND pronamespace = to_regnamespace($1)
 """
 
 
-def _source(schema: str, text: str) -> str:
+def _source_for_schema(schema: str, text: str) -> str:
     # Insert the channel last: it begins with mqlite_, and would be qualified like a table.
     return qualified(schema, text).replace("CHANNEL", common_channel(schema))
 
 
 def installed(connection: Connection, schema: str) -> bool:
     """Whether the functions exist and match this version's source."""
-    found = {source for (source,) in connection.execute(_SELECT_SOURCES, (schema,)).fetchall()}
-    return found == {_source(schema, text) for _, text in _KINDS.values()}
+    installed_sources = {
+        source for (source,) in connection.execute(_SELECT_SOURCES, (schema,)).fetchall()
+    }
+    return installed_sources == {
+        _source_for_schema(schema, text) for _, text in _OVERLOADS.values()
+    }
 
 
 def install(connection: Connection, schema: str) -> None:
     """Creates or replaces the functions."""
     options = ", ".join(f"{name} {kind}" for name, kind in _OPTIONS.items())
-    for kind, (language, text) in _KINDS.items():
+    for kind, (language, text) in _OVERLOADS.items():
         connection.execute(
             f'CREATE OR REPLACE FUNCTION "{schema}".mqlite_send(queue text, body {kind}, {options})'
-            f" RETURNS bigint LANGUAGE {language} AS $mqlite${_source(schema, text)}$mqlite$"
+            f" RETURNS bigint LANGUAGE {language} AS $mqlite${_source_for_schema(schema, text)}$mqlite$"
         )

@@ -1,4 +1,8 @@
-"""Lets sync code await, through greenlets, so that one runner serves sync and async connections."""
+"""Lets sync code await, so that the same code serves sync and async connections.
+
+`run_awaiting` runs the sync function in a greenlet. `wait_for` switches back to it with an
+awaitable, and is resumed with the result.
+"""
 
 from __future__ import annotations
 
@@ -16,25 +20,26 @@ def wait_for(awaitable: Awaitable[T]) -> T:
 
     This works only inside `run_awaiting`, or SQLAlchemy's `run_sync`, which does the same.
     """
-    loop = getcurrent().parent
-    assert loop is not None
-    value: T = loop.switch(awaitable)
+    event_loop_greenlet = getcurrent().parent
+    assert event_loop_greenlet is not None
+    value: T = event_loop_greenlet.switch(awaitable)
     return value
 
 
 async def run_awaiting(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Runs a sync function that may call `wait_for`, and returns its result. If the task is
     canceled, `wait_for` raises, so that the function can clean up."""
-    here = getcurrent()
-    running: Any = greenlet(function, here)
-    running.gr_context = here.gr_context
-    value = running.switch(*args, **kwargs)
-    while not running.dead:
+    parent = getcurrent()
+    child: Any = greenlet(function, parent)
+    child.gr_context = parent.gr_context  # share the task's context variables
+    # Each switch returns the next awaitable, or the function's result once it has ended.
+    value = child.switch(*args, **kwargs)
+    while not child.dead:
         try:
-            arrived = await value
+            awaited_result = await value
         except BaseException as error:
-            value = running.throw(error)
+            value = child.throw(error)
         else:
-            value = running.switch(arrived)
+            value = child.switch(awaited_result)
     result: T = value
     return result

@@ -1,7 +1,10 @@
-"""Runs operations inside a transaction on the caller's own connection.
+"""Runs operations inside a transaction on the application's own connection, a *joined* transaction.
 
-Each runs in a savepoint, so that a failure leaves the transaction usable. Receivers are woken by a
-notification, which the server sends on commit and discards on rollback.
+Each operation runs in a savepoint, so that a failure leaves the transaction usable. Receivers are
+woken by a notification, which the server sends on commit and discards on rollback.
+
+A *follow-up* is work that such a transaction only records, because doing it would lock rows that
+other writers need. A worker does it after the commit.
 """
 
 from __future__ import annotations
@@ -51,11 +54,22 @@ SELECT_TABLES: Final = f"""
            'mqlite_messages'::regclass::oid::bigint, min(applied_at)
       FROM mqlite_ledger
 """
+"""Selects everything that is checked before an operation:
+
+- the isolation level, or NULL if it is READ COMMITTED;
+- an unsupported setting, or NULL;
+- the number of applied migrations;
+- whether the schema is the target of an unfinished `mqlite copy`;
+- the three fields of `Tables`.
+"""
 _SET_ENCODING: Final = "SELECT FROM set_config('client_encoding', $1, true)"
 
 
 class Tables(NamedTuple):
-    """Identifies one queue's tables, to check that a connection leads to the right database."""
+    """Identifies one queue's tables, to check that a connection leads to the right database.
+
+    `table` is the OID of the messages table, and `made_at` is the time of the first migration.
+    """
 
     database: str
     table: int
@@ -64,8 +78,8 @@ class Tables(NamedTuple):
 
 def find_tables(connection: Connection, schema: str) -> Tables:
     """Returns the identity of the queue's tables in this schema."""
-    [(_, _, _, _, *found)] = connection.execute(qualified(schema, SELECT_TABLES)).fetchall()
-    return Tables(*found)
+    [(_, _, _, _, *identity)] = connection.execute(qualified(schema, SELECT_TABLES)).fetchall()
+    return Tables(*identity)
 
 
 class JoinedRunner(PostgresRunner):
@@ -103,23 +117,29 @@ class PostgresJoined:
         return recognise(self._connection)
 
     def run(self, operation: Operation[T], *, is_retry: bool = False) -> T:
+        """Runs the operation in a savepoint. It is retried once if another transaction has just
+        inserted the same key."""
         self._admit()
         self.caller.check()
-        caller: Any = self.caller  # it has the only method that this runner needs, `cursor`
+        caller: Any = self.caller  # stands in for a connection: the runner needs only `cursor`
         try:
-            stored_as, encoding = map(self.caller.setting, ("server_encoding", "client_encoding"))
-        except psycopg.Error as closed:
-            reraise(closed)
-        runner = JoinedRunner(caller, self._clock, SharedNames(), self._schema, encoding=stored_as)
+            server_encoding, client_encoding = map(
+                self.caller.setting, ("server_encoding", "client_encoding")
+            )
+        except psycopg.Error as connection_error:
+            reraise(connection_error)
+        runner = JoinedRunner(
+            caller, self._clock, SharedNames(), self._schema, encoding=server_encoding
+        )
         try:
             runner.execute("SAVEPOINT joined_by_mqlite")
-            if encoding != "UTF8":  # a rollback to the savepoint also restores the encoding
+            if client_encoding != "UTF8":  # a rollback to the savepoint also restores the encoding
                 runner.execute(_SET_ENCODING, ("UTF8",))
             self._check_tables(runner, writes=not operation.reads)
             result = runner.run(operation)
             self._notify(runner)
-            if encoding != "UTF8":
-                runner.execute(_SET_ENCODING, (encoding,))
+            if client_encoding != "UTF8":
+                runner.execute(_SET_ENCODING, (client_encoding,))
             runner.execute("RELEASE SAVEPOINT joined_by_mqlite")
         except BaseException as error:
             _undo(runner)
@@ -129,43 +149,50 @@ class PostgresJoined:
         return result
 
     def _check_tables(self, runner: PostgresRunner, *, writes: bool) -> None:
+        """Raises unless the connection's settings and schema suit this queue. For a write, it first
+        takes the lock that keeps queues from being deleted."""
         if writes:
             runner.execute(fence.SHARED_IN_ANY_SCHEMA)
-        [(isolation, unsupported, version, unfinished, *found)] = runner.execute(SELECT_TABLES)
+        [(other_isolation, unsupported, applied_migrations, unfinished, *identity)] = (
+            runner.execute(SELECT_TABLES)
+        )
         if unfinished:
             raise unfinished_copy(f"the schema {self._schema!r}")
         settings.check_supported(unsupported)
-        if isolation and writes:
+        if other_isolation and writes:
             raise InvalidArgument(
-                f"the transaction's isolation level is {isolation.upper()}: a queue can only be "
+                f"the transaction's isolation level is {other_isolation.upper()}: a queue can only be "
                 "joined in READ COMMITTED; set that level explicitly if "
                 "default_transaction_isolation differs"
             )
-        if version != len(migrations()):
+        if applied_migrations != len(migrations()):
             raise SchemaMismatch(
                 f"the queue in schema {self._schema!r} is from another version of mqlite: use the "
                 "same one in every process"
             )
-        if self._tables not in (None, Tables(*found)):
+        if self._tables not in (None, Tables(*identity)):
             raise InvalidArgument(
-                f"connection is to the database {found[0]!r}, and the queue is in another one"
+                f"connection is to the database {identity[0]!r}, and the queue is in another one"
             )
 
     def _notify(self, runner: PostgresRunner) -> None:
+        """Queues a notification for the operation's effects. `notifications/channels.py` describes
+        its *words*. A two-phase transaction sends none, because PREPARE TRANSACTION fails after
+        NOTIFY."""
         effects = runner.take_effects()
-        ready = set()
+        words = set()
         if has_follow_ups(effects):
-            ready.add(FOLLOW_UP)
+            words.add(FOLLOW_UP)
             self._on_follow_up()
         for effect in effects:
             if isinstance(effect, Ready):
-                ready.add(str(effect.queue_id))
+                words.add(str(effect.queue_id))
             elif isinstance(effect, Signal):
-                ready.add(str(-effect.channel))
-            elif isinstance(effect, Unrouted):
+                words.add(str(-effect.channel))
+            elif isinstance(effect, Unrouted):  # a subscription's filter failed
                 report(logging.getLogger("mqlite"), effect)
-        if ready and not self.caller.two_phase():
-            runner.execute(NOTIFY, notifications(common_channel(self._schema), ready))
+        if words and not self.caller.two_phase():
+            runner.execute(NOTIFY, notifications(common_channel(self._schema), words))
 
     def _reraise(self, error: BaseException) -> NoReturn:
         """Raises the error, translated for the owner of a joined transaction."""
@@ -228,5 +255,5 @@ def join(
     joined = PostgresJoined(connection, clock, schema, tables, admit, on_follow_up)
     if is_async(connection):
         return AsyncPostgresJoined(joined)
-    _ = joined.caller
+    _ = joined.caller  # raises now if the connection cannot be joined
     return joined

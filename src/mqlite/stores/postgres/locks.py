@@ -1,14 +1,16 @@
 """The locks on keys: FIFO groups, dedup ids, unique keys, stored values and limits.
 
-A lock lasts until its transaction ends, which in an application can take long. So there are two kinds:
+A lock lasts until its transaction ends, which can take long if the transaction is an application's.
+So there are two kinds:
 
-- A *row lock* in `mqlite_locks` is on exactly one key, and needs no shared memory however many there
-  are. Only operations that write under that key take it.
-- An *engine lock* is one of 1,024 advisory locks that all keys share. Claims, settlements and
-  maintenance take these, and an application's transaction never does.
+- A *row lock* is a row of `mqlite_locks`. It covers exactly one key, and needs no shared memory
+  however many there are. Only operations that write under that key take it.
+- An *engine lock* is one of 1,024 advisory locks, to which all keys are hashed. Only mqlite's own
+  short transactions take these: claims, settlements and maintenance.
 
-Version 0.2 takes one of 1,024 other advisory locks for either purpose. Taking that one in shared mode
-keeps its processes out during an upgrade, and makes no transaction of this version wait for another.
+Version 0.2 hashes all keys to another 1,024 advisory locks, and may run concurrently during an
+upgrade. We also take its lock for a key, in shared mode. That excludes its processes, and makes
+none of our own transactions wait for another.
 """
 
 from __future__ import annotations
@@ -22,8 +24,12 @@ from mqlite.engine.statements import LockKey, LockKind
 from mqlite.engine.steps import Row
 from mqlite.errors import Unavailable
 
-_CLASS: Final = "'mqlite_messages'::regclass::oid::int4"
+_LOCK_NAMESPACE: Final = "'mqlite_messages'::regclass::oid::int4"
+"""The first key of every advisory lock. It is the OID of a table, so that each schema has its own
+locks."""
 _BUCKETS: Final = 1024
+"""The second key is a *bucket*. The first 1,024 are those of version 0.2, and the next are the
+engine locks."""
 
 
 def _bucket(name: str) -> str:
@@ -32,29 +38,31 @@ def _bucket(name: str) -> str:
 
 def try_engine_lock(name: str) -> str:
     """Returns an SQL condition that tries to take the engine lock for the expression `name`."""
-    return f"""(pg_try_advisory_xact_lock_shared({_CLASS}, {_bucket(name)})
-        AND pg_try_advisory_xact_lock({_CLASS}, {_BUCKETS} + {_bucket(name)}))"""
+    return f"""(pg_try_advisory_xact_lock_shared({_LOCK_NAMESPACE}, {_bucket(name)})
+        AND pg_try_advisory_xact_lock({_LOCK_NAMESPACE}, {_BUCKETS} + {_bucket(name)}))"""
 
 
 LOCK_ADVISORY: Final = f"""
-    SELECT count(CASE WHEN bucket < {_BUCKETS} THEN pg_advisory_xact_lock_shared({_CLASS}, bucket)
-                      ELSE pg_advisory_xact_lock({_CLASS}, bucket) END)
+    SELECT count(CASE WHEN bucket < {_BUCKETS} THEN pg_advisory_xact_lock_shared({_LOCK_NAMESPACE}, bucket)
+                      ELSE pg_advisory_xact_lock({_LOCK_NAMESPACE}, bucket) END)
       FROM (SELECT {_bucket("name")} AS bucket FROM unnest($1::text[]) AS name
              UNION
             SELECT {_BUCKETS} + {_bucket("name")} FROM unnest($2::text[]) AS name
              ORDER BY bucket) AS buckets
 """
+"""Takes the locks of version 0.2 for the names in `$1`, and the engine locks for those in `$2`."""
 LOCK_ROWS: Final = """
     INSERT INTO mqlite_locks (hash)
     SELECT DISTINCT hashtextextended(name, 0) FROM unnest($3::text[]) AS name ORDER BY 1
         ON CONFLICT (hash) DO UPDATE SET hash = excluded.hash WHERE false
 """
-"""An existing row is locked without being rewritten."""
+"""Takes the row locks for the names in `$3`. `WHERE false` locks an existing row without rewriting
+it."""
 LOCK_BOTH: Final = f"""
     WITH locked AS ({LOCK_ROWS} RETURNING 1) {LOCK_ADVISORY} WHERE (SELECT count(*) FROM locked) >= 0
 """
-"""The WHERE clause forces the row locks to come first, because a transaction must not wait for them
-while it holds an engine lock."""
+"""Takes the locks of `LOCK_ROWS` and `LOCK_ADVISORY`. The WHERE clause forces the row locks to come
+first, because a transaction must not wait for them while it holds an engine lock."""
 TRY_ENGINE: Final = f"SELECT 1 FROM unnest($1::text[]) AS name WHERE NOT {try_engine_lock('name')}"
 """Tries to take the engine locks. Returns no row if it got all of them."""
 SET_TIMEOUT: Final = "SELECT set_config('lock_timeout', $1, true)"
@@ -69,16 +77,19 @@ class KeyLocks(NamedTuple):
 
     @classmethod
     def of(cls, kind: LockKind, names: Iterable[str], *, in_caller: bool) -> KeyLocks:
-        given: frozenset[str] = frozenset(names)
+        """Returns the locks for these keys. `statements.LockKind` in the engine explains each
+        `kind`, and `in_caller` means that the transaction is an application's."""
+        keys: frozenset[str] = frozenset(names)
         if kind in ("engine", "named"):
-            return cls(given, given)
-        rows = frozenset(row_name(kind, name) for name in given)
+            return cls(previous_version=keys, engine=keys)
+        rows = frozenset(row_name(kind, name) for name in keys)
         if kind == "unique":  # the unique index already excludes version 0.2
             return cls(rows=rows)
-        return cls(given, given if kind == "group_send" and not in_caller else frozenset(), rows)
+        engine = keys if kind == "group_send" and not in_caller else frozenset()
+        return cls(previous_version=keys, engine=engine, rows=rows)
 
     def plus(self, other: KeyLocks) -> KeyLocks:
-        return KeyLocks(*(own | more for own, more in zip(self, other, strict=True)))
+        return KeyLocks(*(own | added for own, added in zip(self, other, strict=True)))
 
     def minus(self, other: KeyLocks) -> KeyLocks:
         return KeyLocks(*(own - held for own, held in zip(self, other, strict=True)))
@@ -136,16 +147,17 @@ class KeyLocker:
         An operation that already holds engine locks does not wait, and raises LockedLate instead.
         """
         names = (name for row in rows for name in key.names(row))
-        wanted = KeyLocks.of(key.kind, names, in_caller=self._in_caller).minus(self._held)
-        if not any(wanted):
+        missing = KeyLocks.of(key.kind, names, in_caller=self._in_caller).minus(self._held)
+        if not any(missing):
             return
         if not self._held.engine:
             self.set_timeout(self._wait_ms)
-            self._take(wanted)
-        elif not self._try_take(wanted):
-            raise LockedLate(self._held.plus(wanted))
-        if not self._in_caller:  # a caller may lose locks by rolling back to a savepoint
-            self._held = self._held.plus(wanted)
+            self._take(missing)
+        elif not self._try_take_without_waiting(missing):
+            raise LockedLate(self._held.plus(missing))
+        if not self._in_caller:
+            # An application's locks are not remembered, because a rollback to a savepoint drops them.
+            self._held = self._held.plus(missing)
 
     def set_timeout(self, ms: int) -> None:
         if ms != self.timeout_ms:
@@ -160,7 +172,8 @@ class KeyLocker:
                 raise held_open("key") from error
             raise
 
-    def _try_take(self, wanted: KeyLocks) -> bool:
+    def _try_take_without_waiting(self, wanted: KeyLocks) -> bool:
+        """Takes the locks if they are free, and returns whether it got all of them."""
         if not wanted.rows:
             return not self._execute(TRY_ENGINE, ([*wanted.engine],))
         timeout_ms = self.timeout_ms

@@ -27,16 +27,18 @@ class SharedNames:
 
     def __init__(self) -> None:
         self.latest = KnownNames(-1)
+        """The cache of the highest version seen. No database has version -1, so the first use
+        replaces it."""
 
     def at(self, catalogue: int) -> KnownNames:
         """Returns the cache for this version. It becomes `latest`, unless a later version was
         seen."""
-        known = self.latest
-        if known.catalogue != catalogue:
-            known = KnownNames(catalogue)
+        cache = self.latest
+        if cache.catalogue != catalogue:
+            cache = KnownNames(catalogue)
             if catalogue > self.latest.catalogue:
-                self.latest = known
-        return known
+                self.latest = cache
+        return cache
 
     def forget(self) -> None:
         """Resets the cache. After a failover, the new server's version numbers may differ."""

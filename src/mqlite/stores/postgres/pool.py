@@ -27,19 +27,25 @@ _IDLE_S: Final = 10.0
 class ConnectionPool:
     """A pool of up to `size` connections.
 
-    A caller that finds no idle connection opens one itself, and so sees any connection error.
-    Connections that the server has closed are discarded.
+    A caller first takes one of `size` *permits*. If it then finds no idle connection, it opens one
+    itself, and so sees any connection error. Connections that the server has closed are discarded.
+
+    A signal handler can raise between any two Python instructions (an *interrupt*), but not inside
+    a C call. So permits and connections are moved into a local list with `list.extend(map(...))`,
+    which is a single C call, and the cleanup code checks that list.
     """
 
     def __init__(self, connect: Callable[[float], Connection], size: int) -> None:
         self.size = size
         self.waits = 0
+        """How often a caller has had to wait, because all connections were in use."""
         self.waited_s = 0.0
-        """How often, and for how long in total, callers have waited because all were in use."""
+        """The total time of those waits."""
         self._connect = connect
         self._closed = False
-        self._counting = threading.Lock()
+        self._statistics_lock = threading.Lock()
         self._idle: deque[tuple[float, Connection]] = deque()
+        """The idle connections, oldest first, each with the monotonic time of its last use."""
         self._permits: queue.SimpleQueue[None] = queue.SimpleQueue()
         for _ in range(size):
             self._permits.put(None)
@@ -57,11 +63,11 @@ class ConnectionPool:
         """Checks out a connection until `putconn`. Raises Unavailable if none becomes free in time,
         and the driver's OperationalError."""
         deadline = monotonic() + timeout
-        taken: list[tuple[float, Connection]] = []
+        held_entries: list[tuple[float, Connection]] = []
         permit: list[None] = []
         try:
-            self._enter(permit, timeout)
-            return self._take(taken, deadline)
+            self._acquire_permit(permit, timeout)
+            return self._take_connection(held_entries, deadline)
         except BaseException:
             if permit:
                 self._permits.put(None)
@@ -71,33 +77,35 @@ class ConnectionPool:
         """Calls `work` with a connection. If a signal handler raises at any point, the connection
         is closed, which ends its transaction. Raises the same errors as `getconn`."""
         deadline = monotonic() + timeout
-        taken: list[tuple[float, Connection]] = []
+        held_entries: list[tuple[float, Connection]] = []
         permit: list[None] = []
-        keep = None
+        put_back = None
         try:
-            self._enter(permit, timeout)
-            connection = self._take(taken, deadline)
+            self._acquire_permit(permit, timeout)
+            connection = self._take_connection(held_entries, deadline)
             try:
                 result = work(connection)
             except (MqliteError, psycopg.Error) as error:
-                # that server is no longer the primary
+                # After a read-only error the connection is closed: its server is no longer the
+                # primary.
                 if not isinstance(error, ReadOnlySqlTransaction):
-                    keep = self._prepare_reuse(connection)
+                    put_back = self._prepare_reuse(connection)
                 raise
-            keep = self._prepare_reuse(connection)
+            put_back = self._prepare_reuse(connection)
             return result
         finally:
             try:
-                if keep is not None:
-                    keep()
-                elif taken:
-                    taken[-1][1].pgconn.finish()
+                if put_back is not None:
+                    put_back()
+                elif held_entries:
+                    held_entries[-1][1].pgconn.finish()
             finally:
                 if permit:
                     self._permits.put(None)
 
-    def _enter(self, permit: list[None], timeout: float) -> None:
-        """Moves a permit into the list in one C call, so that an interrupt cannot lose it."""
+    def _acquire_permit(self, permit: list[None], timeout: float) -> None:
+        """Moves a permit into the list `permit`. Raises Unavailable if none is free within
+        `timeout`."""
         try:
             return permit.extend(map(self._permits.get, (False,)))
         except queue.Empty:
@@ -111,35 +119,40 @@ class ConnectionPool:
                 retry_after=1,
             ) from None
         finally:
-            with self._counting:
+            with self._statistics_lock:
                 self.waits += 1
                 self.waited_s += monotonic() - started
 
-    def _take(self, taken: list[tuple[float, Connection]], deadline: float) -> Connection:
-        """Returns an idle or new connection. It is also appended to `taken`, for cleanup after an
+    def _take_connection(
+        self, held_entries: list[tuple[float, Connection]], deadline: float
+    ) -> Connection:
+        """Returns an idle or new connection. It is also appended to `held_entries`, for cleanup after an
         interrupt."""
         while self._idle:
             try:
-                taken.extend(map(deque.pop, (self._idle,)))
+                held_entries.extend(map(deque.pop, (self._idle,)))
             except IndexError:  # another thread took the last one
                 break
-            if _alive(taken[-1][1]):
-                return taken[-1][1]
+            if _is_alive(held_entries[-1][1]):
+                return held_entries[-1][1]
         connection = self._connect(deadline - monotonic())
-        taken.append((0, connection))
-        # or psycopg would accumulate notifications that a pooler passes on
+        held_entries.append((0, connection))
+        # Without a handler, psycopg would accumulate the notifications that a pooler passes on.
         connection.add_notify_handler(_ignore)
         return connection
 
     def _prepare_reuse(self, connection: Connection) -> Callable[[], None] | None:
-        """Rolls back any open transaction. Returns a C-level callable that puts the connection back
-        into the pool, or None if the connection is unusable."""
+        """Closes expired idle connections, and rolls back any open transaction on this one.
+
+        Returns a function that puts the connection back into the pool in a single C call, or None
+        if the connection is unusable.
+        """
         now = monotonic()
         # If one connection has stopped responding, the idle ones probably have too. Close them all,
         # since each would take just as long to fail.
-        oldest = now if getattr(connection, "went_silent", False) else now - _IDLE_S
+        cutoff = now if getattr(connection, "went_silent", False) else now - _IDLE_S
         with suppress(IndexError):
-            while self._idle and self._idle[0][0] < oldest:
+            while self._idle and self._idle[0][0] < cutoff:
                 self._idle.popleft()[1].close()
         if connection.pgconn.transaction_status != TransactionStatus.IDLE:
             with suppress(psycopg.Error):
@@ -168,7 +181,7 @@ def _ignore(notification: psycopg.Notify) -> None:
     pass
 
 
-def _alive(connection: Connection) -> bool:
+def _is_alive(connection: Connection) -> bool:
     """Whether the connection is still open, as far as that can be seen without a round trip."""
     try:
         connection.pgconn.consume_input()  # reads the server's final error message, if any

@@ -1,7 +1,8 @@
 """Drives an operation's steps over one connection to PostgreSQL.
 
 "Names" are the cached queues and topics. They are valid for one version of the *catalogue*, a
-counter that every change to them increments. The *fence* is the table lock of `fence.py`.
+counter that every change to them increments. The *fence* (`fence.py`) is a table lock that writers
+share. An operation that runs *alone*, such as deleting a queue, takes it exclusively.
 """
 
 from __future__ import annotations
@@ -48,8 +49,8 @@ T = TypeVar("T")
 
 _Fetch = Callable[[str, Sequence[Any]], list[Row]]
 
-_ROWS: Final = 4096
-_TABLE: Final = re.compile(r"(?<![\w\".])(mqlite_\w+)")
+_MAX_INSERT_ROWS: Final = 4096
+_TABLE_NAME: Final = re.compile(r"(?<![\w\".])(mqlite_\w+)")
 
 SELECT_VERSION: Final = "SELECT version FROM mqlite_catalogue"
 LOCK_VERSION: Final = f"{SELECT_VERSION} FOR NO KEY UPDATE"
@@ -71,14 +72,16 @@ WAIT_BY_INDEX: Final = f"{SET_TIMEOUT}, " + ", ".join(
         "max_parallel_workers_per_gather",
     )
 )
-"""Forces index scans for statements on jobs, because a plan made for a small table would be kept
-while one request adds thousands of rows. JIT and parallel workers never pay off here."""
-_OUT_OF_ORDER_MS: Final = 150
+"""Sets the lock timeout to `$1`, and forces index scans for statements on jobs. Otherwise a plan
+for a small table would be kept while one request adds thousands of rows. JIT and parallel workers
+never pay off here."""
+_UNORDERED_LOCK_MS: Final = 150
 """The timeout for a lock that may deadlock. It ends long before the server's deadlock check."""
 
 
 class Text(NamedTuple):
-    """A statement translated for PostgreSQL, with its locking needs."""
+    """A statement translated for PostgreSQL. `lock` names the keys to lock before it runs, and
+    `alone` is whether it needs the fence exclusively."""
 
     sql: str
     lock: LockKey | None
@@ -125,14 +128,14 @@ class PostgresRunner(Driver):
         """Publishes the effects of an autocommitted statement, if a transaction follows it."""
         self._connection = connection
         self._cursor = connection.cursor()
-        self._shared = shared
+        self._shared_names = shared
         self._schema = schema
         self._encoding = encoding
         self._floors = floors.QueueFloors() if queue_floors is None else queue_floors
         self._locker = KeyLocker(self.execute)
-        self._autocommits = True
+        self._may_autocommit = True
         """Whether single statements may run outside a transaction."""
-        self._same = f"{SAME} AND {statements.UNFLUSHED}" if synchronous == "OFF" else SAME
+        self._version_check = f"{SAME} AND {statements.UNFLUSHED}" if synchronous == "OFF" else SAME
         self._flushes_leases = synchronous not in ("NORMAL", "OFF")
         super().__init__(clock, shared, earliest)
         self._handlers[Append] = self._append
@@ -150,29 +153,34 @@ class PostgresRunner(Driver):
     ) -> None:
         """Resets the runner for one `operation`, or for a caller's transaction if there is none.
 
-        `alone` takes the fence exclusively. `wait_s` is the lock timeout, or 0 for none. `locks`
-        are taken first. `unlocked` lets the operation try a single statement. `naming` locks the
-        catalogue's version from the start, so that other changes of names must wait.
+        - `alone` takes the fence exclusively.
+        - `wait_s` is the lock timeout, or 0 for none.
+        - `locks` are key locks to take first.
+        - `unlocked` lets a send try to do everything in one autocommitted statement.
+        - `naming` locks the catalogue's version from the start, so that other changes of names must
+          wait.
         """
-        self._naming = naming
-        self.unlocked = unlocked and self._autocommits
+        self._locks_version = naming
+        self.unlocked = unlocked and self._may_autocommit
         self.effects.clear()
-        self._names = self._known = self._shared.latest
-        self._used_cached_names = self._changes = self._contacted_server = self._unverified = False
-        self._among_jobs = self._has_committed = False
+        self._names = self._versioned_names = self._shared_names.latest
+        self._used_cached_names = self._changes_names = self._contacted_server = (
+            self._names_unverified
+        ) = False
+        self._touched_jobs = self._has_committed = False
         self.in_caller = operation is None
-        self._single = operation is not None
+        self._single_operation = operation is not None
         """Whether the transaction holds one operation, and is not a caller's."""
         self._began_locked = any(locks)
-        self._leases = operation is not None and not self._flushes_leases
-        """Whether a commit that takes a lease may skip waiting for the disk."""
-        self._reads = operation is not None and operation.reads
+        self._async_lease_commit = operation is not None and not self._flushes_leases
+        """Whether a commit that only leases messages may skip waiting for the disk."""
+        self._read_only = operation is not None and operation.reads
         self.repeatable = operation is not None and operation.repeatable
         self._no_wait = operation is not None and operation.no_wait
-        self._alone = alone
+        self._exclusive_fence = alone
         self._wait_ms = math.ceil(wait_s * 1000)
         self._locker.reset(locks, self._wait_ms, in_caller=self.in_caller, no_wait=self._no_wait)
-        self._catalogue = 0
+        self._new_catalogue = 0
 
     def run(self, operation: Operation[T]) -> T:
         """See `Driver.run`. If the outcome rests on cached names alone, this first checks with the
@@ -186,30 +194,33 @@ class PostgresRunner(Driver):
         return result
 
     def _confirm_names(self) -> None:
-        if self._used_cached_names and (self._unverified or not self._contacted_server):
+        if self._used_cached_names and (self._names_unverified or not self._contacted_server):
             self._check_catalogue()
 
     def forget_names(self) -> None:
         """Discards the transaction's changes of names, after a rollback to a savepoint."""
-        if self._changes:
+        if self._changes_names:
             self._names = NameCache()
 
     def finish(self) -> None:
         """Increments the catalogue's version before the commit, if names were changed. Raises
         Outdated if another transaction has changed any meanwhile, and may have taken a new name."""
-        if self._changes:
-            [(self._catalogue,)] = self.execute(NEXT_VERSION)
-            if self._single and self._catalogue != self._known.catalogue + 1:
+        if self._changes_names:
+            [(self._new_catalogue,)] = self.execute(NEXT_VERSION)
+            if (
+                self._single_operation
+                and self._new_catalogue != self._versioned_names.catalogue + 1
+            ):
                 raise Outdated
 
     def committed(self) -> None:
         """Invalidates the shared name cache after a commit that changed names."""
-        if self._catalogue:
-            self._shared.at(self._catalogue)
+        if self._new_catalogue:
+            self._shared_names.at(self._new_catalogue)
 
     @property
     def changes_names(self) -> bool:
-        return self._changes
+        return self._changes_names
 
     @property
     def in_transaction(self) -> bool:
@@ -222,35 +233,38 @@ class PostgresRunner(Driver):
             self._has_committed = False
             self.publish(self.take_effects())
         try:
-            self._cursor.execute(self._opening(), prepare=False)
+            self._cursor.execute(self._begin_sql(), prepare=False)
         except LockNotAvailable as error:
-            if self._alone:
+            if self._exclusive_fence:
                 raise FenceBusy("a transaction that writes to the queues is still open") from error
             raise
-        while self._cursor.nextset():
+        while self._cursor.nextset():  # skip to the result of the last statement
             pass
         [(catalogue,)] = self._cursor.fetchall()
-        self._contacted_server, self._unverified = True, False
-        if catalogue != self._known.catalogue:
+        self._contacted_server, self._names_unverified = True, False
+        if catalogue != self._versioned_names.catalogue:
             if self._used_cached_names:
-                self._shared.latest = KnownNames(catalogue)
+                self._shared_names.latest = KnownNames(catalogue)
                 raise Outdated
-            self._names = self._known = self._shared.at(catalogue)
+            self._names = self._versioned_names = self._shared_names.at(catalogue)
         self._locker.take_initial()
 
-    def _opening(self) -> str:
+    def _begin_sql(self) -> str:
         """Returns the statements that begin a transaction. The last reads the catalogue's
         version."""
-        steps = ["BEGIN ISOLATION LEVEL READ COMMITTED"]
-        if self._alone:
-            briefly = min(self._wait_ms, fence.EXCLUSIVE_WAIT_MS)
-            steps += f"SET LOCAL lock_timeout = {briefly}", qualified(self._schema, fence.EXCLUSIVE)
+        commands = ["BEGIN ISOLATION LEVEL READ COMMITTED"]
+        if self._exclusive_fence:
+            fence_wait_ms = min(self._wait_ms, fence.EXCLUSIVE_WAIT_MS)
+            commands += (
+                f"SET LOCAL lock_timeout = {fence_wait_ms}",
+                qualified(self._schema, fence.EXCLUSIVE),
+            )
         if self._wait_ms:
-            steps.append(f"SET LOCAL lock_timeout = {self._wait_ms}")
-        if not (self._alone or self._reads):
-            steps.append(qualified(self._schema, fence.SHARED))
-        version = LOCK_VERSION if self._naming else SELECT_VERSION
-        return "; ".join([*steps, qualified(self._schema, version)])
+            commands.append(f"SET LOCAL lock_timeout = {self._wait_ms}")
+        if not (self._exclusive_fence or self._read_only):
+            commands.append(qualified(self._schema, fence.SHARED))
+        version = LOCK_VERSION if self._locks_version else SELECT_VERSION
+        return "; ".join([*commands, qualified(self._schema, version)])
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
         """Runs one of the store's own statements, which needs no translation."""
@@ -268,14 +282,14 @@ class PostgresRunner(Driver):
         # Test `rownumber`, because `description` would build an object for each column.
         return cursor.fetchall() if cursor.rownumber is not None else []
 
-    def _commit(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
+    def _autocommit(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
         """Runs a statement outside a transaction, so that it autocommits."""
         try:
             with committing(self._connection, repeatable=self.repeatable):
                 return self._query(sql, parameters)
         except SerializationFailure:
-            self._autocommits = False
-            raise Outdated from None
+            self._may_autocommit = False
+            raise Outdated from None  # restarts the operation, now in a transaction
 
     def _resolve(self, step: Any) -> Queue | Topic | None:
         if not isinstance(step.name, str):
@@ -290,22 +304,22 @@ class PostgresRunner(Driver):
         return found
 
     def _changed(self, step: Changed) -> None:
-        if not self._changes:
-            self._changes = True
+        if not self._changes_names:
+            self._changes_names = True
             self._names = NameCache()  # a private cache, since the change is not committed yet
         super()._changed(step)
 
     def _statement(self, step: Statement) -> list[Row]:
-        text = text_of(self._schema, step.sql, self._leases)
-        if text.alone and not self._alone:
+        text = text_of(self._schema, step.sql, self._async_lease_commit)
+        if text.alone and not self._exclusive_fence:
             raise MustBeAlone
         if text.lock is not None:
             self._locker.lock(text.lock, [step.params])
-        self._prepare_for(text)
+        self._set_lock_timeout_for(text)
         try:
             return self._rows_of(step, text.sql, self._fetch)
         except LockNotAvailable as error:
-            if self._no_wait and not self._among_jobs:
+            if self._no_wait and not self._touched_jobs:
                 raise held_open("message") from error
             raise
 
@@ -318,11 +332,11 @@ class PostgresRunner(Driver):
         if not any(is_array for _, is_array in shape):
             return super()._statements(step)
         text = text_of(self._schema, sql)
-        self._prepare_for(text)
-        found: list[list[Row]] = [[] for _ in step]
+        self._set_lock_timeout_for(text)
+        results: list[list[Row]] = [[] for _ in step]
         for row in self._fetch(columns.for_each(text.sql, shape), parameters):
-            found[row[0] - 1].append(row[1:])
-        return found
+            results[row[0] - 1].append(row[1:])
+        return results
 
     def _rows_of(self, step: Statement, sql: str, fetch: _Fetch) -> list[Row]:
         """Runs an engine statement through `fetch`. A claim skips dead index entries: see
@@ -331,19 +345,19 @@ class PostgresRunner(Driver):
         if step.sql not in floors.QUEUE_PARAMETER:
             return fetch(sql, parameters)
         queue_id = parameters[floors.QUEUE_PARAMETER[step.sql]]
-        known = self._floors[queue_id]
+        queue_floors = self._floors[queue_id]
         probe = partial(self._query, qualified(self._schema, floors.PROBE), (queue_id,))
-        if probed := known.is_due():
-            known.probe(probe)
+        if probed := queue_floors.is_due():
+            queue_floors.probe(probe)
         while True:
-            started, spans = monotonic(), known.spans
+            started, spans = monotonic(), queue_floors.spans
             text = floors.from_floors(sql, len(parameters), self._schema) if spans else sql
             rows = fetch(text, (*parameters, *spans))
             if step.sql not in (MEASURE, SELECT_OBSTACLES):
-                known.note(rows, monotonic() - started)
-            if rows or probed or not (spans and known.is_due(empty=True)):
+                queue_floors.note(rows, monotonic() - started)
+            if rows or probed or not (spans and queue_floors.is_due(empty=True)):
                 return rows
-            known.probe(probe)
+            queue_floors.probe(probe)
             probed = True
 
     def _encodable(self, sql: Sql, parameters: Sequence[Any]) -> Sequence[Any]:
@@ -351,60 +365,68 @@ class PostgresRunner(Driver):
             return parameters
         return settings.encodable(self._encoding, sql, parameters)
 
-    def _prepare_for(self, text: Text) -> None:
+    def _set_lock_timeout_for(self, text: Text) -> None:
         """Sets the lock timeout for a statement.
 
-        Rows of jobs have no global lock order. So an operation uses its full timeout only for its
-        first message and for a key. For other rows it waits briefly and is retried, which breaks
-        deadlocks early.
+        Rows of jobs are locked in no fixed order, so a wait for one may be a deadlock. An operation
+        therefore waits only briefly once it has touched jobs, or if it began with key locks. The
+        store then retries it.
         """
-        first = text.of_jobs and self._single and not (self._reads or self._among_jobs)
-        self._among_jobs |= first
+        is_first_on_jobs = (
+            text.of_jobs
+            and self._single_operation
+            and not (self._read_only or self._touched_jobs)
+        )
+        self._touched_jobs |= is_first_on_jobs
         ms = self._locker.timeout_ms
-        if self._among_jobs or self._began_locked:
-            ms = min(self._wait_ms, _OUT_OF_ORDER_MS)
-        if first:
+        if self._touched_jobs or self._began_locked:
+            ms = min(self._wait_ms, _UNORDERED_LOCK_MS)
+        if is_first_on_jobs:
             self._locker.timeout_ms = ms
             self.execute(WAIT_BY_INDEX, (str(ms),))
         self._locker.set_timeout(ms)
 
     def _last(self, step: Last) -> list[Row] | list[int]:
+        """Runs the operation's final statement. If it is also the first, and needs no lock timeout,
+        it autocommits."""
         last = step.step
-        if self.in_transaction or not self._autocommits:
+        if self.in_transaction or not self._may_autocommit:
             return super()._last(step)
         if isinstance(last, Insert):
-            if len(last.rows) > _ROWS:
+            if len(last.rows) > _MAX_INSERT_ROWS:
                 return self._insert(last)
-            keys = self._insert_rows(last, last.rows, alone=True)
+            keys = self._insert_rows(last, last.rows, autocommit=True)
             if not keys:
                 self._check_catalogue()
                 raise Outdated
             return keys
-        text = text_of(self._schema, last.sql, self._leases)
+        text = text_of(self._schema, last.sql, self._async_lease_commit)
         if text.waits or isinstance(last, Many):
             return super()._last(step)
-        rows = self._rows_of(last, text.sql, self._commit)
+        rows = self._rows_of(last, text.sql, self._autocommit)
         # An empty result may mean that the cached queue is outdated, so `run` must check.
-        self._unverified = not rows or (self._unverified and last.sql.lock != "write")
+        self._names_unverified = not rows or (self._names_unverified and last.sql.lock != "write")
         self._has_committed |= bool(rows) and last.sql.lock == "write"
         return rows
 
     def _append(self, step: Append) -> int:
+        """Sends one message in one autocommitted statement. Raises NeedsTransaction if that is not
+        possible, as for a message in a FIFO group (`step.line`)."""
         queue = self._names.known_queue(step.row[0])
         if step.line is not None or queue is None or self.in_transaction:
             raise NeedsTransaction
-        sql = qualified(self._schema, autocommit_send.text(self._same, apart=step.apart))
-        parameters = autocommit_send.parameters(step, self._known.catalogue, queue.name)
-        for (seq,) in self._commit(sql, parameters):
+        sql = qualified(self._schema, autocommit_send.text(self._version_check, apart=step.apart))
+        parameters = autocommit_send.parameters(step, self._versioned_names.catalogue, queue.name)
+        for (seq,) in self._autocommit(sql, parameters):
             return int(seq)
         self._check_catalogue()
         raise NeedsTransaction
 
     def _check_catalogue(self) -> None:
         """Reads the catalogue's version. Raises Outdated if it has changed."""
-        [(catalogue, self._autocommits)] = self._query(qualified(self._schema, SELECT_STATE), ())
-        if catalogue != self._known.catalogue:
-            self._shared.latest = KnownNames(catalogue)
+        [(catalogue, self._may_autocommit)] = self._query(qualified(self._schema, SELECT_STATE), ())
+        if catalogue != self._versioned_names.catalogue:
+            self._shared_names.latest = KnownNames(catalogue)
             raise Outdated
 
     def _many(self, step: Many) -> None:
@@ -413,7 +435,7 @@ class PostgresRunner(Driver):
         text = text_of(self._schema, step.sql)
         if text.lock is not None:
             self._locker.lock(text.lock, step.rows)
-        self._prepare_for(text)
+        self._set_lock_timeout_for(text)
         parts = columns.split_insert(step.sql.text)
         rows = [self._encodable(step.sql, row) for row in step.rows]
         if len(rows) == 1:
@@ -430,42 +452,47 @@ class PostgresRunner(Driver):
     def _recorded(self, step: Recorded) -> int:
         sql = text_of(self._schema, step.sql).sql
         parameters = self._encodable(step.sql, step.params)
-        if self.in_transaction or not self._autocommits:
+        if self.in_transaction or not self._may_autocommit:
             [(number,)] = self._fetch(sql, parameters)
         else:
-            [(number,)] = self._commit(statements.briefly(sql), parameters)
+            [(number,)] = self._autocommit(statements.briefly(sql), parameters)
             self._has_committed |= bool(number)
         return int(number)
 
     def _insert(self, step: Insert) -> list[int]:
         keys: list[int] = []
-        for at in range(0, len(step.rows), _ROWS):
-            keys += self._insert_rows(step, step.rows[at : at + _ROWS])
+        for start in range(0, len(step.rows), _MAX_INSERT_ROWS):
+            keys += self._insert_rows(step, step.rows[start : start + _MAX_INSERT_ROWS])
         return keys
 
     def _insert_rows(
-        self, step: Insert, rows: Sequence[Sequence[Any]], *, alone: bool = False
+        self, step: Insert, rows: Sequence[Sequence[Any]], *, autocommit: bool = False
     ) -> list[int]:
-        """Inserts the rows and returns their keys. With `alone` the INSERT autocommits, and returns
+        """Inserts the rows and returns their keys. With `autocommit` the INSERT autocommits, and returns
         no keys if the cached names are outdated."""
         shape, parameters = Columns.of(rows)
-        same = self._same if alone else ""
-        sql = insert_of(self._schema, step.into.text, step.values, shape, same, len(rows) == 1)
-        if alone:
-            return [key for (key,) in self._commit(sql, [self._known.catalogue, *parameters])]
+        version_check = self._version_check if autocommit else ""
+        sql = insert_of(
+            self._schema, step.into.text, step.values, shape, version_check, len(rows) == 1
+        )
+        if autocommit:
+            return [
+                key
+                for (key,) in self._autocommit(sql, [self._versioned_names.catalogue, *parameters])
+            ]
         return [key for (key,) in self._fetch(sql, parameters)]
 
 
 @cache
 def qualified(schema: str, sql: str) -> str:
     """Qualifies the statement's tables with the schema, so that `search_path` does not matter."""
-    return _TABLE.sub(rf'"{schema}".\1', sql)
+    return _TABLE_NAME.sub(rf'"{schema}".\1', sql)
 
 
 @cache
-def text_of(schema: str, sql: Sql, single: bool = False) -> Text:
+def text_of(schema: str, sql: Sql, async_lease_commit: bool = False) -> Text:
     """Translates an engine statement for PostgreSQL: see `statements.text`."""
-    text = qualified(schema, statements.text(sql, single=single))
+    text = qualified(schema, statements.text(sql, single=async_lease_commit))
     return Text(
         text,
         sql.key,
@@ -481,11 +508,11 @@ def insert_of(
     into: str,
     values: str,
     shape: tuple[tuple[str, bool], ...],
-    same: str,
+    version_check: str,
     single: bool,
 ) -> str:
-    """Returns an INSERT that yields its rows' keys. It inserts nothing if the query `same` finds no
+    """Returns an INSERT that yields its rows' keys. It inserts nothing if the query `version_check` finds no
     row."""
-    source = f"({same} LIMIT 1) AS same" if same else ""
-    text = columns.insert(into, values, shape, source, bool(same), single=single)
+    source = f"({version_check} LIMIT 1) AS same" if version_check else ""
+    text = columns.insert(into, values, shape, source, bool(version_check), single=single)
     return qualified(schema, f"{text} RETURNING {key_column(into)}")

@@ -1,4 +1,8 @@
-"""Applies the engine's migrations to a PostgreSQL schema, and vacuums its tables."""
+"""Applies the engine's migrations to a PostgreSQL schema, and vacuums its tables.
+
+The table `mqlite_ledger` records the applied migrations. Version 0.2 may keep running on an
+upgraded schema, so some migrations also install triggers that refuse or correct what it does.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ from mqlite.stores.postgres.runner import qualified
 from mqlite.stores.postgres.translation import schema
 from mqlite.stores.store import WAIT_S
 
-_LOCK: Final = "SELECT pg_advisory_xact_lock(hashtextextended('mqlite ' || $1, 0))"
+_LOCK_MIGRATIONS: Final = "SELECT pg_advisory_xact_lock(hashtextextended('mqlite ' || $1, 0))"
 _SELECT_SCHEMA: Final = "SELECT 1 FROM pg_namespace WHERE nspname = $1"
 _LEDGER_TABLES: Final = """
 CREATE TABLE IF NOT EXISTS mqlite_ledger (
@@ -34,14 +38,14 @@ INSERT INTO mqlite_catalogue SELECT 1 WHERE NOT EXISTS (SELECT 1 FROM mqlite_cat
 """
 _NO_TIMEOUTS: Final = "SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0"
 """No timeouts: a migration may take long, or wait for another process that is running it."""
-_UPGRADE: Final = f"""
+_INSTALL_GUARD: Final = f"""
 SET LOCAL lock_timeout = {fence.EXCLUSIVE_WAIT_MS};
 ALTER TABLE mqlite_catalogue REPLICA IDENTITY FULL;
 {fence.GUARD}
 """
-"""Changes that only PostgreSQL needs. They are not recorded as a migration, so the previous release
-can still open the schema. Without a replica identity, a table in a publication cannot be
-updated."""
+"""Installs the trigger `fence.GUARD`, and gives the catalogue table a replica identity, without
+which it could not be updated in a publication. This is not recorded as a migration, so that the
+previous release can still open the schema."""
 _REFUSE_STANDBY: Final = """
 CREATE FUNCTION mqlite_refuse_standby() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -72,8 +76,9 @@ CREATE TRIGGER keep_step AFTER UPDATE OF forget_at ON mqlite_jobs FOR EACH ROW
           AND strpos(current_query(), 'former_key') = 0)
     EXECUTE FUNCTION mqlite_keep_step();
 """
-"""Keeps the workflow steps that version 0.2 cancels after a failure. It would delete them, and no
-retry could restore them. Its statement is recognized by not mentioning `former_key`."""
+"""When a job of a workflow fails, the jobs after it are canceled. Version 0.2 deletes their
+messages, and no retry could restore them, so this trigger saves a copy. It recognizes that version
+by its statement, which does not mention `former_key`."""
 _CHECK_LEASE: Final = """
 CREATE FUNCTION mqlite_check_lease() RETURNS trigger LANGUAGE plpgsql AS $$
 DECLARE
@@ -100,9 +105,14 @@ CREATE CONSTRAINT TRIGGER lease AFTER INSERT OR UPDATE ON mqlite_checkpoints
     WHEN (NEW.kind <> 'signal' AND current_setting('mqlite.lease', true) <> '')
     EXECUTE FUNCTION mqlite_check_lease();
 """
-"""Checks the job's lease when an application's transaction commits a checkpoint, so that the open
-transaction need not lock the message. It also passes if the same transaction settled the job."""
-_SERVE_PARKED_JOBS: Final = """
+"""Checks at commit time that the worker still holds its job's lease.
+
+A *checkpoint* is a saved result of a running job. When an application's transaction writes one, it
+sets `mqlite.lease` to the message's sequence number and lock token. The check is deferred, so that
+the open transaction need not lock the message. The second query accepts a job that this same
+transaction has already settled.
+"""
+_PROTECT_RESUMABLE_JOBS: Final = """
 CREATE FUNCTION mqlite_follow_up_waits() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
     EXECUTE format('INSERT INTO %I.mqlite_follow_ups (kind, queue_id, name, due_at) VALUES ($1, 0, $2, 0)',
@@ -138,20 +148,26 @@ END $$;
 CREATE TRIGGER debounce AFTER UPDATE OF body ON mqlite_messages FOR EACH ROW
     WHEN (NEW.job_id <> '') EXECUTE FUNCTION mqlite_refuse_debounce();
 """
-"""Compensates for version 0.2, which has no durable steps. It would end a child without waking its
-parent, cancel a parent without its children, delete a job without its checkpoints, and give a
-parked job new arguments."""
+"""Compensates for version 0.2, which does not know that a job can save checkpoints, and be *parked*
+while it waits for its child jobs. These triggers:
+
+- record that a parent must be woken, or that a canceled parent's children must be canceled;
+- delete a job's checkpoints together with the job;
+- refuse new arguments for a job that has checkpoints.
+"""
 _AFTER_MIGRATION: Final = {
     "follow_ups": _REFUSE_STANDBY,
     "job_repair": _KEEP_CANCELED_STEPS,
-    "checkpoints": _CHECK_LEASE + _SERVE_PARKED_JOBS,
+    "checkpoints": _CHECK_LEASE + _PROTECT_RESUMABLE_JOBS,
 }
 """The triggers that only PostgreSQL needs, by the name of the migration that they follow."""
-_TUNE: Final = "".join(
+_TUNE_BUSY_TABLES: Final = "".join(
     f"ALTER TABLE {table} SET (fillfactor = 70, autovacuum_vacuum_scale_factor = 0.01,"
     " autovacuum_vacuum_threshold = 1000, autovacuum_vacuum_cost_delay = 0);"
     for table in ("mqlite_messages", "mqlite_payloads", "mqlite_receipts", "mqlite_slots")
 )
+"""Leaves space for updates in the tables that change most, and makes autovacuum visit them
+often."""
 _SELECT_GUARD: Final = """
     SELECT count(*) FROM pg_proc WHERE proname = 'mqlite_guard' AND pronamespace = to_regnamespace($1)
 """
@@ -161,10 +177,10 @@ _SELECT_TABLES: Final = """
     SELECT tablename::text FROM pg_tables
      WHERE schemaname = $1 AND starts_with(tablename, 'mqlite_') ORDER BY 1
 """
-_MANY_DEAD: Final = 10_000
+_MANY_DEAD_ROWS: Final = 10_000
 """Fewer dead rows than this have no noticeable cost."""
 
-_SELECT_OLDEST: Final = """
+_SELECT_VACUUM_BLOCKER: Final = """
     SELECT who, extract(epoch FROM clock_timestamp() - began)::bigint, n_dead_tup
       FROM pg_stat_all_tables AS messages, (
         SELECT greatest(age(backend_xmin), age(backend_xid)) AS missed, xact_start AS began,
@@ -182,8 +198,9 @@ _SELECT_OLDEST: Final = """
        AND greatest(last_vacuum, last_autovacuum) > coalesce(began, '-infinity')
      ORDER BY missed DESC LIMIT 1
 """
-"""Finds the oldest transaction that is holding back vacuum. It is to blame if a vacuum has run
-since it began, and has left many dead rows."""
+"""Selects the oldest transaction or replication slot that holds back vacuum: its description, its
+age in seconds, and the number of dead rows. It is reported only if a vacuum has run since it began,
+and has left more than `$1` dead rows."""
 
 
 def migrate(
@@ -192,14 +209,17 @@ def migrate(
     """Applies the missing migrations in one transaction, and returns them.
 
     If none is missing, the role needs no privilege to change the schema. `unfinished` accepts an
-    unfinished copy, so that it can be resumed. Raises SchemaMismatch, and the driver's errors.
+    interrupted `mqlite copy`, so that it can be resumed. Raises SchemaMismatch, and the driver's
+    errors.
     """
     if not unfinished and UNFINISHED in tables(connection, location):
         raise unfinished_copy(location)
-    usable = False
+    tables_are_current = False
     with suppress(UndefinedTable, InvalidSchemaName):
-        usable = not _missing(connection, location) and _guarded(connection, location)
-        if usable and functions.installed(connection, location.schema):
+        tables_are_current = not _missing_migrations(connection, location) and _has_guard(
+            connection, location
+        )
+        if tables_are_current and functions.installed(connection, location.schema):
             return ()
 
     def apply() -> tuple[Migration, ...]:
@@ -209,7 +229,7 @@ def migrate(
         except (LockNotAvailable, DeadlockDetected) as error:
             raise failures.FenceBusy("an open transaction delays the schema's upgrade") from error
         except InsufficientPrivilege as error:
-            if usable:
+            if tables_are_current:
                 return ()  # only the functions differ, and another version's are still usable
             raise SchemaMismatch(
                 f"the schema of {location} is not up to date, and this role may not change it: run"
@@ -219,35 +239,40 @@ def migrate(
     return failures.while_fenced(apply, monotonic() + WAIT_S)
 
 
-def _guarded(connection: Connection, location: PostgresLocation) -> bool:
-    """Whether `_UPGRADE` has been applied."""
-    [(found,)] = connection.execute(_SELECT_GUARD, (location.schema,)).fetchall()
-    return bool(found)
+def _has_guard(connection: Connection, location: PostgresLocation) -> bool:
+    """Whether `_INSTALL_GUARD` has been applied."""
+    [(count,)] = connection.execute(_SELECT_GUARD, (location.schema,)).fetchall()
+    return bool(count)
 
 
-def _missing(connection: Connection, location: PostgresLocation) -> tuple[Migration, ...]:
+def _missing_migrations(
+    connection: Connection, location: PostgresLocation
+) -> tuple[Migration, ...]:
     select = qualified(location.schema, _SELECT_APPLIED)
     return not_applied(connection.execute(select).fetchall(), location)
 
 
 def _apply(connection: Connection, location: PostgresLocation, now: int) -> tuple[Migration, ...]:
     connection.execute(_NO_TIMEOUTS)
-    connection.execute(_LOCK, (location.schema,))
+    connection.execute(_LOCK_MIGRATIONS, (location.schema,))
     if not connection.execute(_SELECT_SCHEMA, (location.schema,)).fetchall():
         connection.execute(f'CREATE SCHEMA "{location.schema}"')
     connection.execute(f'SET LOCAL search_path TO "{location.schema}"')
     connection.execute(_LEDGER_TABLES)
-    missing = _missing(connection, location)  # another process may have migrated meanwhile
-    if missing:  # running writers lock the tables in any order, and would deadlock with this
+    missing = _missing_migrations(
+        connection, location
+    )  # another process may have migrated meanwhile
+    if missing:
+        # Exclude all writers first. They lock the tables in any order, and could deadlock with this.
         connection.execute(f"SET LOCAL lock_timeout = {fence.EXCLUSIVE_WAIT_MS}; {fence.EXCLUSIVE}")
     for migration in missing:
         connection.execute(schema(migration.script) + _AFTER_MIGRATION.get(migration.name, ""))
         row = (migration.version, migration.name, migration.checksum, now)
         connection.execute(_INSERT_APPLIED, row)
-    if missing == migrations():
-        connection.execute(_TUNE)
-    if not _guarded(connection, location):
-        connection.execute(_UPGRADE)
+    if missing == migrations():  # a new schema
+        connection.execute(_TUNE_BUSY_TABLES)
+    if not _has_guard(connection, location):
+        connection.execute(_INSTALL_GUARD)
     functions.install(connection, location.schema)
     return missing
 
@@ -277,13 +302,15 @@ def vacuum(location: PostgresLocation, *, full: bool) -> None:
 def vacuum_warnings(connection: Connection, location: PostgresLocation) -> list[str]:
     """Returns a warning if an old transaction keeps vacuum from removing many dead rows, which slow
     every claim. Without `pg_read_all_stats`, only our own role's transactions are visible."""
-    found = connection.execute(qualified(location.schema, _SELECT_OLDEST), (_MANY_DEAD,)).fetchall()
+    blockers = connection.execute(
+        qualified(location.schema, _SELECT_VACUUM_BLOCKER), (_MANY_DEAD_ROWS,)
+    ).fetchall()
     return [
-        f"{who}{_opened(seconds)} keeps the server from removing {rows} rows of messages that are"
+        f"{blocker}{_describe_age(seconds)} keeps the server from removing {rows} rows of messages that are"
         " gone: claims become slower until it ends"
-        for who, seconds, rows in found
+        for blocker, seconds, rows in blockers
     ]
 
 
-def _opened(seconds: int | None) -> str:
+def _describe_age(seconds: int | None) -> str:
     return "" if seconds is None else f", open for {seconds // 60} min {seconds % 60} s,"

@@ -36,12 +36,17 @@ def check_supported(unsupported: str | None) -> None:
 
 
 def encodable(encoding: str, sql: Sql, parameters: Sequence[Any]) -> Sequence[Any]:
-    """Adapts the parameters of an engine statement for a database whose encoding is not UTF8."""
+    """Adapts the parameters of an engine statement for a database whose encoding is not UTF8.
+
+    A statement with `diagnostics` stores error texts, and must not fail because of them. So
+    characters that the encoding lacks are escaped there. In other statements the server refuses
+    them.
+    """
     if encoding == "SQL_ASCII":  # stores any bytes, but cannot resolve \u escapes in JSON
-        places = _json_places(sql)
+        json_numbers = _json_parameter_numbers(sql)
         return [
-            json.dumps(json.loads(value), ensure_ascii=False) if place in places else value
-            for place, value in enumerate(parameters, 1)
+            json.dumps(json.loads(value), ensure_ascii=False) if number in json_numbers else value
+            for number, value in enumerate(parameters, 1)
         ]
     if not sql.diagnostics:
         return parameters
@@ -53,12 +58,14 @@ def encodable(encoding: str, sql: Sql, parameters: Sequence[Any]) -> Sequence[An
 
 
 @cache
-def _json_places(sql: Sql) -> frozenset[int]:
+def _json_parameter_numbers(sql: Sql) -> frozenset[int]:
+    """Returns the numbers, from 1, of the statement's parameters that hold JSON."""
     return frozenset(map(int, _JSON_PARAMETER.findall(statements.text(sql))))
 
 
 @cache
 def _codec(encoding: str) -> str:
+    """Returns Python's codec for a PostgreSQL encoding, or "ascii" if there is none."""
     try:
         return codecs.lookup(encoding.replace("WIN", "cp").replace("KOI8", "koi8_")).name
     except LookupError:

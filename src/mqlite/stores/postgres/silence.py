@@ -22,32 +22,42 @@ T = TypeVar("T")
 SILENT_S = 10.0
 """The time without a response before the server is checked. The check's timeout is half of this."""
 _MAX_UNREACHABLE: Final = 2
+"""The call fails after this many checks that could not connect."""
 _MAX_INCONCLUSIVE: Final = 60
-"""A high limit, because a server that is full or refuses the login is still alive."""
+"""The call fails after this many checks in a row that did not find its statement running. The limit
+is high, because a server that is full or refuses the login is still alive."""
 
 _IS_WORKING: Final = """
     (state IS NULL OR state = 'disabled' OR (
         state NOT LIKE 'idle%' AND wait_event IS DISTINCT FROM 'ClientRead'
         AND wait_event IS DISTINCT FROM 'ClientWrite'))
 """
-_OURS: Final = "usename = session_user AND datname = current_database() AND pid <> pg_backend_pid()"
-_RECENTLY: Final = "clock_timestamp() - make_interval(secs => $1)"
+"""SQL: whether a session is running a statement, and not waiting for its client. A session whose
+state is hidden counts as working."""
+_IS_OUR_USERS_SESSION: Final = (
+    "usename = session_user AND datname = current_database() AND pid <> pg_backend_pid()"
+)
+_SECONDS_AGO: Final = "clock_timestamp() - make_interval(secs => $1)"
 _SELECT_SESSION: Final = f"""
-    SELECT {_IS_WORKING} OR state_change > {_RECENTLY} FROM pg_stat_activity WHERE {_OURS} AND pid = $2
+    SELECT {_IS_WORKING} OR state_change > {_SECONDS_AGO} FROM pg_stat_activity WHERE {_IS_OUR_USERS_SESSION} AND pid = $2
 """
-"""A session that has only just become idle counts as working: its response may be in transit."""
+"""Selects whether the session `$2` is working. It also counts if it became idle within the last
+`$1` seconds, because its response may be in transit."""
 _SELECT_ANY_SESSION: Final = f"""
     SELECT true FROM pg_stat_activity
-     WHERE {_OURS} AND {_IS_WORKING} AND coalesce(query_start < {_RECENTLY}, true) LIMIT 1
+     WHERE {_IS_OUR_USERS_SESSION} AND {_IS_WORKING} AND coalesce(query_start < {_SECONDS_AGO}, true) LIMIT 1
 """
-"""Behind a pooler the session is not known, so any long statement may be ours."""
+"""Selects a row if any session has been working for `$1` seconds. Behind a pooler our session is
+not known, so any long statement may be ours."""
 _END_SESSION: Final = f"""
     SELECT pg_terminate_backend(pid) FROM pg_stat_activity
-     WHERE {_OURS} AND pid = $1 AND application_name = $2 AND xact_start IS NOT NULL
+     WHERE {_IS_OUR_USERS_SESSION} AND pid = $1 AND application_name = $2 AND xact_start IS NOT NULL
 """
 
 
 class _Finding(Enum):
+    """The result of one check. The values appear in the error message."""
+
     WORKING = "working"
     LOST = "the server is not running the statement"
     UNREACHABLE = "the server accepts no new connection"
@@ -57,7 +67,9 @@ class _Finding(Enum):
 class WatchedConnection(psycopg.Connection[Row]):
     """A connection that closes itself and raises OperationalError if the server has lost its call.
 
-    The connection that performs the check has no `connect_again`, and simply times out.
+    `connect_again` opens another connection to the same server, for the check. That second
+    connection has no `connect_again` itself, and simply times out. `went_silent` is set once a call
+    was given up.
     """
 
     connect_again: Callable[[WatchedConnection, float], WatchedConnection] | None = None
@@ -71,15 +83,15 @@ class WatchedConnection(psycopg.Connection[Row]):
         socket's readiness, which is empty if nothing has happened."""
         silence: _Silence | None = None
         try:
-            awaited = next(gen)
+            wait_request = next(gen)
             while True:
-                if ready := (yield awaited):
+                if ready := (yield wait_request):
                     silence = None
                 elif silence is None:
                     silence = _Silence(self)
                 else:
                     silence.check()
-                awaited = gen.send(ready)
+                wait_request = gen.send(ready)
         except StopIteration as end:
             result: T = end.value
             return result
@@ -117,27 +129,28 @@ class _Silence:
         if silent.connect_again is None:
             return _Finding.LOST
         try:
-            other = silent.connect_again(silent, SILENT_S / 2)
+            checker = silent.connect_again(silent, SILENT_S / 2)
         except psycopg.Error as error:
             return _Finding.INCONCLUSIVE if "FATAL:" in str(error) else _Finding.UNREACHABLE
         try:
-            if is_direct(other):
-                found = other.execute(_SELECT_SESSION, (SILENT_S / 2, silent.info.backend_pid))
+            if is_direct(checker):
+                rows = checker.execute(_SELECT_SESSION, (SILENT_S / 2, silent.info.backend_pid))
             else:
-                found = other.execute(_SELECT_ANY_SESSION, (SILENT_S / 2,))
-            return _Finding.WORKING if any(works for (works,) in found) else _Finding.LOST
+                rows = checker.execute(_SELECT_ANY_SESSION, (SILENT_S / 2,))
+            return _Finding.WORKING if any(works for (works,) in rows) else _Finding.LOST
         except psycopg.Error:
             return _Finding.INCONCLUSIVE
         finally:
-            other.close()
+            checker.close()
 
     def _give_up(self, verdict: _Finding) -> None:
+        """Closes the silent connection, and raises OperationalError."""
         silent = self._connection
         if verdict is _Finding.LOST and silent.connect_again is not None:
             # The server may still have the session, and its transaction would keep its locks.
             session = silent.info.backend_pid, silent.info.parameter_status("application_name")
-            with suppress(psycopg.Error), silent.connect_again(silent, SILENT_S / 2) as other:
-                other.execute(_END_SESSION, session)
+            with suppress(psycopg.Error), silent.connect_again(silent, SILENT_S / 2) as checker:
+                checker.execute(_END_SESSION, session)
         silent.went_silent = True
         silent.pgconn.finish()
         seconds = monotonic() - self._began
@@ -147,4 +160,5 @@ class _Silence:
 def is_direct(connection: psycopg.Connection[Row]) -> bool:
     """Whether the connection has a server session of its own, with no pooler in between."""
     [(session,)] = connection.execute("SELECT pg_backend_pid()").fetchall()
+    # A pooler reports a made-up process id when the client connects.
     return bool(session == connection.info.backend_pid)

@@ -1,4 +1,9 @@
-"""The store on a PostgreSQL database, which any number of processes share."""
+"""The store on a PostgreSQL database, which any number of processes share.
+
+Terms: a *settlement* completes or otherwise ends a message's delivery. "Names" are the cached
+queues and topics, and the *catalogue* is the counter of their changes. A *follow-up* is work that
+an application's own ("joined") transaction leaves for after its commit.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +61,7 @@ from mqlite.stores.thread_pool import OperationPool
 T = TypeVar("T")
 
 _SELECT_SIZE: Final = "SELECT pg_database_size(current_database())"
-_SETTLING: Final = 2
+_SETTLEMENT_CONNECTIONS: Final = 2
 """Extra connections for settlements, so that finished work does not wait behind sends."""
 REPLAN_S: Final = 1.0
 """A connection discards its query plans after this much time in operations.
@@ -65,18 +70,22 @@ The server keeps a plan for a nearly empty table until the next ANALYZE, however
 grows. Counting work instead of elapsed time drops the slowest plans first, and costs an idle
 connection nothing.
 """
-_DUE_PASS_MS: Final = 300_000
-"""The period of a maintenance pass with deadlines. It is long, because `Wakeups` polls for due
-work."""
+_DEADLINE_PASS_MS: Final = 300_000
+"""The shortest interval of a maintenance pass with deadlines. It can be long, because `Wakeups`
+polls for due work. `_OTHER_PASS_MS` applies to the other passes."""
 _OTHER_PASS_MS: Final = 60_000
 _NO_WAIT_S: Final = 0.25
-"""The lock timeout of an operation with `no_wait`: enough for one of our own transactions to end."""
-_COMMIT_WITHIN_S: Final = 10.0
-"""How long claims run follow-ups first, after a joined transaction has recorded one."""
-_CALLER_S: Final = 1.0
+"""The lock timeout of an operation whose caller has other work (`Operation.no_wait`). It is long
+enough for one of our own transactions to end."""
+_EXPECT_FOLLOW_UPS_S: Final = 10.0
+"""After a joined transaction has recorded a follow-up, claims check for follow-ups for this long,
+because its commit may come at any time."""
+_INTERRUPTED_SEND_WAIT_S: Final = 1.0
 """How long `close` waits for a send on the main thread. A signal handler may be calling `close` in
 the middle of that send, which then cannot finish."""
 _MAX_RESTARTS: Final = 2
+"""After this many restarts, an operation that changes names locks the catalogue first. Otherwise
+short changes could restart a long one indefinitely."""
 _FIRST_LOCK_WAIT_S: Final = 0.05
 """How long an operation first waits for a lock. It then moves to the thread pool's queue for long
 waits, which may use only half of the connections."""
@@ -111,19 +120,21 @@ class PostgresStore(RemoteStore):
         except psycopg.Error as error:
             reraise(error)
         self.work_pool = ConnectionPool(self._connect, self.location.connections)
-        self._settling_pool = ConnectionPool(self._connect, _SETTLING)
+        self._settling_pool = ConnectionPool(self._connect, _SETTLEMENT_CONNECTIONS)
         self._runners: dict[Connection, PostgresRunner] = {}
         self._floors = QueueFloors()
         self._caller = threading.Lock()
         """Held by the one caller that is running an operation on its own thread."""
-        self._caller_exposed = False
+        self._caller_interruptible = False
         """Whether a signal handler or gevent can interrupt that caller."""
         self._follow_ups_until = float("-inf")
-        self._thread_pool = OperationPool(self._run, self.location.connections, _SETTLING)
+        self._thread_pool = OperationPool(
+            self._run, self.location.connections, _SETTLEMENT_CONNECTIONS
+        )
         self._wakeups = Wakeups(
             self.location.schema,
             self._connect,
-            self._borrow,
+            self._with_spare_connection,
             self._server_clock,
             self.names,
             self.deadlines,
@@ -144,17 +155,18 @@ class PostgresStore(RemoteStore):
         connection = connect(self.location, timeout, flushed=self._synchronous != "OFF")
         if self._background:
             self._server_clock.measure(connection)
+        # The new connection may lead to another server, after a failover.
         self.names.forget()
         return connection
 
-    def _borrow(self, work: Callable[[Connection], object]) -> None:
+    def _with_spare_connection(self, work: Callable[[Connection], object]) -> None:
         """Runs a notification or poll on a pooled connection, without waiting behind
         transactions."""
         pool = self.work_pool
         (pool if pool.in_use < pool.size else self._settling_pool).run(work, 1)
 
     def start(self, *, broker: bool = False) -> None:
-        # needed because a claim does not check that its queue's settings are current
+        # A receiver needs the poll, because a claim does not check that its cached queue is current.
         self._wakeups.polls = True
         super().start()
 
@@ -167,16 +179,19 @@ class PostgresStore(RemoteStore):
         """Runs the operation on the caller's thread if the store is idle, which saves two thread
         switches. If a signal handler or gevent can interrupt that thread, only sends do this,
         because an interrupted send leaves nothing to undo."""
-        exposed = threading.current_thread() is threading.main_thread() or forks.patched()
-        sends = operation.optimistic and operation.size
-        if (sends or not (exposed or operation.merge)) and not self._thread_pool.busy:
-            (free,) = map(self._caller.acquire, (False,))
-            if free:
-                self._caller_exposed = exposed
+        interruptible = threading.current_thread() is threading.main_thread() or forks.patched()
+        # Only an operation that adds messages has a `size`. It is `optimistic` if one statement may
+        # be enough.
+        is_send = operation.optimistic and operation.size
+        if (is_send or not (interruptible or operation.merge)) and not self._thread_pool.busy:
+            # This is `acquire(False)`. With `map`, a signal handler cannot make us lose the result.
+            (acquired,) = map(self._caller.acquire, (False,))
+            if acquired:
+                self._caller_interruptible = interruptible
                 try:
-                    return self._run(operation, deadline, False)
+                    return self._run(operation, deadline, waits_for_locks=False)
                 except Contended:
-                    pass
+                    pass  # the thread pool runs it again, and can wait longer
                 finally:
                     self._caller.release()
         return super()._dispatch(operation, deadline, abandoned)
@@ -209,8 +224,12 @@ class PostgresStore(RemoteStore):
         return failures.with_retries(run, deadline, self._meter.retried)
 
     def _run_on(self, connection: Connection, operation: Operation[T], wait_s: float) -> T:
-        """Runs and commits the operation, restarting it when it needs other locks or fresh
-        names."""
+        """Runs and commits the operation on this connection.
+
+        The runner raises one of four exceptions to have the operation restarted with other options
+        (see `PostgresRunner.begin`): MustBeAlone for the exclusive lock, Outdated for fresh names,
+        LockedLate to take key locks first, and NeedsTransaction if one statement is not enough.
+        """
         runner = self.runner(connection)
         if runner.worked_s >= REPLAN_S:
             runner.worked_s = 0
@@ -219,8 +238,6 @@ class PostgresStore(RemoteStore):
         locks, restarts = NO_LOCKS, 0
         unlocked = operation.optimistic and operation.size > 0
         while True:
-            # After two restarts, lock the catalogue. Otherwise short changes of queues could
-            # restart a long one indefinitely.
             naming = restarts >= _MAX_RESTARTS
             runner.begin(
                 operation, alone=alone, wait_s=wait_s, locks=locks, unlocked=unlocked, naming=naming
@@ -229,29 +246,30 @@ class PostgresStore(RemoteStore):
                 result = runner.run(operation)
                 runner.finish()
                 break
-            except (MustBeAlone, Outdated, LockedLate, NeedsTransaction) as why:
+            except (MustBeAlone, Outdated, LockedLate, NeedsTransaction) as restart:
                 connection.rollback()
-                unlocked = unlocked and isinstance(why, Outdated)
-                restarts += isinstance(why, Outdated) and runner.changes_names
-                alone = alone or isinstance(why, MustBeAlone)
-                locks = why.locks if isinstance(why, LockedLate) else locks
+                unlocked = unlocked and isinstance(restart, Outdated)
+                restarts += isinstance(restart, Outdated) and runner.changes_names
+                alone = alone or isinstance(restart, MustBeAlone)
+                locks = restart.locks if isinstance(restart, LockedLate) else locks
         runner.worked_s += monotonic() - started
         if runner.in_transaction:
             with committing(connection, repeatable=runner.repeatable):
                 connection.commit()
         runner.committed()
         self.publish_effects(runner.take_effects())
+        # A result with leases validates itself, since they may have expired during the commit.
         recheck = getattr(result, "recheck", None)
         return result if recheck is None else recheck(self.clock.now())
 
     def runner(self, connection: Connection) -> PostgresRunner:
         """Returns the runner for this connection, creating it on first use."""
-        found = self._runners.get(connection)
-        if found is None:
+        runner = self._runners.get(connection)
+        if runner is None:
             for other in self._runners.copy():
                 if other.closed:
                     self._runners.pop(other, None)
-            found = PostgresRunner(
+            runner = PostgresRunner(
                 connection,
                 self.clock,
                 self.names,
@@ -261,10 +279,10 @@ class PostgresStore(RemoteStore):
                 encoding=connection.info.parameter_status("server_encoding") or "UTF8",
                 queue_floors=self._floors,
             )
-            found.publish = self.publish_effects
-            found.expects_follow_ups = lambda: monotonic() < self._follow_ups_until
-            self._runners[connection] = found
-        return found
+            runner.publish = self.publish_effects
+            runner.expects_follow_ups = lambda: monotonic() < self._follow_ups_until
+            self._runners[connection] = runner
+        return runner
 
     def publish_effects(self, effects: Sequence[Effect]) -> None:
         """Publishes committed effects in this process, and notifies the others."""
@@ -300,11 +318,13 @@ class PostgresStore(RemoteStore):
         )
 
     def _expect_follow_ups(self) -> None:
-        self._follow_ups_until = monotonic() + _COMMIT_WITHIN_S
+        self._follow_ups_until = monotonic() + _EXPECT_FOLLOW_UPS_S
 
     def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
         infrequent = [
-            each._replace(every_ms=max(each.every_ms, _DUE_PASS_MS if each.due else _OTHER_PASS_MS))
+            each._replace(
+                every_ms=max(each.every_ms, _DEADLINE_PASS_MS if each.due else _OTHER_PASS_MS)
+            )
             for each in passes
         ]
         return super()._maintained_by(infrequent)
@@ -327,9 +347,23 @@ class PostgresStore(RemoteStore):
             size = self.work_pool.run(lambda each: each.execute(_SELECT_SIZE).fetchone(), 1)
         except (psycopg.Error, Unavailable) as error:
             self._meter.failed("read", "probe", started, error)
-            return Probe(None, None, None, None, False, False)
+            return Probe(
+                ping_s=None,
+                free_pages=None,
+                file_bytes=None,
+                log_bytes=None,
+                in_place=False,
+                sends_refused=False,
+            )
         self._meter.succeeded("read", started)
-        return Probe(perf_counter() - started, None, size[0] if size else None, None, True, False)
+        return Probe(
+            ping_s=perf_counter() - started,
+            free_pages=None,
+            file_bytes=size[0] if size else None,
+            log_bytes=None,
+            in_place=True,
+            sends_refused=False,
+        )
 
     def pool(self) -> Pool:
         pools = (self.work_pool, self._settling_pool)
@@ -345,7 +379,11 @@ class PostgresStore(RemoteStore):
 
     def _drain(self, timeout: float) -> None:
         self._thread_pool.finish(timeout)
-        if taken(self._caller, min(timeout, _CALLER_S) if self._caller_exposed else timeout):
+        # Also wait for an operation that is running on a caller's thread, by acquiring its lock.
+        if taken(
+            self._caller,
+            min(timeout, _INTERRUPTED_SEND_WAIT_S) if self._caller_interruptible else timeout,
+        ):
             self._caller.release()
 
     def _release(self) -> None:

@@ -1,4 +1,4 @@
-"""Transactions that callers hold open, each on a connection of its own."""
+"""Transactions that callers hold open (`mq.transaction()`), each on a connection of its own."""
 
 from __future__ import annotations
 
@@ -45,10 +45,10 @@ class PostgresTransaction(BackendTransaction):
         self._pool = pool
         self._connection = connection
         self._runner = runner
-        self._canceling = threading.Lock()
+        self._cancel_lock = threading.Lock()
         """Keeps a cancellation from reaching the connection's next user."""
-        runner.begin()
-        runner.open()
+        runner.begin()  # resets the runner's state
+        runner.open()  # sends BEGIN
 
     @property
     def open(self) -> bool:
@@ -56,22 +56,24 @@ class PostgresTransaction(BackendTransaction):
 
     def _return_connection(self) -> None:
         if self._open:
-            with self._canceling:
+            with self._cancel_lock:
                 self._open = False
             self._pool.putconn(self._connection)
 
     def cancel(self) -> None:
-        with self._canceling, suppress(psycopg.Error):
+        with self._cancel_lock, suppress(psycopg.Error):
             if self._open:
                 self._connection.cancel_safe(timeout=WAIT_S)
 
     def _run(self, operation: Operation[T], *, is_retry: bool = False) -> T:
-        mark = len(self._runner.effects)
+        """Runs an operation in a savepoint. It is retried once if another transaction has just
+        inserted the same key."""
+        effects_before = len(self._runner.effects)
         try:
-            with self._connection.transaction():
+            with self._connection.transaction():  # nested, so psycopg uses a savepoint
                 return self._runner.run(operation)
         except BaseException as error:
-            del self._runner.effects[mark:]
+            del self._runner.effects[effects_before:]
             self._runner.forget_names()
             if lost_insert_race(error) and not is_retry:
                 self._check()
@@ -79,6 +81,7 @@ class PostgresTransaction(BackendTransaction):
             reraise(error)
 
     def _execute(self, sql: str, parameters: Parameters) -> Any:
+        # A rollback to a savepoint may undo changes of queues or topics that are already cached.
         if "rollback" in sql.lower():
             self._runner.forget_names()
         return psycopg.Cursor(self._connection).execute(sql, parameters)
@@ -107,14 +110,16 @@ class PostgresTransaction(BackendTransaction):
     def _publish(self, effects: Sequence[Effect]) -> None:
         try:
             if has_follow_ups(effects):
-                self._follow_up()
+                self._run_follow_ups()
         finally:
             self.store.publish_effects(effects)
 
-    def _follow_up(self) -> None:
-        """Runs the work that the transaction postponed until after its commit, so that the caller
-        sees all of its results. If this fails, a maintenance pass does the work."""
+    def _run_follow_ups(self) -> None:
+        """Runs the *follow-ups*: work that the transaction left for after its commit, to avoid
+        holding locks. The caller then sees all results. If this fails, a maintenance pass does the
+        work."""
         with suppress(MqliteError):
+            # Each run handles one chunk, and returns its size.
             while self.store.run(follow_up_runner.run_due(waits=True)) >= follow_up_runner.CHUNK:
                 pass
 

@@ -1,6 +1,7 @@
 """The lifecycle of a transaction that a caller holds open (`mq.transaction()`), for every backend.
 
-Such a transaction belongs to the caller's context, not to its thread.
+Such a transaction belongs to the caller's `contextvars` context, not to its thread. Its *effects*,
+such as wake-ups for receivers, are published only after the commit.
 """
 
 from __future__ import annotations
@@ -24,8 +25,10 @@ Parameters = Sequence[Any] | dict[str, Any]
 
 ENDED: Final = "this transaction has been committed or rolled back"
 
-_held: ContextVar[tuple[HeldTransaction, ...]] = ContextVar("mqlite_transactions", default=())
-held_here: Final = _held.get
+_context_transactions: ContextVar[tuple[HeldTransaction, ...]] = ContextVar(
+    "mqlite_transactions", default=()
+)
+held_here: Final = _context_transactions.get
 """Returns the calling context's transactions, on any store. Some may have ended."""
 
 
@@ -39,9 +42,9 @@ def refuse_inside(store: object) -> None:
             )
 
 
-def check_process(process: int) -> None:
+def check_process(owner_pid: int) -> None:
     """Raises WrongProcess for a transaction that another process began."""
-    if forks.check() != process:
+    if forks.check() != owner_pid:  # `forks.check` returns the current process id
         raise WrongProcess(
             "this transaction was open before a fork, and belongs to the parent: begin another one here"
         )
@@ -53,8 +56,12 @@ class HeldTransaction(ABC):
 
     store: object
     give_back: Callable[[], None]
-    """Releases the transaction's lock or connection unconditionally. On the main thread it must be
-    a single C call, so that no signal handler can prevent it as the first call of a `finally`."""
+    """Releases the transaction's lock or connection unconditionally.
+
+    It is an attribute, and not a method, because on the main thread it must be a C function. A
+    signal handler can raise on entry to a Python function, but cannot prevent a C call that comes
+    first in a `finally`.
+    """
 
     @property
     @abstractmethod
@@ -62,8 +69,8 @@ class HeldTransaction(ABC):
         """Whether it has neither been committed nor rolled back."""
 
     def belongs_to_context(self) -> None:
-        """Attach it to the calling context, and to contexts copied from that one."""
-        _held.set((*(held for held in held_here() if held.open), self))
+        """Attaches the transaction to the calling context, and to contexts copied from that one."""
+        _context_transactions.set((*(held for held in held_here() if held.open), self))
 
     @abstractmethod
     def run(self, operation: Operation[T]) -> T:
@@ -89,13 +96,15 @@ class HeldTransaction(ABC):
 
 
 class BackendTransaction(HeldTransaction):
-    """Fixes the order of checks, commit, rollback, metrics and effects. Backends implement the
-    steps."""
+    """The base class of each backend's transaction. It defines the order of checks, commit,
+    rollback, metrics and effects, and a backend implements the private methods."""
 
     def __init__(self, store: object, meter: StorageMeter) -> None:
         self.store = store
         self._meter = meter
         self._savepoints = Savepoints()
+        """Once the caller's SQL uses savepoints, this keeps the effects in the database, so that a
+        rollback to a savepoint discards them too."""
         self._began = perf_counter()
 
     def run(self, operation: Operation[T]) -> T:
@@ -123,15 +132,18 @@ class BackendTransaction(HeldTransaction):
     def rollback(self) -> None:
         self._abort(MqliteError("the caller rolled it back"))
 
-    def _abort(self, why: BaseException) -> None:
+    def _abort(self, cause: BaseException) -> None:
+        """Rolls back and releases an open transaction, and counts it as failed because of
+        `cause`."""
         if self.open:
             try:
                 self._rollback()
             finally:
                 self.give_back()
-            self._meter.failed("transaction", "transaction", self._began, why)
+            self._meter.failed("transaction", "transaction", self._began, cause)
 
     def _check(self) -> None:
+        """Raises TransactionClosed if the transaction has ended, here or in the database."""
         if not self.open:
             raise TransactionClosed(ENDED)
         if cause := self._ended_by():
@@ -142,8 +154,8 @@ class BackendTransaction(HeldTransaction):
         """Ask the database to stop the running statement, if it can. Any thread may call this."""
 
     def _ended_by(self) -> str | None:
-        """Returns what has ended the transaction in the database, if anything. Called before each
-        use."""
+        """Returns a description of what has ended the transaction in the database, such as "an SQL
+        statement", or None if it is still open. Called before each use."""
         return None
 
     def _commit_failed(self, error: BaseException) -> None:
@@ -161,7 +173,8 @@ class BackendTransaction(HeldTransaction):
 
     @abstractmethod
     def _commit(self, last: Operation[None] | None) -> Sequence[Effect]:
-        """Run `last`, commit, and return the effects that are still to be published."""
+        """Runs the operation `last`, if there is one, and commits. Returns the effects that are
+        still to be published."""
 
     @abstractmethod
     def _rollback(self) -> None: ...
@@ -174,7 +187,7 @@ class HeldAsyncTransaction:
     def __init__(self, transaction: HeldTransaction, executor: Executor) -> None:
         self.transaction = transaction
         self._executor = executor
-        self._process = forks.pid
+        self._pid = forks.pid
 
     @classmethod
     async def begun(cls, executor: Executor, begin: Callable[[], HeldTransaction]) -> Self:
@@ -184,13 +197,13 @@ class HeldAsyncTransaction:
         try:
             return cls(await asyncio.shield(asyncio.wrap_future(opening)), executor)
         except asyncio.CancelledError:
-            opening.add_done_callback(_undo)
+            opening.add_done_callback(_roll_back_if_opened)
             raise
 
     async def call(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function on the transaction's thread. It runs even if the task is canceled: a
         skipped commit or rollback would block all writers for ever."""
-        check_process(self._process)
+        check_process(self._pid)
         running = self._executor.submit(function, *arguments)
         return await asyncio.shield(asyncio.wrap_future(running))
 
@@ -203,6 +216,6 @@ class HeldAsyncTransaction:
         await self.call(self.transaction.rollback)
 
 
-def _undo(opening: Future[HeldTransaction]) -> None:
+def _roll_back_if_opened(opening: Future[HeldTransaction]) -> None:
     if opening.exception() is None:
         opening.result().rollback()

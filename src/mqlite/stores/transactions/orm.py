@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from mqlite.errors import InvalidArgument, TransactionClosed
 
-_LEAVE_AUTOCOMMIT: Final = {
+_AUTOCOMMIT_ADVICE: Final = {
     "sqlite3": "begin one with `connection.execute('BEGIN IMMEDIATE')`",
     "psycopg": "use it inside `connection.transaction()`",
     "asyncpg": "use it inside `connection.transaction()`",
@@ -18,8 +18,13 @@ _LEAVE_AUTOCOMMIT: Final = {
 
 
 class Unwrapped(NamedTuple):
-    """An application's connection. `orm` is "SQLAlchemy", "Django" or empty; `wrapper` is the ORM's
-    connection, and `transaction` SQLAlchemy's transaction on it."""
+    """An application's connection, taken apart.
+
+    - `driver`: the connection of the database driver, such as `sqlite3` or psycopg.
+    - `orm`: "SQLAlchemy", "Django", or empty if there is no ORM.
+    - `wrapper`: the ORM's own connection object.
+    - `transaction`: SQLAlchemy's transaction on that connection.
+    """
 
     driver: Any
     orm: str = ""
@@ -34,14 +39,17 @@ class Unwrapped(NamedTuple):
 
 
 def unwrap(connection: Any, wait: Callable[[Any], Any] = lambda result: result) -> Unwrapped:
-    """Unwrap a SQLAlchemy `Connection` or `Session`, or a Django connection; anything else is taken
-    for a driver's connection. `wait` resolves what async SQLAlchemy's methods return."""
+    """Unwraps a SQLAlchemy `Connection` or `Session`, or a Django connection. Anything else is
+    assumed to be a driver's connection.
+
+    The methods of async SQLAlchemy return awaitables. `wait` must turn those into their results.
+    """
     connection = unproxied(connection)
     packages = packages_of(connection)
     if "sqlalchemy" in packages:
-        if hasattr(connection, "get_bind"):
+        if hasattr(connection, "get_bind"):  # a Session
             connection = wait(connection.connection())
-        if hasattr(connection, "exec_driver_sql"):
+        if hasattr(connection, "exec_driver_sql"):  # a Connection
             if not connection.in_transaction():
                 wait(connection.begin())  # otherwise SQLAlchemy would not commit our statements
             sync = getattr(connection, "sync_connection", connection)
@@ -62,6 +70,7 @@ def unproxied(connection: Any) -> Any:
     """Returns the object inside any proxies, such as those of OpenTelemetry and Datadog. A proxy
     passes `isinstance`, but the C code of `sqlite3` refuses it, and its statements would be
     traced."""
+    # A proxy reports the wrapped object's class as its `__class__`, but `type` reveals it.
     while connection.__class__ is not type(connection) and hasattr(connection, "__wrapped__"):
         connection = connection.__wrapped__
     return connection
@@ -98,7 +107,7 @@ def no_transaction(library: str) -> InvalidArgument:
     """The error for a connection of this library that is in autocommit mode."""
     return InvalidArgument(
         "the connection is in autocommit mode and has no transaction to join; "
-        + _LEAVE_AUTOCOMMIT[library]
+        + _AUTOCOMMIT_ADVICE[library]
     )
 
 

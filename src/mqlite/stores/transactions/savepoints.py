@@ -40,14 +40,16 @@ class Savepoints:
 
     def __init__(self) -> None:
         self.seen = False
-        self._rows: set[int] = set()
+        """Whether the caller's SQL has mentioned a savepoint."""
+        self._row_ids: set[int] = set()
+        """The rows of `mqlite_effects` that this transaction has inserted."""
 
     def see(self, sql: str) -> None:
         """Inspects a statement before the caller runs it. Raises InvalidArgument if it would end
         the transaction, because the effects of earlier sends would be lost."""
         words = sql.upper().replace(";", " ").split(maxsplit=3)
-        ends = words[:1] in (["BEGIN"], ["COMMIT"], ["END"])
-        if ends or (words[:1] == ["ROLLBACK"] and "TO" not in words):
+        begins_or_commits = words[:1] in (["BEGIN"], ["COMMIT"], ["END"])
+        if begins_or_commits or (words[:1] == ["ROLLBACK"] and "TO" not in words):
             raise InvalidArgument(f"{words[0]} is not allowed: the transaction ends with its block")
         self.seen = self.seen or "savepoint" in sql.lower()
 
@@ -56,9 +58,13 @@ class Savepoints:
         savepoint."""
         if not self.seen:
             return operation
-        return Operation(operation.name, lambda: self._writing(operation.start()), operation.size)
+        return Operation(
+            operation.name, lambda: self._storing_effects(operation.start()), operation.size
+        )
 
-    def _writing(self, steps: Steps[T]) -> Steps[T]:
+    def _storing_effects(self, steps: Steps[T]) -> Steps[T]:
+        """Passes an operation's steps through, but holds back its effects and inserts them as one
+        row."""
         pending: list[Effect] = []
         step_result = None
         try:
@@ -68,25 +74,27 @@ class Savepoints:
                 if isinstance(step, _StoredEffect):
                     pending.append(step)
                 else:
-                    # Unwrap `Last`, because the INSERT of the effects comes after it.
+                    # `Last` marks an operation's final statement. Remove that mark, because the
+                    # INSERT of the effects now comes after it.
                     step_result = yield (step.step if isinstance(step, Last) else step)
         except StopIteration as stop:
             result: T = stop.value
         if pending:
             rows = yield Statement(_INSERT_EFFECTS, (effects.encode(pending),))
-            self._rows.add(rows[0][0])
+            self._row_ids.add(rows[0][0])
         return result
 
     def collect_effects(self) -> Operation[None]:
-        """Returns an operation that reads the surviving effects back before the commit.
+        """Returns an operation to run just before the commit. It yields the effects whose rows have
+        survived, and deletes those rows.
 
-        A rollback may have let another row reuse an id. That is harmless: the current row is the
-        valid one.
+        After a rollback, a later row may have reused an id. That is harmless, because the later row
+        is then the valid one.
         """
-        return Operation("tell", self._collecting)
+        return Operation("tell", self._read_back_effects)
 
-    def _collecting(self) -> Steps[None]:
-        for id_ in sorted(self._rows):
+    def _read_back_effects(self) -> Steps[None]:
+        for id_ in sorted(self._row_ids):
             rows = yield Statement(_SELECT_EFFECTS, (id_,))
             for (text,) in rows:
                 yield from effects.decode(text)

@@ -1,8 +1,11 @@
 """Assigns wake-ups to NOTIFY channels, so that a process receives only those that it may wait for.
 
-A payload is a comma-separated list of *words*. A queue's id wakes one of its receivers. A negated
-id wakes all waiters of that queue or `Signal`. Every listener subscribes to the schema's common
-channel, which is the only one that version 0.2 and `mqlite_send` use.
+Callers wait on an *id*: that of a queue, or the number of a `Signal`, such as the end of a job. A
+notification's payload is a comma-separated list of *words*. The word "7" wakes one receiver of
+queue 7, and "-7" wakes all waiters on that id.
+
+Every listener subscribes to the schema's *common* channel, which is the only one that version 0.2
+and the SQL function `mqlite_send` use.
 """
 
 from __future__ import annotations
@@ -16,18 +19,19 @@ from typing import Final
 from mqlite.engine.steps import Signal
 
 FOLLOW_UP: Final = "0"
-"""The word for a commit that has left follow-up work. No queue has this id."""
+"""The word for a commit that has left work for a maintenance pass. No queue has this id."""
 MAY_NOTIFY: Final = "current_setting('mqlite.notify', true) IS DISTINCT FROM 'off'"
-"""A caller turns this setting off for two-phase commit, since PREPARE TRANSACTION fails after
-NOTIFY."""
+"""SQL: whether notifications are enabled. An application turns them off for two-phase commit, since
+PREPARE TRANSACTION fails after NOTIFY."""
 NOTIFY: Final = (
     f"SELECT pg_notify(key, value) FROM json_each_text($1::text::json) WHERE {MAY_NOTIFY}"
 )
+"""Sends one notification for each entry of a JSON object, which maps channels to payloads."""
 
 _QUEUE_CHANNELS: Final = 256
 _MAX_WORDS: Final = 500
-"""The limit for one notification, whose payload holds 8,000 bytes. The next poll covers the
-rest."""
+"""The most words in one notification, whose payload holds 8,000 bytes. Further words are dropped,
+and their waiters are woken by their own next poll."""
 
 
 def common_channel(schema: str) -> str:
@@ -35,7 +39,8 @@ def common_channel(schema: str) -> str:
 
 
 def channel_for(common: str, id_: int) -> str:
-    """Returns the channel of a queue or a `Signal`."""
+    """Returns the channel for an id. `FOLLOW_UP` and rare signals use the common channel, all other
+    signals share one, and queues are spread over `_QUEUE_CHANNELS`."""
     if not id_ or id_ >= Signal.FIRST_RARE:
         return common
     return f"{common}_signals" if id_ >= Signal.FIRST else f"{common}_{id_ % _QUEUE_CHANNELS}"
@@ -45,6 +50,14 @@ def notifications(common: str, words: Iterable[str], *channels: str) -> tuple[st
     """Returns the parameters of `NOTIFY` for these words. Each of `channels` is notified even if it
     has no words."""
     by_channel: dict[str, list[str]] = defaultdict(list, {channel: [] for channel in channels})
+    # Short words come first, so that signals are dropped before queues.
     for word in sorted(words, key=len):
         by_channel[channel_for(common, abs(int(word)))].append(word)
-    return (json.dumps({name: ",".join(some[:_MAX_WORDS]) for name, some in by_channel.items()}),)
+    return (
+        json.dumps(
+            {
+                name: ",".join(channel_words[:_MAX_WORDS])
+                for name, channel_words in by_channel.items()
+            }
+        ),
+    )

@@ -1,7 +1,10 @@
 """Wakes receivers in other processes by notifications, and polls in case one is lost.
 
 The same poll finds out when timed work is due, so an idle process runs one statement a second.
-`channels.py` describes the *words* that a notification carries.
+
+Terms: a notification carries *words*, each of which names a queue or a signal (`channels.py`). A
+*follow-up* is work that an application's transaction leaves for after its commit; the maintenance
+pass for `SLOT_DUE` runs it.
 """
 
 from __future__ import annotations
@@ -43,11 +46,11 @@ doubles under load, so a single message is announced immediately and a stream of
 _POLL_S: Final = 1.0
 _FALLBACK_POLL_S: Final = 0.1
 """The poll interval for queues with waiters, if notifications do not arrive."""
-_PROBE_S: Final = 1.0
+_TEST_TIMEOUT_S: Final = 1.0
 _RETRY_S: Final = 1.0
 _CONNECT_S: Final = 10.0
 
-_STAY_CONNECTED: Final = """
+_DISABLE_IDLE_TIMEOUT: Final = """
     SELECT set_config(name, '0', false) FROM pg_settings WHERE name = 'idle_session_timeout'
 """
 """Keeps the server from closing the idle listener. The setting exists since PostgreSQL 14."""
@@ -56,11 +59,15 @@ POLL_QUEUES: Final = """
                 SELECT 1 FROM mqlite_messages WHERE queue_id = awaited AND state = 'active' AND head = 1)),
            EXISTS (SELECT 1 FROM mqlite_follow_ups WHERE due_at = 0)
 """
+"""Selects which of the ids in `$1` are queues with a claimable message, and whether any follow-up
+is due."""
 POLL_ALL: Final = f"""{POLL_QUEUES},
            ARRAY(SELECT awaited FROM unnest($1::bigint[]) AS awaited WHERE NOT EXISTS (
                 SELECT 1 FROM mqlite_queues WHERE id = awaited AND deleted_at IS NULL)),
            (SELECT version FROM mqlite_catalogue), {due_times.COLUMNS}
 """
+"""Also selects the ids that are no live queue (signals and deleted queues), the version of the
+cached queues and topics, and the deadlines of maintenance work."""
 
 
 def has_follow_ups(effects: Sequence[Effect]) -> bool:
@@ -71,8 +78,9 @@ def has_follow_ups(effects: Sequence[Effect]) -> bool:
 class Wakeups:
     """Sends and receives wake-ups, with one thread for each direction.
 
-    The sending thread uses pooled connections from `borrow`. The receiving thread polls on those
-    too, until a caller first waits. From then on it listens and polls on its own connection.
+    `borrow` calls a function with a pooled connection, and the sending thread uses only those. The
+    receiving thread polls on pooled connections too, until a caller first waits. From then on it is
+    the *listener*, and has its own connection.
 
     A pooler that gives each transaction a different session accepts LISTEN, but delivers no
     notifications. So behind a pooler, the listener first tests this by notifying itself.
@@ -92,7 +100,8 @@ class Wakeups:
         self.polls = True
         """Whether to poll while no caller has waited."""
         self.failing: set[str] = set()
-        """The threads that currently cannot reach the server."""
+        """The threads that currently cannot reach the server: "speaker" (the sending one) and
+        "listener"."""
         self._connect = connect
         self._borrow = borrow
         self._clock = clock
@@ -100,18 +109,22 @@ class Wakeups:
         self._deadlines = deadlines
         self._waiters = waiters
         self._awaited = InterruptibleEvent()
+        """Set once any caller has waited, or on `stop`. The receiving thread then leaves its first
+        loop."""
         waiters.notify_others = lambda queue_id: self._enqueue(str(queue_id))
         waiters.on_wait = self._on_wait
         self._logger = logger
         self._schema = schema
-        self._common = common_channel(schema)
-        self._own = f"{self._common}_own_{secrets.token_hex(8)}"
-        """The channel on which this process interrupts its listener's wait."""
-        self._wanted: set[str] = set()
-        self._interrupt = self._polling_only = self._listened = False
-        self._polled_all = self._clock_set = monotonic()
-        self._words: set[str] = set()
-        self._pending = InterruptibleEvent()
+        self._common_channel = common_channel(schema)
+        self._private_channel = f"{self._common_channel}_own_{secrets.token_hex(8)}"
+        """The channel on which this process notifies itself. That is the only way to end the
+        listener's wait early, so that it can subscribe to a new channel or stop."""
+        self._wanted_channels: set[str] = set()
+        """The channels on which callers have waited."""
+        self._must_interrupt_listener = self._polling_only = self._listener_worked = False
+        self._full_poll_at = self._clock_synced_at = monotonic()
+        self._unsent_words: set[str] = set()
+        self._sender_wakeup = InterruptibleEvent()
         self._stopped = threading.Event()
         self._threads = [daemon(work, "mqlite-wakeups") for work in (self._send_loop, self._watch)]
 
@@ -120,9 +133,9 @@ class Wakeups:
             thread.start()
 
     def stop(self) -> None:
-        self._interrupt = self._awaited.is_set()
+        self._must_interrupt_listener = self._awaited.is_set()
         self._stopped.set()
-        self._pending.set()
+        self._sender_wakeup.set()
         self._awaited.set()
         for thread in self._threads:
             if thread.ident is not None:
@@ -131,22 +144,22 @@ class Wakeups:
     def on_commit(self, effects: Sequence[Effect]) -> None:
         """Notifies other processes of the committed effects that must wake all waiters."""
         for effect in effects:
-            if isinstance(effect, HeldBack | Gone):
+            if isinstance(effect, HeldBack | Gone):  # a queue was paused or deleted
                 self._enqueue(str(-effect.queue_id))
             elif isinstance(effect, Signal):
                 self._enqueue(str(-effect.channel))
 
     def _enqueue(self, word: str) -> None:
-        self._words.add(word)
-        if not self._pending.is_set():
-            self._pending.set()
+        self._unsent_words.add(word)
+        if not self._sender_wakeup.is_set():
+            self._sender_wakeup.set()
 
     def _on_wait(self, id_: int) -> None:
         """Subscribes to a new waiter's channel, interrupting the listener so that it can LISTEN."""
-        if (channel := channel_for(self._common, id_)) not in self._wanted:
-            self._wanted.add(channel)
-            self._interrupt = self._awaited.is_set() and not self._polling_only
-            self._pending.set()
+        if (channel := channel_for(self._common_channel, id_)) not in self._wanted_channels:
+            self._wanted_channels.add(channel)
+            self._must_interrupt_listener = self._awaited.is_set() and not self._polling_only
+            self._sender_wakeup.set()
             self._awaited.set()
 
     def _send_loop(self) -> None:
@@ -154,9 +167,9 @@ class Wakeups:
         process may exit right after its last send."""
         pause, failures = _SHORTEST_PAUSE_S, 0
         while True:
-            self._pending.clear()
-            last = self._stopped.is_set()
-            if self._words or self._interrupt:
+            self._sender_wakeup.clear()
+            stopping = self._stopped.is_set()
+            if self._unsent_words or self._must_interrupt_listener:
                 try:
                     self._borrow(self._notify)
                 except (psycopg.Error, Unavailable) as error:
@@ -166,21 +179,29 @@ class Wakeups:
                     return
                 failures = 0
                 self.failing.discard("speaker")
-                time.sleep(0 if last else pause)
-                pause = min(2 * pause, _LONGEST_PAUSE_S) if self._words else _SHORTEST_PAUSE_S
-            if last:
+                time.sleep(0 if stopping else pause)
+                pause = (
+                    min(2 * pause, _LONGEST_PAUSE_S) if self._unsent_words else _SHORTEST_PAUSE_S
+                )
+            if stopping:
                 return
-            self._pending.wait()
+            self._sender_wakeup.wait()
 
     def _notify(self, connection: Connection) -> None:
-        words, own = self._words.copy(), [self._own] * self._interrupt
-        self._words -= words
-        if own:
-            self._interrupt = False
+        """Sends the unsent words, and interrupts the listener if that was requested. After a
+        failure, the words are kept for a retry."""
+        # Multiplying by the flag gives the private channel, or an empty list.
+        words, extra_channels = (
+            self._unsent_words.copy(),
+            [self._private_channel] * self._must_interrupt_listener,
+        )
+        self._unsent_words -= words
+        if extra_channels:
+            self._must_interrupt_listener = False
         try:
-            connection.execute(NOTIFY, notifications(self._common, words, *own))
+            connection.execute(NOTIFY, notifications(self._common_channel, words, *extra_channels))
         except BaseException:
-            self._words |= words
+            self._unsent_words |= words
             raise
 
     def _pause_after(self, error: Exception, thread: str) -> bool:
@@ -194,55 +215,61 @@ class Wakeups:
     def _watch(self) -> None:
         """The receiving thread: polls until a caller first waits, and listens from then on."""
         while not self._awaited.wait(_POLL_S):
-            if self.polls or monotonic() - self._clock_set >= SYNC_EVERY_S:
-                with suppress(
-                    psycopg.Error, Unavailable
-                ):  # the callers' operations report an outage
+            if self.polls or monotonic() - self._clock_synced_at >= SYNC_EVERY_S:
+                # An outage is not logged here, because the callers' own operations report it.
+                with suppress(psycopg.Error, Unavailable):
                     self._borrow(self._poll)
         while not self._stopped.is_set():
-            self._listened = False
+            self._listener_worked = False
             try:
                 with self._connect(_CONNECT_S) as connection:
                     self.failing.discard("listener")
                     self._listen(connection)
             except psycopg.Error as error:
-                # a working listener may have hit an idle timeout, which is routine
-                if not self._listened:
+                # If the listener has worked, reconnect immediately: an idle timeout is routine.
+                if not self._listener_worked:
                     self._pause_after(error, "listener")
 
     def _listen(self, connection: Connection) -> None:
-        connection.execute(f"LISTEN {self._common}; LISTEN {self._own}", prepare=False)
-        receives = is_direct(connection) or self._probe(connection)
-        if receives:
-            connection.execute(_STAY_CONNECTED)
+        """Alternates between polling and receiving notifications, until `stop` or a connection
+        error."""
+        connection.execute(
+            f"LISTEN {self._common_channel}; LISTEN {self._private_channel}", prepare=False
+        )
+        gets_notifications = is_direct(connection) or self._notifications_arrive(connection)
+        if gets_notifications:
+            connection.execute(_DISABLE_IDLE_TIMEOUT)
         else:
             self._fall_back_to_polling(connection)
-        self._polling_only, listening = not receives, {self._common}
-        self._polled_all = float("-inf")  # a signal may have come before the LISTEN
+        self._polling_only, subscribed = not gets_notifications, {self._common_channel}
+        # Force a full poll, because a signal may have come before the LISTEN.
+        self._full_poll_at = float("-inf")
         while not self._stopped.is_set():
-            if receives and (new := self._wanted - listening):
-                connection.execute("; ".join(f"LISTEN {name}" for name in new), prepare=False)
-                listening |= new
-                self._polled_all = float("-inf")
+            if gets_notifications and (new_channels := self._wanted_channels - subscribed):
+                connection.execute(
+                    "; ".join(f"LISTEN {name}" for name in new_channels), prepare=False
+                )
+                subscribed |= new_channels
+                self._full_poll_at = float("-inf")
             self._poll(connection)
-            self._listened = True
-            if receives:
+            self._listener_worked = True
+            if gets_notifications:
                 self._receive_until(connection, monotonic() + _POLL_S)
             else:
                 self._stopped.wait(_FALLBACK_POLL_S)
 
-    def _probe(self, connection: Connection) -> bool:
+    def _notifications_arrive(self, connection: Connection) -> bool:
         """Whether a test notification arrives. It uses a new connection, as a pooled one may be
         dead."""
         with self._connect(_CONNECT_S) as sender:
-            sender.execute(NOTIFY, notifications(self._common, (), self._own))
-        return self._receive_until(connection, monotonic() + _PROBE_S)
+            sender.execute(NOTIFY, notifications(self._common_channel, (), self._private_channel))
+        return self._receive_until(connection, monotonic() + _TEST_TIMEOUT_S)
 
     def _receive_until(self, connection: Connection, until: float) -> bool:
         """Wakes the waiters that incoming notifications name. Returns True as soon as this process
         has notified itself, or False at the deadline."""
-        while (left := until - monotonic()) > 0 and not self._stopped.is_set():
-            notifications_received = [*connection.notifies(timeout=left, stop_after=1)]
+        while (remaining_s := until - monotonic()) > 0 and not self._stopped.is_set():
+            notifications_received = [*connection.notifies(timeout=remaining_s, stop_after=1)]
             words = {word for each in notifications_received for word in each.payload.split(",")}
             if FOLLOW_UP in words:
                 self._deadlines.note(SLOT_DUE, self._clock.now())
@@ -251,7 +278,7 @@ class Wakeups:
                     self._waiters.wake_all(id_)
                 elif str(id_) in words:
                     self._waiters.wake_one(id_)
-            if any(each.channel == self._own for each in notifications_received):
+            if any(each.channel == self._private_channel for each in notifications_received):
                 return True
         return False
 
@@ -269,25 +296,25 @@ class Wakeups:
         Once a second it also wakes all waiters of signals and deleted queues, and reads the
         catalog's version and the due times.
         """
-        waiting = self._waiters.queues()
-        everything = monotonic() - self._polled_all >= _POLL_S
-        if not (waiting or everything):
+        awaited_ids = self._waiters.queues()
+        is_full_poll = monotonic() - self._full_poll_at >= _POLL_S
+        if not (awaited_ids or is_full_poll):
             return
-        sql = qualified(self._schema, POLL_ALL if everything else POLL_QUEUES)
-        [(ready, follow_ups, *rest)] = connection.execute(sql, (waiting,)).fetchall()
-        for id_ in ready:
+        sql = qualified(self._schema, POLL_ALL if is_full_poll else POLL_QUEUES)
+        [(ready_ids, follow_ups, *rest)] = connection.execute(sql, (awaited_ids,)).fetchall()
+        for id_ in ready_ids:
             self._waiters.wake_one(id_)
         if follow_ups:
             self._deadlines.note(SLOT_DUE, self._clock.now())
-        if not everything:
+        if not is_full_poll:
             return
-        self._polled_all = monotonic()
-        others, version, *times = rest
-        self._names.at(version)
-        for id_ in others:
+        self._full_poll_at = monotonic()
+        signals_and_deleted, version, *times = rest
+        self._names.at(version)  # drops the cached queues and topics if they have changed
+        for id_ in signals_and_deleted:
             self._waiters.wake_all(id_)
         for due in due_times.due_in(times, self._clock.now()):
             self._deadlines.note(due.kind, due.at)
-        if monotonic() - self._clock_set >= SYNC_EVERY_S:
-            self._clock_set = monotonic()
+        if monotonic() - self._clock_synced_at >= SYNC_EVERY_S:
+            self._clock_synced_at = monotonic()
             self._clock.measure(connection)
