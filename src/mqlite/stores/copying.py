@@ -110,14 +110,14 @@ class Database(Protocol):
     def table_names(self) -> list[str]:
         """Returns the names of all tables, except for the database system's own."""
 
-    def last_number(self, table: CopiedTable) -> int:
+    def last_assigned_id(self, table: CopiedTable) -> int:
         """Returns the highest id that the table has ever assigned."""
 
-    def number_after(self, table: CopiedTable, last: int) -> None:
+    def continue_ids_after(self, table: CopiedTable, last: int) -> None:
         """Makes the table assign only ids above `last`."""
 
 
-class Kind(Protocol):
+class CopyBackend(Protocol):
     """The interface of each backend's `copying` module. Both functions raise the same errors as
     `copy`."""
 
@@ -154,7 +154,7 @@ _EMPTY_PREFIX: Final = _CommonPrefix(0, (), False)
 
 
 def copy(
-    source: str, target: str, progress: ProgressCallback, kind_of: Callable[[str], Kind]
+    source: str, target: str, progress: ProgressCallback, kind_of: Callable[[str], CopyBackend]
 ) -> Copied:
     """Copies the queue from `source` to `target`, and compares them row by row.
 
@@ -268,7 +268,7 @@ def _copy_missing_rows(source: _SourceReader, target: Database) -> None:
             for rows in _chunks(source.rows("copying", table, common)):
                 _insert(target, table, rows)
         if table.numbered:
-            target.number_after(table, source.database.last_number(table))
+            target.continue_ids_after(table, source.database.last_assigned_id(table))
 
 
 def _compare(source: _SourceReader, target: Database) -> tuple[dict[str, int], str]:

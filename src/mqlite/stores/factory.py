@@ -15,7 +15,7 @@ from mqlite.stores.urls import normalized, on_libsql, on_server
 
 if TYPE_CHECKING:
     from mqlite.clock import Clock
-    from mqlite.stores.copying import Copied, Kind, ProgressCallback
+    from mqlite.stores.copying import Copied, CopyBackend, ProgressCallback
     from mqlite.stores.store import AsyncJoinedTransaction, JoinedTransaction, Store
 
 
@@ -81,7 +81,7 @@ def copy(source: str, target: str, progress: ProgressCallback) -> Copied:
     return copying.copy(source, target, progress, _copying_module)
 
 
-def _copying_module(database: str) -> Kind:
+def _copying_module(database: str) -> CopyBackend:
     """Returns the module that opens this database as the source or target of a copy."""
     if on_libsql(database):
         from mqlite.stores.libsql import copying as libsql

@@ -47,7 +47,7 @@ from mqlite.stores.transactions.lifecycle import (
 T = TypeVar("T")
 
 
-class MustBeAlone(Exception):
+class NeedsExclusiveLock(Exception):
     """The operation changes queues or topics that concurrent operations rely on, so it must run
     while no other transaction writes.
 
@@ -153,14 +153,14 @@ class RemoteStore(Store):
             shielded.begin(self._begin)
             return shielded
         transaction = self._begin()
-        transaction.belongs_to_context()
+        transaction.attach_to_context()
         return transaction
 
     async def begin_async(self) -> HeldAsyncTransaction:
         self.admit()
         executor = ThreadPoolExecutor(1, thread_name_prefix="mqlite-transaction")
         transaction = await HeldAsyncTransaction.begun(executor, self._begin)
-        transaction.transaction.belongs_to_context()
+        transaction.transaction.attach_to_context()
         return transaction
 
     def publish_effects(self, effects: Sequence[Effect]) -> None:

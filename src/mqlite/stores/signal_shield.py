@@ -60,7 +60,7 @@ class ShieldedTransaction(HeldTransaction):
         try:
             serve_call.start()
             self._call(open_transaction)
-            self.belongs_to_context()
+            self.attach_to_context()
         except BaseException:
             self.give_back()
             raise

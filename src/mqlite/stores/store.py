@@ -30,8 +30,8 @@ from mqlite.stores.name_cache import Names
 from mqlite.stores.transactions.lifecycle import (
     HeldAsyncTransaction,
     HeldTransaction,
-    held_here,
-    refuse_inside,
+    refuse_if_in_transaction,
+    transactions_of_context,
 )
 from mqlite.stores.waiters import Waiters
 from mqlite.types.queues import StoreStatus
@@ -124,8 +124,8 @@ class Store(ABC):
             raise Closed
         if forks.pid != self._pid:
             raise WrongProcess
-        if held_here():  # the calling context has opened a transaction on some store
-            refuse_inside(self)
+        if transactions_of_context():  # the calling context has opened a transaction on some store
+            refuse_if_in_transaction(self)
 
     @property
     def postpones_expiry(self) -> bool:
@@ -279,7 +279,7 @@ class Store(ABC):
         """
         if forks.pid != self._pid:
             raise WrongProcess
-        refuse_inside(self)
+        refuse_if_in_transaction(self)
         self.closing = True
         self.waiters.close()
         with self._close_lock:

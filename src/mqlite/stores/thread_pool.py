@@ -27,7 +27,7 @@ from mqlite.runtime.threads import daemon
 from mqlite.stores.futures import Admission, Ticket, deliver_outcomes
 from mqlite.stores.store import Contended
 
-MERGED: Final = 128
+MAX_MERGED_OPERATIONS: Final = 128
 """The maximum number of operations that are merged into one."""
 MERGED_BYTES: Final = 1024 * 1024
 _BATCHES_IN_FLIGHT: Final = 2
@@ -164,7 +164,7 @@ class OperationPool:
             return self._unmerged_lanes[ticket.settles]
         lane = self._merge_lanes.get(merge.key)
         if lane is None:
-            lane = _Lane(_BATCHES_IN_FLIGHT, key=merge.key, batch_size=MERGED)
+            lane = _Lane(_BATCHES_IN_FLIGHT, key=merge.key, batch_size=MAX_MERGED_OPERATIONS)
             self._merge_lanes[merge.key] = lane
         return lane
 

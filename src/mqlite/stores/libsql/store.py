@@ -34,7 +34,7 @@ from mqlite.stores.libsql.name_cache import LibsqlNames, OutdatedNames
 from mqlite.stores.libsql.runner import LibsqlRunner
 from mqlite.stores.libsql.transactions import LibsqlTransaction
 from mqlite.stores.libsql.watcher import Watcher
-from mqlite.stores.libsql.write_lock import Gate
+from mqlite.stores.libsql.write_lock import WriteGate
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.remote import RemoteStore, with_retries
 from mqlite.stores.store import WAIT_S, Probe, parse_synchronous
@@ -94,7 +94,7 @@ class LibsqlStore(RemoteStore):
         except Exception as error:
             self.server.close()
             reraise(error)
-        self._write_gate = Gate()
+        self._write_gate = WriteGate()
         """Makes this process's writes wait while a caller's transaction is open."""
         self._lease_mark = os.urandom(4).hex()
         """A random text in this store's lease tokens, by which `close` finds its leases."""
@@ -126,7 +126,7 @@ class LibsqlStore(RemoteStore):
 
     def catch_up(self) -> None:
         super().catch_up()
-        self._watcher.attend()
+        self._watcher.refresh_often()
 
     def _pool_for(self, ticket: Ticket) -> OperationPool:
         reads = ticket.operation is not None and ticket.operation.reads

@@ -101,7 +101,7 @@ class Watcher:
         self._waiters.on_wait = self._on_wait
         self._thread.start()
 
-    def attend(self) -> None:
+    def refresh_often(self) -> None:
         """Switches to the short refresh interval, because this process does more than send, and
         needs timely maintenance."""
         if self._refresh_every_s != _REFRESH_S:

@@ -12,7 +12,7 @@ from mqlite.runtime.interrupts import taken
 from mqlite.stores.futures import LockHandle
 
 
-class Gate:
+class WriteGate:
     """Lets ordinary operations write concurrently, but gives a caller's open transaction
     (`mq.transaction()`) exclusive access.
 

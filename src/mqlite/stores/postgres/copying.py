@@ -96,13 +96,13 @@ class PostgresSide:
         """Returns all tables except those of other queues. Names in other schemas are qualified."""
         return [name for (name,) in self._connection.execute(_SELECT_TABLES, (self._schema,))]
 
-    def last_number(self, table: CopiedTable) -> int:
+    def last_assigned_id(self, table: CopiedTable) -> int:
         """Returns the highest id that the table has ever assigned."""
         sql = f"SELECT coalesce(pg_sequence_last_value({_SEQUENCE}), 0)"
         [(last,)] = self._connection.execute(sql, self._sequence_parameters(table)).fetchall()
         return int(last)
 
-    def number_after(self, table: CopiedTable, last: int) -> None:
+    def continue_ids_after(self, table: CopiedTable, last: int) -> None:
         """Makes the table assign only ids above `last`."""
         # A sequence cannot be set to 0. It is then set to 1, and marked as not yet used.
         sql = f"SELECT setval({_SEQUENCE}, greatest($3, 1), $3 > 0)"

@@ -94,7 +94,7 @@ def with_retries(work: Callable[[], T], deadline: float, retried: Callable[[], N
         reraise(error)
 
 
-def while_fenced(work: Callable[[], T], deadline: float) -> T:
+def retry_while_fence_busy(work: Callable[[], T], deadline: float) -> T:
     """Retries `work` until the deadline, but only after FenceBusy. Raises the driver's errors."""
     return remote.with_retries(
         work, deadline, lambda: None, lambda e: _LONG_PAUSE_S if isinstance(e, FenceBusy) else None

@@ -169,7 +169,7 @@ class KeyLocker:
             self._execute(*wanted.statement())
         except LockNotAvailable as error:
             if self._no_wait and wanted.rows:
-                raise held_open("key") from error
+                raise open_transaction_error("key") from error
             raise
 
     def _try_take_without_waiting(self, wanted: KeyLocks) -> bool:
@@ -186,7 +186,7 @@ class KeyLocker:
         return True
 
 
-def held_open(what: str) -> Unavailable:
+def open_transaction_error(what: str) -> Unavailable:
     """Returns the error for an operation that may not wait for a locked key or message."""
     return Unavailable(f"an open transaction holds the {what}", reason="open_transaction")
 

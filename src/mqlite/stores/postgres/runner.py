@@ -41,9 +41,15 @@ from mqlite.stores.name_cache import NameCache
 from mqlite.stores.postgres import autocommit_send, columns, fence, floors, settings, statements
 from mqlite.stores.postgres.columns import Columns
 from mqlite.stores.postgres.failures import FenceBusy, committing
-from mqlite.stores.postgres.locks import NO_LOCKS, SET_TIMEOUT, KeyLocker, KeyLocks, held_open
+from mqlite.stores.postgres.locks import (
+    NO_LOCKS,
+    SET_TIMEOUT,
+    KeyLocker,
+    KeyLocks,
+    open_transaction_error,
+)
 from mqlite.stores.postgres.name_cache import KnownNames, SharedNames
-from mqlite.stores.remote import MustBeAlone
+from mqlite.stores.remote import NeedsExclusiveLock
 
 T = TypeVar("T")
 
@@ -149,7 +155,7 @@ class PostgresRunner(Driver):
         wait_s: float = 0,
         locks: KeyLocks = NO_LOCKS,
         unlocked: bool = False,
-        naming: bool = False,
+        lock_version: bool = False,
     ) -> None:
         """Resets the runner for one `operation`, or for a caller's transaction if there is none.
 
@@ -157,10 +163,10 @@ class PostgresRunner(Driver):
         - `wait_s` is the lock timeout, or 0 for none.
         - `locks` are key locks to take first.
         - `unlocked` lets a send try to do everything in one autocommitted statement.
-        - `naming` locks the catalogue's version from the start, so that other changes of names must
+        - `lock_version` locks the catalogue's version from the start, so that other changes of names must
           wait.
         """
-        self._locks_version = naming
+        self._locks_version = lock_version
         self.unlocked = unlocked and self._may_autocommit
         self.effects.clear()
         self._names = self._versioned_names = self._shared_names.latest
@@ -312,7 +318,7 @@ class PostgresRunner(Driver):
     def _statement(self, step: Statement) -> list[Row]:
         text = text_of(self._schema, step.sql, self._async_lease_commit)
         if text.alone and not self._exclusive_fence:
-            raise MustBeAlone
+            raise NeedsExclusiveLock
         if text.lock is not None:
             self._locker.lock(text.lock, [step.params])
         self._set_lock_timeout_for(text)
@@ -320,7 +326,7 @@ class PostgresRunner(Driver):
             return self._rows_of(step, text.sql, self._fetch)
         except LockNotAvailable as error:
             if self._no_wait and not self._touched_jobs:
-                raise held_open("message") from error
+                raise open_transaction_error("message") from error
             raise
 
     def _statements(self, step: tuple[Statement, ...]) -> list[list[Row]]:
@@ -373,9 +379,7 @@ class PostgresRunner(Driver):
         store then retries it.
         """
         is_first_on_jobs = (
-            text.of_jobs
-            and self._single_operation
-            and not (self._read_only or self._touched_jobs)
+            text.of_jobs and self._single_operation and not (self._read_only or self._touched_jobs)
         )
         self._touched_jobs |= is_first_on_jobs
         ms = self._locker.timeout_ms

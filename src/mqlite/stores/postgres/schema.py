@@ -236,7 +236,7 @@ def migrate(
                 f" `mqlite migrate` as its owner ({str(error).splitlines()[0]})"
             ) from error
 
-    return failures.while_fenced(apply, monotonic() + WAIT_S)
+    return failures.retry_while_fence_busy(apply, monotonic() + WAIT_S)
 
 
 def _has_guard(connection: Connection, location: PostgresLocation) -> bool:

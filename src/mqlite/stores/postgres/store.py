@@ -47,7 +47,7 @@ from mqlite.stores.postgres.runner import (
     PostgresRunner,
 )
 from mqlite.stores.postgres.transactions import PostgresTransaction
-from mqlite.stores.remote import MustBeAlone, RemoteStore
+from mqlite.stores.remote import NeedsExclusiveLock, RemoteStore
 from mqlite.stores.store import (
     WAIT_S,
     AsyncJoinedTransaction,
@@ -227,7 +227,7 @@ class PostgresStore(RemoteStore):
         """Runs and commits the operation on this connection.
 
         The runner raises one of four exceptions to have the operation restarted with other options
-        (see `PostgresRunner.begin`): MustBeAlone for the exclusive lock, Outdated for fresh names,
+        (see `PostgresRunner.begin`): NeedsExclusiveLock for the exclusive lock, Outdated for fresh names,
         LockedLate to take key locks first, and NeedsTransaction if one statement is not enough.
         """
         runner = self.runner(connection)
@@ -238,19 +238,24 @@ class PostgresStore(RemoteStore):
         locks, restarts = NO_LOCKS, 0
         unlocked = operation.optimistic and operation.size > 0
         while True:
-            naming = restarts >= _MAX_RESTARTS
+            lock_version = restarts >= _MAX_RESTARTS
             runner.begin(
-                operation, alone=alone, wait_s=wait_s, locks=locks, unlocked=unlocked, naming=naming
+                operation,
+                alone=alone,
+                wait_s=wait_s,
+                locks=locks,
+                unlocked=unlocked,
+                lock_version=lock_version,
             )
             try:
                 result = runner.run(operation)
                 runner.finish()
                 break
-            except (MustBeAlone, Outdated, LockedLate, NeedsTransaction) as restart:
+            except (NeedsExclusiveLock, Outdated, LockedLate, NeedsTransaction) as restart:
                 connection.rollback()
                 unlocked = unlocked and isinstance(restart, Outdated)
                 restarts += isinstance(restart, Outdated) and runner.changes_names
-                alone = alone or isinstance(restart, MustBeAlone)
+                alone = alone or isinstance(restart, NeedsExclusiveLock)
                 locks = restart.locks if isinstance(restart, LockedLate) else locks
         runner.worked_s += monotonic() - started
         if runner.in_transaction:

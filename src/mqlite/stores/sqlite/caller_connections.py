@@ -28,6 +28,8 @@ DEFERRED_FIX: Final = {
     "else emit BEGIN",
     "Django": "call `mqlite.configure(connection)` in a receiver of `connection_created`",
 }
+"""Advice for an error message, by library: how to avoid a deferred BEGIN, after which a transaction
+that has read may be unable to write."""
 _SUPPORTED: Final = (
     "use a connection of the standard library's sqlite3 or of aiosqlite, a sync or "
     "async SQLAlchemy Connection or Session over these, or Django's. Another SQLite "
@@ -39,15 +41,16 @@ _DATABASES: Final = "PRAGMA database_list"
 
 
 class Caller:
-    """An application's sqlite3 connection, and the library it came from."""
+    """An application's `sqlite3` connection, and the library that it came from. `check` raises
+    TransactionClosed if the ORM's transaction has ended."""
 
-    def __init__(self, found: Unwrapped) -> None:
-        self.connection: sqlite3.Connection = found.driver
-        self.library = found.orm or "sqlite3"
-        self.check = found.check
+    def __init__(self, unwrapped: Unwrapped) -> None:
+        self.connection: sqlite3.Connection = unwrapped.driver
+        self.library = unwrapped.orm or "sqlite3"
+        self.check = unwrapped.check
         self.file = Path()
         """The path of its main database, set once that has been checked."""
-        self._wrapper = found.wrapper
+        self._wrapper = unwrapped.wrapper
 
     @property
     def autocommits(self) -> bool:
@@ -64,15 +67,15 @@ class Caller:
 def recognise(connection: Any) -> Caller:
     """Accept a `sqlite3.Connection`, a SQLAlchemy `Connection` or `Session`, or a Django
     connection. Raises InvalidArgument for anything else."""
-    found = unwrap(connection)
-    alchemy = found.orm == "SQLAlchemy"
-    if alchemy and "aiosqlite" in packages_of(found.driver):
-        found = found._replace(driver=unproxied(found.driver._conn))
-    if not isinstance(found.driver, sqlite3.Connection):
-        raise unsupported(found.driver, _SUPPORTED)
-    if alchemy and found.driver.isolation_level is not None:
-        _keep_savepoints(found.wrapper)
-    return Caller(found)
+    unwrapped = unwrap(connection)
+    is_sqlalchemy = unwrapped.orm == "SQLAlchemy"
+    if is_sqlalchemy and "aiosqlite" in packages_of(unwrapped.driver):
+        unwrapped = unwrapped._replace(driver=unproxied(unwrapped.driver._conn))
+    if not isinstance(unwrapped.driver, sqlite3.Connection):
+        raise unsupported(unwrapped.driver, _SUPPORTED)
+    if is_sqlalchemy and unwrapped.driver.isolation_level is not None:
+        _keep_savepoints(unwrapped.wrapper)
+    return Caller(unwrapped)
 
 
 def _keep_savepoints(connection: Any) -> None:
@@ -91,8 +94,8 @@ def _duplicate_savepoint(connection: Any, name: str, context: Any) -> None:
 
 def check_async(connection: Any) -> None:
     """Raises InvalidArgument unless an async connection belongs to SQLAlchemy or aiosqlite."""
-    alchemy = hasattr(connection, "get_bind") or hasattr(connection, "run_sync")
-    if not alchemy and "aiosqlite" not in packages_of(connection):
+    is_sqlalchemy = hasattr(connection, "get_bind") or hasattr(connection, "run_sync")
+    if not is_sqlalchemy and "aiosqlite" not in packages_of(connection):
         raise unsupported(connection, _SUPPORTED)
 
 
@@ -119,27 +122,28 @@ def main_file(connection: sqlite3.Connection) -> Path:
     """Returns the path of the connection's main database. Raises InvalidArgument if it is in
     memory."""
     execute = sqlite3.Cursor(connection).execute
-    rows = with_text(connection, bytes, lambda: execute(_DATABASES).fetchall())
+    rows = with_text_factory(connection, bytes, lambda: execute(_DATABASES).fetchall())
     file = next((file for _, name, file in rows if name == b"main"), b"")
     if not file:
         raise InvalidArgument("connection is to a memory database; a queue is joined on its file")
     return Path(os.fsdecode(file))
 
 
-def with_text(
+def with_text_factory(
     connection: sqlite3.Connection, factory: type[str] | type[bytes], work: Callable[[], T]
 ) -> T:
     """Calls `work` with the connection's `text_factory` temporarily set to `factory`."""
-    theirs = connection.text_factory
+    original = connection.text_factory
     try:
         connection.text_factory = factory
         return work()
     finally:
-        connection.text_factory = theirs
+        connection.text_factory = original
 
 
 def same_file(caller: Caller, path: Path) -> None:
-    """Raises InvalidArgument unless the connection's main database is the file at `path`.
+    """Raises InvalidArgument unless the connection's main database is the file at `path`. Otherwise
+    sets `caller.file`.
 
     The write-ahead logs must match too, because each name of a file gets a log of its own.
     """
@@ -182,14 +186,14 @@ _states_lock: Final = threading.Lock()
 def remember(connection: sqlite3.Connection) -> ConnectionState:
     """Returns our state for this connection, creating it on first use."""
     with _states_lock:
-        known = _states.get(id(connection))
-        if known is None:
+        state = _states.get(id(connection))
+        if state is None:
             # Connections do not support weak references, and their ids are reused. A registered SQL
             # function lives exactly as long as the connection is open, so the state poses as one.
-            known = ConnectionState()
-            sqlite3.Connection.create_function(connection, "mqlite_known", 0, known)
-            _states[id(connection)] = known
-        return known
+            state = ConnectionState()
+            sqlite3.Connection.create_function(connection, "mqlite_known", 0, state)
+            _states[id(connection)] = state
+        return state
 
 
 def remember_engine(engine: Any) -> None:
@@ -202,4 +206,4 @@ def remember_engine(engine: Any) -> None:
 def any_prepared() -> bool:
     """Whether this process has a configured engine or an open, configured connection."""
     with _states_lock:
-        return any(known.prepared for known in _states.values())
+        return any(state.prepared for state in _states.values())

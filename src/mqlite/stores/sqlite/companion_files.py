@@ -20,7 +20,8 @@ _ACL: Final = "system.posix_acl_access"
 _FLAGS: Final = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
 _STANDARD_ERROR: Final = 2
 
-_open: Final[set[Companion]] = set()
+_open_companions: Final[set[Companion]] = set()
+"""The files to close in a forked child."""
 
 
 def companion_of(database: Path, suffix: str) -> Path:
@@ -40,6 +41,7 @@ def remove(database: Path, suffix: str) -> bool:
 def open_descriptor(path: Path, flags: int, mode: int = 0o600) -> int:
     """Like `os.open`, but never returns the descriptor of a closed standard stream. Otherwise
     output to that stream would be written into the file."""
+    # Fill any free descriptors among 0, 1 and 2 with the null device, and leave those open.
     while (descriptor := os.open(os.devnull, os.O_RDONLY)) <= _STANDARD_ERROR:
         pass
     os.close(descriptor)
@@ -52,21 +54,21 @@ def copy_permissions(database: Path, file: Path | int) -> None:
     if sys.platform == "win32":
         return
     with suppress(OSError):
-        wanted = database.stat()
-        found = os.fstat(file) if isinstance(file, int) else file.lstat()
-        if found.st_nlink > 1 or stat.S_ISLNK(found.st_mode):
+        database_stat = database.stat()
+        file_stat = os.fstat(file) if isinstance(file, int) else file.lstat()
+        if file_stat.st_nlink > 1 or stat.S_ISLNK(file_stat.st_mode):
             return  # a link may lead to an unrelated file
-        mode = wanted.st_mode & 0o666
-        user = wanted.st_uid if os.geteuid() == 0 else found.st_uid
-        if (found.st_uid, found.st_gid) != (user, wanted.st_gid):
+        mode = database_stat.st_mode & 0o666
+        user = database_stat.st_uid if os.geteuid() == 0 else file_stat.st_uid
+        if (file_stat.st_uid, file_stat.st_gid) != (user, database_stat.st_gid):
             try:
-                os.chown(file, user, wanted.st_gid, follow_symlinks=isinstance(file, int))
+                os.chown(file, user, database_stat.st_gid, follow_symlinks=isinstance(file, int))
             except PermissionError:
-                # the group differs, so it gets only the rights of "others"
+                # The file keeps a different group, which must get no more rights than "others".
                 mode &= 0o606 | (mode & 0o006) << 3
                 os.chmod(file, mode)
                 return
-        if stat.S_IMODE(found.st_mode) != mode:
+        if stat.S_IMODE(file_stat.st_mode) != mode:
             os.chmod(file, mode)
         if sys.platform == "linux":
             os.setxattr(file, _ACL, os.getxattr(database, _ACL))
@@ -84,7 +86,7 @@ class Companion:
             if not create:
                 raise
             self.descriptor = open_descriptor(self.path, os.O_RDWR | os.O_CREAT | _FLAGS)
-        _open.add(self)
+        _open_companions.add(self)
         # On Windows a locked byte cannot be read, so lock one far beyond the contents. `.lock`
         # keeps the first byte, which earlier versions use.
         self._byte = 0 if suffix == ".lock" else 2**31
@@ -147,8 +149,8 @@ class Companion:
             fcntl.flock(self.descriptor, fcntl.LOCK_UN)
 
     def close(self) -> None:
-        if self in _open:
-            _open.remove(self)
+        if self in _open_companions:
+            _open_companions.remove(self)
             try:
                 with suppress(OSError):
                     self.unlock()  # a child that was forked in C may still have the open file
@@ -180,9 +182,9 @@ else:
 
 
 def _close_inherited() -> None:
-    while _open:
+    while _open_companions:
         with suppress(OSError):
-            os.close(_open.pop().descriptor)
+            os.close(_open_companions.pop().descriptor)
 
 
 forks.on_fork(_close_inherited)

@@ -16,12 +16,13 @@ from mqlite.stores.sqlite.location import SqliteLocation
 T = TypeVar("T")
 
 SLICE_S: Final = 0.05
-"""SQLite's own busy timeout. A longer wait is a series of retries, which can stop in between."""
+"""SQLite's own busy timeout. It is short, so that a longer wait is a series of attempts, and can be
+canceled between them."""
 LOG_LIMIT_BYTES: Final = 8 * 1024 * 1024
 """The size to which SQLite truncates the write-ahead log on a reset. It exceeds the log's usual
 size, because writers would wait for the file system to shrink and extend the file."""
 
-KEPT_BYTES: Final = 64 * 1024 * 1024
+FREE_SPACE_WARNING_BYTES: Final = 64 * 1024 * 1024
 """The amount of free space in a file without auto-vacuum at which the status shows a warning."""
 
 LOG_RESET_WARNING: Final = (
@@ -32,7 +33,7 @@ LOG_RESET_WARNING: Final = (
 
 _SLICE_MS: Final = int(SLICE_S * 1000)
 _OPEN_S: Final = 5.0
-_STATEMENTS: Final = 256
+_CACHED_STATEMENTS: Final = 256
 _REPORTED_PRAGMAS: Final = (
     "journal_mode",
     "synchronous",
@@ -52,7 +53,7 @@ def open_writer(location: SqliteLocation, synchronous: str) -> sqlite3.Connectio
     """Opens the writer connection, creating the file if needed. Raises Unavailable."""
     if location.path is None:
         connection = _connect(":memory:", uri=False)
-        _set(connection, foreign_keys="ON", temp_store="MEMORY")
+        _set_pragmas(connection, foreign_keys="ON", temp_store="MEMORY")
         return connection
     check_usable(location.path)
     try:
@@ -68,13 +69,14 @@ def open_writer(location: SqliteLocation, synchronous: str) -> sqlite3.Connectio
 
 
 def _prepare(connection: sqlite3.Connection, location: SqliteLocation, synchronous: str) -> None:
-    _set(connection, busy_timeout=_SLICE_MS)
+    _set_pragmas(connection, busy_timeout=_SLICE_MS)
+    # Auto-vacuum can be turned on only while the file has no tables.
     if not retry_while_busy(
         lambda: connection.execute("SELECT 1 FROM sqlite_master LIMIT 1").fetchall()
     ):
-        _set(connection, auto_vacuum="INCREMENTAL")
-    _use_log(connection, location)
-    _set(
+        _set_pragmas(connection, auto_vacuum="INCREMENTAL")
+    _enable_wal(connection, location)
+    _set_pragmas(
         connection,
         synchronous=synchronous,
         # On macOS, fsync leaves data in the drive's cache. Other systems ignore both settings.
@@ -90,59 +92,60 @@ def _prepare(connection: sqlite3.Connection, location: SqliteLocation, synchrono
     )
 
 
-def end_waiting(connection: sqlite3.Connection) -> None:
+def disable_busy_handler(connection: sqlite3.Connection) -> None:
     """Turns off SQLite's busy handler, which backs off too far. The writer then retries by
     itself."""
-    _set(connection, busy_timeout=0)
+    _set_pragmas(connection, busy_timeout=0)
 
 
 def skip_checks(connection: sqlite3.Connection, skip: bool) -> None:
     """Turns all CHECK constraints off or on. For `state IN (...)` SQLite builds a temporary table
     at every write, which costs an eighth of a send. The engine validates these columns itself."""
-    _set(connection, ignore_check_constraints=int(skip))
+    _set_pragmas(connection, ignore_check_constraints=int(skip))
 
 
 def open_reader(location: SqliteLocation) -> sqlite3.Connection:
     """Opens a read-only connection to a file that is already open."""
     connection = _connect(location.uri(mode="ro"))
     # A reader waits only while SQLite recovers the log after a writer was killed.
-    _set(connection, busy_timeout=int(_OPEN_S * 1000), temp_store="MEMORY")
+    _set_pragmas(connection, busy_timeout=int(_OPEN_S * 1000), temp_store="MEMORY")
     return connection
 
 
 def open_second(location: SqliteLocation) -> sqlite3.Connection:
     """Opens a second writing connection, for checkpoints."""
     connection = _connect(location.uri(mode="rw"))
-    _set(connection, busy_timeout=_SLICE_MS, wal_autocheckpoint=0, checkpoint_fullfsync=1)
+    _set_pragmas(connection, busy_timeout=_SLICE_MS, wal_autocheckpoint=0, checkpoint_fullfsync=1)
     return connection
 
 
 def retry_while_busy(call: Callable[[], T], seconds: float | None = None) -> T:
     """Retries `call` for some seconds while the database is busy. The wait cannot be canceled, so
     requests do not use this. Raises sqlite3.Error."""
-    until = monotonic() + (seconds or _OPEN_S)
+    deadline = monotonic() + (seconds or _OPEN_S)
     while True:
         try:
             return call()
         except sqlite3.OperationalError as error:
-            if not is_busy(error) or monotonic() >= until:
+            if not is_busy(error) or monotonic() >= deadline:
                 raise
 
 
 def settings(connection: sqlite3.Connection) -> dict[str, str | int]:
     """Returns the connection's current settings."""
-    found = {}
+    values = {}
     for name in _REPORTED_PRAGMAS:
-        row = pragma(connection, name)
-        if row is not None:
-            found[name] = row
-    return found
+        value = pragma(connection, name)
+        if value is not None:
+            values[name] = value
+    return values
 
 
 def has_log_reset_bug(version: tuple[int, int, int]) -> bool:
     """Whether this SQLite can lose pages when two connections write and checkpoint."""
-    fixed = {(3, 44): 6, (3, 50): 7}
-    return version < (3, 51, 3) and version[2] < fixed.get(version[:2], 1_000_000)
+    # The fix is in 3.51.3, and was backported to these two release series.
+    first_fixed_patch = {(3, 44): 6, (3, 50): 7}
+    return version < (3, 51, 3) and version[2] < first_fixed_patch.get(version[:2], 1_000_000)
 
 
 def pragma(connection: sqlite3.Connection, name: str) -> Any:
@@ -159,16 +162,16 @@ def _connect(database: str, *, uri: bool = True) -> sqlite3.Connection:
         timeout=SLICE_S,
         isolation_level=None,
         check_same_thread=False,
-        cached_statements=_STATEMENTS,
+        cached_statements=_CACHED_STATEMENTS,
     )
 
 
-def _set(connection: sqlite3.Connection, **values: str | int) -> None:
+def _set_pragmas(connection: sqlite3.Connection, **values: str | int) -> None:
     for name, value in values.items():
         connection.execute(f"PRAGMA {name} = {value}").fetchall()
 
 
-def _use_log(connection: sqlite3.Connection, location: SqliteLocation) -> None:
+def _enable_wal(connection: sqlite3.Connection, location: SqliteLocation) -> None:
     """Switch to write-ahead logging."""
     try:
         (mode,) = retry_while_busy(

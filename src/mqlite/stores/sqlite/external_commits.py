@@ -19,10 +19,11 @@ from mqlite.stores.sqlite.connection import LOG_RESET_WARNING, has_log_reset_bug
 from mqlite.stores.sqlite.name_cache import SELECT_VERSION, FileNames
 
 PREPARED: Final = "prepared "
-"""Prefixes the stored effects if their connection leaves checkpoints to mqlite."""
+"""Prefixes the stored effects if their connection is *prepared*: it runs no checkpoints of its own,
+for example after `mqlite.configure`."""
 CHUNK: Final = 1000
 
-_PREPARED: Final = PREPARED.encode()
+_PREPARED_BYTES: Final = PREPARED.encode()
 _VERSION: Final = "PRAGMA data_version"
 _SELECT: Final = Sql.no_lock(
     f"SELECT id, CAST(effects AS BLOB) FROM mqlite_effects ORDER BY id LIMIT {CHUNK}"
@@ -51,7 +52,7 @@ class ForeignCommits:
         self._logger = logger
         self._version = -1
         self._seen_at = float("-inf")
-        self._prepared_elsewhere = False
+        self._saw_prepared_connection = False
 
     @property
     def recent(self) -> bool:
@@ -65,37 +66,39 @@ class ForeignCommits:
         if version == self._version and not names.unverified:
             return True
         names.record_hint()
-        current = names.confirm(self._execute(SELECT_VERSION).fetchall()[0][0])
+        names_are_current = names.confirm(self._execute(SELECT_VERSION).fetchall()[0][0])
         if version != self._version:
+            # The first check only learns the version, and does not show a recent commit.
             self._seen_at = monotonic() if self.seen else self._seen_at
             self.seen += 1
             self._version = version
-        return current
+        return names_are_current
 
     def collect(self, *, suspicious: bool) -> Operation[int]:
-        """Returns an operation that takes over a chunk of stored effects, and returns its row
-        count.
+        """Returns an operation that deletes a chunk of stored effects, and yields them for
+        publishing. Its result is the number of rows.
 
-        `suspicious` means that a commit was seen that no other mqlite process can have made.
+        It also warns of the WAL-reset bug if the writer may not be prepared. `suspicious` means
+        that a commit was seen although no other mqlite process has the file open.
         """
 
         def steps() -> Steps[int]:
             rows = yield Statement(_SELECT)
             if rows:
                 yield Statement(_DELETE, (rows[-1][0],))
-                prepared = all(text.startswith(_PREPARED) for _, text in rows)
-                self._prepared_elsewhere |= prepared
+                prepared = all(text.startswith(_PREPARED_BYTES) for _, text in rows)
+                self._saw_prepared_connection |= prepared
             else:
-                prepared = not suspicious or self._prepared_elsewhere or any_prepared()
+                prepared = not suspicious or self._saw_prepared_connection or any_prepared()
             if not prepared:
-                self._warn()
+                self._warn_of_reset_bug()
             for id_, text in rows:
-                yield from self._decoded(id_, text.removeprefix(_PREPARED))
+                yield from self._decoded(id_, text.removeprefix(_PREPARED_BYTES))
             return len(rows)
 
         return Operation("collect", steps, optimistic=True)
 
-    def _warn(self) -> None:
+    def _warn_of_reset_bug(self) -> None:
         if not self.reset_bug_risk and has_log_reset_bug(sqlite3.sqlite_version_info):
             self.reset_bug_risk = True
             self._logger.warning(LOG_RESET_WARNING)

@@ -31,6 +31,7 @@ _REASONS: Final = {
     sqlite3.SQLITE_NOTADB: ("storage", "{file} is damaged"),
     sqlite3.SQLITE_NOMEM: ("storage", "SQLite is out of memory"),
 }
+"""The `reason` and message of Unavailable, by SQLite's result code."""
 DAMAGED_HELP: Final = "; see 'The database fails' in docs/operations.md"
 _HELP: Final = {
     sqlite3.SQLITE_CORRUPT: DAMAGED_HELP,

@@ -29,11 +29,12 @@ from mqlite.stores.sqlite.inode import mark_in_use
 
 _WAIT_S: Final = 1.0
 _ATTEMPT_S: Final = 0.01
-_OPENING_S: Final = 30.0
-_forking = threading.RLock()
-_opening: Final[set[threading.Event]] = set()
+_NO_FORK_WAIT_S: Final = 30.0
+_fork_lock = threading.RLock()
+_no_fork_blocks: Final[set[threading.Event]] = set()
+"""An event for each running `no_fork` block, which is set when the block ends."""
 _all: Final[WeakSet[ForkGuard]] = WeakSet()
-_unusable: Final[set[Path]] = set()
+_unusable_files: Final[set[Path]] = set()
 _abandoned: Final[list[ForkGuard]] = []
 """Connections that were in use at the fork. They are never freed, because SQLite's cleanup on
 closing must not run in the child, on files that the parent is using."""
@@ -49,13 +50,13 @@ class ForkGuard:
         locks: Sequence[threading.Lock],
         sleeping: Callable[[], bool],
     ) -> None:
-        """`sleeping` returns whether the holder of the last lock is only waiting for another
-        process."""
+        """The last of `locks` is the one for the writing connection. `sleeping` returns whether its
+        holder is only waiting for another process, and so has no transaction open."""
         self._sleeping = sleeping
         self.file = file
         self.connections = connections
         self._locks = locks
-        self._taken: list[threading.Lock] = []
+        self._acquired: list[threading.Lock] = []
         _all.add(self)
 
     def forget(self) -> None:
@@ -66,7 +67,7 @@ class ForkGuard:
     def quiet(self) -> bool:
         """In a forked child: whether the connections were idle at the fork."""
         locks = self._locks[:-1] if self._sleeping() else self._locks
-        return all(lock in self._taken or not lock.locked() for lock in locks)
+        return all(lock in self._acquired or not lock.locked() for lock in locks)
 
     def pause(self) -> None:
         """Takes the locks before a fork, so that no connection is in use. Gives up after
@@ -79,16 +80,16 @@ class ForkGuard:
                 while not self._sleeping() and lock.locked() and monotonic() < until + _ATTEMPT_S:
                     time.sleep(0)
                 return
-            self._taken.append(lock)
+            self._acquired.append(lock)
 
     def resume(self) -> None:
-        while self._taken:
-            self._taken.pop().release()
+        while self._acquired:
+            self._acquired.pop().release()
 
 
 def check_usable(file: Path | None) -> None:
     """Raises WrongProcess if a fork during a transaction has made the file unusable here."""
-    if file in _unusable:
+    if file in _unusable_files:
         raise WrongProcess(
             f"this process was forked while a transaction was open on {file}, and cannot use the "
             "file: end transactions before a fork, or start processes by spawn"
@@ -97,22 +98,23 @@ def check_usable(file: Path | None) -> None:
 
 @contextmanager
 def no_fork() -> Iterator[None]:
-    """Delays forks in other threads during the block, whose connections have no `ForkGuard`."""
+    """Delays forks in other threads during the block. Use it around connections that no `ForkGuard`
+    covers, such as ones that are being opened or closed."""
     done = threading.Event()
-    with _forking:
-        _opening.add(done)
+    with _fork_lock:
+        _no_fork_blocks.add(done)
     try:
         yield
     finally:
-        _opening.discard(done)
+        _no_fork_blocks.discard(done)
         done.set()
 
 
-def _before() -> None:
+def _before_fork() -> None:
     forks.check()
-    _forking.acquire()
-    for done in _opening.copy():
-        done.wait(_OPENING_S)
+    _fork_lock.acquire()
+    for done in _no_fork_blocks.copy():
+        done.wait(_NO_FORK_WAIT_S)
     for guard in list(_all):
         guard.pause()
 
@@ -120,19 +122,19 @@ def _before() -> None:
 def _in_parent() -> None:
     for guard in list(_all):
         guard.resume()
-    with suppress(RuntimeError):  # `_before` was interrupted before it got the lock
-        _forking.release()
+    with suppress(RuntimeError):  # `_before_fork` was interrupted before it got the lock
+        _fork_lock.release()
 
 
 def _in_child() -> None:
-    global _forking
-    _forking = threading.RLock()
-    _opening.clear()
+    global _fork_lock
+    _fork_lock = threading.RLock()
+    _no_fork_blocks.clear()
     for guard in list(_all):
         if guard.quiet:
             _close_inherited(guard)
         else:
-            _unusable.add(guard.file)
+            _unusable_files.add(guard.file)
             _abandoned.append(guard)
     _all.clear()
 
@@ -150,4 +152,4 @@ def _close_inherited(guard: ForkGuard) -> None:
 
 forks.on_fork(_in_child)
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_before, after_in_parent=_in_parent)
+    os.register_at_fork(before=_before_fork, after_in_parent=_in_parent)

@@ -30,17 +30,18 @@ Identity = tuple[int, int]
 
 _OPEN_FILES: Final = "/dev/fd" if sys.platform == "darwin" else "/proc/self/fd"
 _LINUX_FLOCK: Final = struct.Struct("hhqqi0q")
+"""The layout of `struct flock`, which differs between Linux and macOS."""
 _DARWIN_FLOCK: Final = struct.Struct("qqihh")
 _DARWIN_COMMANDS: Final = {"F_OFD_SETLK": 90, "F_OFD_GETLK": 92}
 """From `sys/fcntl.h`; Python's `fcntl` lacks them if it was built with an older SDK."""
-_BYTE: Final = 0x40000000 + 512
+_ACCESS_BYTE: Final = 0x40000000 + 512
 """The first byte after those that SQLite locks."""
-_NAMES: Final = _BYTE + 1
+_NAME_BYTES_START: Final = _ACCESS_BYTE + 1
 """The start of a range with one byte for each name under which the file may be open."""
-_IN_USE: Final = {"": 0x40000000 + 2, "-shm": 128}
+_SQLITE_IN_USE_BYTES: Final = {"": 0x40000000 + 2, "-shm": 128}
 """The bytes that SQLite locks in a database and its `-shm` file while it uses them."""
 
-_guard = threading.Lock()
+_descriptors_lock = threading.Lock()
 _used: Final[set[int]] = set()
 _kept: Final[set[int]] = set()
 """`_used` has the descriptors that hold a lock, and `_kept` those that wait to be reused or closed.
@@ -73,13 +74,13 @@ class InodeLock:
     _byte: int
     _descriptor: int
 
-    def __init__(self, path: Path, byte: int = _BYTE, kind: str = "F_WRLCK") -> None:
+    def __init__(self, path: Path, byte: int = _ACCESS_BYTE, kind: str = "F_WRLCK") -> None:
         """Locks the file at `path`. Raises BlockingIOError if it is already locked,
         NotImplementedError if the system has no such locks, and OSError."""
         if sys.platform not in ("linux", "darwin"):
             raise NotImplementedError
         self._byte = byte
-        with _guard:
+        with _descriptors_lock:
             self._descriptor = _open(path)
             _used.add(self._descriptor)
         try:
@@ -106,7 +107,7 @@ class InodeLock:
         self._retire_descriptor()
 
     def _retire_descriptor(self) -> None:
-        with _guard:
+        with _descriptors_lock:
             _used.remove(self._descriptor)
             _kept.add(self._descriptor)
             _close_kept()
@@ -118,12 +119,18 @@ def lock_by_name(database: Path, *, shared: bool) -> InodeLock:
     # untested on macOS, where a false conflict would refuse every open
     if sys.platform == "darwin":
         raise NotImplementedError
-    name = _NAMES + 1 + crc32(repr((identity(database.parent), database.name)).encode())
-    lock = InodeLock(database, _BYTE, "F_RDLCK" if shared else "F_WRLCK")
+    # Each process locks one byte that is derived from its name for the file. If any other byte of
+    # that range is locked, the file is open under another name.
+    name_byte = (
+        _NAME_BYTES_START + 1 + crc32(repr((identity(database.parent), database.name)).encode())
+    )
+    lock = InodeLock(database, _ACCESS_BYTE, "F_RDLCK" if shared else "F_WRLCK")
     try:
         descriptor = lock._descriptor
-        _lock(descriptor, "F_RDLCK", name)
-        if _is_locked(descriptor, _NAMES, name - _NAMES) or _is_locked(descriptor, name + 1, 0):
+        _lock(descriptor, "F_RDLCK", name_byte)
+        if _is_locked(descriptor, _NAME_BYTES_START, name_byte - _NAME_BYTES_START) or _is_locked(
+            descriptor, name_byte + 1, 0
+        ):
             raise BlockingIOError(errno.EAGAIN, "open by another name")
     except BaseException:
         lock.release()
@@ -141,7 +148,10 @@ def mark_in_use(database: Path, undo: ExitStack) -> InodeLock | None:
     """
     if sys.platform == "win32":  # Windows locks belong to a handle, and are not lost
         return None
-    locks = {database.with_name(database.name + suffix): byte for suffix, byte in _IN_USE.items()}
+    locks = {
+        database.with_name(database.name + suffix): byte
+        for suffix, byte in _SQLITE_IN_USE_BYTES.items()
+    }
     with suppress(OSError):
         try:
             for path, byte in locks.items():
@@ -154,27 +164,28 @@ def mark_in_use(database: Path, undo: ExitStack) -> InodeLock | None:
 
 
 def _lock(descriptor: int, kind: str, start: int, length: int = 1) -> None:
-    _control(descriptor, "F_OFD_SETLK", kind, start, length)
+    _fcntl_lock(descriptor, "F_OFD_SETLK", kind, start, length)
 
 
 def _is_locked(descriptor: int, start: int, length: int) -> bool:
     """Whether another open file has locked any of these bytes. A `length` of 0 means "to the
     end"."""
-    return _control(descriptor, "F_OFD_GETLK", "F_WRLCK", start, length)
+    return _fcntl_lock(descriptor, "F_OFD_GETLK", "F_WRLCK", start, length)
 
 
-def _control(descriptor: int, command: str, kind: str, start: int, length: int) -> bool:
+def _fcntl_lock(descriptor: int, command: str, kind: str, start: int, length: int) -> bool:
+    """Runs a locking command. For F_OFD_GETLK, returns whether a conflicting lock exists."""
     if sys.platform == "win32":
         raise NotImplementedError
     mode = getattr(fcntl, kind)
     try:
         if sys.platform == "darwin":
-            wanted = _DARWIN_FLOCK.pack(start, length, 0, mode, os.SEEK_SET)
-            found = fcntl.fcntl(descriptor, _DARWIN_COMMANDS[command], wanted)
-            mode = _DARWIN_FLOCK.unpack(found)[3]
+            request = _DARWIN_FLOCK.pack(start, length, 0, mode, os.SEEK_SET)
+            response = fcntl.fcntl(descriptor, _DARWIN_COMMANDS[command], request)
+            mode = _DARWIN_FLOCK.unpack(response)[3]
         else:
-            wanted = _LINUX_FLOCK.pack(mode, os.SEEK_SET, start, length, 0)
-            mode = _LINUX_FLOCK.unpack(fcntl.fcntl(descriptor, getattr(fcntl, command), wanted))[0]
+            request = _LINUX_FLOCK.pack(mode, os.SEEK_SET, start, length, 0)
+            mode = _LINUX_FLOCK.unpack(fcntl.fcntl(descriptor, getattr(fcntl, command), request))[0]
     except AttributeError as error:  # a Python that was built without the command
         raise NotImplementedError from error
     except OSError as error:
@@ -213,8 +224,8 @@ def _close_kept() -> None:
 def _leave_to_parent() -> None:
     """Closes the inherited descriptors in a forked child, which would otherwise keep the parent's
     locks alive after its exit. This is safe, because the child has no SQLite locks yet."""
-    global _guard
-    _guard = threading.Lock()
+    global _descriptors_lock
+    _descriptors_lock = threading.Lock()
     for descriptor in _used | _kept:
         os.close(descriptor)
     _used.clear()

@@ -22,13 +22,13 @@ _SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):")
 _DRIVE: Final = re.compile(r"/[A-Za-z]:")
 _MEMORY: Final = (":memory:", "file::memory:", "sqlite://", "sqlite:///:memory:")
 _SQLALCHEMY: Final = re.compile(r"^sqlite(?:\+(?:pysqlite|aiosqlite))?:", re.IGNORECASE)
-_ACCEPTED: Final = (
+_ACCEPTED_FORMS: Final = (
     "use a path, 'file:./mq.db', ':memory:', 'postgresql://HOST/DATABASE' or 'libsql://HOST'"
 )
 _SERVER: Final = re.compile(r"://|\b(dbname|password)=")
 """Matches a server address in an unsupported form. Errors must not quote it: it may hold a
 password."""
-_CHANGES_MEANING: Final[tuple[str, ...]] = ("immutable", "vfs", "nolock")
+_REFUSED_URI_OPTIONS: Final[tuple[str, ...]] = ("immutable", "vfs", "nolock")
 
 
 @dataclass(frozen=True)
@@ -79,25 +79,26 @@ def parse_location(database: str | os.PathLike[str]) -> SqliteLocation:
     """
     if not isinstance(database, str | os.PathLike):
         raise InvalidArgument(
-            f"the database must be text or a path, got {type(database).__name__}: {_ACCEPTED}"
+            f"the database must be text or a path, got {type(database).__name__}: {_ACCEPTED_FORMS}"
         )
     text, is_text = os.fspath(database), isinstance(database, str)
+    # Parse the name twice: as it is written, which counts only if that file exists, and cleaned up.
     existing = None
     with suppress(InvalidArgument):
-        literal = _parse(text, is_text, _file)
+        literal = _parse(text, is_text, _literal_file)
         existing = literal if literal.path is not None and literal.path.exists() else None
     try:
-        meant = _parse(unwrapped(text), is_text, _typed_file)
+        intended = _parse(unwrapped(text), is_text, _cleaned_file)
     except InvalidArgument:
         if existing is None:
             raise
         return existing
-    if existing and meant.path and meant.path != existing.path and meant.path.exists():
+    if existing and intended.path and intended.path != existing.path and intended.path.exists():
         raise InvalidArgument(
-            f"both {existing.shown!r} and {meant.shown!r} exist; correct the database name, or"
+            f"both {existing.shown!r} and {intended.shown!r} exist; correct the database name, or"
             " rename the other file"
         )
-    return existing or meant
+    return existing or intended
 
 
 def anchored(database: str | os.PathLike[str], directory: str) -> str | os.PathLike[str]:
@@ -108,22 +109,24 @@ def anchored(database: str | os.PathLike[str], directory: str) -> str | os.PathL
     current directory, it may hold waiting jobs, and is used.
     """
     with relative_to(directory):
-        meant = parse_location(database).path
-    if meant is None:
+        intended = parse_location(database).path
+    if intended is None:
         return database
     with suppress(InvalidArgument):
-        if not meant.exists() and (found := parse_location(database).path) and found.exists():
+        if not intended.exists() and (found := parse_location(database).path) and found.exists():
             text = "using the existing %s, because %s does not exist; give an absolute path"
-            logging.getLogger("mqlite").warning(text, found, meant)
+            logging.getLogger("mqlite").warning(text, found, intended)
             return found
-    return meant
+    return intended
 
 
-def _parse(text: str, is_text: bool, file: Callable[[str], SqliteLocation]) -> SqliteLocation:
+def _parse(
+    text: str, is_text: bool, to_location: Callable[[str], SqliteLocation]
+) -> SqliteLocation:
     """Parses one spelling of the name. `is_text` is false for a path object, which is never a
     URL."""
     if not text or "\0" in text:
-        raise InvalidArgument(f"{text!r} names no database: {_ACCEPTED}")
+        raise InvalidArgument(f"{text!r} names no database: {_ACCEPTED_FORMS}")
     if is_text:
         text = _SQLALCHEMY.sub("sqlite:", text)
     if text.partition("?")[0] in _MEMORY:
@@ -137,20 +140,22 @@ def _parse(text: str, is_text: bool, file: Callable[[str], SqliteLocation]) -> S
     scheme = _SCHEME.match(text) if is_text else None
     if scheme is None:
         if is_text and _SERVER.search(text):
-            raise InvalidArgument(f"this is the address of a server, not a file: {_ACCEPTED}")
-        return file(text)
+            raise InvalidArgument(f"this is the address of a server, not a file: {_ACCEPTED_FORMS}")
+        return to_location(text)
     if scheme[1].lower() != "file":
-        raise InvalidArgument(f"a database cannot be given as {scheme[1]}: {_ACCEPTED}")
+        raise InvalidArgument(f"a database cannot be given as {scheme[1]}: {_ACCEPTED_FORMS}")
     path, _, query = text[len("file:") :].partition("?")
-    return _with_options(path.partition("#")[0], query.partition("#")[0], file)
+    return _parse_file_uri(path.partition("#")[0], query.partition("#")[0], to_location)
 
 
-def _with_options(path: str, query: str, file: Callable[[str], SqliteLocation]) -> SqliteLocation:
+def _parse_file_uri(
+    path: str, query: str, to_location: Callable[[str], SqliteLocation]
+) -> SqliteLocation:
     options = parse_qs(query, keep_blank_values=True)
     mode = options.get("mode", ["rwc"])[-1]
     if mode == "memory" or path == ":memory:":
         return SqliteLocation(None)
-    refused = [name for name in _CHANGES_MEANING if name in options]
+    refused = [name for name in _REFUSED_URI_OPTIONS if name in options]
     if refused or mode not in ("rw", "rwc"):
         raise InvalidArgument(
             f"the option {(refused or ['mode=' + mode])[0]!r} cannot be used here"
@@ -158,28 +163,31 @@ def _with_options(path: str, query: str, file: Callable[[str], SqliteLocation]) 
     if path.startswith("//"):
         host, slash, rest = path[2:].partition("/")
         if host not in ("", "localhost"):
-            raise InvalidArgument(f"file://{host}/ names another machine: {_ACCEPTED}")
+            raise InvalidArgument(f"file://{host}/ names another machine: {_ACCEPTED_FORMS}")
         path = slash + rest
     path = unquote(path)
     if sys.platform == "win32" and _DRIVE.match(path):
         path = path[1:]
-    return file(path)
+    return to_location(path)
 
 
-def _typed_file(text: str) -> SqliteLocation:
+def _cleaned_file(text: str) -> SqliteLocation:
+    """Like `_literal_file`, after removing quotes and whitespace and expanding `~`."""
     name = unwrapped(text)
     if name != name.strip(QUOTES):
         raise InvalidArgument(f"the database name {name!r} has an unmatched quote")
     if is_placeholder(os.path.basename(name).partition(".")[0]):
         raise InvalidArgument(f"the database name {name!r} has a variable that was not expanded")
-    return _file(os.path.expanduser(name))
+    return _literal_file(os.path.expanduser(name))
 
 
-def _file(text: str) -> SqliteLocation:
+def _literal_file(text: str) -> SqliteLocation:
+    """Resolves a path exactly as it is written. Raises InvalidArgument if it cannot name a database
+    file."""
     try:
         path = Path(os.path.realpath(os.path.join(base_directory.get(), text))) if text else None
         if path is None:
-            raise InvalidArgument(f"{text!r} names no file: {_ACCEPTED}")
+            raise InvalidArgument(f"{text!r} names no file: {_ACCEPTED_FORMS}")
         with suppress(FileNotFoundError, NotADirectoryError):
             path.stat()  # since Python 3.14, `is_dir` hides errors such as a name that is too long
         if path.is_dir():

@@ -19,18 +19,18 @@ class StallDetector:
     """
 
     def __init__(self) -> None:
-        self._slow = 0
-        self._until = float("-inf")
+        self._slow_streak = 0
+        self._avoid_until = float("-inf")
 
     @property
     def expected(self) -> bool:
         """Whether the next operation is likely to block the loop for too long."""
-        return self._slow >= _SLOW_IN_A_ROW and monotonic() < self._until
+        return self._slow_streak >= _SLOW_IN_A_ROW and monotonic() < self._avoid_until
 
     def took(self, seconds: float) -> None:
         """Records that an operation blocked an event loop for `seconds`."""
         if seconds < _SLOW_S:
-            self._slow = 0
+            self._slow_streak = 0
         else:
-            self._slow += 1
-            self._until = monotonic() + seconds * _BACKOFF_FACTOR
+            self._slow_streak += 1
+            self._avoid_until = monotonic() + seconds * _BACKOFF_FACTOR

@@ -27,10 +27,12 @@ class FileNames(NameCache):
         self.catalog: str | None = None
         """The catalog version that the cached entries belong to, or None if that is unknown."""
         self.ready_queues: set[int] = set()
-        """The queues in which this process has made messages ready since it last claimed from
-        them."""
+        """The queues in which this process has made messages ready since it last claimed from them.
+        A claim on those takes the write lock without reading first."""
         self._board = board
         self._hint = 0
+        """The hint as it was when the cache was last verified. While it differs, every lookup
+        misses."""
         self.known = self._known
 
     def _known(self, name: str) -> Queue | Topic | None:
@@ -55,6 +57,8 @@ class FileNames(NameCache):
 
     def announce(self) -> None:
         """Updates the hint for other processes, after a change was committed."""
+        # The version is hexadecimal. The hint only has to change, so 1 serves for an unknown
+        # version.
         self._board.numbers[CATALOG] = int(self.catalog or "1", 16)
 
     def clear(self) -> None:

@@ -2,6 +2,10 @@
 
 A send inside an application's own transaction (an *outbox* send) can only announce that a commit is
 coming. The watcher then polls more often, until it sees that commit.
+
+Callers wait on *channels*: a queue's id, or a signal from `Signal.FIRST` up. Channels are hashed to
+*buckets* of flags in shared memory. This process *arms* a bucket to request a wake-up, and another
+process *rings* it after a commit (`processes/wakeups.py`).
 """
 
 from __future__ import annotations
@@ -36,11 +40,11 @@ _IDLE_FACTOR: Final = 8
 _QUIET_S: Final = 1.0
 EXPECTED_S: Final = 1.0
 """How long polls stay frequent after a commit was announced."""
-_AWAITED_S: Final = 30.0
+_NO_IDLING_S: Final = 30.0
 """How long an announced commit prevents slow polling. A limit is needed, since it may roll back."""
 FALLBACK_S: Final = 1.0
 """How often waiters are woken after other processes' commits, in case a wake-up was lost."""
-_HOLDERS_S: Final = 0.2
+_DEAD_PROCESS_CHECK_S: Final = 0.2
 """How often to check for lease holders that have died."""
 _LOCK_WAIT_S: Final = 0.5
 """The timeout for the writer lock. It is short, so that the files are still checked regularly."""
@@ -70,11 +74,11 @@ class ProcessWatcher:
         self._deadlines = deadlines
         self._clock = clock
         self._logger = logger
-        self._collected = 0
+        self._collected_up_to = 0
         """The value of `foreign.seen` when outbox effects were last collected."""
-        self._expected_at = self._fallback_at = self._holders_at = float("-inf")
-        self._awaited_until = float("-inf")
-        self._written, self._written_at = 0, monotonic()
+        self._announced_at = self._fallback_at = self._check_dead_at = float("-inf")
+        self._no_idling_until = float("-inf")
+        self._written, self._last_busy_at = 0, monotonic()
         self._idle = False
         self._stopped = False
         self._thread: threading.Thread | None = None
@@ -89,14 +93,14 @@ class ProcessWatcher:
         with self._exclusive(deadline):
             self._committer.refresh(deadline)
             seen = self._foreign.seen
-            if seen != self._collected:
+            if seen != self._collected_up_to:
                 self._collect(deadline)
-                self._collected = seen
+                self._collected_up_to = seen
         if thorough or now >= self._fallback_at or not self._listener.is_listening:
             self._fallback_at = now + FALLBACK_S
-            self._fall_back(seen)
-        if thorough or now >= self._holders_at:
-            self._holders_at = now + _HOLDERS_S
+            self._wake_after_commits(seen)
+        if thorough or now >= self._check_dead_at:
+            self._check_dead_at = now + _DEAD_PROCESS_CHECK_S
             for mark in self._membership.dead_holders(thorough=self._thread is None):
                 self.recover(mark, deadline)
 
@@ -113,21 +117,21 @@ class ProcessWatcher:
 
     def _collect(self, deadline: float) -> None:
         """Publishes the effects that applications' transactions have stored."""
-        sole = not self._membership.board.numbers[board.JOINED]
-        collect = self._foreign.collect(suspicious=sole and self._foreign.seen > 1)
+        only_process = not self._membership.board.numbers[board.JOINED]
+        collect = self._foreign.collect(suspicious=only_process and self._foreign.seen > 1)
         while (rows := self._committer.run_alone(collect, deadline)) >= foreign_commits.CHUNK:
             pass
         if rows:
-            # more may follow, from a program that cannot announce them
-            self._expected_at = monotonic()
-            self._awaited_until = float("-inf")
+            # Poll quickly for a while: more may follow, from a program that cannot announce them.
+            self._announced_at = monotonic()
+            self._no_idling_until = float("-inf")
 
     def _run(self, operation: Operation[int], deadline: float) -> int:
         operation.optimistic = True
         with self._exclusive(deadline):
             return self._committer.run_alone(operation, deadline)
 
-    def _fall_back(self, seen: int) -> None:
+    def _wake_after_commits(self, seen: int) -> None:
         """After another connection's commit, rechecks deadlines and wakes waiters, in case its
         wake-up was lost."""
         if seen != self._foreign.invalidated_at:
@@ -164,10 +168,11 @@ class ProcessWatcher:
         while not self._stopped:
             self._listener.wait(max(polled_at + self._pause() - monotonic(), 1e-4))
             try:
-                self._relay()
+                self._relay_wakeups()
                 if monotonic() >= polled_at + self._pause() and not self._stopped:
                     self._membership.report_running()
                     polled_at = monotonic()
+                    # This poll checks that the files are in place, so operations need not.
                     self._committer.check_files_at = inf
                     self.poll(_LOCK_WAIT_S, thorough=False)
                     self._slow_down_if_quiet(polled_at)
@@ -179,13 +184,15 @@ class ProcessWatcher:
     def _slow_down_if_quiet(self, now: float) -> None:
         """Slows the polling while the file is quiet. Operations then check the files themselves."""
         before, self._written = self._written, self._committer.written
+        # While idle, one commit is tolerated (True counts as 1), because it may be only a
+        # heartbeat.
         if self._written - before > self._idle or not self._listener.is_listening:
-            self._written_at = now
-        self._idle = now - self._written_at >= _QUIET_S
+            self._last_busy_at = now
+        self._idle = now - self._last_busy_at >= _QUIET_S
         if self._idle:
             self._committer.check_files_at = now + POLL_S
 
-    def _relay(self) -> None:
+    def _relay_wakeups(self) -> None:
         """Passes wake-ups from other processes on to this process's waiters and deadlines."""
         rung = self._listener.take_rung()
         if not rung:
@@ -201,14 +208,14 @@ class ProcessWatcher:
             if bucket in rung:
                 self._deadlines.note(kind, self._clock.now())
         if wakeups.OUTBOX in rung:
-            self._expected_at = monotonic()
-            self._awaited_until = self._expected_at + _AWAITED_S
+            self._announced_at = monotonic()
+            self._no_idling_until = self._announced_at + _NO_IDLING_S
 
     def _pause(self) -> float:
         """Returns the pause between polls. After an announcement it is an eighth of the time since
         then, so that the added latency stays small compared with the transaction's duration."""
-        since = monotonic() - self._expected_at
+        since = monotonic() - self._announced_at
         if since < EXPECTED_S:
             return max(FASTEST_POLL_S, min(since / 8, FAST_POLL_S))
-        slow = self._idle and monotonic() >= self._awaited_until
+        slow = self._idle and monotonic() >= self._no_idling_until
         return POLL_S * _IDLE_FACTOR if slow else POLL_S

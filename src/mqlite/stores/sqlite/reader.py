@@ -29,20 +29,20 @@ SNAPSHOT_S: Final = 1.0
 """How long a reader keeps one snapshot. A snapshot prevents a reset of the write-ahead log."""
 
 
-class _PagedRunner(SqliteRunner):
+class _SnapshotRunner(SqliteRunner):
     """Starts a new snapshot between statements when the current one is older than `SNAPSHOT_S`."""
 
     def __init__(self, cursor: sqlite3.Cursor, clock: Clock) -> None:
         super().__init__(cursor, clock, NoNames())
-        self._since = 0.0
+        self._snapshot_began_at = 0.0
 
     def begin(self) -> None:
         self.effects.clear()
-        self._since = monotonic()
+        self._snapshot_began_at = monotonic()
         self.execute("BEGIN")
 
     def _statement(self, step: Statement) -> list[Row]:
-        if monotonic() - self._since >= SNAPSHOT_S:
+        if monotonic() - self._snapshot_began_at >= SNAPSHOT_S:
             self._cursor.connection.rollback()
             self.begin()
         return super()._statement(step)
@@ -58,9 +58,11 @@ class Reader:
         clock: Clock,
         postponed: Callable[[], int],
     ) -> None:
+        """`presence` detects a moved or deleted file. `postponed` returns the time until which
+        workers' leases do not expire."""
         self.connection = connection
         self._presence = presence
-        self._runner = _PagedRunner(connection.cursor(), clock)
+        self._runner = _SnapshotRunner(connection.cursor(), clock)
         self._runner.postponed = postponed
         self.lock = threading.Lock()
         """Held while the connection is in use."""
@@ -92,15 +94,15 @@ class Reader:
         if not (self.busy or self._stalls.expected):
             began = monotonic()
             with suppress(Unavailable):
-                found = self.run(operation, began + _INLINE_WAIT_S)
+                result = self.run(operation, began + _INLINE_WAIT_S)
                 self._stalls.took(monotonic() - began)
-                return found
+                return result
         return await self.run_async(operation, deadline)
 
     def with_connection(self, query: Callable[[sqlite3.Connection], T], deadline: float) -> T:
         """Calls `query` with the connection, and returns its result. Raises Unavailable."""
-        left = deadline - monotonic()
-        if left <= 0 or not taken(self.lock, left):
+        remaining_s = deadline - monotonic()
+        if remaining_s <= 0 or not taken(self.lock, remaining_s):
             raise _overloaded()
         try:
             if self._finished:

@@ -52,8 +52,9 @@ class SqliteRunner(Driver):
         self.before_write: Callable[[], None] | None = None
         """Called once before the operation's first write, for example to open a savepoint. It is
         skipped if that write is a single, final statement, which is atomic by itself."""
-        self.wrote_only_once = False
-        """Whether the operation has written without calling `before_write`."""
+        self.wrote_without_savepoint = False
+        """Whether the operation has written without calling `before_write`, so that no savepoint
+        can undo the write."""
         self.execute = cursor.execute
         """Executes SQL on the runner's only cursor, which also resets an interrupted statement."""
         self._execute: Callable[[str, Sequence[Any]], sqlite3.Cursor] = (
@@ -82,13 +83,14 @@ class SqliteRunner(Driver):
         handler = self._handlers[last.__class__]
         if self.before_write is None or not _is_one_write(last):
             return handler(last)
-        announce, self.before_write = self.before_write, None
-        self.wrote_only_once = True
+        hook, self.before_write = self.before_write, None
+        self.wrote_without_savepoint = True
         changes = self._connection.total_changes
         rows = handler(last)
-        self.wrote_only_once = self._connection.total_changes != changes
-        if not self.wrote_only_once:
-            self.before_write = announce
+        # If the statement changed no row, other steps may follow, and need the hook again.
+        self.wrote_without_savepoint = self._connection.total_changes != changes
+        if not self.wrote_without_savepoint:
+            self.before_write = hook
         return rows
 
     def _many(self, step: Many) -> None:
@@ -97,6 +99,8 @@ class SqliteRunner(Driver):
         self._executemany(step.sql.text, step.rows)
 
     def _changed(self, step: Changed) -> None:
+        """Also stores a new catalog version, which makes other processes drop their cached queues
+        and topics."""
         super()._changed(step)
         version = os.urandom(7).hex()
         self._statement(Statement(SET_VERSION, (version,)))
@@ -104,9 +108,10 @@ class SqliteRunner(Driver):
             self._names.catalog = version
 
     def _announce_write(self) -> None:
-        announce, self.before_write = self.before_write, None
-        if announce is not None:
-            announce()
+        """Calls `before_write`, and clears it so that it runs only once."""
+        hook, self.before_write = self.before_write, None
+        if hook is not None:
+            hook()
 
     def _insert(self, step: Insert) -> list[int]:
         if self.before_write is not None and step.rows:

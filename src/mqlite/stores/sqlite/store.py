@@ -1,4 +1,13 @@
-"""The store on a SQLite file or in memory."""
+"""The store on a SQLite file or in memory. It connects these parts:
+
+- `Writer` and `GroupCommitter` run writes on one connection, and two `Reader`s run reads.
+- `Membership` and `ProcessWatcher` coordinate with other processes that have the file open.
+- `Checkpointer` and `FileUpkeep` keep the write-ahead log small.
+- `Reserve` holds disk space for consumers, and `Presence` detects a moved or deleted file.
+
+Background threads start with `start`, or with the first async call. Until then, callers do the
+periodic work themselves.
+"""
 
 from __future__ import annotations
 
@@ -54,11 +63,11 @@ T = TypeVar("T")
 
 _CATCH_UP_S: Final = 0.05
 """How often a process without threads checks for other processes' work, and its lock timeout."""
-_CHECKPOINT: Final = "checkpoint"
+_CHECKPOINT_PASS: Final = "checkpoint"
 _CHECKPOINT_EVERY_MS: Final = 1_000
 _TRANSACTIONS_EVERY_MS: Final = 1_000
 _RECLAIM_EVERY_MS: Final = 60_000
-_RESERVE: Final = "reserve"
+_RESERVE_PASS: Final = "reserve"
 _RESERVE_EVERY_MS: Final = 1_000
 
 
@@ -106,13 +115,13 @@ class SqliteStore(Store):
         self.migrated = migration_ledger.upgrade(
             connection, self.location, self.clock, alone, self._logger
         )
-        connections.end_waiting(connection)
-        index = None if path is None else mark_in_use(path, undo)
-        self.presence = Presence(path, None if access is None else access.file, index)
+        connections.disable_busy_handler(connection)
+        shm_lock = None if path is None else mark_in_use(path, undo)
+        self.presence = Presence(path, None if access is None else access.file, shm_lock)
         self._pragmas = connections.settings(connection)
         self._open_writer(undo, backlog, quick=path is None or synchronous in ("OFF", "NORMAL"))
         self._reader: Reader | None = None
-        self._seeker: Reader | None = None
+        self._lookup_reader: Reader | None = None
         self._checkpointer: Checkpointer | None = None
         if path is not None:
             self._open_file(undo, path)
@@ -140,9 +149,10 @@ class SqliteStore(Store):
         self._maintenance = self._maintained_by(())
         if access is not None:
             if alone:
+                # No other process has the file open, so all leases are left over from ended ones.
                 self._watch.recover("", monotonic() + WAIT_S)
                 self._watch.poll()
-            if self.reserve.was_left:
+            if self.reserve.had_leftover_file:
                 self.reserve.keep()
             access.registry.admit_others()
 
@@ -191,8 +201,8 @@ class SqliteStore(Store):
         self._committer.free_space = checkpointer.free_space
         self._committer.shrink_log = checkpointer.shrink_log
         undo.callback(lambda: checkpointer.leave() if self._membership.is_last() else None)
-        self._reader, self._seeker = self._open_reader(undo), self._open_reader(undo)
-        readers = checkpointer.readers = self._reader, self._seeker
+        self._reader, self._lookup_reader = self._open_reader(undo), self._open_reader(undo)
+        readers = checkpointer.readers = self._reader, self._lookup_reader
         guard = ForkGuard(
             path,
             (self._connection, second, *(reader.connection for reader in readers)),
@@ -270,8 +280,8 @@ class SqliteStore(Store):
         self.admit()
         deadline = monotonic() + WAIT_S
         with Measured(self._meter, operation):
-            if self._seeker is not None:
-                return await self._seeker.seek(operation, deadline)
+            if self._lookup_reader is not None:
+                return await self._lookup_reader.seek(operation, deadline)
             return await self._writer.run_async(operation, deadline, None)
 
     def post(self, operation: Operation[Any], timeout: float = WAIT_S) -> None:
@@ -294,7 +304,7 @@ class SqliteStore(Store):
         self._maintenance = self._maintained_by(passes)
         if self._background:
             self._maintenance.enable()
-            self._upkeep.by_callers(True)
+            self._upkeep.set_run_by_callers(True)
             self._writer.threadless = self._writer.quick
             self._committer.on_progress = self._check_log
 
@@ -308,6 +318,7 @@ class SqliteStore(Store):
     def _start(self) -> None:
         if self._background:
             self._run_due_work()
+        # A pre-forking server's master process must run no threads, so waiting callers poll.
         if forks.in_master():
             self._committer.runner.holder = self._membership.hold_leases()
             self.waiters.poll = self.catch_up
@@ -323,10 +334,10 @@ class SqliteStore(Store):
             if self._background:
                 self._writer.start()
                 self._writer.threadless = False
-                self._upkeep.by_callers(False)
+                self._upkeep.set_run_by_callers(False)
                 self._maintenance.defers = self._membership.defers_to_broker
                 if self.reserve.in_use:
-                    self._maintenance.request(_RESERVE)
+                    self._maintenance.request(_RESERVE_PASS)
                 self._maintenance.start()
             if self._checkpointer is not None and (self._background or self._shared):
                 self._watch.start()
@@ -338,6 +349,7 @@ class SqliteStore(Store):
             self._run_due_work()
 
     def _run_due_work(self) -> None:
+        """Polls for other processes' commits and runs due maintenance, on the caller's thread."""
         if monotonic() >= self._catch_up_at:
             self._catch_up_at = monotonic() + _CATCH_UP_S
             with suppress(Unavailable):  # the request itself may need no lock
@@ -428,15 +440,15 @@ class SqliteStore(Store):
         super().repair()
 
     def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
-        own: list[Pass] = []
+        file_passes: list[Pass] = []
         if self._checkpointer is not None:
-            own = [
+            file_passes = [
                 Pass("transactions", _TRANSACTIONS_EVERY_MS, self._transactions.report_long),
                 Pass("reclaim", _RECLAIM_EVERY_MS, self._checkpointer.reclaim_if_due),
-                Pass(_RESERVE, _RESERVE_EVERY_MS, self._checkpointer.keep_reserve),
-                Pass(_CHECKPOINT, _CHECKPOINT_EVERY_MS, self._checkpointer.checkpoint_if_due),
+                Pass(_RESERVE_PASS, _RESERVE_EVERY_MS, self._checkpointer.keep_reserve),
+                Pass(_CHECKPOINT_PASS, _CHECKPOINT_EVERY_MS, self._checkpointer.checkpoint_if_due),
             ]
-        return super()._maintained_by((*passes, *own))
+        return super()._maintained_by((*passes, *file_passes))
 
     def _run_admitted(self, operation: Operation[T]) -> T:
         """Runs a maintenance operation, taking the write lock only if it finds work."""
@@ -447,7 +459,7 @@ class SqliteStore(Store):
     def _check_log(self) -> None:
         self._upkeep.watch_log()
         if self._started and self._checkpointer is not None and self._checkpointer.is_urgent():
-            self._maintenance.request(_CHECKPOINT)
+            self._maintenance.request(_CHECKPOINT_PASS)
 
     def _status_fields(self, probe: Probe) -> dict[str, Any]:
         return {
@@ -477,7 +489,7 @@ class SqliteStore(Store):
         )
 
     def pool(self) -> Pool:
-        readers = [each for each in (self._reader, self._seeker) if each is not None]
+        readers = [each for each in (self._reader, self._lookup_reader) if each is not None]
         return health.pool(self._backlog, self._writer, readers, self._checkpointer)
 
     def _with_connection(self, query: Callable[[sqlite3.Connection], T]) -> T:
@@ -489,7 +501,7 @@ class SqliteStore(Store):
 
     def _drain(self, timeout: float) -> None:
         self._watch.stop()
-        for reader in (self._reader, self._seeker):
+        for reader in (self._reader, self._lookup_reader):
             if reader is not None:
                 reader.finish()
         if not self._writer.finish(timeout):

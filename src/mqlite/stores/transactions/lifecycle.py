@@ -28,13 +28,13 @@ ENDED: Final = "this transaction has been committed or rolled back"
 _context_transactions: ContextVar[tuple[HeldTransaction, ...]] = ContextVar(
     "mqlite_transactions", default=()
 )
-held_here: Final = _context_transactions.get
+transactions_of_context: Final = _context_transactions.get
 """Returns the calling context's transactions, on any store. Some may have ended."""
 
 
-def refuse_inside(store: object) -> None:
+def refuse_if_in_transaction(store: object) -> None:
     """Raises InTransaction if the calling context has a transaction open on this store."""
-    for transaction in held_here():
+    for transaction in transactions_of_context():
         if transaction.store is store and transaction.open:
             raise InTransaction(
                 "this context has an open transaction on the queue: use the transaction's own "
@@ -68,9 +68,11 @@ class HeldTransaction(ABC):
     def open(self) -> bool:
         """Whether it has neither been committed nor rolled back."""
 
-    def belongs_to_context(self) -> None:
+    def attach_to_context(self) -> None:
         """Attaches the transaction to the calling context, and to contexts copied from that one."""
-        _context_transactions.set((*(held for held in held_here() if held.open), self))
+        _context_transactions.set(
+            (*(held for held in transactions_of_context() if held.open), self)
+        )
 
     @abstractmethod
     def run(self, operation: Operation[T]) -> T:

@@ -43,27 +43,27 @@ def take(source: SqliteLocation, target: SqliteLocation) -> Snapshot:
     log grows while the snapshot is read. `target` appears complete and verified, or not at all.
     Raises InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable, and OSError.
     """
-    found, made = existing(source), _target(target)
-    refuse_other_log(found)
+    source_path, target_path = existing(source), _target(target)
+    refuse_other_log(source_path)
     check_file(source)
-    with _partial(made) as partial:
-        with reading(source.uri(mode="ro"), str(found)) as connection:
-            require_queue(connection, found)
-            connection.execute("VACUUM INTO ?", (str(partial),))
-        orphaned = _examine(partial, f"the snapshot of {found}")
-        _flush(partial)
-        digest = _digest(partial)
-        _publish(partial, made, digest)
-    return Snapshot(made, made.stat().st_size, digest, orphaned)
+    with _temporary_file(target_path) as temporary:
+        with reading(source.uri(mode="ro"), str(source_path)) as connection:
+            require_queue(connection, source_path)
+            connection.execute("VACUUM INTO ?", (str(temporary),))
+        orphaned = _examine(temporary, f"the snapshot of {source_path}")
+        _flush(temporary)
+        digest = _digest(temporary)
+        _publish(temporary, target_path, digest)
+    return Snapshot(target_path, target_path.stat().st_size, digest, orphaned)
 
 
 def verify(location: SqliteLocation) -> Snapshot:
     """Verifies a snapshot that `take` wrote, without changing it. Raises InvalidArgument,
     SchemaMismatch, Unavailable, and OSError."""
     path = existing(location)
-    _refuse_sides(path)
+    _refuse_side_files(path)
     digest = _digest(path)
-    if _recorded(path) != digest:
+    if _recorded_digest(path) != digest:
         raise Unavailable(f"{path} does not match {_checksum_file(path)}", reason="storage")
     check_file(location)
     return Snapshot(path, path.stat().st_size, digest, _examine(path, str(path)))
@@ -79,14 +79,14 @@ def _target(location: SqliteLocation) -> Path:
         raise InvalidArgument(f"{path.name!r} has characters that a checksum file cannot name")
     if path.name.endswith(("-wal", "-shm", "-journal", "-reserve")):
         raise InvalidArgument(f"{path} is named like a part of another database")
-    for taken in (path, _checksum_file(path)):
-        if os.path.lexists(taken):  # this also finds a dangling symlink
-            raise InvalidArgument(f"{taken} exists: give a new name")
-    _refuse_sides(path)
+    for required_path in (path, _checksum_file(path)):
+        if os.path.lexists(required_path):  # this also finds a dangling symlink
+            raise InvalidArgument(f"{required_path} exists: give a new name")
+    _refuse_side_files(path)
     return path
 
 
-def _refuse_sides(path: Path) -> None:
+def _refuse_side_files(path: Path) -> None:
     """Refuses a path with a log or journal next to it, which SQLite would apply to the snapshot."""
     for suffix in _SIDE_FILES:
         side = path.with_name(path.name + suffix)
@@ -95,30 +95,30 @@ def _refuse_sides(path: Path) -> None:
 
 
 @contextmanager
-def _partial(target: Path) -> Iterator[Path]:
+def _temporary_file(target: Path) -> Iterator[Path]:
     """Yields an empty temporary file next to the target, and deletes it unless it was renamed."""
     handle, name = tempfile.mkstemp(".partial", f".{target.name}.", target.parent)
     os.close(handle)
-    partial = Path(name)
+    temporary = Path(name)
     try:
-        yield partial
+        yield temporary
     finally:
         # On a full disk SQLite leaves its journal, too.
-        for left in (partial, partial.with_name(partial.name + "-journal")):
-            left.unlink(missing_ok=True)
+        for leftover in (temporary, temporary.with_name(temporary.name + "-journal")):
+            leftover.unlink(missing_ok=True)
 
 
-def _examine(path: Path, shown: str) -> list[str]:
+def _examine(path: Path, display_name: str) -> list[str]:
     """Checks a snapshot without creating files next to it, and returns the application's tables
     that have orphaned rows. Raises if the file or the queue is damaged."""
-    with reading(SqliteLocation(path).uri(mode="ro", immutable=1), shown) as connection:
+    with reading(SqliteLocation(path).uri(mode="ro", immutable=1), display_name) as connection:
         require_queue(connection, path)
-        require_integrity(connection, shown)
+        require_integrity(connection, display_name)
         orphaned = {row[0] for row in connection.execute("PRAGMA foreign_key_check")}
-    ours = sorted(table for table in orphaned if table.startswith("mqlite_"))
-    if ours:
+    queue_tables = sorted(table for table in orphaned if table.startswith("mqlite_"))
+    if queue_tables:
         raise Unavailable(
-            f"{shown} has rows in {', '.join(ours)} that refer to missing rows",
+            f"{display_name} has rows in {', '.join(queue_tables)} that refer to missing rows",
             reason="storage",
         )
     return sorted(orphaned)
@@ -138,12 +138,13 @@ def _checksum_file(path: Path) -> Path:
     return path.with_name(path.name + ".sha256")
 
 
-def _recorded(path: Path) -> str:
+def _recorded_digest(path: Path) -> str:
+    """Returns the digest in the snapshot's checksum file."""
     words = without_bom(_checksum_file(path).read_bytes()).decode(errors="replace").split()
     return words[0].lower() if words else ""
 
 
-def _publish(partial: Path, target: Path, digest: str) -> None:
+def _publish(temporary: Path, target: Path, digest: str) -> None:
     """Renames a finished snapshot to `target`. The checksum file is created first, and exclusively.
     So a snapshot never lacks its checksum, and two backups cannot take the same name."""
     checksum = _checksum_file(target)
@@ -155,7 +156,7 @@ def _publish(partial: Path, target: Path, digest: str) -> None:
             os.fsync(file.fileno())
         if os.path.lexists(target):
             raise InvalidArgument(f"{target} exists: give a new name")
-        partial.rename(target)
+        temporary.rename(target)
     except BaseException:
         checksum.unlink()
         raise

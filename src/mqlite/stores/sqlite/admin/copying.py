@@ -24,7 +24,7 @@ from mqlite.stores.sqlite.processes.board import Board
 if TYPE_CHECKING:
     from mqlite.stores.copying import CopiedTable, Rows
 
-_LOG_PAGES: Final = 1_000
+_CHECKPOINT_PAGES: Final = 1_000
 _SELECT_TABLES: Final = """
     SELECT name FROM {} WHERE type = 'table' AND substr(name, 1, 7) NOT IN ('sqlite_', 'libsql_')
        AND substr(name, 1, 16) <> '__turso_internal'
@@ -35,7 +35,7 @@ _INSERT_LAST: Final = "INSERT INTO sqlite_sequence (seq, name) VALUES (?, ?)"
 
 
 class SqliteSide:
-    """A `Database` on a connection that only the copy uses."""
+    """One side of a copy (a `copying.Database`), on a connection that only the copy uses."""
 
     def __init__(self, path: Path, connection: sqlite3.Connection) -> None:
         self.name = str(path)
@@ -75,11 +75,13 @@ class SqliteSide:
     def table_names(self) -> list[str]:
         return [name for (name,) in self.execute(_SELECT_TABLES.format("sqlite_master"))]
 
-    def last_number(self, table: CopiedTable) -> int:
+    def last_assigned_id(self, table: CopiedTable) -> int:
+        """Returns the highest id that the table has ever assigned."""
         found = self.execute(_SELECT_LAST, (table.name,))
         return int(found[0][0] or 0) if found else 0
 
-    def number_after(self, table: CopiedTable, last: int) -> None:
+    def continue_ids_after(self, table: CopiedTable, last: int) -> None:
+        """Makes the table assign only ids above `last`."""
         # `sqlite_sequence` has no key for an upsert, and Turso ignores deletions from it.
         existing_rows = self.execute(_SELECT_LAST, (table.name,))
         self.execute(_UPDATE_LAST if existing_rows else _INSERT_LAST, (last, table.name))
@@ -99,18 +101,18 @@ def source(database: str) -> Iterator[SqliteSide]:
     check_library()
     location = parse_location(database)
     path = existing(location)
-    with _owned(path) as held:
-        foreign = _is_foreign(location)
+    with _exclusive_access(path) as resources:
+        is_go_file = _is_go_file(location)
         opened = (
-            upstream_import.attached(location) if foreign else connections.open_second(location)
+            upstream_import.attached(location) if is_go_file else connections.open_second(location)
         )
-        connection = held.enter_context(closing(opened))
+        connection = resources.enter_context(closing(opened))
         # Take the write lock too, because applications that join the queue do not lock the file.
         connections.retry_while_busy(lambda: connection.execute("BEGIN IMMEDIATE"))
-        if foreign:
+        if is_go_file:
             upstream_import.translate(connection)
         require_queue(connection, path)
-        yield (_UpstreamSide if foreign else SqliteSide)(path, connection)
+        yield (_UpstreamSide if is_go_file else SqliteSide)(path, connection)
 
 
 @contextmanager
@@ -120,15 +122,15 @@ def target(database: str) -> Iterator[SqliteSide]:
     location = parse_location(database)
     if location.path is None:
         raise InvalidArgument("a queue in memory does not outlive the copy: give a path")
-    with _owned(location.path) as held:
+    with _exclusive_access(location.path) as resources:
         check_file(location, unfinished=True)
-        connection = held.enter_context(closing(connections.open_writer(location, "NORMAL")))
-        connection.execute(f"PRAGMA wal_autocheckpoint = {_LOG_PAGES}")
+        connection = resources.enter_context(closing(connections.open_writer(location, "NORMAL")))
+        connection.execute(f"PRAGMA wal_autocheckpoint = {_CHECKPOINT_PAGES}")
         migration_ledger.migrate(connection, SystemClock().now())
         yield SqliteSide(location.path, connection)
 
 
-def _is_foreign(location: SqliteLocation) -> bool:
+def _is_go_file(location: SqliteLocation) -> bool:
     """Whether the file belongs to the Go program. Raises SchemaMismatch if it cannot be read."""
     try:
         check_file(location)
@@ -140,14 +142,15 @@ def _is_foreign(location: SqliteLocation) -> bool:
 
 
 @contextmanager
-def _owned(path: Path) -> Iterator[ExitStack]:
-    """Holds exclusive access to the file. Raises DatabaseLocked, or Unavailable if SQLite fails."""
-    with ExitStack() as held:
+def _exclusive_access(path: Path) -> Iterator[ExitStack]:
+    """Holds exclusive access to the file, and yields a stack for resources that must be closed
+    first. Raises DatabaseLocked, or Unavailable if SQLite fails."""
+    with ExitStack() as resources:
         access = FileAccess(path, Board(), share=False)
-        held.callback(access.release)
-        access.enter(0)
+        resources.callback(access.release)
+        access.enter(now=0)
         try:
-            yield held
+            yield resources
         except sqlite3.Error as error:
             refuse(error, str(path))
             raise

@@ -13,7 +13,7 @@ from mqlite.errors import Unavailable
 from mqlite.observation.schema import Pool
 from mqlite.observation.storage import StorageMeter
 from mqlite.stores.futures import Backlog
-from mqlite.stores.sqlite.connection import KEPT_BYTES, LOG_RESET_WARNING, pragma
+from mqlite.stores.sqlite.connection import FREE_SPACE_WARNING_BYTES, LOG_RESET_WARNING, pragma
 from mqlite.stores.sqlite.file.disk_reserve import Reserve
 from mqlite.stores.sqlite.file.presence import Presence
 from mqlite.stores.sqlite.location import SqliteLocation, bytes_on_disk
@@ -36,8 +36,11 @@ def probe(
     checkpointer: Checkpointer | None,
     meter: StorageMeter,
 ) -> Probe:
-    """Times a trivial read, and collects the file sizes. `with_connection` calls a function with a
-    connection."""
+    """Times a trivial read, and collects the file sizes.
+
+    `with_connection` calls a function with a connection. `presence` knows whether the file was
+    moved, and `reserve` whether the disk is so full that sends are refused.
+    """
     free_pages: int | None = None
     ping_s: float | None = None
     started = perf_counter()
@@ -49,8 +52,8 @@ def probe(
         meter.succeeded("read", started)
         ping_s = perf_counter() - started
     size = _size(path)
-    log = None if checkpointer is None or size is None else checkpointer.log_bytes()
-    return Probe(ping_s, free_pages, size, log, not presence.lost, reserve.in_use)
+    log_bytes = None if checkpointer is None or size is None else checkpointer.log_bytes()
+    return Probe(ping_s, free_pages, size, log_bytes, not presence.lost, reserve.in_use)
 
 
 def _size(path: Path | None) -> int | None:
@@ -65,13 +68,14 @@ def pool(
     backlog: Backlog, writer: Writer, readers: Sequence[Reader], checkpointer: Checkpointer | None
 ) -> Pool:
     """Returns the connection counts, and statistics on waits for the writer connection."""
-    number = 1 + len(readers) + (checkpointer is not None)
+    # The writer and the checkpointer have one connection each.
+    connections = 1 + len(readers) + (checkpointer is not None)
     in_use = writer.busy + sum(reader.busy for reader in readers)
     return Pool(
-        max_open=number,
-        open=number,
+        max_open=connections,
+        open=connections,
         in_use=in_use,
-        idle=number - in_use,
+        idle=connections - in_use,
         waits=backlog.waits,
         wait_duration_seconds=backlog.waited_s,
     )
@@ -88,27 +92,27 @@ def warnings(
     reset_bug_risk: bool,
 ) -> list[str]:
     """Returns problems that an operator should know about, for the store's status."""
-    found = []
-    free = (probe.free_pages or 0) * int(pragmas["page_size"])
-    if free >= KEPT_BYTES and not pragmas["auto_vacuum"]:
-        found.append(
-            f"{free // 2**20} MiB of the file are free, but it does not shrink, because it "
+    problems = []
+    free_bytes = (probe.free_pages or 0) * int(pragmas["page_size"])
+    if free_bytes >= FREE_SPACE_WARNING_BYTES and not pragmas["auto_vacuum"]:
+        problems.append(
+            f"{free_bytes // 2**20} MiB of the file are free, but it does not shrink, because it "
             "had tables before this queue. 'mqlite vacuum --full' releases the space and "
             "enables automatic shrinking"
         )
     if presence.lost:
-        found.append(f"{location} is not where it was opened: {presence.lost}")
+        problems.append(f"{location} is not where it was opened: {presence.lost}")
     if reserve.in_use:
-        found.append(
+        problems.append(
             "the disk is full: sends are refused, and the remaining space is reserved for consumers"
         )
     if reserve.problem:
-        found.append(f"no disk space is reserved for consumers: {reserve.problem}")
+        problems.append(f"no disk space is reserved for consumers: {reserve.problem}")
     if transaction is not None and transaction.is_long:
-        found.append(
+        problems.append(
             f"a transaction has been open for {transaction.held_s:.1f} s; nothing else can be "
             "written"
         )
     if reset_bug_risk:
-        found.append(LOG_RESET_WARNING)
-    return found
+        problems.append(LOG_RESET_WARNING)
+    return problems

@@ -19,12 +19,14 @@ from mqlite.stores.sqlite.location import SqliteLocation
 from mqlite.stores.sqlite.runner import SqliteRunner
 
 _BUSY_S: Final = 10.0
-_STEPS: Final = 100_000
+_INSTRUCTIONS_PER_CHECK: Final = 100_000
 """How many SQLite instructions run between two checks for a signal: a few milliseconds' worth."""
-_LEDGER: Final = "SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = 'mqlite_ledger'"
+_SELECT_LEDGER_TABLE: Final = (
+    "SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = 'mqlite_ledger'"
+)
 _MAX_PROBLEMS: Final = 5
 _INTEGRITY: Final = f"PRAGMA integrity_check({_MAX_PROBLEMS})"
-_DANGLING: Final = """
+_SELECT_VIOLATIONS: Final = """
     SELECT "table", parent, count(*) FROM pragma_foreign_key_check GROUP BY 1, 2
 """
 
@@ -42,18 +44,20 @@ def existing(location: SqliteLocation) -> Path:
 
 
 @contextmanager
-def reading(uri: str, shown: str) -> Iterator[sqlite3.Connection]:
+def reading(uri: str, display_name: str) -> Iterator[sqlite3.Connection]:
     """Opens a separate connection, whose statements Ctrl-C can interrupt. Raises Unavailable."""
     try:
         with closing(
             sqlite3.connect(uri, uri=True, timeout=_BUSY_S, isolation_level=None)
         ) as connection:
-            connection.set_progress_handler(lambda: False, _STEPS)
+            # The handler does nothing, but calling it lets Python run its signal handlers. If one
+            # raises, SQLite ends the statement with SQLITE_INTERRUPT.
+            connection.set_progress_handler(lambda: False, _INSTRUCTIONS_PER_CHECK)
             yield connection
     except sqlite3.Error as error:
         if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_INTERRUPT:
             raise KeyboardInterrupt from None
-        refuse(error, shown)
+        refuse(error, display_name)
         raise
 
 
@@ -69,8 +73,10 @@ def examine(location: SqliteLocation) -> list[str]:
         connection.execute("BEGIN")  # all checks use one snapshot
         require_queue(connection, path)
         require_integrity(connection, str(location))
-        rules = SqliteRunner(connection.cursor(), SystemClock(), NoNames()).run(doctor.examine())
-        return [*_dangling(connection), *rules]
+        broken_invariants = SqliteRunner(connection.cursor(), SystemClock(), NoNames()).run(
+            doctor.examine()
+        )
+        return [*_foreign_key_violations(connection), *broken_invariants]
 
 
 def check_integrity(location: SqliteLocation) -> None:
@@ -81,15 +87,15 @@ def check_integrity(location: SqliteLocation) -> None:
 
 def require_queue(connection: sqlite3.Connection, path: Path) -> None:
     """Raises SchemaMismatch if the file holds no queue."""
-    if not connection.execute(_LEDGER).fetchone():
+    if not connection.execute(_SELECT_LEDGER_TABLE).fetchone():
         raise SchemaMismatch(f"{path} holds no queue")
 
 
-def require_integrity(connection: sqlite3.Connection, shown: str) -> None:
+def require_integrity(connection: sqlite3.Connection, display_name: str) -> None:
     """Raises Unavailable if SQLite's integrity check finds damaged pages or indexes."""
-    found = "; ".join(" ".join(text.split()) for (text,) in connection.execute(_INTEGRITY))
-    if found != "ok":
-        raise Unavailable(f"{shown} is damaged ({found}){DAMAGED_HELP}", reason="storage")
+    report = "; ".join(" ".join(text.split()) for (text,) in connection.execute(_INTEGRITY))
+    if report != "ok":
+        raise Unavailable(f"{display_name} is damaged ({report}){DAMAGED_HELP}", reason="storage")
 
 
 @contextmanager
@@ -101,10 +107,10 @@ def _query_only(location: SqliteLocation) -> Iterator[sqlite3.Connection]:
         yield connection
 
 
-def _dangling(connection: sqlite3.Connection) -> list[str]:
+def _foreign_key_violations(connection: sqlite3.Connection) -> list[str]:
     """Describes the foreign key violations, including those in the application's tables."""
     try:
-        rows = connection.execute(_DANGLING).fetchall()
+        rows = connection.execute(_SELECT_VIOLATIONS).fetchall()
     except sqlite3.OperationalError as error:
         if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
             raise

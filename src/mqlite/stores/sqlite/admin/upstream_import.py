@@ -31,7 +31,7 @@ VERSION: Final = "5"
 """The supported version of upstream's schema."""
 
 _HAS_KEYS: Final = "SELECT 1 FROM upstream.sqlite_master WHERE name = 'access_keys'"
-_LAST_NUMBERS: Final = """
+_COPY_ID_COUNTERS: Final = """
     INSERT INTO main.sqlite_sequence (name, seq)
     SELECT 'mqlite_messages', seq FROM upstream.sqlite_sequence WHERE name = 'messages'
     UNION ALL SELECT 'mqlite_payloads', seq FROM upstream.sqlite_sequence WHERE name = 'messages'
@@ -39,18 +39,21 @@ _LAST_NUMBERS: Final = """
     UNION ALL SELECT 'mqlite_topics', max(rowid) FROM upstream.subscriptions
 """
 
-_LINE: Final = """CASE WHEN m.state = 'dead_lettered' THEN NULL
+_FIFO_GROUP: Final = """CASE WHEN m.state = 'dead_lettered' THEN NULL
     WHEN q.ordering_mode = 'strict_fifo' THEN '' ELSE nullif(m.group_id, '') END"""
-_APART: Final = f"length(m.body) + length(coalesce(m.properties, '')) > {INLINE_BYTES}"
+"""SQL for our column `line`: the group within which a message keeps its order, or NULL."""
+_IS_LARGE: Final = f"length(m.body) + length(coalesce(m.properties, '')) > {INLINE_BYTES}"
+"""SQL: whether the body and properties belong in a separate row of `mqlite_payloads`."""
 _PROPERTIES: Final = """
     CASE WHEN properties IS NULL THEN '' WHEN json_valid(properties) THEN properties END
 """
 _MESSAGES: Final = "upstream.messages AS m LEFT JOIN upstream.queues AS q ON q.name = m.queue"
-_HEADS: Final = f"""
+_CREATE_HEADS: Final = f"""
     CREATE TEMP TABLE heads (seq INTEGER PRIMARY KEY);
     INSERT INTO heads SELECT min(m.id) FROM {_MESSAGES}
-     WHERE {_LINE} IS NOT NULL GROUP BY q.rowid, {_LINE};
+     WHERE {_FIFO_GROUP} IS NOT NULL GROUP BY q.rowid, {_FIFO_GROUP};
 """
+"""Lists the *head* of each FIFO group: its first message, and the only claimable one."""
 
 TABLES: Final = (
     *("queues", "subscriptions", "messages", "dedup", "settlement_receipts", "receive_attempts"),
@@ -110,7 +113,7 @@ _VIEWS: Final = {
         },
     ),
     "mqlite_payloads": _View(
-        f"upstream.messages AS m WHERE {_APART}",
+        f"upstream.messages AS m WHERE {_IS_LARGE}",
         "id body",
         {"properties": _PROPERTIES},
     ),
@@ -121,8 +124,8 @@ _VIEWS: Final = {
         {
             "seq": "m.id",
             "queue_id": "q.rowid",
-            "head": f"{_LINE} IS NULL OR m.id IN (SELECT seq FROM heads)",
-            "line": _LINE,
+            "head": f"{_FIFO_GROUP} IS NULL OR m.id IN (SELECT seq FROM heads)",
+            "line": _FIFO_GROUP,
             "priority": "0",
             "sort_at": "0",
             "ttl_ms": """CASE WHEN expires_at <= 0 THEN 0 WHEN delivery_count = 0
@@ -134,9 +137,9 @@ _VIEWS: Final = {
             "content_type": "coalesce(content_type, '')",
             "subject": "coalesce(subject, '')",
             "body_size": "length(body)",
-            "payload_id": f"CASE WHEN {_APART} THEN m.id END",
-            "properties": f"CASE WHEN {_APART} THEN '' ELSE {_PROPERTIES} END",
-            "body": f"CASE WHEN {_APART} THEN x'' ELSE body END",
+            "payload_id": f"CASE WHEN {_IS_LARGE} THEN m.id END",
+            "properties": f"CASE WHEN {_IS_LARGE} THEN '' ELSE {_PROPERTIES} END",
+            "body": f"CASE WHEN {_IS_LARGE} THEN x'' ELSE body END",
         },
     ),
     "mqlite_dedup": _View(
@@ -185,9 +188,9 @@ def translate(connection: sqlite3.Connection) -> None:
     for function in (uuid_of_topic, bytes_of, receipt_of):
         count = function.__code__.co_argcount
         connection.create_function(function.__name__, count, function, deterministic=True)
-    for statement in _HEADS.split(";"):
+    for statement in _CREATE_HEADS.split(";"):
         connection.execute(statement)
-    connection.execute(_LAST_NUMBERS)
+    connection.execute(_COPY_ID_COUNTERS)
     has_keys = connection.execute(_HAS_KEYS).fetchone()
     for table, view in _VIEWS.items():
         if table != "mqlite_keys" or has_keys:  # access keys were added in v0.3.1
@@ -195,13 +198,15 @@ def translate(connection: sqlite3.Connection) -> None:
 
 
 def _definition(connection: sqlite3.Connection, table: str, view: _View) -> str:
+    """Returns the CREATE VIEW statement for a table. A column that the view does not define gets
+    the table's default, or else the default of `QueueConfig`, or else NULL."""
     defaults = {
         name: repr(int(value) if isinstance(value, bool) else value)
         for name, value in msgspec.structs.asdict(QueueConfig()).items()
     }
-    meant = {**{name: name for name in view.same.split()}, **view.other}
+    expressions = {**{name: name for name in view.same.split()}, **view.other}
     columns = [
-        f"{meant.get(name) or default or defaults.get(name, 'NULL')} AS {name}"
+        f"{expressions.get(name) or default or defaults.get(name, 'NULL')} AS {name}"
         for _, name, _, _, default, _ in connection.execute(f"PRAGMA main.table_info({table})")
     ]
     return f"CREATE TEMP VIEW {table} AS SELECT {', '.join(columns)} FROM {view.source}"
@@ -224,7 +229,7 @@ def _arguments(*parts: str) -> str:
     return sha256("".join(f"{len(part)}:{part}" for part in parts).encode()).hexdigest()
 
 
-_REQUESTS: Final = {
+_CONVERTIBLE_SETTLEMENTS: Final = {
     ("completed", ""): ("completed",),
     ("deferred", ""): ("deferred",),
     ("abandoned", _arguments("0")): ("abandoned", "0"),
@@ -235,5 +240,7 @@ so only default arguments can be recognized."""
 
 
 def receipt_of(queue_id: int, seq: int, token: str, operation: str, arguments: str) -> bytes | None:
-    request = _REQUESTS.get((operation, arguments))
+    """Returns our digest for a *receipt*, the record that lets a client retry a settlement. Returns
+    None if it cannot be converted."""
+    request = _CONVERTIBLE_SETTLEMENTS.get((operation, arguments))
     return receipts.digest(queue_id, seq, token, *request) if request else None

@@ -31,15 +31,16 @@ if sys.platform != "win32":
 RESERVE_BYTES: Final = 16 * 1024 * 1024
 
 _SUFFIX: Final = "-reserve"
-_SHARE: Final = 8
+_DISK_DIVISOR: Final = 8
 """The reserve is at most one eighth of the disk."""
 _SPARE_BYTES: Final = 256 * 1024
 """Left free, since allocating a disk's last block fails."""
-_LARGE_BYTES: Final = 1024 * 1024
+_WRITE_CHUNK_BYTES: Final = 1024 * 1024
 _DELETION_BYTES: Final = 512 * 1024
 """The space that the database must leave free, so that a small deletion always fits into the
 log."""
 _LOW_BYTES: Final = 4 * RESERVE_BYTES
+"""With less than this available to sends, the disk counts as `low`."""
 
 
 class Reserve:
@@ -57,27 +58,31 @@ class Reserve:
         self._file = database and companion_of(database, _SUFFIX)
         self.refused_bytes = 0
         """The space needed by the largest send that was refused since the last `keep`."""
-        self._spent = False
+        self._released = False
         """Whether the reserve was released, and has not been restored yet."""
-        self._changing = threading.Lock()
+        self._file_lock = threading.Lock()
         # Opening the database may need the space of a leftover reserve file. The caller must call
         # `keep` as soon as the database is open.
-        self.was_left = alone and self._free_file()
-        self._largest = _largest_file()
-        self._size = min(RESERVE_BYTES, min(self._disk()[0], self._largest) // _SHARE)
+        self.had_leftover_file = alone and self._delete_file()
+        """Whether an earlier process left a reserve file behind, which is now deleted."""
+        self._file_size_limit = _process_file_size_limit()
+        self._full_size = min(
+            RESERVE_BYTES, min(self._disk()[0], self._file_size_limit) // _DISK_DIVISOR
+        )
+        """The size of the reserve file when it is complete."""
         self.watch(0)
 
     def is_short(self, size: int) -> bool:
         """Whether the estimated free space is too small for a send of `size` bytes, and must be
         measured again. A send needs its size twice: in the log and in the file."""
-        return not self.in_use and 2 * size > self._available
+        return not self.in_use and 2 * size > self._available_to_sends
 
     def admit(self, size: int) -> None:
         """Accounts for a send of `size` bytes. Raises Unavailable if it would need the reserve."""
         if self.in_use:  # a commit that restarted the log may have freed space since
             self.watch(self._growth)
-        if not self.in_use and 2 * size <= self._available:
-            self._available -= 2 * size
+        if not self.in_use and 2 * size <= self._available_to_sends:
+            self._available_to_sends -= 2 * size
             self._growth += size
         else:
             self.refused_bytes = max(self.refused_bytes, 2 * size)
@@ -90,40 +95,51 @@ class Reserve:
     def leaves_half(self, growth: int) -> bool:
         """Whether half of the reserve would remain after this growth. The log's space counts as
         available, since the log can be truncated."""
-        log = 0 if self._database is None else _size_of(log_of(self._database))
-        left = min(self._held + self._disk()[1] + log, self._below_size_limit()) - growth
-        return left >= self._size // 2
+        log_bytes = 0 if self._database is None else _file_size(log_of(self._database))
+        remaining = (
+            min(
+                self._reserved_bytes + self._free_disk_bytes() + log_bytes,
+                self._bytes_below_size_limit(),
+            )
+            - growth
+        )
+        return remaining >= self._full_size // 2
 
     def watch(self, growth: int) -> None:
         """Records the pending growth, measures the disk, and updates `in_use` and `low`."""
         self._growth = growth
-        self._available = -self.lacking_bytes
-        self.in_use = self._spent or self._available < 0
-        self.low = self.in_use or self._available < _LOW_BYTES
+        self._available_to_sends = -self.lacking_bytes
+        self.in_use = self._released or self._available_to_sends < 0
+        self.low = self.in_use or self._available_to_sends < _LOW_BYTES
 
     def growth_to(self, size: int) -> int:
         """Returns how many bytes the file must grow by to reach `size`."""
-        return 0 if self._database is None else size - _size_of(self._database)
+        return 0 if self._database is None else size - _file_size(self._database)
 
     def allows(self, growth: int, *, deleting: bool) -> bool:
-        """Whether a commit may leave this much pending growth."""
-        held, free = self._held, self._disk()[1]
-        kept = 0 if deleting else min(_DELETION_BYTES, self._size // 2)
+        """Whether a commit may leave this much pending growth. One that is `deleting` may also use
+        the space that is kept for deletions."""
+        reserved, free = self._reserved_bytes, self._free_disk_bytes()
+        kept_for_deletions = 0 if deleting else min(_DELETION_BYTES, self._full_size // 2)
         # New pages take free space twice: in the log, and then in the file.
-        return growth <= min(held + free // 2, held + free - kept, self._below_size_limit() - kept)
+        return growth <= min(
+            reserved + free // 2,
+            reserved + free - kept_for_deletions,
+            self._bytes_below_size_limit() - kept_for_deletions,
+        )
 
     def cover_growth(self) -> None:
         """Reserves the space that the next checkpoint needs, before the log can take it."""
-        with self._changing:
-            wanted = min(self._growth, self._size)
-            if self._database is not None and not self.problem and self._held < wanted:
+        with self._file_lock:
+            wanted = min(self._growth, self._full_size)
+            if self._database is not None and not self.problem and self._reserved_bytes < wanted:
                 with suppress(OSError):
                     _allocate(self._database, wanted)
 
     @property
     def is_depleted(self) -> bool:
         """Whether the disk has too little space to restore the reserve."""
-        return self._held + self._disk()[1] < self._size
+        return self._reserved_bytes + self._free_disk_bytes() < self._full_size
 
     @property
     def needs_checkpoint(self) -> bool:
@@ -133,62 +149,62 @@ class Reserve:
     @property
     def growable_bytes(self) -> int:
         """How much the file can grow without using the reserve."""
-        return min(self._disk()[1], self._below_size_limit())
+        return min(self._free_disk_bytes(), self._bytes_below_size_limit())
 
     @property
     def lacking_bytes(self) -> int:
         """How much more space is needed before sends are accepted. Negative if there is a
         surplus."""
-        wanted = self._size + max(0, self._growth - self.covered_bytes) + _SPARE_BYTES
+        wanted = self._full_size + max(0, self._growth - self.covered_bytes) + _SPARE_BYTES
         return max(
-            wanted - self._held - self._disk()[1],
-            self._size + self._growth - self._below_size_limit(),
+            wanted - self._reserved_bytes - self._free_disk_bytes(),
+            self._full_size + self._growth - self._bytes_below_size_limit(),
         )
 
     @property
     def covered_bytes(self) -> int:
         """The growth that the reserve can absorb while still leaving consumers enough space."""
-        return self._size * 3 // 4
+        return self._full_size * 3 // 4
 
     def keep(self) -> None:
         """Restores the reserve, or as much of it as fits on the disk."""
         self.refused_bytes = 0
-        with self._changing:
-            held = self._held
-            wanted = min(self._size, held + self._disk()[1] - _SPARE_BYTES)
-            self._spent &= held < self._size  # another process may have filled it again
-            if self._database is not None and wanted > held:
+        with self._file_lock:
+            reserved = self._reserved_bytes
+            target_size = min(self._full_size, reserved + self._free_disk_bytes() - _SPARE_BYTES)
+            self._released &= reserved < self._full_size  # another process may have filled it again
+            if self._database is not None and target_size > reserved:
                 try:
-                    _allocate(self._database, wanted)
-                    self._spent, self.problem = False, ""
+                    _allocate(self._database, target_size)
+                    self._released, self.problem = False, ""
                 except OSError as error:
-                    self._free_file()
-                    full = error.errno in (errno.ENOSPC, errno.EDQUOT)
-                    self.problem = "" if full else str(error)
+                    self._delete_file()
+                    disk_is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+                    self.problem = "" if disk_is_full else str(error)
         self.watch(self._growth)
 
     def release(self) -> bool:
         """Releases the reserve for consumers until the next `keep`. Returns False if it was
         empty."""
-        with self._changing:
-            freed = self._held > 0 and self._free_file()
-            self._spent |= freed
+        with self._file_lock:
+            freed = self._reserved_bytes > 0 and self._delete_file()
+            self._released |= freed
             return freed
 
     def leave(self) -> None:
         """Deletes the reserve file when the last process closes. On a full disk the file is kept,
         so that the next process has space to open the database."""
-        if self._disk()[1] >= self._size:
-            self._free_file()
+        if self._free_disk_bytes() >= self._full_size:
+            self._delete_file()
         else:
             self.keep()
 
     @property
-    def _held(self) -> int:
+    def _reserved_bytes(self) -> int:
         """The current size of the reserve file."""
-        return 0 if self._file is None else _size_of(self._file)
+        return 0 if self._file is None else _file_size(self._file)
 
-    def _free_file(self) -> bool:
+    def _delete_file(self) -> bool:
         """Deletes the reserve file, and returns whether there was one."""
         if self._file is None:
             return False
@@ -198,12 +214,15 @@ class Reserve:
             return False
         return True
 
-    def _below_size_limit(self) -> int:
+    def _free_disk_bytes(self) -> int:
+        return self._disk()[1]
+
+    def _bytes_below_size_limit(self) -> int:
         """Returns how much the database can grow before it reaches the process's file size
         limit."""
-        if self._database is None or self._largest == sys.maxsize:
+        if self._database is None or self._file_size_limit == sys.maxsize:
             return sys.maxsize
-        return self._largest - _size_of(self._database)
+        return self._file_size_limit - _file_size(self._database)
 
     def _disk(self) -> tuple[int, int]:
         """Returns the disk's total and free bytes, or `sys.maxsize` for both if they are
@@ -216,7 +235,7 @@ class Reserve:
         return (total, free) if total else (sys.maxsize, sys.maxsize)
 
 
-def _size_of(file: Path) -> int:
+def _file_size(file: Path) -> int:
     try:
         return os.stat(file).st_size
     except OSError as error:
@@ -234,7 +253,7 @@ def _usage(folder: Path) -> tuple[int, int]:
     return total, free
 
 
-def _largest_file() -> int:
+def _process_file_size_limit() -> int:
     """Returns this process's file size limit."""
     if sys.platform == "win32":
         limit = -1
@@ -249,5 +268,5 @@ def _allocate(database: Path, size: int) -> None:
         if hasattr(os, "posix_fallocate"):
             os.posix_fallocate(file.descriptor, 0, size)
         else:
-            for at in range(file.size, size, _LARGE_BYTES):
-                file.write(bytes(min(size - at, _LARGE_BYTES)), at)
+            for at in range(file.size, size, _WRITE_CHUNK_BYTES):
+                file.write(bytes(min(size - at, _WRITE_CHUNK_BYTES)), at)

@@ -40,25 +40,29 @@ _SELECT_SCHEMA: Final = "SELECT name, sql FROM sqlite_master WHERE name LIKE 'mq
 
 
 def upgrade(
-    connection: sqlite3.Connection, where: object, clock: Clock, alone: bool, logger: logging.Logger
+    connection: sqlite3.Connection,
+    location: object,
+    clock: Clock,
+    alone: bool,
+    logger: logging.Logger,
 ) -> tuple[Migration, ...]:
     """Migrates a file that is being opened, and logs an upgrade. Raises Unavailable, or
     DatabaseLocked if migrations are missing and other processes have the file open."""
     try:
         if not alone and retry_while_busy(lambda: _missing(connection)):
             raise DatabaseLocked(
-                f"an older version of mqlite has {where} open, and it must be upgraded: stop all of "
+                f"an older version of mqlite has {location} open, and it must be upgraded: stop all of "
                 "that version's processes first"
             )
         applied = retry_while_busy(lambda: migrate(connection, clock.now()))
     except sqlite3.Error as error:
-        refuse(error, str(where))
+        refuse(error, str(location))
         raise
-    if applied and (had := applied[0].version - 1):
+    if applied and (previous_version := applied[0].version - 1):  # 0 for a new database
         logger.warning(
             "%s was upgraded from migration %d to %d: earlier versions no longer open it",
-            where,
-            had,
+            location,
+            previous_version,
             applied[-1].version,
         )
     return applied
@@ -99,6 +103,7 @@ def _script(missing: tuple[Migration, ...]) -> str:
     by step, which matters to test suites that create a database for each test.
     """
     if missing[0].version == 1:
+        # These are the tables of `LEDGER_TABLES`, which the caller creates.
         existing = _schema_after(())
         return "".join(
             f"{sql};" for name, sql in _schema_after(missing).items() if name not in existing
@@ -124,6 +129,7 @@ def expected_schema(version: int) -> dict[str, str]:
 
 @cache
 def _schema_after(applied: tuple[Migration, ...]) -> dict[str, str]:
+    """Returns the definitions that these migrations produce, by running them in memory."""
     connection = sqlite3.Connection(":memory:", isolation_level=None)
     try:
         connection.executescript(LEDGER_TABLES)

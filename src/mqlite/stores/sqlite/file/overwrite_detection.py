@@ -18,19 +18,19 @@ from mqlite.stores.sqlite.inode import InodeLock, identity
 
 _HEADER_BYTES: Final = 100
 """The length of the database header, whose size field and counters change with most writes."""
-_COUNTER: Final = slice(24, 28)
+_CHANGE_COUNTER: Final = slice(24, 28)
 """The header's change counter. It only grows, so an older copy of the file has a smaller one."""
-_FORMAT: Final = slice(18, 20)
+_JOURNAL_MODE: Final = slice(18, 20)
 """The header's journal mode. An open database is in WAL mode, and a backup is not."""
 
 _INDEX: Final = struct.Struct("=HI12x8s")
 """The WAL index from byte 14: the page size, the number of frames in the log, and the salts."""
 _INDEX_BYTES: Final = 132
-_COPY: Final = slice(0, 48), slice(48, 96)
+_INDEX_HEADER_COPIES: Final = slice(0, 48), slice(48, 96)
 """The two copies of the WAL index's header. They differ while SQLite is updating it."""
-_COPIED: Final = 96
-"""This and `_ATTEMPTED` are the offsets of the checkpoint's counters in the WAL index."""
-_ATTEMPTED: Final = 128
+_COPIED_OFFSET: Final = 96
+"""This and `_ATTEMPTED_OFFSET` are the offsets of the checkpoint's counters in the WAL index."""
+_ATTEMPTED_OFFSET: Final = 128
 
 _LOG_HEADER_BYTES: Final = 32
 _FRAME_HEADER_BYTES: Final = 24
@@ -42,7 +42,7 @@ _FRAME_SALTS: Final = 8
 _Stage: TypeAlias = tuple[bytes, int, int]
 
 
-class _Log(NamedTuple):
+class _WalState(NamedTuple):
     """The state of the write-ahead log, according to the WAL index."""
 
     salts: bytes
@@ -75,8 +75,8 @@ class OverwriteDetector:
         self._log_path = log
         self._log_identity = identity(log)
         self._header = file.read(_HEADER_BYTES, 0)
-        self._log: _Log | None = None
-        self._copied: tuple[_Stage, int, bytes] | None = None
+        self._log: _WalState | None = None
+        self._last_seen: tuple[_Stage, int, bytes] | None = None
         """The database's size and header as last seen, with the checkpoint stage at that time."""
 
     def find_overwritten(self) -> str | None:
@@ -86,21 +86,28 @@ class OverwriteDetector:
         size, header = self._file.size(), self._file.read(_HEADER_BYTES, 0)
         log_is_whole = before is None or self._log_is_whole(before)
         after = self._read_index()
-        last, self._header = self._header, header
-        if header[_FORMAT] != last[_FORMAT] or header[_COUNTER] < last[_COUNTER]:
+        previous_header, self._header = self._header, header
+        if (
+            header[_JOURNAL_MODE] != previous_header[_JOURNAL_MODE]
+            or header[_CHANGE_COUNTER] < previous_header[_CHANGE_COUNTER]
+        ):
             return ""
         if before is None or after is None or before.stage != after.stage:
             return None  # SQLite is changing the files, so leave it to the next check
         self._log = before
         if not log_is_whole:
             return "-wal"
+        # During a checkpoint, the database file is expected to change.
         if before.copied != before.attempted:
-            self._copied = None
+            self._last_seen = None
             return None
-        known, self._copied = self._copied, (before.stage, size, header)
-        return "" if known and known[0] == before.stage and known != self._copied else None
+        # If no checkpoint has run since the last check, the size and header must be the same.
+        previous, self._last_seen = self._last_seen, (before.stage, size, header)
+        return (
+            "" if previous and previous[0] == before.stage and previous != self._last_seen else None
+        )
 
-    def _log_is_whole(self, log: _Log) -> bool:
+    def _log_is_whole(self, log: _WalState) -> bool:
         """Whether the log is long enough, and has the right salts in its header and last frame.
 
         The last frame of the previous check is tested too, because new writes may have extended a
@@ -108,9 +115,9 @@ class OverwriteDetector:
         """
         if not log.frames:
             return True
-        places = {_LOG_SALTS, log.offset_of(log.frames) + _FRAME_SALTS}
+        salt_offsets = {_LOG_SALTS, log.offset_of(log.frames) + _FRAME_SALTS}
         if self._log is not None and self._log.salts == log.salts and self._log.frames:
-            places.add(log.offset_of(self._log.frames) + _FRAME_SALTS)
+            salt_offsets.add(log.offset_of(self._log.frames) + _FRAME_SALTS)
         # A failure to open the log is no evidence of damage. Closing it is safe, because SQLite
         # holds no locks on it.
         with suppress(OSError), open(self._log_path, "rb", buffering=0) as file:
@@ -118,22 +125,22 @@ class OverwriteDetector:
                 return True  # `Presence` reports a replaced or deleted log
             if os.fstat(file.fileno()).st_size < log.offset_of(log.frames + 1):
                 return False
-            for place in places:
-                file.seek(place)
+            for offset in salt_offsets:
+                file.seek(offset)
                 if file.read(len(log.salts)) != log.salts:
                     return False
         return True
 
-    def _read_index(self) -> _Log | None:
+    def _read_index(self) -> _WalState | None:
         """Reads the WAL index. Returns None if it is unavailable or being updated."""
         if self._index is None:
             return None
-        found = self._index.read(_INDEX_BYTES, 0)
-        one, other = (found[copy] for copy in _COPY)
-        if len(found) < _INDEX_BYTES or one != other:
+        data = self._index.read(_INDEX_BYTES, 0)
+        one, other = (data[copy] for copy in _INDEX_HEADER_COPIES)
+        if len(data) < _INDEX_BYTES or one != other:
             return None
         page_bytes, frames, salts = _INDEX.unpack_from(one, 14)
-        (copied,) = struct.unpack_from("=I", found, _COPIED)
-        (attempted,) = struct.unpack_from("=I", found, _ATTEMPTED)
+        (copied,) = struct.unpack_from("=I", data, _COPIED_OFFSET)
+        (attempted,) = struct.unpack_from("=I", data, _ATTEMPTED_OFFSET)
         # A page size of 65536 does not fit into the field, and is stored as 1.
-        return _Log(salts, frames, copied, attempted, page_bytes if page_bytes > 1 else 65536)
+        return _WalState(salts, frames, copied, attempted, page_bytes if page_bytes > 1 else 65536)

@@ -18,6 +18,7 @@ MIN_SQLITE: Final = (3, 37, 0)
 
 _TABLES: Final = "SELECT name FROM sqlite_master WHERE type = 'table'"
 GO_TABLES: Final = frozenset({"meta", "queues", "messages", "subscriptions"})
+"""The tables that identify a file of the Go program mqlite. BlockQueue is another Go queue."""
 _GO_VERSION: Final = "SELECT value FROM meta WHERE key = 'schema_version'"
 _BLOCKQUEUE_TABLES: Final = frozenset(
     {"topics", "topic_subscribers", "messages", "message_deliveries", "schema_migrations"}
@@ -120,33 +121,35 @@ def _check_not_go(connection: sqlite3.Connection, path: Path) -> None:
 
 
 def _check_ledger(connection: sqlite3.Connection, path: Path) -> None:
+    """Checks the *ledger*, the table of applied migrations, and that the schema matches it."""
     known = migrations()
-    found = _rows(connection, migration_ledger.SELECT_APPLIED)
+    applied = _rows(connection, migration_ledger.SELECT_APPLIED)
     expected = [(each.version, each.name, each.checksum) for each in known]
-    if len(found) > len(known) or (found and found[-1][0] > known[-1].version):
+    if len(applied) > len(known) or (applied and applied[-1][0] > known[-1].version):
         raise SchemaMismatch(
-            f"{path} was written by a newer version of this package (migration {found[-1][0]}, this "
+            f"{path} was written by a newer version of this package (migration {applied[-1][0]}, this "
             f"one knows {known[-1].version}): upgrade the package"
         )
-    if found != expected[: len(found)] or not found:
+    if applied != expected[: len(applied)] or not applied:
         raise SchemaMismatch(
             f"the migrations recorded in {path} do not match this package (found "
-            f"{[row[:2] for row in found]}): the ledger is altered or incomplete. Restore the file "
+            f"{[row[:2] for row in applied]}): the ledger is altered or incomplete. Restore the file "
             "from a backup"
         )
     _check_version(connection, path)
-    present = migration_ledger.schema(connection)
-    recorded = _rows(connection, migration_ledger.SELECT_DIGEST)
-    if recorded != [(migration_ledger.digest_of(present, len(found)),)]:
-        _check_schema(present, len(found), path)
+    actual_schema = migration_ledger.schema(connection)
+    recorded_digest = _rows(connection, migration_ledger.SELECT_DIGEST)
+    # If the stored digest matches, the slow comparison is not needed.
+    if recorded_digest != [(migration_ledger.digest_of(actual_schema, len(applied)),)]:
+        _check_schema(actual_schema, len(applied), path)
 
 
 def _check_schema(present: Mapping[str, str], applied: int, path: Path) -> None:
     expected = migration_ledger.expected_schema(applied)
-    every = migration_ledger.expected_schema(len(migrations()))
-    if early := sorted((every.keys() - expected.keys()) & present.keys()):
+    latest = migration_ledger.expected_schema(len(migrations()))
+    if from_later_migrations := sorted((latest.keys() - expected.keys()) & present.keys()):
         raise SchemaMismatch(
-            f"{path} has the table or index {early[0]}, but the last migration recorded in it is"
+            f"{path} has the table or index {from_later_migrations[0]}, but the last migration recorded in it is"
             f" {applied}: the ledger is incomplete. Restore the file from a backup"
         )
     for name, sql in expected.items():

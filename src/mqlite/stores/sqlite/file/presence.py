@@ -15,11 +15,12 @@ from mqlite.stores.sqlite.file.overwrite_detection import OverwriteDetector
 from mqlite.stores.sqlite.inode import Identity, InodeLock, identity
 from mqlite.stores.sqlite.location import log_of
 
-_LOG: Final = {
+_LOG_FILES: Final = {
     "-wal": "its write-ahead log (-wal)",
     "-shm": "the index of its write-ahead log (-shm)",
 }
-_FILES: Final = {"": "the file"} | _LOG
+_FILES: Final = {"": "the file"} | _LOG_FILES
+"""How messages name each of the database's files, by suffix."""
 _GONE: Final = "was deleted or moved away"
 _REPLACED: Final = "was replaced by another"
 _OVERWRITTEN: Final = "was overwritten or truncated"
@@ -39,9 +40,12 @@ class Presence:
         """`lock` and `index` are the locks on the database and its `-shm` file. Raises OSError."""
         self.lost = self._reported = ""
         self.overwritten: str | None = None
-        self._contents = OverwriteDetector(lock, index, log_of(path)) if path and lock else None
-        self._checking = threading.Lock()
+        self._overwrite_detector = (
+            OverwriteDetector(lock, index, log_of(path)) if path and lock else None
+        )
+        self._check_lock = threading.Lock()
         self._opened: dict[str, tuple[Path, Identity]] = {}
+        """The path and the inode of each file when it was opened, by suffix."""
         if path is not None:
             for suffix in _FILES:
                 file = path.with_name(path.name + suffix)
@@ -49,16 +53,16 @@ class Presence:
 
     def refresh(self) -> None:
         """Checks the files, and updates `lost` and `overwritten`."""
-        with self._checking:
+        with self._check_lock:
             # An overwrite is permanent, because SQLite's cached state of the file is now invalid.
-            if self.overwritten is None and self._contents is not None:
-                self.overwritten = self._contents.find_overwritten()
-            problems = ((what, self._problem_with(suffix)) for suffix, what in _FILES.items())
-            self.lost = next((f"{what} {problem}" for what, problem in problems if problem), "")
+            if self.overwritten is None and self._overwrite_detector is not None:
+                self.overwritten = self._overwrite_detector.find_overwritten()
+            problems = ((label, self._problem_with(suffix)) for suffix, label in _FILES.items())
+            self.lost = next((f"{label} {problem}" for label, problem in problems if problem), "")
 
     def has_changed(self) -> bool:
         """Whether `lost` has changed since the previous call."""
-        with self._checking:
+        with self._check_lock:
             previous, self._reported = self._reported, self.lost
             return previous != self.lost
 
@@ -70,7 +74,7 @@ class Presence:
     @property
     def log_is_ours(self) -> bool:
         """Whether neither the write-ahead log nor its index has been replaced by another file."""
-        return all(self._problem_with(suffix) != _REPLACED for suffix in _LOG)
+        return all(self._problem_with(suffix) != _REPLACED for suffix in _LOG_FILES)
 
     def _problem_with(self, suffix: str) -> str:
         """Describes what has happened to one of the files, or returns "" if it is in place."""

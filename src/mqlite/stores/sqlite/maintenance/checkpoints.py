@@ -3,6 +3,11 @@
 A checkpoint copies the log into the file, so that SQLite can reuse the log from its start.
 Incremental vacuum returns free pages to the disk. The *reserve* is disk space that is set aside for
 consumers (`file/disk_reserve.py`), and the *writer lock* guards this process's writer connection.
+The *write lock* is different: it is SQLite's lock on the file, which all processes compete for. The
+*board* is memory that those processes share.
+
+`Committer.written` counts commits, and `Committer.copied` is its value at the last complete
+checkpoint. While the two are equal, there is nothing to copy.
 """
 
 from __future__ import annotations
@@ -37,6 +42,7 @@ CHECKPOINT_BYTES: Final = 5 * 1024 * 1024
 """The log size at which a checkpoint runs even under load. It is small because all writers wait
 during a checkpoint."""
 RECLAIM_PAGES: Final = 256
+"""With this many free pages, the maintenance pass returns them to the disk."""
 
 _CHUNK_PAGES: Final = 512
 _RETRY_S: Final = 1.0
@@ -90,13 +96,15 @@ class Checkpointer:
         self._exclusive = exclusive
         self.readers: Sequence[Reader] = ()
         self._board = board
-        self._seen = self._seen_own = self._checkpoints = self._copied_frames = 0
+        self._commits_at_last_pass = self._own_commits_at_last_pass = self._checkpoints_seen = (
+            self._copied_frames
+        ) = 0
         self._advancing = True
         """Whether the last checkpoint without the write lock made progress."""
-        self._complete = True
+        self._last_was_complete = True
         """Whether the last checkpoint copied the whole log."""
         self._retry_s = _RETRY_S
-        self._tried = float("-inf")
+        self._last_attempt_at = float("-inf")
 
     def log_bytes(self) -> int:
         """Returns the size of the log file."""
@@ -133,11 +141,15 @@ class Checkpointer:
         return bool(self._board.numbers[JOINED]) and is_gil_contended()
 
     def _may_retry(self) -> bool:
-        return self._complete or monotonic() - self._tried >= self._retry_s
+        return self._last_was_complete or monotonic() - self._last_attempt_at >= self._retry_s
 
     def checkpoint(self, wait_s: float = WAIT_S, *, lock: bool = True) -> bool:
         """Copies the log into the file. Returns False if a reader's snapshot or a full disk
-        prevents that. Raises Unavailable."""
+        prevents that. Raises Unavailable.
+
+        With `lock=False` it does not take SQLite's write lock, so other connections may keep
+        appending to the log.
+        """
         self._board.numbers[CHECKPOINT_AT] = _now()
         self._committer.flushing = True
         try:
@@ -154,19 +166,23 @@ class Checkpointer:
         """Like `checkpoint`, for a caller that holds the writer lock. It does not even try if the
         file cannot grow enough, because a failed attempt would use up the remaining space."""
         growth = self._growth_bytes()
-        lent = growth > self._reserve.growable_bytes and self._reserve.release()
+        reserve_released = growth > self._reserve.growable_bytes and self._reserve.release()
         try:
             # Retry soon at first: the usual obstacle is a short read in another process.
-            self._retry_s = _RETRY_S / 32 if self._complete else min(2 * self._retry_s, _RETRY_S)
-            self._tried, self._complete = monotonic(), False
+            self._retry_s = (
+                _RETRY_S / 32 if self._last_was_complete else min(2 * self._retry_s, _RETRY_S)
+            )
+            self._last_attempt_at, self._last_was_complete = monotonic(), False
             if growth <= self._reserve.growable_bytes:
-                self._complete = self._try_to_copy_log(wait_s) if lock else self._copy_unlocked()
+                self._last_was_complete = (
+                    self._copy_locked(wait_s) if lock else self._copy_unlocked()
+                )
         finally:
-            if lent:
+            if reserve_released:
                 self._reserve.keep()
-        return self._complete
+        return self._last_was_complete
 
-    def _try_to_copy_log(self, wait_s: float) -> bool:
+    def _copy_locked(self, wait_s: float) -> bool:
         # Check the files first. A log that another program has overwritten must not be copied, and
         # an overwritten database can be detected only before a checkpoint changes it.
         self._presence.refresh()
@@ -178,15 +194,17 @@ class Checkpointer:
             self._committer.begin(monotonic() + wait_s)
             written = self._committer.written
             copy = partial(self._second.execute, "PRAGMA wal_checkpoint(PASSIVE)")
+            # Wrap the call, so that it runs while none of our readers is in a read.
             for reader in self.readers:
                 copy = partial(reader.between, copy, READERS_S)
             row = copy().fetchone()
+            # The row is (busy, frames in the log, frames copied).
             self._board.numbers[CHECKPOINTS] += row[1] == row[2]
         except sqlite3.Error as error:
             refuse(error)
             raise
         finally:
-            self._committer.release_file()
+            self._committer.release_write_lock()
             self._committer.rollback()
         self._presence.refresh()
         if row[0] or row[1] != row[2]:  # busy, frames in the log, frames copied
@@ -205,7 +223,7 @@ class Checkpointer:
             refuse(error)
             raise
         finally:
-            self._committer.release_file()
+            self._committer.release_write_lock()
         self._presence.refresh()
         self._advancing = copied not in (-1, self._copied_frames)  # -1: another checkpoint runs
         if self._advancing:
@@ -219,19 +237,19 @@ class Checkpointer:
     def free_space(self, size: int) -> bool:
         """Frees space on a full disk by a checkpoint. The caller must hold the writer lock.
 
-        An operation without a `size` may also use the reserve; a send may not. Returns whether a
-        retry may succeed, which is never the case for a send.
+        `size` is the size of a send, or 0 for any other operation. Only those others may also use
+        the reserve. Returns whether a retry may succeed, which is never the case for a send.
         """
-        made = not size and self._reserve.release()
+        may_retry = not size and self._reserve.release()
         if self._committer.written != self._committer.copied and (not size or self._may_retry()):
             with suppress(Unavailable):
                 if self._copy_log():
-                    made = not size
+                    may_retry = not size
                     # Restore the reserve immediately, before another program takes the space.
                     self._reserve.keep()
         self._reserve.watch(self._growth_bytes())
         self._reserve.cover_growth()
-        return made
+        return may_retry
 
     def shrink_log(self) -> bool:
         """Truncates a fully copied log. Returns whether that freed any space. The caller must hold
@@ -283,29 +301,36 @@ class Checkpointer:
         """A maintenance pass that checkpoints when the log is large, or when nothing has been
         written since the previous pass."""
         written = self._committer.written
-        quiet = written == self._seen
-        own = written - max(self._committer.foreign.seen - 1, 0)
-        idle = own - self._seen_own <= 1  # a single commit may be just a heartbeat
-        self._seen, self._seen_own = written, own
+        no_new_commits = written == self._commits_at_last_pass
+        # `foreign.seen` counts other connections' commits, plus one for the first check.
+        own_commits = written - max(self._committer.foreign.seen - 1, 0)
+        this_process_idle = (
+            own_commits - self._own_commits_at_last_pass <= 1
+        )  # a single commit may be just a heartbeat
+        self._commits_at_last_pass, self._own_commits_at_last_pass = written, own_commits
         checkpoints = self._board.numbers[CHECKPOINTS]
-        if not quiet:
-            self._checkpoints = checkpoints
-        elif checkpoints != self._checkpoints:  # another process has copied the whole log
+        if not no_new_commits:
+            self._checkpoints_seen = checkpoints
+        elif checkpoints != self._checkpoints_seen:  # another process has copied the whole log
             self._committer.copied = written
         if written != self._committer.copied:
-            if quiet and self._would_delay_others():
+            if no_new_commits and self._would_delay_others():
                 _flush(self._log)  # as durable as a checkpoint, and needs no lock
                 self._committer.copied = written
-            elif quiet or self.is_urgent():
+            elif no_new_commits or self.is_urgent():
                 # If only other connections write, avoid the write lock: SQLite would fail their
                 # statements that need it in the middle of a read.
-                if idle and written != own:
+                if this_process_idle and written != own_commits:
                     self.checkpoint(lock=False)
-                    if not quiet and self._advancing and has_reached(self._log, _FORCE_RESET_BYTES):
+                    if (
+                        not no_new_commits
+                        and self._advancing
+                        and has_reached(self._log, _FORCE_RESET_BYTES)
+                    ):
                         self.checkpoint()
                 else:
                     self.checkpoint()
-        yield from ()
+        yield from ()  # a pass must be a generator
 
     def reclaim_if_due(self) -> Plan[None]:
         """A maintenance pass that returns free pages to the disk when there are many."""
@@ -318,16 +343,16 @@ class Checkpointer:
         """Returns free pages to the disk in chunks, so that other writers can run in between."""
         yield Pause(0)
         self.checkpoint()
-        before = -1
+        previous_free = -1
         while enough_bytes > 0:
             yield Pause(0)
             free, reclaimed_bytes = self._reclaim_chunk()
             enough_bytes -= reclaimed_bytes
             if self._reserve.in_use:
                 self.checkpoint()
-            if free in (0, before):
+            if free in (0, previous_free):
                 break
-            before = free
+            previous_free = free
         yield Pause(0)
         self.checkpoint()
 

@@ -23,16 +23,17 @@ _SLOW_INTERVAL_S: Final = 1.0
 """The interval for the expensive checks, and for all checks while threads compete for the GIL."""
 _CHECKPOINT_S: Final = 0.5
 """How long a caller's checkpoint waits for locks."""
-_PRODUCER_BYTES: Final = CHECKPOINT_BYTES * 3 // 2
+_CALLER_CHECKPOINT_BYTES: Final = CHECKPOINT_BYTES * 3 // 2
 """The log size at which a caller checkpoints. It is above the maintenance thread's threshold, so
 that a process with that thread does the work first, without delaying any caller."""
 
 
 class FileUpkeep:
-    """Checks that the files are in place, restores the disk reserve and runs checkpoints.
+    """Checks that the files are in place, restores the disk space that is reserved for consumers,
+    and runs checkpoints.
 
-    In a process without background threads, callers do this before their operations. `wake` wakes
-    all waiting receivers of this process.
+    In a process without background threads, callers do this before their operations. `exclusive`
+    locks this process's writer connection, and `wake` wakes all its waiting receivers.
     """
 
     def __init__(
@@ -56,42 +57,43 @@ class FileUpkeep:
         self._exclusive = exclusive
         self._wake = wake
         self._logger = logger
-        self._inline = False
-        self._restore_at = monotonic() + _SLOW_INTERVAL_S
-        self._reserve_at = 0 if reserve.in_use else self._restore_at
+        self._run_by_callers = False
+        self._restore_files_at = monotonic() + _SLOW_INTERVAL_S
+        self._restore_reserve_at = 0 if reserve.in_use else self._restore_files_at
 
-    def by_callers(self, inline: bool) -> None:
+    def set_run_by_callers(self, inline: bool) -> None:
         """Sets whether callers do the work before their operations."""
-        self._inline = inline and self._checkpointer is not None
-        self.due_at = 0 if self._inline else float("inf")
+        self._run_by_callers = inline and self._checkpointer is not None
+        self.due_at = 0 if self._run_by_callers else float("inf")
 
     def watch_log(self) -> None:
         """Checks the size of the write-ahead log after many writes. Requires the writer lock."""
         if self._checkpointer is not None:
             self._checkpointer.watch_log()
-            if self._inline:
+            if self._run_by_callers:
                 self._checkpointer.start_flush()
-                if self._checkpointer.is_urgent(_PRODUCER_BYTES):
+                if self._checkpointer.is_urgent(_CALLER_CHECKPOINT_BYTES):
                     self.due_at = 0
 
     def run(self) -> None:
         """Does the work on a caller's thread. A failure is retried later, and is not raised."""
         started = monotonic()
-        if self._checkpointer is None or not self._inline:
+        if self._checkpointer is None or not self._run_by_callers:
             self.due_at = float("inf")
             return
         self.due_at = started + _EVERY_S
         with suppress(Unavailable):
             self.check_files()
+            # If busy threads made the check slow, repeat it less often.
             if monotonic() - started > _EVERY_S / 10 and is_gil_contended():
                 self.due_at = monotonic() + _SLOW_INTERVAL_S
             if self._presence.lost:
                 return
-            if started >= self._reserve_at:
-                self._reserve_at = started + _SLOW_INTERVAL_S
+            if started >= self._restore_reserve_at:
+                self._restore_reserve_at = started + _SLOW_INTERVAL_S
                 for _ in self._checkpointer.keep_reserve():  # the plan yields only pauses
                     pass
-            if self._checkpointer.is_urgent(_PRODUCER_BYTES):
+            if self._checkpointer.is_urgent(_CALLER_CHECKPOINT_BYTES):
                 self._checkpointer.checkpoint(_CHECKPOINT_S)
 
     def check_files(self) -> bool:
@@ -99,13 +101,13 @@ class FileUpkeep:
         files."""
         self._presence.refresh()
         if self._presence.has_changed():
-            self._moved()
-        if monotonic() >= self._restore_at and not self._presence.lost:
-            self._restore_at = monotonic() + _SLOW_INTERVAL_S
+            self._on_presence_change()
+        if monotonic() >= self._restore_files_at and not self._presence.lost:
+            self._restore_files_at = monotonic() + _SLOW_INTERVAL_S
             self._membership.restore()
         return not self._presence.lost
 
-    def _moved(self) -> None:
+    def _on_presence_change(self) -> None:
         """Logs that the database has disappeared or returned. If it is gone, empties its log."""
         if not self._presence.lost:
             self._logger.warning("%s is back in its place, and in use again", self._location)

@@ -27,7 +27,7 @@ from mqlite.stores.sqlite.processes.registry import Registry
 _LOCK: Final = ".lock"
 """This file is never deleted on release, or two processes could lock different files of one
 name."""
-_NAME: Final = "user.mqlite.name"
+_NAME_ATTRIBUTE: Final = "user.mqlite.name"
 """An extended attribute that records the path by which the file was last opened."""
 _BUSY_S: Final = 1.0
 """How long to wait for an exclusive holder, which may be a short command or a dying process."""
@@ -46,21 +46,22 @@ class FileAccess:
         """Raises DatabaseLocked, Unavailable."""
         self._database = database
         self._share = share
-        self._last: bool | None = None
+        self._is_last: bool | None = None
+        """Whether this is the last process to close the file. It is None until closing starts."""
         self.alone = False
         self.file: InodeLock | None = None
-        with ExitStack() as held:
+        with ExitStack() as resources:
             try:
-                self._acquire(held, board)
+                self._acquire(resources, board)
             except OSError as error:
                 reraise_if_interrupt(error)
                 raise Unavailable(
                     f"{database} and the files next to it cannot be written or locked ({error})",
                     reason="read_only",
                 ) from error
-            self._held = held.pop_all()
+            self._resources = resources.pop_all()
 
-    def _acquire(self, held: ExitStack, board: Board) -> None:
+    def _acquire(self, resources: ExitStack, board: Board) -> None:
         database = self._database
         created = False
         with suppress(FileExistsError):
@@ -68,16 +69,16 @@ class FileAccess:
             created = True
         if not os.access(database, os.W_OK, effective_ids=os.access in os.supports_effective_ids):
             raise PermissionError(errno.EACCES, "this user may not write it", str(database))
-        self._lock = _lock_path(database, share=self._share)
-        held.callback(lambda: self._lock.close())
+        self._lock = _lock_companion(database, share=self._share)
+        resources.callback(lambda: self._lock.close())
         self.registry = Registry(database, board)
-        held.callback(self._leave)
+        resources.callback(self._leave)
         self._inode = database.stat().st_ino % 2**63
         if not self.registry.first and board.attach(database):
             self._refuse_replaced(board.numbers[INODE], created)
         try:
-            self.file = _lock_file(database, share=self._share)
-            held.callback(self.file.release)
+            self.file = _lock_inode(database, share=self._share)
+            resources.callback(self.file.release)
         except NotImplementedError:
             _refuse_other_names(database)
         refuse_other_log(database)
@@ -85,7 +86,7 @@ class FileAccess:
         announcement.refuse_other_kernel(database, in_use=not self.alone)
         if sys.platform == "linux":
             with suppress(OSError):
-                os.setxattr(database, _NAME, os.fsencode(database))
+                os.setxattr(database, _NAME_ATTRIBUTE, os.fsencode(database))
 
     def _refuse_replaced(self, inode: int, created: bool) -> None:
         """Refuses a file that has replaced an open one, whose write-ahead log it would inherit."""
@@ -115,7 +116,7 @@ class FileAccess:
         """Recreates deleted companion files. Returns whether this process had to register again."""
         with suppress(OSError, DatabaseLocked):
             if not self._lock.in_place:
-                lost, self._lock = self._lock, _lock_path(self._database, share=self._share)
+                lost, self._lock = self._lock, _lock_companion(self._database, share=self._share)
                 lost.close()
             announcement.renew(self._database, share=self._share)
             return self.registry.restore(now)
@@ -124,24 +125,25 @@ class FileAccess:
     def is_last(self) -> bool:
         """Starts closing, and returns whether no other process has the file open. If so, processes
         that open it now wait until this one is done."""
-        if self._last is None:
-            self._last = False
+        if self._is_last is None:
+            self._is_last = False
             with suppress(OSError):
                 others = self.file is not None and self.file.has_other_holders()
-                self._last = not others and self.registry.exclude_others()
-        return self._last
+                self._is_last = not others and self.registry.exclude_others()
+        return self._is_last
 
     def release(self) -> None:
         self.is_last()
-        self._held.close()
+        self._resources.close()
 
     def _leave(self) -> None:
-        if self._last:
+        if self._is_last:
             remove(self._database, announcement.SUFFIX)
-        self.registry.leave(last=self.registry.first if self._last is None else self._last)
+        self.registry.leave(last=self.registry.first if self._is_last is None else self._is_last)
 
 
-def _lock_path(database: Path, *, share: bool) -> Companion:
+def _lock_companion(database: Path, *, share: bool) -> Companion:
+    """Opens and locks `<database>.lock`, retrying for `_BUSY_S`. Raises DatabaseLocked."""
     until = monotonic() + _BUSY_S
     while True:
         timed_out = monotonic() >= until
@@ -152,7 +154,7 @@ def _lock_path(database: Path, *, share: bool) -> Companion:
             # there is no write-ahead log, because no process has the database open then.
             if timed_out and (log_of(database).exists() or not remove(database, _LOCK)):
                 if log_of(database).exists():
-                    raise _closed_to_user(database) from None
+                    raise _permission_error(database) from None
                 raise
         else:
             with ExitStack() as undo:
@@ -160,9 +162,17 @@ def _lock_path(database: Path, *, share: bool) -> Companion:
                 if lock.try_lock(shared=share):
                     undo.pop_all()
                     return lock
-                ours = (not share and lock.try_lock(shared=True)) or _is_registered(database)
-                if timed_out or (ours and not share):
-                    refusal = _in_use(database, share=share) if ours else _older_version(database)
+                # Find out who holds the lock, for the error. Only this version takes it in shared
+                # mode, or registers itself.
+                by_this_version = (not share and lock.try_lock(shared=True)) or _is_registered(
+                    database
+                )
+                if timed_out or (by_this_version and not share):
+                    refusal = (
+                        _in_use_error(database, share=share)
+                        if by_this_version
+                        else _older_version_error(database)
+                    )
                     refusal.by_same_name = True
                     raise refusal
         time.sleep(_RETRY_S)
@@ -175,7 +185,7 @@ def _is_registered(database: Path) -> bool:
     return False
 
 
-def _in_use(database: Path, *, share: bool) -> DatabaseLocked:
+def _in_use_error(database: Path, *, share: bool) -> DatabaseLocked:
     if share:
         return DatabaseLocked(
             f"{database} is open in {announcement.read(database) or 'a process'}, which does not "
@@ -187,7 +197,7 @@ def _in_use(database: Path, *, share: bool) -> DatabaseLocked:
     )
 
 
-def _older_version(database: Path) -> DatabaseLocked:
+def _older_version_error(database: Path) -> DatabaseLocked:
     found = announcement.read(database)
     where = f", in {found}" if found and not found.alone else ""
     return DatabaseLocked(
@@ -196,7 +206,7 @@ def _older_version(database: Path) -> DatabaseLocked:
     )
 
 
-def _closed_to_user(database: Path) -> DatabaseLocked:
+def _permission_error(database: Path) -> DatabaseLocked:
     return DatabaseLocked(
         f"this user cannot open {database}{_LOCK}, and another user's process may have the "
         f"database open: stop it, or give all files {database.name}* the mode and group of "
@@ -204,7 +214,7 @@ def _closed_to_user(database: Path) -> DatabaseLocked:
     )
 
 
-def _lock_file(database: Path, *, share: bool) -> InodeLock:
+def _lock_inode(database: Path, *, share: bool) -> InodeLock:
     """Locks the file against use under another name. SQLite keeps a write-ahead log for each name,
     and two logs would corrupt the database."""
     try:
@@ -234,7 +244,7 @@ def refuse_other_log(database: Path) -> None:
     if sys.platform != "linux":
         return
     try:
-        name = Path(os.fsdecode(os.getxattr(database, _NAME)))
+        name = Path(os.fsdecode(os.getxattr(database, _NAME_ATTRIBUTE)))
         log = log_of(name)
         if log.exists() and same(name, database) and not same(log, log_of(database)):
             raise DatabaseLocked(

@@ -30,7 +30,11 @@ _POLL_S: Final = 0.05
 
 
 class Announcement(msgspec.Struct, frozen=True):
-    """A process that has the file open. Earlier versions need all of these fields."""
+    """A process that has the file open.
+
+    Earlier versions need all of these fields. To them, `alone` means that the process will not
+    serve others, and `secret` is its password for that. `kernel` identifies the running system.
+    """
 
     pid: int
     program: str
@@ -72,7 +76,7 @@ def renew(database: Path, *, share: bool) -> None:
     """Rewrites the announcement if it was deleted or challenged (see `refuse_other_kernel`)."""
     path = companion_of(database, SUFFIX)
     with suppress(FileNotFoundError, PermissionError):
-        # Earlier versions challenge it by setting its modification time to 0.
+        # A challenge appends a newline. Earlier versions set the modification time to 0 instead.
         if path.read_bytes().endswith(b"}") and path.stat().st_mtime_ns:
             return
     write(database, share=share)
@@ -85,17 +89,17 @@ def refuse_other_kernel(database: Path, *, in_use: bool) -> None:
     is `in_use`, this *challenges* the announcement: it appends a newline, and waits to see whether
     a running process rewrites it.
     """
-    found = latest = read(database)
-    if found is None or not _kernel() or found.kernel in ("", _kernel()):
+    original = latest = read(database)
+    if original is None or not _kernel() or original.kernel in ("", _kernel()):
         return
     if not in_use:
         with suppress(OSError), Companion(database, SUFFIX, create=False) as file:
             file.write(_CHALLENGE, file.size)
         until = time.monotonic() + _CHALLENGE_S
-        while latest in (found, None) and time.monotonic() < until:
+        while latest in (original, None) and time.monotonic() < until:
             time.sleep(_POLL_S)
             latest = read(database)
-        if latest is None or latest == found or latest.kernel == _kernel():
+        if latest is None or latest == original or latest.kernel == _kernel():
             return
     raise DatabaseLocked(
         f"{database} is open on another machine or virtual machine, in {latest}: only processes of "

@@ -16,6 +16,7 @@ STATE: Final = "-state"
 SLOTS: Final = 256
 """Processes with a higher slot number get no wake-ups, and poll."""
 BUCKETS: Final = 128
+"""The number of wake-up flags for each process. Queues and signals are hashed to them."""
 
 # Indexes into `Board.numbers`. Times are epoch milliseconds.
 OPENED_AT: Final = 0
@@ -42,9 +43,9 @@ CLOCK_OFFSET: Final = 14
 POSTPONED: Final = 15
 """No lease of a worker expires before this: see `embedded.renewals`."""
 ADDRESSES: Final = 16
-"""For each slot, the address at which its process receives wake-ups."""
+"""The first of `SLOTS` numbers: the address at which each process receives wake-ups."""
 HOLDING: Final = ADDRESSES + SLOTS
-"""For each slot, 1 if its process may hold leases."""
+"""The first of `SLOTS` numbers: 1 for each process that may hold leases on messages."""
 
 FLAGS: Final = 8 * (HOLDING + SLOTS)
 """The offset in `Board.memory` of the wake-up flags, one byte per bucket and slot: see
@@ -80,4 +81,5 @@ class Board:
         return isinstance(self.memory, mmap.mmap)
 
     def _use(self, memory: mmap.mmap | bytearray) -> None:
+        """Sets `memory`, and `numbers`, which views its first part as 64-bit integers."""
         self.memory, self.numbers = memory, memoryview(memory)[:FLAGS].cast("q")

@@ -22,24 +22,25 @@ from mqlite.observation.vocabulary import EVENTS, FILTER_EVENTS, STORAGE_BOUNDS
 from mqlite.stores.sqlite.companion_files import Companion
 from mqlite.stores.sqlite.processes.registry import slot_suffix, slots
 
-_WIDTH: Final = 32
+_RECORD_INTEGERS: Final = 32
 """The number of integers in a record. The first is the key: a queue's id, or `~kind` for a kind of
 storage operation. Record 0 belongs to the registry."""
-_BYTES: Final = 8 * _WIDTH
+_BYTES: Final = 8 * _RECORD_INTEGERS
 _FIRST_RECORDS: Final = 16
 _MAX_RECORDS: Final = 16_384
 """Beyond this the oldest records are reused, since a program may keep creating and deleting
 queues."""
 _EVENTS: Final = (*EVENTS, *FILTER_EVENTS)
 _COLUMNS: Final = {event: column for column, event in enumerate(_EVENTS, 1)}
-_NANOSECONDS: Final = 1
+_TOTAL_NS_INDEX: Final = 1
 """In a storage operation's record, the index of the total time."""
-_BUCKETS: Final = 2
+_HISTOGRAM_INDEX: Final = 2
 """The index at which that record's histogram starts."""
 
 
 class SharedCounters:
-    """Safe to share between threads. On a full disk other processes miss this one's counts."""
+    """Writes this process's counts, and reads those of the others. Safe to share between threads.
+    On a full disk, other processes miss this one's counts."""
 
     def __init__(self, database: Path, recorder: Recorder) -> None:
         self._database = database
@@ -48,8 +49,8 @@ class SharedCounters:
         self._slot = -1
         self._records: dict[int, memoryview] = {}
         self._numbers: memoryview = memoryview(b"").cast("q")
-        self._next = 1
-        self._seen: dict[tuple[int, int], array[int]] = {}
+        self._next_free_record = 1
+        self._last_merged: dict[tuple[int, int], array[int]] = {}
         """The values at the last merge, by the file's inode and the record's number."""
 
     def attach(self, slot: int) -> None:
@@ -61,15 +62,15 @@ class SharedCounters:
                 self._merge(file)
                 if (records := file.size // _BYTES) > 1:
                     self._map(file, records)
-            keys = self._numbers[_WIDTH::_WIDTH]
+            keys = self._numbers[_RECORD_INTEGERS::_RECORD_INTEGERS]
             self._records = {key: self._record(at) for at, key in enumerate(keys, 1) if key}
-            self._next = len(self._records) + 1
+            self._next_free_record = len(self._records) + 1
 
     def detach(self) -> None:
         self._slot = -1
         self._records = {}
         self._numbers = memoryview(b"").cast("q")
-        self._next = 1
+        self._next_free_record = 1
 
     def count(self, event: Event) -> None:
         if column := _COLUMNS.get(event.event):
@@ -78,10 +79,12 @@ class SharedCounters:
 
     def time(self, kind: int, seconds: float) -> None:
         record = self._records.get(~kind) or self._allocate(~kind)
-        record[_BUCKETS + bisect_left(STORAGE_BOUNDS, seconds)] += 1
-        record[_NANOSECONDS] += int(seconds * 1e9)
+        record[_HISTOGRAM_INDEX + bisect_left(STORAGE_BOUNDS, seconds)] += 1
+        record[_TOTAL_NS_INDEX] += int(seconds * 1e9)
 
     def _allocate(self, key: int) -> memoryview:
+        """Returns the record for this key, taking a new one if needed. If the file cannot grow, the
+        record is in private memory."""
         with self._lock:
             if key not in self._records:
                 try:
@@ -89,6 +92,8 @@ class SharedCounters:
                 except (OSError, ValueError):
                     record = memoryview(bytearray(_BYTES)).cast("q")
                 self._records.pop(record[0], None)
+                # Clear the key first and set it last, so that no reader sees old counts under the
+                # new key.
                 record[0] = 0
                 record[:] = memoryview(bytes(_BYTES)).cast("q")
                 record[0] = key
@@ -96,23 +101,23 @@ class SharedCounters:
             return self._records[key]
 
     def _next_record(self) -> memoryview:
-        if self._next >= _MAX_RECORDS:
-            self._next = 1
-        if self._next * _WIDTH >= len(self._numbers):
-            records = min(max(2 * self._next, _FIRST_RECORDS), _MAX_RECORDS)
+        if self._next_free_record >= _MAX_RECORDS:
+            self._next_free_record = 1
+        if self._next_free_record * _RECORD_INTEGERS >= len(self._numbers):
+            records = min(max(2 * self._next_free_record, _FIRST_RECORDS), _MAX_RECORDS)
             with Companion(self._database, slot_suffix(self._slot), create=False) as file:
                 # Write real zeros: on a full disk, touching a sparse mapped page kills the process.
                 start = max(file.size, _BYTES)
                 file.write(bytes(max(records * _BYTES - start, 0)), start)
                 self._map(file, records)
-        self._next += 1
-        return self._record(self._next - 1)
+        self._next_free_record += 1
+        return self._record(self._next_free_record - 1)
 
     def _map(self, file: Companion, records: int) -> None:
         self._numbers = memoryview(mmap.mmap(file.descriptor, records * _BYTES)).cast("q")
 
     def _record(self, number: int) -> memoryview:
-        return self._numbers[number * _WIDTH : (number + 1) * _WIDTH]
+        return self._numbers[number * _RECORD_INTEGERS : (number + 1) * _RECORD_INTEGERS]
 
     def merge(self) -> None:
         """Add what other processes have counted since the last call to the meters."""
@@ -122,22 +127,25 @@ class SharedCounters:
                     self._merge(file)
 
     def _merge(self, file: Companion) -> None:
+        """Adds the increases in one slot file to the meters."""
         data, inode = file.read(), os.fstat(file.descriptor).st_ino
         for number in range(1, len(data) // _BYTES):
             record = array("q", data[number * _BYTES : (number + 1) * _BYTES])
-            seen = self._seen.get((inode, number))
+            seen = self._last_merged.get((inode, number))
             if not record[0] or record == seen:
                 continue
             if seen is None or seen[0] != record[0]:
                 seen = array("q", bytes(_BYTES))
-            self._add(record[0], [max(new - old, 0) for new, old in zip(record, seen, strict=True)])
-            self._seen[inode, number] = record
+            self._add_to_meters(
+                record[0], [max(new - old, 0) for new, old in zip(record, seen, strict=True)]
+            )
+            self._last_merged[inode, number] = record
 
-    def _add(self, key: int, grown: list[int]) -> None:
+    def _add_to_meters(self, key: int, increases: list[int]) -> None:
         if key < 0:
-            buckets = grown[_BUCKETS : _BUCKETS + len(STORAGE_BOUNDS) + 1]
-            self._recorder.storage.add(~key, buckets, grown[_NANOSECONDS] / 1e9)
+            buckets = increases[_HISTOGRAM_INDEX : _HISTOGRAM_INDEX + len(STORAGE_BOUNDS) + 1]
+            self._recorder.storage.add(~key, buckets, increases[_TOTAL_NS_INDEX] / 1e9)
             return
         for event, column in _COLUMNS.items():
-            if grown[column]:
-                self._recorder.effects.count(Event(event, key, grown[column]))
+            if increases[column]:
+                self._recorder.effects.count(Event(event, key, increases[column]))

@@ -1,7 +1,8 @@
 """A store's interface to the other processes that have its file open.
 
 Each process has a numbered *slot* (`registry.py`). They share hints through the *board*, a
-memory-mapped file (`board.py`).
+memory-mapped file (`board.py`). The `Bell` sends wake-ups to other processes, and the `Listener`
+receives theirs (`wakeups.py`). A *lease* is a receiver's temporary hold on a message.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from mqlite.stores.sqlite.processes.wakeups import Bell, Listener
 
 _SOON_MS: Final = 2_000
 """Work that is due later than this is not announced. Other processes find it by polling."""
-_SEEN_MS: Final = 1_000
+_HEARTBEAT_VALID_MS: Final = 1_000
 """A process counts as running for this long after its last heartbeat."""
 _MAX_POSTPONED_MS: Final = 10_000
 _AFTER_SLEEP_MS: Final = 8_000
@@ -44,7 +45,7 @@ class Membership:
         self.listener = Listener(database, self.board)
         self.counters = SharedCounters(database, recorder)
         self._clock = clock
-        self._sleep = SleepWatch(clock)
+        self._sleep_watch = SleepWatch(clock)
         self._recorder = recorder
         self._listening = False
 
@@ -63,7 +64,7 @@ class Membership:
         self.access.enter(self._clock.now())
         self._use_slot(self.access.registry.slot)
         if self.access.alone:
-            self.board.numbers[board.CLOCK_OFFSET] = self._sleep.offset
+            self.board.numbers[board.CLOCK_OFFSET] = self._sleep_watch.offset
         self._recorder.started_at_ms = self.board.numbers[board.OPENED_AT]
         self._recorder.merge_others = self.counters.merge
         self._recorder.storage.mirror = self.counters.time
@@ -84,23 +85,27 @@ class Membership:
     def restore(self) -> None:
         """Recreates companion files that have been deleted."""
         if self.access is not None:
-            moved = self.access.restore(self._clock.now())
-            if moved:
+            has_new_slot = self.access.restore(self._clock.now())
+            if has_new_slot:
                 self._use_slot(self.access.registry.slot)
-            if self._listening and (moved or not self.listener.in_place):
+            if self._listening and (has_new_slot or not self.listener.in_place):
                 self.listen()
 
     def postpone_expiry(self, until: int = 0) -> int:
-        """See `Store.postpone_expiry`. Expiry is also postponed after the machine has slept. A time
-        far in the future is ignored, because it was written before the clock was set back."""
+        """Keeps all processes from ending workers' leases before `until`; 0 changes nothing.
+        Returns the time until which expiry is now postponed.
+
+        Expiry is also postponed after the machine has slept. A time far in the future is ignored,
+        because it was written before the clock was set back.
+        """
         numbers = self.board.numbers
-        offset = self._sleep.offset
-        if slept := self._sleep.has_slept(numbers[board.CLOCK_OFFSET]):
+        offset = self._sleep_watch.offset
+        if slept := self._sleep_watch.has_slept(numbers[board.CLOCK_OFFSET]):
             numbers[board.POSTPONED] = self._clock.now() + _AFTER_SLEEP_MS
         # Write the offset only when this process sees it change, because a process in a container
         # may have a different monotonic clock.
-        if slept or self._sleep.offset < offset - _SEEN_MS:
-            numbers[board.CLOCK_OFFSET] = self._sleep.offset
+        if slept or self._sleep_watch.offset < offset - _HEARTBEAT_VALID_MS:
+            numbers[board.CLOCK_OFFSET] = self._sleep_watch.offset
         if until and not slept:
             numbers[board.POSTPONED] = until
         until = numbers[board.POSTPONED]
@@ -126,19 +131,21 @@ class Membership:
 
     def report_running(self, running: bool = True) -> None:
         """Records a heartbeat of this process's maintenance threads. Pass False when they stop."""
-        now = self._clock.now() * running
+        now = self._clock.now() * running  # 0 if not running
         self.board.numbers[board.MAINTAINED_AT] = now
         if self.broker:
             self.board.numbers[board.BROKER_AT] = now
 
     def is_maintained(self) -> bool:
         """Whether some process runs its maintenance threads, and is not suspended."""
-        return abs(self._clock.now() - self.board.numbers[board.MAINTAINED_AT]) < _SEEN_MS
+        return (
+            abs(self._clock.now() - self.board.numbers[board.MAINTAINED_AT]) < _HEARTBEAT_VALID_MS
+        )
 
     def defers_to_broker(self) -> bool:
         """Whether another process is a broker for this file, and is not suspended."""
         seen_at = self.board.numbers[board.BROKER_AT]
-        return not self.broker and abs(self._clock.now() - seen_at) < _SEEN_MS
+        return not self.broker and abs(self._clock.now() - seen_at) < _HEARTBEAT_VALID_MS
 
     def announce(self, effects: Sequence[Effect]) -> None:
         """Wakes the processes that these committed effects concern. `Waiters` handles ready

@@ -68,8 +68,8 @@ class Registry:
         self.first = False
         """Whether no other process is registered. Others then wait until `admit_others`."""
         self._database = database
-        self._file: Companion | None = None
-        self._exclusive = False
+        self._slot_file: Companion | None = None
+        self._state_is_exclusive = False
         self._state = self._lock_state(_OPENING_S)
 
     def _lock_state(self, timeout: float) -> Companion:
@@ -79,11 +79,11 @@ class Registry:
             try:
                 state = Companion(self._database, STATE)
             except PermissionError:  # its creator may not have set the mode yet
-                if waited > _GRACE_S and not self._remove_unused():
+                if waited > _GRACE_S and not self._remove_stale_state():
                     raise
             else:
                 try:
-                    if self._try_state(state, waited) and state.in_place:
+                    if self._try_lock_state(state, waited) and state.in_place:
                         return state
                 except BaseException:
                     state.close()
@@ -95,26 +95,28 @@ class Registry:
                 )
             time.sleep(random.uniform(0.5, 1.5) * min(_RETRY_S + waited / 8, 0.1))
 
-    def _remove_unused(self) -> bool:
+    def _remove_stale_state(self) -> bool:
         """Deletes another user's state file if it is stale, as a missing write-ahead log shows."""
         unused = not companion_of(self._database, "-wal").exists()
         return unused and remove(self._database, STATE)
 
-    def _try_state(self, state: Companion, waited: float) -> bool:
-        self._exclusive = state.try_lock()
-        if not self._exclusive and not state.try_lock(shared=True):
+    def _try_lock_state(self, state: Companion, waited: float) -> bool:
+        """Locks the state file, exclusively if possible, and sets `first`. Returns False if the
+        caller must try again."""
+        self._state_is_exclusive = state.try_lock()
+        if not self._state_is_exclusive and not state.try_lock(shared=True):
             return False
-        occupied = any(not file.try_lock(shared=True) for _, file in slots(self._database))
-        self.first = self._exclusive and not occupied
+        any_slot_in_use = any(not file.try_lock(shared=True) for _, file in slots(self._database))
+        self.first = self._state_is_exclusive and not any_slot_in_use
         # A shared lock with no occupied slot means that two processes are starting together. Retry,
         # or each would expect the other to prepare the database.
-        return self._exclusive or occupied or waited > _GRACE_S
+        return self._state_is_exclusive or any_slot_in_use or waited > _GRACE_S
 
     def enter(self, now: int, *, alone: bool) -> None:
         """Takes a slot. A process that is `alone` first removes stale state. Raises OSError."""
         if alone:
             self._remove_slots()
-        if alone or (self._exclusive and self._state.size < board.SIZE):
+        if alone or (self._state_is_exclusive and self._state.size < board.SIZE):
             with suppress(OSError):  # on a full disk the processes do without hints
                 self._state.write(bytes(board.SIZE))
         attached = self.board.attach(self._database)
@@ -122,10 +124,11 @@ class Registry:
         numbers[board.OPENED_AT] = numbers[board.OPENED_AT] or now
         numbers[board.JOINED] = not (alone and attached)
         for slot in count():
-            if self._take(slot):
+            if self._try_take_slot(slot):
                 return
 
-    def _take(self, slot: int) -> bool:
+    def _try_take_slot(self, slot: int) -> bool:
+        """Takes the slot unless it is locked, or still has the mark of a dead process."""
         try:
             file = Companion(self._database, slot_suffix(slot))
         except PermissionError:
@@ -135,28 +138,29 @@ class Registry:
         if not file.try_lock() or _mark_of(file):
             file.close()
             return False
-        self.slot, self._file = slot, file
+        self.slot, self._slot_file = slot, file
         return True
 
     def admit_others(self) -> None:
+        """Downgrades the state lock to shared, so that other processes can register."""
         while not self._state.try_lock(shared=True):
             time.sleep(_RETRY_S)
-        self._exclusive = False
+        self._state_is_exclusive = False
 
     def hold_leases(self) -> str:
         """Registers this process as a lease holder, and returns the mark for its lease tokens."""
         self.mark = self.mark or os.urandom(MARK_BYTES // 2).hex()
-        if self._file is not None:
+        if self._slot_file is not None:
             if self.slot < board.SLOTS:
                 self.board.numbers[board.HOLDING + self.slot] = 1
             with suppress(OSError):  # on a full disk, a dead process's leases simply expire
-                self._file.write(self.mark.encode())
+                self._slot_file.write(self.mark.encode())
         return self.mark
 
     def keep_leases(self) -> None:
         """Let this process's leases outlive it."""
-        if self._file is not None and self.mark:
-            self._forget(self.slot, self._file)
+        if self._slot_file is not None and self.mark:
+            self._erase_mark(self.slot, self._slot_file)
 
     def dead_holders(self, *, thorough: bool) -> Iterator[str]:
         """Yields the marks of processes that have ended.
@@ -166,6 +170,7 @@ class Registry:
         are checked.
         """
         hints = self.board.numbers[board.HOLDING : board.HOLDING + board.SLOTS]
+        # Shared memory covers only the first `SLOTS` slots. If there may be more, read the files.
         if thorough or self.slot >= board.SLOTS or hints[-1]:
             suspects = [slot for slot, file in slots(self._database) if _mark_of(file)]
         else:
@@ -181,9 +186,9 @@ class Registry:
                     file.unlock()  # or a suspension of this process would block recovery by others
                     yield mark
                     if file.try_lock() and _mark_of(file) == mark:
-                        self._forget(slot, file)
+                        self._erase_mark(slot, file)
 
-    def _forget(self, slot: int, file: Companion) -> None:
+    def _erase_mark(self, slot: int, file: Companion) -> None:
         with suppress(OSError):
             file.write(_NO_MARK)
         if slot < board.SLOTS:
@@ -192,9 +197,9 @@ class Registry:
     def restore(self, now: int) -> bool:
         """Registers again if the files were deleted, and returns whether it did. Raises
         DatabaseLocked, OSError."""
-        if self._file is None or (self._state.in_place and self._file.in_place):
+        if self._slot_file is None or (self._state.in_place and self._slot_file.in_place):
             return False
-        state, file = self._state, self._file
+        state, file = self._state, self._slot_file
         self._state = self._lock_state(_GRACE_S * 2)
         state.close()
         try:
@@ -202,23 +207,28 @@ class Registry:
         finally:
             self.admit_others()
         if self.mark:
-            self._forget(board.SLOTS, file)
+            # Erase the mark in the old file. `SLOTS` is out of range, so no hint is cleared.
+            self._erase_mark(board.SLOTS, file)
             self.hold_leases()
         file.close()
         return True
 
     def exclude_others(self) -> bool:
         """Returns whether this is the last process. If so, new processes wait until `leave`."""
-        self._exclusive = self._exclusive or (self._state.try_lock() and self._state.in_place)
+        self._state_is_exclusive = self._state_is_exclusive or (
+            self._state.try_lock() and self._state.in_place
+        )
         others = (file for slot, file in slots(self._database) if slot != self.slot)
-        self._exclusive = self._exclusive and all(file.try_lock(shared=True) for file in others)
-        return self._exclusive
+        self._state_is_exclusive = self._state_is_exclusive and all(
+            file.try_lock(shared=True) for file in others
+        )
+        return self._state_is_exclusive
 
     def leave(self, *, last: bool) -> None:
         """Unregisters this process. The `last` one also deletes the files."""
         self.board.detach()
-        if self._file is not None:
-            self._file.close()
+        if self._slot_file is not None:
+            self._slot_file.close()
         if last:
             self._remove_slots()
             remove(self._database, STATE)

@@ -40,11 +40,11 @@ OUTBOX: Final = 0
 DUE: Final = {kind: bucket for bucket, kind in enumerate(DUE_KINDS, 1)}
 """The buckets that announce maintenance work that will soon be due, by kind."""
 
-_FIXED: Final = 1 + len(DUE)
+_FIXED_BUCKETS: Final = 1 + len(DUE)
 """The number of buckets with a fixed meaning. Channels share the remaining ones."""
 _IDLE, _ARMED, _RUNG = range(3)
 _FIND_ARMED: Final = bytes([_ARMED])
-_UNIX: Final = -1
+_UNIX_ADDRESS: Final = -1
 """The address that stands for a Unix socket next to the database. Positive addresses are UDP
 ports."""
 _LOOPBACK: Final = "127.0.0.1"
@@ -52,7 +52,7 @@ _MAX_BELLS: Final = 16
 
 
 def bucket_of(channel: int) -> int:
-    return _FIXED + channel % (BUCKETS - _FIXED)
+    return _FIXED_BUCKETS + channel % (BUCKETS - _FIXED_BUCKETS)
 
 
 class Bell:
@@ -72,24 +72,26 @@ class Bell:
     def ring(self, bucket: int) -> None:
         """Marks the bucket's armed flags as rung, and wakes their processes."""
         memory, start = self._board.memory, FLAGS + bucket * SLOTS
-        at = memory.find(_FIND_ARMED, start, start + SLOTS)
-        while at >= 0:
-            if at - start != self.own or bucket == OUTBOX:
-                memory[at] = _RUNG
-                self.poke(at - start)
-            at = memory.find(_FIND_ARMED, at + 1, start + SLOTS)
+        offset = memory.find(_FIND_ARMED, start, start + SLOTS)
+        while offset >= 0:
+            if offset - start != self.own or bucket == OUTBOX:
+                memory[offset] = _RUNG
+                self.poke(offset - start)
+            offset = memory.find(_FIND_ARMED, offset + 1, start + SLOTS)
 
     def poke(self, slot: int) -> None:
         """Sends a datagram to the process in this slot."""
         address = self._board.numbers[ADDRESSES + slot]
         try:
-            if sys.platform != "win32" and address == _UNIX:
+            if sys.platform != "win32" and address == _UNIX_ADDRESS:
                 path = f"{self._database}{socket_suffix(slot)}"
                 self._socket(_socket.AF_UNIX).sendto(b"!", path)
             elif 0 < address < 2**16:
                 self._socket(_socket.AF_INET).sendto(b"!", (_LOOPBACK, address))
         # the process has ended or is busy; a live one still finds its flag
         except OSError as error:
+            # Python's error for a path that is too long has no `errno`, like one from a signal
+            # handler.
             if not error.args or "too long" not in str(error):
                 reraise_if_interrupt(error)
 
@@ -115,7 +117,7 @@ class Listener:
         self._database = database
         self._board = board
         self._socket: _socket.socket | None = None
-        self._bound: Path | None = None
+        self._socket_path: Path | None = None
 
     @property
     def is_listening(self) -> bool:
@@ -124,7 +126,7 @@ class Listener:
     @property
     def in_place(self) -> bool:
         """Whether the socket file still exists."""
-        return self._bound is None or self._bound.exists()
+        return self._socket_path is None or self._socket_path.exists()
 
     def listen(self, slot: int) -> None:
         self.close()
@@ -132,7 +134,9 @@ class Listener:
         if slot < SLOTS:
             self._board.numbers[ADDRESSES + slot] = self._bind_unix() or self._bind_loopback()
             for bucket in range(BUCKETS):
-                self._board.memory[FLAGS + bucket * SLOTS + slot] = bucket < _FIXED
+                # Arm the fixed buckets and reset the others: True is `_ARMED`, and False is
+                # `_IDLE`.
+                self._board.memory[FLAGS + bucket * SLOTS + slot] = bucket < _FIXED_BUCKETS
 
     def _bind_unix(self) -> int:
         suffix = socket_suffix(self.slot)
@@ -141,8 +145,8 @@ class Listener:
         if not hasattr(_socket, "AF_UNIX") or not self._bind(_socket.AF_UNIX, str(path)):
             return 0  # the path is too long, or the file system has no sockets
         copy_permissions(self._database, path)
-        self._bound = path
-        return _UNIX
+        self._socket_path = path
+        return _UNIX_ADDRESS
 
     def _bind_loopback(self) -> int:
         sock = self._bind(_socket.AF_INET, (_LOOPBACK, 0))
@@ -164,9 +168,9 @@ class Listener:
     def arm(self, channel: int) -> None:
         """Requests a wake-up at the next commit that concerns this channel."""
         if self.slot < SLOTS:
-            memory, at = self._board.memory, FLAGS + bucket_of(channel) * SLOTS + self.slot
-            if memory[at] == _IDLE:
-                memory[at] = _ARMED
+            memory, offset = self._board.memory, FLAGS + bucket_of(channel) * SLOTS + self.slot
+            if memory[offset] == _IDLE:
+                memory[offset] = _ARMED
 
     def waits_alone(self, channel: int) -> bool:
         """Whether no other living process waits on this channel."""
@@ -198,7 +202,9 @@ class Listener:
         flags = memory[FLAGS + self.slot :: SLOTS]
         rung, bucket = [], flags.find(_RUNG)
         while bucket >= 0:
-            memory[FLAGS + bucket * SLOTS + self.slot] = _ARMED if bucket < _FIXED else _IDLE
+            memory[FLAGS + bucket * SLOTS + self.slot] = (
+                _ARMED if bucket < _FIXED_BUCKETS else _IDLE
+            )
             rung.append(bucket)
             bucket = flags.find(_RUNG, bucket + 1)
         return rung
@@ -210,10 +216,12 @@ class Listener:
             if tidy:
                 self._board.numbers[ADDRESSES + self.slot] = 0
                 remove(self._database, socket_suffix(self.slot))
-        self._socket = self._bound = None
+        self._socket = self._socket_path = None
 
 
 _bells: Final[dict[Path, tuple[Identity, Bell]]] = {}
+"""A `Bell` for each database that applications send to, with the identity of its shared memory's
+file."""
 
 
 def announce_outbox(database: Path) -> None:
@@ -229,15 +237,15 @@ def announce_outbox(database: Path) -> None:
             with closing(Bell(database, board)) as bell:
                 bell.ring(OUTBOX)
         return
-    known = _bells.get(database)
-    if known is None or known[0] != state:
+    cached = _bells.get(database)
+    if cached is None or cached[0] != state:
         board = Board()
         if not board.attach(database):
             return
-        if known is not None or len(_bells) >= _MAX_BELLS:
+        if cached is not None or len(_bells) >= _MAX_BELLS:
             _close_bells()
-        known = _bells.setdefault(database, (state, Bell(database, board)))
-    known[1].ring(OUTBOX)
+        cached = _bells.setdefault(database, (state, Bell(database, board)))
+    cached[1].ring(OUTBOX)
 
 
 @atexit.register

@@ -19,16 +19,17 @@ _MEMORY_BYTES: Final = 4 * 1024 * 1024
 
 
 class BufferedCursor:
-    """Wraps a cursor of `connection`, and returns the same rows after `buffer_open_reads`."""
+    """Wraps a cursor of `connection`. After `buffer_open_reads`, it returns its remaining rows from
+    a buffer."""
 
-    __slots__ = ("__weakref__", "_connection", "_cursor", "_open", "_rows")
+    __slots__ = ("__weakref__", "_connection", "_cursor", "_open_cursors", "_rows")
 
     def __init__(self, cursor: Any, connection: sqlite3.Connection) -> None:
         self._connection, self._cursor = connection, cursor
         self._rows: Iterator[Any] | None = None
-        self._open = remember(connection).cursors
+        self._open_cursors = remember(connection).cursors
         if cursor.description:
-            self._open.add(self)
+            self._open_cursors.add(self)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._cursor, name)
@@ -43,7 +44,7 @@ class BufferedCursor:
         self._forget_rows()
         self._cursor.execute(*args, **kwargs)
         if self._cursor.description:
-            self._open.add(self)
+            self._open_cursors.add(self)
         return self
 
     def executemany(self, *args: Any, **kwargs: Any) -> Self:
@@ -81,10 +82,10 @@ class BufferedCursor:
 
     def _forget_rows(self) -> None:
         self._rows = None
-        self._open.discard(self)
+        self._open_cursors.discard(self)
 
     def _buffer(self) -> None:
-        self._open.discard(self)
+        self._open_cursors.discard(self)
         self._rows = _spool(self._cursor)
         interrupt = next(self._rows)
         if interrupt is not None:

@@ -52,6 +52,8 @@ def configure_for_app(
 
 
 def _prepare(connection: Any) -> None:
+    """Sets up a `sqlite3` connection: BEGIN IMMEDIATE before the first write, write-ahead logging
+    without checkpoints of its own, and a busy timeout."""
     remember(connection).prepared = True
     if getattr(connection, "autocommit", None) is False and not connection.total_changes:
         connection.autocommit = True  # ends the transaction that `autocommit=False` keeps open
@@ -108,17 +110,19 @@ def _connected(connection: Any) -> None:
 def _before_statement(
     connection: Any, cursor: Any, statement: str, parameters: Any, context: Any, many: bool
 ) -> None:
+    """Before a SQLAlchemy statement that starts writing: fetches unread rows, checkpoints a large
+    write-ahead log, and takes the write lock."""
     driver = driver_of(connection)
     if driver.in_transaction:
         return
-    locks = getattr(context.invoked_statement, "_for_update_arg", None) is not None
-    if locks or not only_reads(statement):
+    for_update = getattr(context.invoked_statement, "_for_update_arg", None) is not None
+    if for_update or not only_reads(statement):
         if isinstance(driver, sqlite3.Connection):
             buffer_open_reads(driver)
-            outbox.bound_logs()
+            outbox.checkpoint_large_logs()
         else:  # an event loop must not wait for the disk
-            outbox.bound_logs(in_background=True)
-    if driver.isolation_level is not None and (locks or WRITES.match(statement)):
+            outbox.checkpoint_large_logs(in_background=True)
+    if driver.isolation_level is not None and (for_update or WRITES.match(statement)):
         connection.exec_driver_sql("BEGIN IMMEDIATE")
 
 

@@ -72,6 +72,7 @@ class _Locking:
         return None if getattr(connection, "transaction_mode", None) else self.mode
 
     def __call__(self, execute: Any, sql: str, parameters: Any, many: bool, context: Any) -> Any:
+        """Runs one statement, after taking the write lock if the mode requires that now."""
         connection = context["connection"]
         for_update, self.for_update = self.for_update, False
         driver = unproxied(connection.connection)
@@ -79,22 +80,25 @@ class _Locking:
             return execute(sql, parameters, many, context)
         mode = self.mode_of(connection)
         with connection.wrap_database_errors:
-            begun = driver.in_transaction
-            if not begun:
+            has_begun = driver.in_transaction
+            # This statement may start a transaction, so reset the state.
+            if not has_begun:
                 self._lock_pending, self.changes_before = True, driver.total_changes
                 self._has_lock, self._savepoints = False, None
                 if mode == "first_query" and self.aliases and sql == "BEGIN":
                     self._savepoints, self._schema_before = [], _schema_version(driver)
                 if for_update or not only_reads(sql):
                     buffer_open_reads(driver, except_for=context["cursor"].cursor)
-                    outbox.bound_logs()
+                    outbox.checkpoint_large_logs()
                 if many and isinstance(parameters, Iterator):
                     parameters = _buffering_reads(parameters, driver)
             if self.aliases and not self._has_lock and (for_update or _takes_lock(sql)):
                 self.reclaim_lock()
-            if begun and mode == "first_query":
+            if has_begun and mode == "first_query":
                 if self._lock_pending:
                     self._lock(driver, sql)
+                # Until the first write, record savepoints. `_release_lock` replays them if it has
+                # to restart the transaction.
                 if self._savepoints is not None and not only_reads(sql):
                     if not CONTROLS_TRANSACTION.match(sql):
                         self._savepoints = None
@@ -103,8 +107,8 @@ class _Locking:
                         self._savepoints.append(sql)
                         return result
         # BEGIN comes before a PRAGMA too: Django relies on SQLite refusing some in a transaction.
-        delayed = mode == "first_write" and not (begun or connection.autocommit)
-        if delayed and (for_update or WRITES.match(sql) or SETS_PRAGMA.match(sql)):
+        begin_is_delayed = mode == "first_write" and not (has_begun or connection.autocommit)
+        if begin_is_delayed and (for_update or WRITES.match(sql) or SETS_PRAGMA.match(sql)):
             execute("BEGIN IMMEDIATE", None, False, context)
         return execute(sql, parameters, many, context)
 
@@ -119,7 +123,7 @@ class _Locking:
         if self.aliases and not WRITES.match(sql):
             if self.aliases.holds_queue:
                 self.reclaim_lock()
-            if any(self._holders()):
+            if any(self._other_lock_holders()):
                 self._lock_pending = False
                 return
         try:
@@ -136,7 +140,7 @@ class _Locking:
                 )
         self._lock_pending = False
 
-    def _holders(self) -> Iterator[tuple[_Locking, Any]]:
+    def _other_lock_holders(self) -> Iterator[tuple[_Locking, Any]]:
         """Yields the wrapper and driver of each other connection of this thread that has the
         lock."""
         if self.aliases is None:
@@ -153,7 +157,7 @@ class _Locking:
 
     def reclaim_lock(self) -> None:
         """Free the lock if another connection of this thread holds it and has only read."""
-        for locking, driver in self._holders():
+        for locking, driver in self._other_lock_holders():
             # These two values also reveal writes that bypassed Django and used the driver directly.
             unchanged = (driver.total_changes, _schema_version(driver)) == (
                 locking.changes_before,
@@ -203,6 +207,7 @@ def install(connection: Any, mode: AtomicLock, aliases: Aliases | None = None) -
     if explicit or not locking.explicit:
         locking.mode, locking.explicit = mode, explicit
     if locking.mode_of(connection) == "first_write":
+        # Suppress Django's own BEGIN. The wrapper sends one before the first write.
         connection._start_transaction_under_autocommit = lambda: None
         connection.ops.compiler = partial(_compiler, connection.ops)
     else:

@@ -26,11 +26,12 @@ from mqlite.stores.transactions.lifecycle import (
 T = TypeVar("T")
 
 LONG_S: Final = 1.0
+"""A transaction that is open for this long is reported, because it blocks all other writers."""
 
 
 class SqliteTransaction(BackendTransaction):
-    """Holds the writer lock until it ends. `give_back` releases the lock, and is safe against
-    interrupts: see `TransactionLockHandle`."""
+    """A caller's transaction. It holds the *writer lock*, which guards this process's one writing
+    connection, until it ends. `give_back` releases that lock, even if a signal handler raises."""
 
     def __init__(
         self, source: Transactions, lock_handle: TransactionLockHandle, deadline: float
@@ -118,6 +119,7 @@ class SqliteTransaction(BackendTransaction):
             self._cursors.pop().close()
 
     def _ended_by(self) -> str | None:
+        # `torn` means that an interrupt may have left half of an operation in the transaction.
         ended = not self.connection.in_transaction or self._committer.torn
         return "an SQL statement or an error" if ended else None
 
@@ -158,7 +160,7 @@ class Transactions:
         try:
             self._writer.take(lock_handle, deadline)
             transaction = self._begin(lock_handle, deadline)
-            transaction.belongs_to_context()
+            transaction.attach_to_context()
         except BaseException:
             try:
                 if lock_handle.held:
@@ -175,7 +177,7 @@ class Transactions:
         transaction = await HeldAsyncTransaction.begun(
             self._executor, lambda: self._begin(lock_handle, deadline)
         )
-        transaction.transaction.belongs_to_context()
+        transaction.transaction.attach_to_context()
         return transaction
 
     def _begin(self, lock_handle: TransactionLockHandle, deadline: float) -> SqliteTransaction:

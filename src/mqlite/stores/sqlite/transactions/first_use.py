@@ -52,6 +52,7 @@ def _create_tables(connection: sqlite3.Connection, now: int) -> None:
     cursor, statement = sqlite3.Cursor(connection), ""
     cursor.execute("SAVEPOINT mqlite_create")
     try:
+        # `executescript` would commit the caller's transaction, so run one statement at a time.
         for piece in "\n".join(
             [migration_ledger.LEDGER_TABLES, *(each.script for each in migrations())]
         ).split(";"):

@@ -1,7 +1,8 @@
-"""Runs operations inside a transaction on the caller's own connection.
+"""Runs operations inside a transaction on the application's own connection, a *joined* transaction.
 
-It takes no lock of the store and waits for none of its threads. Effects are written as a row in the
-same transaction, so a rollback discards them.
+This takes no lock of the store, and waits for none of its threads. An operation's *effects*, such
+as wake-ups, are written as a row in the same transaction. A worker publishes them after the commit,
+and a rollback discards them.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from mqlite.stores.sqlite.caller_connections import (
     recognise,
     recognise_async,
     remember,
-    with_text,
+    with_text_factory,
 )
 from mqlite.stores.sqlite.external_commits import PREPARED
 from mqlite.stores.sqlite.failures import unavailable
@@ -42,6 +43,7 @@ T = TypeVar("T")
 
 INSERT_EFFECTS: Final = "INSERT INTO mqlite_effects (effects) VALUES (?)"
 TAKE_WRITE_LOCK: Final = "DELETE FROM main.mqlite_meta WHERE 0"
+"""Deletes nothing, but makes the transaction take SQLite's write lock."""
 _SELECT_SCHEMA_VERSION: Final = f"""
     SELECT CAST(value AS BLOB), EXISTS (SELECT 1 FROM main.sqlite_master WHERE name = '{UNFINISHED}')
       FROM main.mqlite_meta WHERE key = 'schema_version'
@@ -76,23 +78,23 @@ class SqliteJoined:
             with remember(self._connection).lock:
                 if not self._connection.in_transaction:
                     buffer_open_reads(self._connection)
-                result = with_text(self._connection, str, lambda: self._run(operation))
+                result = with_text_factory(self._connection, str, lambda: self._run(operation))
         except sqlite3.Error as error:
-            raise _explained(error, self._caller.library) from error
+            raise _translated_error(error, self._caller.library) from error
         if not operation.reads:
             outbox.wrote(self._caller)
         return result
 
     def _run(self, operation: Operation[T]) -> T:
         cursor = sqlite3.Cursor(self._connection)
-        joined = self._connection.in_transaction
+        was_in_transaction = self._connection.in_transaction
         try:
             if operation.reads:
                 return self._read(cursor, operation)
             self._begin(cursor)
             return _retry_while_busy(cursor, lambda: self._in_savepoint(cursor, operation))
         except BaseException:
-            if not joined:
+            if not was_in_transaction:
                 self._connection.rollback()
             raise
 
@@ -153,15 +155,15 @@ class AsyncSqliteJoined(AsyncJoinedTransaction):
         self._validate = validate
         self._clock = clock
         self._admit = admit
-        self._found: tuple[Any, Caller] | None = None
+        self._recognised: tuple[Any, Caller] | None = None
 
     async def run(self, operation: Operation[T]) -> T:
         self._admit()
-        if self._found is None:
+        if self._recognised is None:
             driver, caller = await recognise_async(self._connection)
             await post(driver, lambda _: self._validate(caller))
-            self._found = driver, caller
-        driver, caller = self._found
+            self._recognised = driver, caller
+        driver, caller = self._recognised
         caller.check()
         joined = SqliteJoined(caller, self._clock)
         return await post(driver, lambda _: joined.run(operation))
@@ -187,7 +189,7 @@ def _retry_while_busy(cursor: sqlite3.Cursor, attempt: Callable[[], T]) -> T:
         time.sleep(_RETRY_S)
 
 
-def _explained(error: sqlite3.Error, library: str) -> Exception:
+def _translated_error(error: sqlite3.Error, library: str) -> Exception:
     """Translates SQLite's error for the owner of a joined transaction."""
     if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_BUSY_SNAPSHOT:
         return TransactionNotWritable(
@@ -237,16 +239,16 @@ def check_schema(caller: Caller) -> None:
             _retry_while_busy(cursor, lambda: cursor.execute(TAKE_WRITE_LOCK))
         row = cursor.execute(_SELECT_SCHEMA_VERSION).fetchone()
     except sqlite3.OperationalError as error:
-        meaning = _explained(error, caller.library)
-        if meaning is not error:
-            raise meaning from error
+        translated = _translated_error(error, caller.library)
+        if translated is not error:
+            raise translated from error
         row = None
     if row is None:
         raise SchemaMismatch(
             f"{path} holds no queue yet: create one with mqlite.open({str(path)!r}) and "
             f"create_queue, or run 'MQLITE_DB=file:{path} mqlite create-queue NAME' once"
         )
-    if row[1]:
+    if row[1]:  # the file is the target of an interrupted `mqlite copy`
         raise unfinished_copy(path)
     version = row[0].decode()
     if version != SCHEMA_VERSION:

@@ -35,6 +35,8 @@ _STALLED_S: Final = 1.0
 _MAX_FILES: Final = 16
 
 _OWN_CHECKPOINT_PAGES: Final = _UNATTENDED_BYTES // 4096
+"""The `wal_autocheckpoint` that `_PlainSender` sets. The unusual value also shows that mqlite chose
+it."""
 _SHARED_S: Final = 10.0
 """How long after another connection's commit a sender assumes that it is not the only writer."""
 
@@ -46,13 +48,15 @@ def wrote(caller: Caller) -> None:
     """Announces the coming commit of a send to receivers, and limits the size of the write-ahead
     log."""
     announce_outbox(caller.file)
-    known = remember(caller.connection)
-    if known.prepared and caller.library != "sqlite3":
-        watch_log_of(caller.file)  # the ORM's hook calls `bound_logs` between transactions
+    state = remember(caller.connection)
+    if state.prepared and caller.library != "sqlite3":
+        watch_log_of(
+            caller.file
+        )  # the ORM's hook calls `checkpoint_large_logs` between transactions
         return
-    with known.lock:
+    with state.lock:
         if leaves_checkpoints(caller.connection):
-            _senders.setdefault(known, _PlainSender()).bound_log(caller)
+            _senders.setdefault(state, _PlainSender()).limit_log_size(caller)
 
 
 def leaves_checkpoints(connection: sqlite3.Connection) -> bool:
@@ -71,19 +75,19 @@ class _PlainSender:
     """
 
     def __init__(self) -> None:
-        self._version: int | None = None
+        self._data_version: int | None = None
         self._shared_until = self._check_at = 0.0
 
-    def bound_log(self, caller: Caller) -> None:
+    def limit_log_size(self, caller: Caller) -> None:
         connection, now = caller.connection, monotonic()
         version = _pragma(connection, "data_version")
-        if self._version not in (None, version):
+        if self._data_version not in (None, version):
             self._shared_until = now + _SHARED_S
             _pragma(connection, "wal_autocheckpoint = 0")
-        self._version = version
+        self._data_version = version
         if now < self._shared_until:
             watch_log_of(caller.file)
-            bound_logs(in_background=True)
+            checkpoint_large_logs(in_background=True)
         elif now >= self._check_at:
             self._check_at = now + _EVERY_S
             if has_reached(log_of(caller.file), _UNATTENDED_BYTES):
@@ -96,14 +100,14 @@ def _pragma(connection: sqlite3.Connection, text: str) -> int:
 
 
 def watch_log_of(database: Path) -> None:
-    """Include the file in `bound_logs`."""
+    """Include the file in `checkpoint_large_logs`."""
     if database not in _watched_logs:
         if len(_watched_logs) >= _MAX_FILES:
             _watched_logs.pop(next(iter(_watched_logs.copy())), None)
         _watched_logs[database] = _UnattendedLog(database)
 
 
-def bound_logs(*, in_background: bool = False) -> None:
+def checkpoint_large_logs(*, in_background: bool = False) -> None:
     """Checkpoints the write-ahead logs that have grown too large.
 
     Call it between transactions, so that the next transaction resets the log. If that is not
@@ -136,22 +140,24 @@ class _UnattendedLog:
         with (
             no_fork(),
             suppress(sqlite3.Error),
-            closing(open_second(location)) as first,
+            closing(open_second(location)) as guard,
             closing(open_second(location)) as second,
         ):
-            earlier_frames, _ = checkpoint_without_lock(first, second)
-            frames, copied = checkpoint_without_lock(first, second)
+            # Copy twice. The first run takes long, and the second shows how much was appended
+            # meanwhile.
+            earlier_frames, _ = checkpoint_without_lock(guard, second)
+            frames, copied = checkpoint_without_lock(guard, second)
             # Blocking the writers helps only if they keep appending, and no old reader pins the
             # log.
-            outrun = frames > earlier_frames >= 0 and copied >= earlier_frames
-            if outrun and has_reached(log_of(self.database), _FORCE_RESET_BYTES):
-                _checkpoint_with_lock(first, second)
+            writers_outrun_us = frames > earlier_frames >= 0 and copied >= earlier_frames
+            if writers_outrun_us and has_reached(log_of(self.database), _FORCE_RESET_BYTES):
+                _checkpoint_with_lock(guard, second)
             if copied != self._copied:
                 self._copied, self.check_at = copied, monotonic() + _EVERY_S
 
 
-def _checkpoint_with_lock(first: sqlite3.Connection, second: sqlite3.Connection) -> None:
+def _checkpoint_with_lock(guard: sqlite3.Connection, second: sqlite3.Connection) -> None:
     """Checkpoints with all writers blocked, which is the only way to let a busy log be reset."""
-    first.execute("PRAGMA busy_timeout = 1")  # a longer timeout backs off, and misses the gaps
-    retry_while_busy(lambda: first.execute("BEGIN IMMEDIATE"), _STALLED_S)
+    guard.execute("PRAGMA busy_timeout = 1")  # a longer timeout backs off, and misses the gaps
+    retry_while_busy(lambda: guard.execute("BEGIN IMMEDIATE"), _STALLED_S)
     second.execute("PRAGMA wal_checkpoint(PASSIVE)")

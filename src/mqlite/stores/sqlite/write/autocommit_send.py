@@ -2,6 +2,10 @@
 
 SQLite then takes and releases the write lock inside one call into C. A transaction would hold the
 lock while Python runs, and a process with busy threads needs many milliseconds for each step.
+
+The statement relies on cached queues, so it also checks the *catalog version*, which changes with
+any queue or topic. `apart` means that the body goes into a row of `mqlite_payloads`. `line` is the
+message's FIFO group, and `head` is whether it is the first there.
 """
 
 from __future__ import annotations
@@ -22,7 +26,7 @@ def guarded_insert(into: str, values: str, rows: int) -> str:
     return f"{table} SELECT {source} WHERE {CATALOG_VERSION} = ?"
 
 
-_MESSAGE: Final = f"{send.PLACED}, {columns.SENT}".split(", ")
+_MESSAGE_COLUMNS: Final = f"{send.PLACED}, {columns.SENT}".split(", ")
 _EXTRA_COLUMNS: Final = [
     "apart",
     "line",
@@ -42,14 +46,14 @@ _COMPUTED: Final = {
 # belong to the connection, and leave the file's format alone.
 PREPARE: Final = (
     "CREATE TEMP TABLE IF NOT EXISTS mqlite_appended AS SELECT 0 AS seq, 0 AS head",
-    f"""CREATE TEMP VIEW IF NOT EXISTS mqlite_append ({", ".join(_MESSAGE + _EXTRA_COLUMNS)})
-        AS SELECT {", ".join(["NULL"] * len(_MESSAGE + _EXTRA_COLUMNS))}""",
+    f"""CREATE TEMP VIEW IF NOT EXISTS mqlite_append ({", ".join(_MESSAGE_COLUMNS + _EXTRA_COLUMNS)})
+        AS SELECT {", ".join(["NULL"] * len(_MESSAGE_COLUMNS + _EXTRA_COLUMNS))}""",
     f"""CREATE TEMP TRIGGER IF NOT EXISTS mqlite_appending INSTEAD OF INSERT ON mqlite_append
         WHEN NEW.catalog = {CATALOG_VERSION}
     BEGIN
         INSERT INTO mqlite_payloads (body, properties) SELECT NEW.body, NEW.properties WHERE NEW.apart;
-        INSERT INTO mqlite_messages ({", ".join(_MESSAGE)}, job_id, line, head)
-        VALUES ({", ".join(_COMPUTED.get(name, f"NEW.{name}") for name in _MESSAGE)},
+        INSERT INTO mqlite_messages ({", ".join(_MESSAGE_COLUMNS)}, job_id, line, head)
+        VALUES ({", ".join(_COMPUTED.get(name, f"NEW.{name}") for name in _MESSAGE_COLUMNS)},
                 NEW.job_id, NEW.line, NEW.line IS NULL OR NOT EXISTS (
             SELECT 1 FROM mqlite_messages WHERE queue_id = NEW.queue_id AND line = NEW.line));
         UPDATE mqlite_appended SET seq = last_insert_rowid(), head = NEW.line IS NULL OR (
@@ -65,4 +69,6 @@ PREPARE: Final = (
 APPEND: Final = f"""
     INSERT INTO mqlite_append VALUES (?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, ?, nullif(?, 0), ?, ?, ?, ?, ?)
 """
+"""Takes the values of `_MESSAGE_COLUMNS` and then `_EXTRA_COLUMNS`. Pass 0 for no `line`."""
 SELECT_APPENDED: Final = "SELECT seq, head FROM mqlite_appended"
+"""Reads the outcome of `APPEND`, which the trigger has stored, since it cannot return values."""

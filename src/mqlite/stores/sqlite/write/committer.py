@@ -1,7 +1,9 @@
 """Runs and commits transactions on the writer connection.
 
-Callers must hold the writer lock, which serializes this process's threads (see `writer.py`). "The
-write lock" is SQLite's lock on the file. An operation with a `size` is a send.
+Callers must hold the *writer lock*, which serializes this process's threads (see `writer.py`). The
+*write lock* is SQLite's lock on the file. An operation with a `size` is a send. An *optimistic*
+operation first runs without a transaction. *Effects*, such as wake-ups, are published after the
+commit. An *interrupt* is an exception from a signal handler, which can occur at almost any point.
 """
 
 from __future__ import annotations
@@ -46,6 +48,7 @@ _ATTEMPTS_WHEN_FULL: Final = 8
 BUSY: Final[Any] = object()
 """Returned instead of a result when another connection has the write lock."""
 NEEDS_LOCK: Final[Any] = object()
+"""Returned instead of a result when an optimistic operation needs a transaction after all."""
 
 
 class CallerGone(Exception):
@@ -86,7 +89,7 @@ class Committer:
         """Whether a thread is syncing the write-ahead log, which may block a commit."""
         self.check_files_at = inf
         """When (monotonic) an operation must next check that the files are in place."""
-        self._changes = self._written = 0
+        self._changes_at_last_commit = self._own_commits = 0
         self.on_retry: Callable[[], None] = lambda: None
         """Called before each retry."""
         self.on_progress: Callable[[], None] = lambda: None
@@ -96,10 +99,10 @@ class Committer:
         self.shrink_log: Callable[[], bool] = lambda: False
         """Truncates the write-ahead log. Returns whether that freed any space."""
         self.foreign = foreign
-        self.release_file = connection.rollback
+        self.release_write_lock = connection.rollback
         """Rolls back a transaction that an interrupt left open, which would block other processes.
         This is a single C call; the next `clean_up` does the remaining cleanup."""
-        self._progress = 0
+        self._operations_since_progress = 0
         self._connection = connection
 
         def earliest(kind: str) -> int:
@@ -121,7 +124,7 @@ class Committer:
         self._presence = presence
         self._reserve = reserve
         self._clock = clock
-        self._guarded = False
+        self._has_savepoint = False
         self._open = False
         """Whether a transaction has begun and is neither rolled back nor published."""
         self._committing = False
@@ -134,7 +137,7 @@ class Committer:
     @property
     def written(self) -> int:
         """A counter of the commits that changed the database, on any connection."""
-        return self._written + max(self.foreign.seen - 1, 0)
+        return self._own_commits + max(self.foreign.seen - 1, 0)
 
     def run_alone(
         self, operation: Operation[T], deadline: float, wanted: Callable[[], bool] = lambda: True
@@ -272,7 +275,7 @@ class Committer:
 
     def refresh(self, deadline: float) -> None:
         """Detects other connections' commits without taking the write lock. Raises Unavailable."""
-        self.run_alone(_NOTHING, deadline)
+        self.run_alone(_EMPTY_OPERATION, deadline)
 
     def begin(self, deadline: float) -> None:
         """Opens a write transaction. Raises Unavailable at the deadline."""
@@ -294,21 +297,21 @@ class Committer:
         if operation.size:
             self._reserve.admit(operation.size)
         runner = self.runner
-        mark = len(runner.effects)
+        effects_before = len(runner.effects)
         version = self._names.version
-        self._guarded = False
+        self._has_savepoint = False
         self.torn = True
-        runner.before_write = self._guard
-        runner.wrote_only_once = False
+        runner.before_write = self._open_savepoint
+        runner.wrote_without_savepoint = False
         try:
             result = runner.run(operation)
         except BaseException as error:
-            if not self._connection.in_transaction or runner.wrote_only_once:
+            if not self._connection.in_transaction or runner.wrote_without_savepoint:
                 raise TransactionLost from error
-            if self._guarded:
+            if self._has_savepoint:
                 self._execute("ROLLBACK TO member")
                 self._execute("RELEASE member")
-            del runner.effects[mark:]
+            del runner.effects[effects_before:]
             if self._names.version != version:
                 self._names.clear()
             self.torn = False
@@ -316,13 +319,13 @@ class Committer:
         finally:
             runner.before_write = None
         self.torn = False
-        if self._guarded:
+        if self._has_savepoint:
             self._execute("RELEASE member")
         return result
 
-    def _guard(self) -> None:
+    def _open_savepoint(self) -> None:
         self._execute("SAVEPOINT member")
-        self._guarded = True
+        self._has_savepoint = True
 
     def commit(self) -> None:
         """Commits and publishes the effects. On failure, rolls back and raises Unavailable."""
@@ -341,6 +344,7 @@ class Committer:
         """Cleans up after an exception, possibly one in an earlier holder of the writer lock:
         publishes a committed transaction, and rolls back any other."""
         before = self._changes_before
+        # If rows have changed outside a transaction, the statement has autocommitted.
         if before is not None and self._connection.total_changes != before:
             self._committing = True
         if self._committing and not self._connection.in_transaction:
@@ -348,7 +352,7 @@ class Committer:
                 self.publish()
             except Exception:
                 self._publish_failures += 1
-                if self._publish_failures > _PUBLISH_ATTEMPTS:  # or every later operation fails
+                if self._publish_failures > _PUBLISH_ATTEMPTS:  # give up, or all operations fail
                     self.runner.effects.clear()
                     self._open = self._committing = False
                     self._changes_before = None
@@ -380,16 +384,16 @@ class Committer:
             self._switch_interval.end()
         effects = self.runner.effects
         if effects:
-            plain = True  # for a plain send, `Waiters` notifies other processes
+            only_plain_send = True  # for a plain send, `Waiters` notifies other processes
             for effect in effects:
                 if type(effect) is Ready:
                     self._names.ready_queues.add(effect.queue_id)
                 elif type(effect) is Changed:
                     self._names.announce()
                 elif type(effect) is not Event:
-                    plain = False
+                    only_plain_send = False
             self._publisher.publish(effects)
-            if announce and not plain and self._board.numbers[JOINED]:
+            if announce and not only_plain_send and self._board.numbers[JOINED]:
                 self._membership.announce(effects)
             effects.clear()
         self._changes_before = None
@@ -402,6 +406,8 @@ class Committer:
         return result if recheck is None else recheck(self._clock.now())
 
     def _prepare(self) -> None:
+        """Starts an attempt: cleans up after an interrupted one, and raises if the file has
+        gone."""
         if self._open:
             self.clean_up()
         self._names_version = self._names.version
@@ -417,8 +423,8 @@ class Committer:
         if self._board.numbers[WAITING_UNTIL] and self.wait.must_yield():
             return BUSY
         self._prepare()
-        joined = self._board.numbers[JOINED]
-        if joined and not self._membership.broker:
+        has_other_processes = self._board.numbers[JOINED]
+        if has_other_processes and not self._membership.broker:
             self._switch_interval.begin()
         try:
             self._execute("BEGIN IMMEDIATE")
@@ -428,7 +434,7 @@ class Committer:
             self.rollback()
             return BUSY
         self.contended = False
-        if joined or self._names.unverified:  # only mqlite processes change queues
+        if has_other_processes or self._names.unverified:  # only mqlite processes change queues
             self.foreign.refresh()
         self._space.begin()
         return None
@@ -469,12 +475,12 @@ class Committer:
 
     def _count_commit(self, operations: int) -> None:
         changes = self._connection.total_changes
-        if changes != self._changes:
-            self._changes = changes
-            self._written += 1
-        self._progress += operations
-        if self._progress >= PROGRESS_OPERATIONS:
-            self._progress = 0
+        if changes != self._changes_at_last_commit:
+            self._changes_at_last_commit = changes
+            self._own_commits += 1
+        self._operations_since_progress += operations
+        if self._operations_since_progress >= PROGRESS_OPERATIONS:
+            self._operations_since_progress = 0
             self.on_progress()
 
 
@@ -482,7 +488,7 @@ def _no_steps() -> Steps[None]:
     yield from ()
 
 
-_NOTHING: Final = Operation("refresh", _no_steps, optimistic=True)
+_EMPTY_OPERATION: Final = Operation("refresh", _no_steps, optimistic=True)
 
 
 def locked() -> Unavailable:

@@ -16,6 +16,7 @@ def is_gil_contended() -> bool:
 
     Each call into SQLite would then be slow, so this process should avoid taking the write lock.
     """
+    # This is the processor time of all other threads. Each system call lets them take the GIL.
     before = process_time() - thread_time()
     os.access(os.devnull, os.F_OK)
     os.access(os.devnull, os.F_OK)
@@ -36,9 +37,8 @@ class ShortSwitchInterval:
 
     def begin(self) -> None:
         saved = sys.getswitchinterval()
-        if (
-            saved > 2 * _SHORT_INTERVAL_S
-        ):  # otherwise another store or the application has shortened it
+        # Leave the interval alone if another store or the application has already shortened it.
+        if saved > 2 * _SHORT_INTERVAL_S:
             self.saved = saved
             sys.setswitchinterval(_SHORT_INTERVAL_S)
 

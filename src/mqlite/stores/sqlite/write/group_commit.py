@@ -1,6 +1,7 @@
 """Group commit: runs the operations that wait for the writer thread in one transaction.
 
 Each waiting operation is a `Ticket` in the `Backlog`. The ticket also receives its result or error.
+Only sends have a `size`. An *optimistic* operation, such as a claim, often needs no transaction.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from mqlite.stores.store import WAIT_S
 GROUP_OPERATIONS: Final = 256
 GROUP_BYTES: Final = 8 * 1024 * 1024
 GROUP_S: Final = 0.02
+"""A group takes no more tickets after this time, or after the number or bytes above."""
 _ANY_SIZE: Final = 2**63
 
 
@@ -49,7 +51,7 @@ class GroupCommitter(Committer):
             return
         except sqlite3.Error as error:
             self.rollback()
-            self._refuse(backlog, done, error)
+            self._fail_group(backlog, done, error)
             return
         try:
             self._run_members(backlog, done)
@@ -110,6 +112,8 @@ class GroupCommitter(Committer):
                 return
 
     def _run_ticket(self, ticket: Ticket, run: Callable[[Operation[Any]], Any]) -> None:
+        """Runs one ticket, and stores its result or error. Raises TransactionLost if the group must
+        be rolled back and retried separately."""
         if self._open and ticket.size and self._reserve.is_short(ticket.size):
             raise TransactionLost  # outside the group, a checkpoint can free space for it
         # A base `Ticket` never times out: it undoes a receive, and has no caller who could retry.
@@ -134,11 +138,12 @@ class GroupCommitter(Committer):
         self._run_separately(ticket)
 
     def _run_separately(self, ticket: Ticket) -> None:
+        # A base `Ticket` has no caller who could retry, so it gets a new timeout.
         deadline = max(ticket.deadline, monotonic() + WAIT_S * (type(ticket) is Ticket))
         run = partial(self.run_alone, deadline=deadline, wanted=lambda: ticket.wanted)
         self._run_ticket(ticket, run)
 
-    def _refuse(self, backlog: Backlog, done: list[Ticket], error: sqlite3.Error) -> None:
+    def _fail_group(self, backlog: Backlog, done: list[Ticket], error: sqlite3.Error) -> None:
         """Fails a group of waiting tickets, because the transaction could not begin."""
         while len(done) < GROUP_OPERATIONS and (ticket := backlog.take(_ANY_SIZE)) is not None:
             ticket.error = unavailable(error) or error

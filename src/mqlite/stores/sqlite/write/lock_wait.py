@@ -18,12 +18,12 @@ from typing import Final
 from mqlite.stores.sqlite.processes.board import WAITING_SINCE, WAITING_UNTIL, Board
 
 RETRY_S: Final = 0.0005
-_SLOWEST_S: Final = 0.004
+_MAX_QUICK_PAUSE_S: Final = 0.004
 _STARVING_MS: Final = 150
 """A writer that has waited this long requests priority."""
-_PRECEDENCE_MS: Final = 3
+_PRIORITY_MS: Final = 3
 """How long such a request lasts."""
-_SLOW_MS: Final = 10
+_SLOW_PAUSE_MS: Final = 10
 """The pause between slow polls."""
 _QUICK_AT_FIRST_S: Final = 2.0
 """Poll quickly at first even without commits: transactions that write nothing also have gaps."""
@@ -37,23 +37,26 @@ class LockWait:
         self.sleeping = False
         self._board = board
         self._connection = connection
-        self._since = 0
+        self._waiting_since = 0
+        """When the current wait began, in epoch milliseconds, or 0 if there is none."""
         self._quick_until = 0.0
-        self._version: int | None = None
+        self._data_version: int | None = None
 
     def restart(self) -> None:
         """Starts polling quickly again, because the lock has had a new holder since the last
         wait."""
         self._quick_until = time.monotonic() + _QUICK_AT_FIRST_S
-        self._version = None
+        self._data_version = None
 
     def must_yield(self) -> bool:
         """Whether another process has waited longer, and is about to try again."""
         numbers = self._board.numbers
         until = numbers[WAITING_UNTIL]
-        if not until or (self._since and self._since <= numbers[WAITING_SINCE]):
+        if not until or (self._waiting_since and self._waiting_since <= numbers[WAITING_SINCE]):
             return False
-        if 0 < until - _now() <= _PRECEDENCE_MS + _SLOW_MS:
+        # A request that has expired, or lies too far ahead because the clock was set back, is
+        # cleared.
+        if 0 < until - _now() <= _PRIORITY_MS + _SLOW_PAUSE_MS:
             return True
         numbers[WAITING_UNTIL] = 0
         return False
@@ -61,16 +64,16 @@ class LockWait:
     def pause(self) -> None:
         """Sleep between two attempts."""
         now = _now()
-        self._since = self._since or now
-        waited = now - self._since
-        slow_ms = _SLOW_MS if waited >= _STARVING_MS and not self._expects_gaps() else 0
-        if waited >= _STARVING_MS and not self.must_yield():
-            self._board.numbers[WAITING_SINCE] = self._since
-            self._board.numbers[WAITING_UNTIL] = now + _PRECEDENCE_MS + slow_ms
+        self._waiting_since = self._waiting_since or now
+        waited_ms = now - self._waiting_since
+        slow_ms = _SLOW_PAUSE_MS if waited_ms >= _STARVING_MS and not self._expects_gaps() else 0
+        if waited_ms >= _STARVING_MS and not self.must_yield():
+            self._board.numbers[WAITING_SINCE] = self._waiting_since
+            self._board.numbers[WAITING_UNTIL] = now + _PRIORITY_MS + slow_ms
             seconds = RETRY_S / 2
         else:
             # Many writers that poll quickly take the processor from the one that has the lock.
-            seconds = min(RETRY_S + waited / 4000, _SLOWEST_S)
+            seconds = min(RETRY_S + waited_ms / 4000, _MAX_QUICK_PAUSE_S)
         self.sleeping = True
         try:
             time.sleep(max(seconds, slow_ms / 1000))
@@ -80,22 +83,22 @@ class LockWait:
     def _expects_gaps(self) -> bool:
         """Whether quick polling is worthwhile: the wait has just begun, or commits were seen recently."""
         now = time.monotonic()
-        if self._version is not None and now < self._quick_until:
+        if self._data_version is not None and now < self._quick_until:
             return True
         try:
             [(version,)] = self._connection.execute("PRAGMA data_version").fetchall()
         except sqlite3.Error:  # an exclusive lock blocks readers too
             return now < self._quick_until
-        if self._version not in (None, version):
+        if self._data_version not in (None, version):
             self._quick_until = now + _QUICK_AFTER_COMMIT_S
-        self._version = version
+        self._data_version = version
         return now < self._quick_until
 
     def end(self) -> None:
         """Ends the wait, successful or not, and withdraws this process's request for priority."""
-        if self._since == self._board.numbers[WAITING_SINCE]:
+        if self._waiting_since == self._board.numbers[WAITING_SINCE]:
             self._board.numbers[WAITING_UNTIL] = 0
-        self._since = 0
+        self._waiting_since = 0
 
 
 def _now() -> int:

@@ -17,7 +17,7 @@ from mqlite.stores.sqlite.name_cache import FileNames
 from mqlite.stores.sqlite.runner import MAX_ROWS, SqliteRunner
 from mqlite.stores.sqlite.write import autocommit_send
 
-_CATALOG: Final = frozenset(
+_QUEUE_LOOKUPS: Final = frozenset(
     (
         catalog.SELECT_QUEUE,
         catalog.SELECT_QUEUE_BY_ID,
@@ -25,6 +25,7 @@ _CATALOG: Final = frozenset(
         catalog.SELECT_SUBSCRIPTIONS_OF,
     )
 )
+"""The only reads that a send may do without the lock, because its INSERT verifies their results."""
 
 
 class NeedsLock(Exception):
@@ -55,20 +56,22 @@ class UnlockedRunner(SqliteRunner):
         self.may_read = True
         """False for sends, because what they read without the lock could change before they
         write."""
-        self.before_write = _refuse
+        self.before_write = _raise_needs_lock
         self._handlers[Append] = self._append
         self._file_names = names
-        self._prepared = False
+        self._has_trigger = False
 
     def _announce_write(self) -> NoReturn:
         raise NeedsLock
 
     def _statement(self, step: Statement) -> list[Row]:
-        if not self.may_read and step.sql not in _CATALOG:
+        if not self.may_read and step.sql not in _QUEUE_LOOKUPS:
             raise NeedsLock
         return super()._statement(step)
 
     def _last(self, step: Last) -> Any:
+        """Runs a send's final INSERT, which also checks that the cached queues are current. Returns
+        the new keys. Raises NeedsLock for any other write."""
         insert = step.step
         if not isinstance(insert, Insert) or self.may_read or len(insert.rows) > MAX_ROWS:
             raise NeedsLock
@@ -83,25 +86,27 @@ class UnlockedRunner(SqliteRunner):
     def _append(self, step: Append) -> int:
         """Writes a message with its payload and job in one statement, through a temporary
         trigger."""
-        if not self._prepared:
+        if not self._has_trigger:
             for sql in autocommit_send.PREPARE:
                 self.execute(sql)
-            self._prepared = True
+            self._has_trigger = True
         line = 0 if step.line is None else step.line  # None and bools are slow to bind
         job = (step.job_id, step.job_subject, step.job_retain_ms, step.job_call_id)
-        more = (int(step.apart), line, *job)
+        extra_values = (int(step.apart), line, *job)
         changes = self._connection.total_changes
         try:
-            self.execute(autocommit_send.APPEND, (*step.row, *more, self._file_names.catalog))
+            self.execute(
+                autocommit_send.APPEND, (*step.row, *extra_values, self._file_names.catalog)
+            )
         except sqlite3.IntegrityError:  # a job with this id already exists
             raise NeedsLock from None
         if self._connection.total_changes == changes:
             raise StaleNames
         [(seq, head)] = self.execute(autocommit_send.SELECT_APPENDED).fetchall()
-        if not head:
+        if not head:  # it waits behind others in its FIFO group, so no receiver should wake
             self.effects[:] = [each for each in self.effects if not isinstance(each, Ready)]
         return int(seq)
 
 
-def _refuse() -> NoReturn:
+def _raise_needs_lock() -> NoReturn:
     raise NeedsLock

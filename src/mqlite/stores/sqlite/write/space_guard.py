@@ -28,26 +28,30 @@ class SpaceGuard:
     def __init__(self, connection: sqlite3.Connection, reserve: Reserve) -> None:
         self._connection = connection
         self._reserve = reserve
-        self._before: tuple[int, int] | None = None
+        self._pages_before: tuple[int, int] | None = None
 
     def begin(self) -> None:
         """Records the database's size. Call it with the write lock, before the first write."""
-        self._before = self._pages() if self._reserve.low else None
+        self._pages_before = self._pages() if self._reserve.low else None
 
     def has_space(self, size: int) -> bool:
-        """Whether the open transaction may store a result or error of `size` bytes."""
+        """Whether the open transaction may store a job's result or error of `size` bytes. It must
+        fit into the file's free pages, or leave half of the disk space that is reserved for
+        consumers."""
         if not self._reserve.low:
             return True
-        (total, used), page = self._pages(), pragma(self._connection, "page_size")
-        needed = used * page + size
-        return needed <= total * page or self._reserve.leaves_half(self._reserve.growth_to(needed))
+        (total, used), page_size = self._pages(), pragma(self._connection, "page_size")
+        needed_bytes = used * page_size + size
+        return needed_bytes <= total * page_size or self._reserve.leaves_half(
+            self._reserve.growth_to(needed_bytes)
+        )
 
     def check(self) -> None:
         """Raises GrowthRefused if the transaction needs too much space. Call it before the
         commit."""
-        if self._before is None:
+        if self._pages_before is None:
             return
-        (total_before, used_before), (total, used) = self._before, self._pages()
+        (total_before, used_before), (total, used) = self._pages_before, self._pages()
         growth = self._reserve.growth_to(total * pragma(self._connection, "page_size"))
         # A deletion may need a new page to rebalance an index, but it frees more than it takes.
         if total > total_before and not self._reserve.allows(growth, deleting=used <= used_before):

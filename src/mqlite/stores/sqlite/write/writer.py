@@ -1,5 +1,8 @@
 """Schedules access to the writer connection, which the *writer lock* gives to one thread at a time.
 
+That is a lock within this process, and not SQLite's lock on the file. A `Ticket` is a waiting
+caller's request and future, and the `Backlog` is the queue of tickets.
+
 - A thread runs its own operation if the lock is free and no other caller is waiting.
 - An event loop does the same if the operation cannot block and is the only one in this iteration of
   the loop.
@@ -9,8 +12,10 @@
 The writer thread starts on first use. A process that only sends has none, and its threads wait for
 the lock instead.
 
-A holder that is interrupted by an exception always releases the lock. If it leaves a transaction
-unfinished, the next holder cleans up (`Committer.clean_up`).
+A signal handler can raise almost anywhere (an *interrupt*), and the holder must still release the
+lock. `(free,) = map(lock.acquire, ...)` acquires it so that an interrupt cannot lose the result, and
+a `LockHandle` records whether its owner holds it. If an interrupt leaves a transaction unfinished,
+the next holder cleans up (`Committer.clean_up`).
 """
 
 from __future__ import annotations
@@ -49,8 +54,8 @@ T = TypeVar("T")
 _NON_BLOCKING: Final = (False,)
 _YIELD_S: Final = 0.001
 """The pause between two groups while other processes write too, to let them take the write lock."""
-_POLLS_S: Final = (0.0001, 0.0003, 0.001, 0.003, 0.006)
-_BRIEF_BYTES: Final = 64 * 1024
+_POLL_PAUSES_S: Final = (0.0001, 0.0003, 0.001, 0.003, 0.006)
+_MAX_ON_LOOP_BYTES: Final = 64 * 1024
 """The largest operation that may run on an event loop."""
 
 
@@ -80,22 +85,22 @@ class Writer:
         self.threadless = False
         """Whether threads wait for the lock themselves, without the writer thread or group
         commit."""
-        self._next = threading.Lock()
+        self._next_in_line_lock = threading.Lock()
         """Held by a thread that has waited long for the writer lock, so that it gets that lock
         next."""
-        self._starting = threading.Lock()
+        self._start_lock = threading.Lock()
         self._thread: threading.Thread | None = None
 
-    def _join(self, ticket: Ticket) -> None:
+    def _add_to_backlog(self, ticket: Ticket) -> None:
         if self._thread is None:
             run_uninterrupted(self.start)
         self._backlog.join(ticket)
 
     def start(self) -> None:
         """Starts the writer thread, unless it is already running."""
-        with self._starting:
+        with self._start_lock:
             if self._thread is None:
-                thread = daemon(self._serve, "mqlite-writer")
+                thread = daemon(self._writer_loop, "mqlite-writer")
                 thread.start()
                 self._thread = thread
 
@@ -107,15 +112,15 @@ class Writer:
     ) -> T:
         """Runs and commits the operation, and returns its result or raises its error. If the caller
         stops waiting, a committed result is passed to `abandoned`."""
-        if not (self._backlog.waiting or self._next.locked()):
-            # This is `taken`, inlined for speed: with `map`, an interrupt cannot lose the result.
+        if not (self._backlog.waiting or self._next_in_line_lock.locked()):
+            # The fast path: no other caller is waiting, so try the lock without blocking.
             (free,) = map(self._writer_lock.acquire, _NON_BLOCKING)
             if free:
                 try:
                     return self._committer.run_alone(operation, deadline)
                 finally:
                     try:
-                        self._committer.release_file()
+                        self._committer.release_write_lock()  # rolls back after an interrupt
                     finally:
                         self._writer_lock.release()
         if self.threadless:
@@ -129,7 +134,7 @@ class Writer:
         return result
 
     def _wait(self, ticket: SyncTicket) -> Any:
-        return ticket.wait(self._join, self._backlog.drop, self._timeout_error)
+        return ticket.wait(self._add_to_backlog, self._backlog.drop, self._timeout_error)
 
     async def run_async(
         self,
@@ -139,7 +144,7 @@ class Writer:
     ) -> T:
         """Like `run`, for a task. Runs on the event loop if possible, else on the writer thread."""
         ticket = AsyncTicket(operation, deadline, abandoned)
-        self._enter(ticket)
+        self._schedule(ticket)
         result: T = await self._tasks.wait(ticket)
         return result
 
@@ -162,13 +167,15 @@ class Writer:
     def submit(self, operation: Operation[Any], deadline: float, waiter: Waiter) -> None:
         """Like `run_async`, but reports the outcome to `waiter`, so that no task is needed."""
         ticket = AsyncTicket(operation, deadline, waiter=waiter)
-        self._enter(ticket)
+        self._schedule(ticket)
         self._tasks.of(ticket.loop).watch(ticket)
 
-    def _enter(self, ticket: AsyncTicket) -> None:
+    def _schedule(self, ticket: AsyncTicket) -> None:
+        """Sends the ticket to the writer thread. If it could run on the event loop, it is instead
+        held until the end of this iteration, to see whether others arrive."""
         assert ticket.operation is not None
         if not self._can_run_nonblocking(ticket.operation):
-            self._join(ticket)
+            self._add_to_backlog(ticket)
             return
         tasks = self._tasks.of(ticket.loop)
         if not tasks.arrivals:
@@ -184,7 +191,7 @@ class Writer:
         for ticket in tickets:
             if ticket.wanted:
                 try:
-                    self._join(ticket)
+                    self._add_to_backlog(ticket)
                 except MqliteError as error:
                     ticket.error = error
                     ticket.deliver()
@@ -203,16 +210,19 @@ class Writer:
         return True
 
     def _can_run_nonblocking(self, operation: Operation[Any]) -> bool:
+        """Whether the operation is small, the lock is free, commits do not wait for the disk, and
+        recent operations have not stalled the event loop."""
         return (
             operation.brief
-            and operation.size <= _BRIEF_BYTES
+            and operation.size <= _MAX_ON_LOOP_BYTES
             and not (self._backlog.waiting or self._writer_lock.locked())
             and self.quick
             and not self._stalls.expected
         )
 
     def post(self, operation: Operation[Any], deadline: float) -> None:
-        """Queues a follow-up to accepted work, without waiting for its result. Raises Closed."""
+        """Queues an operation that finishes earlier work, such as undoing a claim, without waiting
+        for its result. Raises Closed."""
         if self._thread is None:
             run_uninterrupted(self.start)
         self._backlog.follow_up(Ticket(operation, deadline))
@@ -223,7 +233,7 @@ class Writer:
 
     def lock_handle(self) -> TransactionLockHandle:
         """Returns a handle on the writer lock for a transaction. The lock is not acquired yet."""
-        return TransactionLockHandle(self._writer_lock, self._committer.release_file)
+        return TransactionLockHandle(self._writer_lock, self._committer.release_write_lock)
 
     def take(self, lock_handle: LockHandle, deadline: float) -> None:
         """Waits for the writer lock. After an interrupt, `lock_handle.held` shows whether it was
@@ -234,24 +244,24 @@ class Writer:
             self._wait(SyncTicket(None, deadline, lock_handle=lock_handle))
 
     def _wait_for_lock(self, lock_handle: LockHandle, deadline: float) -> None:
-        """Polls before it blocks, because waking a waiter after every operation would halve the
-        throughput of busy threads."""
-        for pause in _POLLS_S:
-            if not self._next.locked() and lock_handle.try_take():
+        """Acquires the writer lock without the writer thread. It polls before it blocks, because
+        waking a waiter after every operation would halve the throughput of busy threads."""
+        for pause in _POLL_PAUSES_S:
+            if not self._next_in_line_lock.locked() and lock_handle.try_take():
                 return
             time.sleep(pause)
-        if not taken(self._next, max(deadline - monotonic(), 0)):
+        if not taken(self._next_in_line_lock, max(deadline - monotonic(), 0)):
             raise self._timeout_error()
         try:
             if not lock_handle.take_within(max(deadline - monotonic(), 0)):
                 raise self._timeout_error()
         finally:
-            self._next.release()
+            self._next_in_line_lock.release()
 
     async def take_async(self, lock_handle: LockHandle, deadline: float) -> None:
         """Like `take`, for a task. If the task is canceled, the lock is not held."""
         ticket = AsyncTicket(None, deadline, lock_handle=lock_handle)
-        self._join(ticket)
+        self._add_to_backlog(ticket)
         await self._tasks.wait(ticket)
 
     @property
@@ -268,7 +278,7 @@ class Writer:
         self._backlog.close()
         deadline = monotonic() + timeout
         if self._thread is None:
-            # marks the empty backlog as ended, unless the thread is just starting
+            # No thread will drain the backlog, so do it here. The call returns immediately.
             self._backlog.wait()
         if self._thread is not None:
             self._thread.join(timeout)
@@ -284,10 +294,11 @@ class Writer:
     def _timeout_error(self) -> Unavailable:
         return locked() if self._committer.contended else timeout_error()
 
-    def _serve(self) -> None:
+    def _writer_loop(self) -> None:
         """The main loop of the writer thread."""
         while self._backlog.wait():
             self._writer_lock.acquire()
+            # If the next caller wants the connection for itself, pass the lock on to it.
             ticket = self._backlog.take_handover()
             if ticket is not None:
                 assert ticket.lock_handle is not None
@@ -296,7 +307,7 @@ class Writer:
                 continue
             done: list[Ticket] = []
             try:
-                self._serve_group(done)
+                self._commit_group(done)
             finally:
                 self._writer_lock.release()
             # Report results after the release, so that a caller's next operation finds the lock
@@ -305,7 +316,7 @@ class Writer:
             if self._backlog.waiting and self._committer.foreign.recent:
                 time.sleep(_YIELD_S)
 
-    def _serve_group(self, done: list[Ticket]) -> None:
+    def _commit_group(self, done: list[Ticket]) -> None:
         try:
             self._committer.run_group(self._backlog, done)
         except BaseException as error:
