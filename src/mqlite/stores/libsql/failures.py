@@ -170,7 +170,7 @@ def translated(error: BaseException) -> MqliteError | None:
     return Unavailable(f"the database server refuses the request ({error})", reason="storage")
 
 
-def unknown(error: ResponseLost, *, repeatable: bool) -> OutcomeUnknown:
+def unknown_outcome(error: ResponseLost, *, repeatable: bool) -> OutcomeUnknown:
     """Returns the error for a commit whose response was lost."""
     return (Unacknowledged if repeatable else OutcomeUnknown)(
         "the database's response was lost during the commit: the operation may have been "

@@ -37,7 +37,7 @@ from mqlite.engine.steps import (
 from mqlite.errors import InvalidArgument, MessageTooLarge, MqliteError
 from mqlite.stores.driver import Driver, unknown_deadline
 from mqlite.stores.libsql import signals
-from mqlite.stores.libsql.failures import LOST, ResponseLost, unknown
+from mqlite.stores.libsql.failures import LOST, ResponseLost, unknown_outcome
 from mqlite.stores.libsql.hrana import Query, QueryResult, Server, Stream
 from mqlite.stores.libsql.name_cache import LibsqlNames, TransactionNames
 from mqlite.stores.libsql.text_lists import with_plain_lists
@@ -240,7 +240,7 @@ class LibsqlRunner(Driver):
                 begin, [*buffered, *queries, *commit_queries], undo=_ROLLBACK, last=True
             )
         except ResponseLost as error:
-            raise unknown(error, repeatable=self.repeatable) from None
+            raise unknown_outcome(error, repeatable=self.repeatable) from None
         return results[len(buffered) : -len(commit_queries)]
 
     def _send(

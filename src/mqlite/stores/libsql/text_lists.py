@@ -17,8 +17,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 _LIST_PARAMETER: Final = re.compile(r"json_each\(\?\)(?!\s+AS\b)")
-"""Matches the use of a list of plain values. Lists that have an alias hold rows, and are left
-alone."""
+"""Matches the use of a list parameter. A use that has its own alias is not rewritten."""
 _MISREAD_TEXT: Final = re.compile(r'\\|"[-+.\deE ]+"')
 """Matches a JSON escape, or a text that looks like a number."""
 _NEEDS_ESCAPE: Final = re.compile(r'[\x00-\x1f"\\%]')

@@ -125,8 +125,8 @@ class Floors:
         self._last_claim_was_slow, self.expected = False, 0
         [(visited_before, first_messages, visited_after)] = fetch()
         if visited_after - visited_before >= _MANY_DEAD_ENTRIES and not self.spans:
-            # During a scan the server marks the entries that no snapshot needs, and later scans skip
-            # them. So measure again.
+            # During a scan the server marks the entries that no snapshot needs, and later scans
+            # skip them. So measure again.
             started = monotonic()
             [(visited_before, first_messages, visited_after)] = fetch()
         floors = self._last_claimed.copy()

@@ -156,7 +156,7 @@ class KeyLocker:
         elif not self._try_take_without_waiting(missing):
             raise LockedLate(self._held.plus(missing))
         if not self._in_caller:
-            # An application's locks are not remembered, because a rollback to a savepoint drops them.
+            # An application's locks are not remembered: a rollback to a savepoint drops them.
             self._held = self._held.plus(missing)
 
     def set_timeout(self, ms: int) -> None:

@@ -126,8 +126,8 @@ class ConnectionPool:
     def _take_connection(
         self, held_entries: list[tuple[float, Connection]], deadline: float
     ) -> Connection:
-        """Returns an idle or new connection. It is also appended to `held_entries`, for cleanup after an
-        interrupt."""
+        """Returns an idle or new connection. It is also appended to `held_entries`, for cleanup
+        after an interrupt."""
         while self._idle:
             try:
                 held_entries.extend(map(deque.pop, (self._idle,)))

@@ -68,7 +68,7 @@ SAME: Final = (
 """Takes the shared fence, and returns a row if the catalogue's version is `$1`. It needs READ
 COMMITTED: a higher level would read the version from before the wait for the fence."""
 NEXT_VERSION: Final = "UPDATE mqlite_catalogue SET version = version + 1 RETURNING version"
-WAIT_BY_INDEX: Final = f"{SET_TIMEOUT}, " + ", ".join(
+SET_TIMEOUT_AND_PLANNER: Final = f"{SET_TIMEOUT}, " + ", ".join(
     f"set_config('{setting}', '0', true)"
     for setting in (
         "enable_seqscan",
@@ -163,8 +163,7 @@ class PostgresRunner(Driver):
         - `wait_s` is the lock timeout, or 0 for none.
         - `locks` are key locks to take first.
         - `unlocked` lets a send try to do everything in one autocommitted statement.
-        - `lock_version` locks the catalogue's version from the start, so that other changes of names must
-          wait.
+        - `lock_version` locks the catalogue's version from the start, so other changes must wait.
         """
         self._locks_version = lock_version
         self.unlocked = unlocked and self._may_autocommit
@@ -387,7 +386,7 @@ class PostgresRunner(Driver):
             ms = min(self._wait_ms, _UNORDERED_LOCK_MS)
         if is_first_on_jobs:
             self._locker.timeout_ms = ms
-            self.execute(WAIT_BY_INDEX, (str(ms),))
+            self.execute(SET_TIMEOUT_AND_PLANNER, (str(ms),))
         self._locker.set_timeout(ms)
 
     def _last(self, step: Last) -> list[Row] | list[int]:
@@ -472,8 +471,8 @@ class PostgresRunner(Driver):
     def _insert_rows(
         self, step: Insert, rows: Sequence[Sequence[Any]], *, autocommit: bool = False
     ) -> list[int]:
-        """Inserts the rows and returns their keys. With `autocommit` the INSERT autocommits, and returns
-        no keys if the cached names are outdated."""
+        """Inserts the rows and returns their keys. With `autocommit` there is no transaction, and
+        no keys are returned if the cached names are outdated."""
         shape, parameters = Columns.of(rows)
         version_check = self._version_check if autocommit else ""
         sql = insert_of(
@@ -515,8 +514,8 @@ def insert_of(
     version_check: str,
     single: bool,
 ) -> str:
-    """Returns an INSERT that yields its rows' keys. It inserts nothing if the query `version_check` finds no
-    row."""
+    """Returns an INSERT that yields its rows' keys. It inserts nothing if the query `version_check`
+    finds no row."""
     source = f"({version_check} LIMIT 1) AS same" if version_check else ""
     text = columns.insert(into, values, shape, source, bool(version_check), single=single)
     return qualified(schema, f"{text} RETURNING {key_column(into)}")

@@ -263,7 +263,7 @@ def _apply(connection: Connection, location: PostgresLocation, now: int) -> tupl
         connection, location
     )  # another process may have migrated meanwhile
     if missing:
-        # Exclude all writers first. They lock the tables in any order, and could deadlock with this.
+        # Exclude all writers first. They lock the tables in any order, so we could deadlock.
         connection.execute(f"SET LOCAL lock_timeout = {fence.EXCLUSIVE_WAIT_MS}; {fence.EXCLUSIVE}")
     for migration in missing:
         connection.execute(schema(migration.script) + _AFTER_MIGRATION.get(migration.name, ""))

@@ -166,7 +166,7 @@ class PostgresStore(RemoteStore):
         (pool if pool.in_use < pool.size else self._settling_pool).run(work, 1)
 
     def start(self, *, broker: bool = False) -> None:
-        # A receiver needs the poll, because a claim does not check that its cached queue is current.
+        # A receiver needs the poll, because a claim does not validate its cached queue.
         self._wakeups.polls = True
         super().start()
 
@@ -227,7 +227,7 @@ class PostgresStore(RemoteStore):
         """Runs and commits the operation on this connection.
 
         The runner raises one of four exceptions to have the operation restarted with other options
-        (see `PostgresRunner.begin`): NeedsExclusiveLock for the exclusive lock, Outdated for fresh names,
+        (see `PostgresRunner.begin`): NeedsExclusiveLock to run alone, Outdated for fresh names,
         LockedLate to take key locks first, and NeedsTransaction if one statement is not enough.
         """
         runner = self.runner(connection)

@@ -51,7 +51,11 @@ _LOCK_WAIT_S: Final = 0.5
 
 
 class ProcessWatcher:
-    """Polls for other processes' work. `check_files` returns whether the database is in place."""
+    """Polls for other processes' work.
+
+    `exclusive` locks this process's writer connection. `check_files` returns whether the database
+    is still in place. `committer.foreign.seen` counts the commits of other connections.
+    """
 
     def __init__(
         self,
@@ -105,9 +109,12 @@ class ProcessWatcher:
                 self.recover(mark, deadline)
 
     def recover(self, mark: str, deadline: float) -> None:
-        """Reclaims the leases of the dead process with this `mark`, or of all processes if it is
-        empty. On a full disk they are left to expire, so that the queue can still be opened and
-        drained."""
+        """Ends the leases of a dead process, so that its messages are delivered again.
+
+        `mark` is the text that identifies the process in its lease tokens; if it is empty, all
+        leases end. On a full disk they are left to expire, so that the queue can still be opened
+        and drained.
+        """
         try:
             while self._run(lease_expiry.recover(mark), deadline) >= lease_expiry.CHUNK:
                 pass

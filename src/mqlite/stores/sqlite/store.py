@@ -119,7 +119,9 @@ class SqliteStore(Store):
         shm_lock = None if path is None else mark_in_use(path, undo)
         self.presence = Presence(path, None if access is None else access.file, shm_lock)
         self._pragmas = connections.settings(connection)
-        self._open_writer(undo, backlog, quick=path is None or synchronous in ("OFF", "NORMAL"))
+        self._open_writer(
+            undo, backlog, commits_are_fast=path is None or synchronous in ("OFF", "NORMAL")
+        )
         self._reader: Reader | None = None
         self._lookup_reader: Reader | None = None
         self._checkpointer: Checkpointer | None = None
@@ -156,7 +158,7 @@ class SqliteStore(Store):
                 self.reserve.keep()
             access.registry.admit_others()
 
-    def _open_writer(self, undo: ExitStack, backlog: Backlog, *, quick: bool) -> None:
+    def _open_writer(self, undo: ExitStack, backlog: Backlog, *, commits_are_fast: bool) -> None:
         if self.location.path is not None:
             self._publisher.mirror = self._membership.counters.count
             self.waiters.notify_others = self._membership.bell.ring_channel
@@ -175,7 +177,9 @@ class SqliteStore(Store):
         self._committer.runner.postponed = self._membership.postpone_expiry
         self._committer.on_retry = self._meter.retried
         self._backlog = backlog
-        self._writer = Writer(self._committer, backlog, self._logger, quick=quick)
+        self._writer = Writer(
+            self._committer, backlog, self._logger, commits_are_fast=commits_are_fast
+        )
         undo.callback(backlog.close)  # this also ends the writer thread
         self._transactions = Transactions(
             self, self._committer, self._connection, self._writer, self._meter, self._logger
@@ -305,7 +309,7 @@ class SqliteStore(Store):
         if self._background:
             self._maintenance.enable()
             self._upkeep.set_run_by_callers(True)
-            self._writer.threadless = self._writer.quick
+            self._writer.threadless = self._writer.commits_are_fast
             self._committer.on_progress = self._check_log
 
     def start(self, *, broker: bool = False) -> None:

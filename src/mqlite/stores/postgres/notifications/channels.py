@@ -50,7 +50,7 @@ def notifications(common: str, words: Iterable[str], *channels: str) -> tuple[st
     """Returns the parameters of `NOTIFY` for these words. Each of `channels` is notified even if it
     has no words."""
     by_channel: dict[str, list[str]] = defaultdict(list, {channel: [] for channel in channels})
-    # Short words come first, so that signals are dropped before queues.
+    # Short words come first, so that `FOLLOW_UP` is never dropped.
     for word in sorted(words, key=len):
         by_channel[channel_for(common, abs(int(word)))].append(word)
     return (

@@ -79,9 +79,9 @@ def _target(location: SqliteLocation) -> Path:
         raise InvalidArgument(f"{path.name!r} has characters that a checksum file cannot name")
     if path.name.endswith(("-wal", "-shm", "-journal", "-reserve")):
         raise InvalidArgument(f"{path} is named like a part of another database")
-    for required_path in (path, _checksum_file(path)):
-        if os.path.lexists(required_path):  # this also finds a dangling symlink
-            raise InvalidArgument(f"{required_path} exists: give a new name")
+    for new_file in (path, _checksum_file(path)):
+        if os.path.lexists(new_file):  # this also finds a dangling symlink
+            raise InvalidArgument(f"{new_file} exists: give a new name")
     _refuse_side_files(path)
     return path
 

@@ -71,8 +71,9 @@ _FRAME_HEADER: Final = struct.Struct(">8x8s8x")
 class Checkpointer:
     """Runs checkpoints and vacuum for one file.
 
-    `connection` is the writer connection, `exclusive` takes its lock, and `second` is the
-    connection that performs the checkpoints.
+    `connection` is the writer connection, and `exclusive` takes the writer lock. `second` is the
+    connection that performs the checkpoints. `presence` detects files that were moved or
+    overwritten.
     """
 
     def __init__(
@@ -282,6 +283,7 @@ class Checkpointer:
         lacking = self._reserve.lacking_bytes + self._reserve.refused_bytes
         log_bytes = self.log_bytes() if self._reserve.is_depleted else 0
         try:
+            # Reclaim only if the free pages and the log together can supply what is lacking.
             if 0 < lacking <= self._free_bytes() + log_bytes and self.checkpoint():
                 if self._free_bytes():
                     self._reserve.release()  # reclaiming pages needs space in the log
@@ -309,6 +311,7 @@ class Checkpointer:
         )  # a single commit may be just a heartbeat
         self._commits_at_last_pass, self._own_commits_at_last_pass = written, own_commits
         checkpoints = self._board.numbers[CHECKPOINTS]
+        # Note how many checkpoints all processes had completed when the last commit was seen.
         if not no_new_commits:
             self._checkpoints_seen = checkpoints
         elif checkpoints != self._checkpoints_seen:  # another process has copied the whole log

@@ -62,6 +62,8 @@ class FileAccess:
             self._resources = resources.pop_all()
 
     def _acquire(self, resources: ExitStack, board: Board) -> None:
+        """Creates the file if needed, and takes three locks: on `<database>.lock`, on the registry
+        of processes, and on the database's inode. `resources` receives their cleanup."""
         database = self._database
         created = False
         with suppress(FileExistsError):

@@ -30,10 +30,10 @@ _POLL_S: Final = 0.05
 
 
 class Announcement(msgspec.Struct, frozen=True):
-    """A process that has the file open.
+    """A process that has the file open. `kernel` identifies the system that it runs on.
 
-    Earlier versions need all of these fields. To them, `alone` means that the process will not
-    serve others, and `secret` is its password for that. `kernel` identifies the running system.
+    Earlier versions need all of these fields, including `secret`, which this version does not read.
+    It always writes `alone` as true, so that they do not wait to be served.
     """
 
     pid: int

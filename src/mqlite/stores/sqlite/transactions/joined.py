@@ -82,7 +82,7 @@ class SqliteJoined:
         except sqlite3.Error as error:
             raise _translated_error(error, self._caller.library) from error
         if not operation.reads:
-            outbox.wrote(self._caller)
+            outbox.after_write(self._caller)
         return result
 
     def _run(self, operation: Operation[T]) -> T:

@@ -44,7 +44,7 @@ _watched_logs: Final[dict[Path, _UnattendedLog]] = {}
 _senders: Final[WeakKeyDictionary[ConnectionState, _PlainSender]] = WeakKeyDictionary()
 
 
-def wrote(caller: Caller) -> None:
+def after_write(caller: Caller) -> None:
     """Announces the coming commit of a send to receivers, and limits the size of the write-ahead
     log."""
     announce_outbox(caller.file)

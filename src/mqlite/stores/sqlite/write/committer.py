@@ -1,9 +1,8 @@
 """Runs and commits transactions on the writer connection.
 
-Callers must hold the *writer lock*, which serializes this process's threads (see `writer.py`). The
-*write lock* is SQLite's lock on the file. An operation with a `size` is a send. An *optimistic*
-operation first runs without a transaction. *Effects*, such as wake-ups, are published after the
-commit. An *interrupt* is an exception from a signal handler, which can occur at almost any point.
+Callers must hold the *writer lock*, which serializes this process's threads (`writer.py`). The
+*write lock* is SQLite's lock on the file. An operation with a `size` is a send, and an *optimistic*
+one first runs without a transaction. An *interrupt* is an exception from a signal handler.
 """
 
 from __future__ import annotations
@@ -91,9 +90,8 @@ class Committer:
         """When (monotonic) an operation must next check that the files are in place."""
         self._changes_at_last_commit = self._own_commits = 0
         self.on_retry: Callable[[], None] = lambda: None
-        """Called before each retry."""
         self.on_progress: Callable[[], None] = lambda: None
-        """Called after about every `PROGRESS_OPERATIONS` committed operations."""
+        """Called after about `PROGRESS_OPERATIONS` operations, to check the log's size."""
         self.free_space: Callable[[int], bool] = lambda _: False
         """Frees disk space for an operation of this size. Returns whether a retry may succeed."""
         self.shrink_log: Callable[[], bool] = lambda: False
@@ -131,8 +129,7 @@ class Committer:
         """Set just before COMMIT. If the transaction has ended since, it was committed."""
         self._changes_before: int | None = None
         """The connection's `total_changes` before a statement that may autocommit."""
-        self._publish_failures = 0
-        """The number of consecutive failures to publish committed effects."""
+        self._publish_failures_in_a_row = 0
 
     @property
     def written(self) -> int:
@@ -351,8 +348,8 @@ class Committer:
             try:
                 self.publish()
             except Exception:
-                self._publish_failures += 1
-                if self._publish_failures > _PUBLISH_ATTEMPTS:  # give up, or all operations fail
+                self._publish_failures_in_a_row += 1
+                if self._publish_failures_in_a_row > _PUBLISH_ATTEMPTS:  # give up on the effects
                     self.runner.effects.clear()
                     self._open = self._committing = False
                     self._changes_before = None
@@ -398,7 +395,7 @@ class Committer:
             effects.clear()
         self._changes_before = None
         self._open = self._committing = False
-        self._publish_failures = 0
+        self._publish_failures_in_a_row = 0
 
     def checked(self, result: T) -> T:
         """Lets a result revalidate itself, since a lease may have expired during the commit."""

@@ -13,9 +13,9 @@ The writer thread starts on first use. A process that only sends has none, and i
 the lock instead.
 
 A signal handler can raise almost anywhere (an *interrupt*), and the holder must still release the
-lock. `(free,) = map(lock.acquire, ...)` acquires it so that an interrupt cannot lose the result, and
-a `LockHandle` records whether its owner holds it. If an interrupt leaves a transaction unfinished,
-the next holder cleans up (`Committer.clean_up`).
+lock. `(free,) = map(lock.acquire, ...)` acquires it so that an interrupt cannot lose the result,
+and a `LockHandle` records whether its owner holds it. If an interrupt leaves a transaction
+unfinished, the next holder cleans up (`Committer.clean_up`).
 """
 
 from __future__ import annotations
@@ -71,13 +71,13 @@ class Writer:
         backlog: Backlog,
         logger: logging.Logger,
         *,
-        quick: bool,
+        commits_are_fast: bool,
     ) -> None:
-        """`quick` means that a commit normally does not wait for the disk."""
+        """`commits_are_fast` means that a commit normally does not wait for the disk."""
         self._committer = committer
         self._backlog = backlog
         self._logger = logger
-        self.quick = quick
+        self.commits_are_fast = commits_are_fast
         self._stalls = StallDetector()
         self.lock = self._writer_lock = threading.Lock()
         """The writer lock."""
@@ -85,7 +85,7 @@ class Writer:
         self.threadless = False
         """Whether threads wait for the lock themselves, without the writer thread or group
         commit."""
-        self._next_in_line_lock = threading.Lock()
+        self._priority_lock = threading.Lock()
         """Held by a thread that has waited long for the writer lock, so that it gets that lock
         next."""
         self._start_lock = threading.Lock()
@@ -112,7 +112,7 @@ class Writer:
     ) -> T:
         """Runs and commits the operation, and returns its result or raises its error. If the caller
         stops waiting, a committed result is passed to `abandoned`."""
-        if not (self._backlog.waiting or self._next_in_line_lock.locked()):
+        if not (self._backlog.waiting or self._priority_lock.locked()):
             # The fast path: no other caller is waiting, so try the lock without blocking.
             (free,) = map(self._writer_lock.acquire, _NON_BLOCKING)
             if free:
@@ -216,7 +216,7 @@ class Writer:
             operation.brief
             and operation.size <= _MAX_ON_LOOP_BYTES
             and not (self._backlog.waiting or self._writer_lock.locked())
-            and self.quick
+            and self.commits_are_fast
             and not self._stalls.expected
         )
 
@@ -247,16 +247,16 @@ class Writer:
         """Acquires the writer lock without the writer thread. It polls before it blocks, because
         waking a waiter after every operation would halve the throughput of busy threads."""
         for pause in _POLL_PAUSES_S:
-            if not self._next_in_line_lock.locked() and lock_handle.try_take():
+            if not self._priority_lock.locked() and lock_handle.try_take():
                 return
             time.sleep(pause)
-        if not taken(self._next_in_line_lock, max(deadline - monotonic(), 0)):
+        if not taken(self._priority_lock, max(deadline - monotonic(), 0)):
             raise self._timeout_error()
         try:
             if not lock_handle.take_within(max(deadline - monotonic(), 0)):
                 raise self._timeout_error()
         finally:
-            self._next_in_line_lock.release()
+            self._priority_lock.release()
 
     async def take_async(self, lock_handle: LockHandle, deadline: float) -> None:
         """Like `take`, for a task. If the task is canceled, the lock is not held."""
@@ -278,7 +278,8 @@ class Writer:
         self._backlog.close()
         deadline = monotonic() + timeout
         if self._thread is None:
-            # No thread will drain the backlog, so do it here. The call returns immediately.
+            # Mark the empty backlog as drained. The thread may be starting right now, which is why
+            # the next statement checks again.
             self._backlog.wait()
         if self._thread is not None:
             self._thread.join(timeout)
