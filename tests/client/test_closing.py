@@ -372,7 +372,7 @@ def test_a_connection_closed_while_the_loop_was_blocked_is_replaced() -> None:
         async with await mqlite.connect_async(url, retry_for=0) as client:
             await client.stats("q")
             assert closed.wait(30)  # the loop sees nothing while it waits here
-            client._connections._busy_at -= 1  # as if it had been a second
+            client._connections._last_attempt_ended_at -= 1  # as if it had been a second
             await client.stats("q")
 
     with scripted(script) as peer:

@@ -23,10 +23,12 @@ def variants() -> dict[str, str]:
         if sql in floors.QUEUE_PARAMETER:
             last = max(number for number in range(1, 10) if f"${number}" in text.sql)
             found[f"{name}, from floors"] = floors.from_floors(text.sql, last, _SCHEMA)
-    alone = statements.briefly(runner.text_of(_SCHEMA, settle_batch.COMPLETE).sql)
+    alone = statements.with_short_lock_timeout(runner.text_of(_SCHEMA, settle_batch.COMPLETE).sql)
     found["settle_batch.COMPLETE, without a transaction"] = alone
     for apart in (False, True):
-        found[f"autocommit_send, apart={apart}"] = autocommit_send.text(runner.SAME, apart=apart)
+        found[f"autocommit_send, apart={apart}"] = autocommit_send.text(
+            runner.CHECK_VERSION, apart=apart
+        )
     return found
 
 

@@ -368,7 +368,7 @@ def test_a_stream_follows_a_base_url_only_to_its_own_server(
     ],
 )
 def test_only_base_urls_of_the_same_server_get_the_token(url: str, onward: str | None) -> None:
-    assert parse_location("libsql://db.example").onward(url) == onward
+    assert parse_location("libsql://db.example").redirect_base_url(url) == onward
 
 
 def test_the_error_for_a_broker_url_suggests_connect(tmp_path: Path) -> None:

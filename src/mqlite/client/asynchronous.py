@@ -181,7 +181,7 @@ class AsyncConnections:
         self._cleanups: set[asyncio.Task[None]] = set()
         self._active_calls = 0
         self._all_calls_done = asyncio.Event()
-        self._busy_at = 0.0
+        self._last_attempt_ended_at = 0.0
         """The loop time at which the last attempt ended."""
 
     def enter(self) -> None:
@@ -213,7 +213,7 @@ class AsyncConnections:
         """Sends one attempt and returns its outcome. Raises Closed if closing the client aborts
         it."""
         assert self._loop is not None
-        if self._loop.time() - self._busy_at > _IDLE_CHECK_SECONDS:
+        if self._loop.time() - self._last_attempt_ended_at > _IDLE_CHECK_SECONDS:
             # The broker may have closed connections while this client was idle. Give the event loop
             # the two iterations that it needs to notice, so that no closed connection is reused.
             await asyncio.sleep(0)
@@ -224,7 +224,7 @@ class AsyncConnections:
             async with self._concurrency_limit:
                 return await self._post(attempt)
         finally:
-            self._busy_at = self._loop.time()
+            self._last_attempt_ended_at = self._loop.time()
 
     async def pause(self, seconds: float) -> Closed | None:
         """Sleeps before a retry, and returns None. If the client is closed meanwhile, it

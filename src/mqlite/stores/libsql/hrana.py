@@ -307,7 +307,7 @@ class Stream:
         self.open = not last
         self._baton = None if last else pipeline.baton
         if pipeline.base_url:
-            redirect_base = self._server.location.onward(pipeline.base_url)
+            redirect_base = self._server.location.redirect_base_url(pipeline.base_url)
             self._redirect_declined = redirect_base is None
             self._base = redirect_base or self._base
         return pipeline.results

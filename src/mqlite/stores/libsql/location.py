@@ -42,7 +42,7 @@ class LibsqlLocation:
         """Whether the token is sent unencrypted to another machine."""
         return bool(self.token) and self.base.startswith("http:") and not _is_loopback(self.host)
 
-    def onward(self, url: str) -> str | None:
+    def redirect_base_url(self, url: str) -> str | None:
         """Returns the base URL for a redirect by the server, or None if the token must not go
         there.
 

@@ -61,7 +61,7 @@ _TABLE_NAME: Final = re.compile(r"(?<![\w\".])(mqlite_\w+)")
 SELECT_VERSION: Final = "SELECT version FROM mqlite_catalogue"
 LOCK_VERSION: Final = f"{SELECT_VERSION} FOR NO KEY UPDATE"
 SELECT_STATE: Final = f"SELECT version, {settings.READ_COMMITTED} FROM mqlite_catalogue"
-SAME: Final = (
+CHECK_VERSION: Final = (
     f"{SELECT_VERSION} WHERE version = $1 AND {fence.SHARED_CONDITION}"
     f" AND {settings.READ_COMMITTED}"
 )
@@ -141,7 +141,9 @@ class PostgresRunner(Driver):
         self._locker = KeyLocker(self.execute)
         self._may_autocommit = True
         """Whether single statements may run outside a transaction."""
-        self._version_check = f"{SAME} AND {statements.UNFLUSHED}" if synchronous == "OFF" else SAME
+        self._version_check = (
+            f"{CHECK_VERSION} AND {statements.UNFLUSHED}" if synchronous == "OFF" else CHECK_VERSION
+        )
         self._flushes_leases = synchronous not in ("NORMAL", "OFF")
         super().__init__(clock, shared, earliest)
         self._handlers[Append] = self._append
@@ -458,7 +460,7 @@ class PostgresRunner(Driver):
         if self.in_transaction or not self._may_autocommit:
             [(number,)] = self._fetch(sql, parameters)
         else:
-            [(number,)] = self._autocommit(statements.briefly(sql), parameters)
+            [(number,)] = self._autocommit(statements.with_short_lock_timeout(sql), parameters)
             self._has_committed |= bool(number)
         return int(number)
 

@@ -39,7 +39,7 @@ def text(sql: Sql, *, single: bool = False) -> str:
     return translated + _ROW_LOCKS.get(sql.lock, "")
 
 
-def briefly(sql: str) -> str:
+def with_short_lock_timeout(sql: str) -> str:
     """Adds an always true condition to the statement, which sets its lock timeout to 50 ms."""
     set_timeout = "(SELECT set_config('lock_timeout', '50', true)) = '50ms'"
     return sql.replace("WHERE", f"WHERE {set_timeout} AND", 1)
