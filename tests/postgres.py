@@ -17,7 +17,7 @@ import external
 from mqlite.engine.steps import Row
 from mqlite.stores.postgres import translation
 from mqlite.stores.postgres.connections import connect, parse_location
-from mqlite.stores.postgres.runner import qualified
+from mqlite.stores.postgres.statements import qualified
 
 _schemas = count(1)
 

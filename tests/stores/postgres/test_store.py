@@ -28,7 +28,7 @@ from mqlite.engine.state import job_state
 from mqlite.requests.receiving import CancelReceive
 from mqlite.stores.postgres import store
 from mqlite.stores.postgres.connections import connect, parse_location
-from mqlite.stores.postgres.runner import text_of
+from mqlite.stores.postgres.statements import text_of
 from patience import PATIENCE_S, eventually, start
 from plans.hot import HOT, ROWID
 from plans.statements import declared

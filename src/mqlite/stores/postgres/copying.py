@@ -18,7 +18,7 @@ from mqlite.errors import DatabaseLocked, InvalidArgument, SchemaMismatch
 from mqlite.stores.postgres import schema
 from mqlite.stores.postgres.connections import Connection, PostgresLocation, connect, parse_location
 from mqlite.stores.postgres.failures import reraise
-from mqlite.stores.postgres.runner import qualified
+from mqlite.stores.postgres.statements import qualified
 from mqlite.stores.postgres.translation import statement
 
 if TYPE_CHECKING:

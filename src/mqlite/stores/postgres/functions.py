@@ -16,7 +16,7 @@ from mqlite.engine.statements import LockKind, Sql
 from mqlite.stores.postgres import fence, locks, settings, statements
 from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.notifications.channels import FOLLOW_UP, MAY_NOTIFY, common_channel
-from mqlite.stores.postgres.runner import qualified
+from mqlite.stores.postgres.statements import qualified
 from mqlite.types.limits import (
     MAX_MESSAGE_BYTES,
     MAX_PRIORITY,

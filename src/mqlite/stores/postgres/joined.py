@@ -41,7 +41,8 @@ from mqlite.stores.postgres.notifications.channels import (
     notifications,
 )
 from mqlite.stores.postgres.notifications.wakeups import has_follow_ups
-from mqlite.stores.postgres.runner import PostgresRunner, qualified
+from mqlite.stores.postgres.runner import PostgresRunner
+from mqlite.stores.postgres.statements import qualified
 from mqlite.stores.store import AsyncJoinedTransaction
 from mqlite.stores.transactions.orm import is_async
 

@@ -8,11 +8,10 @@ share. An operation that runs *alone*, such as deleting a queue, takes it exclus
 from __future__ import annotations
 
 import math
-import re
 from collections.abc import Callable, Sequence
-from functools import cache, partial
+from functools import partial
 from time import monotonic
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, TypeVar
 
 import psycopg
 from psycopg.errors import LockNotAvailable, SerializationFailure
@@ -21,7 +20,7 @@ from psycopg.pq import TransactionStatus
 from mqlite.clock import Clock
 from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.messages.receive import MEASURE, SELECT_OBSTACLES
-from mqlite.engine.statements import LockKey, Sql
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     Append,
     Changed,
@@ -33,7 +32,6 @@ from mqlite.engine.steps import (
     Recorded,
     Row,
     Statement,
-    key_column,
 )
 from mqlite.errors import MqliteError
 from mqlite.stores.driver import Driver, unknown_deadline
@@ -49,6 +47,7 @@ from mqlite.stores.postgres.locks import (
     open_transaction_error,
 )
 from mqlite.stores.postgres.name_cache import KnownNames, SharedNames
+from mqlite.stores.postgres.statements import Text, insert_of, qualified, text_of
 from mqlite.stores.remote import NeedsExclusiveLock
 
 T = TypeVar("T")
@@ -56,7 +55,6 @@ T = TypeVar("T")
 _Fetch = Callable[[str, Sequence[Any]], list[Row]]
 
 _MAX_INSERT_ROWS: Final = 4096
-_TABLE_NAME: Final = re.compile(r"(?<![\w\".])(mqlite_\w+)")
 
 SELECT_VERSION: Final = "SELECT version FROM mqlite_catalogue"
 LOCK_VERSION: Final = f"{SELECT_VERSION} FOR NO KEY UPDATE"
@@ -83,18 +81,6 @@ for a small table would be kept while one request adds thousands of rows. JIT an
 never pay off here."""
 _UNORDERED_LOCK_MS: Final = 150
 """The timeout for a lock that may deadlock. It ends long before the server's deadlock check."""
-
-
-class Text(NamedTuple):
-    """A statement translated for PostgreSQL. `lock` names the keys to lock before it runs, and
-    `alone` is whether it needs the fence exclusively."""
-
-    sql: str
-    lock: LockKey | None
-    alone: bool
-    waits: bool
-    """Whether the statement may wait for a row lock."""
-    of_jobs: bool
 
 
 class Outdated(Exception):
@@ -486,38 +472,3 @@ class PostgresRunner(Driver):
                 for (key,) in self._autocommit(sql, [self._versioned_names.catalogue, *parameters])
             ]
         return [key for (key,) in self._fetch(sql, parameters)]
-
-
-@cache
-def qualified(schema: str, sql: str) -> str:
-    """Qualifies the statement's tables with the schema, so that `search_path` does not matter."""
-    return _TABLE_NAME.sub(rf'"{schema}".\1', sql)
-
-
-@cache
-def text_of(schema: str, sql: Sql, async_lease_commit: bool = False) -> Text:
-    """Translates an engine statement for PostgreSQL: see `statements.text`."""
-    text = qualified(schema, statements.text(sql, single=async_lease_commit))
-    return Text(
-        text,
-        sql.key,
-        alone=sql.lock == "exclusive",
-        waits=not (sql.lock == "no_lock" or sql.own_row or "SKIP LOCKED" in text),
-        of_jobs="mqlite_jobs" in text,
-    )
-
-
-@cache
-def insert_of(
-    schema: str,
-    into: str,
-    values: str,
-    shape: tuple[tuple[str, bool], ...],
-    version_check: str,
-    single: bool,
-) -> str:
-    """Returns an INSERT that yields its rows' keys. It inserts nothing if the query `version_check`
-    finds no row."""
-    source = f"({version_check} LIMIT 1) AS same" if version_check else ""
-    text = columns.insert(into, values, shape, source, bool(version_check), single=single)
-    return qualified(schema, f"{text} RETURNING {key_column(into)}")

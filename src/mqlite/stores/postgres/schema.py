@@ -24,7 +24,7 @@ from mqlite.engine.migrations import UNFINISHED, Migration, migrations, not_appl
 from mqlite.errors import SchemaMismatch
 from mqlite.stores.postgres import failures, fence, functions
 from mqlite.stores.postgres.connections import Connection, PostgresLocation, connect
-from mqlite.stores.postgres.runner import qualified
+from mqlite.stores.postgres.statements import qualified
 from mqlite.stores.postgres.translation import schema
 from mqlite.stores.store import WAIT_S
 

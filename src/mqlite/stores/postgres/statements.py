@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Final
+import re
+from functools import cache
+from typing import Final, NamedTuple
 
-from mqlite.engine.statements import LockMode, Sql
-from mqlite.stores.postgres import locks, translation
+from mqlite.engine.statements import LockKey, LockMode, Sql
+from mqlite.engine.steps import key_column
+from mqlite.stores.postgres import columns, locks, translation
 
 UNFLUSHED: Final = "set_config('synchronous_commit', 'off', true) = 'off'"
 """An always true condition whose side effect is that the commit does not wait for the disk."""
@@ -20,6 +23,19 @@ _ROW_LOCKS: Final[dict[LockMode, str]] = {
     "try_update": " FOR NO KEY UPDATE SKIP LOCKED",
     "keep": " FOR KEY SHARE",
 }
+_TABLE_NAME: Final = re.compile(r"(?<![\w\".])(mqlite_\w+)")
+
+
+class Text(NamedTuple):
+    """A statement translated for PostgreSQL. `lock` names the keys to lock before it runs, and
+    `alone` is whether it needs the fence exclusively."""
+
+    sql: str
+    lock: LockKey | None
+    alone: bool
+    waits: bool
+    """Whether the statement may wait for a row lock."""
+    of_jobs: bool
 
 
 def text(sql: Sql, *, single: bool = False) -> str:
@@ -43,3 +59,38 @@ def with_short_lock_timeout(sql: str) -> str:
     """Adds an always true condition to the statement, which sets its lock timeout to 50 ms."""
     set_timeout = "(SELECT set_config('lock_timeout', '50', true)) = '50ms'"
     return sql.replace("WHERE", f"WHERE {set_timeout} AND", 1)
+
+
+@cache
+def qualified(schema: str, sql: str) -> str:
+    """Qualifies the statement's tables with the schema, so that `search_path` does not matter."""
+    return _TABLE_NAME.sub(rf'"{schema}".\1', sql)
+
+
+@cache
+def text_of(schema: str, sql: Sql, async_lease_commit: bool = False) -> Text:
+    """Translates an engine statement for PostgreSQL: see `text`."""
+    rendered = qualified(schema, text(sql, single=async_lease_commit))
+    return Text(
+        rendered,
+        sql.key,
+        alone=sql.lock == "exclusive",
+        waits=not (sql.lock == "no_lock" or sql.own_row or "SKIP LOCKED" in rendered),
+        of_jobs="mqlite_jobs" in rendered,
+    )
+
+
+@cache
+def insert_of(
+    schema: str,
+    into: str,
+    values: str,
+    shape: tuple[tuple[str, bool], ...],
+    version_check: str,
+    single: bool,
+) -> str:
+    """Returns an INSERT that yields its rows' keys. It inserts nothing if the query `version_check`
+    finds no row."""
+    source = f"({version_check} LIMIT 1) AS same" if version_check else ""
+    insert = columns.insert(into, values, shape, source, bool(version_check), single=single)
+    return qualified(schema, f"{insert} RETURNING {key_column(into)}")

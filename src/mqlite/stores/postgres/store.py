@@ -41,11 +41,7 @@ from mqlite.stores.postgres.locks import NO_LOCKS, LockedLate
 from mqlite.stores.postgres.name_cache import SharedNames
 from mqlite.stores.postgres.notifications.wakeups import Wakeups
 from mqlite.stores.postgres.pool import ConnectionPool
-from mqlite.stores.postgres.runner import (
-    NeedsTransaction,
-    Outdated,
-    PostgresRunner,
-)
+from mqlite.stores.postgres.runner import NeedsTransaction, Outdated, PostgresRunner
 from mqlite.stores.postgres.transactions import PostgresTransaction
 from mqlite.stores.remote import NeedsExclusiveLock, RemoteStore
 from mqlite.stores.store import (

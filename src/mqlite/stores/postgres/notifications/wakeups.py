@@ -36,7 +36,7 @@ from mqlite.stores.postgres.notifications.channels import (
     common_channel,
     notifications,
 )
-from mqlite.stores.postgres.runner import qualified
+from mqlite.stores.postgres.statements import qualified
 from mqlite.stores.waiters import Waiters
 
 _SHORTEST_PAUSE_S: Final = 0.002
