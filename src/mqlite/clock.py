@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Protocol, runtime_checkable
 
 from mqlite.runtime.lazy_imports import asyncio
+from mqlite.runtime.locks import new_lock
 
 
 @runtime_checkable
@@ -59,7 +60,7 @@ class ManualClock:
     def __init__(self, now: int = 1_700_000_000_000) -> None:
         self._now = now
         self._elapsed = 0
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._waits: dict[_Wait, int] = {}
         """Each blocked wait, with the value of `elapsed` at which it ends."""
 

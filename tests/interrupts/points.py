@@ -14,9 +14,12 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any, Final, TypeVar
 
+from mqlite.runtime.locks import WITH_CAN_LEAK
+
 T = TypeVar("T")
 
 _YIELD: Final = dis.opmap["YIELD_VALUE"]
+_LOAD_SPECIAL: Final = dis.opmap.get("LOAD_SPECIAL")
 
 
 class Interrupt(TimeoutError):
@@ -52,7 +55,7 @@ class Interrupts:
 
     def _look(self, frame: FrameType, event: str, argument: Any) -> None:
         if event == "c_return":
-            if argument is sys.setprofile:
+            if argument is sys.setprofile or _enters_with_safely(frame):
                 return
         elif event != "call" or _cannot(frame):
             return
@@ -72,6 +75,11 @@ class Interrupts:
     def _raise_again(self, *_: Any) -> None:
         """In the function's first line: raised while it is entered, CPython 3.11 may confuse its stack."""
         raise Interrupt
+
+
+def _enters_with_safely(frame: FrameType) -> bool:
+    """From 3.14 on, a profiler sees the call of `__enter__`. Only 3.14 checks for signals after it."""
+    return not WITH_CAN_LEAK and frame.f_code.co_code[frame.f_lasti - 2] == _LOAD_SPECIAL
 
 
 def _cannot(frame: FrameType) -> bool:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, TypeVar
 
 from mqlite.broker.limits import Limits
 from mqlite.errors import Canceled, MqliteError, Unavailable
+from mqlite.runtime.locks import new_lock
 
 T = TypeVar("T")
 
@@ -48,7 +48,7 @@ class RequestBudget:
         self.response_bytes = 0
         """The bytes of all responses that are being built or that clients have not read yet. Hold
         `lock` to change it."""
-        self.lock = threading.Lock()
+        self.lock = new_lock()
         self._waiting = 0
         self._release_count = 0
         self._release_event = asyncio.Event()

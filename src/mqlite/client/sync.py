@@ -32,6 +32,7 @@ from mqlite.queue import MQ
 from mqlite.requests.base import Request
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import InterruptibleEvent, ThreadCall, detach
+from mqlite.runtime.locks import new_lock
 from mqlite.transport.http import (
     AttemptResult,
     HttpClientConnection,
@@ -178,7 +179,7 @@ class Connections:
             self._closed.set()
         self._idle = IdleConnections()
         self._running: set[_RunningAttempt] = set()
-        self._lock = threading.Lock()
+        self._lock = new_lock()
 
     def attempt(self, attempt: Attempt) -> AttemptResult:
         """Sends one attempt and returns its outcome. Raises Closed if the client is closed, or if
@@ -317,7 +318,7 @@ class _RunningAttempt:
         self.connection: HttpClientConnection | None = None
         self.breakable = breakable
         self.thread = threading.get_ident()
-        self.ended = threading.Lock()
+        self.ended = new_lock()
         self.ended.acquire()
 
 

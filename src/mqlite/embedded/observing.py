@@ -3,7 +3,6 @@ per-minute history."""
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from time import perf_counter
 from typing import Final
@@ -25,6 +24,7 @@ from mqlite.observation.schema import (
     Samples,
     Storage,
 )
+from mqlite.runtime.locks import new_lock
 from mqlite.stores.store import Store
 from mqlite.types.messages import STATES
 from mqlite.types.queues import StoreStatus
@@ -51,7 +51,7 @@ class Observer:
         """The names of the existing queues by id, as of the last successful count."""
         self._history = StatsHistory()
         self._throughput = Throughput(store.recorder.started_at_ms)
-        self._history_lock = threading.Lock()
+        self._history_lock = new_lock()
 
     def status(self) -> StoreStatus:
         """Returns the store's status. If the database cannot be read, the numbers of queues and

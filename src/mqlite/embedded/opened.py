@@ -21,6 +21,7 @@ from mqlite.embedded.publish_buffer import BackgroundPublisher
 from mqlite.errors import Closed, MqliteError
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import run_uninterrupted
+from mqlite.runtime.locks import new_lock
 from mqlite.stores.urls import url_text
 
 _open_queues: Final[set[Opened]] = set()
@@ -72,7 +73,7 @@ class Opened:
             return
         if self._closed:
             raise Closed
-        with self._reopen_locks.setdefault(environment, threading.Lock()):
+        with self._reopen_locks.setdefault(environment, new_lock()):
             # Another thread may have reopened the queue while this one waited for the lock.
             if environment != (self._pid, self._lock_factory):
                 run_uninterrupted(self._replace_core)

@@ -30,6 +30,7 @@ from mqlite.observation.publishing import BufferMeter, FlushResult
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import run_uninterrupted
 from mqlite.runtime.lazy_imports import asyncio
+from mqlite.runtime.locks import new_lock
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.runtime.threads import daemon
 from mqlite.stores.futures import Waiter
@@ -111,7 +112,7 @@ class BackgroundPublisher:
         self._pid = forks.pid
         self._max_message_bytes = max_message_bytes
         self._limits = limits
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._entries: queue.SimpleQueue[BufferEntry | None] = queue.SimpleQueue()
         """The entries to write. None tells the thread to stop."""
         self._closing = False

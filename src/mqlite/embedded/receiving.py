@@ -24,6 +24,7 @@ from mqlite.engine.steps import Operation
 from mqlite.requests.receiving import RECEIVE_AND_DELETE, Receive
 from mqlite.runtime.interrupts import UNDOING_S, detach, taken
 from mqlite.runtime.lazy_imports import asyncio
+from mqlite.runtime.locks import new_lock
 from mqlite.stores.futures import Waiter
 from mqlite.stores.store import Store
 from mqlite.stores.waiters import ThreadWaiter
@@ -269,7 +270,7 @@ class _ReceiveCleanup:
     def __init__(self, receiving: Receiving) -> None:
         self.claimed: ClaimedMessages | None = None
         self.registration: ThreadWaiter | None = None
-        self.undone = threading.Lock()
+        self.undone = new_lock()
         """Held until `undo` has finished. It serves as an event that is safe to interrupt."""
         self.undone.acquire()
         self._receiver_thread = threading.get_ident()

@@ -6,7 +6,6 @@ that accept each message, is called the routes.
 
 from __future__ import annotations
 
-import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
@@ -23,6 +22,7 @@ from mqlite.requests.publishing import Publish
 from mqlite.requests.sending import Send
 from mqlite.runtime.executors import LastingExecutor
 from mqlite.runtime.lazy_imports import asyncio
+from mqlite.runtime.locks import new_lock
 from mqlite.stores.store import WAIT_S
 from mqlite.types.jobs import MAX_RESULT_BYTES
 from mqlite.types.messages import OutMessage, Publication
@@ -142,7 +142,7 @@ class FilterThreads:
 
     def __init__(self) -> None:
         self._executor = LastingExecutor(_FILTER_THREADS, thread_name_prefix="mqlite-filters")
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._evaluations: dict[str, deque[_Evaluation]] = {}
         """The pending evaluations by topic. The first in each deque is running or runs next."""
 

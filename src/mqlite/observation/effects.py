@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections import Counter
 from collections.abc import Callable, Mapping
 from itertools import islice
@@ -10,6 +9,7 @@ from typing import Final, Protocol
 
 from mqlite.observation.schema import FilterFailures, MessageEvents
 from mqlite.observation.vocabulary import EVENTS, FILTER_EVENTS, FILTER_STAGES, FilterStage
+from mqlite.runtime.locks import new_lock
 
 MAX_DELETED_QUEUES: Final = 1_000
 """How many deleted queues keep their counts by name. The limit is needed because a program may
@@ -41,7 +41,7 @@ class EffectMeter:
         """`name_of` returns a queue's name from a cache, or None if that would need a database
         query."""
         self._name_of = name_of
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         """Held while counts move from a live queue to the deleted ones, so that a snapshot does not
         count them twice."""
         self._counts_by_queue: dict[int, _EventCounts] = {}

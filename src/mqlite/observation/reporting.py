@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 import logging
 import re
-import threading
 from collections import OrderedDict
 from collections.abc import Callable
 from time import monotonic
@@ -19,6 +18,7 @@ from typing import Any, Final
 from msgspec.structs import asdict
 
 from mqlite.observation.schema import ErrorDetail
+from mqlite.runtime.locks import new_lock
 
 ATTRIBUTE: Final = "diagnostic"
 RATE_LIMIT_S: Final = 1.0
@@ -70,7 +70,7 @@ class FailureLog:
     def __init__(self, logger: logging.Logger, now: Callable[[], float] = monotonic) -> None:
         self._logger = logger
         self._now = now
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._last_logged: OrderedDict[tuple[str, str], tuple[float, int]] = OrderedDict()
         """For each event and fingerprint: when it was last logged, and how often it was suppressed
         since."""

@@ -6,7 +6,6 @@ An operation is one transaction or read. A cell holds the statistics for one com
 
 from __future__ import annotations
 
-import threading
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -25,6 +24,7 @@ from mqlite.observation.vocabulary import (
     OperationKind,
     StorageOutcome,
 )
+from mqlite.runtime.locks import new_lock
 
 _BUFFER_SIZE: Final = 1024
 """Durations are buffered until there are this many, because appending to a deque is cheaper than
@@ -128,7 +128,7 @@ class StorageMeter:
         `add`. Does nothing by default."""
         self._now = now
         self._log = log
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._pending_retries = 0
         self._cells: dict[tuple[OperationKind, StorageOutcome, str], _Cell] = {
             (operation, *result): _Cell(number)

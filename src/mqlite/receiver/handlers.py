@@ -30,6 +30,7 @@ from mqlite.receiver.deliveries import AsyncDelivery, Delivery
 from mqlite.receiver.options import PoolSettings
 from mqlite.receiver.outcomes import CUT_OFF, RELEASE, Decided, Outcome
 from mqlite.receiver.state import Batch, Claim, QueueLane
+from mqlite.runtime.locks import new_lock
 from mqlite.runtime.threads import daemon
 
 MAX_HANGING: Final = 20
@@ -95,7 +96,7 @@ class LocalExecutor:
             raise InvalidArgument(
                 "handler is a coroutine function; use a handle from open_async or connect_async"
             )
-        self.lock = threading.Lock()
+        self.lock = new_lock()
         self.context = copy_context()
         self._mq, self._async_mq, self._claim_type = mq, async_mq, claim_type
         self._max_running = pool.max_running or NEVER

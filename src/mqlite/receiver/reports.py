@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
@@ -12,6 +11,7 @@ import msgspec
 
 from mqlite.api.messages import BaseMessage
 from mqlite.receiver.job_records import about, expand
+from mqlite.runtime.locks import new_lock, new_rlock
 from mqlite.runtime.safe_logging import LineHandler, get_logger, sanitize
 
 OnError = Callable[[BaseException, BaseMessage | None], object]
@@ -72,8 +72,8 @@ class Reporter:
     def __init__(self, queue: str, on_error: OnError | None) -> None:
         self._queue = queue
         self._on_error = on_error
-        self._on_error_lock = threading.RLock()
-        self._counts_lock = threading.Lock()
+        self._on_error_lock = new_rlock()
+        self._counts_lock = new_lock()
         self._counts = dict.fromkeys(Counts.__struct_fields__, 0)
 
     def report_message_error(self, what: str, error: BaseException, message: BaseMessage) -> None:

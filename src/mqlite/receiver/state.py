@@ -12,7 +12,6 @@ each other, which is why they share a module.
 
 from __future__ import annotations
 
-import threading
 from collections import deque
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
@@ -28,6 +27,7 @@ from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.options import PoolSettings, ReceiverSettings
 from mqlite.receiver.outcomes import COMPLETE, Complete, Outcome
 from mqlite.receiver.reports import Reporter
+from mqlite.runtime.locks import new_lock
 from mqlite.types.messages import OutMessage, RenewResult
 
 if TYPE_CHECKING:
@@ -115,7 +115,7 @@ class Claim:
         self.deadline = self.renew_at = int(message.lease_deadline * 1000)
         self.lease_ms = message.lease_ms
         self._clock = clock
-        self._lock = threading.Lock()
+        self._lock = new_lock()
 
     def now(self) -> int:
         return self._clock.elapsed()

@@ -15,6 +15,8 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any, Final
 
+from mqlite.runtime.locks import new_lock
+
 _JOIN_TIMEOUT_S: Final = 2.0
 
 pid = os.getpid()
@@ -51,7 +53,7 @@ def check() -> int:
     global pid, _lock_factory
     current = os.getpid()
     if current != pid or threading.Lock is not _lock_factory:
-        with _reset_locks.setdefault((current, threading.Lock), threading.Lock()):
+        with _reset_locks.setdefault((current, threading.Lock), new_lock()):
             if current != pid:
                 for reset in _after_fork:
                     reset()

@@ -26,6 +26,7 @@ from typing import Any, Final, Generic, TypeVar
 from weakref import ref
 
 from mqlite.runtime import forks
+from mqlite.runtime.locks import new_lock
 from mqlite.runtime.safe_logging import sanitize
 from mqlite.runtime.threads import daemon
 
@@ -60,7 +61,7 @@ class InterruptibleEvent(threading.Event):
 
     def __init__(self) -> None:
         self._is_set = False
-        self._gate = threading.Lock()
+        self._gate = new_lock()
         """Locked while the event is not set. Waiters block on it."""
         self._gate.acquire()
 
@@ -111,7 +112,7 @@ class ThreadCall(Generic[T]):
         self.failed = False
         """Whether the call has raised an exception."""
         self._error: BaseException | None = None
-        self._running = threading.Lock()
+        self._running = new_lock()
         """Held until the call has finished, so acquiring it waits for the call."""
         self._running.acquire()
         self._context = copy_context()

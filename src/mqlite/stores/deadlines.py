@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
 from mqlite.durations import MAX_MS
+from mqlite.runtime.locks import new_lock
 
 UNKNOWN: Final = 0
 """The deadline is not known without a query. As a time, it is long past, so the work counts as
@@ -30,7 +30,7 @@ class Deadlines:
     def __init__(self) -> None:
         self.on_sooner: Callable[[], None] = lambda: None
         """Called when a known deadline moves earlier."""
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._deadlines: dict[str, int] = {}
         """The deadline of each kind whose pass has completed."""
         self._earliest_noted: dict[str, int] = {}

@@ -25,6 +25,7 @@ from mqlite.engine.steps import Operation
 from mqlite.errors import Closed, Unavailable
 from mqlite.runtime.interrupts import taken
 from mqlite.runtime.lazy_imports import asyncio
+from mqlite.runtime.locks import new_lock
 
 _DEADLINE_CHECK_S: Final = 0.05
 """How often waiting tasks are checked for expired deadlines."""
@@ -176,7 +177,7 @@ class SyncTicket(Ticket):
     def _prepare(self) -> None:
         """Creates `_done`, a lock that stays locked until the ticket has its outcome."""
         self._caller_left = False
-        self._done = threading.Lock()
+        self._done = new_lock()
         self._done.acquire()
 
     @property
@@ -341,7 +342,7 @@ class TasksByLoop:
         self._loops: WeakKeyDictionary[asyncio.AbstractEventLoop, WaitingTasks] = (
             WeakKeyDictionary()
         )
-        self._lock_for_new_loops = threading.Lock()
+        self._lock_for_new_loops = new_lock()
 
     async def wait(self, ticket: AsyncTicket) -> Any:
         """See `WaitingTasks.wait`."""
@@ -400,8 +401,8 @@ class Backlog:
         ended."""
         self._idle = False
         """Whether the writer thread is blocked on `_wakeup`."""
-        self._lock = threading.Lock()
-        self._wakeup = threading.Lock()
+        self._lock = new_lock()
+        self._wakeup = new_lock()
         """Used as a semaphore: releasing it wakes the idle writer thread."""
         self._wakeup.acquire()
 

@@ -19,6 +19,7 @@ from mqlite.errors import Canceled
 from mqlite.observation.maintenance import MaintenanceMeter
 from mqlite.runtime.interrupts import InterruptibleEvent
 from mqlite.runtime.lazy_imports import import_deferred
+from mqlite.runtime.locks import new_rlock
 from mqlite.runtime.threads import daemon
 from mqlite.stores.deadlines import NEVER, UNKNOWN, Deadlines
 from mqlite.stores.plan_driver import Stop, drive
@@ -65,7 +66,7 @@ class Maintenance:
         self._meter = meter
         self._stop = Stop(InterruptibleEvent())
         """The request to stop the thread. Its event is also set to wake the thread for new work."""
-        self._run_lock = threading.RLock()
+        self._run_lock = new_rlock()
         self._thread: threading.Thread | None = None
         # A deadline is unknown until its pass has run, so passes with deadlines run immediately.
         self._last_ended_at = {

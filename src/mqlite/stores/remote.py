@@ -26,6 +26,7 @@ from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.observation.storage import Measured, MeasuredWaiter
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import run_uninterrupted
+from mqlite.runtime.locks import new_lock
 from mqlite.stores.futures import (
     AsyncTicket,
     SyncTicket,
@@ -76,7 +77,7 @@ class RemoteStore(Store):
     ) -> None:
         super().__init__(location, clock, default_clock, logger)
         self.names = names
-        self._publish_lock = threading.Lock()
+        self._publish_lock = new_lock()
         self._threads_deferred = False
         """Whether the background threads have yet to start, because this was a master process."""
         self._tasks = TasksByLoop(lambda ticket: self._pool_for(ticket).drop(ticket), timeout_error)

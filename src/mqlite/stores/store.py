@@ -8,7 +8,6 @@ message. The *calling context* is the caller's `contextvars` context.
 from __future__ import annotations
 
 import logging
-import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeVar
@@ -22,6 +21,7 @@ from mqlite.observation.recorder import Recorder
 from mqlite.observation.schema import Pool
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import Log
+from mqlite.runtime.locks import new_lock
 from mqlite.stores.deadlines import Deadlines
 from mqlite.stores.effects import Publisher
 from mqlite.stores.futures import Waiter
@@ -108,9 +108,9 @@ class Store(ABC):
         """Whether background threads may run."""
         # `forks.check` returns the current process id.
         self._pid = forks.check()
-        self._starting = threading.Lock()
+        self._starting = new_lock()
         """Held while the background threads start or stop."""
-        self._close_lock = threading.Lock()
+        self._close_lock = new_lock()
         self._closed = False
 
     def _name_of(self, queue_id: int) -> str | None:

@@ -23,6 +23,7 @@ from typing import Any, Final
 
 from mqlite.engine.steps import Operation
 from mqlite.errors import Closed, OutcomeUnknown, Unavailable
+from mqlite.runtime.locks import new_lock
 from mqlite.runtime.threads import daemon
 from mqlite.stores.futures import Admission, Ticket, deliver_outcomes
 from mqlite.stores.store import Contended
@@ -85,7 +86,7 @@ class OperationPool:
         self._connections = connections
         self._max_threads = connections + settling
         self._admission = Admission()
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._queued: dict[Ticket, _Lane] = {}
         self._bytes = 0
         self._unmerged_lanes = {settles: _Lane(self._max_threads) for settles in (False, True)}

@@ -23,6 +23,7 @@ from mqlite.clock import Clock
 from mqlite.errors import Closed
 from mqlite.runtime.interrupts import InterruptibleEvent
 from mqlite.runtime.lazy_imports import asyncio
+from mqlite.runtime.locks import new_lock
 
 _POLL_MS: Final = 50
 
@@ -41,7 +42,7 @@ class Waiters:
         """A function that checks for other processes' work. It is set if no background thread can
         do that; a waiting thread then calls it every `_POLL_MS`."""
         self._clock = clock
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._positions = count()
         self._sleeping: dict[int, list[_Registration]] = {}
         """The receivers that have not been woken, by queue, sorted by position."""

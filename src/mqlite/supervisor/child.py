@@ -35,6 +35,7 @@ from mqlite.receiver.outcomes import Complete, Decided, Outcome
 from mqlite.receiver.reports import log
 from mqlite.receiver.state import Batch, Claim, ClaimState
 from mqlite.receiver.tracebacks import location_of, raised
+from mqlite.runtime.locks import new_lock
 from mqlite.runtime.threads import daemon
 from mqlite.supervisor import processes, protocol
 from mqlite.supervisor.log_relay import write_offer
@@ -59,7 +60,7 @@ class Link:
         self._socket.set_inheritable(False)
         self._socket.settimeout(None)
         self._pid = os.getpid()
-        self._send_lock = threading.Lock()
+        self._send_lock = new_lock()
         self.messages = self._read()
         self.launch = cast(protocol.Launch, next(self.messages))
         # If a job forks, the fork must close the socket, or the supervisor would not see it close
@@ -72,7 +73,7 @@ class Link:
         patched their classes."""
         self._socket = socket.socket(fileno=self._socket.detach())
         self._socket.settimeout(None)
-        self._send_lock = threading.Lock()
+        self._send_lock = new_lock()
 
     @property
     def forked(self) -> bool:

@@ -8,7 +8,6 @@ does not acknowledge is offered to another child, and is finally written to stan
 from __future__ import annotations
 
 import logging
-import threading
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -17,6 +16,7 @@ from typing import Any, Final
 
 from mqlite.clock import SystemClock
 from mqlite.receiver.job_records import ATTRIBUTES
+from mqlite.runtime.locks import new_rlock
 from mqlite.supervisor import protocol
 from mqlite.supervisor.children import ChildHandle
 
@@ -55,7 +55,7 @@ class LogRelay(logging.Handler):
         self.wakers: list[Callable[[], object]] = []
         self._fallback = fallback
         self._held: deque[_HeldRecord] = deque()
-        self._offers_lock = threading.RLock()
+        self._offers_lock = new_rlock()
         self._offers: dict[ChildHandle, list[_HeldRecord]] = {}
         """The records that each child has not acknowledged yet. A child gets no new offer until it
         has acknowledged the last."""

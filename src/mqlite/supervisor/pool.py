@@ -15,7 +15,6 @@ methods.
 
 from __future__ import annotations
 
-import threading
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import nullcontext
@@ -35,6 +34,7 @@ from mqlite.receiver.options import ReceiverSettings
 from mqlite.receiver.outcomes import RELEASE, Outcome, Reject, released
 from mqlite.receiver.reports import log
 from mqlite.receiver.state import Batch, Claim, ClaimState, LaneGroup, QueueLane
+from mqlite.runtime.locks import new_rlock
 from mqlite.supervisor import crashes, protocol
 from mqlite.supervisor.child_selector import ChildSelector
 from mqlite.supervisor.children import Assignment, ChildControl, ChildHandle
@@ -86,7 +86,7 @@ class ChildPool:
     def __init__(self, mq: BaseMQ, hello: protocol.Hello, shared: SharedByPools) -> None:
         self.hello = hello
         self.shared = shared
-        self.lock = threading.RLock()
+        self.lock = new_rlock()
         self.waiting: deque[Batch] = deque()
         """The batches that wait for the main child."""
         self.suspects: deque[Batch] = deque()

@@ -12,13 +12,14 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
 
 import psutil
+
+from mqlite.runtime.locks import new_lock
 
 SOCKET_VARIABLE: Final = "MQLITE_CHILD_SOCKET"
 _PATH_VARIABLE: Final = "MQLITE_CHILD_PATH"
@@ -34,7 +35,7 @@ _BOOTSTRAP: Final = (
 _child_pids: Final[set[int]] = set()
 """The ids of our children. `reap_orphans` must not reap them, because their `Process` needs the
 exit code."""
-_spawn_lock: Final = threading.Lock()
+_spawn_lock: Final = new_lock()
 
 
 class Process:

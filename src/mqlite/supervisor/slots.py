@@ -12,10 +12,11 @@ import os
 import secrets
 import sys
 import tempfile
-import threading
 import time
 from collections.abc import Iterator
 from typing import Final
+
+from mqlite.runtime.locks import new_lock
 
 CAPACITY: Final = 32_768
 
@@ -58,7 +59,7 @@ class Slots:
         self._free_tickets: list[int] = []
         self._next_unused_ticket = 0
         self._ring_index = 0
-        self._ring_lock = threading.Lock()
+        self._ring_lock = new_lock()
 
     def close_name(self) -> None:
         """Closes the file descriptor once it is no longer needed to open the memory. The mapping

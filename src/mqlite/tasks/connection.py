@@ -28,6 +28,7 @@ from mqlite.requests import checks, jobs, queues
 from mqlite.requests.base import Request, RequestOrSteps, RequestSteps, run, run_async
 from mqlite.runtime import forks
 from mqlite.runtime.lazy_imports import asyncio
+from mqlite.runtime.locks import new_lock
 from mqlite.runtime.text_input import unwrapped
 from mqlite.stores.factory import packages_of_postgres
 from mqlite.stores.transactions.orm import on_postgres
@@ -119,7 +120,7 @@ class AppConnection:
         if self._mq is None:
             # The locks are keyed by process id and lock type. After a fork, the old lock may be
             # held forever. After gevent has replaced `threading.Lock`, it would block all greenlets.
-            with self._open_locks.setdefault((forks.check(), threading.Lock), threading.Lock()):
+            with self._open_locks.setdefault((forks.check(), threading.Lock), new_lock()):
                 if self._mq is None:
                     self._mq = self.open()
         return self._mq

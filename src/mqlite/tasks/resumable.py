@@ -18,7 +18,6 @@ so that sync and async tasks share them.
 
 from __future__ import annotations
 
-import threading
 from collections import Counter
 from collections.abc import AsyncGenerator, Generator, Iterable
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -42,6 +41,7 @@ from mqlite.requests import checks, jobs, resumable
 from mqlite.requests.base import RequestSteps
 from mqlite.requests.resumable import Gather, ListSteps, Park, SaveCheckpoint
 from mqlite.runtime.lazy_imports import asyncio
+from mqlite.runtime.locks import new_lock
 from mqlite.tasks.step_calls import decoded
 from mqlite.tasks.transactions import StepTransaction
 from mqlite.types.job_steps import MAX_STEPS, JobStep, StepKind, StepPage
@@ -101,7 +101,7 @@ class JobRun:
         }
         self._async_steps: set[Any] = set()
         """One future for each async step in progress, which resolves when the step ends."""
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._stored_steps: dict[tuple[str, str], JobStep] | None = None
         """The job's records by (kind, name); None until they are first read."""
         self._keys_toward_limit: set[tuple[str, str]] = set()

@@ -10,7 +10,6 @@ from __future__ import annotations
 import atexit
 import logging
 import secrets
-import threading
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -23,6 +22,7 @@ from mqlite.integrations.celery import django_site
 from mqlite.integrations.celery.directories import anchor_paths
 from mqlite.integrations.celery.settings import DatabaseAddress, handle_options
 from mqlite.runtime import forks
+from mqlite.runtime.locks import new_lock
 from mqlite.types.limits import MAX_MESSAGE_BYTES
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class SharedDatabase:
         self.process_id = secrets.token_hex(4)
         self._options = options
         self._mq: MQ | None = None
-        self._open_lock = threading.Lock()
+        self._open_lock = new_lock()
         self._services: dict[Callable[..., Any], Any] = {}
         if address.kind == "sqlite":
             celery_plugin.watch_django()

@@ -13,6 +13,7 @@ from typing import Final, Literal
 from mqlite.api.messages import Message
 from mqlite.errors import LockLost, MqliteError, NotFound
 from mqlite.integrations.celery.database import SharedDatabase, is_transient, logger
+from mqlite.runtime.locks import new_lock, new_rlock
 from mqlite.runtime.threads import daemon
 from mqlite.types.limits import MAX_RENEW_BATCH
 from mqlite.types.messages import Lease
@@ -45,8 +46,8 @@ class LeaseKeeper:
         self._database = database
         self._held: dict[Lease, _HeldMessage] = {}
         self._settlements: deque[tuple[Verdict, Message]] = deque()
-        self._flush_lock = threading.RLock()
-        self._schedule_lock = threading.Lock()
+        self._flush_lock = new_rlock()
+        self._schedule_lock = new_lock()
         self._wake = threading.Event()
         self._renew_at = _NEVER
         self._closed = False

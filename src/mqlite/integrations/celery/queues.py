@@ -18,6 +18,7 @@ from mqlite.integrations.celery.routing import RoutingTable
 from mqlite.requests.base import run
 from mqlite.requests.queues import CreateQueue, create_queue
 from mqlite.requests.settings import ConfigFields
+from mqlite.runtime.locks import new_lock
 from mqlite.runtime.threads import daemon
 from mqlite.types.limits import MAX_BATCH, MAX_PEEK
 from mqlite.types.queues import QueueConfig, QueueSettings
@@ -93,7 +94,7 @@ class QueueAdmin:
         self._routing = database.service(RoutingTable)
         self._in_use: list[QueueDeclaration] = []
         self._closed = threading.Event()
-        self._thread_lock = threading.Lock()
+        self._thread_lock = new_lock()
         self._thread: threading.Thread | None = None
 
     def create(self, queue: QueueDeclaration) -> None:

@@ -12,7 +12,6 @@ Terms:
 
 from __future__ import annotations
 
-import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from operator import attrgetter
@@ -21,6 +20,7 @@ from typing import Final, NamedTuple
 from mqlite.clock import Clock
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.state import Batch, Claim, LaneGroup, QueueLane
+from mqlite.runtime.locks import new_lock
 from mqlite.types.limits import MAX_BATCH
 
 MAX_UNSETTLED: Final = 2 * MAX_BATCH
@@ -72,7 +72,7 @@ class InFlight:
         """The groups, least recently chosen first, so that equally busy processes take turns."""
         self._clock = clock
         self._on_change_while_stopped = on_change_while_stopped
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._ready_queues = dict.fromkeys(groups[0].lanes)
         """The queues that may have messages."""
         self._filling_lanes: dict[QueueLane, None] = {}

@@ -19,7 +19,6 @@ its handlers. A hint is a notification that a queue may have messages.
 from __future__ import annotations
 
 import os
-import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -39,6 +38,7 @@ from mqlite.receiver.logins import LoginWatch
 from mqlite.receiver.outcomes import COMPLETE, CUT_OFF, Outcome, Reject
 from mqlite.receiver.reports import log
 from mqlite.receiver.state import Batch, Claim, LaneGroup
+from mqlite.runtime.locks import new_lock
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
@@ -79,7 +79,7 @@ class Run:
         self._clock = clock = mq.clock
         self._stopped_at = 0
         self._abandoned = False
-        self._error_lock = threading.Lock()
+        self._error_lock = new_lock()
         self.loop = loop = Scheduler(clock, self._on_dispatcher_error, bell)
         self.watchdog = Scheduler(clock, self._on_dispatcher_error)
         self._wake_timer = self.watchdog.add(lambda now: None)

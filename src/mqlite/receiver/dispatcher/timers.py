@@ -15,6 +15,7 @@ from time import monotonic
 from mqlite.clock import Clock
 from mqlite.receiver.backoff import NEVER, wait_until
 from mqlite.runtime.interrupts import InterruptibleEvent
+from mqlite.runtime.locks import new_lock
 from mqlite.runtime.threads import daemon
 
 Duty = Callable[[int], int | None]
@@ -52,7 +53,7 @@ class Timer:
         self.at = NEVER
         self.at_s = inf
         self._bell = bell
-        self._lock = threading.Lock()
+        self._lock = new_lock()
 
     def wake(self) -> None:
         """Makes the duty due now. This takes no lock, so a signal handler may call it."""

@@ -7,7 +7,6 @@ import asyncio
 import random
 import re
 import secrets
-import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -26,6 +25,7 @@ from mqlite.receiver.payloads import decoded
 from mqlite.receiver.replies import ERROR, PREFIX
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import InterruptibleEvent, run_uninterrupted
+from mqlite.runtime.locks import new_lock
 from mqlite.serialization.decoders import decoder
 from mqlite.types.messages import Body, SendFields
 from mqlite.types.times import Duration
@@ -163,8 +163,8 @@ class Inbox:
         self._calls: dict[str, PendingCall] = {}
         self._queue = ""
         self._called_since_tick = False
-        self._lock = threading.Lock()
-        self._open_lock = threading.Lock()
+        self._lock = new_lock()
+        self._open_lock = new_lock()
         self._deleted = InterruptibleEvent()
 
     @contextmanager

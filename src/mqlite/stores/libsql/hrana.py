@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import math
 import ssl
-import threading
 import time
 from base64 import b64decode, b64encode
 from collections import defaultdict
@@ -27,6 +26,7 @@ import msgspec
 from mqlite import __version__
 from mqlite.engine.steps import Row
 from mqlite.errors import InvalidArgument
+from mqlite.runtime.locks import new_lock
 from mqlite.stores.libsql.failures import (
     NoDatabase,
     Refused,
@@ -148,7 +148,7 @@ class Server:
         self._headers = headers
         self._idle: defaultdict[str, IdleConnections] = defaultdict(IdleConnections)
         """The idle connections, by base URL."""
-        self._lock = threading.Lock()
+        self._lock = new_lock()
 
     def post(self, base: str, body: bytes, deadline: float) -> Response:
         """Sends a request and returns the response.

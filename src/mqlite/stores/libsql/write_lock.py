@@ -9,6 +9,7 @@ from time import monotonic
 
 from mqlite.errors import Unavailable
 from mqlite.runtime.interrupts import taken
+from mqlite.runtime.locks import new_lock
 from mqlite.stores.futures import LockHandle
 
 
@@ -25,7 +26,7 @@ class WriteGate:
     """
 
     def __init__(self) -> None:
-        self.lock = threading.Lock()
+        self.lock = new_lock()
         self.waits = 0
         """The number of operations that had to wait, and then got access."""
         self.waited_s = 0.0

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import queue
-import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -16,6 +15,7 @@ from psycopg.errors import ReadOnlySqlTransaction
 from psycopg.pq import TransactionStatus
 
 from mqlite.errors import MqliteError, Unavailable
+from mqlite.runtime.locks import new_lock
 from mqlite.stores.postgres.connections import Connection
 
 T = TypeVar("T")
@@ -43,7 +43,7 @@ class ConnectionPool:
         """The total time of those waits."""
         self._connect = connect
         self._closed = False
-        self._statistics_lock = threading.Lock()
+        self._statistics_lock = new_lock()
         self._idle: deque[tuple[float, Connection]] = deque()
         """The idle connections, oldest first, each with the monotonic time of its last use."""
         self._permits: queue.SimpleQueue[None] = queue.SimpleQueue()

@@ -25,6 +25,7 @@ from mqlite.errors import Unavailable
 from mqlite.observation.schema import Pool
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import taken
+from mqlite.runtime.locks import new_lock
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.postgres import failures, joined, schema, settings
 from mqlite.stores.postgres.clock import DatabaseClock
@@ -119,7 +120,7 @@ class PostgresStore(RemoteStore):
         self._settling_pool = ConnectionPool(self._connect, _SETTLEMENT_CONNECTIONS)
         self._runners: dict[Connection, PostgresRunner] = {}
         self._floors = QueueFloors()
-        self._caller = threading.Lock()
+        self._caller = new_lock()
         """Held by the one caller that is running an operation on its own thread."""
         self._caller_interruptible = False
         """Whether a signal handler or gevent can interrupt that caller."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any, NoReturn, TypeVar
@@ -14,6 +13,7 @@ from psycopg.pq import TransactionStatus
 from mqlite.engine.state import follow_up_runner
 from mqlite.engine.steps import Effect, Operation
 from mqlite.errors import MqliteError
+from mqlite.runtime.locks import new_lock
 from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.failures import committing, lost_insert_race, reraise
 from mqlite.stores.postgres.notifications.wakeups import has_follow_ups
@@ -45,7 +45,7 @@ class PostgresTransaction(BackendTransaction):
         self._pool = pool
         self._connection = connection
         self._runner = runner
-        self._cancel_lock = threading.Lock()
+        self._cancel_lock = new_lock()
         """Keeps a cancellation from reaching the connection's next user."""
         runner.begin()  # resets the runner's state
         runner.open()  # sends BEGIN

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sqlite3
-import threading
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -14,6 +13,7 @@ from weakref import WeakSet, WeakValueDictionary
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.interrupts import reraise_if_interrupt
 from mqlite.runtime.lazy_imports import asyncio
+from mqlite.runtime.locks import new_lock, new_rlock
 from mqlite.stores.transactions.orm import Unwrapped, packages_of, unproxied, unsupported, unwrap
 
 T = TypeVar("T")
@@ -171,7 +171,7 @@ class ConnectionState:
     __slots__ = ("__weakref__", "cursors", "lock", "prepared")
 
     def __init__(self) -> None:
-        self.lock = threading.RLock()
+        self.lock = new_rlock()
         self.prepared = False
         self.cursors: WeakSet[Any] = WeakSet()
 
@@ -180,7 +180,7 @@ class ConnectionState:
 
 
 _states: WeakValueDictionary[int, ConnectionState] = WeakValueDictionary()
-_states_lock: Final = threading.Lock()
+_states_lock: Final = new_lock()
 
 
 def remember(connection: sqlite3.Connection) -> ConnectionState:

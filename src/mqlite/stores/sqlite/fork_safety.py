@@ -25,12 +25,13 @@ from weakref import WeakSet
 from mqlite.errors import WrongProcess
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import taken
+from mqlite.runtime.locks import new_rlock
 from mqlite.stores.sqlite.inode import mark_in_use
 
 _WAIT_S: Final = 1.0
 _ATTEMPT_S: Final = 0.01
 _NO_FORK_WAIT_S: Final = 30.0
-_fork_lock = threading.RLock()
+_fork_lock = new_rlock()
 _no_fork_blocks: Final[set[threading.Event]] = set()
 """An event for each running `no_fork` block, which is set when the block ends."""
 _all: Final[WeakSet[ForkGuard]] = WeakSet()
@@ -128,7 +129,7 @@ def _in_parent() -> None:
 
 def _in_child() -> None:
     global _fork_lock
-    _fork_lock = threading.RLock()
+    _fork_lock = new_rlock()
     _no_fork_blocks.clear()
     for guard in list(_all):
         if guard.quiet:

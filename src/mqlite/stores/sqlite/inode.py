@@ -11,7 +11,6 @@ import errno
 import os
 import struct
 import sys
-import threading
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
@@ -19,6 +18,7 @@ from zlib import crc32
 
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import reraise_if_interrupt
+from mqlite.runtime.locks import new_lock
 from mqlite.stores.sqlite.companion_files import open_descriptor
 from mqlite.stores.sqlite.lock_keeper import LockKeeper
 
@@ -41,7 +41,7 @@ _NAME_BYTES_START: Final = _ACCESS_BYTE + 1
 _SQLITE_IN_USE_BYTES: Final = {"": 0x40000000 + 2, "-shm": 128}
 """The bytes that SQLite locks in a database and its `-shm` file while it uses them."""
 
-_descriptors_lock = threading.Lock()
+_descriptors_lock = new_lock()
 _used: Final[set[int]] = set()
 _kept: Final[set[int]] = set()
 """`_used` has the descriptors that hold a lock, and `_kept` those that wait to be reused or closed.
@@ -225,7 +225,7 @@ def _leave_to_parent() -> None:
     """Closes the inherited descriptors in a forked child, which would otherwise keep the parent's
     locks alive after its exit. This is safe, because the child has no SQLite locks yet."""
     global _descriptors_lock
-    _descriptors_lock = threading.Lock()
+    _descriptors_lock = new_lock()
     for descriptor in _used | _kept:
         os.close(descriptor)
     _used.clear()

@@ -15,6 +15,7 @@ from mqlite.errors import Closed, Unavailable
 from mqlite.runtime.executors import LastingExecutor
 from mqlite.runtime.interrupts import taken
 from mqlite.runtime.lazy_imports import asyncio
+from mqlite.runtime.locks import new_lock
 from mqlite.stores.name_cache import NoNames
 from mqlite.stores.sqlite.failures import refuse
 from mqlite.stores.sqlite.file.presence import Presence
@@ -64,7 +65,7 @@ class Reader:
         self._presence = presence
         self._runner = _SnapshotRunner(connection.cursor(), clock)
         self._runner.postponed = postponed
-        self.lock = threading.Lock()
+        self.lock = new_lock()
         """Held while the connection is in use."""
         self._finished = False
         self._stalls = StallDetector()

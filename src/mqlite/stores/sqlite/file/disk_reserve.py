@@ -14,7 +14,6 @@ from __future__ import annotations
 import errno
 import os
 import sys
-import threading
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -22,6 +21,7 @@ from typing import Final
 from mqlite.errors import Unavailable
 from mqlite.runtime.interrupts import reraise_if_interrupt
 from mqlite.runtime.lazy_imports import shutil
+from mqlite.runtime.locks import new_lock
 from mqlite.stores.sqlite.companion_files import Companion, companion_of
 from mqlite.stores.sqlite.location import log_of
 
@@ -60,7 +60,7 @@ class Reserve:
         """The space needed by the largest send that was refused since the last `keep`."""
         self._released = False
         """Whether the reserve was released, and has not been restored yet."""
-        self._file_lock = threading.Lock()
+        self._file_lock = new_lock()
         # Opening the database may need the space of a leftover reserve file. The caller must call
         # `keep` as soon as the database is open.
         self.had_leftover_file = alone and self._delete_file()

@@ -6,10 +6,10 @@ later finds none of those writes.
 
 from __future__ import annotations
 
-import threading
 from pathlib import Path
 from typing import Final
 
+from mqlite.runtime.locks import new_lock
 from mqlite.stores.sqlite.failures import FileLost
 from mqlite.stores.sqlite.file.overwrite_detection import OverwriteDetector
 from mqlite.stores.sqlite.inode import Identity, InodeLock, identity
@@ -43,7 +43,7 @@ class Presence:
         self._overwrite_detector = (
             OverwriteDetector(lock, index, log_of(path)) if path and lock else None
         )
-        self._check_lock = threading.Lock()
+        self._check_lock = new_lock()
         self._opened: dict[str, tuple[Path, Identity]] = {}
         """The path and the inode of each file when it was opened, by suffix."""
         if path is not None:

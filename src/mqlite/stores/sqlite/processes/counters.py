@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import mmap
 import os
-import threading
 from array import array
 from bisect import bisect_left
 from contextlib import suppress
@@ -19,6 +18,7 @@ from typing import Final
 from mqlite.engine.steps import Event
 from mqlite.observation.recorder import Recorder
 from mqlite.observation.vocabulary import EVENTS, FILTER_EVENTS, STORAGE_BOUNDS
+from mqlite.runtime.locks import new_lock
 from mqlite.stores.sqlite.companion_files import Companion
 from mqlite.stores.sqlite.processes.registry import slot_suffix, slots
 
@@ -45,7 +45,7 @@ class SharedCounters:
     def __init__(self, database: Path, recorder: Recorder) -> None:
         self._database = database
         self._recorder = recorder
-        self._lock = threading.Lock()
+        self._lock = new_lock()
         self._slot = -1
         self._records: dict[int, memoryview] = {}
         self._numbers: memoryview = memoryview(b"").cast("q")

@@ -228,10 +228,12 @@ def check_schema(caller: Caller) -> None:
     """Checks that the connection's file holds a writable queue of this version. Raises Unavailable,
     DatabaseLocked, SchemaMismatch."""
     path = caller.file = main_file(caller.connection)
-    if not path.exists():
+    try:
+        path.stat()  # `exists` would swallow a signal handler's TimeoutError, which is an OSError.
+    except (FileNotFoundError, NotADirectoryError):
         raise Unavailable(
             f"{path} was deleted or moved while the connection was open", reason="database_gone"
-        )
+        ) from None
     refuse_other_log(path)
     cursor = sqlite3.Cursor(caller.connection)
     try:

@@ -31,6 +31,7 @@ from typing import Any, Final, TypeVar
 from mqlite.engine.steps import Operation
 from mqlite.errors import MqliteError, Unavailable
 from mqlite.runtime.interrupts import run_uninterrupted, taken
+from mqlite.runtime.locks import new_lock
 from mqlite.runtime.threads import daemon
 from mqlite.stores.futures import (
     AsyncTicket,
@@ -79,16 +80,16 @@ class Writer:
         self._logger = logger
         self.commits_are_fast = commits_are_fast
         self._stalls = StallDetector()
-        self.lock = self._writer_lock = threading.Lock()
+        self.lock = self._writer_lock = new_lock()
         """The writer lock."""
         self._tasks = TasksByLoop(backlog.drop, self._timeout_error)
         self.threadless = False
         """Whether threads wait for the lock themselves, without the writer thread or group
         commit."""
-        self._priority_lock = threading.Lock()
+        self._priority_lock = new_lock()
         """Held by a thread that has waited long for the writer lock, so that it gets that lock
         next."""
-        self._start_lock = threading.Lock()
+        self._start_lock = new_lock()
         self._thread: threading.Thread | None = None
 
     def _add_to_backlog(self, ticket: Ticket) -> None:
