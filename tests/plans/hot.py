@@ -31,7 +31,7 @@ _TOPIC: Final = "sqlite_autoindex_mqlite_topics_1 (name=?)"
 HOT: Final[dict[str, list[str]]] = {
     # What operators ask for
     "bulk_actions.SELECT_NEWEST": ["rowid (rowid>?)"],
-    "bulk_actions.SELECT_THESE": ["rowid (rowid=?)"],
+    "bulk_actions.LOCK_MESSAGES": ["rowid (rowid=?)"],
     "bulk_actions.SELECT_IN_WORKFLOW": ["rowid (rowid=?)", "mqlite_jobs_id (job_id=?)"],
     "bulk_actions.SELECT_LIVE": ["rowid (rowid=?)"],
     "bulk_actions.SELECT_QUEUES_FROM": ["rowid (rowid>?)"],
@@ -57,7 +57,7 @@ HOT: Final[dict[str, list[str]]] = {
         "rowid (rowid=?)",
         "mqlite_failures_message (seq=?)",
     ],
-    "uncounted_starts.SELECT_HELD": [ROWID, "mqlite_failures_message (seq=?)"],
+    "uncounted_starts.SELECT_WITH_LATEST_RECORD": [ROWID, "mqlite_failures_message (seq=?)"],
     "uncounted_starts.DELETE_OLDEST": [
         "mqlite_failures_message (seq=? AND id<?)",
         "mqlite_failures_message (seq=?)",
@@ -75,14 +75,14 @@ HOT: Final[dict[str, list[str]]] = {
     "job_search.SELECT_LATEST[queue]": ["mqlite_jobs_queue (queue_name=? AND seq<?)"],
     "job_search.SELECT_LATEST[number]": ["rowid (rowid>? AND rowid<?)"],
     "job_search.SELECT_LOCKED": ["walk mqlite_messages_locked", "sort"],
-    "job_search.SELECT_THESE": ["rowid (rowid=?)"],
+    "job_search.SELECT_CANDIDATES": ["rowid (rowid=?)"],
     "browse.SELECT_EARLIEST[retrying]": ["mqlite_messages_retrying (queue_id=? AND seq>?)"],
     "browse.SELECT_LATEST[retrying]": ["mqlite_messages_retrying (queue_id=? AND seq<?)"],
     "browse.SELECT_FAILED": ["rowid (rowid=?)", "mqlite_failures_message (seq=?)"],
     "job_retention.LOCK_FINISHED": ["mqlite_jobs_id (job_id=?)"],
     # Steps and waits
-    "checkpoints.KEEP_HELD": [ROWID],
-    "checkpoints.CHECK_HELD": [ROWID],
+    "checkpoints.LOCK_LEASED": [ROWID],
+    "checkpoints.CHECK_LEASED": [ROWID],
     "checkpoints.SAVE": [],
     "checkpoints.INSERT_SIGNAL": [],
     "checkpoints.REPLACE_SIGNAL": [_STEP],
@@ -101,7 +101,7 @@ HOT: Final[dict[str, list[str]]] = {
     "parking.SELECT_WAIT": [_STEP, _CHILDREN, _JOB],
     "parking.PARK_JOB": [ROWID],
     "parking.PARK_MESSAGE": [ROWID],
-    "parking.END_TTL": [ROWID],
+    "parking.CLEAR_TTL": [ROWID],
     "parking.ADOPT": [_JOB],
     "parking.SELECT_ANCESTOR": [_JOB, ROWID],
     "parking.CLEAR_TIMEOUTS": [_STEPS],
@@ -148,7 +148,7 @@ HOT: Final[dict[str, list[str]]] = {
     "send.INTO_MESSAGES + IN_LINE": [],
     "send.SELECT_CANCELABLE": [ROWID],
     # Publish
-    "publishing.SELECT_KNOWN": [
+    "publishing.SELECT_EARLIER_PUBLICATION": [
         "mqlite_messages_id (message_id=?)",
         ROWID,
         "mqlite_finished_id (message_id=?)",
@@ -174,12 +174,12 @@ HOT: Final[dict[str, list[str]]] = {
     "receive_attempts.SELECT_ATTEMPT": ["key (queue_id=? AND attempt_id=?)"],
     "receive_attempts.SELECT_STILL_LOCKED": [ROWID],
     "receive_attempts.RECORD": [],
-    "receive_attempts.REPEATED": ["key (queue_id=? AND attempt_id=?)"],
+    "receive_attempts.UPDATE_RECORD": ["key (queue_id=? AND attempt_id=?)"],
     "receive_attempts.FORGET": ["key (queue_id=? AND attempt_id=?)"],
     "restoring.RESTORE": [],
-    "restoring.KEEP": [],
+    "restoring.INSERT_FINISHED": [],
     # Access keys: once for every request that carries one
-    "keys.SELECT_PRESENTED": ["key (digest=?)"],
+    "keys.SELECT_BY_DIGEST": ["key (digest=?)"],
     # Retry, and arguments
     "bulk_actions.SELECT_FAILED_JOBS": [ROWID],
     "job_arguments.SELECT_ARGUMENTS": [ROWID],
@@ -191,7 +191,7 @@ HOT: Final[dict[str, list[str]]] = {
     "job_retry.RESTORE_JOBS": [ROWID, "key (job_id=?)"],
     "job_tracking.LOCK_CANCELED": [ROWID],
     "deadletters.SELECT_DEAD_JOBS": ["mqlite_messages_dead (queue_id=?)"],
-    "deadletters.SELECT_THESE_DEAD_JOBS": [
+    "deadletters.SELECT_CHOSEN_DEAD_JOBS": [
         "mqlite_messages_dead (queue_id=? AND seq=? AND state=?)",
         "sort",
     ],
@@ -204,7 +204,7 @@ HOT: Final[dict[str, list[str]]] = {
         "mqlite_dependencies_after (after_id=?)",
         _JOB,
     ],
-    "dependents.MARK_LEFT": [ROWID, "rowid (rowid>?)"],
+    "dependents.MARK_LEFT_CANCELED": [ROWID, "rowid (rowid>?)"],
     "canceled_steps.SELECT_CAUSES": [ROWID, "key (job_id=? AND place>?)", _JOB],
     "canceled_steps.KEEP_MESSAGES": [ROWID],
     "canceled_steps.DELETE": [ROWID],
@@ -218,8 +218,8 @@ HOT: Final[dict[str, list[str]]] = {
     "job_retention.SET_FORGET_AT": [_JOB],
     # Jobs
     "job_enqueueing.INSERT_JOB": [],
-    "job_enqueueing.HOLD_EXPIRY": [ROWID],
-    "job_enqueueing.FOLLOW": [_JOB],
+    "job_enqueueing.SUSPEND_EXPIRY": [ROWID],
+    "job_enqueueing.MARK_FOLLOWED": [_JOB],
     "job_enqueueing.INSERT_DEPENDENCY": [],
     "job_limits.VACATE": ["mqlite_slots_holder (seq=?)", ROWID],
     "job_limits.HOLD": ["mqlite_slots_holder (seq=?)", ROWID],
@@ -240,10 +240,10 @@ HOT: Final[dict[str, list[str]]] = {
     "job_limits.SELECT_NEXT_TO_EXPIRE": ["mqlite_slots_due (free_at>?)"],
     "job_tracking.SELECT_JOB": [_JOB, ROWID],
     "job_tracking.SELECT_JOBS": [_JOB, ROWID],
-    "job_tracking.SELECT_AFTER": ["key (job_id=? AND place>?)"],
+    "job_tracking.SELECT_PREDECESSORS": ["key (job_id=? AND place>?)"],
     "job_tracking.SELECT_UNFINISHED": [ROWID, _JOB],
     "job_tracking.SELECT_INTERRUPTED": ["mqlite_jobs_interrupted (queue_id=? AND lease_until>?)"],
-    "job_tracking.REPORT": [ROWID],
+    "job_tracking.SET_PROGRESS": [ROWID],
     "job_state.SET_PHASE_WHEN_DUE": [ROWID],
     "job_state.CLEAR_PROGRESS": [ROWID],
     "job_state.CLEAR_PROGRESS_OF_ONE": [ROWID],
@@ -251,7 +251,7 @@ HOT: Final[dict[str, list[str]]] = {
     "job_state.RESET_AFTER_FAILURE": [ROWID],
     "job_state.REOPEN": [_JOB],
     "job_results.KEEP_RESULT": [ROWID],
-    "job_results.SELECT_FREED": [ROWID],
+    "job_results.SELECT_FREED_BYTES": [ROWID],
     "job_state.COPY_ATTEMPTS": [ROWID],
     "job_state.EXTEND_RETENTION": [ROWID],
     "job_state.END": [ROWID],
@@ -380,7 +380,7 @@ HOT: Final[dict[str, list[str]]] = {
     "deliveries.SELECT_LIVE_BY_SEQ": [ROWID],
     "deliveries.SELECT_FINISHED": ["mqlite_finished_id (message_id=? AND queue_id=?)", "sort"],
     "deliveries.SELECT_FINISHED_BY_SEQ": [ROWID],
-    "deliveries.SELECT_NUMBERS": ["mqlite_messages_id (message_id=? AND queue_id=?)"],
+    "deliveries.SELECT_SEQS_BY_ID": ["mqlite_messages_id (message_id=? AND queue_id=?)"],
     "deliveries.SELECT_HELD": ["mqlite_messages_id (message_id=? AND queue_id=?)"],
     "deliveries.EXTEND": [ROWID],
     "delivery_status.SELECT_DELIVERIES": [
@@ -452,7 +452,7 @@ HOT: Final[dict[str, list[str]]] = {
     "runs.SET_NEXT_RUN": [ROWID],
     "runs.SELECT_RUN": [f"{_RUN} (schedule_id=? AND scheduled_for=?)"],
     "runs.SELECT_RUNS": [f"{_RUN} (schedule_id=? AND scheduled_for<?)"],
-    "runs.RECORD": [],
+    "runs.UPSERT_RUN": [],
     "runs.SELECT_UNFINISHED": [
         "mqlite_runs_running (schedule_id=?)",
         "mqlite_messages_id (message_id=?)",
@@ -467,13 +467,13 @@ HOT: Final[dict[str, list[str]]] = {
         "mqlite_finished_id (message_id=?)",
     ],
     "runs.ANY_OLD": ["mqlite_runs_finished (finished_at>? AND finished_at<?)"],
-    "runs.FORGET": [ROWID, "mqlite_runs_finished (finished_at>? AND finished_at<?)"],
+    "runs.DELETE_OLD": [ROWID, "mqlite_runs_finished (finished_at>? AND finished_at<?)"],
     "schedules.SELECT_SCHEDULE": [ROWID],
     # Dead letters
     "deadletters.SELECT_DEAD": ["mqlite_messages_dead (queue_id=? AND seq>? AND seq<?)"],
-    "deadletters.SELECT_THESE_DEAD": ["mqlite_messages_dead (queue_id=? AND seq=? AND state=?)"],
+    "deadletters.LOCK_CHOSEN_DEAD": ["mqlite_messages_dead (queue_id=? AND seq=? AND state=?)"],
     "deadletters.COUNT_OLD": ["mqlite_messages_dead (queue_id=?)"],
-    "deadletters.COUNT_THESE": ["mqlite_messages_dead (queue_id=? AND seq=? AND state=?)"],
+    "deadletters.COUNT_CHOSEN": ["mqlite_messages_dead (queue_id=? AND seq=? AND state=?)"],
     "deadletters.SELECT_LAST_DEAD": ["mqlite_messages_dead (queue_id=?)"],
     "deadletters.REVIVE": [ROWID],
     "deadletters.COPY": [ROWID],
@@ -484,7 +484,9 @@ HOT: Final[dict[str, list[str]]] = {
     "retention.SELECT_DEAD_UP_TO": ["mqlite_messages_dead (queue_id=? AND seq<?)"],
     # Schedules
     "schedules.SELECT_NAMED": ["sqlite_autoindex_mqlite_schedules_1 (target=? AND name=?)"],
-    "schedules.SELECT_SIZES_OF": ["sqlite_autoindex_mqlite_schedules_1 (target=? AND name>?)"],
+    "schedules.SELECT_SIZES_OF_TARGET": [
+        "sqlite_autoindex_mqlite_schedules_1 (target=? AND name>?)"
+    ],
     # Looking
     **{
         f"browse.{name}[{source}]": access
@@ -560,7 +562,7 @@ COLD: Final[dict[str, str]] = {
     "traffic.SELECT_JOBS": "once a minute, a bounded number of the newest rows",
     "traffic.SELECT_MESSAGES": "once a minute, a bounded number of the newest rows",
     "traffic.SELECT_RECEIPTS": "once a minute, a bounded number of the newest rows",
-    "runs.SELECT_AHEAD": "once a minute, one row of each schedule and its latest run",
+    "runs.SELECT_AHEAD_OF_CLOCK": "once a minute, one row of each schedule and its latest run",
     "browse.COUNT_QUEUES": _ONCE,
     "browse.COUNT_SUBSCRIPTIONS": _ONCE,
     "catalog.SELECT_QUEUES": _ONCE,
@@ -575,11 +577,11 @@ COLD: Final[dict[str, str]] = {
     "queues.SET_PAUSED": _ONCE,
     "queues.UNLOCK": _ONCE,
     "queues.MARK_DELETED": _ONCE,
-    "queues.COUNT_SOME": _ONCE,
+    "queues.COUNT_UP_TO_LIMIT": _ONCE,
     "schedules.SELECT_NAMED_ANYWHERE": _ONCE,
     "schedules.SELECT_SCHEDULES": _ONCE,
     "schedules.SELECT_SIZES": _ONCE,
-    "schedules.SELECT_THESE": _ONCE,
+    "schedules.SELECT_BY_IDS": _ONCE,
     "schedules.INSERT_SCHEDULE": _ONCE,
     "schedules.UPDATE_SCHEDULE": _ONCE,
     "schedules.SET_PAUSED": _ONCE,

@@ -274,6 +274,11 @@ SELECT seq FROM (
     + coalesce(octet_length(dead_letter_description), 0)
  FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
+-- bulk_actions.LOCK_MESSAGES (for_update, waits)
+    SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, state FROM mqlite_messages
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 ORDER BY seq
+ FOR UPDATE;
+
 -- bulk_actions.SELECT_FAILED_JOBS (no_lock, of_jobs)
     SELECT job_id FROM mqlite_jobs WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND phase || '' = 'failed';
 
@@ -290,11 +295,6 @@ SELECT seq FROM (
 
 -- bulk_actions.SELECT_QUEUES_FROM (no_lock)
 SELECT id, name FROM mqlite_queues WHERE id >= $1 AND +deleted_at IS NULL ORDER BY id LIMIT nullif($2::bigint, -1);
-
--- bulk_actions.SELECT_THESE (for_update, waits)
-    SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, state FROM mqlite_messages
-     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 ORDER BY seq
- FOR UPDATE;
 
 -- canceled_steps.DELETE (write, waits)
 DELETE FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id + 0 = 0 RETURNING payload_id;
@@ -358,7 +358,7 @@ SELECT name, queue_id, expr FROM mqlite_subscriptions WHERE topic = $1 ORDER BY 
 -- catalog.SELECT_TOPIC (no_lock)
 SELECT id, uuid, name, paused, created_at FROM mqlite_topics WHERE name = $1;
 
--- checkpoints.CHECK_HELD (no_lock)
+-- checkpoints.CHECK_LEASED (no_lock)
 SELECT job_id, expires_at, set_config('mqlite.lease', seq || ' ' || lock_token, true) FROM mqlite_messages WHERE
     seq = $1 AND queue_id = $2 AND state || '' = 'locked' AND lock_token = $3 AND (locked_until > $4 OR substr(lock_token, 24, 1) = 'w');
 
@@ -370,7 +370,7 @@ SELECT count(*) FROM mqlite_checkpoints WHERE job_id = $1 AND kind = 'signal';
     VALUES ($1, 'signal', $2, 'completed', $3, $4, $5)
     ON CONFLICT (job_id, name, kind) DO NOTHING RETURNING id;
 
--- checkpoints.KEEP_HELD (keep, waits)
+-- checkpoints.LOCK_LEASED (keep, waits)
 SELECT job_id, expires_at, 0 FROM mqlite_messages WHERE
     seq = $1 AND queue_id = $2 AND state || '' = 'locked' AND lock_token = $3 AND (locked_until > $4 OR substr(lock_token, 24, 1) = 'w')
  FOR KEY SHARE;
@@ -470,14 +470,19 @@ INSERT INTO mqlite_payloads (body, properties) VALUES ($1, $2);
      ORDER BY seq
     RETURNING job_id, seq;
 
+-- deadletters.COUNT_CHOSEN (no_lock)
+    SELECT count(*) FROM mqlite_messages
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 AND state || '' = 'dead_lettered'
+       AND enqueued_at < $3;
+
 -- deadletters.COUNT_OLD (no_lock)
     SELECT count(*) FROM mqlite_messages
      WHERE queue_id = $1 AND state = 'dead_lettered' AND enqueued_at < $2;
 
--- deadletters.COUNT_THESE (no_lock)
-    SELECT count(*) FROM mqlite_messages
+-- deadletters.LOCK_CHOSEN_DEAD (for_update, waits)
+    SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, enqueued_at, group_id FROM mqlite_messages
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 AND state || '' = 'dead_lettered'
-       AND enqueued_at < $3;
+ FOR UPDATE;
 
 -- deadletters.REVIVE (write, waits)
     UPDATE mqlite_messages
@@ -489,6 +494,11 @@ INSERT INTO mqlite_payloads (body, properties) VALUES ($1, $2);
            dead_letter_reason = NULL, dead_letter_description = NULL
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($7::text::jsonb)::bigint)) AND state || '' = 'dead_lettered'
     RETURNING head, expires_at;
+
+-- deadletters.SELECT_CHOSEN_DEAD_JOBS (no_lock)
+    SELECT job_id FROM mqlite_messages
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 AND state || '' = 'dead_lettered'
+       AND enqueued_at < $3 ORDER BY +seq LIMIT nullif($4::bigint, -1);
 
 -- deadletters.SELECT_DEAD (skip_locked)
     SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, enqueued_at, group_id FROM mqlite_messages
@@ -503,16 +513,6 @@ INSERT INTO mqlite_payloads (body, properties) VALUES ($1, $2);
 -- deadletters.SELECT_LAST_DEAD (no_lock)
     SELECT seq FROM mqlite_messages
      WHERE queue_id = $1 AND state = 'dead_lettered' ORDER BY seq DESC LIMIT 1;
-
--- deadletters.SELECT_THESE_DEAD (for_update, waits)
-    SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, enqueued_at, group_id FROM mqlite_messages
-     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 AND state || '' = 'dead_lettered'
- FOR UPDATE;
-
--- deadletters.SELECT_THESE_DEAD_JOBS (no_lock)
-    SELECT job_id FROM mqlite_messages
-     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 AND state || '' = 'dead_lettered'
-       AND enqueued_at < $3 ORDER BY +seq LIMIT nullif($4::bigint, -1);
 
 -- dedup.REMEMBER (write, waits)
     INSERT INTO mqlite_dedup (queue_id, key, body_digest, seq, seen_at) VALUES ($1, $2, $3, $4, $5)
@@ -580,7 +580,7 @@ UPDATE mqlite_messages SET state = 'active' WHERE seq = $1;
     SELECT seq, state, lock_token, seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages WHERE seq = $1 AND queue_id = $2
  FOR UPDATE;
 
--- deliveries.SELECT_NUMBERS (no_lock)
+-- deliveries.SELECT_SEQS_BY_ID (no_lock)
     SELECT message_id, max(seq) FROM mqlite_messages
      WHERE left(message_id, 100) = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND message_id <> '' AND length(message_id) = 36
        AND queue_id = $2 GROUP BY message_id;
@@ -603,7 +603,7 @@ SELECT enqueued_at, payload_id, CASE WHEN payload_id IS NULL THEN body ELSE (SEL
     SELECT coalesce(idempotency_key, ''), scheduled_at, coalesce(conflicts, 0)
       FROM mqlite_payloads WHERE id = $1;
 
--- dependents.MARK_LEFT (write, waits, of_jobs)
+-- dependents.MARK_LEFT_CANCELED (write, waits, of_jobs)
     UPDATE mqlite_finished SET redriven_after = (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0)
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id + 0 = 0;
 
@@ -838,7 +838,7 @@ DELETE FROM mqlite_failures WHERE
     AND NOT EXISTS (SELECT 1 FROM mqlite_finished AS f WHERE f.seq = mqlite_failures.seq)
     AND NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = mqlite_failures.seq);
 
--- doctor.SELECT_LIVE (no_lock)
+-- doctor.SELECT_QUEUE_IDS (no_lock)
 SELECT id FROM mqlite_queues WHERE deleted_at IS NULL;
 
 -- doctor.SELECT_STRANDED (no_lock, of_jobs)
@@ -1201,14 +1201,6 @@ SELECT j.seq,
       FROM mqlite_messages AS b WHERE b.seq = j.seq)) END
  FROM mqlite_jobs AS j WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
--- job_enqueueing.FOLLOW (write, waits, of_jobs)
-    UPDATE mqlite_jobs SET followed = 1 WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)))
-    RETURNING job_id, phase, workflow, step;
-
--- job_enqueueing.HOLD_EXPIRY (write, waits)
-    UPDATE mqlite_messages SET expires_at = 0
-     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND expires_at > 0;
-
 -- job_enqueueing.INSERT_DEPENDENCY (write, waits)
     INSERT INTO mqlite_dependencies (job_id, place, after_id) VALUES ($1, $2, $3);
 
@@ -1224,8 +1216,16 @@ SELECT j.seq,
      WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)))
  FOR KEY SHARE;
 
+-- job_enqueueing.MARK_FOLLOWED (write, waits, of_jobs)
+    UPDATE mqlite_jobs SET followed = 1 WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)))
+    RETURNING job_id, phase, workflow, step;
+
 -- job_enqueueing.SELECT_CALLS (no_lock, of_jobs)
 SELECT job_id, call_id FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
+
+-- job_enqueueing.SUSPEND_EXPIRY (write, waits)
+    UPDATE mqlite_messages SET expires_at = 0
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND expires_at > 0;
 
 -- job_limits.EXTEND_HOLD (write, waits)
 UPDATE mqlite_slots SET free_at = $1 + per_ms WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint)) AND seq IS NOT NULL AND free_at + 0 > 0;
@@ -1258,7 +1258,7 @@ SELECT seq, limit_key FROM mqlite_slots WHERE seq = ANY (ARRAY(SELECT jsonb_arra
 -- job_results.KEEP_RESULT (write, waits, of_jobs)
 UPDATE mqlite_jobs SET result = $1 WHERE seq = $2 AND forget_at = 0;
 
--- job_results.SELECT_FREED (no_lock)
+-- job_results.SELECT_FREED_BYTES (no_lock)
     SELECT coalesce(sum(body_size), 0) FROM mqlite_messages
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND 0 = (SELECT retain_completed_ms FROM mqlite_queues WHERE id = queue_id);
 
@@ -1325,6 +1325,16 @@ SELECT seq FROM mqlite_jobs WHERE queue_id = $1 AND unique_key = $2 AND unique_k
 -- job_retry.SELECT_JOB (no_lock, of_jobs)
 SELECT seq, phase, queue_id FROM mqlite_jobs WHERE job_id = $1;
 
+-- job_search.SELECT_CANDIDATES (no_lock, of_jobs)
+    SELECT
+    CASE WHEN j.keep_arguments = 1 THEN coalesce(length(j.arguments), m.body_size, 0) ELSE 0 END
+, j.job_id, j.queue_name, j.seq,
+    CASE WHEN j.phase <> 'open' THEN j.phase WHEN m.state = 'active' THEN 'queued'
+         WHEN m.state = 'locked' THEN 'running' ELSE m.state END
+, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
+    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state || '' = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true
+     WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND $2 IN ('', j.queue_name) AND $3 IN ('', j.subject);
+
 -- job_search.SELECT_LATEST[id] (no_lock, of_jobs)
 SELECT seq FROM mqlite_jobs WHERE job_id = $1 AND seq < $2 ORDER BY seq DESC LIMIT nullif($3::bigint, -1);
 
@@ -1342,16 +1352,6 @@ SELECT seq FROM mqlite_jobs WHERE followed + step > 0 AND workflow = (SELECT w.w
 
 -- job_search.SELECT_LOCKED (no_lock)
     SELECT seq FROM mqlite_messages WHERE state = 'locked' AND +seq < $1 ORDER BY +seq DESC LIMIT nullif($2::bigint, -1);
-
--- job_search.SELECT_THESE (no_lock, of_jobs)
-    SELECT
-    CASE WHEN j.keep_arguments = 1 THEN coalesce(length(j.arguments), m.body_size, 0) ELSE 0 END
-, j.job_id, j.queue_name, j.seq,
-    CASE WHEN j.phase <> 'open' THEN j.phase WHEN m.state = 'active' THEN 'queued'
-         WHEN m.state = 'locked' THEN 'running' ELSE m.state END
-, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
-    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state || '' = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true
-     WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND $2 IN ('', j.queue_name) AND $3 IN ('', j.subject);
 
 -- job_state.ACTIVATE (write, waits)
     UPDATE mqlite_messages SET state = 'active' WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND state || '' = 'deferred'
@@ -1458,12 +1458,6 @@ UPDATE mqlite_jobs SET error = $1 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elem
 -- job_tracking.LOCK_CANCELED (write, waits, of_jobs)
 UPDATE mqlite_jobs SET former_key = '' WHERE seq = $1 AND phase || '' = 'canceled' RETURNING seq;
 
--- job_tracking.REPORT (write, waits, of_jobs)
-UPDATE mqlite_jobs SET progress = $1, note = $2 WHERE seq = $3 AND forget_at = 0;
-
--- job_tracking.SELECT_AFTER (no_lock)
-SELECT after_id FROM mqlite_dependencies WHERE job_id = $1 AND place >= 0 ORDER BY place;
-
 -- job_tracking.SELECT_INTERRUPTED (no_lock, of_jobs)
     SELECT job_id FROM mqlite_jobs WHERE queue_id = $1 AND lease_until > $2 AND lease_until > 0;
 
@@ -1490,15 +1484,24 @@ SELECT j.error, j.result,
 , j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
     THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
 
+-- job_tracking.SELECT_PREDECESSORS (no_lock)
+SELECT after_id FROM mqlite_dependencies WHERE job_id = $1 AND place >= 0 ORDER BY place;
+
 -- job_tracking.SELECT_UNFINISHED (for_update, waits, of_jobs)
     SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, queue_id FROM mqlite_messages
      WHERE seq = (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = $1 AND j.forget_at = 0)
        AND state <> 'dead_lettered'
  FOR UPDATE;
 
+-- job_tracking.SET_PROGRESS (write, waits, of_jobs)
+UPDATE mqlite_jobs SET progress = $1, note = $2 WHERE seq = $3 AND forget_at = 0;
+
 -- keys.INSERT_KEY (write, waits)
     INSERT INTO mqlite_keys (digest, id, name, permissions, created_at, expires_at)
     VALUES ($1, $2, $3, $4, $5, $6) ON CONFLICT DO NOTHING RETURNING id;
+
+-- keys.SELECT_BY_DIGEST (no_lock)
+SELECT id, permissions, expires_at, revoked_at FROM mqlite_keys WHERE digest = $1;
 
 -- keys.SELECT_KEYS_BY_ID (no_lock)
 SELECT id, name, permissions, created_at, expires_at, revoked_at FROM mqlite_keys WHERE id > $1 ORDER BY id LIMIT nullif($2::bigint, -1);
@@ -1512,9 +1515,6 @@ SELECT id, name, permissions, created_at, expires_at, revoked_at FROM mqlite_key
 -- keys.SELECT_OLDER_KEYS (no_lock)
     SELECT id, name, permissions, created_at, expires_at, revoked_at FROM mqlite_keys
      WHERE (created_at, id) < ($1, $2) ORDER BY created_at DESC, id DESC LIMIT nullif($3::bigint, -1);
-
--- keys.SELECT_PRESENTED (no_lock)
-SELECT id, permissions, expires_at, revoked_at FROM mqlite_keys WHERE digest = $1;
 
 -- keys.SET_REVOKED (write, waits)
 UPDATE mqlite_keys SET revoked_at = $1 WHERE id = $2;
@@ -1577,7 +1577,7 @@ UPDATE mqlite_keys SET revoked_at = $1 WHERE id = $2;
 -- parking.CLEAR_TIMEOUTS (write, waits)
 DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND fatal = 1 AND kind = 'wait' RETURNING job_id, name, saved_at, value;
 
--- parking.END_TTL (write, waits)
+-- parking.CLEAR_TTL (write, waits)
 UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE seq = $1;
 
 -- parking.INSERT_WAIT (write, waits)
@@ -1667,7 +1667,7 @@ UPDATE mqlite_jobs SET parked_in = $1, phase = $2 WHERE seq = $3 RETURNING seq, 
     ) VALUES
  ($1, $2, $3, $4, $5, $6);
 
--- publishing.SELECT_KNOWN (advisory, waits, locks key)
+-- publishing.SELECT_EARLIER_PUBLICATION (advisory, waits, locks key)
     SELECT p.id, p.fingerprint, p.scheduled_at
       FROM mqlite_messages AS d JOIN mqlite_payloads AS p ON p.id = d.payload_id
      WHERE (left(d.message_id, 100) = left($1, 100) AND d.message_id = $1) AND d.message_id <> '' AND p.fingerprint IS NOT NULL
@@ -1681,7 +1681,7 @@ UPDATE mqlite_jobs SET parked_in = $1, phase = $2 WHERE seq = $3 RETURNING seq, 
         SELECT 1 FROM mqlite_queues AS q WHERE q.id = d.queue_id AND q.deleted_at IS NULL)
      LIMIT 1;
 
--- queues.COUNT_SOME (no_lock)
+-- queues.COUNT_UP_TO_LIMIT (no_lock)
 SELECT 'active', count(*) FROM (SELECT 1 FROM mqlite_messages WHERE queue_id = $1 AND state = 'active' AND head = 1 AND priority = 0 AND sort_at = 0 LIMIT 1001) AS of_state UNION ALL SELECT 'aside', count(*) FROM (SELECT 1 FROM mqlite_messages WHERE queue_id = $2 AND state = 'active' AND (head = 0 OR priority <> 0 OR sort_at <> 0) LIMIT 1001) AS of_state UNION ALL SELECT 'locked', count(*) FROM (SELECT 1 FROM mqlite_messages WHERE queue_id = $3 AND state = 'locked' LIMIT 1001) AS of_state UNION ALL SELECT 'deferred', count(*) FROM (SELECT 1 FROM mqlite_messages WHERE queue_id = $4 AND state = 'deferred' LIMIT 1001) AS of_state UNION ALL SELECT 'scheduled', count(*) FROM (SELECT 1 FROM mqlite_messages WHERE queue_id = $5 AND state = 'scheduled' LIMIT 1001) AS of_state UNION ALL SELECT 'dead_lettered', count(*) FROM (SELECT 1 FROM mqlite_messages WHERE queue_id = $6 AND state = 'dead_lettered' LIMIT 1001) AS of_state;
 
 -- queues.INSERT_QUEUE (write, waits)
@@ -1996,9 +1996,6 @@ DELETE FROM mqlite_attempts WHERE queue_id = $1 AND attempt_id = $2;
     VALUES ($1, $2, $3, $4, $5) ON CONFLICT (queue_id, attempt_id) DO UPDATE
        SET mode = excluded.mode, answer = excluded.answer, expires_at = excluded.expires_at;
 
--- receive_attempts.REPEATED (write, waits)
-    UPDATE mqlite_attempts SET answer = $1 WHERE queue_id = $2 AND attempt_id = $3;
-
 -- receive_attempts.SELECT_ATTEMPT (advisory, waits, locks engine)
     SELECT mode, answer FROM mqlite_attempts
      WHERE queue_id = $1 AND attempt_id = $2 AND expires_at > $3;
@@ -2007,6 +2004,9 @@ DELETE FROM mqlite_attempts WHERE queue_id = $1 AND attempt_id = $2;
     SELECT seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id FROM mqlite_messages
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 AND state || '' = 'locked'
        AND locked_until > $3;
+
+-- receive_attempts.UPDATE_RECORD (write, waits)
+    UPDATE mqlite_attempts SET answer = $1 WHERE queue_id = $2 AND attempt_id = $3;
 
 -- removal.DEAD_LETTER (write, waits)
     UPDATE mqlite_messages
@@ -2054,7 +2054,7 @@ DELETE FROM mqlite_messages WHERE seq = $1;
     SELECT seq, lock_token, locked_until FROM mqlite_messages
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 AND state || '' = 'locked';
 
--- restoring.KEEP (write, waits)
+-- restoring.INSERT_FINISHED (write, waits)
     INSERT INTO mqlite_finished (
         seq, queue_id, outcome, finished_at, delivery_count, failure_count, enqueued_at, visible_at,
         group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body)
@@ -2119,22 +2119,12 @@ SELECT 1 FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= $1 LIMIT 1;
                AND m.state <> 'dead_lettered' AND EXISTS (
         SELECT 1 FROM mqlite_queues AS q WHERE q.id = m.queue_id AND q.deleted_at IS NULL));
 
--- runs.FORGET (write, waits)
+-- runs.DELETE_OLD (write, waits)
     DELETE FROM mqlite_runs WHERE id IN (
         SELECT id FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= $1 LIMIT nullif($2::bigint, -1))
     RETURNING 1;
 
--- runs.RECORD (write, waits)
-    INSERT INTO mqlite_runs (
-        schedule_id, scheduled_for, status, message_id, started_at, finished_at, error)
-    VALUES ($1, $2, $3, $4, $5, $6, $7)
-        ON CONFLICT (schedule_id, scheduled_for) DO UPDATE SET
-        status = excluded.status, message_id = excluded.message_id, error = excluded.error,
-        started_at = excluded.started_at, finished_at = excluded.finished_at
-        WHERE mqlite_runs.status = 'queued'
-    RETURNING id, scheduled_for, status, message_id, started_at, finished_at, error;
-
--- runs.SELECT_AHEAD (no_lock)
+-- runs.SELECT_AHEAD_OF_CLOCK (no_lock)
     SELECT id FROM mqlite_schedules AS s WHERE next_run_at > 0 AND ($1 < updated_at OR $1 < (
         SELECT started_at FROM mqlite_runs AS r
          WHERE r.schedule_id = s.id ORDER BY scheduled_for DESC LIMIT 1));
@@ -2174,6 +2164,16 @@ SELECT 1 FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= $1 LIMIT 1;
 -- runs.SET_NEXT_RUN (write, waits)
 UPDATE mqlite_schedules SET next_run_at = $1 WHERE id = $2;
 
+-- runs.UPSERT_RUN (write, waits)
+    INSERT INTO mqlite_runs (
+        schedule_id, scheduled_for, status, message_id, started_at, finished_at, error)
+    VALUES ($1, $2, $3, $4, $5, $6, $7)
+        ON CONFLICT (schedule_id, scheduled_for) DO UPDATE SET
+        status = excluded.status, message_id = excluded.message_id, error = excluded.error,
+        started_at = excluded.started_at, finished_at = excluded.finished_at
+        WHERE mqlite_runs.status = 'queued'
+    RETURNING id, scheduled_for, status, message_id, started_at, finished_at, error;
+
 -- schedules.DELETE_QUEUED_RUNS (write, waits)
     DELETE FROM mqlite_runs WHERE status = 'queued'
        AND schedule_id IN (SELECT id FROM mqlite_schedules WHERE target = $1 AND name = coalesce($2, name));
@@ -2190,6 +2190,13 @@ DELETE FROM mqlite_schedules WHERE target = $1 AND name = coalesce($2, name);
 
 -- schedules.KEEP_TOPIC (write, waits)
 UPDATE mqlite_topics SET lasting = 1 WHERE name = $1;
+
+-- schedules.SELECT_BY_IDS (no_lock)
+    SELECT id, target, version, paused, created_at,
+    name, cron, timezone, message, misfire_policy, misfire_grace_ms, overlap_policy, next_run_at,
+    updated_at, clock_change, job
+ FROM mqlite_schedules
+     WHERE id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY target, name;
 
 -- schedules.SELECT_NAMED (no_lock)
 SELECT id, target, version, paused, created_at,
@@ -2219,16 +2226,9 @@ SELECT id, target, version, paused, created_at,
     SELECT id, length(message) FROM mqlite_schedules
      WHERE (target, name) > ($1, $2) ORDER BY target, name LIMIT nullif($3::bigint, -1);
 
--- schedules.SELECT_SIZES_OF (no_lock)
+-- schedules.SELECT_SIZES_OF_TARGET (no_lock)
     SELECT id, length(message) FROM mqlite_schedules
      WHERE target = $1 AND name > $2 ORDER BY name LIMIT nullif($3::bigint, -1);
-
--- schedules.SELECT_THESE (no_lock)
-    SELECT id, target, version, paused, created_at,
-    name, cron, timezone, message, misfire_policy, misfire_grace_ms, overlap_policy, next_run_at,
-    updated_at, clock_change, job
- FROM mqlite_schedules
-     WHERE id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY target, name;
 
 -- schedules.SET_PAUSED (write, waits)
     UPDATE mqlite_schedules SET paused = $1, version = version + 1, updated_at = $2 WHERE id = $3;
@@ -2412,11 +2412,11 @@ SELECT task_id, name, first_at FROM mqlite_tasks;
 -- task_history.SELECT_SINCE (no_lock)
     SELECT task_id, totals FROM mqlite_task_periods WHERE span_ms = $1 AND start_at >= $2;
 
--- task_history.SELECT_THESE (no_lock)
-SELECT task_id, totals FROM mqlite_tasks WHERE task_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
-
 -- task_history.SELECT_TOTALS (no_lock)
 SELECT name, totals FROM mqlite_tasks ORDER BY first_at, name;
+
+-- task_history.SELECT_TOTALS_BY_ID (no_lock)
+SELECT task_id, totals FROM mqlite_tasks WHERE task_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
 
 -- timeline.SELECT_FAILURES (no_lock)
     SELECT rejected, delivery_count, failure_count, failed_at, attempt, error, error_type, location,
@@ -2539,7 +2539,7 @@ UPDATE mqlite_subscriptions SET expr = $1, updated_at = $2 WHERE queue_id = $3;
     DELETE FROM mqlite_failures WHERE seq = $1 AND rejected > 1 AND id <= (
         SELECT id FROM mqlite_failures WHERE seq = $2 AND rejected > 1 ORDER BY id DESC LIMIT 1 OFFSET $3);
 
--- uncounted_starts.SELECT_HELD (no_lock)
+-- uncounted_starts.SELECT_WITH_LATEST_RECORD (no_lock)
     SELECT m.seq, m.lock_token, m.failure_count, m.delivery_count, f.rejected, f.error, f.attempt
       FROM mqlite_messages AS m LEFT JOIN mqlite_failures AS f ON f.id = (
         SELECT l.id FROM mqlite_failures AS l WHERE l.seq = m.seq ORDER BY l.id DESC LIMIT 1)

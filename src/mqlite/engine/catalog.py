@@ -1,4 +1,11 @@
-"""Resolves names to queues with their settings, or to topics with their subscriptions."""
+"""Resolves names to queues with their settings, or to topics with their subscriptions.
+
+A *backing queue* holds the messages of one subscription. `Resolve` and `QueueById` are lookups that
+the store may serve from its cache.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +27,10 @@ _TOPIC_PAUSED: Final = """
              WHERE s.queue_id = mqlite_queues.id AND t.paused = 1)
 """
 _COLUMNS: Final = ", ".join(("id", "name", "kind", "paused", _TOPIC_PAUSED, *SETTINGS))
-_FLAGS: Final = tuple(index for index, kind in enumerate(SETTING_TYPES.values()) if kind is bool)
+_BOOLEAN_INDEXES: Final = tuple(
+    index for index, kind in enumerate(SETTING_TYPES.values()) if kind is bool
+)
+"""The indexes of the settings that are booleans, which the database stores as integers."""
 
 SELECT_QUEUE: Final = Sql.no_lock(
     f"SELECT {_COLUMNS} FROM mqlite_queues WHERE name = ? AND deleted_at IS NULL"
@@ -63,10 +73,12 @@ class Queue(msgspec.Struct, frozen=True):
 
     @property
     def strict(self) -> bool:
+        """Whether the whole queue is one FIFO group."""
         return self.config.ordering_mode == "strict_fifo"
 
     @property
     def generation(self) -> str:
+        """The id as text. Clients use it to detect that a queue was deleted and created again."""
         return str(self.id)
 
     def sort_at(self, visible_at: int) -> int:
@@ -109,7 +121,7 @@ class Topic(msgspec.Struct, frozen=True, dict=True):
 
 def queue_from_row(row: Row) -> Queue:
     id_, name, kind, paused, topic_paused, *settings = row
-    for index in _FLAGS:
+    for index in _BOOLEAN_INDEXES:
         settings[index] = bool(settings[index])
     return Queue(
         id_,
@@ -144,8 +156,8 @@ def load(name: str) -> Steps[Queue | Topic | None]:
 @operation(reads=True)
 def look_up(name: str) -> Steps[Queue | Topic | None]:
     """Returns the queue or topic of this name, or None."""
-    found: Queue | Topic | None = yield Resolve(name)
-    return found
+    target: Queue | Topic | None = yield Resolve(name)
+    return target
 
 
 @operation(reads=True)
@@ -160,29 +172,29 @@ def load_by_id(id_: int) -> Steps[Queue | None]:
 
 def resolve_queue(name: str) -> Steps[Queue | None]:
     """Returns the queue or backing queue of this name; None if the name is a topic's or unknown."""
-    found: Queue | Topic | None = yield Resolve(name)
-    return found if isinstance(found, Queue) else None
+    target: Queue | Topic | None = yield Resolve(name)
+    return target if isinstance(target, Queue) else None
 
 
 def existing_topic(name: str) -> Steps[Topic]:
     """Returns the topic of this name. Raises InvalidArgument for an invalid name, and NotFound."""
     check_present(name, "topic")
-    found: Queue | Topic | None = yield Resolve(name)
-    if not isinstance(found, Topic):
-        raise no_topic(name, found)
-    return found
+    target: Queue | Topic | None = yield Resolve(name)
+    if not isinstance(target, Topic):
+        raise no_topic(name, target)
+    return target
 
 
-def no_topic(name: str, found: Queue | None) -> NotFound:
+def no_topic(name: str, queue: Queue | None) -> NotFound:
     """The error for a missing topic, with a hint if a queue has that name."""
-    hint = f"; it is a {found.kind}: use send" if found else ""
+    hint = f"; it is a {queue.kind}: use send" if queue else ""
     return NotFound(f"topic {name!r} does not exist{hint}")
 
 
 def backing_queue(topic: str, name: str) -> Steps[Queue]:
     """Returns a subscription's backing queue. Raises InvalidArgument, NotFound."""
-    found = yield from existing_topic(topic)
-    for subscription in found.subscriptions:
+    stored_topic = yield from existing_topic(topic)
+    for subscription in stored_topic.subscriptions:
         if subscription.name == name:
             queue: Queue | None = yield QueueById(subscription.queue_id)
             # On a database server, another transaction may have deleted it since the topic was
@@ -196,9 +208,9 @@ def existing_queue(name: str, field: str = "queue") -> Steps[Queue]:
     """Returns the queue or backing queue of this name. Raises InvalidArgument (naming `field`) for
     an invalid name, and NotFound."""
     check_present(name, field)
-    found: Queue | Topic | None = yield Resolve(name)
-    if isinstance(found, Topic):
+    target: Queue | Topic | None = yield Resolve(name)
+    if isinstance(target, Topic):
         raise NotFound(f"queue {name!r} does not exist; it is a topic: name a subscription of it")
-    if found is None:
+    if target is None:
         raise no_queue(name)
-    return found
+    return target

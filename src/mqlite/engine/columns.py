@@ -3,6 +3,8 @@
 The fields that a sender sets are stored in columns named after the fields of `OutMessage`. Every
 statement that writes, copies or reads a whole message is built from these lists, so a new field
 needs only a column in a migration, and no other change in the engine.
+
+A *payload* is a separate row that holds a large or shared body with its properties; see `content`.
 """
 
 from __future__ import annotations
@@ -16,19 +18,28 @@ from mqlite.engine.content import BODY, PROPERTIES, Content, decode_properties
 from mqlite.engine.steps import Row
 from mqlite.types.messages import MessageData, OutMessage
 
-_PLAIN: Final = tuple(
+_UNCONVERTED_FIELDS: Final = tuple(
     name for name in OutMessage.__struct_fields__ if name not in ("group_id", "properties", "body")
 )
-_SENT: Final = ("group_id", "body_size", *_PLAIN, "payload_id", "properties", "body")
-_plain: Final = attrgetter(*_PLAIN)
+"""The sender's fields that are stored without any conversion."""
+_SENDER_COLUMNS: Final = (
+    "group_id",
+    "body_size",
+    *_UNCONVERTED_FIELDS,
+    "payload_id",
+    "properties",
+    "body",
+)
+_unconverted_values: Final = attrgetter(*_UNCONVERTED_FIELDS)
 
-SENT: Final = ", ".join(_SENT)
+SENT: Final = ", ".join(_SENDER_COLUMNS)
 """The columns of the sender's fields. The tables of live and of finished messages both have
 them."""
-_OPTIONAL: Final = {"group_id": "nullif(?, '')", "payload_id": "nullif(?, 0)"}
-"""These columns are bound as '' or 0 instead of None: `sqlite3` searches for an adapter for every
-None, which takes as long as binding ten numbers."""
-SENT_VALUES: Final = ", ".join(_OPTIONAL.get(name, "?") for name in _SENT)
+_NULLABLE_PLACEHOLDERS: Final = {"group_id": "nullif(?, '')", "payload_id": "nullif(?, 0)"}
+"""The placeholders of nullable columns. They are bound as '' or 0 instead of None, because
+`sqlite3` searches for an adapter for every None, which takes as long as binding ten numbers."""
+SENT_VALUES: Final = ", ".join(_NULLABLE_PLACEHOLDERS.get(name, "?") for name in _SENDER_COLUMNS)
+"""One placeholder for each column in `SENT`."""
 
 
 def sent(message: OutMessage | MessageData, content: Content) -> Row:
@@ -37,14 +48,14 @@ def sent(message: OutMessage | MessageData, content: Content) -> Row:
     return (
         message.group_id,
         len(message.body),
-        *_plain(message),
+        *_unconverted_values(message),
         payload_id or 0,
         properties,
         body,
     )
 
 
-_STORED_AS: Final = {
+_FIELD_EXPRESSIONS: Final = {
     "seq_number": "seq",
     "lock_token": "coalesce(lock_token, '')",
     "dead_letter_reason": "coalesce(dead_letter_reason, '')",
@@ -57,7 +68,9 @@ _STORED_AS: Final = {
 the column of its name, without the suffix `_ms`."""
 
 
-OUT_MESSAGE: Final = ", ".join(_STORED_AS.get(name, name) for name in OutMessage.__struct_fields__)
+OUT_MESSAGE: Final = ", ".join(
+    _FIELD_EXPRESSIONS.get(name, name) for name in OutMessage.__struct_fields__
+)
 """Selects the fields of `OutMessage` from a live or finished message; `out_message` decodes the row."""
 
 
@@ -74,7 +87,7 @@ def _select_list(*omitted: str) -> str:
     return ", ".join(
         repr(field.default)
         if field.name in omitted
-        else _STORED_AS.get(field.name, field.name.removesuffix("_ms"))
+        else _FIELD_EXPRESSIONS.get(field.name, field.name.removesuffix("_ms"))
         for field in msgspec.structs.fields(MessageData)
     )
 
@@ -94,11 +107,11 @@ PEEKED: Final = _select_list("lock_token", "lease_ms")
 
 WIDTH: Final = len(MessageData.__struct_fields__)
 """The number of columns in `CLAIMED` and in `PEEKED`. A statement may select more after them."""
-_PROPERTIES: Final = MessageData.__struct_fields__.index("properties")
+_PROPERTIES_INDEX: Final = MessageData.__struct_fields__.index("properties")
 
 
 def message(row: Row) -> MessageData:
     """Builds a message from a row that begins with `CLAIMED` or `PEEKED`."""
-    found = MessageData(*row[:WIDTH])
-    found.properties = decode_properties(row[_PROPERTIES])
-    return found
+    data = MessageData(*row[:WIDTH])
+    data.properties = decode_properties(row[_PROPERTIES_INDEX])
+    return data

@@ -2,6 +2,11 @@
 
 Every claim rewrites the message's row. So content that is large, or shared by several deliveries,
 is stored in a separate payload row, which state changes do not touch.
+
+A *delivery* is one copy of a message; a message to a topic has one for each subscription.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -23,6 +28,7 @@ BODY: Final = (
     "CASE WHEN payload_id IS NULL THEN body "
     "ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END"
 )
+"""SQL for a message's body, wherever it is stored. `PROPERTIES` is the same for its properties."""
 PROPERTIES: Final = (
     "CASE WHEN payload_id IS NULL THEN properties "
     "ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END"
@@ -67,7 +73,7 @@ def inline(messages: Sequence[OutMessage]) -> list[Content] | None:
     return contents
 
 
-def place(
+def store(
     messages: Sequence[OutMessage | MessageData], deliveries: Sequence[int] = ()
 ) -> Steps[list[Content]]:
     """Stores large or shared content in payload rows, and returns the content columns of each
@@ -75,23 +81,24 @@ def place(
 
     `deliveries` gives the number of rows that each message will get; the default is one.
     """
-    placed: list[Content] = []
-    apart: list[tuple[bytes, str]] = []
-    where: list[int] = []
+    contents: list[Content] = []
+    payload_rows: list[tuple[bytes, str]] = []
+    payload_indexes: list[int] = []
     for index, message in enumerate(messages):
         properties = encode_properties(message.properties)
         shared = deliveries and deliveries[index] > 1
         if shared or len(message.body) + len(properties) > INLINE_BYTES:
-            where.append(index)
-            apart.append((message.body, properties))
-            placed.append((None, "", b""))
+            payload_indexes.append(index)
+            payload_rows.append((message.body, properties))
+            # The payload's id is filled in below.
+            contents.append((None, "", b""))
         else:
-            placed.append((None, properties, message.body))
-    if apart:
-        keys: list[int] = yield Insert(INTO_PAYLOADS, "(?, ?)", apart)
-        for index, key in zip(where, keys, strict=True):
-            placed[index] = (key, "", b"")
-    return placed
+            contents.append((None, properties, message.body))
+    if payload_rows:
+        payload_ids: list[int] = yield Insert(INTO_PAYLOADS, "(?, ?)", payload_rows)
+        for index, payload_id in zip(payload_indexes, payload_ids, strict=True):
+            contents[index] = (payload_id, "", b"")
+    return contents
 
 
 def drop(payload_ids: Iterable[int | None]) -> Steps[None]:

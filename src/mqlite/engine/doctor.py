@@ -3,6 +3,17 @@
 Each rule maps the description of a problem to a query that finds the affected rows. The `line`
 column names a message's FIFO group, and `head` marks the group's first message; see
 `state/fifo.py`.
+
+Terms:
+- `lasting`: the topic was created explicitly, and so may exist without subscriptions.
+- follow-up: work that is recorded now and run after the commit; see `state/follow_ups.py`.
+- slot: a job's share of a concurrency or rate limit. Jobs with the same limit key compete for its
+  slots.
+- `forget_at`: when a finished job may be deleted. It is 0 while the job is unfinished.
+- payload: a separate row for a message's body and properties, if they are large or shared.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `Changed` invalidates the cached queue or topic of a name.
 """
 
 from __future__ import annotations
@@ -18,20 +29,22 @@ from mqlite.engine.steps import Changed, Statement, Steps, operation
 
 _MAX_SHOWN: Final = 5
 _LINE: Final = "(CASE WHEN q.ordering_mode = 'strict_fifo' THEN '' ELSE m.group_id END)"
+"""SQL for the `line` that the message `m` in the queue `q` should have."""
 _FIRST_OF_EACH_GROUP: Final = """
     (SELECT min(seq) FROM mqlite_messages WHERE line IS NOT NULL GROUP BY queue_id, line)
 """
 _WITHOUT_QUEUE: Final = f"NOT {queue_exists('s')}"
-_TOPICLESS: Final = "NOT EXISTS (SELECT 1 FROM mqlite_topics AS t WHERE t.name = s.topic)"
+_WITHOUT_TOPIC: Final = "NOT EXISTS (SELECT 1 FROM mqlite_topics AS t WHERE t.name = s.topic)"
 _UNUSED_TOPIC: Final = """lasting = 0
     AND NOT EXISTS (SELECT 1 FROM mqlite_subscriptions AS s WHERE s.topic = mqlite_topics.name)"""
 _STILL_LIVE: Final = "seq IN (SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = f.seq)"
-_HALF_LOCKED: Final = "state = 'locked' AND (lock_token IS NULL OR locked_until = 0)"
-_HALF_FREE: Final = "state <> 'locked' AND (lock_token IS NOT NULL OR locked_until <> 0)"
+_LOCKED_WITHOUT_LEASE: Final = "state = 'locked' AND (lock_token IS NULL OR locked_until = 0)"
+_UNLOCKED_WITH_LEASE: Final = "state <> 'locked' AND (lock_token IS NOT NULL OR locked_until <> 0)"
 _STRANDED: Final = """phase = 'limited'
     AND NOT EXISTS (SELECT 1 FROM mqlite_slots AS s WHERE s.limit_key = j.limit_key)"""
+"""The SQL condition that a job waits for a slot, although no slot of its key is in use."""
 
-_RULES: Final = {
+_RULES_OF_MESSAGES: Final = {
     "a FIFO group has no head, or more than one": """
         SELECT queue_id, line FROM mqlite_messages WHERE line IS NOT NULL
          GROUP BY queue_id, line HAVING sum(head) <> 1""",
@@ -46,9 +59,9 @@ _RULES: Final = {
         SELECT m.seq FROM mqlite_messages AS m JOIN mqlite_queues AS q ON q.id = m.queue_id
          WHERE m.state <> 'dead_lettered' AND m.line IS NOT {_LINE}""",
     "a locked message has no token or deadline": f"""
-        SELECT seq FROM mqlite_messages WHERE {_HALF_LOCKED}""",
+        SELECT seq FROM mqlite_messages WHERE {_LOCKED_WITHOUT_LEASE}""",
     "an unlocked message has a token or deadline": f"""
-        SELECT seq FROM mqlite_messages WHERE {_HALF_FREE}""",
+        SELECT seq FROM mqlite_messages WHERE {_UNLOCKED_WITH_LEASE}""",
     "a message has no queue": """
         SELECT seq FROM mqlite_messages AS m
          WHERE NOT EXISTS (SELECT 1 FROM mqlite_queues AS q WHERE q.id = m.queue_id)""",
@@ -67,7 +80,7 @@ _RULES_OF_TOPICS: Final = {
     "a subscription has no queue": f"""
         SELECT topic, name FROM mqlite_subscriptions AS s WHERE {_WITHOUT_QUEUE}""",
     "a subscription has no topic": f"""
-        SELECT topic, name FROM mqlite_subscriptions AS s WHERE {_TOPICLESS}""",
+        SELECT topic, name FROM mqlite_subscriptions AS s WHERE {_WITHOUT_TOPIC}""",
     "an implicitly created topic has no subscription": f"""
         SELECT name FROM mqlite_topics WHERE {_UNUSED_TOPIC}""",
     "a topic has the name of a queue": """
@@ -108,7 +121,7 @@ _RULES_OF_STEPS: Final = {
          WHERE j.phase = 'blocked' AND j.waiting_for = 0 AND (c.id IS NULL OR {waits.IS_OVER})""",
 }
 _RULES_BY_TABLE: Final = {
-    "mqlite_messages": _RULES,
+    "mqlite_messages": _RULES_OF_MESSAGES,
     "mqlite_failures": _RULES_OF_TOPICS,
     "mqlite_jobs": _RULES_OF_JOBS,
     "mqlite_checkpoints": _RULES_OF_STEPS,
@@ -116,25 +129,30 @@ _RULES_BY_TABLE: Final = {
 """The rules, keyed by the newest table that they need. A database of an earlier version lacks some
 tables, and their rules are skipped."""
 CHECKS: Final = {
-    broken: Sql.no_lock(f"{sql} LIMIT {_MAX_SHOWN + 1}")
+    description: Sql.no_lock(f"{sql} LIMIT {_MAX_SHOWN + 1}")
     for rules in _RULES_BY_TABLE.values()
-    for broken, sql in rules.items()
+    for description, sql in rules.items()
 }
+"""The query for each problem. It reads one row more than is shown, to detect that there are
+more."""
 _REPAIRED_BY_FOLLOW_UPS: Final = (
     "a FIFO group has no head, or more than one",
     "a job's pending dependencies do not match its predecessors",
     "a job waits for a slot, and none is taken",
     *_RULES_OF_STEPS,
 )
+"""The problems that are normal for as long as a follow-up is pending."""
 CHECKS_AFTER_FOLLOW_UPS: Final = {
-    broken: Sql.no_lock(f"""
-        SELECT * FROM ({CHECKS[broken].text}) AS found
+    description: Sql.no_lock(f"""
+        SELECT * FROM ({CHECKS[description].text}) AS found
          WHERE NOT EXISTS (SELECT 1 FROM mqlite_follow_ups)""")
-    for broken in _REPAIRED_BY_FOLLOW_UPS
+    for description in _REPAIRED_BY_FOLLOW_UPS
 }
+"""Variants of those checks that report nothing while any follow-up is pending."""
 SELECT_TABLE: Final = Sql.no_lock(
     "SELECT 1 FROM sqlite_master WHERE name = ?", postgres="SELECT $1::text"
 )
+"""Returns a row if the table exists. On PostgreSQL it always does."""
 REPAIRS: Final = (
     Sql.exclusive(
         "UPDATE mqlite_messages SET line = NULL, head = 1 WHERE state = 'dead_lettered'"
@@ -149,9 +167,9 @@ REPAIRS: Final = (
         f"UPDATE mqlite_messages SET head = 1 WHERE head = 0 AND seq IN {_FIRST_OF_EACH_GROUP}"
     ),
     Sql.exclusive(f"""UPDATE mqlite_messages SET state = 'active', lock_token = NULL, locked_until = 0
-         WHERE {_HALF_LOCKED}"""),
+         WHERE {_LOCKED_WITHOUT_LEASE}"""),
     Sql.exclusive(
-        f"UPDATE mqlite_messages SET lock_token = NULL, locked_until = 0 WHERE {_HALF_FREE}"
+        f"UPDATE mqlite_messages SET lock_token = NULL, locked_until = 0 WHERE {_UNLOCKED_WITH_LEASE}"
     ),
     Sql.exclusive(f"DELETE FROM mqlite_finished AS f WHERE {_STILL_LIVE}"),
     Sql.exclusive(f"DELETE FROM mqlite_payloads WHERE {content.UNUSED}"),
@@ -160,15 +178,17 @@ REPAIRS: Final = (
         SELECT 1 FROM mqlite_messages AS m WHERE m.queue_id = s.queue_id)"""),
     Sql.exclusive(f"DELETE FROM mqlite_topics WHERE {_UNUSED_TOPIC}"),
 )
-"""These run in order. None deletes a live message, even if its queue or payload is missing."""
+"""The repairs, which run in this order. They first rebuild the FIFO groups, then fix leases, and
+then delete unused rows. No repair deletes a live message, even if its queue or payload is
+missing."""
 SELECT_TOPICLESS: Final = Sql.no_lock(f"""
-    SELECT DISTINCT topic FROM mqlite_subscriptions AS s WHERE {_TOPICLESS}
+    SELECT DISTINCT topic FROM mqlite_subscriptions AS s WHERE {_WITHOUT_TOPIC}
 """)
 SELECT_STRANDED: Final = Sql.no_lock(
     f"SELECT DISTINCT limit_key FROM mqlite_jobs AS j WHERE {_STRANDED}"
 )
 SELECT_TOPICS: Final = Sql.no_lock("SELECT name FROM mqlite_topics")
-SELECT_LIVE: Final = Sql.no_lock("SELECT id FROM mqlite_queues WHERE deleted_at IS NULL")
+SELECT_QUEUE_IDS: Final = Sql.no_lock("SELECT id FROM mqlite_queues WHERE deleted_at IS NULL")
 
 
 @operation(reads=True)
@@ -179,11 +199,11 @@ def examine() -> Steps[list[str]]:
     has_follow_ups = yield Statement(SELECT_TABLE, ("mqlite_follow_ups",))
     checks = CHECKS | CHECKS_AFTER_FOLLOW_UPS if has_follow_ups else CHECKS
     for table, rules in _RULES_BY_TABLE.items():
-        if rules is _RULES or (yield Statement(SELECT_TABLE, (table,))):
+        if rules is _RULES_OF_MESSAGES or (yield Statement(SELECT_TABLE, (table,))):
             for problem in rules:
                 if rows := (yield Statement(checks[problem])):
-                    more = ", and more" if len(rows) > _MAX_SHOWN else ""
-                    problems.append(f"{problem}: {', '.join(map(str, rows[:_MAX_SHOWN]))}{more}")
+                    suffix = ", and more" if len(rows) > _MAX_SHOWN else ""
+                    problems.append(f"{problem}: {', '.join(map(str, rows[:_MAX_SHOWN]))}{suffix}")
     return problems
 
 
@@ -199,5 +219,5 @@ def repair() -> Steps[None]:
         yield from topics.ensure_topic(topic, lasting=False)
     stranded = yield Statement(SELECT_STRANDED)
     yield from admission.admit(key for (key,) in stranded)
-    for (queue_id,) in (yield Statement(SELECT_LIVE)):
+    for (queue_id,) in (yield Statement(SELECT_QUEUE_IDS)):
         yield from fifo.wake(queue_id)

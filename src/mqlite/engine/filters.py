@@ -2,6 +2,9 @@
 
 Importing the filter language, `mqlite.expr`, takes longer than importing the rest of the package,
 so it is imported only when the first filter is used.
+
+A `Budget` limits the work units and the seconds that filters may use; a filter raises when either
+runs out.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ if TYPE_CHECKING:
 _CACHE_SIZE: Final = 1024
 
 _SECONDS: Final = 1.0
+"""The base time limit of a budget."""
 # The budget grows by this amount for each evaluation, and by 1 for each `_BYTES_PER_UNIT` bytes of body,
 # both in work units and in microseconds. So a filter does not fail merely because its message is in
 # a large batch.
@@ -33,54 +37,59 @@ _ERRORS_WITHOUT_VALUES: Final = re.compile(
     r"invalid operation: |index out of range: |interface conversion: |invalid argument for "
     r"|reflect|runtime error: |operator |cannot use |illegal base64|memory budget|work budget"
 )
-_CONVERTED: Final = re.compile(r"(invalid operation: (?:int|float))\(.*", re.DOTALL)
-_ABSENT: Final = re.compile(r"cannot fetch (\w+) from \S+$")
+_CONVERSION_ERROR: Final = re.compile(r"(invalid operation: (?:int|float))\(.*", re.DOTALL)
+"""Matches a failed `int(...)` or `float(...)`, whose error quotes the value."""
+_MISSING_FIELD_ERROR: Final = re.compile(r"cannot fetch (\w+) from \S+$")
+"""Matches the error for a missing field. Its name is safe to log if the filter itself contains
+it."""
 
 
 Matches: TypeAlias = "Callable[[FilterInput, Budget | None], bool]"
 """A compiled filter. It may raise any exception, which counts as "no match"."""
 
 
-class Uncompiled(Exception):
+class FilterCompileError(Exception):
     """The filter does not compile. The message may span several lines, which show the position of
     the error."""
 
 
-class Unusable:
+class InvalidFilter:
     """A placeholder for a filter that does not compile."""
 
     def __init__(self, reason: str) -> None:
         self.reason = reason
 
     def matches(self, sample: FilterInput, budget: Budget | None = None) -> bool:
-        raise Uncompiled(self.reason)
+        raise FilterCompileError(self.reason)
 
 
-def compiled(expr: str) -> Filter | Unusable:
+def compiled(expr: str) -> Filter | InvalidFilter:
     """Compiles a filter, using a cache. An oversized text bypasses the cache, which would keep it
     in memory."""
-    return _cached(expr) if len(expr) <= MAX_TEXT_BYTES else _cached.__wrapped__(expr)
+    return (
+        _compile_cached(expr) if len(expr) <= MAX_TEXT_BYTES else _compile_cached.__wrapped__(expr)
+    )
 
 
 @lru_cache(_CACHE_SIZE)
-def _cached(expr: str) -> Filter | Unusable:
+def _compile_cached(expr: str) -> Filter | InvalidFilter:
     from mqlite.expr.message import compile_filter
 
     try:
         return compile_filter(expr)
     except Exception as error:
-        return Unusable(_error_text(error))
+        return InvalidFilter(_error_text(error))
 
 
-def usable(expr: str) -> Filter:
+def compile_or_raise(expr: str) -> Filter:
     """Returns the compiled filter. Raises InvalidArgument if it does not compile."""
-    found = compiled(expr)
-    if isinstance(found, Unusable):
-        raise InvalidArgument(found.reason)
-    return found
+    result = compiled(expr)
+    if isinstance(result, InvalidFilter):
+        raise InvalidArgument(result.reason)
+    return result
 
 
-def sample_of(message: OutMessage | MessageData, enqueued_at: int, visible_at: int) -> FilterInput:
+def input_of(message: OutMessage | MessageData, enqueued_at: int, visible_at: int) -> FilterInput:
     """Returns the input of a filter for this message. Times are epoch milliseconds."""
     from mqlite.expr.message import FilterInput, read_message
 
@@ -95,21 +104,23 @@ def budget_of(
     `seconds` overrides the base time limit, whose default suits a publish."""
     from mqlite.expr import WORK_BUDGET, Budget
 
-    size = sum(len(message.body) for message in messages)
-    more = len(messages) * filters * _UNITS_PER_EVALUATION + size // _BYTES_PER_UNIT
-    return Budget(WORK_BUDGET + more, (_SECONDS if seconds is None else seconds) + more * 1e-6)
+    body_bytes = sum(len(message.body) for message in messages)
+    extra_units = len(messages) * filters * _UNITS_PER_EVALUATION + body_bytes // _BYTES_PER_UNIT
+    return Budget(
+        WORK_BUDGET + extra_units, (_SECONDS if seconds is None else seconds) + extra_units * 1e-6
+    )
 
 
 def dry_run(expr: str, message: OutMessage | None, enqueued_at: int, visible_at: int) -> FilterTest:
     """Reports whether the filter compiles, and whether it matches the message if one is given."""
-    found = compiled(expr)
-    if isinstance(found, Unusable):
-        return FilterTest(valid=False, error=found.reason, ran=False, matched=False)
+    compiled_filter = compiled(expr)
+    if isinstance(compiled_filter, InvalidFilter):
+        return FilterTest(valid=False, error=compiled_filter.reason, ran=False, matched=False)
     if message is None:
         return FilterTest(valid=True, ran=False, matched=False)
     try:
-        sample = sample_of(message, enqueued_at, visible_at)
-        matched = found.matches(sample, budget_of([message], 1))
+        sample = input_of(message, enqueued_at, visible_at)
+        matched = compiled_filter.matches(sample, budget_of([message], 1))
     except Exception as error:
         return FilterTest(valid=True, error=_error_text(error), ran=True, matched=False)
     return FilterTest(valid=True, ran=True, matched=matched)
@@ -125,17 +136,17 @@ def failure_text(error: Exception, expr: str) -> str:
 
     if not isinstance(error, ExprError):
         return _error_text(error).partition("\n")[0]
-    place = f" ({error.line}:{error.column})" if error.line else ""
-    message = _CONVERTED.sub(r"\1(…)", error.message)
-    absent = _ABSENT.match(message)
-    if (absent and absent[1] in expr) or _ERRORS_WITHOUT_VALUES.match(message):
-        return message + place
-    return f"failed{place}: try it with a sample to see why"
+    position = f" ({error.line}:{error.column})" if error.line else ""
+    message = _CONVERSION_ERROR.sub(r"\1(…)", error.message)
+    missing_field = _MISSING_FIELD_ERROR.match(message)
+    if (missing_field and missing_field[1] in expr) or _ERRORS_WITHOUT_VALUES.match(message):
+        return message + position
+    return f"failed{position}: try it with a sample to see why"
 
 
 def _error_text(error: Exception) -> str:
     from mqlite.expr import ExprError
 
-    if isinstance(error, ExprError | Uncompiled):
+    if isinstance(error, ExprError | FilterCompileError):
         return str(error)
     return f"unexpected {type(error).__name__}"

@@ -24,12 +24,17 @@ def message_id_of(topic_uuid: str, key: str) -> str:
 
 
 def uuid_of(kind: IdentityKind, number: int) -> str:
-    """Encodes a row's kind and number as a UUID of version 8."""
-    return _text((_PREFIX << 16 | _VERSION_8 | _KINDS.index(kind)) << 64 | _VARIANT | number)
+    """Encodes a row's kind and number as a UUID of version 8.
+
+    From the left, its bits are: "mqlite" (48), the version (4), the kind's index (12), the variant
+    (2) and the number (62).
+    """
+    return _format_uuid((_PREFIX << 16 | _VERSION_8 | _KINDS.index(kind)) << 64 | _VARIANT | number)
 
 
 def number_of(kind: IdentityKind, text: str) -> int:
     """Decodes the row number from a UUID made by `uuid_of`. Returns 0 for any other text."""
+    # The last two groups of digits hold the variant and the number.
     number = int(text[19:23] + text[24:], 16) & _NUMBER_MASK if is_uuid(text) else 0
     return number if number and uuid_of(kind, number) == text else 0
 
@@ -39,6 +44,6 @@ def is_uuid(text: str) -> bool:
     return _UUID.fullmatch(text) is not None
 
 
-def _text(value: int) -> str:
+def _format_uuid(value: int) -> str:
     digits = f"{value:032x}"
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"

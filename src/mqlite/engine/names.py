@@ -23,8 +23,8 @@ def key_of(id_: str) -> str:
 
 
 def stored_keys(id_: str) -> tuple[str, ...]:
-    """Returns the keys under which an id may be stored. Up to migration 2, a long id was stored
-    unchanged."""
+    """Returns the keys under which an id may be stored. Old versions (up to migration 2) stored a
+    long id unchanged."""
     return (id_,) if len(id_) <= MAX_INDEXED_CHARS else (key_of(id_), id_)
 
 

@@ -2,6 +2,9 @@
 
 Only writes are checked. A message that an earlier version stored may exceed the limits, and counts
 toward a page with its real size.
+
+A *payload* is a separate row that holds a message's body and properties, if they are large or
+shared.
 """
 
 from __future__ import annotations
@@ -32,6 +35,7 @@ def octets(column: str) -> str:
 
 
 _TEXTS: Final = " || ".join(MESSAGE_TEXTS).replace("group_id", "coalesce(group_id, '')")
+"""SQL that concatenates a message's text fields."""
 SIZE: Final = f"""(
     body_size + {octets(_TEXTS)}
     + CASE WHEN payload_id IS NULL THEN {octets("properties")} ELSE coalesce(
@@ -69,8 +73,8 @@ def metadata_length(message: OutMessage) -> int:
 
 def listed_size_of(message: MessageData) -> int:
     """Returns `size_of` the message, plus its dead-letter reason and description."""
-    why = message.dead_letter_reason + message.dead_letter_description
-    return size_of(message) + utf8_bytes(why)
+    explanation = message.dead_letter_reason + message.dead_letter_description
+    return size_of(message) + utf8_bytes(explanation)
 
 
 def _properties_bytes(properties: dict[str, str]) -> int:
@@ -110,27 +114,27 @@ def check_fan_out(deliveries: int) -> None:
         )
 
 
-def page(found: Sequence[Row], max_bytes: int = 0) -> tuple[int, int]:
+def page(rows: Sequence[Row], max_bytes: int = 0) -> tuple[int, int]:
     """Returns how many of the rows, each a key and a size, fit into one response, and their total
     size. The row that crosses the limit is included, so a page is never empty."""
     max_bytes = max_bytes or RESPONSE_BODY_BYTES
     total = 0
-    for number, (_, size) in enumerate(found):
+    for count, (_, size) in enumerate(rows):
         if total >= max_bytes:
-            return number, total
+            return count, total
         total += size
-    return len(found), total
+    return len(rows), total
 
 
 def portions(messages: Iterable[tuple[int, int]]) -> list[list[int]]:
-    """Splits pairs of sequence number and size into lists of numbers that one statement can
-    read."""
-    found: list[list[int]] = []
-    left = -1
+    """Splits messages, given as pairs of sequence number and size, into lists of sequence numbers.
+    Each list has at most `PORTION_BYTES`, or else a single message."""
+    lists: list[list[int]] = []
+    bytes_left = -1  # so that the first message starts a list
     for seq, size in messages:
-        if size > left:
-            found.append([])
-            left = PORTION_BYTES
-        found[-1].append(seq)
-        left -= size
-    return found
+        if size > bytes_left:
+            lists.append([])
+            bytes_left = PORTION_BYTES
+        lists[-1].append(seq)
+        bytes_left -= size
+    return lists

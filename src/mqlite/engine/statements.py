@@ -18,21 +18,29 @@ LockMode = Literal[
     "no_lock", "write", "for_update", "skip_locked", "try_update", "keep", "advisory", "exclusive"
 ]
 LockKind = Literal["key", "unique", "dedup", "group_send", "engine", "named"]
-"""The kinds of advisory lock:
+"""The kinds of advisory lock. Such a lock is on a name instead of a row, and lasts until the
+transaction ends.
 
-- `engine` is taken only in the engine's own short transactions.
-- `named` is like `engine`, but its list holds complete lock names.
-- `key`, `unique` and `dedup` are also taken in an application's transaction, and block only writers
-  of exactly that key.
-- `group_send` combines both: it blocks other senders to a FIFO group, and also stops the engine
-  from changing the group's head.
+Two kinds are taken only in the engine's own short transactions:
+
+- `engine`: the general kind.
+- `named`: the same, but the statement's JSON list holds complete lock names.
+
+The others are also taken in an application's transaction, which may stay open for long:
+
+- `key`, `unique` and `dedup` block only the writers of exactly that key.
+- `group_send` blocks other senders to a FIFO group, and also stops the engine from changing which
+  message is first in it.
 """
 
 
 class LockKey(msgspec.Struct, frozen=True):
-    """Defines the name of an advisory lock, from the values of the statement's `parameters`
-    (indexes from 0). If `each` is set, that parameter is a JSON list, and one lock is taken for
-    each text in it."""
+    """Says which parameters of a statement form the name of its advisory lock.
+
+    `parameters` has their indexes, from 0. For example, `LockKey((0, 1))` names the lock after the
+    first two. If `each` is set, it is the index of a JSON list, and one lock is taken for each text
+    in that list.
+    """
 
     parameters: tuple[int, ...]
     each: int | None = None
@@ -53,7 +61,7 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
     once, as a constant.
 
     `postgres` replaces the text on PostgreSQL, for statements that automatic translation cannot
-    handle. It uses numbered parameters.
+    handle. It uses numbered parameters. The constructors below explain the other fields.
     """
 
     text: str
@@ -87,8 +95,8 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
           server crashes, the message is delivered again.
         - `diagnostics`: it stores errors, reasons or notes. Characters that the database's encoding
           lacks are escaped, because a settlement must not fail because of its error text.
-        - `own_row`: no application's transaction can lock the row that it changes, so it needs
-          neither a lock timeout nor a transaction to set one.
+        - `own_row`: it changes a row that an application's transaction never locks. So the store
+          need not set a lock timeout, and can run it without opening a transaction.
         """
         return cls(text, "write", postgres, lease=lease, diagnostics=diagnostics, own_row=own_row)
 

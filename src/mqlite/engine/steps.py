@@ -3,6 +3,10 @@
 An *operation* is one transaction, written as a generator. It yields *steps*, and the store sends
 back the result of each. It does no I/O, starts no thread, reads no clock and knows no driver, so
 one implementation serves sync and async callers and every store. The idea comes from psycopg 3.
+
+An *effect* is a step that the store publishes after the commit. An *application's transaction* is
+one that the user's code has opened, and in which operations run without committing. A *settlement*
+ends a message's lease, for example by completing it.
 """
 
 from __future__ import annotations
@@ -58,8 +62,9 @@ class Recorded(_Step, frozen=True):
     """Runs `record` and then the DELETE `sql`, with the same parameters. The result is the number
     of rows deleted.
 
-    `record` writes a receipt for each row. Deleting the rows must require no further change,
-    because a store may do both in one statement and commit it immediately.
+    `record` writes a receipt for each row, by which a retry of the settlement is recognized. A
+    store may do both in one statement and commit it immediately, so the deleted rows must need no
+    further cleanup.
     """
 
     sql: Sql
@@ -81,12 +86,13 @@ class Insert(_Step, frozen=True):
 
 
 class Append(_Step, frozen=True):
-    """Writes one message, with its payload and job, in a single statement. The result is its
+    """Writes one message, with its job if it has one, in a single statement. The result is its
     sequence number. It may only be the last step of an operation that is `Unlocked`.
 
-    `row` has the values of `send.OUTSIDE_LINES`, including body and properties; `apart` moves those
-    two to a payload row. `line` is the message's FIFO group. An earlier `Ready` is dropped if the
-    message is not first in that group.
+    - `row`: the message's columns, including body and properties; see `send.OUTSIDE_LINES`.
+    - `apart`: store the body and properties in a separate payload row.
+    - `line`: the message's FIFO group. If the message is not first in it, the store drops the
+      `Ready` that the operation has yielded.
     """
 
     row: Row
@@ -134,19 +140,19 @@ class HasSpace(_Step, frozen=True):
 
 
 class Unlocked(_Step, frozen=True):
-    """Checks whether the operation is running without the write lock; see
-    `Operation.optimistic`."""
+    """Checks whether the operation is running without the database's write lock; see
+    `Operation.optimistic`. If it then needs the lock, the store runs it again."""
 
 
 class Combines(_Step, frozen=True):
-    """Checks whether the store runs the `postgres` text of a statement, which may write to several
-    tables."""
+    """Checks whether the store runs the `postgres` text of a statement. That text may combine
+    writes to several tables, for which other stores need further statements."""
 
 
 class InCaller(_Step, frozen=True):
     """Checks whether the operation is part of an application's transaction on a store with
-    concurrent writers. If so, it must not lock rows that other writers need, and records a
-    follow-up instead; see `state/follow_ups.py`."""
+    concurrent writers. If so, it must not lock rows that other writers need. It records a
+    *follow-up* instead, which is work to be run after the commit; see `state/follow_ups.py`."""
 
 
 class FollowUpsExpected(_Step, frozen=True):
@@ -160,8 +166,8 @@ class Holder(_Step, frozen=True):
 
 
 class Postponed(_Step, frozen=True):
-    """Gets the time, in epoch milliseconds, until which the leases of workers do not expire because
-    a locked database has prevented their renewal."""
+    """Gets the time, in epoch milliseconds, before which workers' leases must not expire. The store
+    postpones their expiry when a locked database has prevented renewals."""
 
 
 class Repeatable(_Step, frozen=True):
@@ -201,11 +207,13 @@ class HeldBack(_Effect, frozen=True):
 
 
 class Signal(_Effect, frozen=True):
-    """Wakes all waiters on a channel, which then check again for what they are waiting for, such as
-    the end of a job."""
+    """Wakes all callers that wait on a numbered channel. Each then checks again for its condition,
+    such as the end of a job."""
 
     FIRST: ClassVar[int] = 2**32
+    """The first channel number."""
     RARE: ClassVar[int] = 2**20
+    """How many channels are set aside for rare signals."""
     FIRST_RARE: ClassVar[int] = 2 * FIRST - RARE
     """Rare signals take the top of the 32-bit range in which the libSQL store records a signal."""
 
@@ -271,6 +279,8 @@ FOLLOW_UPS_EXPECTED: Final = FollowUpsExpected()
 HOLDER: Final = Holder()
 POSTPONED: Final = Postponed()
 REPEATABLE: Final = Repeatable()
+# The kinds of timed work, for `Due` and `Earliest`: a lease expires, a scheduled message becomes
+# visible, a time to live ends, a cron schedule is due, or the slot of a job limit becomes free.
 LOCK_DUE: Final = "lock"
 ACTIVATION_DUE: Final = "schedule"  # earlier versions use this value too, so it must not change
 EXPIRY_DUE: Final = "expiry"
@@ -302,7 +312,10 @@ Step = (
     | Effect
     | Last
 )
+"""Anything that an operation may yield. For a tuple of statements, the result is a list with the
+rows of each."""
 Steps = Generator[Step, Any, T]
+"""The generator of an operation, or of a part of one, which returns a `T`."""
 
 
 class Merge(_Step, frozen=True):
@@ -322,7 +335,8 @@ class Operation(msgspec.Struct, Generic[T], eq=False):
 
     - `size`: its estimated bytes, which count against the store's budget for pending writes. Only
       operations that add data have one.
-    - `settles`: it may use the part of that budget that sends cannot fill.
+    - `settles`: it is a settlement or similar. Part of that budget is reserved for these, so that
+      sends cannot starve them.
     - `reads`: it writes nothing.
     - `once`: it is a settlement that is not idempotent, so it is not retried after a lost response.
     - `merge`: how remote stores batch it with similar operations.

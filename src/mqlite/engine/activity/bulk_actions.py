@@ -4,6 +4,18 @@ Each call of `step` handles one page and returns a cursor for the next. It finds
 search of `peek`, and finished jobs with the search of `find_jobs`, so an action applies to exactly
 the items that those two list. Queues are visited in id order and messages oldest first, which
 preserves the order of FIFO groups.
+
+Terms:
+- dependents: jobs that run after a failed job, and that its failure has canceled.
+- `hold`: why a peeked message is not being delivered. For a job, it may be "blocked" (by other
+  jobs) or "limited" (by a concurrency or rate limit).
+- `seq`: a message's sequence number, the key of its row.
+- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction. After
+the commit, `Event` updates a metric. `start()` runs another operation within the current
+transaction. In SQL, no-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse index.
 """
 
 from __future__ import annotations
@@ -40,12 +52,14 @@ _APPLIES_TO: Final[dict[str, Sequence[str]]] = {
     "cancel": ("active", "locked", "deferred", "scheduled"),
     "delete": STATES,
 }
+"""The message states to which each action applies."""
 _STATES_OF_MESSAGE: Final[dict[str, Sequence[str]]] = {
     **{job: (message,) for message, job in STATE_OF_JOB.items()},
     "blocked": ("deferred",),
     "limited": ("deferred", "active"),
 }
-_FINISHED: Final = ("completed", "failed", "canceled")
+"""For each job state, the states that the job's message can be in."""
+_FINISHED_STATES: Final = ("completed", "failed", "canceled")
 
 SELECT_NEWEST: Final = Sql.no_lock("""
     SELECT (SELECT max(seq) FROM mqlite_messages WHERE seq > 0),
@@ -55,7 +69,7 @@ SELECT_QUEUES_FROM: Final = Sql.no_lock(
     "SELECT id, name FROM mqlite_queues WHERE id >= ? AND +deleted_at IS NULL ORDER BY id LIMIT ?"
 )
 """The unary plus stops the planner from scanning the whole index of queue names."""
-SELECT_THESE: Final = Sql.for_update(
+LOCK_MESSAGES: Final = Sql.for_update(
     f"""
     SELECT {fifo.REF}, state FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? ORDER BY seq
@@ -102,11 +116,12 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     def finished_states(self) -> Sequence[str]:
         """Returns the selected states in which a job has finished and may have no message left."""
         wanted = self.wanted
+        # Without its message, a job can be matched only by task and error.
         if replace(wanted, subject="", error="").searched:
             return ()
         states = [STATE_OF_JOB.get(state, state) for state in self.states]
         if self.jobs_only:
-            return [state for state in _FINISHED if state in states or not states]
+            return [state for state in _FINISHED_STATES if state in states or not states]
         return [state for state in ("completed", "canceled") if state in states]
 
 
@@ -114,8 +129,8 @@ class _BulkCursor(NamedTuple):
     """Where the next step continues.
 
     `newest` is the highest sequence number at the start of the action; later messages are ignored.
-    A negative `place` is an index into `_FINISHED`, and any other is a queue id. `seq` is the
-    position within that state or queue.
+    An action first visits the finished states, and then the queues. So `place` is either a negative
+    index into `_FINISHED_STATES`, or a queue id. `seq` is the position within that state or queue.
     """
 
     newest: int
@@ -129,7 +144,7 @@ class _BulkCursor(NamedTuple):
         except (TypeError, ValueError):
             cursor = cls(-1, 0, 0)
         if (
-            min(cursor.newest, cursor.place + len(_FINISHED), cursor.seq) < 0
+            min(cursor.newest, cursor.place + len(_FINISHED_STATES), cursor.seq) < 0
             or max(cursor) >= MAX_INT64
         ):
             raise InvalidArgument("cursor must be one that an earlier step returned")
@@ -151,35 +166,43 @@ def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[
         raise InvalidArgument(f"{action} needs a filter: a queue, group, task, state or error")
     if selection.restore and action != "retry":
         raise InvalidArgument(f"restore is an option of retry, not of {action}")
-    finished = selection.finished_states() if action == "delete" else ()
-    at = _BulkCursor.parse(cursor) if cursor else _BulkCursor((yield _newest()), -len(_FINISHED), 0)
+    finished_states = selection.finished_states() if action == "delete" else ()
+    position = (
+        _BulkCursor.parse(cursor)
+        if cursor
+        else _BulkCursor((yield _newest()), -len(_FINISHED_STATES), 0)
+    )
     # Finished jobs are deleted first. Deleting a message can cancel other jobs, which must not then
     # be deleted as if they had matched the filter.
-    for place in range(at.place, 0):
-        if _FINISHED[place] in finished:
-            seq = at.seq if place == at.place else 0
+    for place in range(position.place, 0):
+        if _FINISHED_STATES[place] in finished_states:
+            seq = position.seq if place == position.place else 0
             return (
-                yield from _delete_finished(selection, _BulkCursor(at.newest, place, seq), dry_run)
+                yield from _delete_finished(
+                    selection, _BulkCursor(position.newest, place, seq), dry_run
+                )
             )
-    at = at if at.place > 0 else _BulkCursor(at.newest, 0, 0)
-    queues: list[tuple[int, str]] = yield _queues_from(at.place, selection.queue)
-    requested = {
+    position = position if position.place > 0 else _BulkCursor(position.newest, 0, 0)
+    queues: list[tuple[int, str]] = yield _queues_from(position.place, selection.queue)
+    requested_states = {
         each for state in selection.states for each in _STATES_OF_MESSAGE.get(state, [state])
     }
-    states = [state for state in _APPLIES_TO[action] if state in requested or not requested]
+    states = [
+        state for state in _APPLIES_TO[action] if state in requested_states or not requested_states
+    ]
     wanted = replace(selection.wanted, states=states, explained=True)
     examined = count = 0
-    found: list[dependents.Dependents] = []
-    for number, (queue_id, name) in enumerate(queues if states else ()):
-        if count or examined >= CHUNK or number == _QUEUES_PER_STEP:
-            rest = _BulkCursor(at.newest, queue_id, 0)
-            return _progress(examined, count, found, str(rest))
-        first = at.seq if queue_id == at.place else 0
-        page: PeekedMessages = yield from browse.peek(name, wanted, first, CHUNK)
+    outcomes: list[dependents.Dependents] = []
+    for index, (queue_id, name) in enumerate(queues if states else ()):
+        if count or examined >= CHUNK or index == _QUEUES_PER_STEP:
+            next_position = _BulkCursor(position.newest, queue_id, 0)
+            return _progress(examined, count, outcomes, str(next_position))
+        from_seq = position.seq if queue_id == position.place else 0
+        page: PeekedMessages = yield from browse.peek(name, wanted, from_seq, CHUNK)
         seqs = [
             message.seq_number
             for message in page
-            if message.seq_number <= at.newest
+            if message.seq_number <= position.newest
             and selection.includes(message)
             and (action != "retry" or message.failure_group)
         ]
@@ -189,33 +212,33 @@ def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[
         if dry_run:
             count += len(seqs)
             if seqs and action == "retry":
-                found.append((yield _preview_dependents(seqs, selection.restore)))
+                outcomes.append((yield _preview_dependents(seqs, selection.restore)))
         else:
             if seqs and selection.restore:
                 yield job_retry.settle_follow_ups()
             apply = partial(_apply, action, queue_id, states, restore=selection.restore)
-            for changed, steps in (yield from _in_chunks(apply, seqs)):
+            for changed, outcome in (yield from _in_chunks(apply, seqs)):
                 count += changed
-                found.append(steps)
-        if 0 < page.next_from_seq <= at.newest:
-            rest = _BulkCursor(at.newest, queue_id, page.next_from_seq)
-            return _progress(examined, count, found, str(rest))
-    return _progress(examined, count, found, "")
+                outcomes.append(outcome)
+        if 0 < page.next_from_seq <= position.newest:
+            next_position = _BulkCursor(position.newest, queue_id, page.next_from_seq)
+            return _progress(examined, count, outcomes, str(next_position))
+    return _progress(examined, count, outcomes, "")
 
 
 def _progress(
-    examined: int, count: int, found: Sequence[dependents.Dependents], cursor: str
+    examined: int, count: int, outcomes: Sequence[dependents.Dependents], cursor: str
 ) -> BulkProgress:
-    restored = dict.fromkeys(id_ for each in found for id_ in each.restored)
-    left = dict.fromkeys(
-        id_ for each in found for id_ in each.still_canceled if id_ not in restored
+    restored = dict.fromkeys(id_ for each in outcomes for id_ in each.restored)
+    still_canceled = dict.fromkeys(
+        id_ for each in outcomes for id_ in each.still_canceled if id_ not in restored
     )
     return BulkProgress(
         examined=examined,
         count=count,
         cursor=cursor,
         restored=tuple(restored)[:MAX_LISTED],
-        still_canceled=tuple(left)[:MAX_LISTED],
+        still_canceled=tuple(still_canceled)[:MAX_LISTED],
     )
 
 
@@ -224,23 +247,29 @@ def _preview_dependents(seqs: Sequence[int], restore: bool) -> Steps[dependents.
     """For a dry run: returns the dependent jobs that would stay canceled. With `restore` it reports
     none."""
     rows = [] if restore else (yield Statement(SELECT_FAILED_JOBS, (json.dumps(seqs),)))
-    return (yield from dependents.leave({id_ for (id_,) in rows}, dry_run=True))
+    return (yield from dependents.leave_canceled({id_ for (id_,) in rows}, dry_run=True))
 
 
-def _delete_finished(selection: Selection, at: _BulkCursor, dry_run: bool) -> Plan[BulkProgress]:
+def _delete_finished(
+    selection: Selection, position: _BulkCursor, dry_run: bool
+) -> Plan[BulkProgress]:
+    """Deletes one page of the finished jobs in the cursor's state. After the last page, the cursor
+    moves to the next state."""
     search = job_search.JobFilter(
         queue=selection.queue,
-        state=_FINISHED[at.place],
+        state=_FINISHED_STATES[position.place],
         workflow=selection.workflow,
         task=selection.wanted.subject,
         error=selection.wanted.error,
     )
-    page: JobPage = yield job_search.find_jobs(search, at.seq or at.newest + 1, CHUNK)
+    page: JobPage = yield job_search.find_jobs(search, position.seq or position.newest + 1, CHUNK)
     ids = {job.seq_number: job.id for job in page.jobs}
     spare_steps = "canceled" not in selection.finished_states()
     count = sum((yield from _in_chunks(partial(_delete_jobs, ids, dry_run, spare_steps), [*ids])))
-    rest = _BulkCursor(at.newest, at.place + (not page.next_before_seq), page.next_before_seq)
-    return BulkProgress(examined=page.examined, count=count, cursor=str(rest))
+    next_position = _BulkCursor(
+        position.newest, position.place + (not page.next_before_seq), page.next_before_seq
+    )
+    return BulkProgress(examined=page.examined, count=count, cursor=str(next_position))
 
 
 def _in_chunks(change: Callable[[list[int]], Steps[T]], seqs: list[int]) -> Plan[list[T]]:
@@ -292,12 +321,13 @@ def _delete_jobs(
     ids: Mapping[int, str], dry_run: bool, spare_steps: bool, seqs: Sequence[int]
 ) -> Steps[int]:
     """Deletes the jobs that have no message, and returns how many. A job that still has a dead
-    letter is deleted later, together with it."""
-    live = {seq for (seq,) in (yield Statement(SELECT_LIVE, (json.dumps(seqs),)))}
-    gone = [ids[seq] for seq in seqs if seq not in live]
+    letter is deleted later, together with it. With `spare_steps`, the jobs that a retry may need
+    are kept."""
+    with_message = {seq for (seq,) in (yield Statement(SELECT_LIVE, (json.dumps(seqs),)))}
+    ids_without_message = [ids[seq] for seq in seqs if seq not in with_message]
     if dry_run:
-        return len(gone)
-    return (yield from job_retention.delete_finished(gone, spare_steps=spare_steps))
+        return len(ids_without_message)
+    return (yield from job_retention.delete_finished(ids_without_message, spare_steps=spare_steps))
 
 
 def _apply(
@@ -305,20 +335,22 @@ def _apply(
 ) -> Steps[tuple[int, dependents.Dependents]]:
     """Applies the action to the messages that are still in one of `states`. Returns how many it
     changed, and which dependents of retried jobs were restored or stay canceled."""
-    steps = dependents.Dependents([], [])
+    outcome = dependents.Dependents([], [])
     queue: Queue | None = yield QueueById(queue_id)
     if queue is None:
-        return 0, steps
-    rows = yield Statement(SELECT_THESE, (json.dumps(seqs), queue_id))
+        return 0, outcome
+    rows = yield Statement(LOCK_MESSAGES, (json.dumps(seqs), queue_id))
     rows = [row for row in rows if row[-1] in states]
     dead = [fifo.ref(row) for row in rows if row[-1] == "dead_lettered"]
     live = [fifo.ref(row) for row in rows if row[-1] != "dead_lettered"]
     if action == "retry":
         revived = yield from deadletters.revive(queue, [ref.seq for ref in dead])
         if jobs := {ref.job_id: ref.seq for ref in dead if ref.job_id and ref.seq in revived}:
-            steps = yield from (job_retry.resume(jobs) if restore else dependents.leave(jobs))
+            outcome = yield from (
+                job_retry.resume(jobs) if restore else dependents.leave_canceled(jobs)
+            )
         yield from delayed.deliver_now(queue.name, [ref.seq for ref in live]).start()
-        return len(revived) + len(live), steps
+        return len(revived) + len(live), outcome
     if live:
         yield from removal.finish(queue, live, "canceled", _REASON, keys_only=action == "delete")
         yield Event("canceled", queue_id, len(live))
@@ -327,4 +359,4 @@ def _apply(
         yield Event("purged", queue_id, len(dead))
     if action == "delete":
         yield from job_retention.delete_finished([ref.job_id for ref in live + dead if ref.job_id])
-    return len(rows), steps
+    return len(rows), outcome

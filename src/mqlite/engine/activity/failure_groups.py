@@ -1,4 +1,12 @@
-"""Groups dead letters and retrying messages by task, exception type and location."""
+"""Groups dead letters and retrying messages by task, exception type and location.
+
+A *task* is a message's subject. `OTHER` is the placeholder name for whatever is summed up beyond a
+limit. `FAILING` has the SQL conditions for dead letters and for retrying messages.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction.
+`Work` runs a slow function outside any transaction.
+"""
 
 from __future__ import annotations
 
@@ -22,19 +30,19 @@ an id."""
 SELECT_FAILING_QUEUES: Final = Sql.no_lock(
     "SELECT q.id, q.name FROM mqlite_queues AS q WHERE q.deleted_at IS NULL AND ("
     + " OR ".join(
-        f"(SELECT seq FROM mqlite_messages WHERE queue_id = q.id AND {found} ORDER BY seq LIMIT 1) > 0"
-        for found in FAILING.values()
+        f"(SELECT seq FROM mqlite_messages WHERE queue_id = q.id AND {condition} ORDER BY seq LIMIT 1) > 0"
+        for condition in FAILING.values()
     )
     + ")"
 )
 SELECT_FAILING: Final = {
-    place: Sql.no_lock(f"""
+    kind: Sql.no_lock(f"""
     SELECT m.seq, m.job_id, substr(m.subject, 1, {MAX_TASK_CHARS}), {failure_causes.COLUMNS}
       FROM mqlite_messages AS m {failure_causes.LATEST_FAILURE}
-     WHERE m.queue_id = ? AND {found.replace("failure_count", "m.failure_count")} AND m.seq > ?
+     WHERE m.queue_id = ? AND {condition.replace("failure_count", "m.failure_count")} AND m.seq > ?
      ORDER BY m.seq LIMIT ?
     """)
-    for place, found in FAILING.items()
+    for kind, condition in FAILING.items()
 }
 
 
@@ -43,12 +51,12 @@ def count() -> Plan[tuple[list[FailureGroup], int]]:
     groups: dict[str, FailureGroup] = {}
     for queue_id, name in (yield _read(SELECT_FAILING_QUEUES)):
         for sql in SELECT_FAILING.values():
-            after, size = 0, CHUNK
-            while size == CHUNK and (rows := (yield _read(sql, queue_id, after, CHUNK))):
-                yield Work(partial(_add, groups, name, rows))
-                after, size = rows[-1][0], len(rows)
-    found = sorted(groups.values(), key=lambda group: (-group.count, -group.last_at_ms, group.id))
-    return found, sum(group.count for group in found)
+            after_seq, rows_read = 0, CHUNK
+            while rows_read == CHUNK and (rows := (yield _read(sql, queue_id, after_seq, CHUNK))):
+                yield Work(partial(_add_to_groups, groups, name, rows))
+                after_seq, rows_read = rows[-1][0], len(rows)
+    by_size = sorted(groups.values(), key=lambda group: (-group.count, -group.last_at_ms, group.id))
+    return by_size, sum(group.count for group in by_size)
 
 
 def listed(groups: list[FailureGroup]) -> list[FailureGroup]:
@@ -78,9 +86,12 @@ def _read(sql: Sql, *values: int) -> Steps[list[Row]]:
     return rows
 
 
-def _add(groups: dict[str, FailureGroup], queue: str, rows: list[Row]) -> None:
+def _add_to_groups(groups: dict[str, FailureGroup], queue: str, rows: list[Row]) -> None:
+    """Adds a queue's rows of `SELECT_FAILING` to their groups. Each group keeps its latest failure
+    as an example."""
     for row in rows:
         seq, job_id, task, state = row[:4]
+        # `failure_causes.COLUMNS` begins with the state.
         if (cause := failure_causes.cause(row[3:])) is None:
             continue
         key = id_ = cause.group_id(queue, task)

@@ -1,4 +1,11 @@
-"""Counts the jobs and messages of each task by state, and combines that with their recent attempts."""
+"""Counts the jobs and messages of each task by state, and combines that with their recent attempts.
+
+A task is identified by a `TaskKey`: a queue name and the subject of its messages. Messages that
+have no job are counted too.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +23,14 @@ from mqlite.types.jobs import JOB_STATES, STATE_OF_JOB
 CHUNK: Final = 20_000
 
 StateCounts = dict[TaskKey, Counter[str]]
+"""For each task, a counter with three kinds of key:
+
+- a job state, such as "queued": the task's jobs and plain messages in that state.
+- "jobs <state>": only its jobs in that state.
+- "jobs": all its jobs.
+"""
 JOBS: Final = "jobs"
-"""A key of `StateCounts` next to the state names. "jobs" counts all jobs of a task, and "jobs
-<state>" those in one state; plain messages are not included."""
+"""The key, and key prefix, of the job counts in `StateCounts`."""
 
 COUNT_JOBS: Final = Sql.no_lock("""
     SELECT max(seq), count(*), queue_name, subject, state FROM (
@@ -27,6 +39,9 @@ COUNT_JOBS: Final = Sql.no_lock("""
           FROM mqlite_jobs AS j WHERE j.seq > ? ORDER BY j.seq LIMIT ?) AS chunk
      GROUP BY queue_name, subject, state
 """)
+"""Counts the next chunk of jobs by queue, task and state. A job in the phase "open" has the state
+of its message. Each row starts with its highest sequence number, from which the next chunk's start
+is found. Parameters: the sequence number to start after, and the chunk size."""
 COUNT_MESSAGES: Final = Sql.no_lock(f"""
     SELECT max(seq), count(*), queue_id, subject, state FROM (
         SELECT m.seq, m.queue_id, substr(m.subject, 1, {MAX_TASK_CHARS}) AS subject,
@@ -34,32 +49,40 @@ COUNT_MESSAGES: Final = Sql.no_lock(f"""
           FROM mqlite_messages AS m WHERE m.seq > ? ORDER BY m.seq LIMIT ?) AS chunk
      GROUP BY queue_id, subject, state
 """)
+"""The same for messages, with the queue's id instead of its name. A job's message gets a NULL
+state, because `COUNT_JOBS` has counted it."""
 
 
 def count() -> Plan[tuple[StateCounts, int]]:
     """Returns the counts and the number of rows read. Each chunk is read in a separate snapshot."""
-    names = {queue.id: queue.name for queue in (yield all_queues())}
+    queue_names = {queue.id: queue.name for queue in (yield all_queues())}
     counts: StateCounts = defaultdict(Counter)
-    limit, examined = TaskLimit(), 0
+    task_limit, examined = TaskLimit(), 0
     for sql in (COUNT_JOBS, COUNT_MESSAGES):
-        after, size = 0, CHUNK
-        while size == CHUNK:
-            rows: list[Row] = yield _chunk(sql, after)
-            after, size = max((row[0] for row in rows), default=0), sum(row[1] for row in rows)
-            examined += size
+        after_seq, rows_in_chunk = 0, CHUNK
+        while rows_in_chunk == CHUNK:
+            rows: list[Row] = yield _read_chunk(sql, after_seq)
+            after_seq, rows_in_chunk = (
+                max((row[0] for row in rows), default=0),
+                sum(row[1] for row in rows),
+            )
+            examined += rows_in_chunk
             for _, number, queue, task, state in rows:
-                name = queue if sql is COUNT_JOBS else names.get(queue)
-                if name and state:
-                    of_task = counts[limit.admit((name, task))]
+                queue_name = queue if sql is COUNT_JOBS else queue_names.get(queue)
+                # Skip the messages of deleted queues and of jobs.
+                if queue_name and state:
+                    # If there are too many tasks, `admit` returns a shared key for the rest.
+                    task_counts = counts[task_limit.admit((queue_name, task))]
+                    # Translate a message state, such as "active", into a job state.
                     state = STATE_OF_JOB.get(state) or state
-                    of_task[state] += number
+                    task_counts[state] += number
                     if sql is COUNT_JOBS:
-                        of_task.update({JOBS: number, f"{JOBS} {state}": number})
+                        task_counts.update({JOBS: number, f"{JOBS} {state}": number})
     return dict(counts), examined
 
 
 @operation(reads=True)
-def _chunk(sql: Sql, after: int) -> Steps[list[Row]]:
+def _read_chunk(sql: Sql, after: int) -> Steps[list[Row]]:
     rows: list[Row] = yield Statement(sql, (after, CHUNK))
     return rows
 
@@ -70,12 +93,16 @@ def combine(
     window_ms: int,
     recent: Mapping[TaskKey, tuple[TaskSample, int]],
 ) -> list[TaskStats]:
-    """Returns the statistics of each task, sorted by queue and task."""
-    found = []
+    """Returns the statistics of each task, sorted by queue and task.
+
+    `counts` was taken at the time `counted_at`. `recent` has each task's attempts in the last
+    `window_ms`, and for how many milliseconds of that window the task has existed.
+    """
+    stats = []
     for key in sorted({*counts, *recent}):
         sample, active_ms = recent.get(key) or (TaskSample(), window_ms)
         by_state = counts.get(key) or Counter()
-        found.append(
+        stats.append(
             TaskStats(
                 queue=key[0],
                 task=key[1],
@@ -91,4 +118,4 @@ def combine(
                 running=sample.running.percentiles(),
             )
         )
-    return found
+    return stats

@@ -1,4 +1,13 @@
-"""Sums up the samples that workers report for each task: in total, by minute and by hour."""
+"""Sums up the samples that workers report for each task: in total, by minute and by hour.
+
+A *sample* has the numbers of successful and failed attempts, and histograms of their waiting and
+running times. A *period* is one minute or hour, identified by its length (`span_ms`) and start.
+Sums are stored as the JSON array `[succeeded, failed, waiting, running]`, in which each histogram
+is `[buckets, sum_ms]`.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
+"""
 
 from __future__ import annotations
 
@@ -28,17 +37,19 @@ TaskKey = tuple[str, str]
 CHUNK: Final = 1_000
 _MINUTE: Final = 60_000
 _HOUR: Final = 60 * _MINUTE
-_KEPT_MS: Final = {_MINUTE: 2 * _HOUR, _HOUR: MAX_WINDOW_MS}
+_RETENTION_MS: Final = {_MINUTE: 2 * _HOUR, _HOUR: MAX_WINDOW_MS}
 """The retention time for each period length."""
 
-_THESE: Final = "task_id IN (SELECT value FROM json_each(?))"
+_TASK_IN_LIST: Final = "task_id IN (SELECT value FROM json_each(?))"
 LOCK: Final = Sql.advisory("SELECT CAST(? AS TEXT)", key=LockKey((0,), kind="engine"))
 """Serializes writers, because histograms are read, added up in Python and written back."""
-SELECT_THESE: Final = Sql.no_lock(f"SELECT task_id, totals FROM mqlite_tasks WHERE {_THESE}")
+SELECT_TOTALS_BY_ID: Final = Sql.no_lock(
+    f"SELECT task_id, totals FROM mqlite_tasks WHERE {_TASK_IN_LIST}"
+)
 SELECT_NAMES: Final = Sql.no_lock("SELECT task_id, name, first_at FROM mqlite_tasks")
 SELECT_TOTALS: Final = Sql.no_lock("SELECT name, totals FROM mqlite_tasks ORDER BY first_at, name")
 SELECT_PERIOD: Final = Sql.no_lock(f"""
-    SELECT task_id, totals FROM mqlite_task_periods WHERE span_ms = ? AND start_at = ? AND {_THESE}
+    SELECT task_id, totals FROM mqlite_task_periods WHERE span_ms = ? AND start_at = ? AND {_TASK_IN_LIST}
 """)
 SELECT_SINCE: Final = Sql.no_lock("""
     SELECT task_id, totals FROM mqlite_task_periods WHERE span_ms = ? AND start_at >= ?
@@ -103,36 +114,45 @@ def add(samples: Sequence[TaskSample], now: int) -> Steps[None]:
     """Adds samples to the totals, and to the current minute and hour."""
     yield Statement(LOCK, ("task history",))
     keys = [(each.queue[:MAX_TASK_CHARS], each.task[:MAX_TASK_CHARS]) for each in samples]
-    totals = dict((yield Statement(SELECT_THESE, (json.dumps([*map(_id, keys)]),))))
+    totals = dict((yield Statement(SELECT_TOTALS_BY_ID, (json.dumps([*map(_task_id, keys)]),))))
+    # Some tasks are new, so apply the limit on the number of tasks.
     if len(totals) < len({*keys}):
         limit = TaskLimit()
         for _, name, _ in (yield Statement(SELECT_NAMES)):
-            limit.add(_key(name))
+            limit.add(_parse_key(name))
         keys = [*map(limit.admit, keys)]
-        totals = dict((yield Statement(SELECT_THESE, (json.dumps([*map(_id, keys)]),))))
-    names = {_id(key): json.dumps(key) for key in keys}
-    new = {id_: TaskSample() for id_ in names}
+        totals = dict((yield Statement(SELECT_TOTALS_BY_ID, (json.dumps([*map(_task_id, keys)]),))))
+    names = {_task_id(key): json.dumps(key) for key in keys}
+    new_samples = {id_: TaskSample() for id_ in names}
     for key, sample in zip(keys, samples, strict=True):
-        new[_id(key)].add(sample)
-    yield Many(SAVE_TASK, [(id_, names[id_], now, now, text) for id_, text in _sums(totals, new)])
-    for span in _KEPT_MS:
+        new_samples[_task_id(key)].add(sample)
+    yield Many(
+        SAVE_TASK, [(id_, names[id_], now, now, text) for id_, text in _sums(totals, new_samples)]
+    )
+    for span in _RETENTION_MS:
         start = now - now % span
-        stored = dict((yield Statement(SELECT_PERIOD, (span, start, json.dumps([*new])))))
-        yield Many(SAVE_PERIOD, [(span, start, *each) for each in _sums(stored, new)])
+        stored = dict((yield Statement(SELECT_PERIOD, (span, start, json.dumps([*new_samples])))))
+        yield Many(SAVE_PERIOD, [(span, start, *each) for each in _sums(stored, new_samples)])
 
 
-def _sums(stored: Mapping[str, str], new: Mapping[str, TaskSample]) -> list[tuple[str, str]]:
+def _sums(
+    stored: Mapping[str, str], new_samples: Mapping[str, TaskSample]
+) -> list[tuple[str, str]]:
+    """Adds the new samples to the stored sums, and returns each task id with its new sum as
+    JSON."""
     rows = []
-    for id_, sample in new.items():
+    for id_, sample in new_samples.items():
         total = _decode(stored[id_]) if id_ in stored else TaskSample()
         total.add(sample)
-        parts = [(each.buckets, each.sum_ms) for each in (total.waiting, total.running)]
-        rows.append((id_, msgspec.json.encode((total.succeeded, total.failed, *parts)).decode()))
+        histograms = [(each.buckets, each.sum_ms) for each in (total.waiting, total.running)]
+        rows.append(
+            (id_, msgspec.json.encode((total.succeeded, total.failed, *histograms)).decode())
+        )
     return rows
 
 
-_Stored = tuple[dict[int, int], int]
-_decoder: Final = msgspec.json.Decoder(tuple[int, int, _Stored, _Stored])
+_StoredHistogram = tuple[dict[int, int], int]
+_decoder: Final = msgspec.json.Decoder(tuple[int, int, _StoredHistogram, _StoredHistogram])
 
 
 def _decode(text: str) -> TaskSample:
@@ -145,11 +165,12 @@ def _decode(text: str) -> TaskSample:
     )
 
 
-def _id(key: TaskKey) -> str:
+def _task_id(key: TaskKey) -> str:
     return sha256(json.dumps(key).encode()).hexdigest()[:16]
 
 
-def _key(name: str) -> TaskKey:
+def _parse_key(name: str) -> TaskKey:
+    """Decodes the `name` column, a JSON array of queue and task."""
     queue, task = json.loads(name)
     return queue, task
 
@@ -162,7 +183,7 @@ def recent(window_ms: int) -> Steps[tuple[int, dict[TaskKey, tuple[TaskSample, i
     each task the sum and the milliseconds of the window since the task first ran.
     """
     now: int = yield NOW
-    span = _MINUTE if window_ms <= _KEPT_MS[_MINUTE] else _HOUR
+    span = _MINUTE if window_ms <= _RETENTION_MS[_MINUTE] else _HOUR
     start = (now - window_ms) // span * span
     names, rows = yield Statement(SELECT_NAMES), Statement(SELECT_SINCE, (span, start))
     sums = {id_: TaskSample() for id_, _, _ in names}
@@ -170,7 +191,7 @@ def recent(window_ms: int) -> Steps[tuple[int, dict[TaskKey, tuple[TaskSample, i
         if id_ in sums:
             sums[id_].add(_decode(text))
     return now - start, {
-        _key(name): (sums[id_], min(now - start, max(now - first_at, _MINUTE)))
+        _parse_key(name): (sums[id_], min(now - start, max(now - first_at, _MINUTE)))
         for id_, name, first_at in names
     }
 
@@ -178,13 +199,13 @@ def recent(window_ms: int) -> Steps[tuple[int, dict[TaskKey, tuple[TaskSample, i
 def by_minute(start: int, now: int) -> Steps[list[MinuteAttempts]]:
     """Returns the attempts per minute since `start`. If only an hour's sum is still stored, it is
     spread evenly over that hour's minutes."""
-    exact_from = now - now % _HOUR - _KEPT_MS[_MINUTE] + _HOUR
+    minutes_from = now - now % _HOUR - _RETENTION_MS[_MINUTE] + _HOUR
     names, hours, minutes = yield (
         Statement(SELECT_NAMES),
-        Statement(SELECT_BETWEEN, (_HOUR, start - start % _HOUR, exact_from)),
-        Statement(SELECT_BETWEEN, (_MINUTE, exact_from - _HOUR, now + _HOUR)),
+        Statement(SELECT_BETWEEN, (_HOUR, start - start % _HOUR, minutes_from)),
+        Statement(SELECT_BETWEEN, (_MINUTE, minutes_from - _HOUR, now + _HOUR)),
     )
-    queues = {id_: _key(name)[0] for id_, name, _ in names}
+    queues = {id_: _parse_key(name)[0] for id_, name, _ in names}
     succeeded: Counter[tuple[int, int, str]] = Counter()
     failed = succeeded.copy()
     for span, rows in ((_HOUR, hours), (_MINUTE, minutes)):
@@ -196,24 +217,25 @@ def by_minute(start: int, now: int) -> Steps[list[MinuteAttempts]]:
             if span == _MINUTE:
                 succeeded[_HOUR, at - at % _HOUR, queue] -= sample.succeeded
                 failed[_HOUR, at - at % _HOUR, queue] -= sample.failed
-    found = []
+    result = []
     for key in succeeded:
         (span, at, queue), sums = key, (max(succeeded[key], 0), max(failed[key], 0))
-        parts = span // _MINUTE
-        for part in range(parts if any(sums) else 0):
-            good, bad = ((total + part) // parts for total in sums)
-            found.append(MinuteAttempts(at + part * _MINUTE, queue, good, bad))
-    return found
+        minute_count = span // _MINUTE
+        for part in range(minute_count if any(sums) else 0):
+            # Adding `part` spreads the remainder, so that the shares add up to the total.
+            succeeded_share, failed_share = ((total + part) // minute_count for total in sums)
+            result.append(MinuteAttempts(at + part * _MINUTE, queue, succeeded_share, failed_share))
+    return result
 
 
 @operation(reads=True)
 def totals() -> Steps[list[TaskSample]]:
     """Returns each task's sum since it first ran, oldest task first."""
-    found = []
+    samples = []
     for name, text in (yield Statement(SELECT_TOTALS)):
-        found.append(total := _decode(text))
-        total.queue, total.task = _key(name)
-    return found
+        samples.append(total := _decode(text))
+        total.queue, total.task = _parse_key(name)
+    return samples
 
 
 @operation()
@@ -223,13 +245,13 @@ def forget_history(limit: int = CHUNK) -> Steps[int]:
     now: int = yield NOW
     *periods, idle = yield (
         *(
-            Statement(SELECT_OLD_PERIODS, (s, now - s - kept, limit))
-            for s, kept in _KEPT_MS.items()
+            Statement(SELECT_OLD_PERIODS, (span, now - span - retention_ms, limit))
+            for span, retention_ms in _RETENTION_MS.items()
         ),
         Statement(SELECT_IDLE_TASKS, (now - _HOUR - MAX_WINDOW_MS,)),
     )
-    if old := [row for rows in periods for row in rows]:
-        yield Many(DELETE_PERIOD, old)
+    if expired := [row for rows in periods for row in rows]:
+        yield Many(DELETE_PERIOD, expired)
     if idle:
         yield Many(DELETE_TASK, idle)
-    return len(old)
+    return len(expired)

@@ -1,4 +1,16 @@
-"""Lists the attempts of a job or message: the failed ones, followed by the running or final one."""
+"""Lists the attempts of a job or message: the failed ones, followed by the running or final one.
+
+Terms:
+- report: what a worker reported about an attempt, such as its number and timing.
+- `rejected`: the kind of a row in `mqlite_failures`. It is 0 for a failure, 1 for a rejection
+  (which dead-letters the message), and one of `OUTCOMES` for a start that did not count as an
+  attempt.
+- `lease_until`: above 0 if a job was canceled while running.
+- `seq`: the sequence number of a job's message, which is also the key of the job's row.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `start()` runs another operation within the current transaction.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +29,7 @@ from mqlite.errors import InvalidArgument, NotFound
 from mqlite.types.activity import AttemptOutcome, AttemptReport, JobAttempt
 
 _NO_REJECTION: Final = (None, removal.MAX_DELIVERIES, removal.TTL_EXPIRED)
+"""The dead-letter reasons that do not come from a rejection."""
 _JOB: Final = """
     SELECT seq, queue_id, subject, phase, attempts, finished_at, lease_until, last_attempt
       FROM mqlite_jobs
@@ -65,11 +78,11 @@ class _Timeline:
         number = report.number or (failures + 1 if self._by_failures else deliveries)
         # A task rejects its last attempt, so a "failed" one is always followed by another. After a
         # crash, a job may get more attempts than its maximum; no maximum is shown for those.
-        follows = bool(report.max_attempts) and outcome == "failed"
+        has_next_attempt = bool(report.max_attempts) and outcome == "failed"
         attempt = JobAttempt(
             number=number,
             max_attempts=self._max_attempts
-            if number + follows <= self._max_attempts < UNLIMITED_DELIVERIES
+            if number + has_next_attempt <= self._max_attempts < UNLIMITED_DELIVERIES
             else 0,
             outcome=outcome,
             worker=report.worker,
@@ -101,35 +114,41 @@ def attempts(
         queue = yield from existing_queue(queue_name)
         queue_id = queue.id
         jobs = yield Statement(SELECT_JOB_OF_MESSAGE, (seq, queue_id))
-    messages, failed = yield (
+    messages, failure_rows = yield (
         Statement(SELECT_MESSAGE, (seq, queue_id)),
         Statement(SELECT_FAILURES, (seq,)),
     )
     if not (jobs or messages):
         raise NotFound(f"queue {queue_name!r} has no message {seq}")
+    # Decode the `attempt` column of each failure, and the job's `last_attempt`.
     reports = [
         *map(
-            failure_history.report_from_json, [row[4] for row in failed] + [row[-1] for row in jobs]
+            failure_history.report_from_json,
+            [row[4] for row in failure_rows] + [row[-1] for row in jobs],
         )
     ]
     max_attempts = next((report.max_attempts for report in reports if report.max_attempts), 0)
     # A job with a subject may belong to a task, because a task stores its name there. If any worker
     # has reported an attempt, that report decides instead.
     maybe_task = any(row[2] for row in jobs) and not any(report.worker for report in reports)
-    timeline, failures, reported = _Timeline(queue, maybe_task, max_attempts), 0, None
-    for rejected, deliveries, failures, at, timing, *texts in failed:
+    timeline, failures, last_rejection = _Timeline(queue, maybe_task, max_attempts), 0, None
+    # First the recorded failures, then the job's final attempt or else the message's current state.
+    # `jobs` and `messages` have at most one row each.
+    for rejected, deliveries, failures, at, timing, *error_fields in failure_rows:
         if rejected in OUTCOMES:
             if uncounted:
                 report = failure_history.report_from_json(timing)
-                timeline.add(OUTCOMES[rejected], deliveries, failures, at, report).error = texts[0]
+                timeline.add(
+                    OUTCOMES[rejected], deliveries, failures, at, report
+                ).error = error_fields[0]
             continue
         outcome: AttemptOutcome = "rejected" if rejected else "failed"
-        reported = texts[0] if rejected else None
-        before = failures if rejected else failures - 1
-        each = timeline.add(
-            outcome, deliveries, before, at, failure_history.report_from_json(timing)
+        last_rejection = error_fields[0] if rejected else None
+        failures_before = failures if rejected else failures - 1
+        attempt = timeline.add(
+            outcome, deliveries, failures_before, at, failure_history.report_from_json(timing)
         )
-        each.error, each.error_type, each.location, each.traceback = texts
+        attempt.error, attempt.error_type, attempt.location, attempt.traceback = error_fields
     for _, _, _, phase, deliveries, at, lease_until, timing in jobs:
         if phase == "completed" or (phase == "canceled" and lease_until):
             failures = min(failures, deliveries - 1)  # a redrive resets the counts
@@ -139,19 +158,23 @@ def attempts(
         if state == "locked" and queue is not None:
             now: int = yield NOW
             timeline.add(
-                "running", deliveries, failures, now, (yield from _running(seq, deliveries, now))
+                "running",
+                deliveries,
+                failures,
+                now,
+                (yield from _running_report(seq, deliveries, now)),
             )
         elif state == "completed":
             timeline.add("completed", deliveries, failures, at, AttemptReport())
         elif reason not in _NO_REJECTION:
             error = f"{reason}: {description}" if description else reason
             # The message was rejected without a report, so the history has no row for it.
-            if failure_history.shortened(error) != reported:
+            if failure_history.shortened(error) != last_rejection:
                 timeline.add("rejected", deliveries, failures, at, AttemptReport()).error = error
     return timeline.attempts
 
 
-def _running(seq: int, deliveries: int, now: int) -> Steps[AttemptReport]:
+def _running_report(seq: int, deliveries: int, now: int) -> Steps[AttemptReport]:
     """Returns a report of this delivery, built from the workers' latest heartbeats."""
     for worker in (yield from list_workers().start()):
         for job in worker.running:

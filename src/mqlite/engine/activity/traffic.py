@@ -4,6 +4,11 @@ behind.
 These counts cost no extra write. A job's row and a waiting message record when they were sent, and
 each completion leaves a receipt for 30 minutes. Only the newest rows are read, so the counts are
 lower bounds.
+
+A *receipt* is the record of a settlement. A *reading* is one call of `since`.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `start()` runs another operation within the current transaction.
 """
 
 from __future__ import annotations
@@ -26,6 +31,8 @@ SELECT_JOBS: Final = Sql.no_lock(f"""
          WHERE seq > ? ORDER BY seq DESC LIMIT ?) AS newest
      GROUP BY 1, 2
 """)
+"""Counts the jobs after a sequence number by queue and minute. Each row ends with its highest
+sequence number. The next two statements do the same for plain messages and for failures."""
 SELECT_MESSAGES: Final = Sql.no_lock(f"""
     SELECT queue_id, enqueued_at / {MINUTE}, count(*), max(seq) FROM (
         SELECT seq, queue_id, enqueued_at, job_id FROM mqlite_messages
@@ -44,7 +51,7 @@ SELECT_FAILURES: Final = Sql.no_lock(f"""
 """)
 # Extracts the queue id from a completion's receipt, whose digest is the id, a space (parameter ?5)
 # and the lock token. The digests of other settlements are hashes of 16 bytes.
-_QUEUE: Final = " ".join(
+_QUEUE_ID_CASES: Final = " ".join(
     f"WHEN substr(digest, {digits + 1}, 1) = ?5 THEN substr(digest, 1, {digits})"
     for digits in range(1, 13)
 )
@@ -52,13 +59,20 @@ SELECT_RECEIPTS: Final = Sql.no_lock(f"""
     SELECT queue, (expires_at - {LIFETIME_MS}) / {MINUTE}, count(*),
            count(CASE WHEN expires_at = ?2 THEN 1 END),
            count(CASE WHEN seq > ?3 AND job IS NULL THEN 1 END), max(seq) FROM (
-        SELECT seq, expires_at, CASE {_QUEUE} END AS queue,
+        SELECT seq, expires_at, CASE {_QUEUE_ID_CASES} END AS queue,
                (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = newest.seq) AS job
           FROM (SELECT seq, digest, expires_at FROM mqlite_receipts
                  ORDER BY seq DESC LIMIT ?4) AS newest
          WHERE expires_at BETWEEN ?1 AND ?2 AND length(digest) > 16) AS completions
      GROUP BY 1, 2
 """)
+"""Counts completions by queue and minute. Its further columns are: the completions in the very last
+millisecond, the completions of plain messages that no reading has seen, and the highest sequence
+number.
+
+Parameters: `?1` and `?2` bound the receipts' expiry times, `?3` is the last sequence number already
+seen, `?4` is a row limit, and `?5` is a space as bytes.
+"""
 
 ByMinute = defaultdict[int, Counter[int]]
 """Maps the start of a minute to the counts by queue id."""
@@ -88,50 +102,52 @@ class Traffic(NamedTuple):
 def since(last: TrafficPosition | None, start: int, now: int) -> Steps[Traffic]:
     """Returns the traffic after the `last` reading. Without one, it returns the traffic since
     `start`, as far as its rows still exist."""
-    after, failure_id = (last.seq, last.failure_id) if last else (0, 0)
-    expiries = (last.at if last else start) + LIFETIME_MS, now + LIFETIME_MS
+    last_seq, failure_id = (last.seq, last.failure_id) if last else (0, 0)
+    expiry_range = (last.at if last else start) + LIFETIME_MS, now + LIFETIME_MS
     # Receipts are read first, so that a message that is completed between two statements is not
     # counted twice.
-    receipts, failures, *stored = yield (
-        Statement(SELECT_RECEIPTS, (*expiries, after, MAX_ROWS, b" ")),
+    receipts, failures, *sent_rows = yield (
+        Statement(SELECT_RECEIPTS, (*expiry_range, last_seq, MAX_ROWS, b" ")),
         Statement(SELECT_FAILURES, (failure_id, MAX_ROWS)),
-        Statement(SELECT_JOBS, (after, MAX_ROWS)),
-        Statement(SELECT_MESSAGES, (after, MAX_ROWS)),
+        Statement(SELECT_JOBS, (last_seq, MAX_ROWS)),
+        Statement(SELECT_MESSAGES, (last_seq, MAX_ROWS)),
     )
     sent: ByMinute = defaultdict(Counter)
     completed: ByMinute = defaultdict(Counter)
     completed_now: Counter[int] = Counter()
-    for queue, minute, number, just_now, new_messages, seq in receipts:
+    for queue, minute, count, just_now, new_messages, seq in receipts:
         if queue is not None and bytes(queue).isdigit():
-            queue_id, after = int(bytes(queue)), max(after, seq)
-            completed[minute * MINUTE][queue_id] += number
+            queue_id, last_seq = int(bytes(queue)), max(last_seq, seq)
+            completed[minute * MINUTE][queue_id] += count
             completed_now[queue_id] += just_now
             # A plain message's send time is deleted with it, so use its completion time instead.
             sent[minute * MINUTE][queue_id] += new_messages
     if last:
+        # The two readings overlap by one millisecond, so subtract what the last one counted there.
         completed[last.at - last.at % MINUTE] -= last.completed_then
-    for queue_id, minute, number, seq in (row for rows in stored for row in rows):
-        sent[minute * MINUTE][queue_id] += number
-        after = max(after, seq)
+    for queue_id, minute, count, seq in (row for rows in sent_rows for row in rows):
+        sent[minute * MINUTE][queue_id] += count
+        last_seq = max(last_seq, seq)
     failed: ByMinute = defaultdict(Counter)
-    for queue_id, minute, number, newest in failures:
-        failed[minute * MINUTE][queue_id] += number
+    for queue_id, minute, count, newest in failures:
+        failed[minute * MINUTE][queue_id] += count
         failure_id = max(failure_id, newest)
     totals = {
         (each.queue, each.task): (each.succeeded, each.failed)
         for each in (yield from task_history.totals().start())
     }
     if last:
-        attempts = [_growth(key, now, total, last) for key, total in totals.items()]
+        attempts = [_new_attempts(key, now, total, last) for key, total in totals.items()]
     else:
         attempts = yield from task_history.by_minute(start, now)
-    position = TrafficPosition(now, after, failure_id, completed_now, totals)
+    position = TrafficPosition(now, last_seq, failure_id, completed_now, totals)
     return Traffic(sent, completed, failed, attempts, position)
 
 
-def _growth(
+def _new_attempts(
     key: task_history.TaskKey, now: int, total: tuple[int, int], last: TrafficPosition
 ) -> task_history.MinuteAttempts:
+    """Returns the attempts that a task has added to its total since the last reading."""
     succeeded, failed = last.attempts.get(key, (0, 0))
     return task_history.MinuteAttempts(
         now, key[0], max(total[0] - succeeded, 0), max(total[1] - failed, 0)

@@ -2,6 +2,14 @@
 
 They are stored in `mqlite_failures`, with a code above 1 in the `rejected` column (see `OUTCOMES`).
 Only `timeline` lists them.
+
+Terms:
+- `UNKNOWN_TASK`: how the reason begins if a worker returned a job because it does not know the
+  task.
+- `Lease`: a claimed message's sequence number and lock token.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -30,16 +38,20 @@ OUTCOMES: Final[dict[int, AttemptOutcome]] = {
 }
 _CODES: Final = {outcome: code for code, outcome in OUTCOMES.items()}
 
-SELECT_HELD: Final = Sql.no_lock("""
+SELECT_WITH_LATEST_RECORD: Final = Sql.no_lock("""
     SELECT m.seq, m.lock_token, m.failure_count, m.delivery_count, f.rejected, f.error, f.attempt
       FROM mqlite_messages AS m LEFT JOIN mqlite_failures AS f ON f.id = (
         SELECT l.id FROM mqlite_failures AS l WHERE l.seq = m.seq ORDER BY l.id DESC LIMIT 1)
      WHERE m.seq IN (SELECT value FROM json_each(?)) AND m.queue_id = ? AND m.job_id <> ''
 """)
+"""Selects the given messages of jobs, each with the kind, reason and timing of its latest
+record."""
 DELETE_OLDEST: Final = Sql.write("""
     DELETE FROM mqlite_failures WHERE seq = ? AND rejected > 1 AND id <= (
         SELECT id FROM mqlite_failures WHERE seq = ? AND rejected > 1 ORDER BY id DESC LIMIT 1 OFFSET ?)
 """)
+"""Deletes all but a message's newest uncounted runs. Parameters: its sequence number (twice), and
+how many to keep."""
 
 
 def recorded_with(
@@ -50,28 +62,31 @@ def recorded_with(
 ) -> Operation[T]:
     """Wraps an operation on these leases, so that it first records the reported run of each lease
     that is still held."""
-    given = {lease: report for lease, report in reports.items() if report and lease[1]}
-    if not given:
+    reported = {lease: report for lease, report in reports.items() if report and lease[1]}
+    if not reported:
         return operation
 
     def start() -> Steps[T]:
         check_present(queue_name)
         queue = yield Resolve(queue_name)
         if isinstance(queue, Queue):
-            seqs = json.dumps([seq for seq, _ in given])
-            held = yield Statement(SELECT_HELD, (seqs, queue.id))
-            yield from _record(held, outcome, given)
+            seqs = json.dumps([seq for seq, _ in reported])
+            rows = yield Statement(SELECT_WITH_LATEST_RECORD, (seqs, queue.id))
+            yield from _record(rows, outcome, reported)
         return (yield from operation.start())
 
+    # The wrapped operation does more work, so it is neither brief nor batched with others.
     return replace(operation, start=start, brief=False, merge=None)
 
 
 def _record(
-    held: list[Row], outcome: AttemptOutcome, reports: Mapping[Lease, AttemptReport]
+    message_rows: list[Row], outcome: AttemptOutcome, reports: Mapping[Lease, AttemptReport]
 ) -> Steps[None]:
+    """Records the reported run for each row of `SELECT_WITH_LATEST_RECORD` whose lock token matches a lease in
+    `reports`."""
     now: int = yield NOW
     rows = []
-    for seq, token, failures, deliveries, last_kind, last_reason, last_timing in held:
+    for seq, token, failures, deliveries, last_kind, last_reason, last_timing in message_rows:
         if (report := reports.get((seq, token))) is None:
             continue
         reason = yield from failure_history.fit_to_disk(report.reason)

@@ -1,4 +1,16 @@
-"""Records the heartbeats of workers, lists workers, and passes drain requests on to them."""
+"""Records the heartbeats of workers, lists workers, and passes drain requests on to them.
+
+Terms:
+- drain: stop taking jobs, and finish the running ones. `drain` is an operator's request; `draining`
+  is what the worker reports of itself.
+- sample: a worker's statistics for one task. Samples come in numbered batches, and `counted` is the
+  last batch that was added.
+- `POSTPONED`: the time until which leases do not expire, because the database was locked.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it.
+`REPEATABLE` lets the store rerun an operation whose commit has an unknown outcome.
+"""
 
 from __future__ import annotations
 
@@ -42,13 +54,16 @@ REGISTER: Final = Sql.write(
 """,
     own_row=True,
 )
-"""Returns no row if the worker belongs to another credential."""
+"""Inserts or updates a worker's row. Parameters: the worker id, the access key's id, the current
+time, `draining`, `stopped` and the report. It returns no row if the worker belongs to another
+credential."""
 DISOWN: Final = Sql.write("""
     UPDATE mqlite_workers SET key_id = NULL
      WHERE worker_id = ?1 AND EXISTS (
         SELECT 1 FROM mqlite_keys AS k
          WHERE k.id = mqlite_workers.key_id AND (k.revoked_at > 0 OR k.expires_at BETWEEN 1 AND ?2))
 """)
+"""Detaches a worker from its access key, if that key is revoked or has expired by the time `?2`."""
 SET_COUNTED: Final = Sql.write("UPDATE mqlite_workers SET counted = ? WHERE worker_id = ?")
 SELECT_WORKERS: Final = Sql.no_lock("""
     SELECT started_at, seen_at, drain | draining, report FROM mqlite_workers
@@ -104,8 +119,8 @@ def heartbeat(
             raise PermissionDenied(
                 f"worker {worker.id!r} was registered with another credential; use a new worker id"
             )
-    [(counted, drain)] = registered
-    if samples and batch > counted:
+    [(last_counted_batch, drain)] = registered
+    if samples and batch > last_counted_batch:
         yield Many(SET_COUNTED, [(batch, worker.id)])
         yield from task_history.add(samples, now)
     return HeartbeatReply(now, bool(drain))
@@ -117,14 +132,14 @@ def list_workers() -> Steps[list[WorkerInfo]]:
     now: int = yield NOW
     rows = yield Statement(SELECT_WORKERS, (now - REMOVED_AFTER_MS, MAX_WORKERS))
     # While the database is locked, workers cannot write heartbeats, so none is reported as dead.
-    locked = (yield POSTPONED) > now
-    found = []
+    database_locked = (yield POSTPONED) > now
+    workers = []
     for started_at, seen_at, drain, text in rows:
         state: WorkerState = "draining" if drain else "running"
         report = msgspec.json.decode(text, type=WorkerReport)
-        if now - seen_at >= DEAD_AFTER_MS and not locked:
+        if now - seen_at >= DEAD_AFTER_MS and not database_locked:
             state, report.problem = "dead", ""
-        found.append(
+        workers.append(
             WorkerInfo(
                 **asdict(report),
                 # A worker with a problem is reported as "dead", because clients of earlier releases
@@ -134,7 +149,7 @@ def list_workers() -> Steps[list[WorkerInfo]]:
                 last_heartbeat_ms=seen_at,
             )
         )
-    return sorted(found, key=lambda worker: (worker.host, worker.pid, worker.id))
+    return sorted(workers, key=lambda worker: (worker.host, worker.pid, worker.id))
 
 
 @operation()

@@ -1,4 +1,8 @@
-"""Counts the messages of all queues by state, and measures the lag of maintenance."""
+"""Counts the messages of all queues by state, and measures the lag of maintenance.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
+"""
 
 from __future__ import annotations
 
@@ -24,11 +28,15 @@ COUNT_LOCKED: Final = Sql.no_lock("""
           FROM mqlite_messages WHERE state = 'locked' GROUP BY queue_id) AS l
       JOIN mqlite_messages AS m ON m.seq = l.first
 """)
+"""For each queue with locked messages, selects their number, the earliest lease deadline, and when
+the first of them was enqueued."""
 _OLDEST_ACTIVE: Final = ", ".join(
     f"({sql.text.replace('?', 'q.id')})"
-    for place, sql in browse.OLDEST.items()
-    if place != "locked"
+    for index_range, sql in browse.OLDEST.items()
+    if index_range != "locked"
 )
+"""A select list with the candidates for the enqueue time of the oldest active message in the queue
+`q`."""
 COUNT_PAGE: Final = Sql.no_lock(f"""
     SELECT q.id, q.name, q.kind, q.deleted_at, q.paused,
            (SELECT count(*) FROM mqlite_messages
@@ -93,11 +101,11 @@ def count_messages() -> Steps[Inventory]:
     """Counts the messages of all queues. This takes about 5 ms per 100,000 messages, because each
     count reads only an index."""
     now: int = yield NOW
-    queues = yield from _count()
+    queues = yield from _count_all_queues()
     lags = {}
-    for task, sql in NEXT_DUE.items():
+    for pass_name, sql in NEXT_DUE.items():
         due = yield Statement(sql)
-        lags[task] = max(now - due[0][0], 0) if due else 0
+        lags[pass_name] = max(now - due[0][0], 0) if due else 0
     return Inventory(now, queues, lags)
 
 
@@ -106,7 +114,7 @@ def list_stats() -> Steps[list[QueueOverview]]:
     """Returns the counts and pause flags of all queues, sorted by name."""
     now: int = yield NOW
     topics = {row[0]: row[1:] for row in (yield Statement(SELECT_TOPICS))}
-    queues = yield from _count()
+    queues = yield from _count_all_queues()
     return [_overview(queue, now, *topics.get(queue.id, ("", 0))) for queue in queues]
 
 
@@ -126,7 +134,8 @@ def _overview(queue: QueueCounts, now: int, topic: str, topic_paused: int) -> Qu
     )
 
 
-def _count() -> Steps[list[QueueCounts]]:
+def _count_all_queues() -> Steps[list[QueueCounts]]:
+    """Returns the counts of all queues that are not deleted, sorted by name."""
     locked = {row[0]: row for row in (yield Statement(COUNT_LOCKED))}
     queues: dict[str, QueueCounts] = {}
     after = 0
@@ -134,14 +143,17 @@ def _count() -> Steps[list[QueueCounts]]:
         after = page[-1][0]
         # Keyed by name, because a queue that is deleted and recreated between two snapshots appears
         # twice.
-        queues |= {row[1]: _counts(row, locked.get(row[0])) for row in page if row[3] is None}
+        queues |= {
+            row[1]: _counts_from_rows(row, locked.get(row[0])) for row in page if row[3] is None
+        }  # `deleted_at`
     return [queues[name] for name in sorted(queues)]
 
 
-def _counts(row: Row, locked: Row | None) -> QueueCounts:
+def _counts_from_rows(row: Row, locked_row: Row | None) -> QueueCounts:
+    """Combines a row of `COUNT_PAGE` with the queue's row of `COUNT_LOCKED`, if it has one."""
     id_, name, kind, _, paused, retrying, active, deferred, scheduled, dead_lettered, *oldest = row
-    _, number, lease_ends, first = locked or (id_, 0, 0, None)
-    ages = [at for at in (*oldest, first) if at is not None]
+    _, locked_count, lease_ends, oldest_locked = locked_row or (id_, 0, 0, None)
+    enqueue_times = [at for at in (*oldest, oldest_locked) if at is not None]
     return QueueCounts(
         id_,
         name,
@@ -149,10 +161,10 @@ def _counts(row: Row, locked: Row | None) -> QueueCounts:
         bool(paused),
         retrying,
         active,
-        number,
+        locked_count,
         deferred,
         scheduled,
         dead_lettered,
-        min(ages, default=None),
+        min(enqueue_times, default=None),
         lease_ends,
     )

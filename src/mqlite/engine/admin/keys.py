@@ -1,4 +1,11 @@
-"""Creates, lists and revokes access keys, and looks up the permissions of a token."""
+"""Creates, lists and revokes access keys, and looks up the permissions of a token.
+
+`settles=True` gives an operation the store's reserved capacity, so that a flood of sends cannot
+block it.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +42,7 @@ key's permissions or the reason for refusing it."""
 
 _COLUMNS: Final = "id, name, permissions, created_at, expires_at, revoked_at"
 
-SELECT_PRESENTED: Final = Sql.no_lock(
+SELECT_BY_DIGEST: Final = Sql.no_lock(
     "SELECT id, permissions, expires_at, revoked_at FROM mqlite_keys WHERE digest = ?"
 )
 INSERT_KEY: Final = Sql.write("""
@@ -102,7 +109,7 @@ def list_page(after_id: str, limit: int, sort: str) -> Steps[KeyPage]:
         rows = yield from _older_than(after_id, limit + 1)
     else:
         rows = yield Statement(SELECT_NEWEST_KEYS, (limit + 1,))
-    keys = [_key(row) for row in rows[:limit]]
+    keys = [_key_from_row(row) for row in rows[:limit]]
     return KeyPage(keys, keys[-1].id if len(rows) > limit else "")
 
 
@@ -121,7 +128,8 @@ def revoke(id_: str) -> Steps[None]:
     times = yield Statement(SELECT_KEY_TIMES, (id_,))
     if not times:
         raise NotFound(f"key {id_} does not exist")
-    if not times[0][1]:
+    [(_, revoked_at)] = times
+    if not revoked_at:
         now: int = yield NOW
         # The stored time is at least 1, because 0 means "not revoked".
         yield Last(Statement(SET_REVOKED, (max(now, 1), id_)))
@@ -131,12 +139,13 @@ def revoke(id_: str) -> Steps[None]:
 def look_up(digests: Sequence[bytes]) -> Steps[list[TokenLookup]]:
     """Looks up tokens by their digests. A key is already expired at the exact time of its
     expiry."""
-    found = yield tuple(Statement(SELECT_PRESENTED, (digest,)) for digest in digests)
+    row_lists = yield tuple(Statement(SELECT_BY_DIGEST, (digest,)) for digest in digests)
     now: int = yield NOW
-    return [_granted(rows, now) for rows in found]
+    return [_lookup_result(rows, now) for rows in row_lists]
 
 
-def _granted(rows: list[Row], now: int) -> TokenLookup:
+def _lookup_result(rows: list[Row], now: int) -> TokenLookup:
+    """Returns the lookup result for a token's rows of `SELECT_BY_DIGEST`."""
     if not rows:
         return "", "invalid"
     [(id_, permissions, expires_at, revoked_at)] = rows
@@ -185,7 +194,7 @@ def _parse_permissions(permissions: str) -> Permissions:
     return tuple(name for name in PERMISSIONS if name in permissions.split(","))
 
 
-def _key(row: Row) -> AccessKey:
+def _key_from_row(row: Row) -> AccessKey:
     id_, name, permissions, created_at, expires_at, revoked_at = row
     return AccessKey(
         id=id_,

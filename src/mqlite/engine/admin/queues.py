@@ -1,4 +1,14 @@
-"""Creates, updates, pauses, deletes and lists queues."""
+"""Creates, updates, pauses, deletes and lists queues.
+
+Terms:
+- `EXTENSION_SETTINGS`: the settings that older clients do not know, and must not reset.
+- generation: a queue's id as text. It changes if the queue is deleted and created again.
+- backing queue: the queue that holds the messages of a subscription.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `REPEATABLE` lets the store rerun an operation whose commit has an unknown
+outcome. `Changed` invalidates the cached queue or topic of a name.
+"""
 
 from __future__ import annotations
 
@@ -54,11 +64,11 @@ UNLOCK: Final = Sql.write("""
 """)
 MARK_DELETED: Final = Sql.exclusive("UPDATE mqlite_queues SET deleted_at = ? WHERE id = ?")
 _COUNT_LIMIT: Final = 1000
-COUNT_SOME: Final = Sql.no_lock(
+COUNT_UP_TO_LIMIT: Final = Sql.no_lock(
     " UNION ALL ".join(
-        f"SELECT '{place}', count(*) FROM (SELECT 1 FROM mqlite_messages"
-        f" WHERE queue_id = ? AND {found} LIMIT {_COUNT_LIMIT + 1}) AS of_state"
-        for place, found in IN_STATE.items()
+        f"SELECT '{index_range}', count(*) FROM (SELECT 1 FROM mqlite_messages"
+        f" WHERE queue_id = ? AND {condition} LIMIT {_COUNT_LIMIT + 1}) AS of_state"
+        for index_range, condition in IN_STATE.items()
     )
 )
 """Counts a queue's messages in each state, but stops at one more than `_COUNT_LIMIT`."""
@@ -128,13 +138,13 @@ def create_queue(name: str, kind: str, settings: Mapping[str, Any]) -> Steps[Non
     check_name(name)
     kind = kind or "queue"
     check_choice("kind", kind, ("queue", "subscription"))
-    fresh = merge_settings(settings, None)
+    new_config = merge_settings(settings, None)
     yield REPEATABLE
     queue: Queue | Topic | None = yield Resolve(name)
     if isinstance(queue, Topic):
         raise NameConflict(f"{name!r} is a topic")
     if queue is None:
-        yield from insert_queue(name, kind, fresh)
+        yield from insert_queue(name, kind, new_config)
     elif queue.kind != kind:
         raise NameConflict(
             f"{name!r} already exists as a {queue.kind}; to change its settings pass kind "
@@ -205,10 +215,13 @@ def check_and_discard(queue: Queue, expected: str, discard_messages: bool) -> St
             f"{queue.name!r} was recreated, and no longer has generation {expected!r}"
         )
     if not discard_messages:
-        counts = dict((yield Statement(COUNT_SOME, (queue.id,) * len(IN_STATE))))
+        counts = dict((yield Statement(COUNT_UP_TO_LIMIT, (queue.id,) * len(IN_STATE))))
+        # `IN_STATE` splits active messages into two index ranges, "active" and "aside".
         counts["active"] += counts.pop("aside")
-        if held := [_describe_count(state, number) for state, number in counts.items() if number]:
-            raise QueueNotEmpty(f"{queue.name!r} still holds messages: {', '.join(held)}")
+        if descriptions := [
+            _describe_count(state, number) for state, number in counts.items() if number
+        ]:
+            raise QueueNotEmpty(f"{queue.name!r} still holds messages: {', '.join(descriptions)}")
     yield from discard(queue)
 
 
@@ -224,8 +237,8 @@ def discard(queue: Queue) -> Steps[None]:
 
 
 def _describe_count(state: str, number: int) -> str:
-    shown = f"more than {_COUNT_LIMIT}" if number > _COUNT_LIMIT else number
-    return f"{shown} {state} ({_HOW_TO_EMPTY[state]})"
+    amount = f"more than {_COUNT_LIMIT}" if number > _COUNT_LIMIT else number
+    return f"{amount} {state} ({_HOW_TO_EMPTY[state]})"
 
 
 @operation(reads=True)

@@ -2,6 +2,14 @@
 
 A topic is `lasting` if it was created explicitly or was given a schedule. Any other topic was
 created by its first subscription, and is deleted with its last.
+
+A *subscriber* is a subscription that was created through the `/v1` API. A queue's *generation* is
+its id as text, which changes if it is deleted and created again.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `REPEATABLE` lets the store rerun an operation whose commit has an unknown
+outcome. `Changed` invalidates the cached queue or topic of a name. `start()` runs another operation
+within the current transaction.
 """
 
 from __future__ import annotations
@@ -14,7 +22,7 @@ import msgspec
 
 from mqlite.engine.admin import queues
 from mqlite.engine.catalog import Queue, Topic, backing_queue, existing_topic, resolve_queue
-from mqlite.engine.filters import usable
+from mqlite.engine.filters import compile_or_raise
 from mqlite.engine.names import check_name, check_present
 from mqlite.engine.schedules import schedules
 from mqlite.engine.sizes import check_text
@@ -76,20 +84,20 @@ def subscribe(topic: str, name: str, expr: str = "") -> Steps[None]:
     check_name(name, "name")
     if topic == name:
         raise NameConflict("a subscription cannot have the name of its topic")
-    usable(expr)
-    check_text(expr, "expr")  # `usable` accepts a blank filter of any length
+    compile_or_raise(expr)
+    check_text(expr, "expr")  # `compile_or_raise` accepts a blank filter of any length
     yield REPEATABLE
     yield from ensure_topic(topic, lasting=False)
-    found: Queue | Topic | None = yield Resolve(name)
-    if isinstance(found, Topic):
+    queue: Queue | Topic | None = yield Resolve(name)
+    if isinstance(queue, Topic):
         raise NameConflict(f"{name!r} is a topic")
-    if found is None:
-        found = yield from _new_queue(name, QueueConfig())
-    elif found.kind != "subscription":
+    if queue is None:
+        queue = yield from _new_queue(name, QueueConfig())
+    elif queue.kind != "subscription":
         raise NameConflict(
             f"{name!r} is a queue; a subscription needs an unused name for its own queue"
         )
-    yield from _attach(found, topic, expr)
+    yield from _attach(queue, topic, expr)
     yield Changed(topic)
 
 
@@ -102,9 +110,9 @@ def ensure_topic(name: str, *, lasting: bool) -> Steps[None]:
     yield Changed(name)
 
 
-def _check_subscription_limit(topic: Topic, more: int) -> None:
-    """Raises InvalidArgument if adding `more` subscriptions would exceed the topic's limit."""
-    if len(topic.subscriptions) + more > MAX_SUBSCRIPTIONS:
+def _check_subscription_limit(topic: Topic, additional: int) -> None:
+    """Raises InvalidArgument if adding `additional` subscriptions would exceed the topic's limit."""
+    if len(topic.subscriptions) + additional > MAX_SUBSCRIPTIONS:
         raise InvalidArgument(
             f"topic {topic.name!r} can have at most {MAX_SUBSCRIPTIONS} subscriptions"
         )
@@ -117,17 +125,19 @@ def _new_queue(name: str, config: QueueConfig) -> Steps[Queue]:
 
 
 def _attach(queue: Queue, topic: str, expr: str) -> Steps[None]:
+    """Subscribes the backing queue to the topic, or updates its filter if it is already subscribed.
+    Raises NameConflict if it belongs to another topic."""
     now: int = yield NOW
-    owner = yield Statement(SELECT_TOPIC_OF, (queue.id,))
-    if not owner:
-        found = yield from existing_topic(topic)
-        if queue.name in [subscription.name for subscription in found.subscriptions]:
+    owner_rows = yield Statement(SELECT_TOPIC_OF, (queue.id,))
+    if not owner_rows:
+        stored_topic = yield from existing_topic(topic)
+        if queue.name in [subscription.name for subscription in stored_topic.subscriptions]:
             raise NameConflict(f"topic {topic!r} already has a subscription {queue.name!r}")
-        _check_subscription_limit(found, 1)
+        _check_subscription_limit(stored_topic, 1)
         yield Statement(INSERT_SUBSCRIPTION, (queue.id, topic, queue.name, expr, now, now))
         yield Changed(queue.name)
-    elif owner[0][0] != topic:
-        raise NameConflict(f"{queue.name!r} is a subscription of topic {owner[0][0]!r}")
+    elif owner_rows[0][0] != topic:
+        raise NameConflict(f"{queue.name!r} is a subscription of topic {owner_rows[0][0]!r}")
     else:
         yield Statement(UPDATE_EXPR, (expr, now, queue.id))
 
@@ -186,10 +196,12 @@ def create_with_subscribers(name: str, subscribers: Mapping[str, QueueConfig]) -
 @operation()
 def add_subscribers(topic: str, subscribers: Mapping[str, QueueConfig]) -> Steps[None]:
     """Adds new subscribers to a topic. Raises NotFound or NameConflict, and then adds none."""
-    found = yield from existing_topic(topic)
-    taken = {subscription.name for subscription in found.subscriptions} & subscribers.keys()
-    if taken:
-        raise NameConflict(f"topic {topic!r} already has a subscription {min(taken)!r}")
+    stored_topic = yield from existing_topic(topic)
+    existing_names = {
+        subscription.name for subscription in stored_topic.subscriptions
+    } & subscribers.keys()
+    if existing_names:
+        raise NameConflict(f"topic {topic!r} already has a subscription {min(existing_names)!r}")
     yield from _add_subscribers(topic, subscribers)
 
 
@@ -251,7 +263,8 @@ def set_topic_paused(name: str, paused: bool) -> Steps[None]:
 
 @operation(reads=True)
 def list_topics(after: str = "", limit: int = -1) -> Steps[list[TopicInfo]]:
-    """Returns the topics whose names sort after `after`, ordered by the bytes of their names."""
+    """Returns the topics whose names sort after `after`, ordered by the bytes of their names. A
+    `limit` of -1 means all."""
     rows = yield Statement(SELECT_TOPICS, (after, limit))
     return [
         TopicInfo(name=name, id=uuid, paused=bool(paused), created_at_ms=created_at)
@@ -281,9 +294,9 @@ def list_subscriptions_of(
 ) -> Steps[list[tuple[str, int, int, int]]]:
     """Returns a page of a topic's subscriptions whose names sort after `after`. Each is a tuple of
     name, queue id, waiting messages and locked messages. Raises NotFound."""
-    found = yield from existing_topic(topic)
-    listed = []
-    for each in [each for each in found.subscriptions if each.name > after][:limit]:
+    stored_topic = yield from existing_topic(topic)
+    page = []
+    for each in [each for each in stored_topic.subscriptions if each.name > after][:limit]:
         [(waiting, locked)] = yield Statement(COUNT_UNFINISHED, (each.queue_id,))
-        listed.append((each.name, each.queue_id, waiting, locked))
-    return listed
+        page.append((each.name, each.queue_id, waiting, locked))
+    return page

@@ -2,6 +2,22 @@
 
 A row of `mqlite_checkpoints` is a step's saved result, a wait (for a time, a signal or child jobs),
 or a signal that was sent to the job. `parking` starts waits, and `state/waits.py` ends them.
+
+Terms:
+- step: a part of a job whose result is saved, so that a later run can skip it.
+- gather: a wait for child jobs.
+- parked: paused in a wait, whose id is in the job's `parked_in` column.
+- `fatal`: this checkpoint made the job's attempt fail, so a retry may reset or replace it.
+- `settle.FENCE`: the SQL condition that the caller holds the message's lease.
+- `forget_at`: when a finished job may be deleted. It is 0 while the job is unfinished.
+- follow-up: work that is recorded now and run after the commit; see `state/follow_ups.py`.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it.
+`REPEATABLE` lets the store rerun an operation whose commit has an unknown outcome. `IN_CALLER` is
+true inside an application's own PostgreSQL transaction, which may stay open for long and so must
+not lock rows that others need. In SQL, no-ops such as `+ 0` keep the planner from choosing a worse
+index.
 """
 
 from __future__ import annotations
@@ -36,7 +52,7 @@ from mqlite.types.job_steps import MAX_STEPS, ChildPage, JobStep, StepPage
 from mqlite.types.jobs import MAX_ENQUEUE, MAX_LISTED, Job
 
 _PAGE_BYTES: Final = 2 * 1024 * 1024
-_STATES: Final = {
+_SAVED_STATES: Final = {
     "step": "completed",
     "checkpoint": "completed",
     "signal": "completed",
@@ -45,13 +61,15 @@ _STATES: Final = {
 }
 """The state that `save` stores for each kind of checkpoint."""
 
-_HELD: Final = f"SELECT job_id, expires_at, {{}} FROM mqlite_messages WHERE {settle.FENCE}"
-KEEP_HELD: Final = Sql.keep(_HELD.format("0"))
+_SELECT_LEASED: Final = f"SELECT job_id, expires_at, {{}} FROM mqlite_messages WHERE {settle.FENCE}"
+"""Selects a leased message's job id and expiry time. The third column is a placeholder for an
+expression with a side effect."""
+LOCK_LEASED: Final = Sql.keep(_SELECT_LEASED.format("0"))
 """Checks the lease. Its row lock allows renewals, but stops the message from being claimed again
 before the commit."""
-CHECK_HELD: Final = Sql.no_lock(
-    _HELD.format("0"),
-    postgres=_HELD.format("set_config('mqlite.lease', seq || ' ' || lock_token, true)"),
+CHECK_LEASED: Final = Sql.no_lock(
+    _SELECT_LEASED.format("0"),
+    postgres=_SELECT_LEASED.format("set_config('mqlite.lease', seq || ' ' || lock_token, true)"),
 )
 """Checks the lease without a lock, because an application's transaction must not lock the message.
 A trigger checks the lease again at the commit; see `stores/postgres/schema.py`."""
@@ -63,8 +81,9 @@ _SAVE: Final = """
      WHERE excluded.kind <> 'step'
     RETURNING id
 """
-"""A worker saves a signal only to set or clear `fatal`. The value stays, because a sender may just
-have replaced it."""
+"""Inserts or updates a checkpoint, and returns its id. A stored step is never overwritten. A worker
+saves a signal only to set or clear `fatal`. The value stays, because a sender may just have
+replaced it."""
 SAVE: Final = Sql.write(_SAVE.format("VALUES (?, ?, ?, ?, ?, ?, ?)"))
 _IF_HELD: Final = f"""
     SELECT ?, ?, ?, ?, ?, ?, job_id FROM mqlite_messages
@@ -100,6 +119,8 @@ SELECT_JOB: Final = Sql.no_lock("""
            (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = j.job_id LIMIT 1)
       FROM mqlite_jobs AS j WHERE job_id = ?
 """)
+"""Selects the wait that an unfinished job was last parked in (otherwise 0), and the id of any one
+of its checkpoints."""
 _SIZES: Final = """
     SELECT id, coalesce(length(value), 0) FROM mqlite_checkpoints
      WHERE job_id = ? {} AND id + 0 > ? ORDER BY id + 0 LIMIT ?
@@ -120,6 +141,8 @@ SELECT_CHILD_SIZES: Final = Sql.no_lock("""
       FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE d.job_id = ? AND d.place >= ? AND d.place < ? ORDER BY d.place LIMIT ?
 """)
+"""Selects the sequence number, result size and `place` of a gather's children. They are stored as
+dependencies with consecutive places; see `waits.first_place`."""
 SELECT_CHILDREN: Final = Sql.no_lock(f"""
     SELECT j.seq, j.result, {job_tracking.COLUMNS} FROM {job_tracking.JOBS}
      WHERE j.seq IN (SELECT value FROM json_each(?))
@@ -137,19 +160,24 @@ def save(
     """Stores a checkpoint on behalf of the holder of the job's lease, and clears the job's time to
     live. Returns False if this step was already stored. Raises InvalidArgument, NotFound,
     LockLost."""
-    check_choice("kind", kind, (*_STATES,))
+    check_choice("kind", kind, (*_SAVED_STATES,))
     check_name(name)
     queue = yield from existing_queue(queue_name)
     now: int = yield NOW
     if value and len(value) > SMALL_BYTES and not (yield HasSpace(len(value))):
         raise Unavailable("the disk is full; the step cannot be stored", reason="disk_full")
-    row, lease = (kind, name, _STATES[kind], now, int(fatal), value), (seq, queue.id, token, now)
+    row, lease = (
+        (kind, name, _SAVED_STATES[kind], now, int(fatal), value),
+        (seq, queue.id, token, now),
+    )
     in_caller = yield IN_CALLER
+    # Try the fast path. It stores nothing if the lease is lost, the message has a time to live or
+    # no job, or the step exists.
     if not in_caller and (yield Last(Statement(SAVE_IF_HELD, (*row, *lease)))):
         return True
-    if not (held := (yield Statement(CHECK_HELD if in_caller else KEEP_HELD, lease))):
+    if not (message_rows := (yield Statement(CHECK_LEASED if in_caller else LOCK_LEASED, lease))):
         raise settle.lock_lost(seq)
-    [(job_id, expires_at, _)] = held
+    [(job_id, expires_at, _)] = message_rows
     if not job_id:
         raise not_a_job(seq)
     stored = yield Statement(SAVE, (*row, job_id))
@@ -164,7 +192,8 @@ def save(
 def signal(job_id: str, name: str, value: bytes | None, call_id: int) -> Steps[Job]:
     """Stores a signal, and wakes the job if it is waiting for it. The signal is also stored for a
     failed or canceled job, because a retry may run that job again. Raises InvalidArgument,
-    NotFound, MessageTooLarge."""
+    NotFound, MessageTooLarge. `call_id` identifies the request, so that its retry is not reported
+    as a duplicate."""
     check_name(job_id, "id")
     check_name(name)
     yield REPEATABLE
@@ -176,10 +205,12 @@ def signal(job_id: str, name: str, value: bytes | None, call_id: int) -> Steps[J
         (yield Statement(INSERT_SIGNAL, row)) or (yield Statement(REPLACE_SIGNAL, row))
     ):
         earlier = yield Statement(SELECT_SIGNAL, (job_id, name))
-        job.duplicate = any(not call_id or other != call_id for (other,) in earlier)
+        job.duplicate = any(
+            not call_id or earlier_call_id != call_id for (earlier_call_id,) in earlier
+        )
         return job
-    [(signals,)] = yield Statement(COUNT_SIGNALS, (job_id,))
-    if signals > MAX_STEPS:
+    [(signal_count,)] = yield Statement(COUNT_SIGNALS, (job_id,))
+    if signal_count > MAX_STEPS:
         raise MessageTooLarge(f"job {job_id!r} already has {MAX_STEPS} signals, which is the limit")
     if (yield from job_state.wake([job_id])):
         return (yield from job_tracking.find([job_id]))[job_id]
@@ -193,30 +224,32 @@ def list_steps(job_id: str, name: str, after: int, limit: int) -> Steps[StepPage
     check_name(job_id, "id")
     if name:
         check_name(name)
-    if not (jobs := (yield Last(Statement(SELECT_JOB, (job_id,))))):
+    if not (job_rows := (yield Last(Statement(SELECT_JOB, (job_id,))))):
         raise job_tracking.no_job(job_id)
-    [(parked_in, any_step)] = jobs
+    [(parked_in, any_checkpoint)] = job_rows
     now: int = yield NOW
-    if any_step is None:
+    if any_checkpoint is None:
         return StepPage(now_ms=now)
     limit = _page_size(limit)
     if name:
         sizes = yield Statement(SELECT_NAMED_SIZES, (job_id, name, after, limit + 1))
     else:
         sizes = yield Statement(SELECT_SIZES, (job_id, after, limit + 1))
-    ids = _fitting(sizes, limit)
+    ids = _keys_on_page(sizes, limit)
     rows = yield Statement(SELECT_STEPS, (json.dumps([*ids, parked_in]),))
-    steps = {row[0]: _step_in(row, parked_in, now) for row in rows}
-    current = steps.get(parked_in)
+    steps = {row[0]: _step_from_row(row, parked_in, now) for row in rows}
+    current_wait = steps.get(parked_in)
     return StepPage(
         steps=[steps[id_] for id_ in ids if id_ in steps],
         next_after=ids[-1] if len(ids) < len(sizes) else 0,
-        waiting=current if current and current.state == "waiting" else None,
+        waiting=current_wait if current_wait and current_wait.state == "waiting" else None,
         now_ms=now,
     )
 
 
-def _step_in(row: Row, parked_in: int, now: int) -> JobStep:
+def _step_from_row(row: Row, parked_in: int, now: int) -> JobStep:
+    """Builds a `JobStep` from a row of `SELECT_STEPS`. A wait stays "waiting" in the database after
+    it has ended well or the job has moved on, so its real state is derived."""
     id_, kind, name, state, saved_at, due_at, children, fatal, value = row
     if state == "waiting" and kind == "sleep" and due_at <= now:
         state = "completed"
@@ -246,17 +279,19 @@ def list_children(job_id: str, name: str, offset: int, limit: int) -> Steps[Chil
         if not (yield Statement(SELECT_JOB, (job_id,))):
             raise job_tracking.no_job(job_id)
         return ChildPage()
-    [(gather_id, number)] = gathers
-    first, limit = waits.first_place(gather_id), _page_size(limit)
-    sizes = yield Statement(SELECT_CHILD_SIZES, (job_id, first + offset, first + number, limit + 1))
-    seqs = _fitting(sizes, limit)
+    [(gather_id, child_count)] = gathers
+    first_place, limit = waits.first_place(gather_id), _page_size(limit)
+    sizes = yield Statement(
+        SELECT_CHILD_SIZES, (job_id, first_place + offset, first_place + child_count, limit + 1)
+    )
+    seqs = _keys_on_page(sizes, limit)
     jobs = {}
     for seq, result, *row in (yield Statement(SELECT_CHILDREN, (json.dumps(seqs),))):
-        jobs[seq] = job = job_tracking.job_in(tuple(row))
+        jobs[seq] = job = job_tracking.job_from_row(tuple(row))
         job.result = None if result is None else msgspec.json.decode(result)
     return ChildPage(
         jobs=[jobs[seq] for seq in seqs if seq in jobs],
-        next_offset=sizes[len(seqs)][2] - first if len(seqs) < len(sizes) else 0,
+        next_offset=sizes[len(seqs)][2] - first_place if len(seqs) < len(sizes) else 0,
     )
 
 
@@ -264,7 +299,7 @@ def _page_size(limit: int) -> int:
     return min(limit, MAX_LISTED) if limit > 0 else MAX_LISTED
 
 
-def _fitting(sizes: Sequence[Row], limit: int) -> list[int]:
+def _keys_on_page(sizes: Sequence[Row], limit: int) -> list[int]:
     """Returns the keys of the first rows that fit on a page. Each row starts with its key and
     size."""
     keys, total = [], 0

@@ -1,5 +1,12 @@
 """Reads the arguments of jobs. They are the body of the job's message; when the job ends, their
-beginning is copied to the job's row."""
+beginning is copied to the job's row.
+
+Terms:
+- `seq`: the sequence number of a job's message, which is also the key of the job's row.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
+"""
 
 from __future__ import annotations
 
@@ -18,23 +25,25 @@ READ_BYTES: Final = 32 * 1024 * 1024
 """The most bytes that one listing or search reads. Whole bodies count, because SQLite loads a whole
 body even to return its beginning."""
 
-STORED: Final = """
+STORED_ARGUMENTS: Final = """
     CASE WHEN j.keep_arguments = 1 THEN coalesce(j.arguments, {}) END
 """.format(job_state.ARGUMENTS.format("j"))
 """SQL for the beginning of the arguments of the job `j`; NULL if the job does not keep them."""
-COST: Final = """
+BYTES_READ: Final = """
     CASE WHEN j.keep_arguments = 1 THEN coalesce(length(j.arguments), m.body_size, 0) ELSE 0 END
 """
-"""SQL for the number of bytes that `STORED` reads. It needs the job's message as `m`."""
+"""SQL for the number of bytes that `STORED_ARGUMENTS` reads. It needs the job's message as `m`."""
 SELECT_ARGUMENTS: Final = Sql.no_lock(
-    f"SELECT j.seq, {STORED} FROM mqlite_jobs AS j WHERE j.seq IN (SELECT value FROM json_each(?))"
+    f"SELECT j.seq, {STORED_ARGUMENTS} FROM mqlite_jobs AS j WHERE j.seq IN (SELECT value FROM json_each(?))"
 )
 
 
 def fill(job: Job, stored: bytes | None) -> None:
-    """Sets the job's `arguments` from a value of `STORED`."""
+    """Sets the job's `arguments` from a value of `STORED_ARGUMENTS`."""
     if stored:
         job.arguments_cut = len(stored) > MAX_ARGUMENT_BYTES
+        # If the text was cut, the last argument (`final`) is False, which drops an incomplete last
+        # character.
         job.arguments, _ = codecs.utf_8_decode(
             stored[:MAX_ARGUMENT_BYTES], "backslashreplace", not job.arguments_cut
         )
@@ -55,6 +64,8 @@ def contain(job: Job, text: str) -> bool:
 
 @lru_cache(maxsize=8)
 def _spellings(text: str) -> set[str]:
+    """Returns the case-folded forms in which the text may appear in JSON. Escapes such as those of
+    accented letters differ by case, so several cases are escaped."""
     escaped = [
         json.dumps(text, ensure_ascii=False),
         *map(json.dumps, (text, text.lower(), text.title())),

@@ -1,4 +1,21 @@
-"""Enqueues jobs, with idempotent ids, unique keys and dependencies."""
+"""Enqueues jobs, with idempotent ids, unique keys and dependencies.
+
+Terms:
+- predecessor: a job named in another job's `after`. It is marked as `followed`, so that its end
+  starts or cancels the jobs after it.
+- workflow: a set of jobs connected by dependencies, which share a number.
+- failure handler (`if_failed`): a job that runs only if a predecessor failed.
+- stand-in: the existing job that is returned in place of a duplicate.
+- call id: identifies a request, so that its retry is not reported as a duplicate.
+- `seq`: the sequence number of a job's message, which is also the key of the job's row.
+- follow-up: work that is recorded now and run after the commit; see `state/follow_ups.py`.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `REPEATABLE` lets the store rerun an operation whose commit has an unknown
+outcome. `IN_CALLER` is true inside an application's own PostgreSQL transaction, which may stay open
+for long and so must not lock rows that others need. `UNLOCKED` is true while the store tries an
+operation without the database's write lock.
+"""
 
 from __future__ import annotations
 
@@ -43,8 +60,8 @@ from mqlite.types.jobs import (
 _LONGEST_MS: Final = 2**60
 """Small enough that a sum of several times and durations fits into 64 bits."""
 _SUBJECT_CHARS: Final = 255
-_TIMES: Final = [name for name in OutJob.__struct_fields__ if name.endswith("_ms")]
-_times_of: Final = attrgetter(*_TIMES)
+_TIME_FIELDS: Final = [name for name in OutJob.__struct_fields__ if name.endswith("_ms")]
+_times_of: Final = attrgetter(*_TIME_FIELDS)
 _id_of: Final = attrgetter("id")
 
 INSERT_JOB: Final = Sql.write("""
@@ -57,21 +74,22 @@ INSERT_JOB: Final = Sql.write("""
 SELECT_CALLS: Final = Sql.no_lock(
     "SELECT job_id, call_id FROM mqlite_jobs WHERE job_id IN (SELECT value FROM json_each(?))"
 )
-HOLD_EXPIRY: Final = Sql.write("""
+SUSPEND_EXPIRY: Final = Sql.write("""
     UPDATE mqlite_messages SET expires_at = 0
      WHERE seq IN (SELECT value FROM json_each(?)) AND expires_at > 0
 """)
 """Suspends the expiry of jobs that wait for other jobs. Their time to live starts when they are
 unblocked."""
-FOLLOW: Final = Sql.write("""
+MARK_FOLLOWED: Final = Sql.write("""
     UPDATE mqlite_jobs SET followed = 1 WHERE job_id IN (SELECT value FROM json_each(?))
     RETURNING job_id, phase, workflow, step
 """)
+"""Marks jobs as followed, which also locks them, and returns each id with its `_Position`."""
 KEEP_PREDECESSORS: Final = Sql.keep("""
     SELECT job_id, phase, workflow, step FROM mqlite_jobs
      WHERE job_id IN (SELECT value FROM json_each(?))
 """)
-"""Replaces `FOLLOW` in an application's transaction, which must not take locks that would stop
+"""Replaces `MARK_FOLLOWED` in an application's transaction, which must not take locks that would stop
 these jobs from ending."""
 INSERT_DEPENDENCY: Final = Sql.write("""
     INSERT INTO mqlite_dependencies (job_id, place, after_id) VALUES (?, ?, ?)
@@ -88,54 +106,58 @@ class _Position(NamedTuple):
     waiting_for: int = 0
 
 
-def enqueue(wanted: Sequence[OutJob], max_bytes: int, call_id: int = 0) -> Operation[list[Job]]:
+def enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int = 0) -> Operation[list[Job]]:
     """Enqueues jobs in one transaction. For each, it returns the new job, or the existing job that
     it duplicates.
 
     A job that an earlier try of the same request (the same `call_id`) enqueued is not marked as a
     duplicate. Raises InvalidArgument, MessageTooLarge, NotFound, GroupRequired.
     """
-    size = send.weight([job.message for job in wanted])
-    plain = len(wanted) == 1 and _is_plain(wanted[0])
-    steps = partial(_enqueue, wanted, max_bytes, call_id or new_call_id())
+    size = send.weight([job.message for job in jobs])
+    plain = len(jobs) == 1 and _is_plain(jobs[0])
+    steps = partial(_enqueue, jobs, max_bytes, call_id or new_call_id())
     return Operation("enqueue", steps, size=size, optimistic=plain)
 
 
 def _is_plain(job: OutJob) -> bool:
+    """Whether `_append` can write this job with a single statement."""
     return job.expire_running and job.keep_arguments and not (job.unique or job.limit or job.after)
 
 
-def _enqueue(wanted: Sequence[OutJob], max_bytes: int, call_id: int) -> Steps[list[Job]]:
-    check_jobs(wanted, max_bytes)
+def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> Steps[list[Job]]:
+    check_jobs(jobs, max_bytes)
     now: int = yield NOW
-    if all(map(_id_of, wanted)):
+    if all(map(_id_of, jobs)):
+        # Every job has an id, so a second run finds the jobs instead of enqueueing them again.
         yield REPEATABLE
     else:
-        wanted = [job if job.id else replace(job, id=new_uuid(now)) for job in wanted]
+        jobs = [job if job.id else replace(job, id=new_uuid(now)) for job in jobs]
     if (yield UNLOCKED):
         try:
-            return [(yield from _append(wanted[0], now, call_id))]
+            return [(yield from _append(jobs[0], now, call_id))]
         # A job with this id may already exist. The general path below then returns it instead of
         # raising.
         except (NotFound, GroupRequired):
             pass
-    calls = dict((yield Statement(SELECT_CALLS, (json.dumps([job.id for job in wanted]),))))
-    unused = [job for job in wanted if job.id not in calls]
+    stored_call_ids = dict((yield Statement(SELECT_CALLS, (json.dumps([job.id for job in jobs]),))))
+    with_new_ids = [job for job in jobs if job.id not in stored_call_ids]
     queues: dict[str, Queue] = {}
-    for name in dict.fromkeys(job.queue for job in unused):
+    for name in dict.fromkeys(job.queue for job in with_new_ids):
         queues[name] = yield from existing_queue(name)
-    new, stand_ins, replaced = yield from unique_jobs.screen(unused, queues, now)
-    yield from _insert(new, queues, now, call_id)
-    yield from superseded.cancel_after_enqueue(replaced)
-    ids = [stand_ins.get(job.id, job.id) for job in wanted]
-    found = yield from job_tracking.find(ids)
+    new_jobs, stand_ins, maybe_superseded = yield from unique_jobs.screen(with_new_ids, queues, now)
+    yield from _insert(new_jobs, queues, now, call_id)
+    yield from superseded.cancel_after_enqueue(maybe_superseded)
+    ids = [stand_ins.get(job.id, job.id) for job in jobs]
+    stored_jobs = yield from job_tracking.find(ids)
     # Another transaction has deleted a finished job since its id was read.
-    if len(found) < len({*ids}):
+    if len(stored_jobs) < len({*ids}):
         raise Unavailable("a job with this id was being deleted; retry", reason="database_locked")
-    duplicates = stand_ins.keys() | {id_ for id_, other in calls.items() if other != call_id}
+    duplicates = stand_ins.keys() | {
+        id_ for id_, stored_call_id in stored_call_ids.items() if stored_call_id != call_id
+    }
     return [
-        replace(found[id_], duplicate=True) if job.id in duplicates else found[id_]
-        for job, id_ in zip(wanted, ids, strict=True)
+        replace(stored_jobs[id_], duplicate=True) if job.id in duplicates else stored_jobs[id_]
+        for job, id_ in zip(jobs, ids, strict=True)
     ]
 
 
@@ -144,41 +166,46 @@ def _append(job: OutJob, now: int, call_id: int) -> Steps[Job]:
     queue = yield from existing_queue(job.queue)
     send.check_groups(queue, [job.message])
     send_times, subject = _send_times(job, now), job.message.subject[:_SUBJECT_CHARS]
-    tracked = job.id, subject, job.retain_ms or DEFAULT_RETAIN_MS, call_id
-    later = send_times.visible_at > now
+    job_columns = job.id, subject, job.retain_ms or DEFAULT_RETAIN_MS, call_id
+    is_scheduled = send_times.visible_at > now
     return Job(
         id=job.id,
         queue=job.queue,
-        seq_number=(yield from send.append(queue, job.message, send_times, tracked)),
-        state="scheduled" if later else "queued",
+        seq_number=(yield from send.append(queue, job.message, send_times, job_columns)),
+        state="scheduled" if is_scheduled else "queued",
         subject=subject,
         enqueued_at_ms=now,
-        due_at_ms=send_times.visible_at if later else 0,
+        due_at_ms=send_times.visible_at if is_scheduled else 0,
     )
 
 
 def _insert(
-    new: Sequence[OutJob], queues: Mapping[str, Queue], now: int, call_id: int
+    new_jobs: Sequence[OutJob], queues: Mapping[str, Queue], now: int, call_id: int
 ) -> Steps[None]:
     """Writes new jobs, with a few statements for the whole batch."""
-    if not new:
+    if not new_jobs:
         return
     # Messages are inserted first, because that may wait for a FIFO group's lock, and no predecessor
     # may be locked during that wait.
-    seqs = yield from _insert_messages(new, queues, now)
-    earlier = yield from _follow(new)
-    positions = yield from _positions(new, seqs, earlier)
-    followed = {id_ for job in new for id_ in job.after}
+    seqs = yield from _insert_messages(new_jobs, queues, now)
+    predecessors = yield from _mark_predecessors(new_jobs)
+    positions = yield from _positions(new_jobs, seqs, predecessors)
+    followed_ids = {id_ for job in new_jobs for id_ in job.after}
     rows = []
-    held: list[int] = []
-    for seq, job in zip(seqs, new, strict=True):
+    to_defer: list[int] = []
+    for seq, job in zip(seqs, new_jobs, strict=True):
         position = positions[job.id]
         rows.append(
             (
                 *(seq, job.id, queues[job.queue].id, job.queue),
                 *(job.message.subject[:_SUBJECT_CHARS], job.message.priority, job.unique),
                 *astuple(job.limit or Limit()),
-                *(position.workflow, position.step, position.waiting_for, int(job.id in followed)),
+                *(
+                    position.workflow,
+                    position.step,
+                    position.waiting_for,
+                    int(job.id in followed_ids),
+                ),
                 *(now, job.retain_ms or DEFAULT_RETAIN_MS, int(job.if_failed)),
                 int(job.expire_running),
                 *(unique_jobs.plain_key(job.unique) if job.debounce_ms else "", call_id),
@@ -186,19 +213,28 @@ def _insert(
             )
         )
         if (position.waiting_for or job.limit) and _send_times(job, now).visible_at == now:
-            held.append(seq)
+            to_defer.append(seq)
     yield Many(INSERT_JOB, rows)
-    jobs = dict(zip(seqs, new, strict=True))
+    jobs = dict(zip(seqs, new_jobs, strict=True))
     if waiting := [seq for seq, job in jobs.items() if positions[job.id].waiting_for]:
-        yield Many(HOLD_EXPIRY, [(json.dumps(waiting),)])
-    if followed:
-        yield Many(INSERT_DEPENDENCY, [(j.id, *each) for j in new for each in enumerate(j.after)])
-    yield from job_state.mark_due(held)
-    decided = [s for s, job in jobs.items() if job.if_failed and not positions[job.id].waiting_for]
-    yield from removal.remove_canceled((yield from job_state.cancel_unneeded(decided)))
-    lost = {id_ for id_, position in earlier.items() if position.phase in ("failed", "canceled")}
+        yield Many(SUSPEND_EXPIRY, [(json.dumps(waiting),)])
+    if followed_ids:
+        yield Many(
+            INSERT_DEPENDENCY, [(j.id, *each) for j in new_jobs for each in enumerate(j.after)]
+        )
+    # Due jobs that must wait for a predecessor or a limit are deferred.
+    yield from job_state.mark_due(to_defer)
+    # A failure handler whose predecessors have all ended is canceled, unless one of them failed.
+    ready_handlers = [
+        s for s, job in jobs.items() if job.if_failed and not positions[job.id].waiting_for
+    ]
+    yield from removal.remove_canceled((yield from job_state.cancel_unneeded(ready_handlers)))
+    # A job that follows a failed or canceled job may have to be canceled too.
+    unsuccessful_ids = {
+        id_ for id_, position in predecessors.items() if position.phase in ("failed", "canceled")
+    }
     canceled, _ = yield from job_state.recount(
-        [seq for seq, job in jobs.items() if not lost.isdisjoint(job.after)]
+        [seq for seq, job in jobs.items() if not unsuccessful_ids.isdisjoint(job.after)]
     )
     yield from removal.remove_canceled(canceled)
 
@@ -209,10 +245,10 @@ def _send_times(job: OutJob, now: int) -> send.SendTimes:
 
 
 def _insert_messages(
-    new: Sequence[OutJob], queues: Mapping[str, Queue], now: int
+    new_jobs: Sequence[OutJob], queues: Mapping[str, Queue], now: int
 ) -> Steps[list[int]]:
     """Writes the jobs' messages in order, and returns their sequence numbers."""
-    for job in new:
+    for job in new_jobs:
         queue = queues[job.queue]
         send.check_groups(queue, [job.message])
         if job.limit and queue.line_of(job.message.group_id) is not None:
@@ -220,78 +256,80 @@ def _insert_messages(
                 "limit cannot be combined with a group_id or a strict_fifo queue, which already "
                 "run one job at a time"
             )
-    placed = [send.JobMessage(queues[j.queue], j.message, _send_times(j, now), j.id) for j in new]
-    contents = yield from content.place([job.message for job in new])
-    return (yield from send.insert_jobs(placed, contents))
+    messages = [
+        send.JobMessage(queues[j.queue], j.message, _send_times(j, now), j.id) for j in new_jobs
+    ]
+    contents = yield from content.store([job.message for job in new_jobs])
+    return (yield from send.insert_jobs(messages, contents))
 
 
-def _follow(new: Sequence[OutJob]) -> Steps[dict[str, _Position]]:
+def _mark_predecessors(new_jobs: Sequence[OutJob]) -> Steps[dict[str, _Position]]:
     """Marks the stored predecessors of these jobs as followed, and returns their positions by id.
     Raises NotFound."""
-    own: set[str] = set()
-    ids: dict[str, None] = {}
-    for job in new:
-        ids.update((id_, None) for id_ in job.after if id_ not in own)
-        own.add(job.id)
-    if not ids:
+    batch_ids: set[str] = set()
+    predecessor_ids: dict[str, None] = {}
+    for job in new_jobs:
+        predecessor_ids.update((id_, None) for id_ in job.after if id_ not in batch_ids)
+        batch_ids.add(job.id)
+    if not predecessor_ids:
         return {}
     rows = yield Statement(
-        KEEP_PREDECESSORS if (yield IN_CALLER) else FOLLOW, (json.dumps([*ids]),)
+        KEEP_PREDECESSORS if (yield IN_CALLER) else MARK_FOLLOWED, (json.dumps([*predecessor_ids]),)
     )
-    found = {id_: _Position(*position) for id_, *position in rows}
-    if missing := [id_ for id_ in ids if id_ not in found]:
+    positions = {id_: _Position(*position) for id_, *position in rows}
+    if missing := [id_ for id_ in predecessor_ids if id_ not in positions]:
         raise job_tracking.no_job(missing[0])
-    return {id_: found[id_] for id_ in ids}
+    return {id_: positions[id_] for id_ in predecessor_ids}
 
 
 def _positions(
-    new: Sequence[OutJob], seqs: Sequence[int], earlier: Mapping[str, _Position]
+    new_jobs: Sequence[OutJob], seqs: Sequence[int], predecessors: Mapping[str, _Position]
 ) -> Steps[dict[str, _Position]]:
-    """Returns the positions of the new and the `earlier` jobs by id, and merges the workflows that
+    """Returns the positions of the new jobs and their stored `predecessors` by id, and merges the workflows that
     the new jobs connect."""
-    if not any(job.after for job in new):
-        return {job.id: _Position("open", seq, 0) for seq, job in zip(seqs, new, strict=True)}
-    positions, union = {**earlier}, workflows.WorkflowUnion()
-    for seq, job in zip(seqs, new, strict=True):
+    if not any(job.after for job in new_jobs):
+        return {job.id: _Position("open", seq, 0) for seq, job in zip(seqs, new_jobs, strict=True)}
+    positions, union = {**predecessors}, workflows.WorkflowUnion()
+    for seq, job in zip(seqs, new_jobs, strict=True):
         step = waiting_for = 0
-        if before := [positions[id_] for id_ in job.after]:
-            union.join(seq, *(each.workflow for each in before))
-            step = 1 + max(each.step for each in before)
-            over = job_state.ENDINGS if job.if_failed else ("completed",)
-            waiting_for = sum(each.phase not in over for each in before)
+        if own_predecessors := [positions[id_] for id_ in job.after]:
+            union.join(seq, *(each.workflow for each in own_predecessors))
+            step = 1 + max(each.step for each in own_predecessors)
+            unblocking_phases = job_state.ENDINGS if job.if_failed else ("completed",)
+            waiting_for = sum(each.phase not in unblocking_phases for each in own_predecessors)
         positions[job.id] = _Position("open", seq, step, waiting_for)
-    stored = {each.workflow for each in earlier.values()}
-    if (yield IN_CALLER) or not (yield from union.renumber(stored)):
-        unlinked = [job.id for job in new if not earlier.keys().isdisjoint(job.after)]
+    stored_workflows = {each.workflow for each in predecessors.values()}
+    if (yield IN_CALLER) or not (yield from union.renumber(stored_workflows)):
+        unlinked = [job.id for job in new_jobs if not predecessors.keys().isdisjoint(job.after)]
         yield from follow_ups.record("link", unlinked)
     return {
         id_: each._replace(workflow=union.find(each.workflow)) for id_, each in positions.items()
     }
 
 
-def check_jobs(wanted: Sequence[OutJob], max_bytes: int) -> None:
+def check_jobs(jobs: Sequence[OutJob], max_bytes: int) -> None:
     """Validates the jobs of one request. Raises InvalidArgument, MessageTooLarge."""
-    if len(wanted) > MAX_ENQUEUE:
-        raise MessageTooLarge(f"{len(wanted)} jobs in one request, the limit is {MAX_ENQUEUE}")
-    if (number := sum([len(job.after) for job in wanted])) > MAX_DEPENDENCIES:
+    if len(jobs) > MAX_ENQUEUE:
+        raise MessageTooLarge(f"{len(jobs)} jobs in one request, the limit is {MAX_ENQUEUE}")
+    if (number := sum([len(job.after) for job in jobs])) > MAX_DEPENDENCIES:
         raise MessageTooLarge(
             f"after names {number} jobs in one request, the limit is {MAX_DEPENDENCIES}; put a"
             " single job between two large groups"
         )
-    place = "jobs[{}]." if len(wanted) > 1 else ""
-    send.check_messages([job.message for job in wanted], max_bytes, place)
+    error_prefix = "jobs[{}]." if len(jobs) > 1 else ""
+    send.check_messages([job.message for job in jobs], max_bytes, error_prefix)
     ids: set[str] = set()
-    for index, job in enumerate(wanted):
+    for index, job in enumerate(jobs):
         try:
-            _check(job)
+            _check_job(job)
             if job.id and job.id in ids:
                 raise InvalidArgument(f"id {job.id!r} is given twice")
         except InvalidArgument as error:
-            raise InvalidArgument(f"{place.format(index)}{error}") from None
+            raise InvalidArgument(f"{error_prefix.format(index)}{error}") from None
         ids.add(job.id)
 
 
-def _check(job: OutJob) -> None:
+def _check_job(job: OutJob) -> None:
     if job.id:
         check_name(job.id, "id")
     if job.unique:
@@ -299,7 +337,7 @@ def _check(job: OutJob) -> None:
     for id_ in job.after:
         check_name(id_, "after")
     if any(times := _times_of(job)):
-        for field, value in zip(_TIMES, times, strict=True):
+        for field, value in zip(_TIME_FIELDS, times, strict=True):
             check_range(field, value, 0, _LONGEST_MS)
     if job.scheduled_at_ms and job.delay_ms:
         raise InvalidArgument("delay_ms cannot be combined with scheduled_at_ms")

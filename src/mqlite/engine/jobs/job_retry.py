@@ -2,6 +2,22 @@
 
 A *step* is a job that was enqueued to run after other jobs, its predecessors. When a job fails, the
 steps after it are canceled, but their messages are kept; see `state/canceled_steps.py`.
+
+Terms:
+- redrive: make a dead letter active again.
+- `former_key`: the unique key that a job gave up when it ended. The job that has a key now is its
+  *holder*.
+- failure handler (`if_failed`): a step that runs only if a predecessor failed.
+- `seq`: the sequence number of a job's message, which is also the key of the job's row.
+- `line`, `head`: a message's FIFO group, and whether it is first there, as it must be to be
+  claimed. A message without a group counts as a head; a strict queue is one group.
+- follow-up: work that is recorded now and run after the commit; see `state/follow_ups.py`.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction. After
+the commit, `Due` sets a maintenance timer and `Event` updates a metric. `start()` runs another
+operation within the current transaction. In SQL, no-ops such as `+ 0` keep the planner from
+choosing a worse index.
 """
 
 from __future__ import annotations
@@ -41,31 +57,34 @@ from mqlite.engine.steps import (
 from mqlite.errors import InvalidArgument, NotFound
 from mqlite.types.jobs import MAX_LISTED, Job
 
-_THESE: Final = "seq IN (SELECT value FROM json_each(?))"
+_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 
 SELECT_JOB: Final = Sql.no_lock("SELECT seq, phase, queue_id FROM mqlite_jobs WHERE job_id = ?")
 SELECT_FORMER_KEYS: Final = Sql.no_lock(f"""
     SELECT seq, queue_id, former_key FROM mqlite_jobs
-     WHERE {_THESE} AND former_key <> '' AND debounce_key = ''
+     WHERE {_SEQ_IN_LIST} AND former_key <> '' AND debounce_key = ''
 """)
 SELECT_HOLDER: Final = Sql.no_lock(
     "SELECT seq FROM mqlite_jobs WHERE queue_id = ?1 AND unique_key = ?2 AND unique_key <> ''"
 )
 RETAKE_KEYS: Final = Sql.write(
-    f"UPDATE mqlite_jobs SET unique_key = former_key WHERE {_THESE} AND forget_at + 0 = 0"
+    f"UPDATE mqlite_jobs SET unique_key = former_key WHERE {_SEQ_IN_LIST} AND forget_at + 0 = 0"
 )
-_IS_LATER: Final = "CASE WHEN visible_at > ? THEN 'scheduled' ELSE 'deferred' END"
+_RESTORED_STATE: Final = "CASE WHEN visible_at > ? THEN 'scheduled' ELSE 'deferred' END"
+"""SQL for the state of a restored message, given the current time."""
 RESTORE_MESSAGES: Final = Sql.write(f"""
     INSERT INTO mqlite_messages (
         seq, queue_id, state, line, head, sort_at, visible_at, enqueued_at, ttl_ms, expires_at, job_id,
         {columns.SENT})
-    SELECT seq, ?, {_IS_LATER}, CASE WHEN ? = 1 THEN '' ELSE group_id END,
+    SELECT seq, ?, {_RESTORED_STATE}, CASE WHEN ? = 1 THEN '' ELSE group_id END,
            CASE WHEN ? = 1 OR group_id IS NOT NULL THEN 0 ELSE 1 END,
            visible_at, visible_at, enqueued_at, ttl_ms, 0,
            (SELECT j.job_id FROM mqlite_jobs AS j WHERE j.seq = f.seq), {columns.SENT}
-      FROM mqlite_finished AS f WHERE {_THESE}
+      FROM mqlite_finished AS f WHERE {_SEQ_IN_LIST}
     RETURNING state, visible_at
 """)
+"""Copies kept messages back into their queue. Parameters: the queue id, the current time, whether
+the queue is strict (twice), and the sequence numbers."""
 RESTORE_JOBS: Final = Sql.write(f"""
     UPDATE mqlite_jobs
        SET phase = (SELECT CASE WHEN m.state = 'scheduled' THEN 'open' ELSE 'blocked' END
@@ -73,10 +92,10 @@ RESTORE_JOBS: Final = Sql.write(f"""
            waiting_for = (
                 SELECT count(*) FROM mqlite_dependencies AS d WHERE d.job_id = mqlite_jobs.job_id),
            finished_at = 0, forget_at = 0, error = '', arguments = NULL
-     WHERE {_THESE}
+     WHERE {_SEQ_IN_LIST}
 """)
-"""A restored job first waits for all its predecessors. `job_state.recount` then subtracts those
-that have ended."""
+"""Makes canceled steps unfinished again. A restored job first waits for all its predecessors.
+`job_state.recount` then subtracts those that have ended."""
 
 
 def retry_job(job_id: str) -> Plan[Job]:
@@ -100,7 +119,7 @@ def _retry_job(job_id: str) -> Steps[Job]:
     if not (rows := (yield Statement(SELECT_JOB, (job_id,)))):
         raise job_tracking.no_job(job_id)
     [(seq, phase, queue_id)] = rows
-    done = None
+    outcome = None
     if phase == "failed":
         if successor := (yield from superseded.successors([seq])).get(job_id):
             raise InvalidArgument(
@@ -109,14 +128,14 @@ def _retry_job(job_id: str) -> Steps[Job]:
             )
         queue: Queue | None = yield QueueById(queue_id)
         if queue is not None and (yield from deadletters.revive(queue, [seq])):
-            done = yield from resume({job_id: seq})
+            outcome = yield from resume({job_id: seq})
     elif phase == "canceled":
-        done = yield from resume({job_id: seq})
+        outcome = yield from resume({job_id: seq})
     job = yield from job_tracking.get_job(job_id).start()
-    if done is None or job.state == "canceled":
+    if outcome is None or job.state == "canceled":
         raise _refusal(job)
-    job.restored = [id_ for id_ in done.restored if id_ != job_id][:MAX_LISTED]
-    job.still_canceled = done.still_canceled[:MAX_LISTED]
+    job.restored = [id_ for id_ in outcome.restored if id_ != job_id][:MAX_LISTED]
+    job.still_canceled = outcome.still_canceled[:MAX_LISTED]
     return job
 
 
@@ -137,59 +156,64 @@ def resume(jobs: dict[str, int]) -> Steps[Dependents]:
     their unique keys back. If a job failed because of a wait, that wait starts again, and its
     failed children are retried in the same way.
     """
-    done = yield from _restore_dependents(jobs)
-    while failed := (yield from parking.clear_fatal_waits(jobs)):
+    outcome = yield from _restore_dependents(jobs)
+    while failed_children := (yield from parking.clear_fatal_waits(jobs)):
         jobs = {}
-        for queue_id, children in sorted(failed.items()):
+        for queue_id, children in sorted(failed_children.items()):
             if (queue := (yield QueueById(queue_id))) is not None:
                 revived = yield from deadletters.revive(queue, children.values())
                 jobs |= {id_: seq for id_, seq in children.items() if seq in revived}
-        more = yield from _restore_dependents(jobs)
-        done.restored.extend(more.restored)
-        done.still_canceled.extend(more.still_canceled)
-    return done
+        child_outcome = yield from _restore_dependents(jobs)
+        outcome.restored.extend(child_outcome.restored)
+        outcome.still_canceled.extend(child_outcome.still_canceled)
+    return outcome
 
 
 def _restore_dependents(jobs: dict[str, int]) -> Steps[Dependents]:
+    """Restores the canceled steps that follow these jobs, as far as they can still run."""
     steps = yield from dependents.canceled_from(jobs)
     seqs = [*{*jobs.values(), *(step.seq for step in steps)}]
     # Keys and FIFO groups are locked first, because no predecessor may be locked while this waits
     # for them.
-    keys = yield from _free_keys(seqs)
+    keys = yield from _lock_former_keys(seqs)
     queues = yield from _lock_groups(steps)
     phases: dict[str, str] = {}
-    if locked := {id_ for step in steps if step.kept for id_ in (step.id, *step.after)}:
-        rows = yield Statement(job_enqueueing.FOLLOW, (json.dumps([*locked]),))
+    if ids_to_lock := {id_ for step in steps if step.kept for id_ in (step.id, *step.after)}:
+        rows = yield Statement(job_enqueueing.MARK_FOLLOWED, (json.dumps([*ids_to_lock]),))
         phases = {id_: phase for id_, phase, *_ in rows}
+        # Read the steps again, because they may have changed before they were locked.
         steps = yield from dependents.canceled_from(jobs)
-    chosen, holders = _choose(steps, phases, queues, keys, {*jobs.values()})
+    chosen, key_holders = _choose_restorable(steps, phases, queues, keys, {*jobs.values()})
     yield from _restore(chosen, queues)
-    if holders:
-        yield Many(RETAKE_KEYS, [(json.dumps(holders),)])
+    if key_holders:
+        yield Many(RETAKE_KEYS, [(json.dumps(key_holders),)])
     yield from _recount(chosen)
     restored = dict.fromkeys(step.id for step in chosen)
-    left = [step.id for step in steps if step.is_missed and step.id not in restored]
-    return Dependents([*restored], left)
+    still_canceled = [step.id for step in steps if step.is_missed and step.id not in restored]
+    return Dependents([*restored], still_canceled)
 
 
 _Key = tuple[int, str]
+"""A queue's id and a unique key in it."""
 
 
-def _free_keys(seqs: Sequence[int]) -> Steps[dict[int, _Key | None]]:
+def _lock_former_keys(seqs: Sequence[int]) -> Steps[dict[int, _Key | None]]:
     """Locks the unique keys that these jobs used to hold, and returns them by sequence number. The
     value is None if another job now holds the key."""
     rows = yield Statement(SELECT_FORMER_KEYS, (json.dumps(seqs),))
     if not (keys := {seq: (queue_id, key) for seq, queue_id, key in rows}):
         return {}
     yield unique_jobs.lock_keys(keys.values())
-    found = yield tuple(Statement(SELECT_HOLDER, key) for key in keys.values())
+    holder_rows = yield tuple(Statement(SELECT_HOLDER, key) for key in keys.values())
     return {
-        seq: None if held else key for (seq, key), held in zip(keys.items(), found, strict=True)
+        seq: None if holder else key
+        for (seq, key), holder in zip(keys.items(), holder_rows, strict=True)
     }
 
 
 def _lock_groups(steps: Collection[CanceledStep]) -> Steps[dict[int, Queue]]:
-    """Locks the FIFO groups of these steps, and returns those of their queues that still exist."""
+    """Locks the FIFO groups of these steps, and returns those of their queues that still exist.
+    `fifo.head_flags` is called only for the locks that it takes."""
     groups: dict[int, set[str]] = defaultdict(set)
     for step in steps:
         groups[step.queue_id].add(step.group_id)
@@ -201,7 +225,7 @@ def _lock_groups(steps: Collection[CanceledStep]) -> Steps[dict[int, Queue]]:
     return queues
 
 
-def _choose(
+def _choose_restorable(
     steps: Sequence[CanceledStep],
     phases: dict[str, str],
     queues: dict[int, Queue],
@@ -209,7 +233,9 @@ def _choose(
     retried: set[int],
 ) -> tuple[list[CanceledStep], list[int]]:
     """Returns the steps that can be restored, and the sequence numbers of the jobs that get their
-    unique keys back. `steps` is sorted by depth, so each step is decided after its predecessors."""
+    unique keys back. `steps` is sorted by depth, so each step is decided after its predecessors.
+    `phases` has the phases of the steps and their predecessors by id, `keys` is the result of
+    `_lock_former_keys`, and `retried` has the sequence numbers of the jobs that the retry started from."""
     holders: dict[_Key, int] = {}
     for seq in sorted(retried - {step.seq for step in steps}):
         if key := keys.get(seq):
@@ -219,18 +245,21 @@ def _choose(
         queue = queues.get(step.queue_id)
         if not step.kept or step.replaced or queue is None or (step.limit_key and queue.strict):
             continue
-        before = {phases.get(id_, "deleted") for id_ in step.after}
+        predecessor_phases = {phases.get(id_, "deleted") for id_ in step.after}
         if step.if_failed:
-            can_run = "deleted" not in before and not before <= {"completed", "canceled"}
+            can_run = "deleted" not in predecessor_phases and not predecessor_phases <= {
+                "completed",
+                "canceled",
+            }
         else:
-            can_run = before.isdisjoint(("failed", "canceled", "deleted"))
+            can_run = predecessor_phases.isdisjoint(("failed", "canceled", "deleted"))
         if not can_run or step.id not in phases:
             continue
         key = keys.get(step.seq)
         has_key = key is not None and holders.setdefault(key, step.seq) == step.seq
-        # If an equal step holds the key, that step runs instead. This applies only to a step's own
-        # form of key, which contains a newline: version 0.2 gave steps plain keys, which unrelated
-        # jobs can hold.
+        # A step's key contains a newline and a digest of its predecessors. So if another job holds
+        # it, that job is an equal step, and runs instead. A step from version 0.2 has a plain key,
+        # which an unrelated job may hold, and is restored regardless.
         if not has_key and "\n" in step.former_key:
             continue
         phases[step.id] = "blocked"
@@ -247,14 +276,14 @@ def _restore(steps: Sequence[CanceledStep], queues: dict[int, Queue]) -> Steps[N
     by_queue: dict[int, list[CanceledStep]] = defaultdict(list)
     for step in steps:
         by_queue[step.queue_id].append(step)
-    for queue_id, some in by_queue.items():
-        queue, seqs = queues[queue_id], json.dumps([step.seq for step in some])
+    for queue_id, queue_steps in by_queue.items():
+        queue, seqs = queues[queue_id], json.dumps([step.seq for step in queue_steps])
         strict = int(queue.strict)
         rows = yield Statement(RESTORE_MESSAGES, (queue_id, now, strict, strict, seqs))
         if times := [at for state, at in rows if state == "scheduled"]:
             yield Due(ACTIVATION_DUE, min(times))
-        yield Event("restored", queue_id, len(some))
-        lines = {queue.line_of(step.group_id) for step in some}
+        yield Event("restored", queue_id, len(queue_steps))
+        lines = {queue.line_of(step.group_id) for step in queue_steps}
         yield from fifo.correct_heads(queue_id, {line for line in lines if line is not None})
     yield Many(RESTORE_JOBS, [(json.dumps([step.seq for step in steps]),)])
     yield from canceled_steps.drop([step.seq for step in steps])

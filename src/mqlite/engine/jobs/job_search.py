@@ -3,6 +3,14 @@
 Each filter field has an index that yields a superset of the matching jobs. A search reads a window
 of the same size from each such index, and uses the window that reaches furthest back. So its cost
 depends on the most selective field.
+
+Terms:
+- `seq`: the sequence number of a job's message, which is also the key of the job's row.
+- workflow: a set of jobs connected by dependencies. `followed + step > 0` means that a job has a
+  follower or a predecessor; the index of workflows covers only such jobs.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. In SQL, no-ops such as `+seq` keep the planner from choosing a worse index.
 """
 
 from __future__ import annotations
@@ -15,7 +23,7 @@ import msgspec
 
 from mqlite.engine.catalog import SELECT_QUEUES, existing_queue, resolve_queue
 from mqlite.engine.jobs import job_arguments
-from mqlite.engine.jobs.job_tracking import COLUMNS, JOBS, job_in
+from mqlite.engine.jobs.job_tracking import COLUMNS, JOBS, job_from_row
 from mqlite.engine.messages import browse
 from mqlite.engine.names import check_choice, check_name
 from mqlite.engine.state import fifo
@@ -25,8 +33,9 @@ from mqlite.types.integers import MAX_INT64
 from mqlite.types.jobs import DEFAULT_LISTED, JOB_STATES, MAX_LISTED, Job, JobPage
 
 MAX_EXAMINED: Final = 10_000
-_WINDOW: Final = 2_000
-_OPEN: Final = {
+_MAX_WINDOW: Final = 2_000
+"""The size to which the window grows."""
+_MESSAGE_STATES: Final = {
     "scheduled": "scheduled",
     "queued": "active",
     "running": "locked",
@@ -37,9 +46,9 @@ states to message states."""
 
 SELECT_LATEST: Final = {
     by: Sql.no_lock(
-        f"SELECT seq FROM mqlite_jobs WHERE {found} AND seq < ? ORDER BY seq DESC LIMIT ?"
+        f"SELECT seq FROM mqlite_jobs WHERE {condition} AND seq < ? ORDER BY seq DESC LIMIT ?"
     )
-    for by, found in {
+    for by, condition in {
         "workflow": "followed + step > 0"
         " AND workflow = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)",
         "id": "job_id = ?",
@@ -48,13 +57,17 @@ SELECT_LATEST: Final = {
         "number": "seq > ?",
     }.items()
 }
+"""For each index, selects the newest jobs. Parameters: the value to look up, an upper bound for the
+sequence number, and a limit. "number" selects all jobs, and takes the value 0."""
 SELECT_LOCKED: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages WHERE state = 'locked' AND +seq < ? ORDER BY +seq DESC LIMIT ?
 """)
-SELECT_THESE: Final = Sql.no_lock(f"""
-    SELECT {job_arguments.COST}, {COLUMNS} FROM {JOBS}
+SELECT_CANDIDATES: Final = Sql.no_lock(f"""
+    SELECT {job_arguments.BYTES_READ}, {COLUMNS} FROM {JOBS}
      WHERE j.seq IN (SELECT value FROM json_each(?)) AND ? IN ('', j.queue_name) AND ? IN ('', j.subject)
 """)
+"""Selects the given jobs, each preceded by the bytes that reading its arguments would cost. The
+last two parameters filter by queue and by task; '' matches all."""
 
 
 class JobFilter(msgspec.Struct, frozen=True, kw_only=True):
@@ -83,6 +96,9 @@ def find_jobs(wanted: JobFilter, before: int, limit: int) -> Steps[JobPage]:
 
 
 def _search(wanted: JobFilter, before: int, limit: int, max_examined: int) -> Steps[JobPage]:
+    """Reads windows of candidates below the sequence number `before` (0 for the newest), and
+    filters them. It stops when the page is full, `max_examined` is reached, or the byte budget for
+    arguments is used up."""
     for field in ("queue", "workflow"):
         if name := getattr(wanted, field):
             check_name(name, field)
@@ -90,8 +106,8 @@ def _search(wanted: JobFilter, before: int, limit: int, max_examined: int) -> St
         check_choice("state", wanted.state, JOB_STATES)
     limit = min(limit, MAX_LISTED) if limit > 0 else DEFAULT_LISTED
     page = JobPage(next_before_seq=before or MAX_INT64)
-    size, error = limit + 1, wanted.error.casefold()
-    costs: dict[int, int] = {}
+    window, error = limit + 1, wanted.error.casefold()
+    argument_bytes: dict[int, int] = {}
     budget = job_arguments.READ_BYTES
     while (
         page.next_before_seq
@@ -99,71 +115,84 @@ def _search(wanted: JobFilter, before: int, limit: int, max_examined: int) -> St
         and page.examined < max_examined
         and budget > 0
     ):
-        seqs = yield from _candidates(wanted, page.next_before_seq, size, narrow=page.examined > 0)
-        rows = yield Statement(SELECT_THESE, (json.dumps(seqs), wanted.queue, wanted.task))
-        jobs = [job_in(row[1:]) for row in rows]
-        costs |= {job.seq_number: row[0] for job, row in zip(jobs, rows, strict=True)}
+        seqs = yield from _candidates(
+            wanted, page.next_before_seq, window, narrow=page.examined > 0
+        )
+        rows = yield Statement(SELECT_CANDIDATES, (json.dumps(seqs), wanted.queue, wanted.task))
+        jobs = [job_from_row(row[1:]) for row in rows]
+        argument_bytes |= {job.seq_number: row[0] for job, row in zip(jobs, rows, strict=True)}
         jobs = [j for j in jobs if wanted.state in ("", j.state) and error in j.error.casefold()]
         jobs.sort(key=lambda job: -job.seq_number)
-        page.next_before_seq = seqs[-1] if len(seqs) == size else 0
+        page.next_before_seq = seqs[-1] if len(seqs) == window else 0
         if wanted.arguments:
-            read, budget = yield from _read_arguments(jobs, costs, budget)
-            if read < len(jobs):
-                page.next_before_seq = jobs[read - 1].seq_number
-            jobs = [job for job in jobs[:read] if job_arguments.contain(job, wanted.arguments)]
+            loaded, budget = yield from _read_arguments(jobs, argument_bytes, budget)
+            if loaded < len(jobs):
+                page.next_before_seq = jobs[loaded - 1].seq_number
+            jobs = [job for job in jobs[:loaded] if job_arguments.contain(job, wanted.arguments)]
         page.jobs += jobs
         page.examined += sum(seq >= page.next_before_seq for seq in seqs)
-        size = max(min(4 * size, _WINDOW), size)
+        window = max(min(4 * window, _MAX_WINDOW), window)
     if len(page.jobs) > limit:
         del page.jobs[limit:]
         page.next_before_seq = page.jobs[-1].seq_number
     if not wanted.arguments:
-        read, _ = yield from _read_arguments(page.jobs, costs, budget)
-        for job in page.jobs[read:]:
-            job.arguments_cut = costs[job.seq_number] > 0
+        loaded, _ = yield from _read_arguments(page.jobs, argument_bytes, budget)
+        for job in page.jobs[loaded:]:
+            job.arguments_cut = argument_bytes[job.seq_number] > 0
+    # An empty result may mean that the queue is unknown, in which case `existing_queue` raises
+    # NotFound.
     any_job = Statement(SELECT_LATEST["queue"], (wanted.queue, MAX_INT64, 1))
     if wanted.queue and not page.jobs and not (yield any_job):
         yield from existing_queue(wanted.queue)
     return page
 
 
-def _read_arguments(jobs: list[Job], costs: dict[int, int], budget: int) -> Steps[tuple[int, int]]:
+def _read_arguments(
+    jobs: list[Job], argument_bytes: dict[int, int], budget: int
+) -> Steps[tuple[int, int]]:
     """Loads the arguments of the jobs in order, until the byte budget is used up. Returns the
     number of jobs loaded and the remaining budget."""
-    read = 0
-    while read < len(jobs) and budget > 0:
-        budget -= costs[jobs[read].seq_number]
-        read += 1
-    yield from job_arguments.read([job for job in jobs[:read] if costs[job.seq_number]])
-    return read, budget
+    loaded = 0
+    while loaded < len(jobs) and budget > 0:
+        budget -= argument_bytes[jobs[loaded].seq_number]
+        loaded += 1
+    yield from job_arguments.read([job for job in jobs[:loaded] if argument_bytes[job.seq_number]])
+    return loaded, budget
 
 
 def _candidates(wanted: JobFilter, before: int, size: int, *, narrow: bool) -> Steps[list[int]]:
     """Returns the sequence numbers of the next `size` candidate jobs in descending order, or fewer
     at the end. With `narrow`, it also tries the message indexes, which costs statements for every
     queue."""
-    phase = "" if wanted.state in _OPEN else wanted.state
-    keys = {"workflow": wanted.workflow, "phase": phase, "queue": wanted.queue}
+    phase = "" if wanted.state in _MESSAGE_STATES else wanted.state
+    lookups = {"workflow": wanted.workflow, "phase": phase, "queue": wanted.queue}
     sources: list[tuple[Statement, ...]] = [
-        (Statement(SELECT_LATEST[by], (key, before, size)),) for by, key in keys.items() if key
+        (Statement(SELECT_LATEST[index_name], (key, before, size)),)
+        for index_name, key in lookups.items()
+        if key
     ] or [(Statement(SELECT_LATEST["number"], (0, before, size)),)]
     # A job without predecessors or followers is not in the workflow index, so look it up by id too.
     if wanted.workflow:
         sources[0] += (Statement(SELECT_LATEST["id"], (wanted.workflow, before, size)),)
     if wanted.state == "running":
         sources.insert(0, (Statement(SELECT_LOCKED, (before, size)),))
-    elif narrow and wanted.state in _OPEN:
+    elif narrow and wanted.state in _MESSAGE_STATES:
         if wanted.queue:
             queue = yield from resolve_queue(wanted.queue)
-            ids = [queue.id] if queue else []
+            queue_ids = [queue.id] if queue else []
         else:
-            ids = [row[0] for row in (yield Statement(SELECT_QUEUES))]
-        places = [
-            browse.SELECT_LATEST[place] for place in fifo.index_ranges((_OPEN[wanted.state],))
+            queue_ids = [row[0] for row in (yield Statement(SELECT_QUEUES))]
+        state_queries = [
+            browse.SELECT_LATEST[index_range]
+            for index_range in fifo.index_ranges((_MESSAGE_STATES[wanted.state],))
         ]
-        if ids:
+        if queue_ids:
             sources.append(
-                tuple(Statement(s, (id_, before - 1, size)) for id_ in ids for s in places)
+                tuple(
+                    Statement(sql, (id_, before - 1, size))
+                    for id_ in queue_ids
+                    for sql in state_queries
+                )
             )
     windows: list[list[int]] = []
     for source in sources:

@@ -1,4 +1,18 @@
-"""Reads the state and result of jobs, records progress, and cancels jobs."""
+"""Reads the state and result of jobs, records progress, and cancels jobs.
+
+Terms:
+- step: a job that runs after other jobs. The `step` column is its depth, and 0 for other jobs.
+- `lease_until`: for a job that was canceled while running, when its lease would have ended.
+- `phase`: a job's own state. An "open" job is in the state of its message, a "blocked" one waits
+  for other jobs or a signal, and a "limited" one for a concurrency or rate limit.
+- `forget_at`: when a finished job may be deleted. It is 0 while the job is unfinished.
+- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it. `start()`
+runs another operation within the current transaction. In SQL, no-ops such as `+ 0` keep the planner
+from choosing a worse index.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +38,7 @@ _STATE: Final = """
     CASE WHEN j.phase <> 'open' THEN j.phase WHEN m.state = 'active' THEN 'queued'
          WHEN m.state = 'locked' THEN 'running' ELSE m.state END
 """
-_LISTED: Final = {
+_FIELD_SQL: Final = {
     "id": "j.job_id",
     "queue": "j.queue_name",
     "seq_number": "j.seq",
@@ -42,22 +56,24 @@ _LISTED: Final = {
     "step": "j.step",
 }
 """The SQL for each field of `Job` that both listings and single lookups return."""
-COLUMNS: Final = ", ".join(_LISTED.values())
+COLUMNS: Final = ", ".join(_FIELD_SQL.values())
 JOBS: Final = "mqlite_jobs AS j LEFT JOIN mqlite_messages AS m ON m.seq = j.seq"
 
 SELECT_JOB: Final = Sql.no_lock(
-    f"SELECT j.error, j.result, {job_arguments.STORED}, {COLUMNS} FROM {JOBS} WHERE j.job_id = ?"
+    f"SELECT j.error, j.result, {job_arguments.STORED_ARGUMENTS}, {COLUMNS} FROM {JOBS} WHERE j.job_id = ?"
 )
 SELECT_JOBS: Final = Sql.no_lock(f"""
     SELECT {COLUMNS} FROM {JOBS} WHERE j.job_id IN (SELECT value FROM json_each(?))
 """)
-SELECT_AFTER: Final = Sql.no_lock(
+SELECT_PREDECESSORS: Final = Sql.no_lock(
     "SELECT after_id FROM mqlite_dependencies WHERE job_id = ? AND place >= 0 ORDER BY place"
 )
+"""Selects the ids of the jobs that a job runs after."""
 COUNT_CHILDREN: Final = Sql.no_lock("""
     SELECT count(*) FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE d.job_id = ? AND d.place < 0 AND a.forget_at + 0 = 0
 """)
+"""Counts a job's unfinished child jobs, which are its dependencies with a negative `place`."""
 SELECT_UNFINISHED: Final = Sql.for_update(f"""
     SELECT {fifo.REF}, queue_id FROM mqlite_messages
      WHERE seq = (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = ? AND j.forget_at = 0)
@@ -66,6 +82,7 @@ SELECT_UNFINISHED: Final = Sql.for_update(f"""
 LOCK_CANCELED: Final = Sql.write(
     "UPDATE mqlite_jobs SET former_key = '' WHERE seq = ? AND phase = 'canceled' RETURNING seq"
 )
+"""Locks a job if it is still canceled, and clears the unique key that was saved for a retry."""
 SELECT_INTERRUPTED: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_jobs WHERE queue_id = ? AND lease_until > ? AND lease_until > 0
 """)
@@ -74,16 +91,16 @@ SELECT_INTERRUPTED_IN: Final = Sql.no_lock("""
      WHERE q.name IN (SELECT value FROM json_each(?)) AND q.deleted_at IS NULL
        AND j.lease_until > ? AND j.lease_until > 0
 """)
-REPORT: Final = Sql.write(
+SET_PROGRESS: Final = Sql.write(
     "UPDATE mqlite_jobs SET progress = ?, note = ? WHERE seq = ? AND forget_at = 0",
     diagnostics=True,
 )
 
 
-def job_in(row: Row) -> Job:
+def job_from_row(row: Row) -> Job:
     """Builds a job from a row of `COLUMNS`. Zero values are left to the field's default, because
     the JSON encoder omits only the default object itself, not an equal 0.0."""
-    return Job(**{field: value for field, value in zip(_LISTED, row, strict=True) if value})
+    return Job(**{field: value for field, value in zip(_FIELD_SQL, row, strict=True) if value})
 
 
 def no_job(job_id: str) -> NotFound:
@@ -91,9 +108,9 @@ def no_job(job_id: str) -> NotFound:
 
 
 def find(ids: Collection[str]) -> Steps[dict[str, Job]]:
-    """Returns those of the jobs that exist, by id, with only the fields of `COLUMNS`."""
+    """Returns the jobs that exist, by id, with only the fields of `COLUMNS`."""
     rows = yield Statement(SELECT_JOBS, (json.dumps([*ids]),))
-    return {job.id: job for job in map(job_in, rows)}
+    return {job.id: job for job in map(job_from_row, rows)}
 
 
 @operation(reads=True)
@@ -105,15 +122,16 @@ def get_job(job_id: str, *, alone: bool = False) -> Steps[Job]:
     rows = yield Last(select) if alone else select
     if not rows:
         raise no_job(job_id)
-    job = job_in(rows[0][3:])
+    job = job_from_row(rows[0][3:])
     job.error, result, arguments = rows[0][:3]
     job_arguments.fill(job, arguments)
     if result is not None:
         job.result = msgspec.json.decode(result)
+    # The job is paused in a wait, so report how many children it is waiting for.
     if job.state == "blocked" and not job.waiting_for:
         [(job.waiting_for,)] = yield Statement(COUNT_CHILDREN, (job_id,))
     if job.step:
-        job.after = [id_ for (id_,) in (yield Statement(SELECT_AFTER, (job_id,)))]
+        job.after = [id_ for (id_,) in (yield Statement(SELECT_PREDECESSORS, (job_id,)))]
     return job
 
 
@@ -172,4 +190,4 @@ def report_progress(
     now: int = yield NOW
     if not (yield Statement(settle.SELECT_HELD, (seq, queue.id, token, now))):
         raise settle.lock_lost(seq)
-    yield Last(Many(REPORT, [(float(progress), failure_history.shortened(note), seq)]))
+    yield Last(Many(SET_PROGRESS, [(float(progress), failure_history.shortened(note), seq)]))

@@ -1,6 +1,21 @@
 """Parks a running job: ends its lease, and makes it wait for a time, a signal or its child jobs.
 
 A *gather* is a wait for child jobs. `state/waits.py` explains how waits are stored and ended.
+
+A wait is a row of `mqlite_checkpoints`. It is `fatal` if its timeout, or a failed child, made the
+job fail.
+
+Terms:
+- `seq`: the sequence number of a job's message, which is also the key of the job's row.
+- receipt: the record of a settlement, by which a retry of the same request is recognized.
+- slot: a job's share of a concurrency or rate limit. Jobs with the same limit key compete for its
+  slots.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `REPEATABLE` lets the store rerun an operation whose commit has an unknown
+outcome. After the commit, `Due` sets a maintenance timer and `Event` updates a metric. `start()`
+runs another operation within the current transaction. In SQL, no-ops such as `|| ''` keep the
+planner from choosing a worse index.
 """
 
 from __future__ import annotations
@@ -49,6 +64,7 @@ SELECT_WAIT: Final = Sql.no_lock(f"""
     SELECT c.id, c.due_at, CASE WHEN c.state <> 'waiting' OR {waits.IS_OVER} THEN 1 ELSE 0 END
       FROM mqlite_checkpoints AS c WHERE c.job_id = ? AND c.name = ? AND c.kind = ?
 """)
+"""Selects a wait's id, its deadline (0 for none), and whether it is over."""
 PARK_JOB: Final = Sql.write(
     "UPDATE mqlite_jobs SET parked_in = ?, phase = ? WHERE seq = ? RETURNING seq, limit_key"
 )
@@ -58,25 +74,32 @@ PARK_MESSAGE: Final = Sql.write("""
            lock_token = NULL, locked_until = 0, delivery_count = max(delivery_count - 1, 0)
      WHERE seq = ?3
 """)
-"""`enqueued_at` is moved to the wait's deadline, or to now. Dead letters are deleted by age, so a
-job that fails after waiting for weeks would otherwise lose its dead letter immediately."""
-END_TTL: Final = Sql.write("UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE seq = ?")
+"""Ends a message's lease, uncounts the delivery and clears its time to live. Parameters: the new
+state, the wait's deadline or else the current time, and the sequence number.
+
+`enqueued_at` gets that time too. Dead letters are deleted by age, so a job that fails after waiting
+for weeks would otherwise lose its dead letter immediately.
+"""
+CLEAR_TTL: Final = Sql.write("UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE seq = ?")
 ADOPT: Final = Sql.write("""
     UPDATE mqlite_jobs
        SET awaited = max(awaited, 1), parent_id = CASE WHEN parent_id = '' THEN ? ELSE parent_id END
      WHERE job_id IN (SELECT value FROM json_each(?))
 """)
+"""Marks jobs as awaited, so that their end wakes their parents, and sets `parent_id` unless they
+have one."""
 SELECT_ANCESTOR: Final = Sql.no_lock("""
     SELECT j.parent_id, m.queue_id, m.line
       FROM mqlite_jobs AS j CROSS JOIN mqlite_messages AS m ON m.seq = j.seq WHERE j.job_id = ?
 """)
-_FATAL: Final = "job_id IN (SELECT value FROM json_each(?)) AND fatal = 1"
+"""Selects a job's parent, and the queue and FIFO group (`line`) of the job's own message."""
+_FATAL_OF_LISTED_JOBS: Final = "job_id IN (SELECT value FROM json_each(?)) AND fatal = 1"
 CLEAR_TIMEOUTS: Final = Sql.write(
-    f"DELETE FROM mqlite_checkpoints WHERE {_FATAL} AND kind = 'wait' RETURNING job_id, name, saved_at, value"
+    f"DELETE FROM mqlite_checkpoints WHERE {_FATAL_OF_LISTED_JOBS} AND kind = 'wait' RETURNING job_id, name, saved_at, value"
 )
 CLEAR_GATHERS: Final = Sql.write(f"""
     UPDATE mqlite_checkpoints SET state = 'waiting', fatal = 0, value = NULL
-     WHERE {_FATAL} AND kind = 'gather' RETURNING job_id, id, children
+     WHERE {_FATAL_OF_LISTED_JOBS} AND kind = 'gather' RETURNING job_id, id, children
 """)
 SELECT_FAILED_CHILDREN: Final = Sql.no_lock("""
     SELECT a.queue_id, a.job_id, a.seq
@@ -114,47 +137,51 @@ def _park(
     children: Sequence[OutJob],
     max_bytes: int,
 ) -> Steps[None]:
+    """Implements `park` and `gather`. It stores the wait unless it exists, and then suspends the
+    job. If the wait is already over, the job is requeued immediately."""
     if kind:
         check_name(name)
     yield REPEATABLE
-    queue = yield from settle.held_queue(queue_name, seq, token)
+    queue = yield from settle.settlement_queue(queue_name, seq, token)
     now: int = yield NOW
-    request = receipts.digest(queue.id, seq, token, "parked", kind, name)
-    if (row := (yield from settle.held(queue, seq, token, now, request))) is None:
+    request_digest = receipts.digest(queue.id, seq, token, "parked", kind, name)
+    if (row := (yield from settle.lock_leased(queue, seq, token, now, request_digest))) is None:
         return
     if not (job_id := fifo.ref(row).job_id):
         raise checkpoints.not_a_job(seq)
     wait_id, due_at, is_over = 0, 0, True
     if kind:
         due_at = now + after_ms if after_ms or kind == "sleep" else 0
-        new = yield Statement(INSERT_WAIT, (job_id, kind, name, now, due_at, len(children)))
-        if new and children:
-            yield from _enqueue_children(job_id, new[0][0], children, max_bytes)
+        inserted = yield Statement(INSERT_WAIT, (job_id, kind, name, now, due_at, len(children)))
+        if inserted and children:
+            yield from _enqueue_children(job_id, inserted[0][0], children, max_bytes)
         [(wait_id, due_at, is_over)] = yield Statement(SELECT_WAIT, (job_id, name, kind))
     if is_over or 0 < due_at <= now:
-        yield Many(END_TTL, [(seq,)])
+        yield Many(CLEAR_TTL, [(seq,)])
         yield from lease_expiry.release(queue, [(seq, token)], now)
     else:
-        yield from _set_aside(queue, seq, wait_id, due_at, now)
-    yield receipts.insert_step(seq, request, now)
+        yield from _suspend(queue, seq, wait_id, due_at, now)
+    yield receipts.insert_step(seq, request_digest, now)
 
 
 def clear_fatal_waits(ids: Collection[str]) -> Steps[dict[int, dict[str, int]]]:
     """Resets the timed-out waits and failed gathers that made these jobs fail, so that a retry
     waits again. Returns the failed children of those gathers as `{queue id: {job id: sequence
     number}}`."""
-    named = json.dumps([*ids])
-    for job_id, name, saved_at, value in (yield Statement(CLEAR_TIMEOUTS, (named,))):
+    ids_json = json.dumps([*ids])
+    for job_id, name, saved_at, value in (yield Statement(CLEAR_TIMEOUTS, (ids_json,))):
+        # `value` counts the wait's timeouts. Store the earlier ones again, which the task has
+        # handled.
         if value and (handled := _timeouts_in(value) - 1) > 0:
             row = ("wait", name, "timed_out", saved_at, 0, b"%d" % handled, job_id)
             yield Statement(checkpoints.SAVE, row)
-    failed: dict[int, dict[str, int]] = defaultdict(dict)
-    for job_id, gather_id, number in (yield Statement(CLEAR_GATHERS, (named,))):
+    failed_children: dict[int, dict[str, int]] = defaultdict(dict)
+    for job_id, gather_id, child_count in (yield Statement(CLEAR_GATHERS, (ids_json,))):
         first = waits.first_place(gather_id)
-        rows = yield Statement(SELECT_FAILED_CHILDREN, (job_id, first, first + number))
+        rows = yield Statement(SELECT_FAILED_CHILDREN, (job_id, first, first + child_count))
         for queue_id, child_id, seq in rows:
-            failed[queue_id][child_id] = seq
-    return failed
+            failed_children[queue_id][child_id] = seq
+    return failed_children
 
 
 def _timeouts_in(value: bytes) -> int:
@@ -162,11 +189,12 @@ def _timeouts_in(value: bytes) -> int:
     return count if isinstance(count, int) else 1
 
 
-def _set_aside(queue: Queue, seq: int, wait_id: int, due_at: int, now: int) -> Steps[None]:
-    keys = yield Statement(PARK_JOB, (wait_id, "open" if due_at else "blocked", seq))
+def _suspend(queue: Queue, seq: int, wait_id: int, due_at: int, now: int) -> Steps[None]:
+    """Schedules the job's message for the wait's deadline, or defers it if there is none."""
+    limit_keys = yield Statement(PARK_JOB, (wait_id, "open" if due_at else "blocked", seq))
     # The slot is freed before the delivery count is decremented below, so that this run counts
     # toward a rate limit.
-    yield from job_limits.vacate(dict(keys))
+    yield from job_limits.vacate(dict(limit_keys))
     yield Many(PARK_MESSAGE, [("scheduled" if due_at else "deferred", due_at or now, seq)])
     yield from superseded.cancel_if_superseded([seq])
     yield Event("released", queue.id)
@@ -175,10 +203,11 @@ def _set_aside(queue: Queue, seq: int, wait_id: int, due_at: int, now: int) -> S
 
 
 def _enqueue_children(
-    parent_id: str, gather_id: int, wanted: Sequence[OutJob], max_bytes: int
+    parent_id: str, gather_id: int, requested: Sequence[OutJob], max_bytes: int
 ) -> Steps[None]:
-    children: list[Job] = yield from job_enqueueing.enqueue(wanted, max_bytes).start()
-    yield from _refuse_deadlock(parent_id, wanted, children)
+    children: list[Job] = yield from job_enqueueing.enqueue(requested, max_bytes).start()
+    yield from _refuse_deadlock(parent_id, requested, children)
+    # A duplicate is an existing job that this parent did not create, so it gets no `parent_id`.
     for owner, duplicate in ((parent_id, False), ("", True)):
         if ids := [child.id for child in children if child.duplicate == duplicate]:
             yield Many(ADOPT, [(owner, json.dumps(ids))])
@@ -187,26 +216,29 @@ def _enqueue_children(
     yield Many(job_enqueueing.INSERT_DEPENDENCY, rows)
 
 
-def _refuse_deadlock(job_id: str, wanted: Sequence[OutJob], children: Sequence[Job]) -> Steps[None]:
+def _refuse_deadlock(
+    job_id: str, requested: Sequence[OutJob], children: Sequence[Job]
+) -> Steps[None]:
     """Raises InvalidArgument if a child could only end after its parent or another ancestor has
     ended."""
-    needed = {child.id for child in children if child.duplicate}
-    needed.update(id_ for job in wanted for id_ in job.after)
-    lines = set()
-    for name, group_id in {(job.queue, job.message.group_id) for job in wanted}:
+    awaited_ids = {child.id for child in children if child.duplicate}
+    awaited_ids.update(id_ for job in requested for id_ in job.after)
+    child_groups = set()
+    for name, group_id in {(job.queue, job.message.group_id) for job in requested}:
         queue = yield from existing_queue(name)
         if (line := queue.line_of(group_id)) is not None:
-            lines.add((queue.id, line))
+            child_groups.add((queue.id, line))
+    # Walk up through the ancestors. The topmost job has the parent id "".
     seen = {""}
-    while (needed or lines) and job_id not in seen:
+    while (awaited_ids or child_groups) and job_id not in seen:
         seen.add(job_id)
-        if job_id in needed:
+        if job_id in awaited_ids:
             raise InvalidArgument(
                 f"gather would wait forever: a child comes after job {job_id!r}, which waits for it,"
                 " or has its id or unique key"
             )
         for parent_id, queue_id, line in (yield Statement(SELECT_ANCESTOR, (job_id,))):
-            if (queue_id, line) in lines:
+            if (queue_id, line) in child_groups:
                 raise InvalidArgument(
                     f"gather would wait forever: a child is behind job {job_id!r}, which waits for it,"
                     " in a FIFO group or strict_fifo queue; give the child another group or queue"

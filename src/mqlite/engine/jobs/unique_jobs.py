@@ -9,6 +9,15 @@ more forms can be stored next to the plain key:
 - `key \\t id`: a job that is not a duplicate, although another job held the plain key when it was
   enqueued.
 - `key \\n digest`: a step, with the digest of its predecessors' ids.
+
+A job *holds* its key until it ends. A *debounced* call does not only return its stand-in: it also
+replaces the stand-in's content and postpones it.
+
+Terms:
+- `seq`: the sequence number of a job's message, which is also the key of the job's row.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. After the commit, `Due` sets a maintenance timer and `Event` updates a metric.
 """
 
 from __future__ import annotations
@@ -27,8 +36,8 @@ from mqlite.engine.steps import ACTIVATION_DUE, EXPIRY_DUE, Due, Event, Many, St
 from mqlite.runtime.lazy_imports import hashlib
 from mqlite.types.jobs import OutJob
 
-_THESE: Final = "seq IN (SELECT value FROM json_each(?))"
-_BETWEEN: Final = """
+_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
+_SELECT_KEY_RANGE: Final = """
     SELECT seq, job_id, unique_key, enqueued_at, waiting_for = 0 AND (
             SELECT n.seq FROM mqlite_jobs AS n
              WHERE n.debounce_key = ?2 AND n.debounce_key <> '' AND n.queue_id = ?1 AND n.seq > j.seq
@@ -36,19 +45,24 @@ _BETWEEN: Final = """
       FROM mqlite_jobs AS j
      WHERE queue_id = ?1 AND unique_key >= ?2 AND unique_key < ?3 AND unique_key <> ''
 """
+"""Selects a `_KeyHolder` for each job of the queue `?1` whose stored key is at least `?2` and less
+than `?3`. Tab, newline and vertical tab are consecutive characters, so a range can select the forms
+of one key."""
 LOCK_KEYS: Final = Sql.advisory(
     "SELECT length(CAST(? AS TEXT))", key=LockKey((), each=0, kind="unique")
 )
-SELECT_HOLDERS: Final = Sql.no_lock(_BETWEEN)
-SELECT_READY_STEP: Final = Sql.no_lock(f"{_BETWEEN} AND waiting_for = 0 LIMIT 1")
+"""On PostgreSQL, takes a lock for each key in a JSON list. The SELECT itself does nothing."""
+SELECT_HOLDERS: Final = Sql.no_lock(_SELECT_KEY_RANGE)
+SELECT_READY_STEP: Final = Sql.no_lock(f"{_SELECT_KEY_RANGE} AND waiting_for = 0 LIMIT 1")
 SELECT_LAST_DEBOUNCED: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_jobs WHERE queue_id = ?1 AND debounce_key = ?2 AND debounce_key <> ''
      ORDER BY seq DESC LIMIT 1
 """)
 LOCK_UNSTARTED: Final = Sql.for_update(f"""
     SELECT seq, payload_id FROM mqlite_messages
-     WHERE {_THESE} AND delivery_count = 0 AND state <> 'dead_lettered' AND NOT {waits.HAS_STEPS}
+     WHERE {_SEQ_IN_LIST} AND delivery_count = 0 AND state <> 'dead_lettered' AND NOT {waits.HAS_STEPS}
 """)
+"""Locks each given message whose job has never run."""
 REPLACE_CONTENT: Final = Sql.write("""
     UPDATE mqlite_messages
        SET content_type = ?, body_size = ?, payload_id = ?, properties = ?, body = ? WHERE seq = ?
@@ -61,15 +75,19 @@ POSTPONE: Final = Sql.write("""
      WHERE seq = ?2
 """)
 WAIT_FOR_TIME: Final = Sql.write(f"""
-    UPDATE mqlite_jobs SET phase = 'open' WHERE {_THESE}
+    UPDATE mqlite_jobs SET phase = 'open' WHERE {_SEQ_IN_LIST}
     RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq)
 """)
+"""Makes postponed jobs wait only for their new time, and no longer for a concurrency or rate
+limit."""
 
 _Key = tuple[int, str]
 """A queue's id, and a key in it."""
 
 
 class _KeyHolder(NamedTuple):
+    """A stored job that holds a key. The greatest of several is the newest."""
+
     seq: int
     id: str
     unique_key: str
@@ -116,40 +134,43 @@ def screen(jobs: Sequence[OutJob], queues: Mapping[str, Queue], now: int) -> Ste
         return ScreenedJobs([*jobs], {}, set())
     stored = _StoredKeys(queues, now)
     yield from stored.load(jobs)
-    new: dict[str, OutJob] = {}
-    newest: dict[_Key, str] = {}
+    new_jobs: dict[str, OutJob] = {}
+    first_in_batch: dict[_Key, str] = {}
     stand_ins: dict[str, str] = {}
     updates: dict[_KeyHolder, OutJob] = {}
     for job in jobs:
         job = replace(job, after=[stand_ins.get(id_, id_) for id_ in job.after])
         key = stored.key_of(job, job.after)
         if not job.unique:
-            new[job.id] = job
-        elif earlier := newest.get(key):
-            stand_ins[job.id] = earlier
+            new_jobs[job.id] = job
+        elif earlier_id := first_in_batch.get(key):
+            stand_ins[job.id] = earlier_id
             if job.debounce_ms:
-                new[earlier] = _debounced(new[earlier], job)
+                new_jobs[earlier_id] = _debounced(new_jobs[earlier_id], job)
         elif holder := stored.stand_in(job, key):
             stand_ins[job.id] = holder.id
             if job.debounce_ms:
                 updates[holder] = job
         else:
-            newest[key] = job.id
-            taken = key in stored.taken
-            new[job.id] = replace(job, unique=f"{key[1]}\t{job.id}" if taken else key[1])
+            first_in_batch[key] = job.id
+            key_in_use = key in stored.in_use
+            new_jobs[job.id] = replace(job, unique=f"{key[1]}\t{job.id}" if key_in_use else key[1])
     for job in jobs:
         if job.id in stand_ins:
             yield Event("deduplicated", queues[job.queue].id)
-    yield from _update(updates, stored.unstarted, now)
-    debounced = [key for key, id_ in newest.items() if new[id_].debounce_ms]
-    return ScreenedJobs([*new.values()], stand_ins, (yield from stored.earlier_jobs(debounced)))
+    yield from _apply_debounced_calls(updates, stored.unstarted, now)
+    debounced = [key for key, id_ in first_in_batch.items() if new_jobs[id_].debounce_ms]
+    return ScreenedJobs(
+        [*new_jobs.values()], stand_ins, (yield from stored.earlier_jobs(debounced))
+    )
 
 
 class _StoredKeys:
     """The stored jobs that hold the keys of a batch."""
 
     def __init__(self, queues: Mapping[str, Queue], now: int) -> None:
-        self.taken: set[_Key] = set()
+        self.in_use: set[_Key] = set()
+        """The keys that a stored job holds in exactly this form."""
         self.unstarted: dict[int, int | None] = {}
         """Maps the sequence number of each holder that a debounced call can still change to its
         payload id. These messages are locked."""
@@ -161,13 +182,18 @@ class _StoredKeys:
         jobs."""
 
     def key_of(self, job: OutJob, after: Sequence[str]) -> _Key:
+        """Returns the job's key in stored form, given the ids of its predecessors."""
         queue_id = self._queues[job.queue].id
         if not (after and job.unique):
             return queue_id, job.unique
-        before = json.dumps([job.if_failed, *sorted({*after})])
-        return queue_id, f"{job.unique}\n{hashlib.sha256(before.encode()).hexdigest()[:32]}"
+        predecessors_json = json.dumps([job.if_failed, *sorted({*after})])
+        return (
+            queue_id,
+            f"{job.unique}\n{hashlib.sha256(predecessors_json.encode()).hexdigest()[:32]}",
+        )
 
     def stand_in(self, job: OutJob, key: _Key) -> _KeyHolder | None:
+        """Returns the stored job that this job duplicates, or None."""
         if job.debounce_ms:
             holder = self._postponable(job, key)
             return holder if holder and holder.seq in self.unstarted else None
@@ -200,83 +226,94 @@ class _StoredKeys:
             if not keys:
                 return
             yield from self._load([*keys.values()])
-            found = {id_: self.stand_in(job, key) for id_, (job, key) in keys.items()}
-            stand_ins |= {id_: holder.id for id_, holder in found.items() if holder}
+            holders = {id_: self.stand_in(job, key) for id_, (job, key) in keys.items()}
+            stand_ins |= {id_: holder.id for id_, holder in holders.items() if holder}
             pending = [job for job in pending if job.id not in keys]
 
-    def _load(self, wanted: Sequence[tuple[OutJob, _Key]]) -> Steps[None]:
+    def _load(self, jobs_with_keys: Sequence[tuple[OutJob, _Key]]) -> Steps[None]:
         """Reads the holders of these keys, and locks only the keys that will be written. A
         duplicate that is not debounced writes nothing, so it does not block other calls."""
-        yield from self._read([key for job, key in wanted if not job.debounce_ms])
-        to_write = [key for job, key in wanted if job.debounce_ms or not self.stand_in(job, key)]
+        yield from self._read([key for job, key in jobs_with_keys if not job.debounce_ms])
+        to_write = [
+            key for job, key in jobs_with_keys if job.debounce_ms or not self.stand_in(job, key)
+        ]
         if not to_write:
             return
         yield lock_keys(to_write)
         yield from self._read(to_write)
-        newest = [self._postponable(job, key) for job, key in wanted if job.debounce_ms]
-        if seqs := [holder.seq for holder in newest if holder]:
+        postponable = [
+            self._postponable(job, key) for job, key in jobs_with_keys if job.debounce_ms
+        ]
+        if seqs := [holder.seq for holder in postponable if holder]:
             self.unstarted |= dict((yield Statement(LOCK_UNSTARTED, (json.dumps(seqs),))))
 
-    def _read(self, wanted: Sequence[_Key]) -> Steps[None]:
-        if not (keys := [*dict.fromkeys(wanted)]):
+    def _read(self, requested: Sequence[_Key]) -> Steps[None]:
+        """Reads the holders of these keys. For a plain key without a holder, it then looks for a
+        step with that key that is ready to run."""
+        if not (keys := [*dict.fromkeys(requested)]):
             return
-        found = yield tuple(Statement(SELECT_HOLDERS, (id_, key, f"{key}\n")) for id_, key in keys)
-        free = []
-        for key, rows in zip(keys, found, strict=True):
+        row_lists = yield tuple(
+            Statement(SELECT_HOLDERS, (id_, key, f"{key}\n")) for id_, key in keys
+        )
+        unheld_keys = []
+        for key, rows in zip(keys, row_lists, strict=True):
             holders = [_KeyHolder(*row) for row in rows]
             if any(each.unique_key == key[1] for each in holders):
-                self.taken.add(key)
+                self.in_use.add(key)
             if "\n" not in key[1]:  # version 0.2 stored steps under the plain key, too
                 holders = [each for each in holders if each.will_run]
                 if not holders:
-                    free.append(key)
+                    unheld_keys.append(key)
             self._holders[key] = holders
-        if free:
-            found = yield tuple(
-                Statement(SELECT_READY_STEP, (id_, f"{key}\n", f"{key}\v")) for id_, key in free
+        if unheld_keys:
+            row_lists = yield tuple(
+                Statement(SELECT_READY_STEP, (id_, f"{key}\n", f"{key}\v"))
+                for id_, key in unheld_keys
             )
-            steps = zip(free, found, strict=True)
+            steps = zip(unheld_keys, row_lists, strict=True)
             self._steps |= {key: _KeyHolder(*rows[0]) for key, rows in steps if rows}
 
     def earlier_jobs(self, keys: Sequence[_Key]) -> Steps[set[str]]:
         """Returns the ids of the jobs that may be unfinished under these keys. A redriven job no
         longer holds its unique key, so jobs are also looked up by debounce key."""
-        found = (yield tuple(Statement(SELECT_LAST_DEBOUNCED, key) for key in keys)) if keys else []
+        row_lists = (
+            (yield tuple(Statement(SELECT_LAST_DEBOUNCED, key) for key in keys)) if keys else []
+        )
         holders = {holder.id for key in keys for holder in self._holders[key]}
-        return holders | {id_ for rows in found for (id_,) in rows}
+        return holders | {id_ for rows in row_lists for (id_,) in rows}
 
 
 def _debounced(earlier: OutJob, later: OutJob) -> OutJob:
     """Returns the `earlier` job with the content and the delay of a `later` call in the same
     batch."""
-    given = later.message
+    new_content = later.message
     message = replace(
         earlier.message,
-        body=given.body,
-        properties=given.properties,
-        content_type=given.content_type,
+        body=new_content.body,
+        properties=new_content.properties,
+        content_type=new_content.content_type,
     )
     times = {"debounce_ms": later.debounce_ms, "max_debounce_ms": later.max_debounce_ms}
     return replace(earlier, message=message, scheduled_at_ms=0, delay_ms=0, **times)
 
 
-def _update(
+def _apply_debounced_calls(
     updates: Mapping[_KeyHolder, OutJob], unstarted: Mapping[int, int | None], now: int
 ) -> Steps[None]:
     """Gives stored jobs the content and the due time of later debounced calls."""
     if not updates:
         return
-    placed = yield from content.place([job.message for job in updates.values()])
-    rows, due = [], {}
-    for (holder, job), stored in zip(updates.items(), placed, strict=True):
+    contents = yield from content.store([job.message for job in updates.values()])
+    rows, due_times = [], {}
+    for (holder, job), stored in zip(updates.items(), contents, strict=True):
         rows.append((job.message.content_type, len(job.message.body), *stored, holder.seq))
-        due[holder.seq] = now + debounce_delay(job, now - holder.enqueued_at)
+        due_times[holder.seq] = now + debounce_delay(job, now - holder.enqueued_at)
     yield Many(REPLACE_CONTENT, rows)
     yield Many(SET_DEBOUNCE_KEY, [(job.unique, holder.seq) for holder, job in updates.items()])
     yield from content.drop(unstarted[holder.seq] for holder in updates)
-    yield Many(POSTPONE, [(at, seq) for seq, at in due.items()])
-    waiting = yield Statement(WAIT_FOR_TIME, (json.dumps([*due]),))
-    yield from job_limits.vacate({seq: key for seq, key, _ in waiting})
-    yield Due(ACTIVATION_DUE, min(due.values()))
-    if ends := [expires_at for _, _, expires_at in waiting if expires_at]:
-        yield Due(EXPIRY_DUE, min(ends))
+    yield Many(POSTPONE, [(at, seq) for seq, at in due_times.items()])
+    job_rows = yield Statement(WAIT_FOR_TIME, (json.dumps([*due_times]),))
+    yield from job_limits.vacate({seq: key for seq, key, _ in job_rows})
+    yield Due(ACTIVATION_DUE, min(due_times.values()))
+    if expiry_times := [expires_at for _, _, expires_at in job_rows if expires_at]:
+        yield Due(EXPIRY_DUE, min(expiry_times))

@@ -9,7 +9,8 @@ from typing import Final
 from mqlite.engine.steps import ACTIVATION_DUE, EXPIRY_DUE, LOCK_DUE, RUN_DUE, SLOT_DUE, Due
 
 _QUEUED_RUN_MS: Final = 1000
-_EARLIEST: Final = (
+"""How soon to check again if a cron run is queued behind its previous run."""
+_SOURCES: Final = (
     (LOCK_DUE, "locked_until", "mqlite_messages WHERE state = 'locked'"),
     (ACTIVATION_DUE, "visible_at", "mqlite_messages WHERE state = 'scheduled'"),
     (EXPIRY_DUE, "expires_at", "mqlite_messages WHERE expires_at > 0 AND state <> 'dead_lettered'"),
@@ -17,8 +18,11 @@ _EARLIEST: Final = (
     (SLOT_DUE, "free_at", "mqlite_slots WHERE free_at IS NOT NULL"),
     (SLOT_DUE, "due_at", "mqlite_follow_ups WHERE due_at >= 0"),
 )
+"""For each source of timed work: its kind, the column with its time, and the table with a
+condition. The sources are leases, scheduled messages, times to live, cron schedules, the slots of
+job limits, and work recorded for after a commit."""
 COLUMNS: Final = "EXISTS (SELECT 1 FROM mqlite_runs WHERE status = 'queued'), " + ", ".join(
-    f"(SELECT {at} FROM {rows} ORDER BY {at} LIMIT 1)" for _, at, rows in _EARLIEST
+    f"(SELECT {column} FROM {source} ORDER BY {column} LIMIT 1)" for _, column, source in _SOURCES
 )
 """A select list for a SELECT without FROM. Each column reads one index entry."""
 
@@ -26,8 +30,8 @@ COLUMNS: Final = "EXISTS (SELECT 1 FROM mqlite_runs WHERE status = 'queued'), " 
 def due_in(row: Sequence[int | None], now: int) -> Iterator[Due]:
     """Yields a `Due` for each kind of pending work in a row of `COLUMNS`."""
     queued_runs, *times = row
-    for (kind, _, _), at in zip(_EARLIEST, times, strict=True):
-        if at is not None:
-            yield Due(kind, max(at, 1))  # 0 would mean "unknown"
+    for (kind, _, _), due_at in zip(_SOURCES, times, strict=True):
+        if due_at is not None:
+            yield Due(kind, max(due_at, 1))  # 0 would mean "unknown"
     if queued_runs:
         yield Due(RUN_DUE, now + _QUEUED_RUN_MS)

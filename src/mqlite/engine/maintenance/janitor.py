@@ -1,4 +1,18 @@
-"""Deletes expired and orphaned records, in bounded chunks."""
+"""Deletes expired and orphaned records, in bounded chunks.
+
+Terms:
+- receive attempt: the record by which a retried receive gets its first batch again.
+- key lock: a row of `mqlite_locks`, which PostgreSQL transactions lock in place of a key.
+- chunk: the rows that one transaction handles. Chunks are small, so that other writers never wait
+  long.
+- receipt: the record of a settlement, by which a retry of the same request is recognized.
+- payload: a separate row for a message's body and properties, if they are large or shared.
+- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction.
+`UNLOCKED` is true while the store tries an operation without the database's write lock.
+"""
 
 from __future__ import annotations
 
@@ -42,13 +56,16 @@ DELETE_ATTEMPT: Final = Sql.write(
 SELECT_DELETED_QUEUE: Final = Sql.no_lock("""
     SELECT id FROM mqlite_queues WHERE deleted_at IS NOT NULL ORDER BY id LIMIT 1
 """)
-_UNLOCKED: Final = [found for place, found in IN_STATE.items() if place != "locked"]
-"""A deleted queue has no locked messages: see `queues.discard`."""
+_NOT_LOCKED_CONDITIONS: Final = [
+    condition for state, condition in IN_STATE.items() if state != "locked"
+]
+"""The SQL conditions that together cover a queue's unlocked messages. A deleted queue has no locked
+messages: see `queues.discard`."""
 SELECT_OF_QUEUE: Final = Sql.no_lock(
     " UNION ALL ".join(
         f"""SELECT * FROM (SELECT {REF} FROM mqlite_messages
-         WHERE queue_id = ? AND {found} LIMIT ?) AS of_state"""
-        for found in _UNLOCKED
+         WHERE queue_id = ? AND {condition} LIMIT ?) AS of_state"""
+        for condition in _NOT_LOCKED_CONDITIONS
     )
 )
 DELETE_OF_QUEUE: Final = (
@@ -66,6 +83,7 @@ _ORPHANS: Final = {
     "mqlite_failures": failure_history.UNUSED,
     "mqlite_runs": _OF_NO_SCHEDULE,
 }
+"""For each table, the SQL condition that a row's owner no longer exists."""
 DELETE_ORPHANS: Final = {
     table: Sql.write(f"""
     DELETE FROM {table} WHERE id > ? AND id <= ? AND {orphaned}
@@ -130,10 +148,10 @@ def forget_receipts_of(after: int, limit: int = CHUNK) -> Steps[tuple[int | None
     return last, (yield from _prune(SELECT_RECEIPTS, DELETE_RECEIPT, after, last, now))
 
 
-def _prune(select: Sql, delete: Sql, *which: int) -> Steps[int]:
+def _prune(select: Sql, delete: Sql, *parameters: int) -> Steps[int]:
     """Selects rows and deletes each by its key. A single DELETE with a list of two-column keys
     would use only the first column of the index."""
-    rows = yield Statement(select, which)
+    rows = yield Statement(select, parameters)
     if rows:
         yield Many(delete, rows)
     return len(rows)
@@ -143,20 +161,21 @@ def _prune(select: Sql, delete: Sql, *which: int) -> Steps[int]:
 def clear_deleted_queue(limit: int = CHUNK) -> Steps[int]:
     """Deletes a chunk of a deleted queue's rows, and finally the queue itself. Returns the number
     of rows deleted."""
-    found = yield Statement(SELECT_DELETED_QUEUE)
-    if not found:
+    queue_rows = yield Statement(SELECT_DELETED_QUEUE)
+    if not queue_rows:
         return 0
-    queue_id = found[0][0]
-    share = max(limit // len(_UNLOCKED), 1)
-    held = yield Statement(SELECT_OF_QUEUE, (queue_id, share) * len(_UNLOCKED))
-    if held := held[: (yield from chunks.count_that_fits([row[0] for row in held]))]:
-        yield from removal.discard([MessageRef(*row) for row in held])
-        return len(held)
+    queue_id = queue_rows[0][0]
+    share = max(limit // len(_NOT_LOCKED_CONDITIONS), 1)
+    messages = yield Statement(SELECT_OF_QUEUE, (queue_id, share) * len(_NOT_LOCKED_CONDITIONS))
+    if messages := messages[: (yield from chunks.count_that_fits([row[0] for row in messages]))]:
+        yield from removal.discard([MessageRef(*row) for row in messages])
+        return len(messages)
     removed = yield from finished.clear(queue_id, limit)
     for sql in DELETE_OF_QUEUE:
         removed += len((yield Statement(sql, (queue_id, queue_id, limit))))
     if removed == 0:
         yield Statement(DELETE_QUEUE, (queue_id,))
+        # The queue's own row counts too, so that the caller goes on to the next deleted queue.
         removed = 1
     return removed
 
@@ -180,6 +199,7 @@ def drop_orphans_of(table: str, after: int, limit: int = CHUNK) -> Steps[int]:
     last = (yield Statement(SELECT_LAST_OF_CHUNK[table], (after, limit)))[0][0]
     if last is None:
         return 0
+    # Without the write lock, check first, so that the lock is taken only if there is an orphan.
     if not (yield UNLOCKED) or (yield Statement(ANY_ORPHAN[table], (after, last))):
         yield Statement(DELETE_ORPHANS[table], (after, last))
     return int(last)

@@ -1,4 +1,14 @@
-"""Limits dead letters by age, count and size, deleting the oldest first."""
+"""Limits dead letters by age, count and size, deleting the oldest first.
+
+Terms:
+- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+- chunk: the rows that one transaction handles. Chunks are small, so that other writers never wait
+  long.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction. After
+the commit, `Event` updates a metric.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +31,7 @@ FIRST_YOUNG: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND enqueued_at >= ? ORDER BY seq LIMIT 1
 """)
+"""Selects the first dead letter that was enqueued at or after the cutoff time."""
 LAST_DEAD_BEFORE: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND seq < ? AND enqueued_at < ?
@@ -36,6 +47,8 @@ FIRST_OVER_BYTES: Final = Sql.no_lock("""
          WHERE queue_id = ? AND state = 'dead_lettered') AS dead
      WHERE total > ?
 """)
+"""Adds up body sizes from the newest dead letter backwards, and selects the first at which the sum
+exceeds the limit."""
 SELECT_DEAD_UP_TO: Final = Sql.skip_locked(f"""
     SELECT {REF} FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND seq <= ? ORDER BY seq LIMIT ?
@@ -56,56 +69,56 @@ def effective(own: int, inherited: int) -> int:
     return max(own, 0) if own else inherited
 
 
-def retain(engine: Bounds) -> Plan[None]:
-    """Deletes the excess dead letters of all queues. `engine` has the limits for queues that set
+def retain(defaults: Bounds) -> Plan[None]:
+    """Deletes the excess dead letters of all queues. `defaults` has the limits for queues that set
     none."""
     queues: list[Queue] = yield all_queues()
     for queue in queues:
         config = queue.config
         bounds = Bounds(
-            effective(config.dlq_max_age_ms, engine.max_age_ms),
-            effective(config.dlq_max_count, engine.max_count),
-            effective(config.dlq_max_bytes, engine.max_bytes),
+            effective(config.dlq_max_age_ms, defaults.max_age_ms),
+            effective(config.dlq_max_count, defaults.max_count),
+            effective(config.dlq_max_bytes, defaults.max_bytes),
         )
         if not any(bounds):
             continue
-        last: int = yield find_excess(queue, bounds)
-        left, size = CHUNKS_PER_PASS * CHUNK if last else 0, CHUNK
-        while left > 0:
-            chunk = partial(delete_up_to, queue.id, last)
+        last_excess_seq: int = yield find_excess(queue, bounds)
+        quota, size = CHUNKS_PER_PASS * CHUNK if last_excess_seq else 0, CHUNK
+        while quota > 0:
+            chunk = partial(delete_up_to, queue.id, last_excess_seq)
             (deleted, more), size = yield from chunks.run_shrinking(chunk, size)
-            left = left - deleted if more else 0
+            quota = quota - deleted if more else 0
 
 
 @operation(reads=True)
 def find_excess(queue: Queue, bounds: Bounds) -> Steps[int]:
     """Returns the sequence number of the newest dead letter that exceeds a limit, or 0 if none
     does. That dead letter and all older ones are to be deleted."""
-    found = [0]
+    candidates = [0]
     if bounds.max_age_ms:
         now: int = yield NOW
         cutoff = now - bounds.max_age_ms
-        young = yield Statement(FIRST_YOUNG, (queue.id, cutoff))
-        before = young[0][0] if young else MAX_INT64
+        first_young = yield Statement(FIRST_YOUNG, (queue.id, cutoff))
+        before = first_young[0][0] if first_young else MAX_INT64
         # `before - 1` would be unsafe: younger messages below it may become dead letters before the
         # deletion runs.
         rows = yield Statement(LAST_DEAD_BEFORE, (queue.id, before, cutoff))
-        found += [row[0] for row in rows]
+        candidates += [row[0] for row in rows]
     if bounds.max_count:
         rows = yield Statement(NTH_NEWEST_DEAD, (queue.id, bounds.max_count))
-        found += [row[0] for row in rows]
+        candidates += [row[0] for row in rows]
     if bounds.max_bytes:
         rows = yield Statement(FIRST_OVER_BYTES, (queue.id, bounds.max_bytes))
-        found += [row[0] for row in rows if row[0]]
-    return max(found)
+        candidates += [row[0] for row in rows if row[0]]
+    return max(candidates)
 
 
 @operation()
 def delete_up_to(queue_id: int, last: int, limit: int = CHUNK) -> Steps[tuple[int, bool]]:
     """Deletes a chunk of the oldest dead letters. Returns how many, and whether more may follow."""
     rows = yield Statement(SELECT_DEAD_UP_TO, (queue_id, last, limit))
-    number = yield from chunks.count_that_fits([row[0] for row in rows])
-    if number:
-        yield from removal.remove(queue_id, [MessageRef(*row) for row in rows[:number]])
-        yield Event("retention_deleted", queue_id, number)
-    return number, number < len(rows) or len(rows) == limit
+    count = yield from chunks.count_that_fits([row[0] for row in rows])
+    if count:
+        yield from removal.remove(queue_id, [MessageRef(*row) for row in rows[:count]])
+        yield Event("retention_deleted", queue_id, count)
+    return count, count < len(rows) or len(rows) == limit

@@ -2,6 +2,9 @@
 
 A pass with a deadline kind runs when its earliest known work is due; its fixed interval is only a
 fallback. Every pass works in bounded chunks, so that a backlog never blocks other writers for long.
+
+A `Pass` has a name, an interval, a function that returns its plan, and optionally a deadline kind.
+A *plan* is a generator of operations, each of which is one transaction.
 """
 
 from __future__ import annotations
@@ -43,21 +46,27 @@ def passes(bounds: Bounds, retain_runs_ms: int) -> Sequence[Pass]:
     how long the finished runs of schedules are kept."""
     return (
         Pass(
-            "locks", SECOND_MS, lambda: _exhaust(lease_expiry.expire, lease_expiry.CHUNK), LOCK_DUE
+            "locks",
+            SECOND_MS,
+            lambda: _run_until_done(lease_expiry.expire, lease_expiry.CHUNK),
+            LOCK_DUE,
         ),
         Pass(
             "scheduled",
             SECOND_MS,
-            lambda: _exhaust(delayed.activate, delayed.CHUNK),
+            lambda: _run_until_done(delayed.activate, delayed.CHUNK),
             ACTIVATION_DUE,
         ),
         Pass(
-            "ttl", 10 * SECOND_MS, lambda: _exhaust(ttl_expiry.expire, ttl_expiry.CHUNK), EXPIRY_DUE
+            "ttl",
+            10 * SECOND_MS,
+            lambda: _run_until_done(ttl_expiry.expire, ttl_expiry.CHUNK),
+            EXPIRY_DUE,
         ),
         Pass("schedules", 10 * SECOND_MS, _run_schedules, RUN_DUE),
-        Pass("limits", 10 * SECOND_MS, _serve_keys, SLOT_DUE),
-        Pass("dedup", 60 * SECOND_MS, _forget_keys),
-        Pass("receipts", 10 * SECOND_MS, _forget_requests),
+        Pass("limits", 10 * SECOND_MS, _run_follow_ups_and_free_slots, SLOT_DUE),
+        Pass("dedup", 60 * SECOND_MS, _forget_dedup_and_lock_rows),
+        Pass("receipts", 10 * SECOND_MS, _forget_receipts_and_attempts),
         Pass("retention", 60 * SECOND_MS, lambda: retention.retain(bounds)),
         Pass("finished", 60 * SECOND_MS, _forget_finished),
         Pass("runs", 60 * SECOND_MS, lambda: runs.tidy(retain_runs_ms)),
@@ -68,7 +77,7 @@ def passes(bounds: Bounds, retain_runs_ms: int) -> Sequence[Pass]:
 
 def recover(holder: str = "") -> Plan[None]:
     """Reclaims the leases of a process that has ended, or of all processes if `holder` is empty."""
-    return _exhaust(lambda limit: lease_expiry.recover(holder, limit), lease_expiry.CHUNK)
+    return _run_until_done(lambda limit: lease_expiry.recover(holder, limit), lease_expiry.CHUNK)
 
 
 def _run_schedules() -> Plan[Any]:
@@ -81,27 +90,27 @@ def _drop_orphans() -> Plan[Any]:
     return janitor.drop_orphans()
 
 
-def _serve_keys() -> Plan[None]:
-    yield from _exhaust(follow_up_runner.run_due, follow_up_runner.CHUNK)
-    yield from _exhaust(job_limits.free_slots, job_limits.CHUNK)
+def _run_follow_ups_and_free_slots() -> Plan[None]:
+    yield from _run_until_done(follow_up_runner.run_due, follow_up_runner.CHUNK)
+    yield from _run_until_done(job_limits.free_slots, job_limits.CHUNK)
 
 
-def _forget_keys() -> Plan[None]:
-    yield from _exhaust(janitor.forget_duplicates, janitor.CHUNK)
-    yield from _exhaust(janitor.forget_locks, janitor.CHUNK)
+def _forget_dedup_and_lock_rows() -> Plan[None]:
+    yield from _run_until_done(janitor.forget_duplicates, janitor.CHUNK)
+    yield from _run_until_done(janitor.forget_locks, janitor.CHUNK)
 
 
-def _forget_requests() -> Plan[None]:
+def _forget_receipts_and_attempts() -> Plan[None]:
     yield from janitor.forget_receipts()
-    yield from _exhaust(janitor.forget_attempts, janitor.CHUNK)
+    yield from _run_until_done(janitor.forget_attempts, janitor.CHUNK)
 
 
 def _forget_finished() -> Plan[None]:
-    yield from _exhaust(finished.forget, finished.CHUNK)
-    yield from _exhaust(job_retention.forget_jobs, job_retention.CHUNK)
-    yield from _exhaust(task_history.forget_history, task_history.CHUNK)
+    yield from _run_until_done(finished.forget, finished.CHUNK)
+    yield from _run_until_done(job_retention.forget_jobs, job_retention.CHUNK)
+    yield from _run_until_done(task_history.forget_history, task_history.CHUNK)
     yield workers.forget_workers()
-    yield from _exhaust(stored_values.delete_expired, stored_values.CHUNK)
+    yield from _run_until_done(stored_values.delete_expired, stored_values.CHUNK)
 
 
 def _clear_deleted_queues() -> Plan[None]:
@@ -110,8 +119,8 @@ def _clear_deleted_queues() -> Plan[None]:
         removed, size = yield from chunks.run_shrinking(janitor.clear_deleted_queue, size)
 
 
-def _exhaust(chunk: Callable[[int], Operation[int]], size: int) -> Plan[None]:
+def _run_until_done(make_chunk: Callable[[int], Operation[int]], size: int) -> Plan[None]:
     """Runs one chunk after another, until a chunk handles fewer rows than its limit."""
-    found = size
-    while found >= size:
-        found, size = yield from chunks.run_shrinking(chunk, size)
+    handled = size
+    while handled >= size:
+        handled, size = yield from chunks.run_shrinking(make_chunk, size)

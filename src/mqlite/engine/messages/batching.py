@@ -2,6 +2,15 @@
 
 Each operation here has a `Merge`, with which the store can combine it with similar operations into
 one. Each caller still gets its own result.
+
+A `Merge` has three parts: a key that must be equal within a batch, this caller's item, and the
+function that builds one operation from all the items.
+
+Terms:
+- `Lease`: a claimed message's sequence number and lock token.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `start()` runs another operation within the current transaction.
 """
 
 from __future__ import annotations
@@ -19,13 +28,13 @@ from mqlite.types.messages import Lease
 def complete(queue_name: str, seq: int, token: str) -> Operation[None]:
     """Like `settle.complete`, but runs as a batch of one, for which a remote store usually needs
     fewer round trips."""
-    alone = _complete_one(queue_name, (seq, token))
-    alone.name = "complete"
-    alone.merge = Merge(("complete", queue_name), (queue_name, (seq, token)), _complete_each)
-    return alone
+    single = _complete_one(queue_name, (seq, token))
+    single.name = "complete"
+    single.merge = Merge(("complete", queue_name), (queue_name, (seq, token)), _merge_completions)
+    return single
 
 
-def _complete_each(items: Sequence[tuple[str, Lease]]) -> Operation[list[LockLost | None]]:
+def _merge_completions(items: Sequence[tuple[str, Lease]]) -> Operation[list[LockLost | None]]:
     return _complete(items[0][0], [lease for _, lease in items])
 
 
@@ -38,21 +47,22 @@ def _complete_one(queue_name: str, lease: Lease) -> Steps[None]:
 
 @operation(settles=True)
 def _complete(queue_name: str, leases: Sequence[Lease]) -> Steps[list[LockLost | None]]:
-    done = yield from settle_batch.complete_batch(queue_name, leases).start()
-    return [None if each.ok else settle.lock_lost(each.seq_number) for each in done]
+    """Completes the leases, and returns None or an error for each."""
+    results = yield from settle_batch.complete_batch(queue_name, leases).start()
+    return [None if each.ok else settle.lock_lost(each.seq_number) for each in results]
 
 
 def claim_one(
     queue_name: str, *, remote: bool, on_claimed: ClaimCallback | None = None
 ) -> Operation[ClaimedMessages]:
     """Like `receive.claim` for one message, but can be batched with concurrent claims."""
-    alone = receive.claim(queue_name, 1, remote=remote, on_claimed=on_claimed)
+    single = receive.claim(queue_name, 1, remote=remote, on_claimed=on_claimed)
     item = (queue_name, remote, on_claimed)
-    alone.merge = Merge(("claim", queue_name, remote), item, _claim_each)
-    return alone
+    single.merge = Merge(("claim", queue_name, remote), item, _merge_claims)
+    return single
 
 
-def _claim_each(items: Sequence[tuple[str, bool, ClaimCallback | None]]) -> Operation[Shares]:
+def _merge_claims(items: Sequence[tuple[str, bool, ClaimCallback | None]]) -> Operation[Shares]:
     queue_name, remote, _ = items[0]
     return _claim(queue_name, remote, [on_claimed for _, _, on_claimed in items])
 
@@ -66,18 +76,21 @@ class Shares(list[ClaimedMessages]):
 
 
 @operation()
-def _claim(queue_name: str, remote: bool, takers: Sequence[ClaimCallback | None]) -> Steps[Shares]:
-    found = yield from receive.claim(queue_name, len(takers), remote=remote).start()
-    shares = Shares(_share(found, at) for at in range(len(takers)))
-    for on_claimed, share in zip(takers, shares, strict=True):
+def _claim(
+    queue_name: str, remote: bool, callbacks: Sequence[ClaimCallback | None]
+) -> Steps[Shares]:
+    """Claims one message for each caller, and passes it to that caller's callback."""
+    claimed = yield from receive.claim(queue_name, len(callbacks), remote=remote).start()
+    shares = Shares(_share(claimed, index) for index in range(len(callbacks)))
+    for on_claimed, share in zip(callbacks, shares, strict=True):
         if on_claimed is not None:
             on_claimed(share)
     return shares
 
 
-def _share(claimed: ClaimedMessages, at: int) -> ClaimedMessages:
-    """Returns the message at index `at` as the result of a separate claim, which is empty if too
+def _share(claimed: ClaimedMessages, index: int) -> ClaimedMessages:
+    """Returns the message at index `index` as the result of a separate claim, which is empty if too
     few messages were claimed."""
-    share = ClaimedMessages(claimed[at : at + 1], queue_id=claimed.queue_id)
+    share = ClaimedMessages(claimed[index : index + 1], queue_id=claimed.queue_id)
     share.visible_at = {each.seq_number: claimed.visible_at[each.seq_number] for each in share}
     return share

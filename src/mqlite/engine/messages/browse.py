@@ -2,6 +2,15 @@
 
 A *source* is an index range from which candidate messages are read in sequence order. The `line`
 column names a message's FIFO group; see `state/fifo.py`.
+
+Terms:
+- `IN_STATE`: the SQL condition for each state's index range. Active messages have two ranges.
+- `seq`: a message's sequence number, the key of its row.
+- `reserve`: a callback that reserves memory for this many bytes before they are read, or raises.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction.
+`Work` runs a slow function outside any transaction.
 """
 
 from __future__ import annotations
@@ -36,10 +45,10 @@ MAX_EXAMINED: Final = 10_000
 """A search stops after about this many messages, and returns a cursor."""
 _CHUNK: Final = 1_000
 _CHUNK_BYTES: Final = 8 * 1024 * 1024
-_FILTER_S: Final = 0.2
+_FILTER_SECONDS: Final = 0.2
 """The processor time that a filter may spend on one chunk."""
 
-SEQ: Final = dict.fromkeys(IN_STATE, "seq") | {"locked": "+seq"}
+SORT_KEYS: Final = dict.fromkeys(IN_STATE, "seq") | {"locked": "+seq"}
 """The sort key for each state. Locked messages are indexed only by deadline, because every claim
 would pay for another index. Few are locked at a time, so sorting them is cheap. The unary plus stops
 the planner from scanning the whole table in sequence order."""
@@ -47,9 +56,10 @@ FAILING: Final = {
     "dead_lettered": IN_STATE["dead_lettered"],
     "retrying": "failure_count > 0 AND state <> 'dead_lettered'",
 }
+"""The SQL conditions for the two kinds of message that have failed."""
 _SOURCES: Final = {
     "retrying": (FAILING["retrying"], "seq"),
-    **{place: (IN_STATE[place], seq) for place, seq in SEQ.items()},
+    **{range_name: (IN_STATE[range_name], seq) for range_name, seq in SORT_KEYS.items()},
     "line": ("line = ?", "seq"),
     "id": ("message_id = ? AND message_id <> ''", "+seq"),
 }
@@ -58,16 +68,19 @@ one message id."""
 SELECT_EARLIEST: Final = {
     source: Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
-     WHERE queue_id = ? AND {found} AND {seq} >= ? ORDER BY {seq} LIMIT ?
+     WHERE queue_id = ? AND {condition} AND {seq} >= ? ORDER BY {seq} LIMIT ?
     """)
-    for source, (found, seq) in _SOURCES.items()
+    for source, (condition, seq) in _SOURCES.items()
 }
+"""For each source, selects sequence numbers in ascending order; `SELECT_LATEST` does so in
+descending order. Parameters: the queue id, the lookup key if the source has one, the first number,
+and a limit."""
 SELECT_LATEST: Final = {
     source: Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
-     WHERE queue_id = ? AND {found} AND {seq} <= ? ORDER BY {seq} DESC LIMIT ?
+     WHERE queue_id = ? AND {condition} AND {seq} <= ? ORDER BY {seq} DESC LIMIT ?
     """)
-    for source, (found, seq) in _SOURCES.items()
+    for source, (condition, seq) in _SOURCES.items()
 }
 _EARLIEST_OF_EACH, _LATEST_OF_EACH = (
     " UNION ALL ".join(f"SELECT seq FROM ({sql.text}) AS in_{name}" for name, sql in each.items())
@@ -88,6 +101,8 @@ SELECT_MESSAGES: Final = Sql.no_lock(f"""
            dead_lettered_at
       FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
 """)
+"""Selects messages, followed by what explains their state: the job's phase, `head`, the first
+message of the FIFO group, and the time of dead-lettering."""
 SELECT_FAILED: Final = Sql.no_lock(f"""
     SELECT m.seq, {failure_causes.COLUMNS} FROM mqlite_messages AS m {failure_causes.LATEST_FAILURE}
      WHERE m.seq IN (SELECT value FROM json_each(?))
@@ -97,11 +112,11 @@ COUNT_ALL: Final = Sql.no_lock(f"SELECT {', '.join(map(count_sql, STATES))}")
 """Counts all states in one statement. Between two statements, a message could change its state and
 be missed by both."""
 OLDEST: Final = {
-    place: Sql.no_lock(f"""
+    range_name: Sql.no_lock(f"""
     SELECT enqueued_at FROM mqlite_messages
-     WHERE queue_id = ? AND {IN_STATE[place]} ORDER BY {SEQ[place]} LIMIT 1
+     WHERE queue_id = ? AND {IN_STATE[range_name]} ORDER BY {SORT_KEYS[range_name]} LIMIT 1
     """)
-    for place in index_ranges(("active", "locked"))
+    for range_name in index_ranges(("active", "locked"))
 } | {
     "next job": Sql.no_lock("""
     SELECT CASE WHEN job_id <> '' THEN enqueued_at END FROM mqlite_messages
@@ -137,8 +152,8 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def searched(self) -> bool:
-        """Whether the filter has conditions besides the state, so that each message must be
-        examined."""
+        """Whether this is a search: the filter has conditions besides the state, so each message
+        must be examined."""
         return (
             any((self.message_id, self.group_id, self.subject, self.properties, self.expr.strip()))
             or self.failing
@@ -156,11 +171,11 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
             return [("id", self.message_id)]
         if self.failing:
             kinds = {"dead_lettered" if s == "dead_lettered" else "retrying" for s in self.states}
-            return [(place, "") for place in FAILING if place in kinds]
-        states = [(place, "") for place in index_ranges(self.states)]
+            return [(range_name, "") for range_name in FAILING if range_name in kinds]
+        states = [(range_name, "") for range_name in index_ranges(self.states)]
         if self.group_id and not queue.strict:
             # A dead letter has left its FIFO group, so the "line" source does not find it.
-            dead = [place for place in states if place[0] == "dead_lettered"]
+            dead = [(name, key) for name, key in states if name == "dead_lettered"]
             return [("line", self.group_id), *dead]
         return states
 
@@ -196,21 +211,23 @@ def peek(
     for an invalid expression, and any error from `reserve`.
     """
     if not wanted.searched:
-        whole: PeekedMessages = yield look(queue_name, wanted, from_seq, limit, reserve=reserve)
-        return whole
-    compiled_filter: Filter = yield Work(partial(filters.usable, wanted.expr))
-    found = PeekedMessages(next_from_seq=from_seq)
-    size, stopped = limit, False
+        unfiltered: PeekedMessages = yield look(
+            queue_name, wanted, from_seq, limit, reserve=reserve
+        )
+        return unfiltered
+    compiled_filter: Filter = yield Work(partial(filters.compile_or_raise, wanted.expr))
+    matches = PeekedMessages(next_from_seq=from_seq)
+    chunk_size, stopped = limit, False
     while not stopped:
         chunk: PeekedMessages = yield look(
-            queue_name, wanted, found.next_from_seq, size, max_bytes=_CHUNK_BYTES
+            queue_name, wanted, matches.next_from_seq, chunk_size, max_bytes=_CHUNK_BYTES
         )
-        stopped = yield Work(partial(_filter_chunk, chunk, wanted, compiled_filter, found, limit))
-        stopped = stopped or not found.next_from_seq or found.examined >= MAX_EXAMINED
-        size = min(2 * size, _CHUNK)
+        stopped = yield Work(partial(_filter_chunk, chunk, wanted, compiled_filter, matches, limit))
+        stopped = stopped or not matches.next_from_seq or matches.examined >= MAX_EXAMINED
+        chunk_size = min(2 * chunk_size, _CHUNK)
     if reserve is not None:
-        reserve(sum(map(listed_size_of, found)))
-    return found
+        reserve(sum(map(listed_size_of, matches)))
+    return matches
 
 
 def _filter_chunk(
@@ -222,25 +239,27 @@ def _filter_chunk(
 ) -> bool:
     """Adds the matching messages of a chunk to `found`, and moves its cursor past the examined
     ones. Returns True if the page is full or the filter has used up its budget."""
-    budget = filters.budget_of(chunk, 1, _FILTER_S)
-    size = sum(map(listed_size_of, found))
+    budget = filters.budget_of(chunk, 1, _FILTER_SECONDS)
+    total_bytes = sum(map(listed_size_of, found))
     found.next_from_seq = chunk.next_from_seq
     for index, message in enumerate(chunk):
         if wanted.matches_fields(message):
             try:
-                sample = filters.sample_of(message, message.enqueued_at_ms, message.visible_at_ms)
+                sample = filters.input_of(message, message.enqueued_at_ms, message.visible_at_ms)
                 matches = compiled_filter.matches(sample, budget)
             except Exception:  # As for a subscription, a filter that raises does not match.
                 matches = False
+                # The budget is used up, so the next page starts at this message. The first message
+                # is never retried in this way, so that the search makes progress.
                 if budget.work < 0 and index:
                     return True
             if matches:
                 found.append(message)
-                size += listed_size_of(message)
+                total_bytes += listed_size_of(message)
         found.examined += 1
-        rest = chunk[index + 1 : index + 2]
-        found.next_from_seq = rest[0].seq_number if rest else chunk.next_from_seq
-        if len(found) == limit or size >= RESPONSE_BODY_BYTES:
+        next_message = chunk[index + 1 : index + 2]
+        found.next_from_seq = next_message[0].seq_number if next_message else chunk.next_from_seq
+        if len(found) == limit or total_bytes >= RESPONSE_BODY_BYTES:
             return True
     return False
 
@@ -265,15 +284,15 @@ def look(
     newest = wanted.newest_first
     start = from_seq or (MAX_INT64 if newest else 0)
     seqs = yield from find_seqs(queue, wanted.sources(queue), start, limit + 1, newest=newest)
-    rows, number = yield from read_page(SELECT_MESSAGES, seqs[:limit], reserve, max_bytes)
+    rows, count = yield from read_page(SELECT_MESSAGES, seqs[:limit], reserve, max_bytes)
     now: int = yield NOW
-    found = PeekedMessages(_peeked(row, queue, now, wanted.explained) for row in rows)
+    messages = PeekedMessages(_peeked_message(row, queue, now, wanted.explained) for row in rows)
     if wanted.explained:
-        yield from _add_failures(found, queue)
-    found.sort(key=attrgetter("seq_number"), reverse=newest)
-    if number < len(seqs):
-        found.next_from_seq = seqs[number - 1] + (-1 if newest else 1)
-    return found
+        yield from _add_failures(messages, queue)
+    messages.sort(key=attrgetter("seq_number"), reverse=newest)
+    if count < len(seqs):
+        messages.next_from_seq = seqs[count - 1] + (-1 if newest else 1)
+    return messages
 
 
 def find_seqs(
@@ -288,6 +307,7 @@ def find_seqs(
         names, sql = [*_SOURCES], SELECT_LATEST_OF_SEVERAL if newest else SELECT_EARLIEST_OF_SEVERAL
     parameters: list[int | str] = []
     for name in names:
+        # Only a source whose condition has a placeholder takes a lookup key.
         key = [keys.get(name, "")] if "?" in _SOURCES[name][0] else []
         parameters += queue.id, *key, start, limit if name in keys else 0
     rows = yield Statement(sql, tuple(parameters))
@@ -299,25 +319,25 @@ def read_page(
 ) -> Steps[tuple[list[Row], int]]:
     """Reads as many of these messages as fit into one response. Returns their rows, and how many of
     `seqs` that covers. Raises any error from `reserve`."""
-    found = dict((yield Statement(SELECT_SIZES, (json.dumps(seqs),)))) if seqs else {}
-    sizes = [(seq, found.get(seq, 0)) for seq in seqs]
-    number, total = page(sizes, max_bytes)
+    size_by_seq = dict((yield Statement(SELECT_SIZES, (json.dumps(seqs),)))) if seqs else {}
+    sizes = [(seq, size_by_seq.get(seq, 0)) for seq in seqs]
+    count, total = page(sizes, max_bytes)
     if reserve is not None:
         reserve(total)
     rows: list[Row] = []
-    for portion in portions(sizes[:number]):
+    for portion in portions(sizes[:count]):
         rows += yield Statement(select, (json.dumps(portion),))
-    return rows, number
+    return rows, count
 
 
-def _peeked(row: Row, queue: Queue, now: int, explained: bool) -> PeekedMessage:
+def _peeked_message(row: Row, queue: Queue, now: int, explained: bool) -> PeekedMessage:
     message = PeekedMessage(*astuple(columns.message(row)))
     if explained:
-        phase, head, first, message.dead_lettered_at_ms = row[columns.WIDTH :]
+        phase, head, group_head, message.dead_lettered_at_ms = row[columns.WIDTH :]
         if phase in ("blocked", "limited"):
             message.hold = Hold(phase)
         else:
-            message.hold = _hold(message, queue, None if head else first, now)
+            message.hold = _hold_reason(message, queue, None if head else group_head, now)
     return message
 
 
@@ -335,8 +355,8 @@ def _add_failures(messages: Sequence[PeekedMessage], queue: Queue) -> Steps[None
             message.failure_group = cause.group_id(queue.name, message.subject)
 
 
-def _hold(message: PeekedMessage, queue: Queue, before: int | None, now: int) -> Hold:
-    """Returns why a message is not being delivered. `before` is the sequence number of its FIFO
+def _hold_reason(message: PeekedMessage, queue: Queue, group_head: int | None, now: int) -> Hold:
+    """Returns why a message is not being delivered. `group_head` is the sequence number of its FIFO
     group's head, if that is another message."""
     match message.state:
         case "scheduled":
@@ -346,8 +366,8 @@ def _hold(message: PeekedMessage, queue: Queue, before: int | None, now: int) ->
         case "active":
             if 0 < message.expires_at_ms <= now:
                 return Hold("expired")
-            if before is not None:
-                return Hold("behind", seq_number=before)
+            if group_head is not None:
+                return Hold("behind", seq_number=group_head)
             if queue.held_back:
                 return Hold("queue_paused" if queue.paused else "topic_paused")
             return Hold("ready")
@@ -360,11 +380,11 @@ def stats(queue_name: str) -> Steps[QueueStats]:
     NotFound."""
     queue = yield from existing_queue(queue_name)
     now: int = yield NOW
-    oldest_of = [Statement(sql, (queue.id,)) for sql in OLDEST.values()]
-    [numbers], *found = yield (Statement(COUNT_ALL, (queue.id,)), *oldest_of)
+    oldest_queries = [Statement(sql, (queue.id,)) for sql in OLDEST.values()]
+    [numbers], *oldest_rows = yield (Statement(COUNT_ALL, (queue.id,)), *oldest_queries)
     counts: dict[str, int] = dict(zip(STATES, numbers, strict=True))
-    oldest = [at for rows in found for (at,) in rows if at is not None]
-    age = max(now - min(oldest), 0) if oldest else 0
+    enqueue_times = [at for rows in oldest_rows for (at,) in rows if at is not None]
+    age = max(now - min(enqueue_times), 0) if enqueue_times else 0
     return QueueStats(
         queue=queue_name, total=sum(counts.values()), oldest_message_age_ms=age, **counts
     )

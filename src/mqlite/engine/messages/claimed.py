@@ -1,4 +1,5 @@
-"""The result of a claim."""
+"""The result of a claim, which takes messages from a queue for a receiver. A claim either leases
+the messages or, in receive-and-delete mode, deletes them."""
 
 from __future__ import annotations
 
@@ -40,13 +41,15 @@ class ClaimedMessages(list[MessageData]):
         return [(message.seq_number, message.lock_token) for message in self]
 
     def recheck(self, now: int) -> ClaimedMessages:
-        """Drops the messages whose leases have expired, and updates `lease_ms` of the others."""
-        lost = False
+        """Drops the messages whose leases have expired by `now`, and sets `lease_ms` of the others
+        to their remaining time. A deleted message has no lease (`locked_until_ms` is 0), and
+        stays."""
+        any_expired = False
         for message in self:
             if message.locked_until_ms > now:
                 message.lease_ms = message.locked_until_ms - now
             elif message.locked_until_ms:
-                message.lease_ms, lost = 0, True
-        if lost:
+                message.lease_ms, any_expired = 0, True
+        if any_expired:
             self[:] = [m for m in self if not m.locked_until_ms or m.lease_ms]
         return self

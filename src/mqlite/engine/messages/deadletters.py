@@ -1,4 +1,20 @@
-"""Redrives and purges dead letters, in chunks so that the work can be canceled."""
+"""Redrives and purges dead letters, in chunks so that the work can be canceled.
+
+Terms:
+- redrive, purge: make a dead letter active again; delete it.
+- `sort_at`: a time that orders the messages of equal priority in a queue.
+- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+- `line`, `head`: a message's FIFO group, and whether it is first there, as it must be to be
+  claimed. A message without a group counts as a head; a strict queue is one group.
+- chunk: the rows that one transaction handles. Chunks are small, so that other writers never wait
+  long.
+- superseded: replaced by a later job with the same debounce key.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction. After
+the commit, `Ready` wakes receivers, `Due` sets a maintenance timer and `Event` updates a metric. In
+SQL, no-ops such as `+seq` keep the planner from choosing a worse index.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +58,9 @@ SELECT_DEAD: Final = Sql.skip_locked(f"""
      WHERE queue_id = ? AND state = 'dead_lettered' AND seq > ? AND seq <= ?
      ORDER BY seq LIMIT ?
 """)
-SELECT_THESE_DEAD: Final = Sql.for_update(f"""
+"""Locks the next dead letters. Parameters: the queue id, the sequence numbers after which to start
+and at which to stop, and a limit."""
+LOCK_CHOSEN_DEAD: Final = Sql.for_update(f"""
     SELECT {REF}, enqueued_at, group_id FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'dead_lettered'
 """)
@@ -54,7 +72,7 @@ COUNT_OLD: Final = Sql.no_lock("""
     SELECT count(*) FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND enqueued_at < ?
 """)
-COUNT_THESE: Final = Sql.no_lock("""
+COUNT_CHOSEN: Final = Sql.no_lock("""
     SELECT count(*) FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'dead_lettered'
        AND enqueued_at < ?
@@ -63,7 +81,7 @@ SELECT_DEAD_JOBS: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND enqueued_at < ? ORDER BY seq LIMIT ?
 """)
-SELECT_THESE_DEAD_JOBS: Final = Sql.no_lock("""
+SELECT_CHOSEN_DEAD_JOBS: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'dead_lettered'
        AND enqueued_at < ? ORDER BY +seq LIMIT ?
@@ -79,6 +97,9 @@ REVIVE: Final = Sql.write("""
      WHERE seq IN (SELECT value FROM json_each(?)) AND state = 'dead_lettered'
     RETURNING head, expires_at
 """)
+"""Makes dead letters active in their own queue. Those with a FIFO group get `head = 0`, which
+`_make_claimable` corrects. Parameters: whether the queue is strict (twice), `sort_at` (twice), the current
+time (twice), and the sequence numbers."""
 COPY: Final = Sql.write(f"""
     INSERT INTO mqlite_messages (
         queue_id, state, head, line, sort_at, visible_at, enqueued_at, ttl_ms, expires_at,
@@ -91,6 +112,8 @@ COPY: Final = Sql.write(f"""
      ORDER BY seq
     RETURNING job_id, seq
 """)
+"""Copies dead letters to another queue as new messages. Parameters: its id, whether it is strict
+(twice), `sort_at`, the current time (twice), and the sequence numbers."""
 
 
 class Scope(NamedTuple):
@@ -144,7 +167,7 @@ def redrive(
         return redrive_chunk(queue_name, target, scope, after, count)
 
     scope: Scope = yield survey(queue_name, target, older_than_ms, chosen)
-    return (yield from _move(chunk, scope, limit, rate))
+    return (yield from _run_chunks(chunk, scope, limit, rate))
 
 
 def purge(
@@ -162,7 +185,7 @@ def purge(
         return purge_chunk(queue_name, scope, after, count)
 
     scope: Scope = yield survey(queue_name, "", older_than_ms, chosen)
-    return (yield from _move(chunk, scope, limit, 0))
+    return (yield from _run_chunks(chunk, scope, limit, 0))
 
 
 def preview(
@@ -180,8 +203,10 @@ def preview(
     scope: Scope = yield survey(queue_name, target, older_than_ms, chosen)
     number: int = yield count(queue_name, scope)
     number = min(number, limit) if limit else number
-    left: list[str] = (yield _dependents(queue_name, scope, number)) if redrive and number else []
-    return MoveResult(number, still_canceled=tuple(left[:MAX_LISTED]))
+    still_canceled: list[str] = (
+        (yield _dependents(queue_name, scope, number)) if redrive and number else []
+    )
+    return MoveResult(number, still_canceled=tuple(still_canceled[:MAX_LISTED]))
 
 
 @operation(reads=True)
@@ -193,9 +218,9 @@ def _dependents(queue_name: str, scope: Scope, number: int) -> Steps[list[str]]:
     if scope.chosen is None:
         rows = yield Statement(SELECT_DEAD_JOBS, bounds)
     else:
-        rows = yield Statement(SELECT_THESE_DEAD_JOBS, (json.dumps(scope.chosen), *bounds))
+        rows = yield Statement(SELECT_CHOSEN_DEAD_JOBS, (json.dumps(scope.chosen), *bounds))
     ids = {id_ for (id_,) in rows if id_}
-    return (yield from dependents.leave(ids, dry_run=True)).still_canceled
+    return (yield from dependents.leave_canceled(ids, dry_run=True)).still_canceled
 
 
 @operation(reads=True)
@@ -203,7 +228,7 @@ def count(queue_name: str, scope: Scope) -> Steps[int]:
     queue = yield from existing_queue(queue_name)
     if scope.chosen is not None:
         chosen = json.dumps(scope.chosen)
-        rows = yield Statement(COUNT_THESE, (chosen, queue.id, scope.before))
+        rows = yield Statement(COUNT_CHOSEN, (chosen, queue.id, scope.before))
     elif scope.before < MAX_MS:
         rows = yield Statement(COUNT_OLD, (queue.id, scope.before))
     else:
@@ -218,29 +243,37 @@ def _check_bounds(**bounds: int) -> None:
             raise InvalidArgument(f"{name} must not be negative, got {value}")
 
 
-def _move(
-    chunk: Callable[[Scope, int, int], Operation[Chunk]], scope: Scope, limit: int, rate: int
+def _run_chunks(
+    make_chunk: Callable[[Scope, int, int], Operation[Chunk]], scope: Scope, limit: int, rate: int
 ) -> Plan[MoveResult]:
-    """Runs one chunk after another. If the plan is canceled, or fails after moving some messages,
-    it returns the partial count instead of raising."""
+    """Runs one chunk after another, up to `limit` messages and at `rate` messages per second; 0
+    means unlimited. `make_chunk` takes the scope, the sequence number to start after, and a size.
+
+    If the plan is canceled, or fails after moving some messages, it returns the partial count
+    instead of raising.
+    """
     moved, after, more, size = 0, 0, True, min(rate or CHUNK, CHUNK)
-    left: tuple[str, ...] = ()
+    still_canceled: tuple[str, ...] = ()
     try:
         while more and (not limit or moved < limit):
-            wanted = min(size, limit - moved) if limit else size
-            done, fitted = yield from chunks.run_shrinking(partial(chunk, scope, after), wanted)
-            size = fitted if fitted < wanted else size
-            moved, after, more = moved + done.number, done.after, done.more
-            left = tuple(dict.fromkeys((*left, *done.still_canceled)))[:MAX_LISTED]
+            requested_size = min(size, limit - moved) if limit else size
+            result, used_size = yield from chunks.run_shrinking(
+                partial(make_chunk, scope, after), requested_size
+            )
+            size = used_size if used_size < requested_size else size
+            moved, after, more = moved + result.number, result.after, result.more
+            still_canceled = tuple(dict.fromkeys((*still_canceled, *result.still_canceled)))[
+                :MAX_LISTED
+            ]
             if rate and more:
-                yield Pause(1000 * max(done.number, 1) // rate)
+                yield Pause(1000 * max(result.number, 1) // rate)
     except Canceled:
-        return MoveResult(moved, False, left)
+        return MoveResult(moved, False, still_canceled)
     except MqliteError:
         if not moved:
             raise
-        return MoveResult(moved, False, left)
-    return MoveResult(moved, True, left)
+        return MoveResult(moved, False, still_canceled)
+    return MoveResult(moved, True, still_canceled)
 
 
 @operation()
@@ -264,33 +297,36 @@ def survey(
 def redrive_chunk(
     queue_name: str, target: str, scope: Scope, after: int, limit: int
 ) -> Steps[Chunk]:
+    """Redrives up to `limit` dead letters that follow the sequence number `after`."""
     queue = yield from existing_queue(queue_name)
-    selected = yield from _select(queue, scope, after, limit)
+    selected = yield from _lock_chunk(queue, scope, after, limit)
     if not selected.refs:
         return selected.chunk
     if target:
-        replaced = yield from _move_to_queue((yield from existing_queue(target)), selected)
+        superseded_ids = yield from _move_to_queue((yield from existing_queue(target)), selected)
     else:
-        replaced = yield from _revive(queue, selected)
+        superseded_ids = yield from _revive(queue, selected)
     yield Event("redriven", queue.id, len(selected.refs))
-    left = yield from dependents.leave({ref.job_id for ref in selected.refs if ref.job_id})
-    number = len(selected.refs) - len(replaced)
-    return selected.chunk._replace(number=number, still_canceled=left.still_canceled)
+    dependent_jobs = yield from dependents.leave_canceled(
+        {ref.job_id for ref in selected.refs if ref.job_id}
+    )
+    number = len(selected.refs) - len(superseded_ids)
+    return selected.chunk._replace(number=number, still_canceled=dependent_jobs.still_canceled)
 
 
 @operation()
 def purge_chunk(queue_name: str, scope: Scope, after: int, limit: int) -> Steps[Chunk]:
     queue = yield from existing_queue(queue_name)
-    selected = yield from _select(queue, scope, after, limit)
+    selected = yield from _lock_chunk(queue, scope, after, limit)
     if selected.refs:
         yield from removal.remove(queue.id, selected.refs)
         yield Event("purged", queue.id, len(selected.refs))
     return selected.chunk
 
 
-class Selected(NamedTuple):
-    """The dead letters of one chunk. `grouped` counts those with a group id, and `groups` has these
-    ids."""
+class SelectedDeadLetters(NamedTuple):
+    """The dead letters of one chunk. `grouped` counts the messages that have a group id, `groups`
+    has these ids, and `chunk` is the result to report."""
 
     refs: list[MessageRef]
     grouped: int
@@ -298,25 +334,27 @@ class Selected(NamedTuple):
     chunk: Chunk
 
 
-def _select(queue: Queue, scope: Scope, after: int, limit: int) -> Steps[Selected]:
+def _lock_chunk(queue: Queue, scope: Scope, after: int, limit: int) -> Steps[SelectedDeadLetters]:
     """Locks and returns the next chunk of dead letters in scope."""
     if scope.chosen is None:
-        found = yield Statement(SELECT_DEAD, (queue.id, after, scope.last, limit))
-        last = found[-1][0] if found else scope.last
+        rows = yield Statement(SELECT_DEAD, (queue.id, after, scope.last, limit))
+        last_seq = rows[-1][0] if rows else scope.last
     else:
-        place = bisect_right(scope.chosen, after)
-        seqs = scope.chosen[place : place + limit]
-        found = yield Statement(SELECT_THESE_DEAD, (json.dumps(seqs), queue.id))
-        last = seqs[-1] if seqs else scope.last
-    found.sort()
-    if (number := (yield from chunks.count_that_fits([row[0] for row in found]))) < len(found):
-        found, last = found[:number], found[number - 1][0]
-    in_scope = [row for row in found if row[0] <= scope.last and row[REF_WIDTH] < scope.before]
-    return _selected(in_scope, Chunk(len(in_scope), last, last < scope.last))
+        start = bisect_right(scope.chosen, after)
+        seqs = scope.chosen[start : start + limit]
+        rows = yield Statement(LOCK_CHOSEN_DEAD, (json.dumps(seqs), queue.id))
+        last_seq = seqs[-1] if seqs else scope.last
+    rows.sort()
+    if (count := (yield from chunks.count_that_fits([row[0] for row in rows]))) < len(rows):
+        rows, last_seq = rows[:count], rows[count - 1][0]
+    # The column after `REF` is `enqueued_at`.
+    in_scope = [row for row in rows if row[0] <= scope.last and row[REF_WIDTH] < scope.before]
+    return _from_rows(in_scope, Chunk(len(in_scope), last_seq, last_seq < scope.last))
 
 
-def _selected(rows: list[Row], chunk: Chunk) -> Selected:
-    return Selected(
+def _from_rows(rows: list[Row], chunk: Chunk) -> SelectedDeadLetters:
+    """Builds a `SelectedDeadLetters` from rows of `SELECT_DEAD`, whose last column is the group id."""
+    return SelectedDeadLetters(
         [fifo.ref(row) for row in rows],
         sum(row[-1] is not None for row in rows),
         {row[-1] for row in rows if row[-1] is not None},
@@ -325,58 +363,62 @@ def _selected(rows: list[Row], chunk: Chunk) -> Selected:
 
 
 def revive(queue: Queue, seqs: Iterable[int]) -> Steps[set[int]]:
-    """Redrives those of the messages that are dead letters of the queue. Returns the sequence
+    """Redrives each of these messages that is a dead letter of the queue. Returns the sequence
     numbers that will run again, which excludes superseded jobs."""
-    rows = yield Statement(SELECT_THESE_DEAD, (json.dumps([*seqs]), queue.id))
-    found = {row[0] for row in rows}
-    if not found:
-        return found
-    selected = _selected(rows, Chunk(len(rows), 0, False))
-    replaced = yield from _revive(queue, selected)
-    yield Event("redriven", queue.id, len(found))
-    return {ref.seq for ref in selected.refs if ref.job_id not in replaced}
+    rows = yield Statement(LOCK_CHOSEN_DEAD, (json.dumps([*seqs]), queue.id))
+    dead_seqs = {row[0] for row in rows}
+    if not dead_seqs:
+        return dead_seqs
+    selected = _from_rows(rows, Chunk(len(rows), 0, False))
+    superseded_ids = yield from _revive(queue, selected)
+    yield Event("redriven", queue.id, len(dead_seqs))
+    return {ref.seq for ref in selected.refs if ref.job_id not in superseded_ids}
 
 
-def _revive(queue: Queue, selected: Selected) -> Steps[Collection[str]]:
+def _revive(queue: Queue, selected: SelectedDeadLetters) -> Steps[Collection[str]]:
     """Redrives dead letters within their queue. Returns the ids of the jobs that are canceled
     instead, because a later debounced job has superseded them."""
     now: int = yield NOW
-    seqs = _seqs(selected)
+    seqs = _seqs_json(selected)
     strict, sort_at = queue.strict, queue.sort_at(now)
     rows = yield Statement(REVIVE, (strict, strict, sort_at, sort_at, now, now, seqs))
-    deadlines = [row[1] for row in rows if row[1]]
+    deadlines = [expires_at for _, expires_at in rows if expires_at]
     if deadlines:
         yield Due(EXPIRY_DUE, min(deadlines))
-    yield from _enter(queue, selected, sum(row[0] for row in rows))
+    yield from _make_claimable(queue, selected, sum(head for head, _ in rows))
     jobs = {ref.job_id: ref.seq for ref in selected.refs if ref.job_id}
     yield from job_state.reopen(queue, jobs)
-    replaced = yield from superseded.successors([*jobs.values()])
-    yield from superseded.cancel(replaced)
-    return replaced
+    superseded_ids = yield from superseded.successors([*jobs.values()])
+    yield from superseded.cancel(superseded_ids)
+    return superseded_ids
 
 
-def _move_to_queue(target: Queue, selected: Selected) -> Steps[Collection[str]]:
+def _move_to_queue(target: Queue, selected: SelectedDeadLetters) -> Steps[Collection[str]]:
     """Copies dead letters to `target` as new messages, and deletes the originals in the same
     transaction. Returns the ids of superseded jobs, as `_revive` does."""
     now: int = yield NOW
-    seqs = _seqs(selected)
+    seqs = _seqs_json(selected)
     strict, sort_at = target.strict, target.sort_at(now)
-    replaced = yield from superseded.successors([ref.seq for ref in selected.refs if ref.job_id])
+    superseded_ids = yield from superseded.successors(
+        [ref.seq for ref in selected.refs if ref.job_id]
+    )
     copies = yield Statement(COPY, (target.id, strict, strict, sort_at, now, now, seqs))
     yield removal.delete(selected.refs)
     ungrouped = 0 if strict else len(selected.refs) - selected.grouped
-    yield from _enter(target, selected, ungrouped)
+    yield from _make_claimable(target, selected, ungrouped)
     yield from job_state.reopen(target, {id_: seq for id_, seq in copies if id_})
     yield from failure_history.forget_if_failed(selected.refs)
-    yield from superseded.cancel(replaced)
-    return replaced
+    yield from superseded.cancel(superseded_ids)
+    return superseded_ids
 
 
-def _enter(queue: Queue, selected: Selected, ungrouped: int) -> Steps[None]:
+def _make_claimable(queue: Queue, selected: SelectedDeadLetters, ungrouped: int) -> Steps[None]:
+    """Wakes receivers for the redriven messages, and corrects the heads of their FIFO groups.
+    `ungrouped` is the number of messages that are in no group."""
     if ungrouped:
         yield Ready(queue.id, ungrouped)
     yield from fifo.correct_heads(queue.id, {""} if queue.strict else selected.groups)
 
 
-def _seqs(selected: Selected) -> str:
+def _seqs_json(selected: SelectedDeadLetters) -> str:
     return json.dumps([ref.seq for ref in selected.refs])

@@ -3,6 +3,19 @@
 A *delivery* is the copy of a published message in one subscription's backing queue. If a message's
 id is not a UUID, the API shows a UUID derived from its sequence number. The API calls a lock token
 a *receipt*.
+
+Terms:
+- live, finished: a delivery is live while it is in its queue. A completed or canceled one is
+  finished, and may be retained in `mqlite_finished`.
+- held: locked with the caller's token, under a lease that has not expired.
+- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+- backing queue: the queue that holds the messages of a subscription.
+- `reserve`: a callback that reserves memory for this many bytes before they are read, or raises.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it. After the
+commit, `Due` sets a maintenance timer and `Event` updates a metric. `start()` runs another
+operation within the current transaction.
 """
 
 from __future__ import annotations
@@ -27,15 +40,18 @@ from mqlite.types.messages import Failure, MessageData, OutMessage
 
 LONGEST_LEASE_MS: Final = 12 * 3600 * 1000
 NO_REASON: Final = "delivery negatively acknowledged"
+"""The error that is recorded if the caller gives none."""
 
-WITH_ID: Final = "message_id <> '' AND length(message_id) = 36"
+HAS_UUID_LENGTH: Final = "message_id <> '' AND length(message_id) = 36"
 """The SQL condition that the id has the length of a UUID. Its first term lets the planner use the
 partial index of message ids."""
-BY_ID: Final = f"message_id = ? AND {WITH_ID}"
+BY_ID: Final = f"message_id = ? AND {HAS_UUID_LENGTH}"
 SELECT_LIVE: Final = Sql.for_update(f"""
     SELECT seq, state, lock_token, {REF} FROM mqlite_messages
      WHERE {BY_ID} AND queue_id = ? ORDER BY lock_token IS ? DESC, seq DESC LIMIT 1
 """)
+"""Locks a delivery by message id. Parameters: that id, the queue id and a token. If several
+messages have the id, it prefers the one with that token, and then the latest."""
 SELECT_LIVE_BY_SEQ: Final = Sql.for_update(f"""
     SELECT seq, state, lock_token, {REF} FROM mqlite_messages WHERE seq = ? AND queue_id = ?
 """)
@@ -46,14 +62,15 @@ SELECT_FINISHED: Final = Sql.no_lock(f"""
 SELECT_FINISHED_BY_SEQ: Final = Sql.no_lock("""
     SELECT seq, outcome, lock_token FROM mqlite_finished WHERE seq = ? AND queue_id = ?
 """)
-SELECT_NUMBERS: Final = Sql.no_lock(f"""
+SELECT_SEQS_BY_ID: Final = Sql.no_lock(f"""
     SELECT message_id, max(seq) FROM mqlite_messages
-     WHERE message_id IN (SELECT value FROM json_each(?)) AND {WITH_ID}
+     WHERE message_id IN (SELECT value FROM json_each(?)) AND {HAS_UUID_LENGTH}
        AND queue_id = ? GROUP BY message_id
 """)
+"""Selects the highest sequence number for each of the given message ids."""
 SELECT_HELD: Final = Sql.for_update(f"""
     SELECT message_id, lock_token, {retries.COLUMNS} FROM mqlite_messages
-     WHERE message_id IN (SELECT value FROM json_each(?)) AND {WITH_ID}
+     WHERE message_id IN (SELECT value FROM json_each(?)) AND {HAS_UUID_LENGTH}
        AND queue_id = ? AND state = 'locked' AND locked_until > ?
 """)
 EXTEND: Final = Sql.write(
@@ -64,6 +81,8 @@ EXTEND: Final = Sql.write(
     """,
     lease=True,
 )
+"""Extends a lease. Parameters: the extension, the latest allowed deadline, the sequence number, the
+queue id, the token and the current time."""
 DEAD_SINCE: Final = "CASE WHEN state = 'dead_lettered' THEN dead_lettered_at ELSE 0 END"
 WAITING: Final = ("active", "scheduled", "deferred")
 SELECT_LISTED: Final = Sql.no_lock(f"""
@@ -72,7 +91,7 @@ SELECT_LISTED: Final = Sql.no_lock(f"""
 """)
 
 
-class Found(NamedTuple):
+class FoundDelivery(NamedTuple):
     """A delivery that was looked up. For a finished delivery, `ref` is None and `state` is its
     outcome."""
 
@@ -87,43 +106,47 @@ def shown_id(message: MessageData | OutMessage, seq: int) -> str:
     return message.message_id if is_uuid(message.message_id) else uuid_of("message", seq)
 
 
-def _find(queue: Queue, message_id: str, token: str = "") -> Steps[Found]:
+def _find(queue: Queue, message_id: str, token: str = "") -> Steps[FoundDelivery]:
     """Finds a message's delivery in this queue. Raises NotFound.
 
     Messages that were sent rather than published can share an id. Then this prefers the one that is
     locked with `token`, and otherwise takes the latest.
     """
-    if number := number_of("message", message_id):
-        found = yield from _by_number(queue, number)
+    if seq := number_of("message", message_id):
+        delivery = yield from _find_by_seq(queue, seq)
     else:
-        found = yield from _by_id(queue, message_id, token)
-    if found is None:
+        delivery = yield from _find_by_id(queue, message_id, token)
+    if delivery is None:
         raise NotFound(f"queue {queue.name!r} has no delivery of message {message_id!r}")
-    return found
+    return delivery
 
 
-def _by_number(queue: Queue, seq: int) -> Steps[Found | None]:
-    live = _live((yield Statement(SELECT_LIVE_BY_SEQ, (seq, queue.id))))
-    return live or _finished((yield Statement(SELECT_FINISHED_BY_SEQ, (seq, queue.id))))
+def _find_by_seq(queue: Queue, seq: int) -> Steps[FoundDelivery | None]:
+    live = _live_from_rows((yield Statement(SELECT_LIVE_BY_SEQ, (seq, queue.id))))
+    return live or _finished_from_rows((yield Statement(SELECT_FINISHED_BY_SEQ, (seq, queue.id))))
 
 
-def _by_id(queue: Queue, message_id: str, token: str) -> Steps[Found | None]:
-    live = _live((yield Statement(SELECT_LIVE, (message_id, queue.id, token))))
+def _find_by_id(queue: Queue, message_id: str, token: str) -> Steps[FoundDelivery | None]:
+    """Returns the live or finished delivery that has the token. If neither has it, returns the live
+    one, or else the finished one."""
+    live = _live_from_rows((yield Statement(SELECT_LIVE, (message_id, queue.id, token))))
     if live and token in ("", live.token):
         return live
-    done = _finished((yield Statement(SELECT_FINISHED, (message_id, queue.id, token))))
-    return done if done and done.token == token else live or done
+    finished = _finished_from_rows(
+        (yield Statement(SELECT_FINISHED, (message_id, queue.id, token)))
+    )
+    return finished if finished and finished.token == token else (live or finished)
 
 
-def _live(rows: Sequence[Row]) -> Found | None:
+def _live_from_rows(rows: Sequence[Row]) -> FoundDelivery | None:
     if not rows:
         return None
     seq, state, token, *ref = rows[0]
-    return Found(seq, state, token, MessageRef(*ref))
+    return FoundDelivery(seq, state, token, MessageRef(*ref))
 
 
-def _finished(rows: Sequence[Row]) -> Found | None:
-    return Found(*rows[0]) if rows else None
+def _finished_from_rows(rows: Sequence[Row]) -> FoundDelivery | None:
+    return FoundDelivery(*rows[0]) if rows else None
 
 
 @operation(optimistic=True)
@@ -153,9 +176,9 @@ def acknowledge(topic: str, subscription: str, message_id: str, token: str) -> S
 
 
 def _acknowledge(queue: Queue, message_id: str, token: str) -> Steps[None]:
-    found = yield from _find(queue, message_id, token)
-    if found.state != "completed" or found.token != token:
-        yield from settle.complete(queue.name, found.seq, token).start()
+    delivery = yield from _find(queue, message_id, token)
+    if delivery.state != "completed" or delivery.token != token:
+        yield from settle.complete(queue.name, delivery.seq, token).start()
 
 
 @operation(settles=True, once=True)
@@ -173,7 +196,7 @@ def _fail(
     queue: Queue, message_id: str, token: str, delay_ms: int | None, error: str
 ) -> Steps[int | None]:
     now: int = yield NOW
-    row = yield from _held(queue, message_id, token, now)
+    row = yield from _lock_held(queue, message_id, token, now)
     error_text = (yield from failure_history.fit_to_disk(error)) or NO_REASON
     [due] = yield from retries.fail(
         queue, [row], now, delay_ms=delay_ms, visible_at=now, error=error_text
@@ -190,7 +213,7 @@ def snooze(
     Raises NotFound, LockLost."""
     queue = yield from backing_queue(topic, subscription)
     now: int = yield NOW
-    row = yield from _held(queue, message_id, token, now)
+    row = yield from _lock_held(queue, message_id, token, now)
     [due] = yield from retries.fail(
         queue, [row], now, delay_ms=delay_ms, visible_at=now, snooze=True
     )
@@ -198,14 +221,14 @@ def snooze(
     return due
 
 
-def _held(queue: Queue, message_id: str, token: str, now: int) -> Steps[Row]:
+def _lock_held(queue: Queue, message_id: str, token: str, now: int) -> Steps[Row]:
     """Returns the leased message as a row of `retries.COLUMNS`. Raises NotFound, LockLost."""
-    found = yield from _find(queue, message_id, token)
-    rows = yield Statement(settle.SELECT_HELD, (found.seq, queue.id, token, now))
+    delivery = yield from _find(queue, message_id, token)
+    rows = yield Statement(settle.SELECT_HELD, (delivery.seq, queue.id, token, now))
     if not rows:
         raise _lease_lost(message_id)
-    held: Row = rows[0]
-    return held
+    row: Row = rows[0]
+    return row
 
 
 def _lease_lost(message_id: str) -> LockLost:
@@ -219,11 +242,13 @@ def extend(
     """Extends a lease by `extension_ms`, or by the queue's lock duration if that is 0. Returns the
     new deadline, which is at most twelve hours from now. Raises NotFound, LockLost."""
     queue = yield from backing_queue(topic, subscription)
-    found = yield from _find(queue, message_id, token)
+    delivery = yield from _find(queue, message_id, token)
     now: int = yield NOW
-    more = extension_ms or queue.config.lock_duration_ms
-    end = now + LONGEST_LEASE_MS
-    rows = yield Last(Statement(EXTEND, (more, end, found.seq, queue.id, token, now)))
+    extension = extension_ms or queue.config.lock_duration_ms
+    latest_deadline = now + LONGEST_LEASE_MS
+    rows = yield Last(
+        Statement(EXTEND, (extension, latest_deadline, delivery.seq, queue.id, token, now))
+    )
     if not rows:
         raise _lease_lost(message_id)
     until: int = rows[0][0]
@@ -248,11 +273,12 @@ def acknowledge_batch(
     NotFound if the subscription does not exist."""
     queue = yield from backing_queue(topic, subscription)
     now: int = yield NOW
-    held = yield from _all_held(queue, items, now)
+    held = yield from _lock_all_held(queue, items, now)
     if held:
         refs = [fifo.ref(row) for row in held.values()]
         yield from removal.finish(queue, refs, "completed")
         yield Event("completed", queue.id, len(held))
+    # The remaining items take the slow path, which recognizes retries and finds derived ids.
     results: list[MqliteError | None] = []
     for item in items:
         try:
@@ -264,7 +290,7 @@ def acknowledge_batch(
     return results
 
 
-def _all_held(queue: Queue, items: Sequence[Item], now: int) -> Steps[dict[Row, Row]]:
+def _lock_all_held(queue: Queue, items: Sequence[Item], now: int) -> Steps[dict[Row, Row]]:
     """Returns the items' leased messages as rows of `retries.COLUMNS`, keyed by id and token. It
     finds only messages whose stored id is a UUID."""
     requested = {(item.message_id, item.token) for item in items}
@@ -281,14 +307,16 @@ def fail_batch(
     Raises NotFound if the subscription does not exist."""
     queue = yield from backing_queue(topic, subscription)
     now: int = yield NOW
-    held = yield from _all_held(queue, items, now)
+    held = yield from _lock_all_held(queue, items, now)
     results: list[int | MqliteError | None] = [None] * len(items)
+    # Items with the same delay and error are failed together. Items that `_lock_all_held` did not find
+    # are tried one by one.
     by_options: dict[tuple[int | None, str], dict[int, Row]] = defaultdict(dict)
-    others: list[int] = []
+    unmatched_indexes: list[int] = []
     for index, item in enumerate(items):
         row = held.pop((item.message_id, item.token), None)
         if row is None:
-            others.append(index)
+            unmatched_indexes.append(index)
         else:
             error_text = (yield from failure_history.fit_to_disk(item.error)) or NO_REASON
             by_options[item.delay_ms, error_text][index] = row
@@ -299,7 +327,7 @@ def fail_batch(
         yield Event("abandoned", queue.id, len(rows))
         for index, at in zip(rows, due, strict=True):
             results[index] = at
-    for index in others:
+    for index in unmatched_indexes:
         try:
             results[index] = yield from _fail(queue, *items[index])
         except (NotFound, LockLost) as refusal:
@@ -314,11 +342,11 @@ def cancel(
     """Cancels an unfinished delivery, even a leased one. If a `token` is given, it must hold the
     lease. Canceling again has no effect. Raises NotFound, Finished, LockLost."""
     queue = yield from backing_queue(topic, subscription)
-    found = yield from _find(queue, message_id, token)
-    if token and found.ref is not None and found.state != "dead_lettered":
+    delivery = yield from _find(queue, message_id, token)
+    if token and delivery.ref is not None and delivery.state != "dead_lettered":
         now: int = yield NOW
-        yield from _held(queue, message_id, token, now)
-    yield from _cancel_found(queue, found, reason)
+        yield from _lock_held(queue, message_id, token, now)
+    yield from _cancel_found(queue, delivery, reason)
 
 
 @operation()
@@ -326,18 +354,18 @@ def cancel_by_number(queue_name: str, seq: int, reason: str) -> Steps[None]:
     """Like `cancel`, for a message of any queue, given by sequence number. Raises NotFound,
     Finished."""
     queue = yield from existing_queue(queue_name)
-    found = yield from _by_number(queue, seq)
-    if found is None:
+    delivery = yield from _find_by_seq(queue, seq)
+    if delivery is None:
         raise NotFound(f"queue {queue_name!r} has no message {seq}")
-    yield from _cancel_found(queue, found, reason)
+    yield from _cancel_found(queue, delivery, reason)
 
 
-def _cancel_found(queue: Queue, found: Found, reason: str) -> Steps[None]:
-    if found.state == "canceled":
+def _cancel_found(queue: Queue, delivery: FoundDelivery, reason: str) -> Steps[None]:
+    if delivery.state == "canceled":
         return
-    if found.ref is None or found.state == "dead_lettered":
-        raise Finished(f"message {found.seq} of queue {queue.name!r} is {found.state}")
-    yield from cancel_live(queue, found.ref, reason)
+    if delivery.ref is None or delivery.state == "dead_lettered":
+        raise Finished(f"message {delivery.seq} of queue {queue.name!r} is {delivery.state}")
+    yield from cancel_live(queue, delivery.ref, reason)
 
 
 def cancel_live(queue: Queue, ref: MessageRef, reason: str) -> Steps[None]:
@@ -370,12 +398,12 @@ def list_deliveries(
     newest first; and whether there are more. A page ends at 32 MiB. Raises NotFound, and any error
     from `reserve`."""
     queue = yield from backing_queue(topic, subscription)
-    places = fifo.index_ranges(("dead_lettered",) if dead else (*WAITING, "locked"))
-    sources = [(place, "") for place in places]
+    ranges = fifo.index_ranges(("dead_lettered",) if dead else (*WAITING, "locked"))
+    sources = [(range_name, "") for range_name in ranges]
     seqs = yield from browse.find_seqs(queue, sources, before - 1, limit + 1, newest=True)
-    rows, number = yield from browse.read_page(SELECT_LISTED, seqs[:limit], reserve)
-    listed = [Listed(columns.message(row), *row[columns.WIDTH :]) for row in rows]
-    return listed, number < len(seqs)
+    rows, count = yield from browse.read_page(SELECT_LISTED, seqs[:limit], reserve)
+    deliveries = [Listed(columns.message(row), *row[columns.WIDTH :]) for row in rows]
+    return deliveries, count < len(seqs)
 
 
 @operation()
@@ -384,11 +412,13 @@ def redrive(topic: str, subscription: str, message_ids: Iterable[str]) -> Steps[
     only the first time. Raises NotFound if the subscription does not exist."""
     queue = yield from backing_queue(topic, subscription)
     ids = [*message_ids]
-    found: dict[str, int] = dict((yield Statement(SELECT_NUMBERS, (json.dumps(ids), queue.id))))
-    places = [number_of("message", id_) or found.get(id_, 0) for id_ in ids]
-    revived = yield from deadletters.revive(queue, set(places))
+    seq_by_id: dict[str, int] = dict(
+        (yield Statement(SELECT_SEQS_BY_ID, (json.dumps(ids), queue.id)))
+    )
+    seqs = [number_of("message", id_) or seq_by_id.get(id_, 0) for id_ in ids]
+    revived = yield from deadletters.revive(queue, set(seqs))
     results: list[bool] = []
-    for seq in places:
+    for seq in seqs:
         results.append(seq in revived)
         revived.discard(seq)
     return results
@@ -401,5 +431,5 @@ def list_failures(
     """Returns the backing queue's id, and the delivery's failures with ids below `before`, newest
     first. Raises NotFound."""
     queue = yield from backing_queue(topic, subscription)
-    found = yield from _find(queue, message_id)
-    return queue.id, (yield from failure_history.read(found.seq, before, limit))
+    delivery = yield from _find(queue, message_id)
+    return queue.id, (yield from failure_history.read(delivery.seq, before, limit))

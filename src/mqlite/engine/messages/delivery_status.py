@@ -1,5 +1,15 @@
 """Reports the status of a published message in each subscription of its topic, and cancels its
-deliveries."""
+deliveries.
+
+Terms:
+- delivery: the copy of a message in one subscription's queue. It is *live* while it is in that
+  queue, and may be retained in `mqlite_finished` afterwards.
+- generation: a queue's id as text. It changes if the queue is deleted and created again.
+- payload: a separate row for a message's body and properties, if they are large or shared.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +36,7 @@ from mqlite.errors import NotFound
 from mqlite.types.messages import DeliveryStatus, MessageStatus
 
 _UNFINISHED: Final = (*WAITING, "locked")
-_order: Final = attrgetter("subscription", "seq_number")
+_sort_key: Final = attrgetter("subscription", "seq_number")
 _STATUS: Final = "queue_id, seq, {state}, delivery_count, failure_count, visible_at, {rest}"
 _LIVE_STATUS: Final = _STATUS.format(state="state", rest=f"{DEAD_SINCE}, ''")
 _FINISHED_STATUS: Final = _STATUS.format(state="outcome", rest="finished_at, coalesce(reason, '')")
@@ -46,16 +56,18 @@ SELECT_PUBLICATION: Final = Sql.no_lock("""
     SELECT coalesce(idempotency_key, ''), scheduled_at, coalesce(conflicts, 0)
       FROM mqlite_payloads WHERE id = ?
 """)
+"""Selects a publication's idempotency key, its requested time, and how often that key was reused
+with other content."""
 
 
 @operation()
 def cancel_message(topic: str, message_id: str, reason: str) -> Steps[list[DeliveryStatus]]:
     """Cancels every unfinished delivery of a message, and returns the status of all its deliveries.
     Raises NotFound."""
-    found = yield from existing_topic(topic)
+    stored_topic = yield from existing_topic(topic)
     now: int = yield NOW
     canceled: dict[int, DeliveryStatus] = {}
-    for delivery in (yield from _deliveries(found, message_id)):
+    for delivery in (yield from _deliveries(stored_topic, message_id)):
         if delivery.state not in _UNFINISHED:
             continue
         queue: Queue = yield QueueById(int(delivery.generation))
@@ -72,24 +84,26 @@ def cancel_message(topic: str, message_id: str, reason: str) -> Steps[list[Deliv
                     finished_at_ms=now,
                     reason=failure_history.shortened(reason),
                 )
-    kept = {each.seq_number: each for each in (yield from _deliveries(found, message_id))}
-    if not (kept or canceled):
+    remaining = {
+        each.seq_number: each for each in (yield from _deliveries(stored_topic, message_id))
+    }
+    if not (remaining or canceled):
         raise _no_message(topic, message_id)
-    return sorted((kept | canceled).values(), key=_order)
+    return sorted((remaining | canceled).values(), key=_sort_key)
 
 
 @operation(reads=True)
 def get_message(topic: str, message_id: str) -> Steps[MessageStatus]:
     """Returns a published message with the status of each delivery. Raises NotFound."""
-    found = yield from existing_topic(topic)
-    deliveries = yield from _deliveries(found, message_id)
+    stored_topic = yield from existing_topic(topic)
+    deliveries = yield from _deliveries(stored_topic, message_id)
     for delivery in deliveries:
-        if status := (yield from _status(delivery.seq_number, deliveries)):
+        if status := (yield from _read_message_status(delivery.seq_number, deliveries)):
             return status
     raise _no_message(topic, message_id)
 
 
-def _status(seq: int, deliveries: list[DeliveryStatus]) -> Steps[MessageStatus | None]:
+def _read_message_status(seq: int, deliveries: list[DeliveryStatus]) -> Steps[MessageStatus | None]:
     """Reads the message from one of its deliveries. Returns None if that delivery was just deleted,
     which can happen on a server, where each statement has its own snapshot."""
     live, finished = SELECT_MESSAGE
@@ -116,11 +130,12 @@ def _status(seq: int, deliveries: list[DeliveryStatus]) -> Steps[MessageStatus |
 def _deliveries(topic: Topic, message_id: str) -> Steps[list[DeliveryStatus]]:
     """Returns the live and retained deliveries of a message, sorted by subscription name."""
     names = {each.queue_id: each.name for each in topic.subscriptions}
-    if number := number_of("message", message_id):
-        rows = yield Statement(SELECT_DELIVERY, (number, number))
+    # A message whose own id is not a UUID is shown with one that encodes its sequence number.
+    if encoded_seq := number_of("message", message_id):
+        rows = yield Statement(SELECT_DELIVERY, (encoded_seq, encoded_seq))
     else:
         rows = yield Statement(SELECT_DELIVERIES, (message_id, message_id))
-    found = [
+    statuses = [
         DeliveryStatus(
             subscription=names[queue_id],
             generation=str(queue_id),
@@ -135,7 +150,7 @@ def _deliveries(topic: Topic, message_id: str) -> Steps[list[DeliveryStatus]]:
         for queue_id, seq, state, deliveries, failures, visible_at, finished_at, reason in rows
         if queue_id in names
     ]
-    return sorted(found, key=_order)
+    return sorted(statuses, key=_sort_key)
 
 
 def _no_message(topic: str, message_id: str) -> NotFound:

@@ -3,6 +3,17 @@ restore them.
 
 A *step* is a job that was enqueued to run after other jobs. `state/canceled_steps.py` keeps the
 messages of canceled steps.
+
+Terms:
+- redrive: makes a failed job's dead letter active again, but leaves its steps canceled.
+- retry: a redrive that also restores the canceled steps.
+- `seq`: the sequence number of a job's message, which is also the key of the job's row.
+- workflow: a set of jobs connected by dependencies. `followed + step > 0` means that a job has a
+  follower or a predecessor; the index of workflows covers only such jobs.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. In SQL, no-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse
+index.
 """
 
 from __future__ import annotations
@@ -18,27 +29,31 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Many, Statement, Steps
 
 _CANCELED_BY_ANOTHER: Final = "it comes after job "
+"""How the error of a step begins if a predecessor's end canceled it."""
 _CANCELED_STEPS: Final = """
     j.workflow IN (SELECT value FROM json_each(?)) AND j.followed + j.step > 0
     AND j.phase || '' = 'canceled'
 """
-_KEPT: Final = (
+_kept_column: Final = (
     "(SELECT f.{} FROM mqlite_finished AS f WHERE f.seq = j.seq AND f.queue_id + 0 = 0)".format
 )
+"""Returns SQL for a column of the kept message of the job `j`, which is NULL if none is kept."""
 
 SELECT_WORKFLOWS: Final = Sql.no_lock("""
     SELECT workflow FROM mqlite_jobs AS j WHERE job_id IN (SELECT value FROM json_each(?)) AND (
         phase = 'canceled' OR (
             SELECT d.job_id FROM mqlite_dependencies AS d WHERE d.after_id = j.job_id LIMIT 1) IS NOT NULL)
 """)
+"""Selects the workflow of each given job that is canceled or has a follower."""
 SELECT_STEPS: Final = Sql.no_lock(f"""
     SELECT j.step, j.seq, j.job_id, j.queue_id, j.if_failed, j.limit_key, j.former_key,
-           coalesce({_KEPT("group_id")}, ''), {_KEPT("redriven_after")}
+           coalesce({_kept_column("group_id")}, ''), {_kept_column("redriven_after")}
       FROM mqlite_jobs AS j
-     WHERE {_CANCELED_STEPS} AND ({_KEPT("seq")} IS NOT NULL
+     WHERE {_CANCELED_STEPS} AND ({_kept_column("seq")} IS NOT NULL
             OR (j.attempts = 0 AND j.error LIKE '{_CANCELED_BY_ANOTHER}%'))
 """)
-"""This also finds the steps that version 0.2 canceled, whose messages were not kept."""
+"""Selects the canceled steps of these workflows, as the fields of `CanceledStep`. It also finds the
+steps that version 0.2 canceled, whose messages were not kept."""
 SELECT_PREDECESSORS: Final = Sql.no_lock(f"""
     SELECT j.job_id, d.after_id FROM mqlite_jobs AS j
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id WHERE {_CANCELED_STEPS}
@@ -48,14 +63,17 @@ SELECT_REPLACED: Final = Sql.no_lock(f"""
         SELECT n.seq FROM mqlite_dependencies AS d
          CROSS JOIN mqlite_dependencies AS e ON e.after_id = d.after_id
          CROSS JOIN mqlite_jobs AS n ON n.job_id = e.job_id
-         WHERE d.job_id = j.job_id AND n.seq + 0 > {_KEPT("redriven_after")}
+         WHERE d.job_id = j.job_id AND n.seq + 0 > {_kept_column("redriven_after")}
            AND n.queue_id + 0 = j.queue_id AND n.subject = j.subject AND n.if_failed = j.if_failed
          LIMIT 1) IS NOT NULL
 """)
-MARK_LEFT: Final = Sql.write("""
+"""Selects each given step for which a job `n` was enqueued since the redrive, with the same queue
+and task and a common predecessor."""
+MARK_LEFT_CANCELED: Final = Sql.write("""
     UPDATE mqlite_finished SET redriven_after = (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0)
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id + 0 = 0
 """)
+"""Records that a redrive has left these steps canceled; see `CanceledStep.redriven_after`."""
 
 
 class Dependents(NamedTuple):
@@ -79,11 +97,14 @@ class CanceledStep(msgspec.Struct):
     id: str
     queue_id: int
     if_failed: int
+    """1 for a failure handler, which runs only if a predecessor failed."""
     limit_key: str
     former_key: str
+    """The unique key that the step held before it was canceled."""
     group_id: str
     redriven_after: int | None
     after: list[str] = []
+    """The ids of its predecessors."""
     replaced: bool = False
 
     @property
@@ -110,30 +131,35 @@ def canceled_from(ids: Collection[str]) -> Steps[list[CanceledStep]]:
     )
     steps = {step.id: step for step in (CanceledStep(*row) for row in sorted(rows))}
     followers: dict[str, list[str]] = defaultdict(list)
-    for id_, before in links:
+    for id_, predecessor in links:
         if id_ in steps:
-            steps[id_].after.append(before)
-            followers[before].append(id_)
+            steps[id_].after.append(predecessor)
+            followers[predecessor].append(id_)
     reached, pending = set(), [*ids]
     while pending:
         reached.add(id_ := pending.pop())
         pending += followers.pop(id_, ())
-    found = [step for step in steps.values() if step.id in reached]
-    if left := [step.seq for step in found if step.redriven_after and step.id not in ids]:
-        replaced = {id_ for (id_,) in (yield Statement(SELECT_REPLACED, (json.dumps(left),)))}
-        for step in found:
+    descendants = [step for step in steps.values() if step.id in reached]
+    # A step counts as replaced if it, or a step before it, was enqueued again after a redrive.
+    if left_canceled := [
+        step.seq for step in descendants if step.redriven_after and step.id not in ids
+    ]:
+        replaced = {
+            id_ for (id_,) in (yield Statement(SELECT_REPLACED, (json.dumps(left_canceled),)))
+        }
+        for step in descendants:
             if step.id in replaced or not replaced.isdisjoint(step.after):
                 step.replaced = True
                 replaced.add(step.id)
-    return found
+    return descendants
 
 
-def leave(ids: Collection[str], *, dry_run: bool = False) -> Steps[Dependents]:
+def leave_canceled(ids: Collection[str], *, dry_run: bool = False) -> Steps[Dependents]:
     """Returns the steps that stay canceled when these jobs are redriven without their dependents.
     Unless this is a dry run, it marks them, so that a later retry can detect whether the
     application has enqueued replacements."""
     steps = [step for step in (yield from canceled_from(ids)) if step.id not in ids]
-    first_time = [step.seq for step in steps if step.redriven_after == 0]
-    if first_time and not dry_run:
-        yield Many(MARK_LEFT, [(json.dumps(first_time),)])
+    unmarked = [step.seq for step in steps if step.redriven_after == 0]
+    if unmarked and not dry_run:
+        yield Many(MARK_LEFT_CANCELED, [(json.dumps(unmarked),)])
     return Dependents([], [step.id for step in steps if step.is_missed])

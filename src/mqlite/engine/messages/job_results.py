@@ -1,4 +1,12 @@
-"""Stores the results of jobs whose messages are being completed."""
+"""Stores the results of jobs whose messages are being completed.
+
+Terms:
+- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+- disk reserve: the last free space, which is kept so that consumers can still settle messages.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +23,15 @@ from mqlite.errors import Unavailable
 _SHORT_RESULT_BYTES: Final = 256
 """Results up to this size are written by `job_state.END`. They must be short, because that
 statement gets them as one JSON text, which SQLite searches once for every row."""
-_THESE: Final = "seq IN (SELECT value FROM json_each(?))"
+_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 
 KEEP_RESULT: Final = Sql.write("UPDATE mqlite_jobs SET result = ? WHERE seq = ? AND forget_at = 0")
-SELECT_FREED: Final = Sql.no_lock(f"""
+SELECT_FREED_BYTES: Final = Sql.no_lock(f"""
     SELECT coalesce(sum(body_size), 0) FROM mqlite_messages
-     WHERE {_THESE} AND 0 = (SELECT retain_completed_ms FROM mqlite_queues WHERE id = queue_id)
+     WHERE {_SEQ_IN_LIST} AND 0 = (SELECT retain_completed_ms FROM mqlite_queues WHERE id = queue_id)
 """)
+"""Sums the body bytes that completing these messages frees, which is none in a queue that retains
+them."""
 
 
 def is_short(result: bytes) -> bool:
@@ -38,15 +48,16 @@ def keep_results(results: Sequence[tuple[bytes, MessageRef]]) -> Steps[dict[int,
     deleting their messages frees.
     """
     rows = [(result, ref.seq) for result, ref in results if ref.job_id]
+    # Each settlement may store `SMALL_BYTES` even on a full disk.
     growth = sum(len(result) - SMALL_BYTES for result, _ in rows)
     if growth > 0 and not (yield HasSpace(growth)):
-        [(freed,)] = yield Statement(SELECT_FREED, (json.dumps([seq for _, seq in rows]),))
+        [(freed,)] = yield Statement(SELECT_FREED_BYTES, (json.dumps([seq for _, seq in rows]),))
         if growth > freed:
             raise Unavailable(
                 "the disk is full; there is no space for a result that is larger than its message",
                 reason="disk_full",
             )
-    short = {seq: r.decode() for r, seq in rows if is_short(r)}
-    if len(short) < len(rows):
-        yield Many(KEEP_RESULT, [row for row in rows if row[1] not in short])
-    return short
+    short_results = {seq: data.decode() for data, seq in rows if is_short(data)}
+    if len(short_results) < len(rows):
+        yield Many(KEEP_RESULT, [row for row in rows if row[1] not in short_results])
+    return short_results

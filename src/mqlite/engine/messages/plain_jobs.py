@@ -1,7 +1,17 @@
 """A fast path that completes plain jobs, with a single statement on PostgreSQL.
 
-A job is *plain* if completing it affects no other row: it has no limit, follower, parent, wait,
-FIFO group, separate payload or earlier failure.
+A job is *plain* if completing it affects only its own row and its message. So it has no concurrency
+or rate limit, no other job waits for it, and it has never paused. Its message has no FIFO group
+(`line`), separately stored body (`payload_id`) or earlier failure.
+
+Terms:
+- `Lease`: a claimed message's sequence number and lock token.
+- receipt: the record of a settlement, by which a retry of the same request is recognized.
+- `seq`: the sequence number of a job's message, which is also the key of the job's row.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it. In SQL,
+no-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse index.
 """
 
 from __future__ import annotations
@@ -22,23 +32,35 @@ from mqlite.types.messages import Lease
 _PLAIN_JOB: Final = """
     forget_at + 0 = 0 AND limit_key || '' = '' AND followed + awaited + parked_in = 0
 """
-"""The no-op expressions (`+ 0`, `|| ''`) stop the planner from scanning an index of all unfinished
-jobs."""
+"""The SQL condition that a job is unfinished (`forget_at` is 0) and plain. The sum is 0 only if the
+job has no follower, has no waiting parent and was never parked in a wait."""
 _PLAIN_MESSAGE: Final = f"""
     m.queue_id = ?2 AND m.state || '' = 'locked' AND {live("?3", "m.")}
     AND m.line IS NULL AND m.payload_id IS NULL AND m.failure_count = 0 AND m.dead_lettered_at = 0
 """
-_GIVEN: Final = "((SELECT ?1::text::jsonb) -> seq::text ->> {})"
+"""The SQL condition that the message `m` is plain and has a live lease in the queue."""
+_PG_ENTRY_ELEMENT: Final = "((SELECT ?1::text::jsonb) -> seq::text ->> {})"
+"""PostgreSQL's SQL for one element of this row's entry in parameter `?1`; see `COMPLETE`."""
 
 
-def _completed(result: str, timing: str) -> str:
-    return job_state.end_assignments("'completed'", "''", "?3", "0", "0", "?4", result, timing)
+def _completion_assignments(result: str, timing: str) -> str:
+    """Returns the SET clause that completes a job, given SQL for its result and its timing."""
+    return job_state.end_assignments(
+        phase="'completed'",
+        error="''",
+        now="?3",
+        canceled="0",
+        not_completed="0",
+        keep_flag="?4",
+        result=result,
+        timing=timing,
+    )
 
 
 COMPLETE: Final = Sql.write(
     f"""
     UPDATE mqlite_jobs
-       SET {_completed("CAST(json_extract(lease.value, '$[1]') AS BLOB)", "json_extract(lease.value, '$[2]')")}
+       SET {_completion_assignments("CAST(json_extract(lease.value, '$[1]') AS BLOB)", "json_extract(lease.value, '$[2]')")}
       FROM json_each(?1) AS lease
      WHERE mqlite_jobs.seq = CAST(lease.key AS INTEGER) AND {_PLAIN_JOB} AND EXISTS (
             SELECT 1 FROM mqlite_messages AS m
@@ -48,11 +70,11 @@ COMPLETE: Final = Sql.write(
     """,
     postgres=f"""
     WITH ended AS (
-        UPDATE mqlite_jobs SET {_completed(f"convert_to({_GIVEN.format(1)}, 'UTF8')", _GIVEN.format(2))}
+        UPDATE mqlite_jobs SET {_completion_assignments(f"convert_to({_PG_ENTRY_ELEMENT.format(1)}, 'UTF8')", _PG_ENTRY_ELEMENT.format(2))}
          WHERE seq = ANY (ARRAY(
             SELECT seq FROM mqlite_jobs WHERE {_PLAIN_JOB} AND seq = ANY (ARRAY(
                 SELECT seq FROM mqlite_messages AS m
-                 WHERE m.lock_token = {_GIVEN.format(0)} AND {_PLAIN_MESSAGE} AND seq = ANY (ARRAY(
+                 WHERE m.lock_token = {_PG_ENTRY_ELEMENT.format(0)} AND {_PLAIN_MESSAGE} AND seq = ANY (ARRAY(
                     SELECT seq FROM mqlite_jobs WHERE {_PLAIN_JOB}
                        AND seq = ANY (ARRAY(SELECT jsonb_object_keys(?1::text::jsonb)::bigint))))
                    AND EXISTS (
@@ -70,10 +92,17 @@ COMPLETE: Final = Sql.write(
     SELECT seq, job_id FROM ended
     """,
 )
-"""The PostgreSQL text also deletes the messages and writes the receipts. Read from the innermost
-query outwards, it finds the plain jobs, locks their messages, and then locks and rechecks the jobs.
-It skips rows that another transaction has locked; the caller completes those by the general
-path."""
+"""Completes the plain jobs among the given leases, and returns their sequence numbers and ids.
+
+- `?1`: a JSON object, `{seq: [lock token, result, timing]}`.
+- `?2`: the queue id.
+- `?3`: the current time.
+- `?4`: the result of `job_state.keep_arguments_flag`.
+
+The PostgreSQL text also deletes the messages and writes the receipts. Read from the innermost query
+outwards, it finds the plain jobs, locks their messages, and then locks and rechecks the jobs. It
+skips rows that another transaction has locked; the caller completes those jobs by the general path.
+"""
 
 
 def complete(
@@ -85,25 +114,28 @@ def complete(
 ) -> Steps[list[Lease]]:
     """Completes the leases that belong to plain jobs with no result or a short one, and returns
     those leases."""
-    given = {}
-    for lease in leases:
-        result, report = results.get(lease) or b"", reports.get(lease[0])
+    entries = {}
+    for seq, token in leases:
+        result, report = results.get((seq, token)) or b"", reports.get(seq)
         if job_results.is_short(result):
             timing = report and failure_history.timing(report)
-            given[lease[0]] = lease[1], result.decode() or None, timing
-    if not given:
+            entries[seq] = token, result.decode() or None, timing
+    if not entries:
         return []
-    keeps = yield from job_state.keep_arguments_flag(len(given))
-    statement = Statement(COMPLETE, (json.dumps(given), queue.id, now, keeps))
-    combines = yield COMBINES
-    rows = yield Last(statement) if combines else statement
-    done = [(seq, given[seq][0]) for seq, _ in rows]
-    if done and not combines:
-        digests = [(seq, receipts.digest(queue.id, seq, token, "completed")) for seq, token in done]
+    keep_flag = yield from job_state.keep_arguments_flag(len(entries))
+    statement = Statement(COMPLETE, (json.dumps(entries), queue.id, now, keep_flag))
+    # `COMBINES` is true if the store runs the PostgreSQL text, which does all the work by itself.
+    single_statement = yield COMBINES
+    rows = yield Last(statement) if single_statement else statement
+    completed = [(seq, entries[seq][0]) for seq, _ in rows]
+    if completed and not single_statement:
+        digests = [
+            (seq, receipts.digest(queue.id, seq, token, "completed")) for seq, token in completed
+        ]
         yield Many(
             receipts.INSERT_RECEIPT, [receipts.insert_parameters(*each, now) for each in digests]
         )
-        yield removal.delete_by_seq([seq for seq, _ in done])
+        yield removal.delete_by_seq([seq for seq, _ in completed])
     for _, job_id in rows:
         yield job_state.end_of(job_id)
-    return done
+    return completed

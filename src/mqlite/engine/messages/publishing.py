@@ -3,6 +3,15 @@
 A message with an idempotency key is published only once, for as long as any of its deliveries is
 stored. Its *terms*, which are the key and the requested time, are stored with a fingerprint of the
 message in the payload row that the deliveries share.
+
+Terms:
+- delivery: the copy of a message in one subscription's backing queue.
+- `Routes`: the subscriptions that each message matches. The caller may compute them in advance.
+- payload: a separate row for a message's body and properties, if they are large or shared.
+- backing queue: the queue that holds the messages of a subscription.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. After the commit, `Event` updates a metric.
 """
 
 from __future__ import annotations
@@ -37,7 +46,7 @@ _PAYLOAD_OF: Final = f"""
      WHERE d.message_id = ?1 AND d.message_id <> '' AND p.fingerprint IS NOT NULL
        AND {queue_exists("d")}
 """
-SELECT_KNOWN: Final = Sql.advisory(
+SELECT_EARLIER_PUBLICATION: Final = Sql.advisory(
     f"""
     SELECT p.id, p.fingerprint, p.scheduled_at {_PAYLOAD_OF.format(table="mqlite_messages")}
     UNION ALL
@@ -57,6 +66,7 @@ INTO_PAYLOADS: Final = Sql.write("""
     ) VALUES
 """)
 PAYLOAD: Final = "(?, ?, ?, ?, ?, ?)"
+"""The placeholders of one row for `INTO_PAYLOADS`."""
 TERMS: Final = """
     coalesce((
         SELECT CAST(json_array(
@@ -64,9 +74,9 @@ TERMS: Final = """
           FROM mqlite_payloads AS p WHERE p.id = payload_id AND p.scheduled_at IS NOT NULL), '')
 """
 """SQL for a publication's key, fingerprint, time and conflict count as a JSON array, or '' if it
-has no terms. `place_again` reads the array."""
-_terms: Final = attrgetter("idempotency_key", "delay_ms", "scheduled_at_ms")
-_NO_TERMS: Final = _terms(Publication())
+has no terms. `restore_content` reads the array."""
+_terms_of: Final = attrgetter("idempotency_key", "delay_ms", "scheduled_at_ms")
+_NO_TERMS: Final = _terms_of(Publication())
 _encoder: Final = msgspec.json.Encoder(order="deterministic")
 
 
@@ -119,7 +129,7 @@ def accept(
 ) -> list[Published]:
     """Validates the messages, and assigns an id to each that has none. Returns the results for a
     caller that does not wait for the write. Raises the errors that can be detected without the
-    database."""
+    database. `duplicate` is copied into each result; None means that it is not known yet."""
     send.check_messages(messages, max_bytes)
     if not topic.subscriptions:
         raise NoSubscription(f"topic {topic.name!r} has no subscription that would get the message")
@@ -132,7 +142,7 @@ def accept(
         if not message.message_id:
             key = message.idempotency_key
             message.message_id = message_id_of(topic.uuid, key) if key else new_uuid(now)
-        due = now if _terms(message) == _NO_TERMS else due_at(message, now)
+        due = now if _terms_of(message) == _NO_TERMS else due_at(message, now)
         accepted.append(Published(message.message_id, due, duplicate))
     return accepted
 
@@ -148,18 +158,18 @@ def _publish(
     topic = yield from existing_topic(name)
     now: int = yield NOW
     results = PublishResults(accept(topic, messages, max_bytes, now, duplicate=False))
-    due = [each.scheduled_at_ms for each in results]
+    due_times = [each.scheduled_at_ms for each in results]
     queues = yield from _fast_path_queues(topic, messages)
     if queues:
-        contents = yield from content.place(messages, [len(queues)] * len(messages))
+        contents = yield from content.store(messages, [len(queues)] * len(messages))
         for queue in queues:
             yield from send.insert(queue, messages, contents, send.SendTimes(now, now, 0))
         return results
-    new = yield from _screen(messages, results, all_or_none, caller_waits)
-    if new:
+    new_indexes = yield from _screen(messages, results, all_or_none, caller_waits)
+    if new_indexes:
         if routes is None or routes.topic != topic:
-            routes = route(topic, messages, now, due)
-        yield from _store(routes, messages, new, due, now)
+            routes = route(topic, messages, now, due_times)
+        yield from _store(routes, messages, new_indexes, due_times, now)
     return results
 
 
@@ -167,7 +177,7 @@ def _fast_path_queues(topic: Topic, messages: Sequence[Publication]) -> Steps[li
     """Returns the backing queues if the fast path applies: no filter, terms or deduplication is
     involved, so every subscription gets every message immediately. Otherwise returns an empty
     list."""
-    if topic.filtered or set(map(_terms, messages)) != {_NO_TERMS}:
+    if topic.filtered or set(map(_terms_of, messages)) != {_NO_TERMS}:
         return []
     queues: list[Queue] = []
     for subscription in topic.subscriptions:
@@ -187,38 +197,39 @@ def _screen(
     With `all_or_none`, it raises DedupConflict for a conflict with a stored message, and
     InvalidArgument for a conflict within the call.
     """
-    new: list[int] = []
+    new_indexes: list[int] = []
     conflicts: dict[int, DedupConflict] = {}
-    first: dict[str, tuple[bytes, int]] = {}
+    first_in_call: dict[str, tuple[bytes, int]] = {}
     for index, message in enumerate(messages):
         if not message.idempotency_key:
-            new.append(index)
+            new_indexes.append(index)
             continue
         fingerprint = _fingerprint(message)
-        if message.message_id in first:
-            known, at = first[message.message_id]
-            if fingerprint != known and all_or_none:
+        if message.message_id in first_in_call:
+            # An earlier message of this call has the same key.
+            earlier_fingerprint, scheduled_at = first_in_call[message.message_id]
+            if fingerprint != earlier_fingerprint and all_or_none:
                 raise InvalidArgument(
                     f"messages[{index}].idempotency_key is also used by another message in this call"
                 )
         else:
-            found = yield Statement(SELECT_KNOWN, (message.message_id,))
-            if not found:
-                first[message.message_id] = fingerprint, results[index].scheduled_at_ms
-                new.append(index)
+            stored = yield Statement(SELECT_EARLIER_PUBLICATION, (message.message_id,))
+            if not stored:
+                first_in_call[message.message_id] = fingerprint, results[index].scheduled_at_ms
+                new_indexes.append(index)
                 continue
-            payload_id, known, at = found[0]
-            if fingerprint != known:
+            payload_id, earlier_fingerprint, scheduled_at = stored[0]
+            if fingerprint != earlier_fingerprint:
                 if all_or_none:
                     raise _conflict()
                 if not caller_waits:
                     yield Statement(COUNT_CONFLICT, (payload_id,))
-        if fingerprint == known:
-            results[index] = Published(message.message_id, at, True)
+        if fingerprint == earlier_fingerprint:
+            results[index] = Published(message.message_id, scheduled_at, True)
         else:
             conflicts[index] = _conflict()
     results.conflicts = conflicts
-    return new
+    return new_indexes
 
 
 def _conflict() -> DedupConflict:
@@ -229,79 +240,88 @@ def _fingerprint(message: Publication) -> bytes:
     """Returns a digest that decides whether two publications with one key are equal. It ignores
     tracing properties, which differ between retries."""
     if not TRACE_PROPERTIES.isdisjoint(message.properties):
-        own = {k: v for k, v in message.properties.items() if k not in TRACE_PROPERTIES}
-        message = msgspec.structs.replace(message, properties=own)
+        without_tracing = {k: v for k, v in message.properties.items() if k not in TRACE_PROPERTIES}
+        message = msgspec.structs.replace(message, properties=without_tracing)
     return blake2b(_encoder.encode(message), digest_size=16).digest()
 
 
 def _store(
-    routes: Routes, messages: Sequence[Publication], new: Sequence[int], due: list[int], now: int
+    routes: Routes,
+    messages: Sequence[Publication],
+    new_indexes: Sequence[int],
+    due_times: list[int],
+    now: int,
 ) -> Steps[None]:
-    wanted = set(new)
-    deliveries = dict.fromkeys(new, 0)
-    admitted: list[tuple[Queue, dedup.Screened]] = []
+    """Inserts the deliveries of the new messages into the queues that `routes` selects, and reports
+    filter errors. `due_times` has the time at which each message becomes visible."""
+    new_set = set(new_indexes)
+    delivery_counts = dict.fromkeys(new_indexes, 0)
+    screened_by_queue: list[tuple[Queue, dedup.Screened]] = []
     for failure in routes.failures:
         yield failure
-        yield Event(send.FAILURES[failure.stage], failure.queue_id, failure.number)
+        yield Event(send.FILTER_FAILURE_EVENTS[failure.stage], failure.queue_id, failure.number)
     for subscription, accepted in routes.accepted:
         queue: Queue = yield QueueById(subscription.queue_id)
-        indexes = [index for index in accepted if index in wanted]
+        indexes = [index for index in accepted if index in new_set]
         send.check_groups(queue, [messages[index] for index in indexes])
         screened = yield from dedup.screen(queue, messages, indexes, now)
-        admitted.append((queue, screened))
+        screened_by_queue.append((queue, screened))
         for index in screened.new:
-            deliveries[index] += 1
-    contents = yield from _place(messages, deliveries, due)
-    for queue, screened in admitted:
+            delivery_counts[index] += 1
+    contents = yield from _store_contents(messages, delivery_counts, due_times)
+    for queue, screened in screened_by_queue:
         seqs: dict[int, int] = {}
         by_time: dict[int, list[int]] = {}
         for index in screened.new:
-            by_time.setdefault(due[index], []).append(index)
-        for at, same in by_time.items():
+            by_time.setdefault(due_times[index], []).append(index)
+        for at, same_time in by_time.items():
             times = send.SendTimes(now, at, 0)
-            keys = yield from send.insert(
+            new_seqs = yield from send.insert(
                 queue,
-                [messages[index] for index in same],
-                [contents[index] for index in same],
+                [messages[index] for index in same_time],
+                [contents[index] for index in same_time],
                 times,
             )
-            seqs.update(zip(same, keys, strict=True))
+            seqs.update(zip(same_time, new_seqs, strict=True))
         yield from dedup.remember(queue, screened, seqs, now)
 
 
-def _place(
-    messages: Sequence[Publication], deliveries: dict[int, int], due: list[int]
+def _store_contents(
+    messages: Sequence[Publication], delivery_counts: dict[int, int], due_times: list[int]
 ) -> Steps[dict[int, Content]]:
     """Stores the content of the messages that have deliveries, and returns its columns by index. A
     message with terms always gets a payload row, which holds them."""
-    delivered = [index for index, number in deliveries.items() if number]
-    plain = [index for index in delivered if _terms(messages[index]) == _NO_TERMS]
-    placed = yield from content.place(
-        [messages[index] for index in plain], [deliveries[index] for index in plain]
+    delivered = [index for index, number in delivery_counts.items() if number]
+    without_terms = [index for index in delivered if _terms_of(messages[index]) == _NO_TERMS]
+    stored = yield from content.store(
+        [messages[index] for index in without_terms],
+        [delivery_counts[index] for index in without_terms],
     )
-    contents = dict(zip(plain, placed, strict=True))
+    contents = dict(zip(without_terms, stored, strict=True))
     if with_terms := [index for index in delivered if index not in contents]:
         rows: list[Row] = []
         for index in with_terms:
             message, key = messages[index], messages[index].idempotency_key or None
-            rows.append(_payload(message, key, key and _fingerprint(message), due[index], None))
+            rows.append(
+                _payload_row(message, key, key and _fingerprint(message), due_times[index], None)
+            )
         ids: list[int] = yield Insert(INTO_PAYLOADS, PAYLOAD, rows)
         contents.update((index, (id_, "", b"")) for index, id_ in zip(with_terms, ids, strict=True))
     return contents
 
 
-def _payload(message: OutMessage | MessageData, *terms: Any) -> Row:
+def _payload_row(message: OutMessage | MessageData, *terms: Any) -> Row:
     return (message.body, encode_properties(message.properties), *terms)
 
 
-def place_again(message: MessageData, terms: str) -> Steps[Content]:
+def restore_content(message: MessageData, terms: str) -> Steps[Content]:
     """Stores the content and `TERMS` of a deleted message that is being restored. If another
     delivery of it is still stored, the two share that payload again."""
-    key, digits, scheduled_at, conflicts = json.loads(terms)
-    fingerprint = bytes.fromhex(digits) if digits else None
-    known = yield Statement(SELECT_KNOWN, (message.message_id,))
-    if known and known[0][1] == fingerprint:
-        return known[0][0], "", b""
-    row = _payload(message, key, fingerprint, scheduled_at, conflicts)
+    key, fingerprint_hex, scheduled_at, conflicts = json.loads(terms)
+    fingerprint = bytes.fromhex(fingerprint_hex) if fingerprint_hex else None
+    earlier = yield Statement(SELECT_EARLIER_PUBLICATION, (message.message_id,))
+    if earlier and earlier[0][1] == fingerprint:
+        return earlier[0][0], "", b""
+    row = _payload_row(message, key, fingerprint, scheduled_at, conflicts)
     [id_] = yield Insert(INTO_PAYLOADS, PAYLOAD, [row])
     return id_, "", b""

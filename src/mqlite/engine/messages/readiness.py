@@ -1,4 +1,8 @@
-"""Finds out which of many queues have a message to claim, in one statement."""
+"""Finds out which of many queues have a message to claim, in one statement.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
+"""
 
 from __future__ import annotations
 
@@ -24,10 +28,14 @@ SELECT_NEXT: Final = Sql.no_lock("""
       FROM mqlite_queues AS q
      WHERE q.name IN (SELECT value FROM json_each(?)) AND q.deleted_at IS NULL
 """)
+"""Selects each named queue, whether it or its topic is paused, and its next claimable message as
+"<sequence number>.<delivery count>". `head = 1` excludes messages that wait behind another in a
+FIFO group. Parameters: the current time and the names."""
 
 
 class QueueState(NamedTuple):
-    """`next` identifies the delivery that a claim would get; it is empty if there is none."""
+    """A queue and its next delivery. `next` is a text that identifies the delivery that a claim
+    would get, and is empty if there is none."""
 
     id: int
     name: str
@@ -49,6 +57,8 @@ def queue_states(names: Sequence[str]) -> Steps[list[QueueState]]:
     now: int = yield NOW
     rows = yield Statement(SELECT_NEXT, (now, json.dumps(names)))
     return [
-        QueueState(id_, name, max_deliveries, "" if paused or topic_paused else first or "")
-        for id_, name, max_deliveries, paused, topic_paused, first in rows
+        QueueState(
+            id_, name, max_deliveries, "" if paused or topic_paused else (next_delivery or "")
+        )
+        for id_, name, max_deliveries, paused, topic_paused, next_delivery in rows
     ]

@@ -6,6 +6,15 @@ Terms that this module uses:
 - standby: a job that must get a slot of its limit before it can be claimed; see
   `state/admission.py`.
 - follow-up: work that an earlier transaction postponed; see `state/follow_ups.py`.
+- `reserve`: a callback that reserves memory for this many bytes before they are read, or raises.
+- `final`: no statement follows the claim in this operation.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it.
+`REPEATABLE` lets the store rerun an operation whose commit has an unknown outcome. `UNLOCKED` is
+true while the store tries an operation without the database's write lock. After the commit, `Ready`
+wakes receivers, `Due` sets a maintenance timer and `Event` updates a metric. `start()` runs another
+operation within the current transaction.
 """
 
 from __future__ import annotations
@@ -63,15 +72,17 @@ _READY: Final = """
     queue_id = ? AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > ?)
     ORDER BY priority DESC, sort_at, seq
 """
+"""A queue's claimable messages, in claim order. Parameters: the queue id and the current time."""
 ANY_READY: Final = Sql.no_lock(f"SELECT 1 FROM mqlite_messages WHERE {_READY} LIMIT 1")
-_MORE: Final = """
+_MORE_READY: Final = """
     EXISTS (SELECT 1 FROM mqlite_messages AS other INDEXED BY mqlite_messages_ready
              WHERE other.queue_id = mqlite_messages.queue_id AND other.state = 'active'
                AND other.head = 1 AND other.seq <> mqlite_messages.seq)
 """
 """Whether other claimable messages remain. This is reliable only for the last row that a statement
 changes, so callers require it of all returned rows."""
-_LOCKED: Final = f"{columns.CLAIMED}, sort_at, visible_at"
+_RETURNED_COLUMNS: Final = f"{columns.CLAIMED}, sort_at, visible_at"
+"""The columns that a claim returns for each message that it locks."""
 _PG_READY: Final = """
     queue_id = $3 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $4)
     AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $3 AND paused = 0 AND deleted_at IS NULL)
@@ -80,8 +91,8 @@ _PG_READY: Final = """
          WHERE s.queue_id = $3 AND t.paused = 1)
     ORDER BY priority DESC, sort_at, seq
 """
-"""This checks for a pause in SQL, because the claiming process's cached settings may be out of
-date."""
+"""`_READY` for PostgreSQL. This checks for a pause in SQL, because the claiming process's cached
+settings may be out of date."""
 _PG_MORE: Final = """
     (SELECT count(*) FROM (
         SELECT 1 FROM mqlite_messages WHERE {queue} AND state = 'active' AND head = 1
@@ -97,6 +108,8 @@ _PG_FIT: Final = """
               FROM next) AS summed
          WHERE before < {budget} AND NOT EXISTS (SELECT FROM next WHERE standby = 1))
 """
+"""Defines `fit`: the candidates in `next` that fit into one response, or none if any is a
+standby."""
 _PG_IS_FIT: Final = "seq = ANY (ARRAY(SELECT place FROM fit))"
 """This uses an array instead of a join. The planner cannot know how few rows `fit` has, so a join
 might scan the whole table."""
@@ -105,7 +118,7 @@ CLAIM_ONE: Final = Sql.write(
     UPDATE mqlite_messages
        SET state = 'locked', locked_until = ?, lock_token = ?, delivery_count = delivery_count + 1
      WHERE seq = (SELECT seq FROM mqlite_messages WHERE {_READY} LIMIT 1) AND standby = 0
-    RETURNING {_LOCKED}, {_MORE}
+    RETURNING {_RETURNED_COLUMNS}, {_MORE_READY}
     """,
     postgres=f"""
     WITH fit AS MATERIALIZED (
@@ -113,11 +126,13 @@ CLAIM_ONE: Final = Sql.write(
     UPDATE mqlite_messages
        SET state = 'locked', locked_until = $1, lock_token = $2, delivery_count = delivery_count + 1
      WHERE {_PG_IS_FIT} AND standby = 0
-    RETURNING {_LOCKED}, {_PG_MORE.format(queue="queue_id = $3", limit="1")}
+    RETURNING {_RETURNED_COLUMNS}, {_PG_MORE.format(queue="queue_id = $3", limit="1")}
     """,
     lease=True,
 )
-_FIT_OF: Final = f"""(
+"""Locks the next message. Parameters: the lease's deadline, its token, the queue id and the current
+time."""
+_BATCH_TEMPLATE: Final = f"""(
     SELECT seq, size FROM (
         SELECT seq, size, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS before,
                max(standby) OVER () AS obstructed
@@ -128,9 +143,11 @@ _FIT_OF: Final = f"""(
 """
 """Selects the ready messages that fit into one response, including the one that crosses the size
 limit. It selects none if one of them is a standby; see `_resolve_obstacles`."""
-_FIT: Final = _FIT_OF.format(size=SIZE)
-MEASURE: Final = Sql.no_lock(f"SELECT coalesce(sum(size), 0) FROM {_FIT}")
-_LOCK: Final = """
+_BATCH: Final = _BATCH_TEMPLATE.format(size=SIZE)
+MEASURE: Final = Sql.no_lock(f"SELECT coalesce(sum(size), 0) FROM {_BATCH}")
+"""Selects the total size of the batch that a claim would get. Parameters: the queue id, the current
+time, and the most messages and bytes."""
+_SET_LEASE: Final = """
        SET state = 'locked', locked_until = ?, lock_token = ? || printf('%08x', seq & 0xffffffff),
            delivery_count = delivery_count + 1
 """
@@ -138,8 +155,8 @@ _LOCK: Final = """
 holds another token of the same batch could guess it."""
 CLAIM: Final = Sql.write(
     f"""
-    UPDATE mqlite_messages {_LOCK} WHERE seq IN (SELECT seq FROM {_FIT})
-    RETURNING {_LOCKED}, {_MORE}
+    UPDATE mqlite_messages {_SET_LEASE} WHERE seq IN (SELECT seq FROM {_BATCH})
+    RETURNING {_RETURNED_COLUMNS}, {_MORE_READY}
     """,
     postgres=f"""
     WITH next AS MATERIALIZED (
@@ -150,14 +167,15 @@ CLAIM: Final = Sql.write(
        SET state = 'locked', locked_until = $1, lock_token = $2 || lpad(to_hex(seq & 4294967295), 8, '0'),
            delivery_count = delivery_count + 1
      WHERE {_PG_IS_FIT}
-    RETURNING {_LOCKED}, {_PG_MORE.format(queue="queue_id = $3", limit="$5")}
+    RETURNING {_RETURNED_COLUMNS}, {_PG_MORE.format(queue="queue_id = $3", limit="$5")}
     """,
     lease=True,
 )
+"""Locks a batch. Parameters: the deadline and the token prefix, followed by those of `MEASURE`."""
 LOCK: Final = Sql.write(
     f"""
-    UPDATE mqlite_messages {_LOCK} WHERE seq IN (SELECT value FROM json_each(?))
-    RETURNING {_LOCKED}
+    UPDATE mqlite_messages {_SET_LEASE} WHERE seq IN (SELECT value FROM json_each(?))
+    RETURNING {_RETURNED_COLUMNS}
     """,
     lease=True,
 )
@@ -173,8 +191,8 @@ statement's batch, because the follower may be the next to take."""
 TAKE: Final = Sql.write(
     f"""
     DELETE FROM mqlite_messages
-     WHERE seq IN (SELECT seq FROM {_FIT_OF.format(size=SIZE_OR_END)})
-    RETURNING {restoring.TAKEN}, {REF}, {_MORE}
+     WHERE seq IN (SELECT seq FROM {_BATCH_TEMPLATE.format(size=SIZE_OR_END)})
+    RETURNING {restoring.TAKEN}, {REF}, {_MORE_READY}
     """,
     postgres=f"""
     WITH next AS MATERIALIZED (
@@ -185,11 +203,14 @@ TAKE: Final = Sql.write(
     RETURNING {restoring.TAKEN}, {REF}, {_PG_MORE.format(queue="queue_id = $1", limit="$3")}
     """,
 )
+"""Deletes and returns a batch, for receive-and-delete. It has the parameters of `MEASURE`."""
 SELECT_OBSTACLES: Final = Sql.no_lock(f"""
     SELECT (SELECT max(standby) FROM (
                 SELECT standby FROM mqlite_messages WHERE {_READY} LIMIT ?) AS ready),
            (SELECT id FROM mqlite_follow_ups WHERE due_at <= ? ORDER BY due_at LIMIT 1)
 """)
+"""Selects whether any of the next messages is a standby (NULL if there are no messages), and the id
+of a due follow-up."""
 LOCK_FIRST: Final = Sql.skip_locked(
     f"SELECT seq, standby FROM mqlite_messages WHERE {_READY} LIMIT ?"
 )
@@ -198,7 +219,7 @@ SELECT_DEFERRED: Final = Sql.for_update(f"""
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'deferred'
        AND coalesce({job_state.PHASE}, 'open') = 'open'
 """)
-_PRIORITY: Final = MessageData.__struct_fields__.index("priority")
+_PRIORITY_INDEX: Final = MessageData.__struct_fields__.index("priority")
 UNLIMITED_DELIVERIES: Final = 1_000_000
 """A queue with a delivery limit this high, such as a task queue, ignores `max_last`. Its messages
 practically never reach their last delivery, and the check would cost the two extra round trips of a
@@ -206,7 +227,7 @@ transaction."""
 _MAX_TRIES: Final = 100
 """The most tries of one claim. It bounds the transaction if the claim keeps meeting standbys that
 get no slot."""
-_VISIBLE_AT: Final = columns.WIDTH + 1
+_VISIBLE_AT_INDEX: Final = columns.WIDTH + 1
 
 
 ClaimCallback = Callable[[ClaimedMessages], object]
@@ -253,6 +274,7 @@ def claim(
         # This receiver may have been woken for a message that it does not take, so wake another.
         yield Ready(queue.id, 1)
         return claimed
+    # If every delivery is a last one, `max_last` is simply a limit on the batch.
     if max_last is not None and queue.config.max_delivery_count == 1:
         limit, max_last = min(limit, max_last), None
     elif queue.config.max_delivery_count >= UNLIMITED_DELIVERIES:
@@ -271,15 +293,15 @@ def claim(
     token = worker_leases.marked(token) if worker else token
     final = not attempt_id and max_last is None
     lock = _lock_one if limit == 1 else partial(_lock_several, limit=limit)
-    for round_ in range(_MAX_TRIES):
+    for try_number in range(_MAX_TRIES):
         if mode == "receive_and_delete":
-            yield from _take(queue, claimed, limit, now, reserve)
+            yield from _receive_and_delete(queue, claimed, limit, now, reserve)
         else:
             yield from lock(queue, claimed, now, until, reserve, token, final)
         if claimed:
             break
         claimant = standbys.Claimant(worker, served_queues, strict_order)
-        if not (yield from _resolve_obstacles(queue, limit, now, claimant, round_, final)):
+        if not (yield from _resolve_obstacles(queue, limit, now, claimant, try_number, final)):
             break
     else:
         claimed.more = True
@@ -295,24 +317,24 @@ def claim(
 
 
 def _resolve_obstacles(
-    queue: Queue, limit: int, now: int, claimant: standbys.Claimant, round_: int, final: bool
+    queue: Queue, limit: int, now: int, claimant: standbys.Claimant, try_number: int, final: bool
 ) -> Steps[bool]:
     """Handles the reasons for which a claim may have taken nothing: it resolves the standbys that
     blocked it, or runs follow-ups that may make messages claimable. Returns whether to try
     again."""
     check = Statement(SELECT_OBSTACLES, (queue.id, now, limit, now))
-    [(standby, follow_up)] = yield Last(check) if final and not round_ else check
+    [(standby, follow_up_id)] = yield Last(check) if final and not try_number else check
     if standby:
         rows = yield Statement(LOCK_FIRST, (queue.id, now, limit))
         if seqs := [seq for seq, marked in rows if marked]:
             yield from standbys.take_over(queue, seqs, limit, claimant)
             return True
-    if round_:
+    if try_number:
         return False
-    if follow_up:
+    if follow_up_id:
         yield from follow_up_runner.run_due(waits=True).start()
     # Another transaction may have run the follow-ups since the claim, and left a message ready.
-    return follow_up is not None or standby is not None
+    return follow_up_id is not None or standby is not None
 
 
 def _limit_last_deliveries(
@@ -320,14 +342,14 @@ def _limit_last_deliveries(
 ) -> Steps[None]:
     """Cuts the batch so that at most `max_last` messages are on their last delivery, and releases the
     rest. This is rarely needed, so the claim's statement does not check it."""
-    last = [
-        place
-        for place, message in enumerate(claimed)
+    last_indexes = [
+        index
+        for index, message in enumerate(claimed)
         if retries.was_last_delivery(queue, message.delivery_count, message.failure_count, 1)
     ]
-    if len(last) > max_last:
-        yield from lease_expiry.release(queue, claimed.leases()[last[max_last] :], now)
-        del claimed[last[max_last] :]
+    if len(last_indexes) > max_last:
+        yield from lease_expiry.release(queue, claimed.leases()[last_indexes[max_last] :], now)
+        del claimed[last_indexes[max_last] :]
 
 
 def _lock_one(
@@ -342,11 +364,11 @@ def _lock_one(
     """Claims one message. It calls `reserve` only after reading the body, because one body is small
     enough. `final` means that no statement follows."""
     claim = Statement(CLAIM_ONE, (until, token, queue.id, now))
-    found: list[Row] = yield Last(claim) if final and reserve is None else claim
-    if found:
-        claimed.more = bool(found[0][-1])
-        claimed.append(columns.message(found[0]))
-        claimed.visible_at[found[0][0]] = found[0][_VISIBLE_AT]
+    rows: list[Row] = yield Last(claim) if final and reserve is None else claim
+    if rows:
+        claimed.more = bool(rows[0][-1])
+        claimed.append(columns.message(rows[0]))
+        claimed.visible_at[rows[0][0]] = rows[0][_VISIBLE_AT_INDEX]
         if reserve is not None:
             reserve(size_of(claimed[0]))
         yield Due(LOCK_DUE, until)
@@ -366,83 +388,85 @@ def _lock_several(
     *,
     limit: int,
 ) -> Steps[None]:
-    first = (queue.id, now, limit, RESPONSE_BODY_BYTES)
+    batch_parameters = (queue.id, now, limit, RESPONSE_BODY_BYTES)
     if reserve is not None:
-        reserve(int((yield Statement(MEASURE, first))[0][0]))
-    claim = Statement(CLAIM, (until, token[:-8], *first))
-    found: list[Row] = yield Last(claim) if final else claim
-    if found:
-        _sort(found)
-        claimed.more = all(map(itemgetter(-1), found))
-        claimed.extend(map(columns.message, found))
-        claimed.visible_at = {row[0]: row[_VISIBLE_AT] for row in found}
+        reserve(int((yield Statement(MEASURE, batch_parameters))[0][0]))
+    # SQL replaces the token's last eight characters with the sequence number.
+    claim = Statement(CLAIM, (until, token[:-8], *batch_parameters))
+    rows: list[Row] = yield Last(claim) if final else claim
+    if rows:
+        _sort_in_claim_order(rows)
+        claimed.more = all(map(itemgetter(-1), rows))
+        claimed.extend(map(columns.message, rows))
+        claimed.visible_at = {row[0]: row[_VISIBLE_AT_INDEX] for row in rows}
         yield Due(LOCK_DUE, until)
-        yield from _count(queue, claimed)
+        yield from _count_deliveries(queue, claimed)
 
 
-def _sort(rows: list[Row]) -> None:
+def _sort_in_claim_order(rows: list[Row]) -> None:
     """Sorts rows into claim order: by priority, then `sort_at`, then sequence number."""
     rows.sort(key=itemgetter(0))
     rows.sort(key=itemgetter(columns.WIDTH))
-    rows.sort(key=itemgetter(_PRIORITY), reverse=True)
+    rows.sort(key=itemgetter(_PRIORITY_INDEX), reverse=True)
 
 
-def _lock(
+def _lock_by_seq(
     queue: Queue, claimed: ClaimedMessages, seqs: Sequence[int], until: int, remote: bool
 ) -> Steps[None]:
     """Locks these messages, and adds them to `claimed` in the given order."""
     if not seqs:
         return
     token = lease_expiry.new_token(None if remote else (yield HOLDER))[:-8]
-    found = yield Statement(LOCK, (until, token, json.dumps(seqs)))
-    locked = {message.seq_number: message for message in map(columns.message, found)}
+    rows = yield Statement(LOCK, (until, token, json.dumps(seqs)))
+    locked = {message.seq_number: message for message in map(columns.message, rows)}
     claimed.extend(locked[seq] for seq in seqs)
-    claimed.visible_at = {row[0]: row[_VISIBLE_AT] for row in found}
+    claimed.visible_at = {row[0]: row[_VISIBLE_AT_INDEX] for row in rows}
     yield Due(LOCK_DUE, until)
-    yield from _count(queue, claimed)
+    yield from _count_deliveries(queue, claimed)
 
 
-def _count(queue: Queue, delivered: Sequence[MessageData]) -> Steps[None]:
+def _count_deliveries(queue: Queue, delivered: Sequence[MessageData]) -> Steps[None]:
     yield Event("delivered", queue.id, len(delivered))
     redelivered = sum([message.delivery_count > 1 for message in delivered])
     if redelivered:
         yield Event("redelivered", queue.id, redelivered)
 
 
-def _take(
-    queue: Queue, taken: ClaimedMessages, limit: int, now: int, reserve: ReserveMemory | None
+def _receive_and_delete(
+    queue: Queue, claimed: ClaimedMessages, limit: int, now: int, reserve: ReserveMemory | None
 ) -> Steps[None]:
     """Implements receive-and-delete. Deleting a FIFO group's head promotes the next message, so
     this repeats until the batch is full. A batch can thus hold several messages of one group, in
     order."""
-    budget, spare, size = RESPONSE_BODY_BYTES, 0, limit
-    while size and budget > 0:
-        first = (queue.id, now, size, budget)
+    bytes_left, unused_reservation, batch_size = RESPONSE_BODY_BYTES, 0, limit
+    while batch_size and bytes_left > 0:
+        batch_parameters = (queue.id, now, batch_size, bytes_left)
         if reserve is not None:
-            wanted = int((yield Statement(MEASURE, first))[0][0])
-            reserve(max(wanted - spare, 0))
-            spare = max(wanted, spare)
-        rows: list[Row] = yield Statement(TAKE, first)
-        _sort(rows)
+            batch_bytes = int((yield Statement(MEASURE, batch_parameters))[0][0])
+            reserve(max(batch_bytes - unused_reservation, 0))
+            unused_reservation = max(batch_bytes, unused_reservation)
+        rows: list[Row] = yield Statement(TAKE, batch_parameters)
+        _sort_in_claim_order(rows)
         refs = [MessageRef(*row[restoring.WIDTH : -1]) for row in rows]
-        deleted = [restoring.taken(row) for row in rows]
+        deleted = [restoring.taken_from_row(row) for row in rows]
         yield from restoring.keep_keys(queue, deleted, refs, now)
         yield from removal.clean_up_after_delete(queue.id, refs)
-        if of_jobs := [each.message for each in deleted if each.message.job_id]:
-            kept = [
-                (m.delivery_count, m.body[: MAX_ARGUMENT_BYTES + 1], m.seq_number) for m in of_jobs
+        if job_messages := [each.message for each in deleted if each.message.job_id]:
+            job_rows = [
+                (m.delivery_count, m.body[: MAX_ARGUMENT_BYTES + 1], m.seq_number)
+                for m in job_messages
             ]
-            yield Many(job_state.COPY_ATTEMPTS, kept)
+            yield Many(job_state.COPY_ATTEMPTS, job_rows)
             yield from removal.end_jobs(refs, "completed")
-        taken.taken += deleted
-        taken.extend(each.message for each in deleted)
-        taken.more = bool(rows) and all(row[-1] for row in rows)
-        used = sum([size_of(each.message) for each in deleted])
-        budget, spare = budget - used, spare - used
-        size = min(limit - len(taken), 2 * len(rows))
-    if taken:
-        yield from _count(queue, taken)
-        yield Event("receive_deleted", queue.id, len(taken))
+        claimed.taken += deleted
+        claimed.extend(each.message for each in deleted)
+        claimed.more = bool(rows) and all(row[-1] for row in rows)
+        used_bytes = sum([size_of(each.message) for each in deleted])
+        bytes_left, unused_reservation = bytes_left - used_bytes, unused_reservation - used_bytes
+        batch_size = min(limit - len(claimed), 2 * len(rows))
+    if claimed:
+        yield from _count_deliveries(queue, claimed)
+        yield Event("receive_deleted", queue.id, len(claimed))
 
 
 @operation()
@@ -476,6 +500,6 @@ def receive_deferred(
     claimed.deferred = True
     until = now + queue.config.lock_duration_ms
     for portion in portions(deferred[:fitting]):
-        yield from _lock(queue, claimed, portion, until, remote)
+        yield from _lock_by_seq(queue, claimed, portion, until, remote)
     claimed.truncated = fitting < len(deferred)
     return claimed

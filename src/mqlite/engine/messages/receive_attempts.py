@@ -3,6 +3,14 @@ another.
 
 A record stores the sequence numbers and lock tokens of the batch. It stores whole messages only for
 receive-and-delete, whose rows no longer exist.
+
+Terms:
+- `Taken`: a message that a receive-and-delete removed, with what is needed to restore it.
+- `answer`: the column that holds the encoded `ReceiveAttempt`.
+- `Lease`: a claimed message's sequence number and lock token.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -32,6 +40,8 @@ SELECT_ATTEMPT: Final = Sql.advisory(
     """,
     key=LockKey((0, 1), kind="engine"),
 )
+"""Finds an unexpired record. On PostgreSQL it first takes a lock named after parameters 0 and 1,
+the queue id and attempt id, so that a retry waits for the first request."""
 SELECT_STILL_LOCKED: Final = Sql.no_lock(f"""
     SELECT {columns.CLAIMED} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
@@ -42,7 +52,7 @@ RECORD: Final = Sql.write("""
     VALUES (?, ?, ?, ?, ?) ON CONFLICT (queue_id, attempt_id) DO UPDATE
        SET mode = excluded.mode, answer = excluded.answer, expires_at = excluded.expires_at
 """)
-REPEATED: Final = Sql.write("""
+UPDATE_RECORD: Final = Sql.write("""
     UPDATE mqlite_attempts SET answer = ? WHERE queue_id = ? AND attempt_id = ?
 """)
 FORGET: Final = Sql.write("DELETE FROM mqlite_attempts WHERE queue_id = ? AND attempt_id = ?")
@@ -63,19 +73,19 @@ class ReceiveAttempt(msgspec.Struct, array_like=True):
 
 
 _encode: Final = msgspec.msgpack.encode
-_attempts: Final = msgspec.msgpack.Decoder(ReceiveAttempt)
+_decoder: Final = msgspec.msgpack.Decoder(ReceiveAttempt)
 
 
-def _decode(mode: ReceiveMode, stored: bytes) -> ReceiveAttempt:
+def _decode(mode: ReceiveMode, encoded: bytes) -> ReceiveAttempt:
     try:
-        return _attempts.decode(stored)
+        return _decoder.decode(encoded)
     except msgspec.ValidationError:
         # Up to migration 2, a record was a bare list. That format must stay readable, because the
         # restart for an upgrade is exactly when clients retry their receives.
         if mode == "receive_and_delete":
-            messages = msgspec.msgpack.decode(stored, type=list[MessageData])
+            messages = msgspec.msgpack.decode(encoded, type=list[MessageData])
             return ReceiveAttempt(b"", taken=[Taken(each, 0, 0, 0, 0) for each in messages])
-        claims = msgspec.msgpack.decode(stored)
+        claims = msgspec.msgpack.decode(encoded)
         return ReceiveAttempt(b"", locked=[(seq, token) for seq, token, *_ in claims])
 
 
@@ -89,30 +99,30 @@ def replay(
     the earlier receive used another mode.
     """
     for key in stored_keys(attempt_id):
-        if found := (yield Statement(SELECT_ATTEMPT, (queue.id, key, now))):
+        if rows := (yield Statement(SELECT_ATTEMPT, (queue.id, key, now))):
             break
     else:
         return False
-    recorded, stored = found[0]
-    if recorded != mode:
+    recorded_mode, encoded = rows[0]
+    if recorded_mode != mode:
         raise InvalidArgument(
-            f"attempt {claimed.attempt_id!r} was made in {recorded} mode, not in {mode}"
+            f"attempt {claimed.attempt_id!r} was made in {recorded_mode} mode, not in {mode}"
         )
-    attempt = _decode(recorded, stored)
+    attempt = _decode(recorded_mode, encoded)
     claimed.replayed = True
     if not attempt.repeated:
         attempt.repeated = True
-        yield Statement(REPEATED, (_encode(attempt), queue.id, key))
+        yield Statement(UPDATE_RECORD, (_encode(attempt), queue.id, key))
     if attempt.taken:
         claimed.extend(each.message for each in attempt.taken)
         return True
     seqs = json.dumps([seq for seq, _ in attempt.locked])
-    locked = yield Statement(SELECT_STILL_LOCKED, (seqs, queue.id, now))
-    held = {
+    locked_rows = yield Statement(SELECT_STILL_LOCKED, (seqs, queue.id, now))
+    by_lease = {
         (message.seq_number, message.lock_token): message
-        for message in map(columns.message, locked)
+        for message in map(columns.message, locked_rows)
     }
-    claimed.extend(held[lease] for lease in attempt.locked if lease in held)
+    claimed.extend(by_lease[lease] for lease in attempt.locked if lease in by_lease)
     return True
 
 
@@ -128,8 +138,8 @@ def record(queue: Queue, claimed: ClaimedMessages, mode: ReceiveMode, now: int) 
 
 def find(queue: Queue, attempt_id: str, now: int) -> Steps[ReceiveAttempt | None]:
     """Returns the unexpired record of an attempt id, or None."""
-    found = yield Statement(SELECT_ATTEMPT, (queue.id, attempt_id, now))
-    return _decode(*found[0]) if found else None
+    rows = yield Statement(SELECT_ATTEMPT, (queue.id, attempt_id, now))
+    return _decode(*rows[0]) if rows else None
 
 
 def forget(queue: Queue, attempt_id: str) -> Steps[None]:

@@ -1,4 +1,15 @@
-"""Renews the lease of one message, or those of a batch."""
+"""Renews the lease of one message, or those of a batch.
+
+Terms:
+- worker's lease: a lease whose token has a worker's mark (`is_marked`). It stays live after its
+  deadline, until it is reclaimed.
+- `Lease`: a claimed message's sequence number and lock token.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it. After the
+commit, `Due` sets a maintenance timer. In SQL, no-ops such as `|| ''` keep the planner from
+choosing a worse index.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +35,10 @@ RENEW: Final = Sql.write(
     """,
     lease=True,
 )
+"""Extends one lease. Parameters: the new deadline, and then those of `FENCE`, the condition that
+the lease is live: the sequence number, queue id, token and current time."""
 RENEW_DURABLY: Final = Sql.write(RENEW.text)
+"""The same without `lease=True`, which lets a commit return before it has reached the disk."""
 RENEW_BATCH: Final = Sql.write(
     f"""
     UPDATE mqlite_messages AS m SET locked_until = max(m.locked_until, ?)
@@ -54,7 +68,8 @@ RENEW_BATCH: Final = Sql.write(
     """,
     lease=True,
 )
-"""On PostgreSQL, a message that another transaction has locked is skipped, and keeps its current
+"""Parameters: the new deadline, the leases as a JSON list, the queue id and the current time. On
+PostgreSQL, a message that another transaction has locked is skipped, and keeps its current
 deadline. That may be the handler's own transaction, which must not delay the other renewals."""
 SELECT_TOKENS: Final = Sql.no_lock("""
     SELECT seq, lock_token, locked_until FROM mqlite_messages
@@ -113,21 +128,25 @@ def renew_batch(queue_name: str, leases: Sequence[Lease]) -> Steps[Renewals]:
         raise InvalidArgument(
             f"messages must be at most {MAX_RENEW_BATCH} in one renewal, got {len(leases)}"
         )
-    wanted = [lease for lease in leases if lease[1]]
-    if not wanted:
+    with_token = [lease for lease in leases if lease[1]]
+    if not with_token:
         return Renewals(RenewResult(seq, False) for seq, _ in leases)
     queue = yield from existing_queue(queue_name)
     now: int = yield NOW
     until = now + queue.config.lock_duration_ms
-    renewing = Statement(RENEW_BATCH, (until, json.dumps(wanted), queue.id, now))
-    of_worker = [lease for lease in wanted if is_marked(lease[1])]
-    rows = yield renewing if of_worker else Last(renewing)
-    renewed = {(row[0], row[1]): row[2] for row in rows}
-    yield from job_limits.extend_hold([each[0] for each in of_worker if each not in renewed], until)
-    if renewed:
-        yield Due(LOCK_DUE, min(renewed.values()))
+    statement = Statement(RENEW_BATCH, (until, json.dumps(with_token), queue.id, now))
+    worker_leases = [lease for lease in with_token if is_marked(lease[1])]
+    rows = yield statement if worker_leases else Last(statement)
+    deadlines = {(row[0], row[1]): row[2] for row in rows}
+    # A worker's lease that was not renewed may belong to a job that was canceled while running.
+    # That job counts toward its concurrency limit for as long as the worker tries to renew it.
+    yield from job_limits.extend_hold(
+        [each[0] for each in worker_leases if each not in deadlines], until
+    )
+    if deadlines:
+        yield Due(LOCK_DUE, min(deadlines.values()))
     return Renewals(
-        RenewResult(lease[0], lease in renewed, renewed.get(lease, 0)) for lease in leases
+        RenewResult(lease[0], lease in deadlines, deadlines.get(lease, 0)) for lease in leases
     )
 
 

@@ -1,5 +1,16 @@
 """Supports receive-and-delete: retains deleted messages that have an idempotency key, and restores
-messages whose response never reached the receiver."""
+messages whose response never reached the receiver.
+
+Terms:
+- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+- `line`, `head`: a message's FIFO group, and whether it is first there, as it must be to be
+  claimed. A message without a group counts as a head; a strict queue is one group.
+- payload: a separate row for a message's body and properties, if they are large or shared.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. After the commit, `Ready` wakes receivers, `Due` sets a maintenance timer and
+`Event` updates a metric.
+"""
 
 from __future__ import annotations
 
@@ -30,22 +41,25 @@ class Taken(msgspec.Struct, array_like=True):
     ttl_ms: int
     expires_at: int
     terms: str = ""
+    """For a published message, its idempotency key and requested time as a JSON array that starts
+    with the key; see `publishing.TERMS`. Empty if it has neither."""
 
 
-_REST: Final = Taken.__struct_fields__[1:-1]
+_INTERNAL_COLUMNS: Final = Taken.__struct_fields__[1:-1]
+"""The fields of `Taken` between `message` and `terms`, each of which is a column."""
 
-TAKEN: Final = ", ".join((columns.CLAIMED, *_REST, publishing.TERMS))
+TAKEN: Final = ", ".join((columns.CLAIMED, *_INTERNAL_COLUMNS, publishing.TERMS))
 """The columns that are read from a message as it is deleted."""
-WIDTH: Final = columns.WIDTH + len(_REST) + 1
+WIDTH: Final = columns.WIDTH + len(_INTERNAL_COLUMNS) + 1
 """The number of columns in `TAKEN`."""
 
 RESTORE: Final = Sql.write(f"""
     INSERT INTO mqlite_messages (
         seq, queue_id, state, line, head, delivery_count, failure_count, enqueued_at,
-        {", ".join(_REST)}, {columns.SENT})
+        {", ".join(_INTERNAL_COLUMNS)}, {columns.SENT})
     VALUES (?, ?, 'active', ?, ?, ?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES})
 """)
-KEEP: Final = Sql.write(f"""
+INSERT_FINISHED: Final = Sql.write(f"""
     INSERT INTO mqlite_finished (
         seq, queue_id, outcome, finished_at, delivery_count, failure_count, enqueued_at, visible_at,
         {columns.SENT})
@@ -53,7 +67,7 @@ KEEP: Final = Sql.write(f"""
 """)
 
 
-def taken(row: Row) -> Taken:
+def taken_from_row(row: Row) -> Taken:
     """Decodes a row that begins with `TAKEN`, and adds this delivery to the message's count."""
     message = columns.message(row)
     message.delivery_count += 1
@@ -80,48 +94,50 @@ def keep_keys(
         if each.terms and json.loads(each.terms)[0]
     ]
     if rows:
-        yield Many(KEEP, rows)
+        yield Many(INSERT_FINISHED, rows)
 
 
 def restore(queue: Queue, messages: Sequence[Taken]) -> Steps[int]:
     """Reinserts deleted messages as if they had not been delivered, and returns how many. They keep
     their sequence numbers and sort positions. A later message of the same FIFO group may already be
     in flight, as after a redrive."""
-    contents = yield from _place(messages)
-    in_lines = [queue.line_of(each.message.group_id) for each in messages]
+    contents = yield from _restore_contents(messages)
+    lines = [queue.line_of(each.message.group_id) for each in messages]
     rows = [
         (
             each.message.seq_number,
             queue.id,
             line,
-            line is None,
+            line is None,  # `head`; `correct_heads` sets it for the others
             each.message.delivery_count - 1,
             each.message.failure_count,
             each.message.enqueued_at_ms,
-            *msgspec.structs.astuple(each)[1:-1],
-            *columns.sent(each.message, where),
+            *msgspec.structs.astuple(each)[1:-1],  # the values of `_INTERNAL_COLUMNS`
+            *columns.sent(each.message, stored_content),
         )
-        for each, line, where in zip(messages, in_lines, contents, strict=True)
+        for each, line, stored_content in zip(messages, lines, contents, strict=True)
     ]
     yield Many(RESTORE, rows)
-    if kept := [(each.message.seq_number,) for each in messages if each.terms]:
-        yield Many(finished.DELETE, kept)
+    # Delete the copies that `keep_keys` retained.
+    if retained := [(each.message.seq_number,) for each in messages if each.terms]:
+        yield Many(finished.DELETE, retained)
     yield Event("restored", queue.id, len(messages))
     if deadlines := [each.expires_at for each in messages if each.expires_at]:
         yield Due(EXPIRY_DUE, min(deadlines))
-    if free := in_lines.count(None):
-        yield Ready(queue.id, free)
-    yield from fifo.correct_heads(queue.id, {line for line in in_lines if line is not None})
+    if ungrouped := lines.count(None):
+        yield Ready(queue.id, ungrouped)
+    yield from fifo.correct_heads(queue.id, {line for line in lines if line is not None})
     return len(messages)
 
 
-def _place(messages: Sequence[Taken]) -> Steps[list[Content]]:
-    plain = yield from content.place([each.message for each in messages if not each.terms])
-    placed = iter(plain)
+def _restore_contents(messages: Sequence[Taken]) -> Steps[list[Content]]:
+    """Stores the messages' bodies and properties again, and returns their content columns."""
+    without_terms = yield from content.store([each.message for each in messages if not each.terms])
+    plain_contents = iter(without_terms)
     contents: list[Content] = []
     for each in messages:
         if each.terms:
-            contents.append((yield from publishing.place_again(each.message, each.terms)))
+            contents.append((yield from publishing.restore_content(each.message, each.terms)))
         else:
-            contents.append(next(placed))
+            contents.append(next(plain_contents))
     return contents

@@ -1,4 +1,8 @@
-"""Selects the subscriptions of a topic that receive a message."""
+"""Selects the subscriptions of a topic that receive a message.
+
+A `Budget` limits the work and time that the filters may use. Each match is a *delivery*, and
+`check_fan_out` limits their number.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from mqlite.engine.catalog import Subscription, Topic
-from mqlite.engine.filters import Uncompiled, budget_of, failure_text, sample_of
+from mqlite.engine.filters import FilterCompileError, budget_of, failure_text, input_of
 from mqlite.engine.sizes import check_fan_out
 from mqlite.engine.steps import Stage, Unrouted
 from mqlite.types.messages import OutMessage
@@ -16,6 +20,7 @@ from mqlite.types.messages import OutMessage
 if TYPE_CHECKING:
     from mqlite.expr import Budget
 
+# The limits of `route_quickly`.
 _QUICK_WORK: Final = 2_000
 _QUICK_SECONDS: Final = 0.01
 _QUICK_EVALUATIONS: Final = 512
@@ -47,40 +52,43 @@ def route(
     subscriptions, filters = topic.subscriptions, topic.filters
     if not topic.filtered:
         check_fan_out(len(messages) * len(subscriptions))
-        everything = tuple(range(len(messages)))
-        return Routes(topic, tuple((subscription, everything) for subscription in subscriptions))
+        all_indexes = tuple(range(len(messages)))
+        return Routes(topic, tuple((subscription, all_indexes) for subscription in subscriptions))
     if budget is None:
         budget = budget_of(messages, len(filters))
-    hits: dict[int, list[int]] = {}
-    failed: dict[tuple[int, str, Stage], int] = {}
+    indexes_by_position: dict[int, list[int]] = {}
+    failure_counts: dict[tuple[int, str, Stage], int] = {}
     deliveries = 0
     for index, message in enumerate(messages):
-        sample = sample_of(message, enqueued_at, visible_at[index])
+        filter_input = input_of(message, enqueued_at, visible_at[index])
         for position, matches in enumerate(filters):
             try:
-                if matches(sample, budget):
-                    hits.setdefault(position, []).append(index)
+                if matches(filter_input, budget):
+                    indexes_by_position.setdefault(position, []).append(index)
                     deliveries += 1
             except Exception as error:
-                stage: Stage = "compile" if isinstance(error, Uncompiled) else "evaluate"
+                stage: Stage = "compile" if isinstance(error, FilterCompileError) else "evaluate"
                 failure = position, failure_text(error, subscriptions[position].expr), stage
-                failed[failure] = failed.get(failure, 0) + 1
+                failure_counts[failure] = failure_counts.get(failure, 0) + 1
         check_fan_out(deliveries)
-    accepted = [(subscriptions[position], tuple(hits[position])) for position in sorted(hits)]
+    accepted = [
+        (subscriptions[position], tuple(indexes_by_position[position]))
+        for position in sorted(indexes_by_position)
+    ]
     failures = [
         _unrouted(subscriptions[position], error, number, stage)
-        for (position, error, stage), number in sorted(failed.items())
+        for (position, error, stage), number in sorted(failure_counts.items())
     ]
     return Routes(topic, tuple(accepted), tuple(failures))
 
 
 def merged(parts: Sequence[Routes]) -> Routes:
     """Combines the routes of single messages to one topic into the routes of a batch."""
-    hits: dict[str, tuple[Subscription, list[int]]] = {}
+    by_name: dict[str, tuple[Subscription, list[int]]] = {}
     for index, part in enumerate(parts):
         for subscription, _ in part.accepted:
-            hits.setdefault(subscription.name, (subscription, []))[1].append(index)
-    accepted = tuple((hit, tuple(indexes)) for _, (hit, indexes) in sorted(hits.items()))
+            by_name.setdefault(subscription.name, (subscription, []))[1].append(index)
+    accepted = tuple((matched, tuple(indexes)) for _, (matched, indexes) in sorted(by_name.items()))
     return Routes(parts[0].topic, accepted, tuple(f for part in parts for f in part.failures))
 
 

@@ -2,6 +2,17 @@
 
 The `line` column names a message's FIFO group, and `head` marks the group's first message; see
 `state/fifo.py`.
+
+Terms:
+- `Routes`: the subscriptions that each message matches. The caller may compute them in advance.
+- `Screened`: the messages of a call, sorted into new ones, duplicates and conflicts.
+- payload: a separate row for a message's body and properties, if they are large or shared.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it.
+`REPEATABLE` lets the store rerun an operation whose commit has an unknown outcome. `UNLOCKED` is
+true while the store tries an operation without the database's write lock. After the commit, `Ready`
+wakes receivers, `Due` sets a maintenance timer and `Event` updates a metric.
 """
 
 from __future__ import annotations
@@ -72,6 +83,8 @@ INTO_MESSAGES: Final = Sql.write(
     f"INSERT INTO mqlite_messages ({PLACED}, {columns.SENT}, line, head, job_id) VALUES "
 )
 OUTSIDE_LINES: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, NULL, 1, '')"
+"""The placeholders of one row for `INTO_MESSAGES`, for a message in no FIFO group. `IN_LINE` also
+binds the group and `head`, and `OF_JOB` adds the job's id."""
 IN_LINE: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, ?, ?, '')"
 OF_JOB: Final = IN_LINE.removesuffix("'')") + "?)"
 SELECT_CANCELABLE: Final = Sql.for_update(f"""
@@ -80,10 +93,11 @@ SELECT_CANCELABLE: Final = Sql.for_update(f"""
 """)
 
 
-FAILURES: Final[dict[Stage, str]] = {
+FILTER_FAILURE_EVENTS: Final[dict[Stage, str]] = {
     "compile": "filter_uncompiled",
     "evaluate": "filter_failed",
 }
+"""The metric for a filter's error, by the stage at which it failed."""
 
 
 class SendTimes(msgspec.Struct, frozen=True):
@@ -170,23 +184,27 @@ def _send(
     if at and at <= now:
         raise InvalidArgument("the scheduled time must be in the future")
     times = SendTimes(now, at or now, ttl_ms)
-    found: Queue | Topic | None = yield Resolve(target)
-    if found is None:
+    destination: Queue | Topic | None = yield Resolve(target)
+    if destination is None:
         raise no_queue(target)
-    if isinstance(found, Topic):
-        return (yield from _send_to_topic(found, messages, times, routes))
-    check_groups(found, messages)
-    if not found.config.dedup_window_ms:
+    if isinstance(destination, Topic):
+        return (yield from _send_to_topic(destination, messages, times, routes))
+    check_groups(destination, messages)
+    if not destination.config.dedup_window_ms:
         contents = content.inline(messages)
-        plain = contents and not (messages[0].group_id or found.strict)
-        if not plain and len(messages) == 1 and (yield UNLOCKED):
-            return SequenceNumbers([(yield from append(found, messages[0], times))])
-        contents = contents or (yield from content.place(messages))
-        return SequenceNumbers((yield from insert(found, messages, contents, times, last=True)))
-    if found.config.dedup_window_ms >= _RETRY_PERIOD_MS:
+        # A single message that needs a payload or has a FIFO group normally takes several
+        # statements. `append` writes it with one.
+        is_plain = contents and not (messages[0].group_id or destination.strict)
+        if not is_plain and len(messages) == 1 and (yield UNLOCKED):
+            return SequenceNumbers([(yield from append(destination, messages[0], times))])
+        contents = contents or (yield from content.store(messages))
+        return SequenceNumbers(
+            (yield from insert(destination, messages, contents, times, last=True))
+        )
+    if destination.config.dedup_window_ms >= _RETRY_PERIOD_MS:
         yield REPEATABLE  # a retry is deduplicated against the first try
-    screened = yield from dedup.screen(found, messages, range(len(messages)), now)
-    return (yield from _store([(found, screened)], messages, times))
+    screened = yield from dedup.screen(destination, messages, range(len(messages)), now)
+    return (yield from _store_screened([(destination, screened)], messages, times))
 
 
 def _send_to_topic(
@@ -196,13 +214,15 @@ def _send_to_topic(
         routes = route(topic, messages, times.now, [times.visible_at] * len(messages))
     for failure in routes.failures:
         yield failure
-        yield Event(FAILURES[failure.stage], failure.queue_id, failure.number)
-    admitted: list[tuple[Queue, Screened]] = []
+        yield Event(FILTER_FAILURE_EVENTS[failure.stage], failure.queue_id, failure.number)
+    screened_by_queue: list[tuple[Queue, Screened]] = []
     for subscription, indexes in routes.accepted:
         queue: Queue = yield QueueById(subscription.queue_id)
         check_groups(queue, [messages[index] for index in indexes])
-        admitted.append((queue, (yield from dedup.screen(queue, messages, indexes, times.now))))
-    return (yield from _store(admitted, messages, times))
+        screened_by_queue.append(
+            (queue, (yield from dedup.screen(queue, messages, indexes, times.now)))
+        )
+    return (yield from _store_screened(screened_by_queue, messages, times))
 
 
 def check_messages(
@@ -256,31 +276,34 @@ def _expiry(queue: Queue, times: SendTimes) -> tuple[int, int]:
     return ttl, expires_at
 
 
-def _store(
-    admitted: Sequence[tuple[Queue, Screened]], messages: Sequence[OutMessage], times: SendTimes
+def _store_screened(
+    screened_by_queue: Sequence[tuple[Queue, Screened]],
+    messages: Sequence[OutMessage],
+    times: SendTimes,
 ) -> Steps[SequenceNumbers]:
     """Writes the new copies queue by queue, and each payload only once. Raises DedupConflict if the
     call has a single message, and a conflict prevented storing it."""
-    deliveries = [0] * len(messages)
-    for _, screened in admitted:
+    copy_counts = [0] * len(messages)
+    for _, screened in screened_by_queue:
         for index in screened.new:
-            deliveries[index] += 1
-    stored = [index for index, count in enumerate(deliveries) if count]
-    placed = yield from content.place(
-        [messages[index] for index in stored], [deliveries[index] for index in stored]
+            copy_counts[index] += 1
+    stored_indexes = [index for index, count in enumerate(copy_counts) if count]
+    stored_contents = yield from content.store(
+        [messages[index] for index in stored_indexes],
+        [copy_counts[index] for index in stored_indexes],
     )
-    contents = dict(zip(stored, placed, strict=True))
+    contents = dict(zip(stored_indexes, stored_contents, strict=True))
     numbers = SequenceNumbers([0] * len(messages))
-    for queue, screened in admitted:
+    for queue, screened in screened_by_queue:
         seqs = dict(screened.known)
         if screened.new:
-            keys = yield from insert(
+            new_seqs = yield from insert(
                 queue,
                 [messages[index] for index in screened.new],
                 [contents[index] for index in screened.new],
                 times,
             )
-            seqs.update(zip(screened.new, keys, strict=True))
+            seqs.update(zip(screened.new, new_seqs, strict=True))
             yield from dedup.remember(queue, screened, seqs, times.now)
         for index, first in screened.repeats.items():
             seqs[index] = seqs[first]
@@ -288,7 +311,7 @@ def _store(
             numbers[index] = seq
     numbers.conflicts = {
         index: _conflict(messages[index])
-        for _, screened in admitted
+        for _, screened in screened_by_queue
         for index in screened.conflicts
         if not numbers[index]
     }
@@ -309,26 +332,27 @@ def insert(
     statement follows in the operation."""
     if not messages:
         return []
-    common = _placed(queue, times, of_job=False)
+    shared_columns = _state_and_times(queue, times, of_job=False)
     rows: list[Row] = []
-    in_lines = queue.strict
+    any_in_group = queue.strict
     for index, message in enumerate(messages):
-        rows.append(common + columns.sent(message, contents[index]))
+        rows.append(shared_columns + columns.sent(message, contents[index]))
         if message.group_id:
-            in_lines = True
-    ready = len(rows)
-    if in_lines:
-        places = [queue.line_of(message.group_id) for message in messages]
-        heads = yield from fifo.head_flags(queue.id, places)
-        ready = sum(heads)
+            any_in_group = True
+    claimable = len(rows)
+    if any_in_group:
+        lines = [queue.line_of(message.group_id) for message in messages]
+        heads = yield from fifo.head_flags(queue.id, lines)
+        claimable = sum(heads)
         rows = [
-            row + place for row, place in zip(rows, zip(places, heads, strict=True), strict=True)
+            row + line_and_head
+            for row, line_and_head in zip(rows, zip(lines, heads, strict=True), strict=True)
         ]
-    yield from _effects(queue, len(rows), ready, times, common[-1])
-    values = IN_LINE if in_lines else OUTSIDE_LINES
+    yield from _effects(queue, len(rows), claimable, times, shared_columns[-1])
+    values = IN_LINE if any_in_group else OUTSIDE_LINES
     insert = Insert(INTO_MESSAGES, values, rows)
-    keys: list[int] = yield Last(insert) if last else insert
-    return keys
+    seqs: list[int] = yield Last(insert) if last else insert
+    return seqs
 
 
 def insert_jobs(jobs: Sequence[JobMessage], contents: Sequence[Content]) -> Steps[list[int]]:
@@ -337,24 +361,26 @@ def insert_jobs(jobs: Sequence[JobMessage], contents: Sequence[Content]) -> Step
     lines: dict[int, list[str | None]] = defaultdict(list)
     for job in jobs:
         lines[job.queue.id].append(job.queue.line_of(job.message.group_id))
-    places = {}
-    for queue_id, of_queue in sorted(lines.items()):
-        places[queue_id] = zip(
-            of_queue, (yield from fifo.head_flags(queue_id, of_queue)), strict=True
+    lines_and_heads = {}
+    for queue_id, queue_lines in sorted(lines.items()):
+        lines_and_heads[queue_id] = zip(
+            queue_lines, (yield from fifo.head_flags(queue_id, queue_lines)), strict=True
         )
     rows: list[Row] = []
+    # For each queue and set of times: the queue, the columns that its messages share, and their
+    # `head` flags.
     batches: dict[tuple[int, SendTimes], tuple[Queue, Row, list[int]]] = {}
     for (queue, message, times, job_id), stored in zip(jobs, contents, strict=True):
         if (queue.id, times) not in batches:
-            batches[queue.id, times] = queue, _placed(queue, times, of_job=True), []
-        _, common, heads = batches[queue.id, times]
-        line, head = next(places[queue.id])
+            batches[queue.id, times] = queue, _state_and_times(queue, times, of_job=True), []
+        _, shared_columns, heads = batches[queue.id, times]
+        line, head = next(lines_and_heads[queue.id])
         heads.append(head)
-        rows.append((*common, *columns.sent(message, stored), line, head, job_id))
-    for (_, times), (queue, common, heads) in batches.items():
-        yield from _effects(queue, len(heads), sum(heads), times, common[-1])
-    keys: list[int] = yield Insert(INTO_MESSAGES, OF_JOB, rows)
-    return keys
+        rows.append((*shared_columns, *columns.sent(message, stored), line, head, job_id))
+    for (_, times), (queue, shared_columns, heads) in batches.items():
+        yield from _effects(queue, len(heads), sum(heads), times, shared_columns[-1])
+    seqs: list[int] = yield Insert(INTO_MESSAGES, OF_JOB, rows)
+    return seqs
 
 
 def append(
@@ -365,21 +391,25 @@ def append(
 ) -> Steps[int]:
     """Like `insert` for one message, in an operation that runs without the write lock (see
     `UNLOCKED`). `job` is the job's id, subject, retention time and call id."""
-    placed = _placed(queue, times, of_job=bool(job))
+    shared_columns = _state_and_times(queue, times, of_job=bool(job))
     properties = content.encode_properties(message.properties)
-    row = placed + columns.sent(message, (None, properties, message.body))
-    apart = len(message.body) + len(properties) > content.INLINE_BYTES
-    yield from _effects(queue, 1, 1, times, expires_at=placed[-1])
-    seq: int = yield Append(row, apart, queue.line_of(message.group_id), *job or ())
+    row = shared_columns + columns.sent(message, (None, properties, message.body))
+    needs_payload = len(message.body) + len(properties) > content.INLINE_BYTES
+    yield from _effects(queue, 1, 1, times, expires_at=shared_columns[-1])
+    seq: int = yield Append(row, needs_payload, queue.line_of(message.group_id), *job or ())
     return seq
 
 
-def _placed(queue: Queue, times: SendTimes, *, of_job: bool) -> Row:
-    """Returns the values of `PLACED`. A job's `sort_at` is always the time at which it becomes
-    ready, so that `admission` can sort a job that has waited for a slot in among the others."""
+def _state_and_times(queue: Queue, times: SendTimes, *, of_job: bool) -> Row:
+    """Returns the values of `PLACED`, the last of which is the expiry time.
+
+    `sort_at` orders the messages of equal priority. For a job it is always the time at which the
+    job becomes ready, so that `admission` can position a job that has waited for a limit among the
+    others.
+    """
     sort_at = times.visible_at if of_job else queue.sort_at(times.visible_at)
-    later = times.visible_at > times.now  # a published message may have a time in the past
-    state = "scheduled" if later else "active"
+    is_scheduled = times.visible_at > times.now  # a published message may have a time in the past
+    state = "scheduled" if is_scheduled else "active"
     ttl, expires_at = (
         _expiry(queue, times) if times.ttl_ms or queue.config.default_ttl_ms else (0, 0)
     )

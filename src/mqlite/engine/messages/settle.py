@@ -3,6 +3,14 @@
 Each of these settlements needs the message's current lock token and a live lease, which `FENCE`
 checks. A lease is already expired at the exact time of its deadline, as in Go mqlite. A retry of a
 request that has already settled the message succeeds again; see `receipts`.
+
+Terms:
+- `seq`: a message's sequence number, the key of its row.
+- receipt: the record of a settlement, by which a retry of the same request is recognized.
+- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. After the commit, `Event` updates a metric.
 """
 
 from __future__ import annotations
@@ -41,6 +49,8 @@ from mqlite.types.limits import MAX_TEXT_BYTES
 FENCE: Final = f"""
     seq = ? AND queue_id = ? AND state = 'locked' AND lock_token = ? AND {live()}
 """
+"""The SQL condition that the caller holds a live lease. Parameters: the sequence number, queue id,
+lock token and current time."""
 SIMPLE: Final = """
     line IS NULL AND payload_id IS NULL AND failure_count = 0 AND dead_lettered_at = 0 AND job_id = ''
 """
@@ -59,11 +69,13 @@ def complete(
     queue_name: str, seq: int, token: str, result: bytes = b"", report: AttemptReport | None = None
 ) -> Steps[None]:
     """Removes the message. If it has a job, the job stores the `result`. Raises LockLost."""
-    queue = yield from held_queue(queue_name, seq, token)
+    queue = yield from settlement_queue(queue_name, seq, token)
     now: int = yield NOW
-    request = receipts.digest(queue.id, seq, token, "completed")
-    retained = queue.config.retain_completed_ms
-    if retained or result or not (yield Counted(COMPLETE, (seq, queue.id, token, now))):
+    request_digest = receipts.digest(queue.id, seq, token, "completed")
+    queue_retains = queue.config.retain_completed_ms
+    # Try the fast path if nothing must be stored. If it deletes no row, the message is not simple,
+    # or the lease is gone.
+    if queue_retains or result or not (yield Counted(COMPLETE, (seq, queue.id, token, now))):
         rows: list[Row] = yield Statement(SELECT_HELD, (seq, queue.id, token, now))
         if not rows:
             if not receipts.is_completed(
@@ -72,12 +84,16 @@ def complete(
                 raise lock_lost(seq)
             return
         ref = fifo.ref(rows[0])
-        short = (yield from job_results.keep_results([(result, ref)])) if result else None
+        short_results = (yield from job_results.keep_results([(result, ref)])) if result else None
         yield from removal.finish(
-            queue, [ref], "completed", reports={seq: report} if report else None, results=short
+            queue,
+            [ref],
+            "completed",
+            reports={seq: report} if report else None,
+            results=short_results,
         )
     yield Event("completed", queue.id)
-    yield receipts.insert_step(seq, request, now)
+    yield receipts.insert_step(seq, request_digest, now)
 
 
 @operation(settles=True, brief=True)
@@ -97,15 +113,15 @@ def abandon(
     dead-lettered instead. Returns whether this call dead-lettered it, which is False for a retried
     request. Raises LockLost.
     """
-    queue = yield from held_queue(queue_name, seq, token)
+    queue = yield from settlement_queue(queue_name, seq, token)
     now: int = yield NOW
     outcome = "snoozed" if snooze else "abandoned"
     error_parts = [error] if error else []
-    request = receipts.digest(queue.id, seq, token, outcome, str(delay_ms), *error_parts)
-    row = yield from held(queue, seq, token, now, request)
+    request_digest = receipts.digest(queue.id, seq, token, outcome, str(delay_ms), *error_parts)
+    row = yield from lock_leased(queue, seq, token, now, request_digest)
     if row is None:
         return False
-    [due] = yield from retries.fail(
+    [retry_at] = yield from retries.fail(
         queue,
         [row],
         now,
@@ -116,25 +132,25 @@ def abandon(
         report=report,
     )
     yield Event(outcome, queue.id)
-    yield receipts.insert_step(seq, request, now)
-    return due is None
+    yield receipts.insert_step(seq, request_digest, now)
+    return retry_at is None
 
 
 @operation(settles=True, brief=True)
 def release(queue_name: str, seq: int, token: str, delay_ms: int = 0) -> Steps[None]:
     """Requeues the message as if it had not been delivered. A positive `delay_ms` delays the next
     delivery. Raises LockLost."""
-    queue = yield from held_queue(queue_name, seq, token)
+    queue = yield from settlement_queue(queue_name, seq, token)
     now: int = yield NOW
-    request = receipts.digest(queue.id, seq, token, "released")
+    request_digest = receipts.digest(queue.id, seq, token, "released")
     if delay_ms > 0:
         released = yield from lease_expiry.release_later(queue, (seq, token), now, delay_ms)
     else:
         released = yield from lease_expiry.release(queue, [(seq, token)], now)
     if not released:
-        yield from _require_receipt(seq, request, now)
+        yield from _require_receipt(seq, request_digest, now)
         return
-    yield receipts.insert_step(seq, request, now)
+    yield receipts.insert_step(seq, request_digest, now)
 
 
 @operation(settles=True, brief=True)
@@ -149,66 +165,70 @@ def reject(
     """Dead-letters the message. An empty reason means "AppRequested". With a `report`, the attempt
     is recorded in the failure history. Raises LockLost."""
     reason = reason or removal.APP_REQUESTED
-    queue = yield from held_queue(queue_name, seq, token)
+    queue = yield from settlement_queue(queue_name, seq, token)
     now: int = yield NOW
-    request = receipts.digest(queue.id, seq, token, "dead_lettered", reason, description)
-    row = yield from held(queue, seq, token, now, request)
+    request_digest = receipts.digest(queue.id, seq, token, "dead_lettered", reason, description)
+    row = yield from lock_leased(queue, seq, token, now, request_digest)
     if row is None:
         return
     reason = yield from failure_history.fit_to_disk(reason, MAX_TEXT_BYTES)
     description = yield from failure_history.fit_to_disk(description, MAX_TEXT_BYTES)
     if report is not None:
         error = failure_history.shortened(f"{reason}: {description}" if description else reason)
+        # The column after the reference is the delivery count.
         failed = [(fifo.ref(row), row[fifo.REF_WIDTH])]
         yield from failure_history.record(failed, now, error, report, rejected=True)
     yield from removal.dead_letter(
         queue.id, [fifo.ref(row)], reason, description=description or None, at=now
     )
     yield Event("rejected", queue.id)
-    yield receipts.insert_step(seq, request, now)
+    yield receipts.insert_step(seq, request_digest, now)
 
 
 @operation(settles=True, brief=True)
 def defer(queue_name: str, seq: int, token: str) -> Steps[None]:
     """Sets the message aside until it is fetched by number. It keeps its place in its FIFO group.
     Raises LockLost."""
-    queue = yield from held_queue(queue_name, seq, token)
+    queue = yield from settlement_queue(queue_name, seq, token)
     now: int = yield NOW
-    request = receipts.digest(queue.id, seq, token, "deferred")
-    row = yield from held(queue, seq, token, now, request)
+    request_digest = receipts.digest(queue.id, seq, token, "deferred")
+    row = yield from lock_leased(queue, seq, token, now, request_digest)
     if row is None:
         return
     yield Many(DEFER, [(seq,)])
     if fifo.ref(row).job_id:
         yield from superseded.cancel_if_superseded([seq])
     yield Event("deferred", queue.id)
-    yield receipts.insert_step(seq, request, now)
+    yield receipts.insert_step(seq, request_digest, now)
 
 
 def lock_lost(seq: int) -> LockLost:
     return LockLost(f"the lock token does not hold a live lease on message {seq}")
 
 
-def held_queue(queue_name: str, seq: int, token: str) -> Steps[Queue]:
+def settlement_queue(queue_name: str, seq: int, token: str) -> Steps[Queue]:
     """Returns the queue of a settlement. Raises LockLost for an unknown queue or an empty token,
     because neither can have a lease."""
     check_present(queue_name)
-    found: Queue | Topic | None = (yield Resolve(queue_name)) if token else None
-    if not isinstance(found, Queue):
+    target: Queue | Topic | None = (yield Resolve(queue_name)) if token else None
+    if not isinstance(target, Queue):
         raise lock_lost(seq)
-    return found
+    return target
 
 
-def held(queue: Queue, seq: int, token: str, now: int, request: bytes) -> Steps[Row | None]:
+def lock_leased(
+    queue: Queue, seq: int, token: str, now: int, request_digest: bytes
+) -> Steps[Row | None]:
     """Locks and returns the leased message's row. Returns None if the same request has already
     settled it, and otherwise raises LockLost."""
     rows: list[Row] = yield Statement(SELECT_HELD, (seq, queue.id, token, now))
     if rows:
         return rows[0]
-    yield from _require_receipt(seq, request, now)
+    yield from _require_receipt(seq, request_digest, now)
     return None
 
 
-def _require_receipt(seq: int, request: bytes, now: int) -> Steps[None]:
-    if not (yield from receipts.exists(seq, request, now)):
+def _require_receipt(seq: int, request_digest: bytes, now: int) -> Steps[None]:
+    """Raises LockLost unless the same request has already settled the message."""
+    if not (yield from receipts.exists(seq, request_digest, now)):
         raise lock_lost(seq)

@@ -1,4 +1,15 @@
-"""Completes or releases a batch of messages in one transaction, with a result for each."""
+"""Completes or releases a batch of messages in one transaction, with a result for each.
+
+Terms:
+- `Lease`: a claimed message's sequence number and lock token.
+- receipt: the record of a settlement, by which a retry of the same request is recognized.
+- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it. After the
+commit, `Event` updates a metric. In SQL, no-ops such as `|| ''` keep the planner from choosing a
+worse index.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +47,8 @@ _SIMPLE_HELD: Final = f"""
         ON m.seq = CAST(lease.key AS INTEGER) AND m.lock_token = lease.value
      WHERE m.queue_id = ?2 AND m.state = 'locked' AND {live("?3", "m.")} AND {SIMPLE}
 """
+"""The listed messages that have a live lease and no dependent rows. `?1` is a JSON object `{seq:
+lock token}`, `?2` is the queue id, and `?3` is the current time."""
 COMPLETE: Final = Sql.write(
     f"DELETE FROM mqlite_messages WHERE seq IN (SELECT m.seq {_SIMPLE_HELD})",
     postgres=f"""
@@ -64,6 +77,7 @@ RECORD: Final = Sql.write(
     """,
     postgres="SELECT 1",
 )
+"""Writes the receipts, just before `COMPLETE` deletes the messages. PostgreSQL does not need it."""
 SELECT_HELD: Final = Sql.for_update(f"""
     SELECT lock_token, {REF} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
@@ -91,41 +105,56 @@ def complete_batch(
     now: int = yield NOW
     # A token with a NUL is never valid, and SQLite would truncate it in a JSON parameter.
     lost = {lease for lease in leases if not lease[1] or "\0" in lease[1]}
-    wanted = [lease for lease in dict.fromkeys(leases) if lease not in lost]
-    kept: list[Lease] = []
+    candidates = [lease for lease in dict.fromkeys(leases) if lease not in lost]
+    needing_receipts: list[Lease] = []
     results, reports = results or {}, reports or {}
-    plain = not queue.config.retain_completed_ms and queue.config.ordering_mode == "standard"
-    for at in range(0, len(wanted), CHUNK):
-        chunk = wanted[at : at + CHUNK]
+    use_fast_paths = (
+        not queue.config.retain_completed_ms and queue.config.ordering_mode == "standard"
+    )
+    for start in range(0, len(candidates), CHUNK):
+        chunk = candidates[start : start + CHUNK]
         # Try the fast path for jobs. They are recognized by a result or a worker's report, which
-        # plain messages do not have.
-        jobs = [each for each in chunk if each[0] in reports or results.get(each)] if plain else []
-        ended = set((yield from plain_jobs.complete(queue, jobs, results, reports, now)))
-        simple = len(ended)
-        if plain and len(jobs) < len(chunk):
+        # other messages do not have.
+        job_leases = (
+            [each for each in chunk if each[0] in reports or results.get(each)]
+            if use_fast_paths
+            else []
+        )
+        completed_jobs = set(
+            (yield from plain_jobs.complete(queue, job_leases, results, reports, now))
+        )
+        fast_count = len(completed_jobs)
+        if use_fast_paths and len(job_leases) < len(chunk):
             # If a message is listed with several tokens, this tries only the last. The others are
             # handled below.
-            simple += yield Recorded(COMPLETE, RECORD, (json.dumps(dict(chunk)), queue.id, now))
-        if simple:
-            yield Event("completed", queue.id, simple)
-        if simple < len(chunk):
-            rest = [each for each in chunk if each not in ended]
-            held = yield from _finish_held(queue, rest, results, reports, now)
-            kept += held
-            if simple + len(held) < len(chunk):
-                known = yield from receipts.load([seq for seq, _ in rest], now)
-                others = set(rest).difference(held)
+            fast_count += yield Recorded(COMPLETE, RECORD, (json.dumps(dict(chunk)), queue.id, now))
+        if fast_count:
+            yield Event("completed", queue.id, fast_count)
+        if fast_count < len(chunk):
+            # Complete the rest by the general path. A lease that neither path completed is lost,
+            # unless it has a receipt.
+            remaining = [each for each in chunk if each not in completed_jobs]
+            completed = yield from _finish_held(queue, remaining, results, reports, now)
+            needing_receipts += completed
+            if fast_count + len(completed) < len(chunk):
+                stored_receipts = yield from receipts.load([seq for seq, _ in remaining], now)
+                unmatched = set(remaining).difference(completed)
                 lost |= {
-                    each for each in others if not receipts.is_completed(known, queue.id, *each)
+                    each
+                    for each in unmatched
+                    if not receipts.is_completed(stored_receipts, queue.id, *each)
                 }
-    if kept:
-        yield Event("completed", queue.id, len(kept))
-        rows = [receipts.insert_parameters(each[0], _request(queue, each), now) for each in kept]
+    if needing_receipts:
+        yield Event("completed", queue.id, len(needing_receipts))
+        rows = [
+            receipts.insert_parameters(each[0], _completion_digest(queue, each), now)
+            for each in needing_receipts
+        ]
         yield Last(Many(receipts.INSERT_RECEIPT, rows))
     return [SettleResult(lease[0], lease not in lost) for lease in leases]
 
 
-def _request(queue: Queue, lease: Lease) -> bytes:
+def _completion_digest(queue: Queue, lease: Lease) -> bytes:
     return receipts.digest(queue.id, *lease, "completed")
 
 
@@ -139,16 +168,16 @@ def _finish_held(
     """Completes leased messages by the general path, which handles dependent rows and retention.
     Returns the leases that it completed."""
     seqs = json.dumps([seq for seq, _ in leases])
-    found = yield Statement(SELECT_HELD, (seqs, queue.id, now))
-    held = {(row[1], row[0]): MessageRef(*row[1:]) for row in found}
-    held = {lease: held[lease] for lease in leases if lease in held}
-    given = [(results[lease], ref) for lease, ref in held.items() if results.get(lease)]
-    short = yield from job_results.keep_results(given)
-    if held:
+    rows = yield Statement(SELECT_HELD, (seqs, queue.id, now))
+    refs = {(row[1], row[0]): MessageRef(*row[1:]) for row in rows}
+    refs = {lease: refs[lease] for lease in leases if lease in refs}
+    results_with_refs = [(results[lease], ref) for lease, ref in refs.items() if results.get(lease)]
+    short_results = yield from job_results.keep_results(results_with_refs)
+    if refs:
         yield from removal.finish(
-            queue, [*held.values()], "completed", reports=reports, results=short
+            queue, [*refs.values()], "completed", reports=reports, results=short_results
         )
-    return [*held]
+    return [*refs]
 
 
 @operation(settles=True)
@@ -160,21 +189,25 @@ def release_batch(queue_name: str, leases: Sequence[Lease]) -> Steps[list[Settle
     if queue is None:
         return [SettleResult(seq, False) for seq, _ in leases]
     now: int = yield NOW
-    wanted = {
+    digests = {
         (token, seq): receipts.digest(queue.id, seq, token, "released")
         for seq, token in leases
         if token
     }
-    seqs = {seq for _, seq in wanted}
-    found = yield Statement(SELECT_HELD, (json.dumps([*seqs]), queue.id, now))
-    released = {row[:2] for row in found if row[:2] in wanted}
-    known: set[Row] = set()
-    if len(released) < len(wanted):
-        known = yield from receipts.load(seqs, now)
-        yield from job_limits.end_hold([seq for token, seq in wanted if is_marked(token)])
+    seqs = {seq for _, seq in digests}
+    held_rows = yield Statement(SELECT_HELD, (json.dumps([*seqs]), queue.id, now))
+    released = {row[:2] for row in held_rows if row[:2] in digests}
+    stored_receipts: set[Row] = set()
+    if len(released) < len(digests):
+        stored_receipts = yield from receipts.load(seqs, now)
+        # A worker also releases jobs that were canceled while running. It has now stopped them, so
+        # they no longer count toward their concurrency limits.
+        yield from job_limits.end_hold([seq for token, seq in digests if is_marked(token)])
     if released:
         yield from release(queue, [(seq, token) for token, seq in released], now)
-        rows = [receipts.insert_parameters(each[1], wanted[each], now) for each in released]
+        rows = [receipts.insert_parameters(each[1], digests[each], now) for each in released]
         yield Last(Many(receipts.INSERT_RECEIPT, rows))
-    done = released | {each for each, digest in wanted.items() if (digest, each[1]) in known}
-    return [SettleResult(seq, (token, seq) in done) for seq, token in leases]
+    succeeded = released | {
+        each for each, digest in digests.items() if (digest, each[1]) in stored_receipts
+    }
+    return [SettleResult(seq, (token, seq) in succeeded) for seq, token in leases]

@@ -1,5 +1,15 @@
 """Undoes claims whose messages never reached their receiver, because it disconnected or was
-interrupted."""
+interrupted.
+
+Terms:
+- `Taken`: a message that a receive-and-delete removed, with what is needed to restore it.
+- attempt id: a client's id for a receive. A retry with the same id *replays* the first batch.
+- `Lease`: a claimed message's sequence number and lock token.
+- receipt: the record of a settlement, by which a retry of the same request is recognized.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`.
+"""
 
 from __future__ import annotations
 
@@ -43,9 +53,10 @@ def undo(claimed: ClaimedMessages) -> Operation[int] | None:
     if claimed.attempt_id:
         return undo_attempt(claimed.queue_id, claimed.attempt_id, claimed.batch_id)
     if claimed.taken:
-        undoing = put_back(claimed.queue_id, claimed.taken, lease_expiry.new_token(""))
-        undoing.size = sum(map(size_of, claimed))
-        return undoing
+        # The random token only identifies this undo, for its receipt.
+        restore = put_back(claimed.queue_id, claimed.taken, lease_expiry.new_token(""))
+        restore.size = sum(map(size_of, claimed))
+        return restore
     return give_back(claimed.queue_id, claimed.leases(), deferred=claimed.deferred)
 
 
@@ -72,14 +83,14 @@ def put_back(queue_id: int, taken: Sequence[Taken], token: str) -> Steps[int]:
         return 0
     now: int = yield NOW
     seq = taken[0].message.seq_number
-    request = receipts.digest(queue_id, seq, token, "put back")
-    if (yield from receipts.exists(seq, request, now)):
+    request_digest = receipts.digest(queue_id, seq, token, "put back")
+    if (yield from receipts.exists(seq, request_digest, now)):
         return 0
     seqs = json.dumps([each.message.seq_number for each in taken])
     existing = {seq for (seq,) in (yield Statement(SELECT_EXISTING, (seqs,)))}
     deleted = [each for each in taken if each.message.seq_number not in existing]
     restored = (yield from restoring.restore(queue, deleted)) if deleted else 0
-    yield receipts.insert_step(seq, request, now)
+    yield receipts.insert_step(seq, request_digest, now)
     return restored
 
 

@@ -58,12 +58,12 @@ def digest(text: str) -> str:
 @cache
 def migrations() -> tuple[Migration, ...]:
     """Returns all migrations of this version, in order."""
-    found = []
+    loaded = []
     for file in _folder().iterdir():
         if (match := _FILE.fullmatch(file.name)) is not None:
             script = file.read_text(encoding="utf-8").replace("\r\n", "\n")
-            found.append(Migration(int(match[1]), match[2], script))
-    return tuple(sorted(found, key=lambda migration: migration.version))
+            loaded.append(Migration(int(match[1]), match[2], script))
+    return tuple(sorted(loaded, key=lambda migration: migration.version))
 
 
 def _folder() -> Traversable:
@@ -78,7 +78,7 @@ def _folder() -> Traversable:
 def not_applied(applied: Sequence[tuple[Any, ...]], where: object) -> tuple[Migration, ...]:
     """Returns the migrations that a database still needs. `applied` has the rows of its ledger:
     version, name and checksum. Raises SchemaMismatch if the ledger differs from this version's
-    migrations or has newer ones."""
+    migrations or has newer ones. `where` names the database in the error."""
     known = migrations()
     for (version, name, checksum), migration in zip(applied, known, strict=False):
         if (version, checksum) != (migration.version, migration.checksum):

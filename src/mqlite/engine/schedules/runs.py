@@ -3,6 +3,21 @@
 Each run is a row. It is written in the transaction that sends the message and advances the
 schedule, so no run is lost or repeated. A run is *queued* if the overlap policy makes it wait for
 the previous run's message.
+
+Terms:
+- misfire policy: whether a run that is late still happens.
+- overlap policy: whether a run starts, waits or is skipped while the previous run's message is
+  unfinished.
+- `at`: the time that a run is scheduled for, which identifies it within its schedule.
+- `Routes`: the subscriptions of a topic that the message matches.
+- chunk: the rows that one transaction handles. Chunks are small, so that other writers never wait
+  long.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction.
+`Work` runs a slow function outside any transaction. `UNLOCKED` is true while the store tries an
+operation without the database's write lock. After the commit, `Due` sets a maintenance timer.
+`start()` runs another operation within the current transaction.
 """
 
 from __future__ import annotations
@@ -65,7 +80,7 @@ every settlement."""
 _UNKNOWN_ZONE_RETRY_MS: Final = 3_600_000
 """The delay before retrying a schedule whose time zone this machine does not know."""
 
-_PERMANENT: Final = (
+_PERMANENT_ERRORS: Final = (
     DedupConflict,
     GroupRequired,
     InvalidArgument,
@@ -76,7 +91,7 @@ _PERMANENT: Final = (
 """The errors that a retry of the same run would raise again."""
 
 _COLUMNS: Final = "id, scheduled_for, status, message_id, started_at, finished_at, error"
-_LIVE: Final = f"""
+_MESSAGE_IS_LIVE: Final = f"""
     EXISTS (SELECT 1 FROM mqlite_messages AS m
              WHERE m.message_id = r.message_id AND m.message_id <> ''
                AND m.state <> 'dead_lettered' AND {catalog.queue_exists("m")})
@@ -89,6 +104,7 @@ _FINISHED_AT: Final = """
         UNION ALL SELECT m.dead_lettered_at FROM mqlite_messages AS m
          WHERE m.message_id = r.message_id AND m.message_id <> '') AS ends)
 """
+"""SQL for when the message of run `r` was finished or dead-lettered, or 0 if that is unknown."""
 
 SELECT_NEXT: Final = Sql.no_lock("""
     SELECT id, next_run_at FROM mqlite_schedules
@@ -102,7 +118,7 @@ SELECT_RUNS: Final = Sql.no_lock(f"""
     SELECT {_COLUMNS} FROM mqlite_runs WHERE schedule_id = ? AND scheduled_for < ?
      ORDER BY scheduled_for DESC LIMIT ?
 """)
-RECORD: Final = Sql.write(
+UPSERT_RUN: Final = Sql.write(
     f"""
     INSERT INTO mqlite_runs (
         schedule_id, scheduled_for, status, message_id, started_at, finished_at, error)
@@ -115,8 +131,9 @@ RECORD: Final = Sql.write(
     """,
     diagnostics=True,
 )
+"""Inserts a run, or updates a queued one. It returns no row if the run exists in another status."""
 SELECT_UNFINISHED: Final = Sql.no_lock(f"""
-    SELECT 1 FROM mqlite_runs AS r WHERE schedule_id = ? AND status = 'running' AND {_LIVE} LIMIT 1
+    SELECT 1 FROM mqlite_runs AS r WHERE schedule_id = ? AND status = 'running' AND {_MESSAGE_IS_LIVE} LIMIT 1
 """)
 SELECT_QUEUED: Final = Sql.no_lock("""
     SELECT scheduled_for FROM mqlite_runs WHERE schedule_id = ? AND status = 'queued'
@@ -134,9 +151,9 @@ SELECT_RUNNING: Final = Sql.no_lock("""
 COMPLETE: Final = Sql.write(f"""
     UPDATE mqlite_runs AS r
        SET status = 'completed', finished_at = coalesce(nullif({_FINISHED_AT}, 0), ?)
-     WHERE id IN (SELECT value FROM json_each(?)) AND NOT {_LIVE}
+     WHERE id IN (SELECT value FROM json_each(?)) AND NOT {_MESSAGE_IS_LIVE}
 """)
-SELECT_AHEAD: Final = Sql.no_lock("""
+SELECT_AHEAD_OF_CLOCK: Final = Sql.no_lock("""
     SELECT id FROM mqlite_schedules AS s WHERE next_run_at > 0 AND (?1 < updated_at OR ?1 < (
         SELECT started_at FROM mqlite_runs AS r
          WHERE r.schedule_id = s.id ORDER BY scheduled_for DESC LIMIT 1))
@@ -146,7 +163,7 @@ was set back."""
 ANY_OLD: Final = Sql.no_lock(
     "SELECT 1 FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= ? LIMIT 1"
 )
-FORGET: Final = Sql.write("""
+DELETE_OLD: Final = Sql.write("""
     DELETE FROM mqlite_runs WHERE id IN (
         SELECT id FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= ? LIMIT ?)
     RETURNING 1
@@ -155,19 +172,19 @@ FORGET: Final = Sql.write("""
 
 def run_due() -> Plan[None]:
     """Runs all due schedules, each in its own transaction."""
-    held: set[int] = set()
-    while (found := (yield next_due(held))) is not None:
-        schedule, at = found
+    blocked_ids: set[int] = set()
+    while (due_run := (yield next_due(blocked_ids))) is not None:
+        schedule, at = due_run
         try:
             routes = yield from _routes(schedule)
-            sending = _with_message_size(run(schedule.id, at, routes), schedule)
-            yield msgspec.structs.replace(sending, no_wait=True)
-        except _PERMANENT as refusal:
+            run_operation = _with_message_size(run(schedule.id, at, routes), schedule)
+            yield msgspec.structs.replace(run_operation, no_wait=True)
+        except _PERMANENT_ERRORS as refusal:
             yield fail(schedule.id, at, str(refusal))
         except Unavailable as error:
             if error.reason != "open_transaction":
                 raise
-            held.add(schedules.number(schedule))
+            blocked_ids.add(schedules.row_id(schedule))
 
 
 def run_now(ref: ScheduleRef, *, force: bool = False) -> Plan[ScheduleRun]:
@@ -184,7 +201,7 @@ def run_now(ref: ScheduleRef, *, force: bool = False) -> Plan[ScheduleRun]:
             run_extra(schedule.id, force, routes), schedule
         )
         return started
-    except _PERMANENT as refusal:
+    except _PERMANENT_ERRORS as refusal:
         yield fail_extra(schedule.id, str(refusal))
         raise
 
@@ -214,24 +231,24 @@ def present() -> Steps[int]:
 
 
 @operation()
-def next_due(held: Collection[int] = ()) -> Steps[tuple[Schedule, int] | None]:
+def next_due(blocked_ids: Collection[int] = ()) -> Steps[tuple[Schedule, int] | None]:
     """Returns a schedule that should run now and the time that the run is for, or None.
 
-    `held` has the row ids of schedules to skip for now, because an open transaction has locked a
+    `blocked_ids` has the row ids of schedules to skip for now, because an open transaction has locked a
     key that they need.
     """
     now: int = yield NOW
-    rows = yield Statement(SELECT_NEXT, (len(held) + 1,))
-    following = [row for row in rows if row[0] not in held]
-    if following and following[0][1] <= now:
-        id_, at = following[0]
+    rows = yield Statement(SELECT_NEXT, (len(blocked_ids) + 1,))
+    upcoming = [row for row in rows if row[0] not in blocked_ids]
+    if upcoming and upcoming[0][1] <= now:
+        id_, at = upcoming[0]
         return (yield from _schedule(id_)), at
     for id_, at in (queued := (yield Statement(SELECT_ALL_QUEUED))):
-        if id_ not in held and not (yield Statement(SELECT_UNFINISHED, (id_,))):
+        if id_ not in blocked_ids and not (yield Statement(SELECT_UNFINISHED, (id_,))):
             return (yield from _schedule(id_)), at
-    if following:
-        yield Due(RUN_DUE, following[0][1])
-    if queued or held:
+    if upcoming:
+        yield Due(RUN_DUE, upcoming[0][1])
+    if queued or blocked_ids:
         yield Due(RUN_DUE, now + _POLL_INTERVAL_MS)
     return None
 
@@ -250,14 +267,16 @@ def run(schedule_id: str, at: int, routes: Routes | None = None) -> Steps[None]:
     now: int = yield NOW
     grace = {"fire_once": MAX_MS, "skip": ON_TIME_MS, "within": schedule.misfire_grace_ms}
     earliest = now - grace[schedule.misfire_policy]
-    if at != schedule.next_run_at_ms:
+    if at != schedule.next_run_at_ms:  # a queued run, for which the schedule has already advanced
         yield from _start_run(schedule, at, now, routes)
     elif at >= earliest:
         yield from _advance(schedule, now)
         yield from _start_run(schedule, at, now, routes)
     else:
         yield from _advance(schedule, earliest - 1)
-        yield from _record(schedule, at, now, "skipped", error="missed: it could not run in time")
+        yield from _record_run(
+            schedule, at, now, "skipped", error="missed: it could not run in time"
+        )
 
 
 @operation()
@@ -272,9 +291,9 @@ def fail(schedule_id: str, at: int, error: str) -> Steps[None]:
             yield from _advance(schedule, now)
         except InvalidArgument:  # a time zone that this machine does not know
             yield Statement(
-                SET_NEXT_RUN, (now + _UNKNOWN_ZONE_RETRY_MS, schedules.number(schedule))
+                SET_NEXT_RUN, (now + _UNKNOWN_ZONE_RETRY_MS, schedules.row_id(schedule))
             )
-    yield from _record(schedule, at, now, "failed", error=error)
+    yield from _record_run(schedule, at, now, "failed", error=error)
 
 
 def _still_due(schedule_id: str, at: int) -> Steps[Schedule | None]:
@@ -286,8 +305,8 @@ def _still_due(schedule_id: str, at: int) -> Steps[Schedule | None]:
         return None
     if schedule.next_run_at_ms == at and not schedule.paused:
         return schedule
-    known = yield Statement(SELECT_RUN, (schedules.number(schedule), at))
-    return schedule if known and known[0][2] == "queued" else None
+    run_rows = yield Statement(SELECT_RUN, (schedules.row_id(schedule), at))
+    return schedule if run_rows and run_rows[0][2] == "queued" else None
 
 
 @operation()
@@ -295,7 +314,7 @@ def run_extra(schedule_id: str, force: bool, routes: Routes | None = None) -> St
     """Runs a schedule now, outside its regular times. Raises NotFound, and the errors of a send."""
     schedule = yield from schedules.find(ScheduleRef(id=schedule_id))
     now: int = yield NOW
-    at = yield from _free_time(schedule, now)
+    at = yield from _unused_run_time(schedule, now)
     return (yield from _start_run(schedule, at, now, routes, forced=force))
 
 
@@ -304,43 +323,44 @@ def fail_extra(schedule_id: str, error: str) -> Steps[None]:
     """Records that a run started by `run_now` failed. Raises NotFound."""
     schedule = yield from schedules.find(ScheduleRef(id=schedule_id))
     now: int = yield NOW
-    at = yield from _free_time(schedule, now)
-    yield from _record(schedule, at, now, "failed", error=error)
+    at = yield from _unused_run_time(schedule, now)
+    yield from _record_run(schedule, at, now, "failed", error=error)
 
 
-def _free_time(schedule: Schedule, now: int) -> Steps[int]:
+def _unused_run_time(schedule: Schedule, now: int) -> Steps[int]:
     """Returns the first millisecond from `now` for which the schedule has no run. Whole minutes are
     skipped, because regular runs use them."""
     at = now
-    while at % MINUTE_MS == 0 or (yield Statement(SELECT_RUN, (schedules.number(schedule), at))):
+    while at % MINUTE_MS == 0 or (yield Statement(SELECT_RUN, (schedules.row_id(schedule), at))):
         at += 1
     return at
 
 
 def _advance(schedule: Schedule, after: int) -> Steps[None]:
+    """Sets the schedule's next run to its first time after `after`, or to 0 if there is none."""
     due = schedules.due_after(schedule, after)
-    yield Statement(SET_NEXT_RUN, (due or 0, schedules.number(schedule)))
+    yield Statement(SET_NEXT_RUN, (due or 0, schedules.row_id(schedule)))
 
 
 def _start_run(
     schedule: Schedule, at: int, now: int, routes: Routes | None, *, forced: bool = False
 ) -> Steps[ScheduleRun]:
     """Sends a run's message, unless the run already exists or the overlap policy holds it back."""
-    known = yield Statement(SELECT_RUN, (schedules.number(schedule), at))
-    if known and known[0][2] != "queued":
-        return _run_from_row(schedule, known[0])
+    run_rows = yield Statement(SELECT_RUN, (schedules.row_id(schedule), at))
+    if run_rows and run_rows[0][2] != "queued":
+        return _run_from_row(schedule, run_rows[0])
     overlap = None if forced else (yield from _check_overlap(schedule, at))
     if overlap is not None:
-        return (yield from _record(schedule, at, now, *overlap))
-    found: Queue | Topic | None = yield Resolve(schedule.queue)
+        return (yield from _record_run(schedule, at, now, *overlap))
+    target: Queue | Topic | None = yield Resolve(schedule.queue)
     # A producer that could predict the id could suppress the run by using that id first.
     message_id = str(uuid4())
-    started = yield from _record(schedule, at, now, "running", message_id)
+    started = yield from _record_run(schedule, at, now, "running", message_id)
     fields: dict[str, Any] = msgspec.structs.asdict(schedule.message) | {"message_id": message_id}
-    if isinstance(found, Topic):
+    if isinstance(target, Topic):
         publication = Publication(**fields, idempotency_key=f"{schedule.id}:{rfc3339(at)}")
         yield from publishing.publish(
-            found.name, [publication], max_bytes=None, routes=routes
+            target.name, [publication], max_bytes=None, routes=routes
         ).start()
     elif schedule.job is not None:
         job = schedules.job_of(schedule.job, schedule.queue, OutMessage(**fields))
@@ -355,19 +375,19 @@ def _check_overlap(schedule: Schedule, at: int) -> Steps[tuple[RunStatus, str, s
     empty message id and the reason."""
     if schedule.overlap_policy == "allow":
         return None
-    id_ = schedules.number(schedule)
+    id_ = schedules.row_id(schedule)
     queued = [time for (time,) in (yield Statement(SELECT_QUEUED, (id_,)))]
-    before = [time for time in queued if time < at]
-    if not before and not (yield Statement(SELECT_UNFINISHED, (id_,))):
+    queued_earlier = [time for time in queued if time < at]
+    if not queued_earlier and not (yield Statement(SELECT_UNFINISHED, (id_,))):
         return None
     if schedule.overlap_policy == "skip":
         return "skipped", "", "the previous run's message is not finished"
-    if len(before) >= MAX_QUEUED:
+    if len(queued_earlier) >= MAX_QUEUED:
         return "skipped", "", f"{MAX_QUEUED} runs are queued already"
     return "queued", "", ""
 
 
-def _record(
+def _record_run(
     schedule: Schedule,
     at: int,
     now: int,
@@ -375,12 +395,13 @@ def _record(
     message_id: str = "",
     error: str = "",
 ) -> Steps[ScheduleRun]:
+    """Writes a run with this status, and returns the stored run."""
     finished_at = 0 if status in ("queued", "running") else now
     row = (status, message_id, now, finished_at, failure_history.shortened(error))
-    rows = yield Statement(RECORD, (schedules.number(schedule), at, *row))
+    rows = yield Statement(UPSERT_RUN, (schedules.row_id(schedule), at, *row))
     # An existing run is not overwritten, even if the clock was set back and its time comes again.
     if not rows:
-        rows = yield Statement(SELECT_RUN, (schedules.number(schedule), at))
+        rows = yield Statement(SELECT_RUN, (schedules.row_id(schedule), at))
     if status == "queued":
         yield Due(RUN_DUE, now + _POLL_INTERVAL_MS)
     return _run_from_row(schedule, rows[0])
@@ -405,7 +426,7 @@ def list_runs(ref: ScheduleRef, before: int, limit: int) -> Steps[list[ScheduleR
     """Returns a schedule's runs for times before `before` (epoch milliseconds; 0 for all), newest
     first. Raises NotFound."""
     schedule = yield from schedules.find(ref)
-    page = (schedules.number(schedule), before or MAX_MS, limit)
+    page = (schedules.row_id(schedule), before or MAX_MS, limit)
     rows = yield Statement(SELECT_RUNS, page)
     if running := [row[0] for row in rows if row[2] == "running"]:
         yield from _complete(running)
@@ -414,7 +435,7 @@ def list_runs(ref: ScheduleRef, before: int, limit: int) -> Steps[list[ScheduleR
 
 
 def _complete(ids: Sequence[int]) -> Steps[None]:
-    """Marks those of the runs as completed whose messages are finished or dead-lettered."""
+    """Marks each of these runs as completed if its message is finished or dead-lettered."""
     now: int = yield NOW
     yield Statement(COMPLETE, (now, json.dumps(ids)))
 
@@ -436,7 +457,7 @@ def come_back() -> Steps[None]:
     """Recomputes the next run times from now, if the clock was set back by more than a minute. A
     time that already has a run is not run again."""
     now: int = yield NOW
-    for (id_,) in (yield Statement(SELECT_AHEAD, (now + MINUTE_MS,))):
+    for (id_,) in (yield Statement(SELECT_AHEAD_OF_CLOCK, (now + MINUTE_MS,))):
         schedule = yield from _schedule(id_)
         try:
             due = schedules.due_after(schedule, now)
@@ -465,4 +486,4 @@ def forget(retained_ms: int, limit: int = CHUNK) -> Steps[int]:
     now: int = yield NOW
     if (yield UNLOCKED) and not (yield Statement(ANY_OLD, (now - retained_ms,))):
         return 0
-    return len((yield Statement(FORGET, (now - retained_ms, limit))))
+    return len((yield Statement(DELETE_OLD, (now - retained_ms, limit))))

@@ -1,6 +1,12 @@
 """Creates, changes and lists cron schedules.
 
 `runs` sends their messages.
+
+A schedule's *target* is the name of the queue or topic that it sends to. Its public `id` is a UUID
+that encodes the id of its row.
+
+The generators here yield SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. After the commit, `Due` sets a maintenance timer.
 """
 
 from __future__ import annotations
@@ -52,11 +58,11 @@ SELECT_SIZES: Final = Sql.no_lock("""
     SELECT id, length(message) FROM mqlite_schedules
      WHERE (target, name) > (?, ?) ORDER BY target, name LIMIT ?
 """)
-SELECT_SIZES_OF: Final = Sql.no_lock("""
+SELECT_SIZES_OF_TARGET: Final = Sql.no_lock("""
     SELECT id, length(message) FROM mqlite_schedules
      WHERE target = ? AND name > ? ORDER BY name LIMIT ?
 """)
-SELECT_THESE: Final = Sql.no_lock(f"""
+SELECT_BY_IDS: Final = Sql.no_lock(f"""
     SELECT {_COLUMNS} FROM mqlite_schedules
      WHERE id IN (SELECT value FROM json_each(?)) ORDER BY target, name
 """)
@@ -73,6 +79,7 @@ SET_PAUSED: Final = Sql.write("""
     UPDATE mqlite_schedules SET paused = ?, version = version + 1, updated_at = ? WHERE id = ?
 """)
 KEEP_TOPIC: Final = Sql.write("UPDATE mqlite_topics SET lasting = 1 WHERE name = ?")
+"""Marks a topic as `lasting`, so that it is not deleted with its last subscription."""
 DELETE_QUEUED_RUNS: Final = Sql.write("""
     DELETE FROM mqlite_runs WHERE status = 'queued'
        AND schedule_id IN (SELECT id FROM mqlite_schedules WHERE target = ? AND name = coalesce(?, name))
@@ -80,6 +87,7 @@ DELETE_QUEUED_RUNS: Final = Sql.write("""
 DELETE_SCHEDULES: Final = Sql.write(
     "DELETE FROM mqlite_schedules WHERE target = ? AND name = coalesce(?, name)"
 )
+"""Deletes a target's schedule of the given name, or all its schedules if the name is NULL."""
 
 _message_decoder: Final = msgspec.msgpack.Decoder(OutMessage)
 
@@ -99,11 +107,11 @@ def create(target: str, config: ScheduleConfig, max_bytes: int) -> Steps[Schedul
     subscriptions. Raises InvalidArgument, MessageTooLarge, GroupRequired, NotFound,
     NameConflict."""
     now: int = yield NOW
-    due = _first_run(config, max_bytes, now)
+    due = _validate_and_first_run(config, max_bytes, now)
     yield from _check_target(target, config)
     if (yield Statement(SELECT_NAMED, (target, config.name))):
-        raise _taken(target, config.name)
-    yield Statement(INSERT_SCHEDULE, (target, now, *_row(config, due, now)))
+        raise _name_conflict(target, config.name)
+    yield Statement(INSERT_SCHEDULE, (target, now, *_config_values(config, due, now)))
     yield Statement(KEEP_TOPIC, (target,))
     yield Due(RUN_DUE, due)
     return (yield from find(ScheduleRef(target, config.name)))
@@ -116,35 +124,39 @@ def update(
     """Replaces a schedule's whole configuration, and computes its next run from now. If `version`
     is given, it must be the current one. Raises VersionConflict, and the errors of `create`."""
     now: int = yield NOW
-    due = _first_run(config, max_bytes, now)
-    found = yield from find(ref)
+    due = _validate_and_first_run(config, max_bytes, now)
+    schedule = yield from find(ref)
     if not ref.id:  # only a lookup by id locks the row on PostgreSQL
-        found = yield from find(ScheduleRef(id=found.id))
-    yield from _check_target(found.queue, config)
-    if version is not None and version != found.version:
-        raise VersionConflict(f"schedule {found.name!r} has version {found.version}, not {version}")
-    if config.name != found.name and (yield Statement(SELECT_NAMED, (found.queue, config.name))):
-        raise _taken(found.queue, config.name)
-    yield Statement(UPDATE_SCHEDULE, (*_row(config, due, now), number(found)))
+        schedule = yield from find(ScheduleRef(id=schedule.id))
+    yield from _check_target(schedule.queue, config)
+    if version is not None and version != schedule.version:
+        raise VersionConflict(
+            f"schedule {schedule.name!r} has version {schedule.version}, not {version}"
+        )
+    if config.name != schedule.name and (
+        yield Statement(SELECT_NAMED, (schedule.queue, config.name))
+    ):
+        raise _name_conflict(schedule.queue, config.name)
+    yield Statement(UPDATE_SCHEDULE, (*_config_values(config, due, now), row_id(schedule)))
     yield Due(RUN_DUE, due)
-    return (yield from find(ScheduleRef(id=found.id)))
+    return (yield from find(ScheduleRef(id=schedule.id)))
 
 
 @operation()
 def set_paused(ref: ScheduleRef, paused: bool) -> Steps[None]:
     """Pauses or resumes a schedule. Raises NotFound."""
-    found = yield from find(ref)
+    schedule = yield from find(ref)
     now: int = yield NOW
-    yield Statement(SET_PAUSED, (paused, now, number(found)))
-    if not paused and found.next_run_at_ms:
-        yield Due(RUN_DUE, found.next_run_at_ms)
+    yield Statement(SET_PAUSED, (paused, now, row_id(schedule)))
+    if not paused and schedule.next_run_at_ms:
+        yield Due(RUN_DUE, schedule.next_run_at_ms)
 
 
 @operation()
 def delete(ref: ScheduleRef) -> Steps[None]:
     """Deletes a schedule, but not the messages that it has sent. Raises NotFound."""
-    found = yield from find(ref)
-    yield from forget(found.queue, found.name)
+    schedule = yield from find(ref)
+    yield from forget(schedule.queue, schedule.name)
 
 
 def forget(target: str, name: str | None = None) -> Steps[None]:
@@ -170,24 +182,26 @@ def list_all() -> Steps[list[Schedule]]:
 def list_after(target: str, name: str, limit: int) -> Steps[list[Schedule]]:
     """Returns the page of `list_all` that begins after the given schedule. A page ends at 32
     MiB."""
-    found, _ = yield from _page(SELECT_SIZES, target, name, limit)
-    return found
+    schedules, _ = yield from _page(SELECT_SIZES, target, name, limit)
+    return schedules
 
 
 @operation(reads=True)
 def list_of(target: str, after: str, limit: int) -> Steps[tuple[list[Schedule], bool]]:
     """Returns a page of a queue's or topic's schedules whose names sort after `after`, and whether
     there are more. A page ends at 32 MiB."""
-    return (yield from _page(SELECT_SIZES_OF, target, after, limit))
+    return (yield from _page(SELECT_SIZES_OF_TARGET, target, after, limit))
 
 
 def _page(select: Sql, target: str, after: str, limit: int) -> Steps[tuple[list[Schedule], bool]]:
+    """Returns a page of schedules, and whether there are more. `select` finds their ids and
+    sizes."""
     while sizes := (yield Statement(select, (target, after, limit + 1))):
-        number, _ = page(sizes[:limit])
-        ids = [id_ for id_, _ in sizes[:number]]
+        count, _ = page(sizes[:limit])
+        ids = [id_ for id_, _ in sizes[:count]]
         # If all these schedules were deleted in the meantime, try again, because callers take an
         # empty page for the end of the listing.
-        if rows := (yield Statement(SELECT_THESE, (json.dumps(ids),))):
+        if rows := (yield Statement(SELECT_BY_IDS, (json.dumps(ids),))):
             return [from_row(row) for row in rows], len(ids) < len(sizes)
     return [], False
 
@@ -238,12 +252,13 @@ def from_row(row: Row) -> Schedule:
     )
 
 
-def number(schedule: Schedule) -> int:
+def row_id(schedule: Schedule) -> int:
     """Returns the id of the schedule's row."""
     return number_of("schedule", schedule.id)
 
 
-def _row(config: ScheduleConfig, due: int, now: int) -> Row:
+def _config_values(config: ScheduleConfig, due: int, now: int) -> Row:
+    """Returns the values for the columns in `_CONFIG`."""
     return (
         config.name,
         config.cron,
@@ -273,7 +288,7 @@ def job_of(options: RunJob, queue: str, message: OutMessage) -> OutJob:
     )
 
 
-def _first_run(config: ScheduleConfig, max_bytes: int, now: int) -> int:
+def _validate_and_first_run(config: ScheduleConfig, max_bytes: int, now: int) -> int:
     """Validates the configuration, and returns its first run time. Raises InvalidArgument,
     MessageTooLarge."""
     check_present(config.name, "name")
@@ -298,24 +313,24 @@ def _first_run(config: ScheduleConfig, max_bytes: int, now: int) -> int:
 def next_runs(cron: str, timezone: str, now: int, limit: int) -> list[int]:
     """Returns the next `limit` times of a cron expression. Raises InvalidArgument."""
     expression = Cron.parse(cron, timezone)
-    found: list[int] = []
-    while len(found) < limit and (due := expression.after(found[-1] if found else now)):
-        found.append(due)
-    return found
+    times: list[int] = []
+    while len(times) < limit and (due := expression.after(times[-1] if times else now)):
+        times.append(due)
+    return times
 
 
 def _check_target(target: str, config: ScheduleConfig) -> Steps[None]:
     """Checks that the queue or topic exists and can take the schedule's message. Raises
     InvalidArgument, NotFound, GroupRequired."""
     check_present(target, "queue")
-    found: Queue | Topic | None = yield Resolve(target)
-    if found is None:
+    destination: Queue | Topic | None = yield Resolve(target)
+    if destination is None:
         raise no_queue(target)
-    if isinstance(found, Queue):
-        send.check_groups(found, [config.message])
+    if isinstance(destination, Queue):
+        send.check_groups(destination, [config.message])
     elif config.job is not None:
         raise InvalidArgument(f"a job goes to a queue, and {target!r} is a topic")
 
 
-def _taken(target: str, name: str) -> NameConflict:
+def _name_conflict(target: str, name: str) -> NameConflict:
     return NameConflict(f"{target!r} already has a schedule {name!r}")
