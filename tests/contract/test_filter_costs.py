@@ -29,7 +29,7 @@ LARGE = b"a" * 100_000
 
 @pytest.fixture
 def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(filters, "_SECONDS", 0.05)
+    monkeypatch.setattr(filters, "_BASE_SECONDS", 0.05)
 
 
 @pytest.mark.usefixtures("hurried")

@@ -16,6 +16,6 @@ def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     few large bodies."""
     for module in (delayed, deadletters, finished, janitor, lease_expiry, settle_batch):
         monkeypatch.setattr(module, "CHUNK", 2)
-    monkeypatch.setattr(failure_history, "KEPT", MAX_FAILURES)
+    monkeypatch.setattr(failure_history, "MAX_KEPT", MAX_FAILURES)
     for module in (browse, receive, sizes):
         monkeypatch.setattr(module, "RESPONSE_BODY_BYTES", ANSWER_BYTES)

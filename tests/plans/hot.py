@@ -143,7 +143,7 @@ HOT: Final[dict[str, list[str]]] = {
     "content.INTO_PAYLOADS": [],
     "dedup.SELECT_KNOWN": ["key (queue_id=? AND key=?)"],
     "dedup.SELECT_SEVERAL_KNOWN": ["key (queue_id=? AND key=?)"],
-    "dedup.REMEMBER": [],
+    "dedup.UPSERT_KEY": [],
     "send.INTO_MESSAGES + OUTSIDE_LINES": [],
     "send.INTO_MESSAGES + IN_LINE": [],
     "send.SELECT_CANCELABLE": [ROWID],
@@ -159,7 +159,7 @@ HOT: Final[dict[str, list[str]]] = {
     "receive.CLAIM_ONE": [ROWID, "mqlite_messages_ready (queue_id=?)"],
     "receive.ANY_READY": ["mqlite_messages_ready (queue_id=?)"],
     "receive.CLAIM": [ROWID, "mqlite_messages_ready (queue_id=?)"],
-    "receive.MEASURE": ["mqlite_messages_ready (queue_id=?)", ROWID],
+    "receive.SELECT_BATCH_BYTES": ["mqlite_messages_ready (queue_id=?)", ROWID],
     "receive.TAKE": [
         ROWID,
         "mqlite_messages_ready (queue_id=?)",
@@ -343,7 +343,7 @@ HOT: Final[dict[str, list[str]]] = {
         "mqlite_messages_head (queue_id=? AND line=?)",
         "mqlite_messages_line (queue_id=? AND line=? AND seq<?)",
     ],
-    "fifo.SELECT_TAKEN": ["mqlite_messages_line (queue_id=? AND line=?)"],
+    "fifo.SELECT_NONEMPTY_LINE": ["mqlite_messages_line (queue_id=? AND line=?)"],
     "fifo.SELECT_NONEMPTY_LINES": ["mqlite_messages_line (queue_id=? AND line=?)"],
     # Settle
     "settle.COMPLETE": [ROWID],

@@ -514,17 +514,17 @@ INSERT INTO mqlite_payloads (body, properties) VALUES ($1, $2);
     SELECT seq FROM mqlite_messages
      WHERE queue_id = $1 AND state = 'dead_lettered' ORDER BY seq DESC LIMIT 1;
 
--- dedup.REMEMBER (write, waits)
-    INSERT INTO mqlite_dedup (queue_id, key, body_digest, seq, seen_at) VALUES ($1, $2, $3, $4, $5)
-    ON CONFLICT (queue_id, key) DO UPDATE
-       SET body_digest = excluded.body_digest, seq = excluded.seq, seen_at = excluded.seen_at;
-
 -- dedup.SELECT_KNOWN (advisory, waits, locks dedup)
     SELECT key, body_digest, seq FROM mqlite_dedup WHERE queue_id = $1 AND key = $2 AND seen_at > $3;
 
 -- dedup.SELECT_SEVERAL_KNOWN (advisory, waits, locks dedup)
     SELECT key, body_digest, seq FROM mqlite_dedup
      WHERE queue_id = $1 AND key = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb))) AND seen_at > $3;
+
+-- dedup.UPSERT_KEY (write, waits)
+    INSERT INTO mqlite_dedup (queue_id, key, body_digest, seq, seen_at) VALUES ($1, $2, $3, $4, $5)
+    ON CONFLICT (queue_id, key) DO UPDATE
+       SET body_digest = excluded.body_digest, seq = excluded.seq, seen_at = excluded.seen_at;
 
 -- delayed.ACTIVATE (write, waits)
 UPDATE mqlite_messages SET state = 'active' WHERE seq = $1;
@@ -982,13 +982,13 @@ UPDATE mqlite_messages SET line = group_id, head = CASE WHEN group_id IS NULL TH
         RETURNING seq AS place, state)
     SELECT state, name FROM first LEFT JOIN promoted USING (place);
 
+-- fifo.SELECT_NONEMPTY_LINE (advisory, waits, locks group_send)
+    SELECT line FROM mqlite_messages WHERE queue_id = $1 AND (hashtextextended(line, 0) = hashtextextended($2, 0) AND line = $2) ORDER BY seq LIMIT 1;
+
 -- fifo.SELECT_NONEMPTY_LINES (advisory, waits, locks group_send)
     SELECT place.name FROM jsonb_array_elements_text($1::text::jsonb) AS place (name)
      CROSS JOIN LATERAL (
         SELECT 1 FROM mqlite_messages WHERE queue_id = $2 AND (hashtextextended(line, 0) = hashtextextended(place.name, 0) AND line = place.name) LIMIT 1) AS taken;
-
--- fifo.SELECT_TAKEN (advisory, waits, locks group_send)
-    SELECT line FROM mqlite_messages WHERE queue_id = $1 AND (hashtextextended(line, 0) = hashtextextended($2, 0) AND line = $2) ORDER BY seq LIMIT 1;
 
 -- fifo.TO_STRICT[0] (exclusive, alone, waits)
 UPDATE mqlite_messages SET line = '', head = 0 WHERE queue_id = $1 AND state = 'active' AND head = 1 AND priority = 0 AND sort_at = 0;
@@ -1847,7 +1847,7 @@ SELECT seq, standby FROM mqlite_messages WHERE
     ORDER BY priority DESC, sort_at, seq
  LIMIT nullif($3::bigint, -1) FOR UPDATE SKIP LOCKED;
 
--- receive.MEASURE (no_lock)
+-- receive.SELECT_BATCH_BYTES (no_lock)
 SELECT coalesce(sum(size), 0) FROM (
     SELECT seq, size FROM (
         SELECT seq, size, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS before,
@@ -1864,7 +1864,7 @@ SELECT coalesce(sum(size), 0) FROM (
         ) AS summed
      WHERE before < $4 AND obstructed = 0) AS fit;
 
--- receive.MEASURE, from floors
+-- receive.SELECT_BATCH_BYTES, from floors
 SELECT coalesce(sum(size), 0) FROM (
     SELECT seq, size FROM (
         SELECT seq, size, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS before,

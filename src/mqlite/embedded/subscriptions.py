@@ -97,7 +97,7 @@ class StoreSubscription:
         if (waiter := self._cancellation_waiter) is None:
             waiter = self._cancellation_waiter = self._new_waiter(queue_id=0, callback=self._wake)
             self._store.waiters.watch(
-                waiter, [job_state.interruption_in(q).channel for q in queues]
+                waiter, [job_state.interruption_signal(q).channel for q in queues]
             )
             return True
         if woken := waiter.woken:

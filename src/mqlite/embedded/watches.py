@@ -77,7 +77,7 @@ class _QueueWatch(_Watch):
 def _watch_for(request: WatchRequest[Any]) -> _Watch:
     if isinstance(request, GetJob):
         query = job_tracking.get_job(request.id, alone=True)
-        return _Watch(query, [job_state.end_of(request.id)], lambda job: job.finished)
+        return _Watch(query, [job_state.end_signal(request.id)], lambda job: job.finished)
     if isinstance(request, GetValues):
         read = stored_values.get_values(request.keys, request.known)
         # The result is empty while the caller already knows the current values.
@@ -88,7 +88,7 @@ def _watch_for(request: WatchRequest[Any]) -> _Watch:
     queues = request.queues
     return _Watch(
         job_tracking.interrupted_in(queues) if queues else job_tracking.interrupted(request.queue),
-        map(job_state.interruption_in, queues or [request.queue]),
+        map(job_state.interruption_signal, queues or [request.queue]),
         lambda ids: not {*request.known}.issuperset(ids),  # Another job has been canceled.
     )
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 _CACHE_SIZE: Final = 1024
 
-_SECONDS: Final = 1.0
+_BASE_SECONDS: Final = 1.0
 """The base time limit of a budget."""
 # The budget grows by this amount for each evaluation, and by 1 for each `_BYTES_PER_UNIT` bytes of body,
 # both in work units and in microseconds. So a filter does not fail merely because its message is in
@@ -107,7 +107,8 @@ def budget_of(
     body_bytes = sum(len(message.body) for message in messages)
     extra_units = len(messages) * filters * _UNITS_PER_EVALUATION + body_bytes // _BYTES_PER_UNIT
     return Budget(
-        WORK_BUDGET + extra_units, (_SECONDS if seconds is None else seconds) + extra_units * 1e-6
+        WORK_BUDGET + extra_units,
+        (_BASE_SECONDS if seconds is None else seconds) + extra_units * 1e-6,
     )
 
 

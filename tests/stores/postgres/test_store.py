@@ -271,7 +271,7 @@ def test_a_job_waiter_is_woken_without_a_notification() -> None:
     url = postgres.fresh_schema()
     with mqlite.open(url) as mq:
         mq.create_queue("q")
-        with mq.core.store.waiters.join(job_state.end_of("job").channel) as place:
+        with mq.core.store.waiters.join(job_state.end_signal("job").channel) as place:
             eventually(lambda: place.woken)
 
 

@@ -316,7 +316,7 @@ async def list_delivery_errors(request: RestRequest) -> Reply:
             message_id=request.path["id"],
             subscriber_id=uuid_of("subscription", queue_id),
             failure_count=each.failure_count,
-            error=each.error or deliveries.NO_REASON,
+            error=each.error or deliveries.DEFAULT_ERROR,
             failed_at=rfc3339(each.failed_at_ms),
         )
         for each in page_items

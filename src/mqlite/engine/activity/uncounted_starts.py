@@ -104,4 +104,4 @@ def _record(
         rows.append((seq, failures, deliveries, now, reason, _CODES[outcome], timing, "", "", ""))
     if rows:
         yield Many(failure_history.INSERT_FAILURE, rows)
-        yield Many(DELETE_OLDEST, [(row[0], row[0], failure_history.KEPT) for row in rows])
+        yield Many(DELETE_OLDEST, [(row[0], row[0], failure_history.MAX_KEPT) for row in rows])

@@ -39,7 +39,7 @@ from mqlite.errors import Finished, LockLost, MqliteError, NotFound, Paused
 from mqlite.types.messages import Failure, MessageData, OutMessage
 
 LONGEST_LEASE_MS: Final = 12 * 3600 * 1000
-NO_REASON: Final = "delivery negatively acknowledged"
+DEFAULT_ERROR: Final = "delivery negatively acknowledged"
 """The error that is recorded if the caller gives none."""
 
 HAS_UUID_LENGTH: Final = "message_id <> '' AND length(message_id) = 36"
@@ -197,7 +197,7 @@ def _fail(
 ) -> Steps[int | None]:
     now: int = yield NOW
     row = yield from _lock_held(queue, message_id, token, now)
-    error_text = (yield from failure_history.fit_to_disk(error)) or NO_REASON
+    error_text = (yield from failure_history.fit_to_disk(error)) or DEFAULT_ERROR
     [due] = yield from retries.fail(
         queue, [row], now, delay_ms=delay_ms, visible_at=now, error=error_text
     )
@@ -318,7 +318,7 @@ def fail_batch(
         if row is None:
             unmatched_indexes.append(index)
         else:
-            error_text = (yield from failure_history.fit_to_disk(item.error)) or NO_REASON
+            error_text = (yield from failure_history.fit_to_disk(item.error)) or DEFAULT_ERROR
             by_options[item.delay_ms, error_text][index] = row
     for (delay_ms, error_text), rows in by_options.items():
         due = yield from retries.fail(

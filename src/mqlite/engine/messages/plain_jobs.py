@@ -137,5 +137,5 @@ def complete(
         )
         yield removal.delete_by_seq([seq for seq, _ in completed])
     for _, job_id in rows:
-        yield job_state.end_of(job_id)
+        yield job_state.end_signal(job_id)
     return completed

@@ -144,7 +144,7 @@ _BATCH_TEMPLATE: Final = f"""(
 """Selects the ready messages that fit into one response, including the one that crosses the size
 limit. It selects none if one of them is a standby; see `_resolve_obstacles`."""
 _BATCH: Final = _BATCH_TEMPLATE.format(size=SIZE)
-MEASURE: Final = Sql.no_lock(f"SELECT coalesce(sum(size), 0) FROM {_BATCH}")
+SELECT_BATCH_BYTES: Final = Sql.no_lock(f"SELECT coalesce(sum(size), 0) FROM {_BATCH}")
 """Selects the total size of the batch that a claim would get. Parameters: the queue id, the current
 time, and the most messages and bytes."""
 _SET_LEASE: Final = """
@@ -171,7 +171,7 @@ CLAIM: Final = Sql.write(
     """,
     lease=True,
 )
-"""Locks a batch. Parameters: the deadline and the token prefix, followed by those of `MEASURE`."""
+"""Locks a batch. Parameters: the deadline and the token prefix, followed by those of `SELECT_BATCH_BYTES`."""
 LOCK: Final = Sql.write(
     f"""
     UPDATE mqlite_messages {_SET_LEASE} WHERE seq IN (SELECT value FROM json_each(?))
@@ -203,7 +203,7 @@ TAKE: Final = Sql.write(
     RETURNING {restoring.TAKEN}, {REF}, {_PG_MORE.format(queue="queue_id = $1", limit="$3")}
     """,
 )
-"""Deletes and returns a batch, for receive-and-delete. It has the parameters of `MEASURE`."""
+"""Deletes and returns a batch, for receive-and-delete. It has the parameters of `SELECT_BATCH_BYTES`."""
 SELECT_OBSTACLES: Final = Sql.no_lock(f"""
     SELECT (SELECT max(standby) FROM (
                 SELECT standby FROM mqlite_messages WHERE {_READY} LIMIT ?) AS ready),
@@ -390,7 +390,7 @@ def _lock_several(
 ) -> Steps[None]:
     batch_parameters = (queue.id, now, limit, RESPONSE_BODY_BYTES)
     if reserve is not None:
-        reserve(int((yield Statement(MEASURE, batch_parameters))[0][0]))
+        reserve(int((yield Statement(SELECT_BATCH_BYTES, batch_parameters))[0][0]))
     # SQL replaces the token's last eight characters with the sequence number.
     claim = Statement(CLAIM, (until, token[:-8], *batch_parameters))
     rows: list[Row] = yield Last(claim) if final else claim
@@ -442,7 +442,7 @@ def _receive_and_delete(
     while batch_size and bytes_left > 0:
         batch_parameters = (queue.id, now, batch_size, bytes_left)
         if reserve is not None:
-            batch_bytes = int((yield Statement(MEASURE, batch_parameters))[0][0])
+            batch_bytes = int((yield Statement(SELECT_BATCH_BYTES, batch_parameters))[0][0])
             reserve(max(batch_bytes - unused_reservation, 0))
             unused_reservation = max(batch_bytes, unused_reservation)
         rows: list[Row] = yield Statement(TAKE, batch_parameters)

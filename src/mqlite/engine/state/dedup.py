@@ -41,7 +41,7 @@ SELECT_SEVERAL_KNOWN: Final = Sql.advisory(
     key=LockKey((0,), each=1, kind="dedup"),
 )
 """The same for a JSON list of keys, with a lock for each."""
-REMEMBER: Final = Sql.write("""
+UPSERT_KEY: Final = Sql.write("""
     INSERT INTO mqlite_dedup (queue_id, key, body_digest, seq, seen_at) VALUES (?, ?, ?, ?, ?)
     ON CONFLICT (queue_id, key) DO UPDATE
        SET body_digest = excluded.body_digest, seq = excluded.seq, seen_at = excluded.seen_at
@@ -128,7 +128,7 @@ def remember(queue: Queue, screened: Screened, seqs: dict[int, int], now: int) -
     maps their indexes to their sequence numbers."""
     if screened.keys and screened.new:
         yield Many(
-            REMEMBER,
+            UPSERT_KEY,
             [(queue.id, *screened.keys[index], seqs[index], now) for index in screened.new],
         )
 

@@ -29,7 +29,7 @@ from mqlite.types.integers import MAX_INT64
 from mqlite.types.limits import MAX_ERROR_BYTES, MAX_NAME_BYTES
 from mqlite.types.messages import Failure
 
-KEPT: Final = 100
+MAX_KEPT: Final = 100
 """How many of a message's latest failures are kept."""
 SMALL_BYTES: Final = 256
 """A settlement may store this many bytes even on a full disk. It is about the size of a message's
@@ -81,7 +81,7 @@ def failures(queue_name: str, seq: int) -> Steps[list[Failure]]:
     queue = yield from existing_queue(queue_name)
     if not (yield Statement(MESSAGE_EXISTS, (seq, queue.id) * 2)):
         raise NotFound(f"queue {queue_name!r} has no message {seq}")
-    return (yield from read(seq, MAX_INT64, KEPT))
+    return (yield from read(seq, MAX_INT64, MAX_KEPT))
 
 
 def shortened(text: str, max_bytes: int = MAX_ERROR_BYTES) -> str:
@@ -142,9 +142,9 @@ def record(
     # A redriven message's failure count has restarted, so its history may be longer than that
     # count.
     if to_trim := [
-        (ref.seq, ref.seq, KEPT)
+        (ref.seq, ref.seq, MAX_KEPT)
         for ref, _ in failed
-        if ref.failure_count >= KEPT or ref.dead_lettered_at
+        if ref.failure_count >= MAX_KEPT or ref.dead_lettered_at
     ]:
         yield Many(DELETE_OLDEST, to_trim)
 

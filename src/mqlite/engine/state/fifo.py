@@ -99,7 +99,7 @@ the line.
 NOWAIT prevents a deadlock: we hold the line's lock, and the transaction that has locked the head
 may be waiting for it.
 """
-SELECT_TAKEN: Final = Sql.advisory(
+SELECT_NONEMPTY_LINE: Final = Sql.advisory(
     """
     SELECT line FROM mqlite_messages WHERE queue_id = ? AND line = ? ORDER BY seq LIMIT 1
     """,
@@ -253,7 +253,7 @@ def head_flags(queue_id: int, lines: Sequence[str | None]) -> Steps[list[int]]:
     nonempty_lines: set[str] = set()
     for batch in json_batches({line for line in lines if line is not None}):
         if len(batch) == 1:
-            rows = yield Statement(SELECT_TAKEN, (queue_id, batch[0]))
+            rows = yield Statement(SELECT_NONEMPTY_LINE, (queue_id, batch[0]))
         else:
             rows = yield Statement(SELECT_NONEMPTY_LINES, (json.dumps(batch), queue_id))
         nonempty_lines.update(line for (line,) in rows)

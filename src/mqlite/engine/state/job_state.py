@@ -265,12 +265,12 @@ class _Follower(NamedTuple):
     predecessor_ids: list[str]
 
 
-def end_of(job_id: str) -> Signal:
+def end_signal(job_id: str) -> Signal:
     """Returns the signal that is sent when this job ends."""
     return Signal.of(f"job {job_id}")
 
 
-def interruption_in(queue_name: str) -> Signal:
+def interruption_signal(queue_name: str) -> Signal:
     """Returns the signal that notifies a queue's workers that a running job was canceled."""
     return Signal.of(f"queue {queue_name}", rare=True)
 
@@ -533,9 +533,9 @@ def _mark_ended(
     row_lists = [(yield statements[0])] if len(statements) == 1 else (yield tuple(statements))
     ended = [_EndedJob(*row) for row in sorted(chain.from_iterable(row_lists))]
     for job in ended:
-        yield end_of(job.job_id)
+        yield end_signal(job.job_id)
         if job.lease_until:
-            yield interruption_in(job.queue_name)
+            yield interruption_signal(job.queue_name)
             # Keep the canceled job until the workers' long polls have ended. Until then, they would
             # mistake a new job with the same id for the canceled one.
             yield Many(EXTEND_RETENTION, [(job.lease_until + MAX_WAIT_MS, job.seq)])

@@ -67,7 +67,7 @@ _TURSO_VARIANTS: Final = {
     for sql in (renew.RENEW_BATCH, lease_expiry.RELEASE_SEVERAL)
 }
 """Rewritten statements. With the originals, Turso would scan all messages for each lease."""
-_CLAIM_STATEMENTS: Final = frozenset({receive.CLAIM, receive.MEASURE, receive.TAKE})
+_CLAIM_STATEMENTS: Final = frozenset({receive.CLAIM, receive.SELECT_BATCH_BYTES, receive.TAKE})
 """The claim statements, whose last two parameters limit the number and total size of the
 messages."""
 _MAX_ROW_BYTES: Final = 4_990_000

@@ -31,7 +31,7 @@ QUEUE_PARAMETER: Final = {
     receive.CLAIM_ONE: 2,
     receive.CLAIM: 2,
     receive.TAKE: 0,
-    receive.MEASURE: 0,
+    receive.SELECT_BATCH_BYTES: 0,
     receive.SELECT_OBSTACLES: 0,
 }
 """The statements that scan the ready index, and which of their parameters is the queue's id."""

@@ -186,7 +186,7 @@ BEGIN
     place := CASE target.ordering_mode WHEN 'strict_fifo' THEN '' ELSE nullif(group_id, '') END;
     IF place IS NOT NULL THEN
         {_lock("group_send", "place")};
-        {_inline_parameters(fifo.SELECT_TAKEN, "target.id", "place").strip().replace("SELECT", "PERFORM", 1)};
+        {_inline_parameters(fifo.SELECT_NONEMPTY_LINE, "target.id", "place").strip().replace("SELECT", "PERFORM", 1)};
         first := CASE WHEN FOUND THEN 0 ELSE 1 END;
     END IF;
     IF first = 0 THEN
@@ -200,7 +200,7 @@ BEGIN
     END IF;
     {_INSERT}
     IF target.dedup_window_ms > 0 THEN
-        {_inline_parameters(dedup.REMEMBER, "target.id", "identity", "digest", "number", "sent_at")};
+        {_inline_parameters(dedup.UPSERT_KEY, "target.id", "identity", "digest", "number", "sent_at")};
     END IF;
     IF (due = 0 OR first = 0) AND {MAY_NOTIFY} THEN
         PERFORM pg_notify('CHANNEL', CASE first WHEN 1 THEN target.id::text ELSE '{FOLLOW_UP}' END);

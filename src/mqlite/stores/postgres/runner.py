@@ -19,7 +19,7 @@ from psycopg.pq import TransactionStatus
 
 from mqlite.clock import Clock
 from mqlite.engine.catalog import Queue, Topic
-from mqlite.engine.messages.receive import MEASURE, SELECT_OBSTACLES
+from mqlite.engine.messages.receive import SELECT_BATCH_BYTES, SELECT_OBSTACLES
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     Append,
@@ -346,7 +346,7 @@ class PostgresRunner(Driver):
             started, spans = monotonic(), queue_floors.spans
             text = floors.from_floors(sql, len(parameters), self._schema) if spans else sql
             rows = fetch(text, (*parameters, *spans))
-            if step.sql not in (MEASURE, SELECT_OBSTACLES):
+            if step.sql not in (SELECT_BATCH_BYTES, SELECT_OBSTACLES):
                 queue_floors.note(rows, monotonic() - started)
             if rows or probed or not (spans and queue_floors.is_due(empty=True)):
                 return rows
