@@ -118,7 +118,7 @@ def to_ms(value: Duration, field: str) -> int:
     return _whole_ms(value, field, _DURATION_ERROR)
 
 
-def read_when(value: When, field: str) -> When:
+def normalize_time(value: When, field: str) -> When:
     """Normalizes a caller's time or delay: text that is a time becomes a datetime, and a leading
     "in " is removed.
 

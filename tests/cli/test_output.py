@@ -10,7 +10,7 @@ import pytest
 
 from mqlite.cli import streams
 from mqlite.cli.deadletters import in_chunks
-from mqlite.cli.output import Output, quoted, shown
+from mqlite.cli.output import Output, format_value, quoted
 from mqlite.types.messages import MoveResult
 
 
@@ -79,4 +79,4 @@ def test_bodies_are_quoted_as_go_quotes_them(body: bytes, text: str) -> None:
     ("value", "text"), [("plain", "plain"), ("a b", '"a b"'), ("a\nb", r'"a\nb"'), (5, "5")]
 )
 def test_values_that_would_break_the_line_are_quoted(value: str | int, text: str) -> None:
-    assert shown(value) == text
+    assert format_value(value) == text

@@ -181,10 +181,10 @@ def test_the_response_timeout_covers_how_long_the_broker_may_take(call: Any, sec
 
 
 def test_only_long_polls_and_renewals_are_aborted_by_closing() -> None:
-    assert Exchange(poll).attempt.breakable
-    assert Exchange(lambda: settling.renew_batch("q", [(1, "t")])).attempt.breakable
-    assert not Exchange(complete).attempt.breakable
-    assert not Exchange(lambda: receiving.receive("q")).attempt.breakable
+    assert Exchange(poll).attempt.interruptible
+    assert Exchange(lambda: settling.renew_batch("q", [(1, "t")])).attempt.interruptible
+    assert not Exchange(complete).attempt.interruptible
+    assert not Exchange(lambda: receiving.receive("q")).attempt.interruptible
 
 
 def test_closing_ends_retries_with_closed_or_outcome_unknown() -> None:

@@ -16,7 +16,7 @@ def variants() -> dict[str, str]:
     """By a heading that has the statement's name, and what the runner infers from its text."""
     found = {}
     for name, sql in sorted(declared().items()):
-        text = statements.text_of(_SCHEMA, sql, True)
+        text = statements.render(_SCHEMA, sql, True)
         flags = [flag for flag in ("alone", "waits", "of_jobs") if getattr(text, flag)]
         flags += [f"locks {sql.key.kind}"] if sql.key else []
         found[f"{name} ({', '.join([sql.lock, *flags])})"] = text.sql
@@ -24,7 +24,7 @@ def variants() -> dict[str, str]:
             last = max(number for number in range(1, 10) if f"${number}" in text.sql)
             found[f"{name}, from floors"] = floors.from_floors(text.sql, last, _SCHEMA)
     alone = statements.with_short_lock_timeout(
-        statements.text_of(_SCHEMA, settle_batch.COMPLETE).sql
+        statements.render(_SCHEMA, settle_batch.COMPLETE).sql
     )
     found["settle_batch.COMPLETE, without a transaction"] = alone
     for apart in (False, True):

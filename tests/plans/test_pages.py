@@ -72,7 +72,7 @@ def queues(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[mqlite.Emb
 
 @pytest.fixture(autouse=True)
 def smaller_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recent_counts, "LARGE", 1000)
+    monkeypatch.setattr(recent_counts, "MIN_CACHED_ROWS", 1000)
     monkeypatch.setattr(job_search, "MAX_EXAMINED", 1000)
     monkeypatch.setattr(browse, "MAX_EXAMINED", 1000)
 
@@ -105,7 +105,7 @@ def test_a_page_costs_the_same(page: str, queues, monkeypatch: pytest.MonkeyPatc
 
 
 def test_a_kept_count_is_refreshed_and_expires(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(recent_counts, "LARGE", 1)
+    monkeypatch.setattr(recent_counts, "MIN_CACHED_ROWS", 1)
     clock = mqlite.ManualClock()
     with mqlite.open(":memory:", clock=clock) as mq:
 

@@ -36,5 +36,5 @@ def test_every_rule_matches_a_migration() -> None:
 
 def test_every_scan_of_ready_messages_can_start_at_a_floor() -> None:
     for sql in floors.QUEUE_PARAMETER:
-        text = floors.from_floors(statements.text_of("s", sql).sql, 9, "s")
+        text = floors.from_floors(statements.render("s", sql).sql, 9, "s")
         assert text.count("AS span") == text.count("state = 'active' AND head = 1") > 0

@@ -19,7 +19,7 @@ import postgres
 from mqlite.broker.serve import serving
 from mqlite.receiver.dispatcher import heartbeats
 from mqlite.receiver.dispatcher.run_loop import Run
-from mqlite.receiver.tracebacks import raised
+from mqlite.receiver.tracebacks import describe_failure
 from mqlite.requests.activity import Heartbeat
 from patience import PATIENCE_S, eventually, start
 
@@ -113,12 +113,12 @@ def test_an_outcome_stands_for_the_exception_that_it_was_raised_from():
     def plain():
         raise mqlite.Reject("Bad")
 
-    found = [raised(caught(each), with_traceback=True) for each in (reject, plain)]
+    found = [describe_failure(caught(each), with_traceback=True) for each in (reject, plain)]
     assert [(each.error_type, each.location.split()[-1]) for each in found] == [
         ("json.decoder.JSONDecodeError", "address_of"),
         ("mqlite.Reject", "plain"),
     ]
-    assert raised(mqlite.Reject("Bad"), with_traceback=True) is None
+    assert describe_failure(mqlite.Reject("Bad"), with_traceback=True) is None
 
 
 def test_a_handler_that_settles_by_itself_is_reported_too(queue: mqlite.Embedded):
@@ -147,7 +147,7 @@ def test_a_long_traceback_keeps_its_start_and_end():
             raise ValueError("é\ud800" * 100_000)
         return one(depth - 1)
 
-    text = raised(caught(one, 300), with_traceback=True).traceback
+    text = describe_failure(caught(one, 300), with_traceback=True).traceback
     assert len(text.encode()) <= 16 * 1024
     assert text.startswith("Traceback")
     assert text.splitlines()[-1].startswith("ValueError: é?")

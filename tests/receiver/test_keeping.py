@@ -23,7 +23,7 @@ from mqlite import (
 from mqlite.api.messages import Message
 from mqlite.clock import ManualClock
 from mqlite.queue import MQ
-from mqlite.receiver.deliveries import give
+from mqlite.receiver.deliveries import make_deliveries
 from mqlite.receiver.dispatcher.lease_renewal import Renewer
 from mqlite.requests.base import Request
 from mqlite.requests.settling import Renew, RenewBatch
@@ -93,7 +93,7 @@ def queue() -> Queue:
 def planned(queue: Queue, lease_ms: int) -> int:
     """After how many milliseconds a fresh lease is renewed."""
     [message] = queue.messages(lease_ms=lease_ms)
-    [job] = give(Delivery, queue, [message])
+    [job] = make_deliveries(Delivery, queue, [message])
     unused: Any = None
     Renewer(queue, list, unused, unused, unused).keep([job])
     return job.renew_at

@@ -70,7 +70,7 @@ class Executor:
     def __init__(self, clock):
         self.clock, self.waiting, self.running = clock, [], []
 
-    def give(self, lane, messages):
+    def make_claims(self, lane, messages):
         return [Claim(message, self.clock) for message in messages]
 
     def start(self, batches):

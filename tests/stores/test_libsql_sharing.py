@@ -180,9 +180,11 @@ def test_signals_that_are_no_longer_kept_wake_every_caller(pair, server: HranaSe
         return reader.read(libsql.rows(server.url, query.sql, *query.params))
 
     reader = signals.SignalReader()
-    for first, number in enumerate((1, signals.KEPT, 3, signals.KEPT + 1, 2)):
+    for first, number in enumerate(
+        (1, signals.MAX_KEPT_SIGNALS, 3, signals.MAX_KEPT_SIGNALS + 1, 2)
+    ):
         channels = range(Signal.FIRST + first, Signal.FIRST + first + number)
-        assert record(channels) == ({*channels} if number <= signals.KEPT else None)
+        assert record(channels) == ({*channels} if number <= signals.MAX_KEPT_SIGNALS else None)
 
 
 def test_work_of_a_process_that_has_ended_falls_due(process: Open):

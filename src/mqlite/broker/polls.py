@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar
 
 from mqlite.broker.asgi import Receive
 from mqlite.broker.budget import RequestBudget, overloaded
-from mqlite.embedded.receiving import Waits
+from mqlite.embedded.receiving import LongPolls
 from mqlite.errors import Canceled
 
 T = TypeVar("T")
@@ -27,7 +27,7 @@ class Polls:
         self._budget = budget
         self._limit = limit
         self._running = 0
-        self.waits = Waits()
+        self.waits = LongPolls()
 
     async def run(self, poll: Callable[[], Coroutine[Any, Any, T]], receive: Receive) -> T:
         """Runs a poll and returns its result.

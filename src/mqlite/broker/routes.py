@@ -21,7 +21,7 @@ from mqlite.broker.budget import RequestBudget, Reservation, Share
 from mqlite.broker.monitoring import Monitoring
 from mqlite.broker.polls import Polls
 from mqlite.broker.requestlog import Notes
-from mqlite.embedded.receiving import Waits
+from mqlite.embedded.receiving import LongPolls
 from mqlite.engine.content import ReserveMemory
 from mqlite.engine.messages import receive as claims, undo_claims
 from mqlite.engine.steps import Operation
@@ -137,7 +137,7 @@ class ServerCall(msgspec.Struct):
         return self.reserved
 
     @property
-    def waits(self) -> Waits:
+    def waits(self) -> LongPolls:
         """The registry through which long polls are ended at shutdown.
 
         This and the next three members implement `CallContext` in `embedded/dispatch.py`.

@@ -209,7 +209,7 @@ def command(name: str, *, help: str) -> Callable[[CommandFunction], Command]:
     return click.command(name, cls=Command, help=help, options_metavar="[flags]")
 
 
-def located(body: CommandFunction) -> CommandFunction:
+def with_location_options(body: CommandFunction) -> CommandFunction:
     """Adds `--app` and `--db` to a command. While it runs, they override the environment variables
     that select the queue, so they also take precedence over a configuration file."""
 
@@ -247,7 +247,7 @@ def check_one_location(**flags: str | None) -> None:
             raise CommandError(f"--{name} is blank")
 
 
-def is_located() -> bool:
+def has_location_option() -> bool:
     """Whether the running command was given `--app` or `--db`."""
     params = click.get_current_context().params
     return bool(params["app"] or params["db"])
@@ -269,7 +269,7 @@ def store_command(
             target = choose_target(endpoint, token)
             body(Session(target, Output(output), _if_missing(name)), **params)
 
-        new_command = command(name, help=help)(located(call) if locate else call)
+        new_command = command(name, help=help)(with_location_options(call) if locate else call)
         new_command.params.extend(_connection_options(piped))
         return new_command
 
@@ -284,7 +284,7 @@ def _if_missing(name: str) -> IfMissing:
     """
     if name in _CREATING_COMMANDS:
         return "create"
-    if is_located():
+    if has_location_option():
         return "refuse"
     if os.environ.get("MQLITE_DB"):
         return "create"

@@ -66,10 +66,10 @@ class Session(NamedTuple):
         streams.warn(problem)
         return ":memory:"
 
-    def visit(self) -> AbstractContextManager[MQ]:
+    def connect_existing(self) -> AbstractContextManager[MQ]:
         """Like `connect`, for a command that inspects a running application: a missing database
         file is an error."""
-        return self.connect() if self.target.endpoint else visited()
+        return self.connect() if self.target.endpoint else open_existing()
 
     def connect_stateless(self) -> AbstractContextManager[MQ]:
         """Connects to the broker, or else opens an in-memory queue. For commands that need no
@@ -187,7 +187,7 @@ def embedded(name: str | None = None, /, **options: Unpack[OpenOptions]) -> Iter
             raise CommandError(f"{mq.opened.location}: {error}") from None
 
 
-def visited(name: str | None = None) -> AbstractContextManager[Embedded]:
+def open_existing(name: str | None = None) -> AbstractContextManager[Embedded]:
     """Like `embedded`, for a database that a running application uses. A missing file is an error,
     because creating an empty one would hide a wrong path."""
     name = name or database()

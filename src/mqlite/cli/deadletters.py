@@ -22,7 +22,7 @@ from mqlite.cli.command import (
     store_command,
 )
 from mqlite.cli.connect import Session
-from mqlite.cli.output import Progress, shown
+from mqlite.cli.output import Progress, format_value
 from mqlite.cli.receive import read_numbers
 from mqlite.cli.streams import CommandError
 from mqlite.durations import parse_duration, rfc3339
@@ -92,7 +92,7 @@ def _hint_if_job_id(mq: MQ, queue: str) -> Iterator[None]:
     except NotFound as error:
         with suppress(MqliteError):
             job = mq.get_job(queue)
-            advice = f"for that job, run 'mqlite jobs retry {shown(job.id)}'"
+            advice = f"for that job, run 'mqlite jobs retry {format_value(job.id)}'"
             raise CommandError(f"{error}; {advice}") from None
         raise
 
@@ -106,7 +106,7 @@ def dependents(session: Session, **ids: Sequence[str]) -> dict[str, Any]:
 def note_still_canceled(ids: Sequence[str], advice: str = _HOW_TO_RESTORE) -> None:
     if ids:
         more = ", and more" if len(ids) > _MAX_LISTED_IDS else ""
-        names = ", ".join(map(shown, ids[:_MAX_LISTED_IDS]))
+        names = ", ".join(map(format_value, ids[:_MAX_LISTED_IDS]))
         streams.note(f"these dependent jobs stay canceled: {names}{more}; {advice}")
 
 
@@ -165,7 +165,7 @@ def failures(session: Session, queue: str, seq: int) -> None:
 def _failure_line(failure: Failure) -> str:
     return (
         f"at={rfc3339(failure.failed_at_ms)} failures={failure.failure_count}"
-        f" deliveries={failure.delivery_count} error={shown(failure.error)}"
+        f" deliveries={failure.delivery_count} error={format_value(failure.error)}"
     )
 
 

@@ -2,7 +2,7 @@
 
 A *workflow* is a set of jobs that depend on each other, and a job's `step` is its stage in that
 workflow. *Saved steps* are different: the results and waits that one resumable job has stored. For
-text output, `named` formats the non-empty values of a dict as ` key=value`, and `shown` quotes a
+text output, `format_fields` formats the non-empty values of a dict as ` key=value`, and `format_value` quotes a
 value if needed.
 """
 
@@ -31,7 +31,7 @@ from mqlite.cli.command import (
 from mqlite.cli.connect import Session
 from mqlite.cli.deadletters import note_still_canceled
 from mqlite.cli.messages import content_options, read_body, read_fields
-from mqlite.cli.output import named, shown
+from mqlite.cli.output import format_fields, format_value
 from mqlite.cli.streams import CommandError
 from mqlite.cli.times import moment, read_time
 from mqlite.errors import PermissionDenied
@@ -98,9 +98,9 @@ def _print_outcome(session: Session, action: str, job: Job) -> None:
         session.out.document(job)
     else:
         dependent_ids = {"restored": job.restored, "still_canceled": job.still_canceled}
-        details = named({name: str(len(ids) or "") for name, ids in dependent_ids.items()})
-        details += named({"duplicate": "true" if job.duplicate else "", "error": job.error})
-        session.out.ok(f"action={action} id={shown(job.id)} state={job.state}{details}")
+        details = format_fields({name: str(len(ids) or "") for name, ids in dependent_ids.items()})
+        details += format_fields({"duplicate": "true" if job.duplicate else "", "error": job.error})
+        session.out.ok(f"action={action} id={format_value(job.id)} state={job.state}{details}")
 
 
 @store_command(
@@ -147,7 +147,7 @@ def list_jobs(
 def _job_line(job: Job, signal_name: str = "") -> str:
     values = {"queue": job.queue, "subject": job.subject, "awaits-signal": signal_name}
     values |= {**_status_fields(job), "error": job.error}
-    return f"{job.state:<9} {shown(job.id)}{named(values)}{_arguments_text(job, _MAX_ARGUMENT_CHARS, ' arguments=')}"
+    return f"{job.state:<9} {format_value(job.id)}{format_fields(values)}{_arguments_text(job, _MAX_ARGUMENT_CHARS, ' arguments=')}"
 
 
 def _arguments_text(job: Job, max_chars: int | None = None, prefix: str = "") -> str:

@@ -11,7 +11,7 @@ from typing import Final, cast
 from mqlite.cli import streams
 from mqlite.cli.command import Integer, OneOf, option, store_command
 from mqlite.cli.connect import Session
-from mqlite.cli.output import Output, shown
+from mqlite.cli.output import Output, format_value
 from mqlite.cli.streams import CommandError
 from mqlite.cli.times import read_time
 from mqlite.errors import MqliteError, OutcomeUnknown
@@ -137,7 +137,7 @@ def _key_line(key: AccessKey) -> str:
     return (
         f"{key.id} permissions={','.join(key.permissions):<11}"
         f" created={_time_text(key.created_at_ms)} expires={_time_text(key.expires_at_ms)}"
-        f" revoked={_time_text(key.revoked_at_ms)} name={shown(key.name)}"
+        f" revoked={_time_text(key.revoked_at_ms)} name={format_value(key.name)}"
     )
 
 

@@ -2,7 +2,7 @@
 
 `store_command` passes a `Session`, which connects to the database or broker and has the output,
 `out`. `database()` is the database's path or URL, and `embedded()` opens it in this process.
-`is_located()` says whether `--app` or `--db` was given.
+`has_location_option()` says whether `--app` or `--db` was given.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from mqlite.cli.command import (
     OneOf,
     command,
     flag,
-    is_located,
-    located,
+    has_location_option,
     option,
     positional,
     store_command,
+    with_location_options,
 )
 from mqlite.cli.connect import Session, database, embedded, variable
-from mqlite.cli.output import FORMS, Output, Progress, shown
+from mqlite.cli.output import FORMS, Output, Progress, format_value
 from mqlite.cli.settings import CONFIG, read_settings
 from mqlite.cli.streams import CommandError
 from mqlite.stores.urls import on_server
@@ -107,7 +107,7 @@ def migrate(session: Session, config: str | None) -> None:
     # it may be running during a deployment.
     with (
         read_settings(config).in_environment(),
-        closing(open_store(database(), share=is_located())) as store,
+        closing(open_store(database(), share=has_location_option())) as store,
     ):
         location, applied = str(store.location), [each.label for each in store.migrated]
     if session.out.json:
@@ -164,14 +164,14 @@ def backup(session: Session, file: str, verify: bool | None) -> None:
     " (Go). The source is not changed. Run it again to resume an interrupted copy. --app or --db"
     " takes the place of <from>.",
 )
-@located
+@with_location_options
 @positional("source", "<from>", required=False)
 @positional("target", "<to>", required=False)
 @option("--output", type=OneOf(*FORMS), default="text", help="text or json")
 def copy(source: str | None, target: str | None, output: str) -> None:
     from mqlite.stores.factory import copy as copy_queue
 
-    if is_located():
+    if has_location_option():
         if source is None or target is not None:
             raise CommandError("with --app or --db, give only <to>")
         if variable("MQLITE_ENDPOINT"):
@@ -197,7 +197,9 @@ def copy(source: str | None, target: str | None, output: str) -> None:
     row_counts_text = ", ".join(f"{name} {count}" for name, count in rows.items() if count)
     verdict = "every row of the queue is equal" if left_behind_tables else "every row is equal"
     not_copied_text = (
-        f"; not copied: {', '.join(map(shown, left_behind_tables))}" if left_behind_tables else ""
+        f"; not copied: {', '.join(map(format_value, left_behind_tables))}"
+        if left_behind_tables
+        else ""
     )
     out.ok(
         f"{copy_result.source} -> {copy_result.target}: {verdict} ({row_counts_text or 'there is none'}){not_copied_text}"

@@ -7,8 +7,8 @@ import sys
 from contextlib import ExitStack
 
 from mqlite import cli
-from mqlite.cli.command import command, is_located, located
-from mqlite.cli.connect import sendable, variable, visited
+from mqlite.cli.command import command, has_location_option, with_location_options
+from mqlite.cli.connect import open_existing, sendable, variable
 from mqlite.cli.streams import CommandError
 from mqlite.runtime.links import install_hint
 from mqlite.types.keys import generate_token
@@ -25,7 +25,7 @@ def main() -> int:
     " host starts this program; calls follow the permissions of MQLITE_TOKEN. With --app or --db it"
     " serves that database, with all permissions.",
 )
-@located
+@with_location_options
 def mcp() -> None:
     from mqlite.client.target import Target
 
@@ -39,7 +39,7 @@ def mcp() -> None:
 
     with ExitStack() as stack:
         # `--app` or `--db` has selected a database, which no broker serves yet.
-        if is_located() and not variable("MQLITE_ENDPOINT"):
+        if has_location_option() and not variable("MQLITE_ENDPOINT"):
             endpoint, token = _own_broker(stack)
         else:
             endpoint = endpoint_setting(variable("MQLITE_ENDPOINT") or "")
@@ -55,7 +55,7 @@ def mcp() -> None:
 def _own_broker(stack: ExitStack) -> tuple[str, str]:
     """Starts a broker on the loopback interface, because the tools use HTTP. Returns its URL and
     token."""
-    mq, token = stack.enter_context(visited()), generate_token()
+    mq, token = stack.enter_context(open_existing()), generate_token()
     try:
         return stack.enter_context(mq.serving(tokens=[token])), token
     except ImportError as error:

@@ -8,7 +8,7 @@ from typing import Final
 
 from mqlite.cli.command import store_command
 from mqlite.cli.connect import Session
-from mqlite.cli.output import age, shown
+from mqlite.cli.output import age, format_value
 from mqlite.durations import rfc3339
 from mqlite.observation.schema import Observation, QueueGauges, StorageOperation
 from mqlite.types.messages import STATES
@@ -78,12 +78,12 @@ def _queue_summary(queues: Iterable[QueueGauges]) -> Iterator[tuple[str, str]]:
     yield "they hold", _counts_text(state_counts) or "nothing"
     by_active_count = sorted(queues, key=lambda queue: -queue.active)[:_TOP_QUEUES]
     if busiest := [
-        f"{shown(queue.queue)} {queue.active:,}" for queue in by_active_count if queue.active
+        f"{format_value(queue.queue)} {queue.active:,}" for queue in by_active_count if queue.active
     ]:
         yield "most active", ", ".join(busiest)
     oldest = sorted(queues, key=lambda queue: -queue.oldest_message_age_seconds)[:_TOP_QUEUES]
     if ages := [
-        f"{shown(queue.queue)} {age(int(1000 * queue.oldest_message_age_seconds))}"
+        f"{format_value(queue.queue)} {age(int(1000 * queue.oldest_message_age_seconds))}"
         for queue in oldest
         if queue.oldest_message_age_seconds
     ]:

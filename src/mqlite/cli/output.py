@@ -35,7 +35,7 @@ class Output:
         if self.json:
             self.document(facts)
         else:
-            pairs = " ".join(f"{key}={shown(value)}" for key, value in facts.items())
+            pairs = " ".join(f"{key}={format_value(value)}" for key, value in facts.items())
             self.ok(pairs)
 
     def ok(self, text: str) -> None:
@@ -106,7 +106,7 @@ def received_line(message: MessageData) -> str:
         "lock-token": message.lock_token,
     }
     return (
-        f"seq={message.seq_number} deliveries={message.delivery_count}{named(optional)}"
+        f"seq={message.seq_number} deliveries={message.delivery_count}{format_fields(optional)}"
         f" body={quoted(message.body)}"
     )
 
@@ -123,8 +123,8 @@ def peeked_line(message: PeekedMessage) -> str:
         failure_fields["error"] = message.last_error
     return (
         f"seq={message.seq_number} state={message.state}{_hold_text(message.hold, message.state)}"
-        f" deliveries={message.delivery_count}{named({'job': message.job_id})}"
-        f" body={quoted(message.body)}{named(failure_fields)}"
+        f" deliveries={message.delivery_count}{format_fields({'job': message.job_id})}"
+        f" body={quoted(message.body)}{format_fields(failure_fields)}"
     )
 
 
@@ -140,12 +140,12 @@ def _hold_text(hold: Hold | None, state: str) -> str:
     return "" if hold.reason == state else f" held={hold.reason}"
 
 
-def named(values: dict[str, str]) -> str:
+def format_fields(values: dict[str, str]) -> str:
     """Formats each non-empty value as ` key=value`."""
-    return "".join(f" {key}={shown(value)}" for key, value in values.items() if value)
+    return "".join(f" {key}={format_value(value)}" for key, value in values.items() if value)
 
 
-def shown(value: str | int | list[int]) -> str:
+def format_value(value: str | int | list[int]) -> str:
     """Formats a value for a `key=value` line, and quotes it if it has spaces, quotes or control
     characters."""
     text = ",".join(map(str, value)) if isinstance(value, list) else str(value)

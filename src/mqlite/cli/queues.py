@@ -2,7 +2,7 @@
 
 `store_command` passes a `Session`, which connects to the database or broker and has the output,
 `out`. `method_command` builds a command that only calls one method of the queue. For text output,
-`shown` quotes a value if needed.
+`format_value` quotes a value if needed.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from mqlite.cli.command import (
 )
 from mqlite.cli.connect import Session
 from mqlite.cli.messages import description_options, read_body, read_fields
-from mqlite.cli.output import age, quoted, shown
+from mqlite.cli.output import age, format_value, quoted
 from mqlite.cli.streams import refusal
 from mqlite.durations import parse_duration
 from mqlite.errors import PermissionDenied
@@ -197,7 +197,7 @@ def _table(queues: list[QueueOverview]) -> list[str]:
     """Returns a header line and one line for each queue, or no lines if there are no queues."""
     rows = [
         (
-            shown(queue.queue),
+            format_value(queue.queue),
             *(f"{getattr(queue, column):,}" for column in _COUNT_COLUMNS),
             age(queue.oldest_message_age_ms) if queue.active or queue.locked else "-",
             _remarks(queue),
@@ -224,7 +224,7 @@ def _row(row: tuple[str, ...], widths: list[int]) -> str:
 
 def _remarks(queue: QueueOverview) -> str:
     paused = "paused" if queue.paused else "topic paused" if queue.topic_paused else ""
-    topic_text = f"of {shown(queue.topic)}" if queue.topic else ""
+    topic_text = f"of {format_value(queue.topic)}" if queue.topic else ""
     return ", ".join(filter(None, (paused, topic_text)))
 
 
@@ -237,7 +237,7 @@ def metrics(session: Session, queue: str) -> None:
         session.out.document(stats)
         return
     session.out.line(
-        f"queue={shown(stats.queue)} active={stats.active} locked={stats.locked}"
+        f"queue={format_value(stats.queue)} active={stats.active} locked={stats.locked}"
         f" deferred={stats.deferred} scheduled={stats.scheduled} dead={stats.dead_lettered}"
         f" total={stats.total} oldest={stats.oldest_message_age_ms}ms"
     )
@@ -278,7 +278,7 @@ def list_subscriptions(session: Session) -> None:
 
 def _subscription_line(info: SubscriptionInfo) -> str:
     expr = (info.expr if info.expr.isprintable() else quoted(info.expr.encode())) or "(match all)"
-    return f"{shown(info.name):<20} topic={shown(info.topic):<20} filter={expr}"
+    return f"{format_value(info.name):<20} topic={format_value(info.topic):<20} filter={expr}"
 
 
 @store_command(

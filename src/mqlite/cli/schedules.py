@@ -1,7 +1,7 @@
 """The `mqlite schedules` commands.
 
 `store_command` passes a `Session`, which connects to the database or broker and has the output,
-`out`. For text output, `shown` quotes a value if needed, and `moment` formats a time in epoch
+`out`. For text output, `format_value` quotes a value if needed, and `moment` formats a time in epoch
 milliseconds.
 """
 
@@ -24,7 +24,7 @@ from mqlite.cli.command import (
 )
 from mqlite.cli.connect import Session
 from mqlite.cli.messages import content_options, read_body, read_fields
-from mqlite.cli.output import named, shown
+from mqlite.cli.output import format_fields, format_value
 from mqlite.cli.times import moment
 from mqlite.errors import MqliteError
 from mqlite.queue import MQ
@@ -159,8 +159,8 @@ def _all_schedules(mq: MQ) -> Iterator[Schedule]:
 
 def _schedule_line(schedule: Schedule) -> str:
     return (
-        f"{shown(schedule.name):<20} queue={shown(schedule.queue):<20}"
-        f" next={moment(schedule.next_run_at_ms)} cron={shown(schedule.cron)}"
+        f"{format_value(schedule.name):<20} queue={format_value(schedule.queue):<20}"
+        f" next={moment(schedule.next_run_at_ms)} cron={format_value(schedule.cron)}"
         f" timezone={schedule.timezone}{' paused' if schedule.paused else ''}"
     )
 
@@ -243,5 +243,7 @@ def runs(session: Session, name: str, queue: str, limit: int, before: int | None
 
 def _run_line(run: ScheduleRun) -> str:
     finished = moment(run.finished_at_ms) if run.finished_at_ms else ""
-    details = named({"finished": finished, "message-id": run.message_id, "error": run.error})
+    details = format_fields(
+        {"finished": finished, "message-id": run.message_id, "error": run.error}
+    )
     return f"{moment(run.scheduled_for_ms)} {run.status:<9}{details}"

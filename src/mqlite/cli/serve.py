@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 import mqlite
 from mqlite.cli import connect, streams
-from mqlite.cli.command import command, flag, is_located, located, option
+from mqlite.cli.command import command, flag, has_location_option, option, with_location_options
 from mqlite.cli.settings import CONFIG, read_settings
 from mqlite.cli.streams import CommandError
 from mqlite.errors import InvalidArgument
@@ -46,7 +46,7 @@ class Auth(NamedTuple):
 
 
 @command("serve", help="Run a broker on the database of MQLITE_DB until it is stopped.")
-@located
+@with_location_options
 @CONFIG
 @option("--addr", help="address to listen on (or MQLITE_ADDR; default :6754)")
 @flag("--insecure-allow-remote", help="without auth, accept connections from other machines")
@@ -70,8 +70,8 @@ def serve(
     metrics: bool | None,
     diagnostic_log: str | None,
 ) -> None:
-    # `is_located` means that `--app` or `--db` was given; `--app` may have set the endpoint.
-    if is_located() and connect.variable("MQLITE_ENDPOINT"):
+    # `has_location_option` means that `--app` or `--db` was given; `--app` may have set the endpoint.
+    if has_location_option() and connect.variable("MQLITE_ENDPOINT"):
         raise CommandError("the application of --app uses a broker; give its database as --db")
     settings = read_settings(config)
     with settings.in_environment():

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 
 from mqlite.cli.streams import CommandError
-from mqlite.durations import parse_duration, read_when, rfc3339
+from mqlite.durations import normalize_time, parse_duration, rfc3339
 
 
 def read_time(text: str, flag: str, now: int) -> datetime:
@@ -14,7 +14,7 @@ def read_time(text: str, flag: str, now: int) -> datetime:
 
     Raises CommandError or InvalidArgument, naming `flag`.
     """
-    when = read_when(text, flag)
+    when = normalize_time(text, flag)
     time = when if isinstance(when, datetime) else _time_after_duration(str(when), flag, now)
     if time.timestamp() * 1000 <= now:
         raise CommandError(f"{flag} must be in the future, got {text!r}")

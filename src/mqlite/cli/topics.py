@@ -2,7 +2,7 @@
 
 `store_command` passes a `Session`, which connects to the database or broker and has the output,
 `out`. `method_command` builds a command that only calls one method of the queue. For text output,
-`shown` quotes a value if needed.
+`format_value` quotes a value if needed.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any, Final
 from mqlite.cli.command import flag, method_command, option, positional, store_command
 from mqlite.cli.connect import Session
 from mqlite.cli.messages import content_options, read_body, read_fields
-from mqlite.cli.output import quoted, shown
+from mqlite.cli.output import format_value, quoted
 from mqlite.durations import rfc3339
 from mqlite.queue import MQ
 from mqlite.types.messages import DeliveryStatus
@@ -51,7 +51,7 @@ def list_topics(session: Session) -> None:
 
 
 def _topic_line(topic: TopicInfo) -> str:
-    return f"{shown(topic.name):<24} id={topic.id}{' paused' if topic.paused else ''}"
+    return f"{format_value(topic.name):<24} id={topic.id}{' paused' if topic.paused else ''}"
 
 
 @store_command(
@@ -96,7 +96,7 @@ def message(session: Session, topic: str, message_id: str) -> None:
     if session.out.json:
         session.out.document(status)
         return
-    key = f" key={shown(status.idempotency_key)}" if status.idempotency_key else ""
+    key = f" key={format_value(status.idempotency_key)}" if status.idempotency_key else ""
     conflicts = f" conflicts={status.conflicts}" if status.conflicts else ""
     published = rfc3339(status.published_at_ms)
     session.out.line(f"published={published}{key}{conflicts} body={quoted(status.message.body)}")
@@ -117,8 +117,8 @@ def cancel_message(session: Session, topic: str, message_id: str, reason: str) -
 
 
 def _delivery_line(delivery: DeliveryStatus) -> str:
-    reason = f" reason={shown(delivery.reason)}" if delivery.reason else ""
+    reason = f" reason={format_value(delivery.reason)}" if delivery.reason else ""
     return (
-        f"{shown(delivery.subscription):<20} seq={delivery.seq_number} state={delivery.state}"
+        f"{format_value(delivery.subscription):<20} seq={delivery.seq_number} state={delivery.state}"
         f" deliveries={delivery.delivery_count} failures={delivery.failure_count}{reason}"
     )

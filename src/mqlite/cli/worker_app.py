@@ -212,7 +212,7 @@ def variables_of(app: str) -> dict[str, str | None]:
             return _variables_of_handle(declared_app, app)
         if not isinstance(declared_app, mqlite.App):
             raise CommandError(f"{app} works only with 'mqlite worker'; give --db")
-        if location_and_token := declared_app._connection.named():
+        if location_and_token := declared_app._connection.configured_location():
             return _variables(*location_and_token)
         with declared_app._connection.open() as mq:
             return _variables_of_handle(mq, app)

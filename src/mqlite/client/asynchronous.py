@@ -219,7 +219,7 @@ class AsyncConnections:
             await asyncio.sleep(0)
             await asyncio.sleep(0)
         try:
-            if attempt.breakable:
+            if attempt.interruptible:
                 return await self._post_breakable(attempt)
             async with self._concurrency_limit:
                 return await self._post(attempt)

@@ -72,7 +72,7 @@ class ClientCall(Generic[T]):
             )
 
     @property
-    def breakable(self) -> bool:
+    def interruptible(self) -> bool:
         """Whether closing the client aborts this call. Long polls and renewals are of no use after
         that."""
         return self.wait_ms > 0 or type(self.request) in (Renew, RenewBatch)

@@ -56,12 +56,12 @@ class ClientTimeouts(NamedTuple):
 
 class Attempt(msgspec.Struct, frozen=True):
     """A step that tells the client to send this request and pass back an `AttemptResult`. `timeout`
-    is in seconds. Closing the client aborts the attempt if it is `breakable`."""
+    is in seconds. Closing the client aborts the attempt if it is `interruptible`."""
 
     path: str
     body: bytes
     timeout: float
-    breakable: bool
+    interruptible: bool
 
 
 class Sleep(NamedTuple):
@@ -96,7 +96,7 @@ def exchange(
         sent_at = clock.elapsed()
         body = call.encoded(sent_at - began)
         timeout = (call.wait_ms + call.rpc.work_ms + timeouts.response_ms) / 1000
-        outcome: AttemptResult = yield Attempt(call.rpc.path, body, timeout, call.breakable)
+        outcome: AttemptResult = yield Attempt(call.rpc.path, body, timeout, call.interruptible)
         if isinstance(outcome, Response):
             bad_request_error = failure(call.method, outcome) if outcome.status == 400 else None
             # An older broker has rejected an optional field, so send the request again without it.
@@ -199,4 +199,4 @@ def is_result_lost(error: BaseException) -> bool:
 
 def cleanup_attempt(call: ClientCall[None]) -> Attempt:
     """Returns a single attempt with a short timeout, to clean up for an interrupted caller."""
-    return Attempt(call.rpc.path, call.encoded(0), CLEANUP_TIMEOUT_SECONDS, breakable=False)
+    return Attempt(call.rpc.path, call.encoded(0), CLEANUP_TIMEOUT_SECONDS, interruptible=False)

@@ -167,7 +167,7 @@ class Connections:
     """
 
     def __init__(self, target: Target) -> None:
-        forks.check()  # After a fork, this runs the reset functions at the end of this module.
+        forks.current_pid()  # After a fork, this runs the reset functions at the end of this module.
         self._target = target
         self._origin = target.origin()
         self._reset(closed=False)
@@ -184,8 +184,8 @@ class Connections:
     def attempt(self, attempt: Attempt) -> AttemptResult:
         """Sends one attempt and returns its outcome. Raises Closed if the client is closed, or if
         `close` aborts the attempt."""
-        forks.check()
-        running = _RunningAttempt(attempt.breakable)
+        forks.current_pid()
+        running = _RunningAttempt(attempt.interruptible)
         outcome: AttemptResult | None = None
         try:
             connection = self._take_connection(running)
@@ -196,7 +196,7 @@ class Connections:
             running.ended.release()
             self._running.discard(running)
             self._return_connection(running.connection, usable=isinstance(outcome, Response))
-        if attempt.breakable and self._closed.is_set() and not isinstance(outcome, Response):
+        if attempt.interruptible and self._closed.is_set() and not isinstance(outcome, Response):
             raise AbortedByClose("this client is closed")
         return outcome
 
@@ -222,13 +222,13 @@ class Connections:
     def close(self) -> None:
         """Refuses new attempts, aborts long polls and renewals, and waits for other threads'
         remaining attempts."""
-        forks.check()
+        forks.current_pid()
         with self._lock:
             self._closed.set()
             self._idle.close()
             running = self._running.copy()
         for each in running:
-            if each.breakable and each.connection is not None:
+            if each.interruptible and each.connection is not None:
                 _shut_down_socket(each.connection)
         this_thread = threading.get_ident()
         for each in running:
@@ -280,7 +280,7 @@ class Connections:
             connection.timeout = self._target.connect_seconds
             connection.connect()
         assert connection.sock is not None
-        if attempt.breakable and self._closed.is_set():
+        if attempt.interruptible and self._closed.is_set():
             raise closed()  # `close` ran before this connection existed, so it could not abort it.
         # Setting the timeout costs a system call.
         if connection.sock.gettimeout() != attempt.timeout:
@@ -314,9 +314,9 @@ class _RunningAttempt:
     """An attempt in progress. The lock `ended` is held until it ends, so `with ended:` waits for
     it."""
 
-    def __init__(self, breakable: bool) -> None:
+    def __init__(self, interruptible: bool) -> None:
         self.connection: HttpClientConnection | None = None
-        self.breakable = breakable
+        self.interruptible = interruptible
         self.thread = threading.get_ident()
         self.ended = new_lock()
         self.ended.acquire()

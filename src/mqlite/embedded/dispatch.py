@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol, TypeVar, cast
 
 from mqlite.embedded import activity_plans, plans, settlements
 from mqlite.embedded.core import Core
-from mqlite.embedded.receiving import Waits
+from mqlite.embedded.receiving import LongPolls
 from mqlite.embedded.renewals import can_postpone, renew_or_postpone, renew_or_postpone_async
 from mqlite.embedded.sending import Outgoing, Sender, target_of
 from mqlite.embedded.watches import watch, watch_async
@@ -96,7 +96,7 @@ class CallContext(Protocol):
     """What differs between a call in this process and one that came over the network."""
 
     @property
-    def waits(self) -> Waits:
+    def waits(self) -> LongPolls:
         """The registry through which the call's long poll can be ended early."""
 
     @property
@@ -118,7 +118,7 @@ class LocalContext:
     remote: Final = False
 
     def __init__(self) -> None:
-        self.waits = Waits()
+        self.waits = LongPolls()
 
     def claimed(self, messages: receive.ClaimedMessages) -> None:
         """Does nothing, because a return value cannot be lost as a response can."""
@@ -248,7 +248,9 @@ def _single_step_plan(step: Operation[Any] | Work) -> Plan[Any]:
 
 def _create_queue(request: queues.CreateQueue) -> Operation[Any]:
     kind = (request.config and request.config.kind) or "queue"
-    return engine_queues.create_queue(request.name, kind, settings.named(request.config))
+    return engine_queues.create_queue(
+        request.name, kind, settings.explicit_settings(request.config)
+    )
 
 
 def _schedule_ref(request: schedules.OfSchedule[Any]) -> engine_schedules.ScheduleRef:

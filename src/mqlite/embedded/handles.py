@@ -18,7 +18,7 @@ from mqlite.clock import Clock
 from mqlite.embedded.core import Core, OpenOptions
 from mqlite.embedded.dispatch import LocalContext, dispatch, dispatch_async
 from mqlite.embedded.joined import AsyncConnection, AsyncJoined, Joined, join
-from mqlite.embedded.opened import Opened
+from mqlite.embedded.opened import SharedCore
 from mqlite.embedded.transaction import (
     AsyncTransaction,
     Transaction,
@@ -65,7 +65,7 @@ class AsyncUpkeep:
 class _Handle:
     """What the sync and the async handle have in common."""
 
-    def __init__(self, opened: Opened) -> None:
+    def __init__(self, opened: SharedCore) -> None:
         self.opened = opened
         """Holds the open queue, and reopens it after a fork. Several handles may share it."""
         self._context = LocalContext()
@@ -119,7 +119,7 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
     queue again at the child's first call.
     """
 
-    def __init__(self, opened: Opened) -> None:
+    def __init__(self, opened: SharedCore) -> None:
         super().__init__(opened)
         self._background_close = ThreadCall(self._end)
 
@@ -234,7 +234,7 @@ class BorrowedHandle(Embedded):
 class _WorkerHandle(BorrowedHandle):
     """A handle for a worker's loop, which reports each claim to its `StoreSubscription`."""
 
-    def __init__(self, opened: Opened, subscription: StoreSubscription) -> None:
+    def __init__(self, opened: SharedCore, subscription: StoreSubscription) -> None:
         super().__init__(opened)
         self._subscription = subscription
         self._queue = ""
@@ -319,7 +319,7 @@ def open_queue(
     own options. Raises DatabaseLocked if another process does not share it, SchemaMismatch,
     InvalidArgument, Unavailable.
     """
-    return run_uninterrupted(lambda: Embedded(Opened(database, options)), Embedded.close)
+    return run_uninterrupted(lambda: Embedded(SharedCore(database, options)), Embedded.close)
 
 
 async def open_async(
@@ -327,8 +327,8 @@ async def open_async(
 ) -> AsyncEmbedded:
     """`open` for async callers: the event loop does not wait for the file."""
 
-    def open_started() -> Opened:
-        opened = Opened(database, options)
+    def open_started() -> SharedCore:
+        opened = SharedCore(database, options)
         opened.core.store.start()
         return opened
 

@@ -94,7 +94,7 @@ def outbox(
     name, SchemaMismatch if there is no queue of this version, and Unavailable. For an async
     connection, and on PostgreSQL, the first send raises these instead.
     """
-    forks.check()  # Reset inherited state if this process has been forked.
+    forks.current_pid()  # Reset inherited state if this process has been forked.
     clock = SystemClock()
     return _outbox(factory.join(connection, clock, schema), clock, max_message_bytes)
 
@@ -109,7 +109,7 @@ def first_outbox(
     `first_use.join` describes how the queue is then created, and when `open_file` is called."""
     from mqlite.stores.sqlite.transactions import first_use
 
-    forks.check()
+    forks.current_pid()
     clock = SystemClock()
     return _outbox(first_use.join(connection, clock, database, open_file), clock, max_message_bytes)
 

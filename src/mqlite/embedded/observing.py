@@ -8,7 +8,7 @@ from time import perf_counter
 from typing import Final
 
 from mqlite import __version__
-from mqlite.embedded.stats_history import INTERVAL_MS, KEPT, StatsHistory
+from mqlite.embedded.stats_history import INTERVAL_MS, MAX_SAMPLES, StatsHistory
 from mqlite.embedded.throughput import Throughput
 from mqlite.engine.activity import traffic
 from mqlite.engine.admin import inventory
@@ -126,7 +126,7 @@ class Observer:
             return None
         try:
             return self._store.run(
-                traffic.since(self._throughput.position, now - KEPT * INTERVAL_MS, now)
+                traffic.since(self._throughput.position, now - MAX_SAMPLES * INTERVAL_MS, now)
             )
         except _CALLER_ERRORS:
             raise

@@ -4,7 +4,7 @@ A child must not use its parent's connections and threads. After gevent has patc
 created earlier would block all greenlets. gevent replaces `threading.Lock`, so a change of that
 attribute shows that it has patched.
 
-`forks.check()` resets mqlite's global state after a fork or patch, and returns the process id.
+`forks.current_pid()` resets mqlite's global state after a fork or patch, and returns the process id.
 `forks.pid` is the id as of the last such check.
 """
 
@@ -24,7 +24,7 @@ from mqlite.runtime.interrupts import run_uninterrupted
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.urls import url_text
 
-_open_queues: Final[set[Opened]] = set()
+_open_queues: Final[set[SharedCore]] = set()
 """All queues that are not closed. The references are strong, because messages and brokers may
 outlive a handle."""
 _inherited_cores: Final[list[Core]] = []
@@ -32,7 +32,7 @@ _inherited_cores: Final[list[Core]] = []
 its parent's resources."""
 
 
-class Opened:
+class SharedCore:
     """Holds the `Core` that handles share, and replaces it when this process can no longer use
     it."""
 
@@ -55,7 +55,7 @@ class Opened:
         _open_queues.add(self)
 
     def _open(self, database: str | os.PathLike[str]) -> None:
-        pid = forks.check()
+        pid = forks.current_pid()
         self._core = Core.open(database, self.options)
         self.clock = self._core.clock
         self._pid, self._lock_factory = pid, threading.Lock
@@ -68,7 +68,7 @@ class Opened:
         return self._core
 
     def _reopen(self) -> None:
-        environment = forks.check(), threading.Lock
+        environment = forks.current_pid(), threading.Lock
         if self.database is None:
             return
         if self._closed:
@@ -100,7 +100,7 @@ class Opened:
         """Closes the queue for good; see `Core.close`. A child that has not reopened the queue
         leaves its parent's `Core` untouched."""
         # An in-memory queue is never replaced, so its `Core` handles a call from a child itself.
-        if self._pid == forks.check() or self.database is None:
+        if self._pid == forks.current_pid() or self.database is None:
             self._core.close()
         else:
             _inherited_cores.append(self._core)
@@ -121,5 +121,5 @@ def _at_exit() -> None:
     """Writes the messages that `publish(wait=False)` has buffered."""
     # This may be a child that never used mqlite, forked without Python's hooks. Reset its state
     # now, or the interpreter's shutdown would close the parent's connections unsafely.
-    forks.check()
+    forks.current_pid()
     BackgroundPublisher.finish_all()

@@ -22,7 +22,7 @@ from mqlite.engine.messages import batching, receive, undo_claims
 from mqlite.engine.sizes import size_of
 from mqlite.engine.steps import Operation
 from mqlite.requests.receiving import RECEIVE_AND_DELETE, Receive
-from mqlite.runtime.interrupts import UNDOING_S, detach, taken
+from mqlite.runtime.interrupts import UNDOING_S, detach, try_acquire
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.futures import Waiter
@@ -40,7 +40,7 @@ _MAX_BRIEF_CLAIM: Final = 16
 """A claim of up to this many messages is brief enough to run on an event loop's thread."""
 
 
-class Waits:
+class LongPolls:
     """The long polls of one handle, which `end` can stop without closing the queue.
 
     Each poll registers the event that it waits on, and checks `ended` when it wakes. If there are
@@ -118,7 +118,9 @@ class Receiving:
         claim.claims_from = request.queue
         return claim
 
-    def receive(self, request: Receive, waits: Waits, deliver: Callable[[ClaimedMessages], T]) -> T:
+    def receive(
+        self, request: Receive, waits: LongPolls, deliver: Callable[[ClaimedMessages], T]
+    ) -> T:
         """Claims messages and returns the result of passing them to `deliver`. Waits for the first
         message until the request's time is up or `waits` is ended. Raises Closed.
 
@@ -167,7 +169,7 @@ class Receiving:
                 # Clean up in another thread, where a second interrupt cannot stop it, and wait for
                 # that thread for at most `UNDOING_S`.
                 _thread.start_new_thread(detach, (cleanup.undo,))
-                taken(cleanup.undone, UNDOING_S)
+                try_acquire(cleanup.undone, UNDOING_S)
             if cleanup.registration is not None:
                 waits.discard(cleanup.registration.event)
             raise
@@ -175,7 +177,7 @@ class Receiving:
     async def receive_async(
         self,
         request: Receive,
-        waits: Waits,
+        waits: LongPolls,
         reserve: ReserveMemory | None = None,
         *,
         remote: bool = False,
@@ -203,7 +205,7 @@ class Receiving:
         self.store.submit(self._claim_operation(request, reserve, remote=True), waiter, alone=alone)
 
     async def claim_async(
-        self, operation: Operation[ClaimedMessages], wait_ms: int, waits: Waits
+        self, operation: Operation[ClaimedMessages], wait_ms: int, waits: LongPolls
     ) -> ClaimedMessages:
         """Runs a claim operation, and repeats it at each wake-up until it finds messages or
         `wait_ms` have passed."""

@@ -18,7 +18,7 @@ CountPlan = Callable[[], Plan[tuple[T, int]]]
 """Creates a plan (a generator of operations) that returns a count's result and the number of rows
 that it read."""
 
-LARGE: Final = 20_000
+MIN_CACHED_ROWS: Final = 20_000
 """Only a count of more than this many rows is cached."""
 _MIN_REFRESH_AGE_MS: Final = 4_000
 _MAX_AGE_MS: Final = 60_000
@@ -79,7 +79,7 @@ class RecentCounts:
         result, rows = yield from count()
         ended = self._clock.elapsed()
         cached = _CachedCount(result, counted_at_ms, ended, ended - began)
-        if rows > LARGE:
+        if rows > MIN_CACHED_ROWS:
             cache[count] = cached
         else:
             cache.pop(count, None)

@@ -16,7 +16,7 @@ from mqlite.engine.admin import inventory
 from mqlite.observation.schema import Samples
 
 INTERVAL_MS: Final = 60_000
-KEPT: Final = 24 * 60
+MAX_SAMPLES: Final = 24 * 60
 """How many samples are kept for all queues combined."""
 _SAMPLES_PER_QUEUE: Final = 6 * 60
 _QUEUES: Final = 100
@@ -51,7 +51,7 @@ class StatsHistory:
     """The samples for all queues combined, and for individual active queues. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._total = _Series(KEPT)
+        self._total = _Series(MAX_SAMPLES)
         self._queues: dict[int, _Series] = {}
         self._ids_by_name: dict[str, int] = {}
         self._active_ids: set[int] = set()

@@ -17,7 +17,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
-from mqlite.embedded.stats_history import EVENTS, INTERVAL_MS, KEPT, EventsByQueue
+from mqlite.embedded.stats_history import EVENTS, INTERVAL_MS, MAX_SAMPLES, EventsByQueue
 
 if TYPE_CHECKING:
     from mqlite.engine.activity.traffic import Traffic, TrafficPosition
@@ -131,7 +131,7 @@ def _by_time(
 
     def add(minute_start: int, source: str, queue: int, column: str, number: int) -> None:
         sample_time = min(minute_start + INTERVAL_MS, now) if by_minute else now
-        if number and sample_time > now - KEPT * INTERVAL_MS:
+        if number and sample_time > now - MAX_SAMPLES * INTERVAL_MS:
             grouped[sample_time][source][
                 queue if queue in existing_ids else _DELETED_QUEUE, column
             ] += number

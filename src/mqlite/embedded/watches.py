@@ -2,7 +2,7 @@
 
 A watch runs a query, and repeats it whenever a commit signals one of its channels. A channel is an
 integer by which the store wakes waiters: a queue's id, or the number of a `Signal`, such as the end
-of a job. `Waits` lets a handle end all of its long polls early.
+of a job. `LongPolls` lets a handle end all of its long polls early.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import _thread
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from mqlite.embedded.receiving import Waits
+from mqlite.embedded.receiving import LongPolls
 from mqlite.engine.jobs import job_tracking
 from mqlite.engine.messages import readiness
 from mqlite.engine.state import job_state, stored_values
@@ -93,7 +93,7 @@ def _watch_for(request: WatchRequest[Any]) -> _Watch:
     )
 
 
-def watch(store: Store, request: WatchRequest[Any], waits: Waits) -> Any:
+def watch(store: Store, request: WatchRequest[Any], waits: LongPolls) -> Any:
     """Returns the response once the awaited condition holds or the time is up. Raises the query's
     errors, and Closed if `waits` is ended."""
     spec, clock = _watch_for(request), store.clock
@@ -129,7 +129,7 @@ def watch(store: Store, request: WatchRequest[Any], waits: Waits) -> Any:
     return spec.response(result)
 
 
-async def watch_async(store: Store, request: WatchRequest[Any], waits: Waits) -> Any:
+async def watch_async(store: Store, request: WatchRequest[Any], waits: LongPolls) -> Any:
     """The async version of `watch`."""
     spec = _watch_for(request)
     deadline = store.clock.elapsed() + min(request.wait_time_ms, MAX_WAIT_MS)
@@ -146,7 +146,7 @@ async def watch_async(store: Store, request: WatchRequest[Any], waits: Waits) ->
     return spec.response(result)
 
 
-def _next_wake_time(store: Store, deadline: int, waits: Waits) -> int:
+def _next_wake_time(store: Store, deadline: int, waits: LongPolls) -> int:
     """Returns the deadline of the next wait in epoch milliseconds, or 0 if the time is up. Raises
     Closed if `waits` is ended."""
     now = store.clock.now()

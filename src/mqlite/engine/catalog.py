@@ -49,7 +49,7 @@ SELECT_SUBSCRIPTIONS_OF: Final = Sql.no_lock(
 )
 
 
-def queue_exists(row: str) -> str:
+def queue_exists_sql(row: str) -> str:
     """Returns the SQL condition that the queue of the table alias `row` is not deleted. A deleted
     queue's rows remain until maintenance removes them."""
     return f"""EXISTS (

@@ -22,7 +22,7 @@ from typing import Final
 
 from mqlite.engine import content
 from mqlite.engine.admin import topics
-from mqlite.engine.catalog import queue_exists
+from mqlite.engine.catalog import queue_exists_sql
 from mqlite.engine.state import admission, failure_history, fifo, waits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Changed, Statement, Steps, operation
@@ -33,7 +33,7 @@ _LINE: Final = "(CASE WHEN q.ordering_mode = 'strict_fifo' THEN '' ELSE m.group_
 _FIRST_OF_EACH_GROUP: Final = """
     (SELECT min(seq) FROM mqlite_messages WHERE line IS NOT NULL GROUP BY queue_id, line)
 """
-_WITHOUT_QUEUE: Final = f"NOT {queue_exists('s')}"
+_WITHOUT_QUEUE: Final = f"NOT {queue_exists_sql('s')}"
 _WITHOUT_TOPIC: Final = "NOT EXISTS (SELECT 1 FROM mqlite_topics AS t WHERE t.name = s.topic)"
 _UNUSED_TOPIC: Final = """lasting = 0
     AND NOT EXISTS (SELECT 1 FROM mqlite_subscriptions AS s WHERE s.topic = mqlite_topics.name)"""

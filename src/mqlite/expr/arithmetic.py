@@ -13,7 +13,7 @@ from typing import NoReturn
 from .budget import Budget
 from .errors import EvaluationError
 from .gotime.clock import Duration, Time
-from .text import joined
+from .text import normalize_concatenated
 from .values import Int64, Ints, Uint8, Value, go_name, is_int, is_number, truncate, wrap
 
 
@@ -29,7 +29,7 @@ def add(budget: Budget, a: Value, b: Value) -> Value:
         return _wrap_if_int(a + b)
     if type(a) is str and type(b) is str:
         budget.build(len(a) + len(b))
-        return joined(a + b)
+        return normalize_concatenated(a + b)
     match a, b:
         case Time(), Duration():
             return a.plus(b)

@@ -32,7 +32,7 @@ def from_bytes(data: bytes) -> str:
     return data.decode("utf-8", "surrogateescape")
 
 
-def joined(text: str) -> str:
+def normalize_concatenated(text: str) -> str:
     """Normalizes a string after a concatenation, in which two invalid byte sequences may have
     combined into a valid character."""
     return from_bytes(to_bytes(text)) if is_broken(text) else text

@@ -76,7 +76,7 @@ class BrokerClient:
     async def _exchange(self, path: str, body: bytes) -> AttemptResult:
         connections = Connections(self.target)
         timeout = self.target.timeouts.response_ms / 1000
-        attempt = Attempt(path, body, timeout, breakable=True)
+        attempt = Attempt(path, body, timeout, interruptible=True)
         try:
             return await anyio.to_thread.run_sync(
                 _send, connections, attempt, abandon_on_cancel=True, limiter=self._limiter

@@ -13,7 +13,7 @@ import msgspec
 
 from mqlite.api.messages import BaseMessage
 from mqlite.receiver.state import Batch
-from mqlite.receiver.tracebacks import Raised, raised
+from mqlite.receiver.tracebacks import ExceptionDetails, describe_failure
 from mqlite.requests import settling
 from mqlite.requests.base import Request
 from mqlite.types.activity import AttemptReport
@@ -37,7 +37,7 @@ def waited_ms(batch: Batch, message: BaseMessage) -> int | None:
 
 
 def report_of(
-    batch: Batch, message: BaseMessage, ended: int, cause: Raised | None
+    batch: Batch, message: BaseMessage, ended: int, cause: ExceptionDetails | None
 ) -> AttemptReport:
     """Builds the report of an attempt that ended at `ended`, a time of `Clock.elapsed`."""
     began, max_attempts = batch.began, batch.max_attempts
@@ -69,5 +69,5 @@ def with_report(
         if not message.job_id:
             return request
     elif (error := sys.exception()) is not None:
-        cause = raised(error, with_traceback=batch.lane.settings.tracebacks)
+        cause = describe_failure(error, with_traceback=batch.lane.settings.tracebacks)
     return msgspec.structs.replace(request, attempt=report_of(batch, message, now, cause))

@@ -4,7 +4,7 @@ message. This code runs in the process that has the handlers.
 Terms:
 - A claim is one leased message. A batch is the claims of one handler call, usually just one.
 - A lane holds the settings and the reporter of one queue.
-- An `Outcome` says how to settle a message. `Decided` is what the handler produced for a message:
+- An `Outcome` says how to settle a message. `HandlerResult` is what the handler produced for a message:
   an outcome or an exception.
 - A job is parked when its task reaches a wait. A `Parking` holds the request that suspends it.
 """
@@ -22,14 +22,14 @@ from mqlite.api.messages import BaseMessage
 from mqlite.durations import to_ms
 from mqlite.errors import LockLost, OutcomeUnknown, Unavailable
 from mqlite.receiver.attempt_reports import with_report
-from mqlite.receiver.deliveries import AsyncDelivery, Delivery, give
+from mqlite.receiver.deliveries import AsyncDelivery, Delivery, make_deliveries
 from mqlite.receiver.job_records import note_running
 from mqlite.receiver.outcomes import (
     RELEASE,
     Abandon,
     Complete,
-    Decided,
     Handler,
+    HandlerResult,
     InvalidPayload,
     Outcome,
     Parked,
@@ -45,7 +45,7 @@ from mqlite.receiver.routes import Route, Router
 from mqlite.receiver.signatures import is_async
 from mqlite.receiver.single_starts import secure_claim
 from mqlite.receiver.state import Batch, Claim, QueueLane
-from mqlite.receiver.tracebacks import raised
+from mqlite.receiver.tracebacks import describe_failure
 from mqlite.requests.base import RequestSteps, run, run_async
 from mqlite.types.limits import MAX_ERROR_BYTES
 
@@ -73,11 +73,11 @@ class QueueHandler:
         self._around = around
         self._prepare_call = preparing_for(handler, lane.settings.type, lane.settings.batch)
         """Takes a batch's messages. Returns the handler's arguments, which are empty if no message
-        could be decoded, and a function that turns the handler's result into one `Decided` per
+        could be decoded, and a function that turns the handler's result into one `HandlerResult` per
         message."""
         self._outcome_resolver = OutcomeResolver(lane)
 
-    def give(
+    def make_claims(
         self, messages: Sequence[BaseMessage], mq: Any, async_mq: Any, kind: type[Claim] = Claim
     ) -> list[Claim]:
         """Wraps received messages in claims.
@@ -88,8 +88,8 @@ class QueueHandler:
 
         def claims_of(messages: Sequence[BaseMessage], awaited: bool) -> list[Claim]:
             if awaited and async_mq is not None:
-                return give(AsyncDelivery, async_mq, messages, kind)
-            return give(Delivery, mq, messages, kind)
+                return make_deliveries(AsyncDelivery, async_mq, messages, kind)
+            return make_deliveries(Delivery, mq, messages, kind)
 
         if self._router is None:
             return claims_of(messages, self.is_async)
@@ -109,7 +109,7 @@ class QueueHandler:
             failure = error
             return Route(lambda _: failure)
 
-    def call(self, batch: Batch) -> list[Decided]:
+    def call(self, batch: Batch) -> list[HandlerResult]:
         """Calls a plain function for the batch, and returns its result for each message. Exceptions
         are returned, not raised."""
         if batch.once:  # the job must not start twice, so first make its claim durable
@@ -139,8 +139,8 @@ class QueueHandler:
             return results_of(error)
 
     async def call_async(
-        self, batch: Batch, map_error: Callable[[BaseException], Decided]
-    ) -> list[Decided]:
+        self, batch: Batch, map_error: Callable[[BaseException], HandlerResult]
+    ) -> list[HandlerResult]:
         """Like `call`, for a coroutine function. `map_error` converts an exception, such as a
         cancellation, to the result."""
         if batch.once:
@@ -196,7 +196,9 @@ class QueueHandler:
                 stack.enter_context(hook(messages if self.lane.settings.batch else messages[0]))
             return stack.pop_all()
 
-    def outcomes(self, batch: Batch, decided: Sequence[Decided]) -> list[tuple[Claim, Outcome]]:
+    def outcomes(
+        self, batch: Batch, decided: Sequence[HandlerResult]
+    ) -> list[tuple[Claim, Outcome]]:
         """Returns the outcome of each message, and reports failures."""
         outcomes = self._outcome_resolver.outcomes(batch.claims, decided)
         if batch.began is not None and outcomes and _is_logged(batch):
@@ -236,7 +238,7 @@ class OutcomeResolver:
         self._keeps_tracebacks = lane.settings.on_error is not None
 
     def outcomes(
-        self, claims: Sequence[Claim], results: Sequence[Decided]
+        self, claims: Sequence[Claim], results: Sequence[HandlerResult]
     ) -> list[tuple[Claim, Outcome]]:
         """Returns the outcome of each message. An error that fails the whole batch is reported only
         once."""
@@ -245,7 +247,7 @@ class OutcomeResolver:
         for claim, result, previous in zip(claims, results, previous_results, strict=False):
             if not isinstance(result, Complete):
                 if result is not previous:
-                    error_details = raised(result, with_traceback=self._stores_tracebacks)
+                    error_details = describe_failure(result, with_traceback=self._stores_tracebacks)
                 claim.raised = error_details
         outcomes = [
             (claim, self._outcome(claim, result, already_reported=result is previous))
@@ -256,7 +258,7 @@ class OutcomeResolver:
                 _drop_tracebacks(result)
         return outcomes
 
-    def _outcome(self, claim: Claim, decided: Decided, *, already_reported: bool) -> Outcome:
+    def _outcome(self, claim: Claim, decided: HandlerResult, *, already_reported: bool) -> Outcome:
         """Returns the outcome of one message.
 
         A failure is not reported if that was done for the previous message, or if the lease was

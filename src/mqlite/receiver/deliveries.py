@@ -176,7 +176,7 @@ def _guarding(claim: Claim, request: Request[T]) -> Generator[Callable[[T], T]]:
             raise
 
 
-def give(
+def make_deliveries(
     delivery_type: Callable[..., Delivery | AsyncDelivery],
     mq: Any,
     messages: Iterable[BaseMessage],

@@ -3,7 +3,7 @@
 Terms:
 - A claim is one leased message, and a batch is the claims of one handler call.
 - A lane holds the settings and state of one queue.
-- `Decided` is a handler's result for one message: an outcome, or an exception.
+- `HandlerResult` is a handler's result for one message: an outcome, or an exception.
 
 `state.Executor` documents the methods that the dispatcher calls.
 """
@@ -28,7 +28,7 @@ from mqlite.receiver.attempts import QueueHandler
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.deliveries import AsyncDelivery, Delivery
 from mqlite.receiver.options import PoolSettings
-from mqlite.receiver.outcomes import CUT_OFF, RELEASE, Decided, Outcome
+from mqlite.receiver.outcomes import CUT_OFF, RELEASE, HandlerResult, Outcome
 from mqlite.receiver.state import Batch, Claim, QueueLane
 from mqlite.runtime.locks import new_lock
 from mqlite.runtime.threads import daemon
@@ -122,8 +122,8 @@ class LocalExecutor:
     def queue_handler(self, batch: Batch) -> QueueHandler:
         return self._queues[batch.lane].queue_handler
 
-    def give(self, lane: QueueLane, messages: Sequence[BaseMessage]) -> list[Claim]:
-        return self._queues[lane].queue_handler.give(
+    def make_claims(self, lane: QueueLane, messages: Sequence[BaseMessage]) -> list[Claim]:
+        return self._queues[lane].queue_handler.make_claims(
             messages, self._mq, self._async_mq, self._claim_type
         )
 
@@ -178,7 +178,7 @@ class LocalExecutor:
                 withdrawn.append(batch)
         return withdrawn
 
-    def end(self, batch: Batch, decided: Sequence[Decided]) -> bool:
+    def end(self, batch: Batch, decided: Sequence[HandlerResult]) -> bool:
         """Reports the end of an attempt. Returns False if it was already reported."""
         if not self.listener.ended(batch):
             return False
@@ -433,13 +433,13 @@ class _Tasks:
         else:
             self._end(batch, [])
 
-    def _map_error(self, batch: Batch, error: BaseException) -> Decided:
+    def _map_error(self, batch: Batch, error: BaseException) -> HandlerResult:
         """Maps a cancellation by the shutdown to a release, if the job may run again. Any other
         exception remains a failure."""
         interrupted = self.shutting_down and isinstance(error, asyncio.CancelledError)
         return CUT_OFF if interrupted and not batch.once else error
 
-    def _end(self, batch: Batch, decided: Sequence[Decided]) -> None:
+    def _end(self, batch: Batch, decided: Sequence[HandlerResult]) -> None:
         self._tasks.pop(batch, None)
         self._executor.end(batch, decided)
         with self._executor.lock:

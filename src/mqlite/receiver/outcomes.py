@@ -168,11 +168,11 @@ RELEASE: Final = Release()
 CUT_OFF: Final = released("the worker stopped before the job had finished")
 
 
-Decided = Outcome | BaseException
+HandlerResult = Outcome | BaseException
 """A handler's result for one message: an outcome, or any other exception, which is a failure."""
 
 
-def judge(result: Any) -> Decided:
+def judge(result: Any) -> HandlerResult:
     """Interprets a value that a handler returned or raised.
 
     Outcomes and exceptions are returned as they are. An awaitable or a generator is a failure,

@@ -1,7 +1,7 @@
 """Builds a handler's arguments from messages, and maps its return value to a result for each
 message.
 
-Such a result, `Decided`, is an outcome such as `Complete`, or an exception. `judge` converts one
+Such a result, `HandlerResult`, is an outcome such as `Complete`, or an exception. `judge` converts one
 returned or raised value to a result.
 """
 
@@ -16,7 +16,7 @@ import msgspec
 
 from mqlite.api.messages import BaseMessage
 from mqlite.errors import InvalidArgument
-from mqlite.receiver.outcomes import Decided, Handler, InvalidPayload, judge
+from mqlite.receiver.outcomes import Handler, HandlerResult, InvalidPayload, judge
 from mqlite.receiver.signatures import (
     POSITIONAL,
     is_generator,
@@ -30,7 +30,7 @@ from mqlite.runtime.text_input import without_bom
 from mqlite.serialization.decoders import decoder, describe_mismatch
 from mqlite.types.limits import MAX_SEND_BYTES
 
-Prepared = tuple[tuple[Any, ...], Callable[[Any], list[Decided]]]
+Prepared = tuple[tuple[Any, ...], Callable[[Any], list[HandlerResult]]]
 """The handler's arguments, which are empty if it must not be called, and a function that maps its
 return value or exception to a result for each message."""
 Prepare = Callable[[Sequence[BaseMessage]], Prepared]
@@ -66,7 +66,7 @@ def _prepare_with_hooks(prepare: Prepare, messages: Sequence[BaseMessage]) -> Pr
     notify_end = hooks.handling(messages[0].queue, messages)
     args, to_results = prepare(messages)
 
-    def to_results_and_notify(result: Any) -> list[Decided]:
+    def to_results_and_notify(result: Any) -> list[HandlerResult]:
         results = to_results(result)
         notify_end(results)
         return results
@@ -91,7 +91,7 @@ def _build_prepare(handler: Handler, value_type: Any, batch: int) -> Prepare:
     def prepare(messages: Sequence[BaseMessage]) -> Prepared:
         values: list[Any] = []
         valid: list[BaseMessage] = []
-        decode_errors: dict[int, Decided] = {}
+        decode_errors: dict[int, HandlerResult] = {}
         for index, message in enumerate(messages):
             try:
                 values.append(decoded(decode, message))
@@ -109,13 +109,13 @@ def _build_prepare(handler: Handler, value_type: Any, batch: int) -> Prepare:
     return prepare
 
 
-def _single_result(result: Any) -> list[Decided]:
+def _single_result(result: Any) -> list[HandlerResult]:
     return [judge(result)]
 
 
 def _batch_results(
-    message_count: int, decode_errors: Mapping[int, Decided], result: Any
-) -> list[Decided]:
+    message_count: int, decode_errors: Mapping[int, HandlerResult], result: Any
+) -> list[HandlerResult]:
     """Maps a batch handler's return value to a result for each message.
 
     A list has one entry for each of the `message_count` messages that the handler received; any other

@@ -32,7 +32,7 @@ from mqlite.types.messages import OutMessage, RenewResult
 
 if TYPE_CHECKING:
     from mqlite.receiver.routes import Route
-    from mqlite.receiver.tracebacks import Raised
+    from mqlite.receiver.tracebacks import ExceptionDetails
     from mqlite.types.activity import AttemptReport
 
 _NO_MESSAGE: Final = BaseMessage()
@@ -98,7 +98,7 @@ class Claim:
     route: Route | None = None
     batch: Batch | None = None
     """Set when the handler is called."""
-    raised: Raised | None = None
+    raised: ExceptionDetails | None = None
     """The details of the handler's exception."""
     attempt: AttemptReport | None = None
     blocked: Blocked | None = None
@@ -323,7 +323,7 @@ class Batch:
         """If set, the attempt fails with this error, whatever the handler returns."""
         self.thread = 0
         """The id of the thread that runs the handler, if that is a plain function."""
-        self.hung_at: Raised | None = None
+        self.hung_at: ExceptionDetails | None = None
         """Where the handler was when it timed out. Set only if it ran in a child process."""
 
     def timeout_error(self) -> TimeoutError:
@@ -416,7 +416,7 @@ class Executor(Protocol):
     def dies_with_handlers(self) -> bool:
         """Whether a handler that crashes its process also ends the dispatcher."""
 
-    def give(self, lane: QueueLane, messages: Sequence[BaseMessage]) -> list[Claim]:
+    def make_claims(self, lane: QueueLane, messages: Sequence[BaseMessage]) -> list[Claim]:
         """Wraps newly received messages in claims."""
 
     def start(self, batches: Sequence[Batch]) -> None:

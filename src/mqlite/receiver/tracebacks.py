@@ -9,7 +9,7 @@ from traceback import format_exception, walk_tb
 from types import FrameType
 from typing import Final, NamedTuple
 
-from mqlite.receiver.outcomes import Abandon, Decided, InvalidPayload, Outcome, Reject
+from mqlite.receiver.outcomes import Abandon, HandlerResult, InvalidPayload, Outcome, Reject
 from mqlite.types.activity import MAX_TRACEBACK_BYTES
 
 _HEAD_BYTES: Final = MAX_TRACEBACK_BYTES // 4
@@ -21,7 +21,7 @@ _TRUNCATION_MARK: Final = "\n[... truncated ...]\n"
 _PACKAGE_FOLDERS: Final = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}")
 
 
-class Raised(NamedTuple):
+class ExceptionDetails(NamedTuple):
     """The details of an exception, as they are stored. `traceback` may be empty."""
 
     error_type: str
@@ -29,7 +29,7 @@ class Raised(NamedTuple):
     traceback: str
 
 
-def raised(result: Decided, *, with_traceback: bool) -> Raised | None:
+def describe_failure(result: HandlerResult, *, with_traceback: bool) -> ExceptionDetails | None:
     """Returns the details of a handler's failure, or None if there is nothing to describe.
 
     `result` is an exception or an `Outcome`, which is itself an exception class that handlers
@@ -51,7 +51,7 @@ def raised(result: Decided, *, with_traceback: bool) -> Raised | None:
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     text = _format_traceback(outer_error) if with_traceback and outer_error.__traceback__ else ""
-    return Raised(_storable(_type_name(error)), _storable(location_of(error)), text)
+    return ExceptionDetails(_storable(_type_name(error)), _storable(location_of(error)), text)
 
 
 def _cause_of(error: BaseException) -> BaseException:

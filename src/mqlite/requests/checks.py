@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from mqlite.durations import read_when, to_ms
+from mqlite.durations import normalize_time, to_ms
 from mqlite.errors import InvalidArgument, MessageTooLarge
 from mqlite.runtime.text_input import is_placeholder, unwrapped
 from mqlite.serialization.encoders import to_json
@@ -155,7 +155,7 @@ def bound(value: int, field: str) -> int:
 def visible(at: When | None, delay: Duration | None) -> When | None:
     """Returns when a message becomes visible, from `at` or `delay`; None if neither is given."""
     if delay is None:
-        return None if at is None else read_when(at, "at")
+        return None if at is None else normalize_time(at, "at")
     if at is not None:
         raise InvalidArgument("give either at or delay, not both")
     to_ms(delay, "delay")  # only validates

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from mqlite.durations import read_when, to_epoch_ms
+from mqlite.durations import normalize_time, to_epoch_ms
 from mqlite.errors import InvalidArgument
 from mqlite.requests import checks
 from mqlite.requests.base import READ_CLOCK, Request, RequestSteps
@@ -90,7 +90,7 @@ def _expiry_ms(expires_at: When | None, now: int) -> int:
     """Returns a key's expiry in epoch milliseconds, or 0 for never. Raises InvalidArgument."""
     if expires_at is None:
         return 0
-    expiry = to_epoch_ms(read_when(expires_at, "expires_at"), "expires_at", now)
+    expiry = to_epoch_ms(normalize_time(expires_at, "expires_at"), "expires_at", now)
     if expiry <= 0:  # 0 would be read as "never expires"
         raise InvalidArgument("expires_at must be in the future; leave it out for no expiry")
     return expiry

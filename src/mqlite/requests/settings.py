@@ -53,7 +53,7 @@ else:
     )
 
 
-def named(config: ConfigFields | None) -> dict[str, Any]:
+def explicit_settings(config: ConfigFields | None) -> dict[str, Any]:
     """Returns the settings that the request sets. The engine decides the values of the others."""
     values = {} if config is None else msgspec.structs.asdict(config)
     return {name: values[name] for name in SETTING_TYPES if values.get(name) is not None}

@@ -10,7 +10,7 @@ A subscription's messages are in its *backing queue*, which has the same name. T
 
 from __future__ import annotations
 
-from mqlite.durations import read_when, to_epoch_ms
+from mqlite.durations import normalize_time, to_epoch_ms
 from mqlite.requests import checks
 from mqlite.requests.base import READ_CLOCK, Fields, Request, RequestSteps
 from mqlite.requests.queues import ListQueues, current_generation
@@ -154,10 +154,10 @@ def test_filter(
             **fields,
             enqueued_at_ms=now
             if enqueued_at is None
-            else to_epoch_ms(read_when(enqueued_at, "enqueued_at"), "enqueued_at", now),
+            else to_epoch_ms(normalize_time(enqueued_at, "enqueued_at"), "enqueued_at", now),
             visible_at_ms=0
             if visible_at is None
-            else to_epoch_ms(read_when(visible_at, "visible_at"), "visible_at", now),
+            else to_epoch_ms(normalize_time(visible_at, "visible_at"), "visible_at", now),
         )
     outcome: FilterTest = yield TestFilter(expr=expr, message=sample)
     return outcome

@@ -1,7 +1,7 @@
 """Detects forks and gevent's monkey-patching, and resets process state after them.
 
 Python's fork hooks do not run where a server forks in C, as uWSGI does. So every public entry point
-calls `check`, and modules reset their state with `on_fork` and `on_patch`.
+calls `current_pid`, and modules reset their state with `on_fork` and `on_patch`.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from mqlite.runtime.locks import new_lock
 _JOIN_TIMEOUT_S: Final = 2.0
 
 pid = os.getpid()
-"""The process id as of the last `check`."""
+"""The process id as of the last `current_pid`."""
 _lock_factory = threading.Lock
-"""`threading.Lock` as of the last `check`. gevent replaces it when it patches, so a difference
+"""`threading.Lock` as of the last `current_pid`. gevent replaces it when it patches, so a difference
 shows that gevent has patched since."""
 
 _after_fork: Final[list[Callable[[], object]]] = []
@@ -48,7 +48,7 @@ def on_patch(reset: Callable[[], object]) -> None:
     _after_patch.append(reset)
 
 
-def check() -> int:
+def current_pid() -> int:
     """Return the process id, after resetting any state that a fork or a patch has invalidated."""
     global pid, _lock_factory
     current = os.getpid()
@@ -70,7 +70,7 @@ def prepare_for_patch(event: Any) -> None:
     during the patch, the import that triggers it fails."""
     if patched() or not event.will_patch_module("thread"):
         return
-    check()
+    current_pid()
     for stop in reversed(_before_patch):
         stop()
     deadline = time.monotonic() + _JOIN_TIMEOUT_S
@@ -115,4 +115,4 @@ def _in_arbiter() -> bool:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=check)
+    os.register_at_fork(after_in_child=current_pid)

@@ -7,7 +7,7 @@ is called an interrupt here. Code that holds a resource must therefore follow th
 - A single C call is atomic. So `with lock:` is safe, and so is a C function such as `lock.release`
   as the first call of a `finally`. Attribute reads and writes with no call in between are also
   atomic.
-- The result of `lock.acquire()` can be lost although the lock was acquired. Use `taken`.
+- The result of `lock.acquire()` can be lost although the lock was acquired. Use `try_acquire`.
 - `Condition`, `Event` and the classes built on them are written in Python. An interrupt can leave
   their inner lock held, and their next user hangs. Use `InterruptibleEvent` or `run_uninterrupted`.
 """
@@ -36,7 +36,7 @@ UNDOING_S: Final = 1.0
 """The longest time for which cleanup may delay an exception."""
 
 
-def taken(lock: threading.Lock, timeout: float = 0) -> bool:
+def try_acquire(lock: threading.Lock, timeout: float = 0) -> bool:
     """Acquires the lock within `timeout` seconds, and returns whether it succeeded.
 
     This is `lock.acquire(True, timeout)`, except that an interrupt cannot lose the result. CPython
@@ -83,7 +83,7 @@ class InterruptibleEvent(threading.Event):
         # Block until `set` releases the gate. A timeout of -1 means no limit.
         if (
             not self._is_set
-            and taken(self._gate, -1 if timeout is None else timeout)
+            and try_acquire(self._gate, -1 if timeout is None else timeout)
             and self._is_set
         ):
             self.set()  # wake the next waiter too
@@ -145,7 +145,7 @@ class ThreadCall(Generic[T]):
 
     def wait(self) -> None:
         """Waits for the call, but for no more than `UNDOING_S`."""
-        if taken(self._running, UNDOING_S):
+        if try_acquire(self._running, UNDOING_S):
             self._running.release()
 
 

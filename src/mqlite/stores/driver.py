@@ -73,7 +73,7 @@ class Driver(ABC):
     """Runs operations on one connection. The caller opens and ends the transaction, and publishes
     the `effects` after the commit."""
 
-    combines = False
+    can_combine_writes = False
     """Whether statements run in their PostgreSQL form, which may write to several tables."""
 
     def __init__(
@@ -117,7 +117,7 @@ class Driver(ABC):
             Last: self._last,
             Now: self._now,
             Unlocked: lambda _: self.unlocked,
-            Combines: lambda _: self.combines,
+            Combines: lambda _: self.can_combine_writes,
             InCaller: lambda _: self.in_caller,
             FollowUpsExpected: lambda _: self.expects_follow_ups(),
             Holder: lambda _: self.holder,

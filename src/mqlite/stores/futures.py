@@ -8,7 +8,7 @@ The waiting side enforces its own deadline: a thread in `SyncTicket.wait`, and t
 loop with one shared timer in `WaitingTasks`. So a wait ends even if the store's thread is stuck.
 
 A signal handler can raise almost anywhere in a waiting thread; that is an *interrupt*. `(x,) =
-map(lock.acquire, ...)` and `taken(lock)` acquire a lock in such a way that an interrupt cannot lose
+map(lock.acquire, ...)` and `try_acquire(lock)` acquire a lock in such a way that an interrupt cannot lose
 the result. See `runtime/interrupts.py`.
 """
 
@@ -23,7 +23,7 @@ from weakref import WeakKeyDictionary
 
 from mqlite.engine.steps import Operation
 from mqlite.errors import Closed, Unavailable
-from mqlite.runtime.interrupts import taken
+from mqlite.runtime.interrupts import try_acquire
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
 
@@ -197,7 +197,7 @@ class SyncTicket(Ticket):
         error: BaseException | None
         try:
             join(self)
-            if taken(self._done, max(0.0, self.deadline - monotonic())):
+            if try_acquire(self._done, max(0.0, self.deadline - monotonic())):
                 self._done.release()
                 error = self.error
             else:

@@ -106,8 +106,8 @@ class Store(ABC):
         run no operation."""
         self._background = clock is None
         """Whether background threads may run."""
-        # `forks.check` returns the current process id.
-        self._pid = forks.check()
+        # `forks.current_pid` returns the current process id.
+        self._pid = forks.current_pid()
         self._starting = new_lock()
         """Held while the background threads start or stop."""
         self._close_lock = new_lock()

@@ -31,10 +31,10 @@ from mqlite.receiver.frontend.shutdown import SIGNAL_POLL_S, caught
 from mqlite.receiver.frontend.workers import Workers
 from mqlite.receiver.handlers import LocalExecutor, current_batch
 from mqlite.receiver.logins import is_refusal
-from mqlite.receiver.outcomes import Complete, Decided, Outcome
+from mqlite.receiver.outcomes import Complete, HandlerResult, Outcome
 from mqlite.receiver.reports import log
 from mqlite.receiver.state import Batch, Claim, ClaimState
-from mqlite.receiver.tracebacks import location_of, raised
+from mqlite.receiver.tracebacks import describe_failure, location_of
 from mqlite.runtime.locks import new_lock
 from mqlite.runtime.threads import daemon
 from mqlite.supervisor import processes, protocol
@@ -151,7 +151,7 @@ class _ChildClaim(Claim):
 class _ChildExecutor(LocalExecutor):
     listener: Child
 
-    def end(self, batch: Batch, decided: Sequence[Decided]) -> bool:
+    def end(self, batch: Batch, decided: Sequence[HandlerResult]) -> bool:
         # If the handler forked and has now returned in the forked process, end that process.
         if self.listener.link.forked:
             os._exit(_exit_status(decided[0]))
@@ -160,7 +160,7 @@ class _ChildExecutor(LocalExecutor):
         return super().end(batch, decided)
 
 
-def _exit_status(decided: Decided) -> int:
+def _exit_status(decided: HandlerResult) -> int:
     """Returns the exit status that a Python program would have with this result. The handler in the
     parent process may be waiting for it."""
     if isinstance(decided, Outcome):
@@ -298,7 +298,7 @@ class Child:
                 lane = self._handlers[queue].lane
                 failed_message = None
                 if fields is not None:
-                    [claim] = self._executor.give(lane, [protocol.message_of(fields)])
+                    [claim] = self._executor.make_claims(lane, [protocol.message_of(fields)])
                     claim.lose()  # `on_error` may read the message, but not settle it
                     failed_message = claim.message
                 self._run_callback(
@@ -313,7 +313,7 @@ class Child:
         if self._executor.is_starved(job):
             self.slots.note_starved(job.ticket)
         blocker, error = self._blocker(job), self._executor.timeout_error(job)
-        hung_at = raised(error, with_traceback=job.lane.settings.tracebacks)
+        hung_at = describe_failure(error, with_traceback=job.lane.settings.tracebacks)
         job.failure = error
         self._executor.interrupt(job)
         self.link.send(protocol.HungAt(job.ticket, hung_at, blocker))
@@ -332,7 +332,7 @@ class Child:
 
     def _new_job(self, queue: str, ticket: int, messages: list[protocol.FieldValues]) -> _Job:
         lane = self._handlers[queue].lane
-        claims = self._executor.give(lane, [*map(protocol.message_of, messages)])
+        claims = self._executor.make_claims(lane, [*map(protocol.message_of, messages)])
         for claim in cast("list[_ChildClaim]", claims):
             claim.child, claim.ticket = self, ticket
         job = self._jobs[ticket] = _Job(lane, claims, 0)

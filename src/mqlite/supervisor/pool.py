@@ -119,7 +119,7 @@ class ChildPool:
         extra = None if message is None else about(message)
         log.warning("queue %r: %s", queue, describe(error), extra=extra)
 
-    def give(self, lane: QueueLane, messages: Sequence[BaseMessage]) -> list[Claim]:
+    def make_claims(self, lane: QueueLane, messages: Sequence[BaseMessage]) -> list[Claim]:
         clock = self._mq.clock
         return [Claim(message, clock) for message in messages]
 

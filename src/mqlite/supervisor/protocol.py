@@ -17,7 +17,7 @@ from mqlite.durations import to_ms
 from mqlite.receiver.options import PoolSettings, ReceiverSettings
 from mqlite.receiver.outcomes import Abandon, Complete, Defer, Outcome, Reject, Release, Snooze
 from mqlite.receiver.state import WorkerStamp
-from mqlite.receiver.tracebacks import Raised
+from mqlite.receiver.tracebacks import ExceptionDetails
 from mqlite.types.messages import OutMessage
 
 T = TypeVar("T")
@@ -191,7 +191,7 @@ class Result(msgspec.Struct, array_like=True):
     outcome: Decision
     result: bytes | None
     reply: OutMessage | None
-    raised: Raised | None
+    raised: ExceptionDetails | None
 
 
 class Completed(_Frame):
@@ -221,7 +221,7 @@ class HungAt(_Frame):
     """
 
     ticket: int
-    raised: Raised | None
+    raised: ExceptionDetails | None
     blocker: str
 
 

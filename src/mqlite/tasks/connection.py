@@ -120,7 +120,7 @@ class AppConnection:
         if self._mq is None:
             # The locks are keyed by process id and lock type. After a fork, the old lock may be
             # held forever. After gevent has replaced `threading.Lock`, it would block all greenlets.
-            with self._open_locks.setdefault((forks.check(), threading.Lock), new_lock()):
+            with self._open_locks.setdefault((forks.current_pid(), threading.Lock), new_lock()):
                 if self._mq is None:
                     self._mq = self.open()
         return self._mq
@@ -156,7 +156,7 @@ class AppConnection:
         is_env_endpoint = same_endpoint(endpoint, _env("MQLITE_ENDPOINT"))
         return self._token or (_env("MQLITE_TOKEN") if is_env_endpoint else "")
 
-    def named(self) -> tuple[str, str | None] | None:
+    def configured_location(self) -> tuple[str, str | None] | None:
         """Returns (broker URL, token) or (database, None), without opening anything.
 
         Returns None if the location is a handle or a function.

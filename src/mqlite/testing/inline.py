@@ -14,7 +14,7 @@ from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.attempt_reports import report_of
 from mqlite.receiver.attempts import QueueHandler
 from mqlite.receiver.deliveries import AsyncDelivery
-from mqlite.receiver.outcomes import Decided, Outcome, settle
+from mqlite.receiver.outcomes import HandlerResult, Outcome, settle
 from mqlite.receiver.replies import failure_of, send_replies
 from mqlite.receiver.reports import Counts
 from mqlite.receiver.state import Batch, Claim
@@ -66,9 +66,9 @@ class Inline:
         lane = self._handler.lane
         batch_size = min(lane.settings.batch or 1, MAX_BATCH)
         messages = self._mq.receive(self.queue, max_messages=batch_size)
-        return Batch(lane, self._handler.give(messages, self._mq, self._async_mq), 0)
+        return Batch(lane, self._handler.make_claims(messages, self._mq, self._async_mq), 0)
 
-    def _settle_batch(self, batch: Batch, decided: list[Decided]) -> Literal[True]:
+    def _settle_batch(self, batch: Batch, decided: list[HandlerResult]) -> Literal[True]:
         """Settles the batch. An exception that would stop a worker, such as SystemExit, is raised
         again here."""
         for claim, outcome in self._handler.outcomes(batch, decided):

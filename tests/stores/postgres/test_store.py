@@ -28,7 +28,7 @@ from mqlite.engine.state import job_state
 from mqlite.requests.receiving import CancelReceive
 from mqlite.stores.postgres import store
 from mqlite.stores.postgres.connections import connect, parse_location
-from mqlite.stores.postgres.statements import text_of
+from mqlite.stores.postgres.statements import render
 from patience import PATIENCE_S, eventually, start
 from plans.hot import HOT, ROWID
 from plans.statements import declared
@@ -76,7 +76,7 @@ def test_every_statement_of_the_engine_is_one_of_postgresql() -> None:
     with connect(location) as connection:
         for name, sql in declared().items():
             try:
-                connection.execute(f"PREPARE this AS {text_of(location.schema, sql).sql}")
+                connection.execute(f"PREPARE this AS {render(location.schema, sql).sql}")
                 connection.execute("DEALLOCATE this")
             except psycopg.Error as error:
                 refused[name] = str(error)
@@ -112,7 +112,7 @@ def test_hot_statements_scan_no_other_messages() -> None:
             others = r"Seq Scan on mqlite_messages"
             if HOT[name] == [ROWID]:
                 others += r"|using mqlite_messages_(?!pkey)"
-            text = text_of(location.schema, sql).sql
+            text = render(location.schema, sql).sql
             plan = _generic_plan(connection, text)
             if found := [line for (line,) in plan if re.search(others, line)]:
                 reading_more[name] = found

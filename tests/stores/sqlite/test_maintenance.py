@@ -34,7 +34,7 @@ from mqlite.engine.steps import (
 from mqlite.errors import Canceled, NotFound, Unavailable
 from mqlite.observation.maintenance import MaintenanceMeter
 from mqlite.observation.reporting import FailureLog
-from mqlite.runtime.interrupts import taken
+from mqlite.runtime.interrupts import try_acquire
 from mqlite.stores.deadlines import NEVER, UNKNOWN, Deadlines
 from mqlite.stores.effects import decode, encode
 from mqlite.stores.maintenance import Maintenance
@@ -362,7 +362,7 @@ def test_a_checkpoint_waits_for_a_read_of_ours(
 
     def take(lock: threading.Lock, timeout: float = 0) -> bool:
         waited_for.set()
-        return taken(lock, timeout)
+        return try_acquire(lock, timeout)
 
     reading = start(lambda: store.run(Operation("slow", steps, reads=True)))
     assert looked.wait(PATIENCE_S)

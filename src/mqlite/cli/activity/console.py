@@ -8,7 +8,7 @@ import webbrowser
 from functools import partial
 
 from mqlite.cli import connect, streams
-from mqlite.cli.command import command, flag, located, option, positional
+from mqlite.cli.command import command, flag, option, positional, with_location_options
 from mqlite.cli.serve import cannot_listen, is_loopback
 from mqlite.cli.streams import CommandError
 from mqlite.runtime.threads import daemon
@@ -22,7 +22,7 @@ DEFAULT_ADDR = "127.0.0.1:6755"
     help="Serve the web console for a database (default: MQLITE_DB) to this machine only, with a"
     " new token. Workers and applications keep running.",
 )
-@located
+@with_location_options
 @positional("database", "[<database>]", required=False)
 @option(
     "--addr", help=f"loopback address (default {DEFAULT_ADDR}, or a free port if that is in use)"
@@ -43,7 +43,7 @@ def console(database: str | None, addr: str | None, no_browser: bool | None) -> 
 
     token = generate_token()
     # `visited` opens the database alongside the application that uses it.
-    with connect.visited(database) as mq:
+    with connect.open_existing(database) as mq:
 
         def ready(url: str) -> None:
             streams.note(f"console for {mq.opened.location}; Ctrl-C stops it")

@@ -1,7 +1,7 @@
 """Commands on attempts and failure groups, and bulk actions on what matches a filter.
 
-`session.visit()` opens the queue of a running application. For text output, `named` formats the
-non-empty values of a dict as ` key=value`, and `shown` quotes a value if needed.
+`session.connect_existing()` opens the queue of a running application. For text output, `format_fields` formats the
+non-empty values of a dict as ` key=value`, and `format_value` quotes a value if needed.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from mqlite.cli.command import SEQ, Command, OneOf, flag, option, positional, se
 from mqlite.cli.connect import Session
 from mqlite.cli.deadletters import dependents, note_still_canceled
 from mqlite.cli.messages import read_properties
-from mqlite.cli.output import Progress, named, shown, span
+from mqlite.cli.output import Progress, format_fields, format_value, span
 from mqlite.cli.times import moment
 from mqlite.types.activity import BulkProgress, FailureGroup, JobAttempt
 from mqlite.types.jobs import JOB_STATES
@@ -28,7 +28,7 @@ _MAX_ERROR_CHARS: Final = 200
 @positional("name", "<job id | queue>")
 @positional("seq", "[<seq>]", type=SEQ, required=False)
 def attempts(session: Session, name: str, seq: int | None) -> None:
-    with session.visit() as mq:
+    with session.connect_existing() as mq:
         job_attempts = mq.attempts(queue=name, seq_number=seq) if seq else mq.attempts(name)
     if session.out.json or not job_attempts:
         session.out.rows(job_attempts, str, none="(no attempts)")
@@ -48,7 +48,7 @@ def _attempt_line(attempt: JobAttempt) -> str:
         "error": attempt.error,
     }
     max_suffix = f" of {attempt.max_attempts}" if attempt.max_attempts else ""
-    return f"attempt {attempt.number}{max_suffix} {attempt.outcome}{named(facts)}"
+    return f"attempt {attempt.number}{max_suffix} {attempt.outcome}{format_fields(facts)}"
 
 
 @store_command(
@@ -58,7 +58,7 @@ def _attempt_line(attempt: JobAttempt) -> str:
 @option("--queue", default="", help="only in this queue")
 @option("--task", default="", help="only this task")
 def failure_groups(session: Session, queue: str, task: str) -> None:
-    with session.visit() as mq:
+    with session.connect_existing() as mq:
         groups = mq.failure_groups(queue, task=task, fresh=True)
     session.out.rows(groups, _group_line, none="(no failures)")
 
@@ -73,7 +73,7 @@ def _group_line(group: FailureGroup) -> str:
         "last": moment(group.last_at_ms),
         "error": group.error.partition("\n")[0][:_MAX_ERROR_CHARS],
     }
-    return f"{shown(group.id or '-')} failed={group.dead} retrying={group.retrying}{named(facts)}"
+    return f"{format_value(group.id or '-')} failed={group.dead} retrying={group.retrying}{format_fields(facts)}"
 
 
 _FILTERS: Final = several(
@@ -105,7 +105,7 @@ def _bulk_command(action: str, count_label: str, help: str, *extra_options: Any)
     def act(session: Session, prop: tuple[str, ...], **flags: Any) -> None:
         options: Any = {name: value for name, value in flags.items() if value}
         total = BulkProgress()
-        with session.visit() as mq, Progress() as progress:
+        with session.connect_existing() as mq, Progress() as progress:
 
             def show(running_total: BulkProgress) -> None:
                 nonlocal total

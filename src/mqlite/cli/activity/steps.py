@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from mqlite.cli.output import named, shown
+from mqlite.cli.output import format_fields, format_value
 from mqlite.cli.times import moment
 from mqlite.errors import NotFound, Unsupported
 from mqlite.queue import MQ
@@ -54,8 +54,8 @@ class SavedSteps(msgspec.Struct, omit_defaults=True):
         until = f" until {moment(step.due_at_ms)}" if step.due_at_ms else ""
         if step.kind == "gather":
             unfinished_count = sum(not child.finished for child in self.children[step.name])
-            return f"for {unfinished_count} of the {step.children} children of {shown(step.name)}"
-        return f"{'in sleep' if step.kind == 'sleep' else 'for signal'} {shown(step.name)}{until}"
+            return f"for {unfinished_count} of the {step.children} children of {format_value(step.name)}"
+        return f"{'in sleep' if step.kind == 'sleep' else 'for signal'} {format_value(step.name)}{until}"
 
     def lines(self, format_jobs: Callable[[list[Job]], Iterator[str]]) -> Iterator[str]:
         """Yields the output lines for the latest steps. `format_jobs` formats a step's child
@@ -68,7 +68,7 @@ class SavedSteps(msgspec.Struct, omit_defaults=True):
             yield f"  {omitted_count} earlier ones are in --output json"
         for step in self.steps[omitted_count:]:
             children = self.children[step.name] if step.kind == "gather" else []
-            yield f"  {step.state:<9} {step.kind} {shown(step.name)}{_details(step, children)}"
+            yield f"  {step.state:<9} {step.kind} {format_value(step.name)}{_details(step, children)}"
             yield from (f"  {line}" for line in format_jobs(children))
 
 
@@ -86,8 +86,8 @@ def awaited_signal(mq: MQ, job: Job) -> str:
 def _details(step: JobStep, children: list[Job]) -> str:
     if step.kind == "gather":
         states = Counter(child.state for child in children)
-        return named({state: str(number) for state, number in states.items()})
-    text = named({"due": moment(step.due_at_ms) if step.due_at_ms else ""})
+        return format_fields({state: str(number) for state, number in states.items()})
+    text = format_fields({"due": moment(step.due_at_ms) if step.due_at_ms else ""})
     if step.value is not None and step.kind != "wait":
         value = msgspec.json.encode(step.value).decode()
         text += f" value={value[:_MAX_VALUE_CHARS]}{'…' if len(value) > _MAX_VALUE_CHARS else ''}"

@@ -1,7 +1,7 @@
 """`mqlite task-stats`: counts, throughput, failure rate and times of each task.
 
-`session.visit()` opens the queue of a running application. For text output, `shown` quotes a value
-if needed, and `named` formats the non-empty values of a dict as ` key=value`. `span` formats a
+`session.connect_existing()` opens the queue of a running application. For text output, `format_value` quotes a value
+if needed, and `format_fields` formats the non-empty values of a dict as ` key=value`. `span` formats a
 duration.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from mqlite.cli.command import DURATION, option, store_command
 from mqlite.cli.connect import Session
-from mqlite.cli.output import named, shown, span
+from mqlite.cli.output import format_fields, format_value, span
 from mqlite.types.activity import Percentiles, TaskStats
 
 
@@ -23,7 +23,7 @@ from mqlite.types.activity import Percentiles, TaskStats
     "--window", type=DURATION, default="1h", help="how far back to count attempts (default: 1h)"
 )
 def task_stats(session: Session, queue: str, window: str) -> None:
-    with session.visit() as mq:
+    with session.connect_existing() as mq:
         all_stats = mq.task_stats(queue, window=window, fresh=True)
     session.out.rows(all_stats, _stats_line, none="(no tasks)")
 
@@ -38,7 +38,7 @@ def _stats_line(stats: TaskStats) -> str:
             "waited": _percentiles_text(stats.waiting),
             "ran": _percentiles_text(stats.running),
         }
-    return f"{shown(stats.task or '-')}{named(facts)}"
+    return f"{format_value(stats.task or '-')}{format_fields(facts)}"
 
 
 def _percentiles_text(percentiles: Percentiles | None) -> str:

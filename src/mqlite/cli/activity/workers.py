@@ -1,7 +1,7 @@
 """Commands that list workers, drain them and check their health.
 
-`session.visit()` opens the queue of a running application. For text output, `shown` quotes a value
-if needed, and `named` formats the non-empty values of a dict as ` key=value`.
+`session.connect_existing()` opens the queue of a running application. For text output, `format_value` quotes a value
+if needed, and `format_fields` formats the non-empty values of a dict as ` key=value`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import socket
 from mqlite.cli import streams
 from mqlite.cli.command import SEQ, flag, option, positional, store_command
 from mqlite.cli.connect import Session
-from mqlite.cli.output import named, shown
+from mqlite.cli.output import format_fields, format_value
 from mqlite.cli.streams import CommandError
 from mqlite.cli.times import moment
 from mqlite.queue import MQ
@@ -24,7 +24,7 @@ _MAX_SHOWN_QUEUES = 10
 
 @store_command("workers list", help="List workers, each with the jobs that it runs.")
 def list_workers(session: Session) -> None:
-    with session.visit() as mq:
+    with session.connect_existing() as mq:
         workers = _checked_workers(mq)
     if session.out.json or not workers:
         session.out.rows(workers, str, none="(no workers)")
@@ -62,7 +62,7 @@ def _worker_line(worker: WorkerInfo) -> str:
         "heartbeat": moment(worker.last_heartbeat_ms),
         "problem": worker.problem,
     }
-    return f"{worker.state:<8} {shown(worker.id)}{named(facts)}"
+    return f"{worker.state:<8} {format_value(worker.id)}{format_fields(facts)}"
 
 
 def _job_line(job: RunningJob) -> str:
@@ -73,7 +73,7 @@ def _job_line(job: RunningJob) -> str:
         "pid": str(job.pid or ""),
         "started": moment(job.started_at_ms),
     }
-    return f"seq={job.seq_number}{named(facts)}"
+    return f"seq={job.seq_number}{format_fields(facts)}"
 
 
 @store_command(
@@ -86,7 +86,7 @@ def _job_line(job: RunningJob) -> str:
 def drain(session: Session, ids: tuple[str, ...], host: str, everyone: bool | None) -> None:
     if sum(map(bool, (ids, host, everyone))) != 1:
         raise CommandError("give either the ids of workers, --host or --all")
-    with session.visit() as mq:
+    with session.connect_existing() as mq:
         workers = _checked_workers(mq)
         if unknown := set(ids).difference(worker.id for worker in workers):
             raise CommandError(f"worker {min(unknown)!r} does not exist")
@@ -113,7 +113,7 @@ def drain(session: Session, ids: tuple[str, ...], host: str, everyone: bool | No
 @option("--queue", default="", help="only a worker of this queue")
 def health(session: Session, host: str, pid: int | None, queue: str) -> None:
     host = host or socket.gethostname()
-    with session.visit() as mq:
+    with session.connect_existing() as mq:
         workers = [
             worker
             for worker in _checked_workers(mq)
@@ -125,7 +125,7 @@ def health(session: Session, host: str, pid: int | None, queue: str) -> None:
         latest = max(workers, key=lambda worker: worker.last_heartbeat_ms)
         if latest.problem:
             raise CommandError(
-                f"worker {shown(latest.id)} cannot run jobs: {shown(latest.problem)}"
+                f"worker {format_value(latest.id)} cannot run jobs: {format_value(latest.problem)}"
             )
         last = moment(latest.last_heartbeat_ms)
         raise CommandError(f"the last heartbeat of a worker on host {host!r} was at {last}")

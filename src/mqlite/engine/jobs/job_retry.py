@@ -75,11 +75,11 @@ _RESTORED_STATE: Final = "CASE WHEN visible_at > ? THEN 'scheduled' ELSE 'deferr
 RESTORE_MESSAGES: Final = Sql.write(f"""
     INSERT INTO mqlite_messages (
         seq, queue_id, state, line, head, sort_at, visible_at, enqueued_at, ttl_ms, expires_at, job_id,
-        {columns.SENT})
+        {columns.SENDER_COLUMN_LIST})
     SELECT seq, ?, {_RESTORED_STATE}, CASE WHEN ? = 1 THEN '' ELSE group_id END,
            CASE WHEN ? = 1 OR group_id IS NOT NULL THEN 0 ELSE 1 END,
            visible_at, visible_at, enqueued_at, ttl_ms, 0,
-           (SELECT j.job_id FROM mqlite_jobs AS j WHERE j.seq = f.seq), {columns.SENT}
+           (SELECT j.job_id FROM mqlite_jobs AS j WHERE j.seq = f.seq), {columns.SENDER_COLUMN_LIST}
       FROM mqlite_finished AS f WHERE {_SEQ_IN_LIST}
     RETURNING state, visible_at
 """)
@@ -171,7 +171,7 @@ def resume(jobs: dict[str, int]) -> Steps[Dependents]:
 
 def _restore_dependents(jobs: dict[str, int]) -> Steps[Dependents]:
     """Restores the canceled steps that follow these jobs, as far as they can still run."""
-    steps = yield from dependents.canceled_from(jobs)
+    steps = yield from dependents.find_canceled_steps(jobs)
     seqs = [*{*jobs.values(), *(step.seq for step in steps)}]
     # Keys and FIFO groups are locked first, because no predecessor may be locked while this waits
     # for them.
@@ -182,7 +182,7 @@ def _restore_dependents(jobs: dict[str, int]) -> Steps[Dependents]:
         rows = yield Statement(job_enqueueing.MARK_FOLLOWED, (json.dumps([*ids_to_lock]),))
         phases = {id_: phase for id_, phase, *_ in rows}
         # Read the steps again, because they may have changed before they were locked.
-        steps = yield from dependents.canceled_from(jobs)
+        steps = yield from dependents.find_canceled_steps(jobs)
     chosen, key_holders = _choose_restorable(steps, phases, queues, keys, {*jobs.values()})
     yield from _restore(chosen, queues)
     if key_holders:

@@ -27,7 +27,7 @@ COLUMNS: Final = "EXISTS (SELECT 1 FROM mqlite_runs WHERE status = 'queued'), " 
 """A select list for a SELECT without FROM. Each column reads one index entry."""
 
 
-def due_in(row: Sequence[int | None], now: int) -> Iterator[Due]:
+def dues_from_row(row: Sequence[int | None], now: int) -> Iterator[Due]:
     """Yields a `Due` for each kind of pending work in a row of `COLUMNS`."""
     queued_runs, *times = row
     for (kind, _, _), due_at in zip(_SOURCES, times, strict=True):

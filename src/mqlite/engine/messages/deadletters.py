@@ -103,10 +103,10 @@ time (twice), and the sequence numbers."""
 COPY: Final = Sql.write(f"""
     INSERT INTO mqlite_messages (
         queue_id, state, head, line, sort_at, visible_at, enqueued_at, ttl_ms, expires_at,
-        job_id, {columns.SENT})
+        job_id, {columns.SENDER_COLUMN_LIST})
     SELECT ?, 'active', CASE WHEN ? = 1 OR group_id IS NOT NULL THEN 0 ELSE 1 END,
            CASE WHEN ? = 1 THEN '' ELSE group_id END, ?, ?, ?, 0, 0,
-           job_id, {columns.SENT}
+           job_id, {columns.SENDER_COLUMN_LIST}
       FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND state = 'dead_lettered'
      ORDER BY seq

@@ -117,7 +117,7 @@ class CanceledStep(msgspec.Struct):
         return not (self.if_failed or self.replaced)
 
 
-def canceled_from(ids: Collection[str]) -> Steps[list[CanceledStep]]:
+def find_canceled_steps(ids: Collection[str]) -> Steps[list[CanceledStep]]:
     """Returns the canceled steps among these jobs and their descendants, each after its
     predecessors. It reads whole workflows, because one statement per level would make long chains
     slow."""
@@ -158,7 +158,7 @@ def leave_canceled(ids: Collection[str], *, dry_run: bool = False) -> Steps[Depe
     """Returns the steps that stay canceled when these jobs are redriven without their dependents.
     Unless this is a dry run, it marks them, so that a later retry can detect whether the
     application has enqueued replacements."""
-    steps = [step for step in (yield from canceled_from(ids)) if step.id not in ids]
+    steps = [step for step in (yield from find_canceled_steps(ids)) if step.id not in ids]
     unmarked = [step.seq for step in steps if step.redriven_after == 0]
     if unmarked and not dry_run:
         yield Many(MARK_LEFT_CANCELED, [(json.dumps(unmarked),)])

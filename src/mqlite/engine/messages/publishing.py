@@ -28,7 +28,7 @@ import msgspec
 
 from mqlite.durations import MAX_MS
 from mqlite.engine import content
-from mqlite.engine.catalog import Queue, Topic, existing_topic, queue_exists
+from mqlite.engine.catalog import Queue, Topic, existing_topic, queue_exists_sql
 from mqlite.engine.content import Content, encode_properties
 from mqlite.engine.ids import message_id_of
 from mqlite.engine.messages import send
@@ -44,7 +44,7 @@ from mqlite.types.messages import TRACE_PROPERTIES, MessageData, OutMessage, Pub
 _PAYLOAD_OF: Final = f"""
       FROM {{table}} AS d CROSS JOIN mqlite_payloads AS p ON p.id = d.payload_id
      WHERE d.message_id = ?1 AND d.message_id <> '' AND p.fingerprint IS NOT NULL
-       AND {queue_exists("d")}
+       AND {queue_exists_sql("d")}
 """
 SELECT_EARLIER_PUBLICATION: Final = Sql.advisory(
     f"""

@@ -56,13 +56,13 @@ WIDTH: Final = columns.WIDTH + len(_INTERNAL_COLUMNS) + 1
 RESTORE: Final = Sql.write(f"""
     INSERT INTO mqlite_messages (
         seq, queue_id, state, line, head, delivery_count, failure_count, enqueued_at,
-        {", ".join(_INTERNAL_COLUMNS)}, {columns.SENT})
+        {", ".join(_INTERNAL_COLUMNS)}, {columns.SENDER_COLUMN_LIST})
     VALUES (?, ?, 'active', ?, ?, ?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES})
 """)
 INSERT_FINISHED: Final = Sql.write(f"""
     INSERT INTO mqlite_finished (
         seq, queue_id, outcome, finished_at, delivery_count, failure_count, enqueued_at, visible_at,
-        {columns.SENT})
+        {columns.SENDER_COLUMN_LIST})
     VALUES (?, ?, 'completed', ?, ?, ?, ?, ?, {columns.SENT_VALUES})
 """)
 

@@ -77,10 +77,12 @@ _SHORT_METADATA_CHARS: Final = MAX_TEXT_BYTES // 4
 ROW_BYTES: Final = 512
 """The estimated bytes of a message's row, without its content."""
 
-PLACED: Final = "queue_id, state, sort_at, visible_at, enqueued_at, ttl_ms, expires_at"
+PLACEMENT_COLUMN_LIST: Final = (
+    "queue_id, state, sort_at, visible_at, enqueued_at, ttl_ms, expires_at"
+)
 """The columns that hold a new message's queue, state and times."""
 INTO_MESSAGES: Final = Sql.write(
-    f"INSERT INTO mqlite_messages ({PLACED}, {columns.SENT}, line, head, job_id) VALUES "
+    f"INSERT INTO mqlite_messages ({PLACEMENT_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}, line, head, job_id) VALUES "
 )
 OUTSIDE_LINES: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, NULL, 1, '')"
 """The placeholders of one row for `INTO_MESSAGES`, for a message in no FIFO group. `IN_LINE` also
@@ -401,7 +403,7 @@ def append(
 
 
 def _state_and_times(queue: Queue, times: SendTimes, *, of_job: bool) -> Row:
-    """Returns the values of `PLACED`, the last of which is the expiry time.
+    """Returns the values of `PLACEMENT_COLUMN_LIST`, the last of which is the expiry time.
 
     `sort_at` orders the messages of equal priority. For a job it is always the time at which the
     job becomes ready, so that `admission` can position a job that has waited for a limit among the

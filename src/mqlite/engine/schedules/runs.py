@@ -94,7 +94,7 @@ _COLUMNS: Final = "id, scheduled_for, status, message_id, started_at, finished_a
 _MESSAGE_IS_LIVE: Final = f"""
     EXISTS (SELECT 1 FROM mqlite_messages AS m
              WHERE m.message_id = r.message_id AND m.message_id <> ''
-               AND m.state <> 'dead_lettered' AND {catalog.queue_exists("m")})
+               AND m.state <> 'dead_lettered' AND {catalog.queue_exists_sql("m")})
 """
 """The SQL condition that the message of run `r` is neither finished nor a dead letter."""
 _FINISHED_AT: Final = """

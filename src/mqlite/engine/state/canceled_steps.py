@@ -47,8 +47,8 @@ numbers, and 1 if the predecessor failed or was itself canceled by a failure."""
 KEEP_MESSAGES: Final = Sql.write(f"""
     INSERT INTO mqlite_finished (
         seq, queue_id, outcome, finished_at, delivery_count, failure_count, enqueued_at, visible_at,
-        ttl_ms, {columns.SENT})
-    SELECT seq, 0, 'canceled', ?, 0, 0, enqueued_at, visible_at, ttl_ms, {columns.SENT}
+        ttl_ms, {columns.SENDER_COLUMN_LIST})
+    SELECT seq, 0, 'canceled', ?, 0, 0, enqueued_at, visible_at, ttl_ms, {columns.SENDER_COLUMN_LIST}
       FROM mqlite_messages WHERE {_SEQ_IN_LIST}
 """)
 """Copies messages to `mqlite_finished`. Parameters: the time and the sequence numbers."""

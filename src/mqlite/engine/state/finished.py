@@ -47,10 +47,10 @@ RETAIN: Final = Sql.write(
     f"""
     INSERT INTO mqlite_finished (
         seq, queue_id, outcome, reason, finished_at, lock_token, delivery_count, failure_count,
-        enqueued_at, visible_at, {columns.SENT})
+        enqueued_at, visible_at, {columns.SENDER_COLUMN_LIST})
     SELECT seq, queue_id, ?, nullif(?, ''), ?, lock_token, delivery_count, failure_count,
            enqueued_at, visible_at,
-           {columns.SENT}
+           {columns.SENDER_COLUMN_LIST}
       FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
     """,
     diagnostics=True,

@@ -31,7 +31,16 @@ from mqlite.expr.values import (
     kind_name,
 )
 
-from .registry import builtin, elements, exactly, go_kind, shown, signature, takes_one, typed_by
+from .registry import (
+    builtin,
+    elements,
+    exactly,
+    format_type,
+    go_kind,
+    signature,
+    takes_one,
+    typed_by,
+)
 
 _MAX_DEPTH = 10_000
 _INTS = Type("[]int", "array")
@@ -75,9 +84,9 @@ def _take_type_rule(types: list[Type]) -> Type:
     exactly(2, types)
     source, count = types
     if go_kind(source) not in ("array", "unknown"):
-        raise CheckFailed(f"cannot take from {shown(source)}")
+        raise CheckFailed(f"cannot take from {format_type(source)}")
     if go_kind(count) not in ("integer", "unknown"):
-        raise CheckFailed(f"cannot take {shown(count)} elements")
+        raise CheckFailed(f"cannot take {format_type(count)} elements")
     return ARRAY if source.name == ARRAY.name else source
 
 
@@ -144,7 +153,7 @@ def _concat_type_rule(types: list[Type]) -> Type:
         raise CheckFailed("invalid number of arguments (expected at least 1, got 0)")
     for argument_type in types:
         if go_kind(argument_type) not in ("array", "unknown"):
-            raise CheckFailed(f"cannot concat {shown(argument_type)}")
+            raise CheckFailed(f"cannot concat {format_type(argument_type)}")
     return ARRAY
 
 

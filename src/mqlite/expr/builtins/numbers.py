@@ -20,7 +20,16 @@ from mqlite.expr.trampoline import Walk
 from mqlite.expr.types import ANY, FLOAT, INT, CheckFailed, Type
 from mqlite.expr.values import Value, go_name, is_array, is_int, is_number, wrap
 
-from .registry import TypeRule, builtin, elements, go_kind, shown, signature, takes_one, typed_by
+from .registry import (
+    TypeRule,
+    builtin,
+    elements,
+    format_type,
+    go_kind,
+    signature,
+    takes_one,
+    typed_by,
+)
 
 _MAX_DEPTH = 10_000
 
@@ -79,7 +88,7 @@ def _aggregate_type(name: str, types: list[Type]) -> Type:
         if go_kind(argument_type) in ("array", "unknown"):
             return ANY
         if go_kind(argument_type) not in ("integer", "float"):
-            raise CheckFailed(f"invalid argument for {name} (type {shown(argument_type)})")
+            raise CheckFailed(f"invalid argument for {name} (type {format_type(argument_type)})")
     return types[0]
 
 

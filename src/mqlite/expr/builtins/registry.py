@@ -133,13 +133,13 @@ def takes_one(problem: str, *kinds: str, gives: Type | Callable[[Type], Type]) -
     def type_rule(types: list[Type]) -> Type:
         exactly(1, types)
         if not types[0].is_unknown and go_kind(types[0]) not in kinds:
-            raise CheckFailed(problem.format(shown(types[0])))
+            raise CheckFailed(problem.format(format_type(types[0])))
         return gives if isinstance(gives, Type) else gives(types[0])
 
     return type_rule
 
 
-def shown(type: Type) -> str:
+def format_type(type: Type) -> str:
     """Formats a type for an error message as Go does, including its output for nil."""
     return "%!s(<nil>)" if type.is_nil else type.name
 

@@ -1,7 +1,7 @@
 """The expression language's builtin functions on strings.
 
 As in Go, a string is a sequence of bytes that may be invalid UTF-8. `mqlite.expr.text` has the
-helpers for that: `searchable_forms` converts strings to bytes if any is invalid, and `joined`
+helpers for that: `searchable_forms` converts strings to bytes if any is invalid, and `normalize_concatenated`
 normalizes a concatenation. The `budget` argument limits the cost of an evaluation: `read` charges
 for scanning a string, and `build` for creating one.
 """
@@ -19,7 +19,7 @@ from mqlite.expr.text import (
     WHITE_SPACE,
     byte_offset,
     from_bytes,
-    joined,
+    normalize_concatenated,
     replace_broken,
     searchable_forms,
 )
@@ -170,7 +170,7 @@ def replace(budget: Budget, text: Value, old: Value, new: Value, count: Value = 
     occurrences = haystack.count(needle)
     replace_count = occurrences if limit < 0 else min(occurrences, limit)
     budget.build(len(haystack) + replace_count * len(replacement))
-    return joined(_as_str(haystack.replace(needle, replacement, replace_count)))
+    return normalize_concatenated(_as_str(haystack.replace(needle, replacement, replace_count)))
 
 
 @builtin("repeat", signature(STRING, INT, gives=STRING))
@@ -184,7 +184,7 @@ def repeat(budget: Budget, text: Value, count: Value) -> str:
     if times > MEMORY_BUDGET:
         raise EvaluationError("memory budget exceeded")
     budget.grow(byte_offset(text, len(text)) * times)
-    return joined(text * times)
+    return normalize_concatenated(text * times)
 
 
 @builtin(
@@ -202,7 +202,7 @@ def join(budget: Budget, parts: Value, separator: Value = "") -> str:
     budget.visit(len(parts))
     strings = [need_string(part) for part in parts]
     budget.build(sum(map(len, strings)) + len(separator) * len(strings))
-    return joined(separator.join(strings))
+    return normalize_concatenated(separator.join(strings))
 
 
 _INDEX_SIGNATURE = signature(STRING, STRING, gives=INT)

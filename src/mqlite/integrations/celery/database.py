@@ -133,7 +133,7 @@ class SharedDatabase:
 def shared_database(
     address: DatabaseAddress, transport_options: Mapping[str, Any]
 ) -> SharedDatabase:
-    forks.check()  # clears `_databases` if this process is a new fork
+    forks.current_pid()  # clears `_databases` if this process is a new fork
     options = handle_options(address, transport_options)
     key = (address, *sorted(options.items()))
     return _databases.get(key) or _databases.setdefault(key, SharedDatabase(address, options))
@@ -141,7 +141,7 @@ def shared_database(
 
 @atexit.register
 def close_databases() -> None:
-    forks.check()
+    forks.current_pid()
     while _databases:
         _databases.popitem()[1].close()
 

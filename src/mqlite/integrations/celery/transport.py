@@ -1,7 +1,7 @@
 """The kombu transport: a connection, whose channels pass their messages to the consumer's thread.
 
 Each channel receives in a background thread, and rings the connection's `Doorbell` when it has
-messages. `forks.check()` returns the current process id, by which a forked child notices that it
+messages. `forks.current_pid()` returns the current process id, by which a forked child notices that it
 needs a database handle of its own.
 """
 
@@ -72,10 +72,10 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
 
     @property
     def database(self) -> SharedDatabase:
-        if self._database is None or self._pid != forks.check():
+        if self._database is None or self._pid != forks.current_pid():
             self._database, self._pid = (
                 shared_database(self._address, self._transport_options),
-                forks.check(),
+                forks.current_pid(),
             )
         return self._database
 
@@ -99,7 +99,7 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
         for channel in self.channels.copy():
             channel.close()
         # a forked child must not change the poller that it shares with its parent
-        if self._pid == forks.check():
+        if self._pid == forks.current_pid():
             self.unregister_from_event_loop(connection, self._loop)
         self.doorbell.close()
 

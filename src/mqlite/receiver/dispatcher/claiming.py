@@ -158,7 +158,7 @@ class Claimer:
         try:
             if (messages := self._receive(pending)) is None:
                 return False
-            claims = lane.group.executor.give(lane, messages) if messages else []
+            claims = lane.group.executor.make_claims(lane, messages) if messages else []
         except BaseException as error:
             lane.reporter.report_queue_error("stopped receiving from", error)
             self._fail(error)

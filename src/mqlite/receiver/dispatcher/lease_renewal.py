@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 from mqlite.api.messages import AsyncMessage, Message
 from mqlite.errors import InvalidArgument, LockLost, Unsupported
 from mqlite.receiver.backoff import NEVER, is_permanent
-from mqlite.receiver.deliveries import AsyncDelivery, Delivery, give
+from mqlite.receiver.deliveries import AsyncDelivery, Delivery, make_deliveries
 from mqlite.receiver.dispatcher.timers import Scheduler
 from mqlite.receiver.reports import OnError, Reporter
 from mqlite.receiver.state import Claim
@@ -196,7 +196,7 @@ def keeping(
     mq: BaseMQ, messages: Iterable[Message], on_error: OnError | None
 ) -> AbstractContextManager[list[Delivery]]:
     """See `MQ.keeping`."""
-    return _keeping(mq, give(Delivery, mq, messages), on_error)
+    return _keeping(mq, make_deliveries(Delivery, mq, messages), on_error)
 
 
 @contextmanager
@@ -204,7 +204,7 @@ def keeping_async(
     mq: AsyncBaseMQ, messages: Iterable[AsyncMessage], on_error: OnError | None
 ) -> Generator[list[AsyncDelivery]]:
     """See `AsyncMQ.keeping`."""
-    claims = give(AsyncDelivery, mq, messages)
+    claims = make_deliveries(AsyncDelivery, mq, messages)
     sync_mq = mq.blocking()
     try:
         with _keeping(sync_mq, claims, on_error) as deliveries:

@@ -152,7 +152,7 @@ class Inbox:
     """
 
     def __init__(self, mq: BaseHandle) -> None:
-        forks.check()  # after a fork, this runs `_reset_all`
+        forks.current_pid()  # after a fork, this runs `_reset_all`
         self._handle = mq
         self.reset()
         _inboxes.add(self)
@@ -171,7 +171,7 @@ class Inbox:
     def expecting(self, call: PendingCall) -> Generator[str]:
         """Registers a call for its reply. Yields the name of the reply queue, or "" if there is
         none yet."""
-        forks.check()
+        forks.current_pid()
         with self._lock:
             self._calls[call.id] = call
             self._called_since_tick = True
@@ -196,7 +196,7 @@ class Inbox:
 
     def close(self) -> None:
         """Stops receiving, and waits briefly for the reply queue to be deleted."""
-        forks.check()
+        forks.current_pid()
         if self._queue and self._receiver is not None:
             self._receiver.abandon()
             self._deleted.wait(1)

@@ -53,7 +53,7 @@ class LibsqlNames:
     def __init__(self) -> None:
         self.latest = NamesAtVersion(None)
 
-    def at(self, catalog: str, migration: int) -> NamesAtVersion:
+    def advance_to(self, catalog: str, migration: int) -> NamesAtVersion:
         """Returns the cache for the result of `SELECT_VERSIONS`. Raises SchemaMismatch."""
         if migration > migrations()[-1].version:
             raise SchemaMismatch(
@@ -141,7 +141,7 @@ class TransactionNames:
     def checked(self, row: Row) -> None:
         """Records the result of the query from `check`. Raises SchemaMismatch."""
         if not self._used_cache:
-            self._cache = self._shared.at(*row)
+            self._cache = self._shared.advance_to(*row)
         self._version_checked = True
 
     def before_commit(self) -> list[Query]:

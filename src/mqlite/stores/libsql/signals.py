@@ -14,7 +14,7 @@ from typing import Final
 from mqlite.engine.steps import Effect, Row, Signal
 from mqlite.stores.libsql.hrana import Query
 
-KEPT: Final = 256
+MAX_KEPT_SIGNALS: Final = 256
 """How many of the latest signals the row keeps."""
 _COUNT_DIGITS: Final = 16
 """The width of the total number, which is decimal."""
@@ -24,11 +24,11 @@ _STORED_COUNT: Final = f"CAST(substr(value, 1, {_COUNT_DIGITS}) AS INTEGER)"
 _ADD_SIGNALS: Final = f"""
     INSERT INTO mqlite_meta (key, value) VALUES ('signals', printf('%0{_COUNT_DIGITS}d', ?1) || ?2)
     ON CONFLICT (key) DO UPDATE SET value = printf('%0{_COUNT_DIGITS}d', {_STORED_COUNT} + ?1)
-        || substr(?2 || substr(value, {_COUNT_DIGITS + 1}), 1, {KEPT * _CHANNEL_DIGITS})
+        || substr(?2 || substr(value, {_COUNT_DIGITS + 1}), 1, {MAX_KEPT_SIGNALS * _CHANNEL_DIGITS})
 """
 """Adds `?1` to the total, and puts the encoded channels `?2` in front of the older ones."""
 _SELECT_NEW: Final = f"""
-    SELECT {_STORED_COUNT}, substr(value, {_COUNT_DIGITS + 1}, {_CHANNEL_DIGITS} * min(max({_STORED_COUNT} - ?, 0), {KEPT}))
+    SELECT {_STORED_COUNT}, substr(value, {_COUNT_DIGITS + 1}, {_CHANNEL_DIGITS} * min(max({_STORED_COUNT} - ?, 0), {MAX_KEPT_SIGNALS}))
       FROM mqlite_meta WHERE key = 'signals'
 """
 """Selects the total, and the channels that were added since the total was `?`."""
@@ -39,7 +39,9 @@ def recording(effects: Sequence[Effect]) -> list[Query]:
     channels = [*{each.channel for each in effects if isinstance(each, Signal)}]
     if not channels:
         return []
-    text = "".join(f"{channel - Signal.FIRST:0{_CHANNEL_DIGITS}x}" for channel in channels[:KEPT])
+    text = "".join(
+        f"{channel - Signal.FIRST:0{_CHANNEL_DIGITS}x}" for channel in channels[:MAX_KEPT_SIGNALS]
+    )
     return [Query(_ADD_SIGNALS, (len(channels), text), rows=False)]
 
 
@@ -58,7 +60,7 @@ class SignalReader:
         the row, so that any channel may have been signaled."""
         count, text = rows[0] if rows else (0, "")
         new_count, self._seen_count = count - self._seen_count, count
-        if not 0 <= new_count <= KEPT:
+        if not 0 <= new_count <= MAX_KEPT_SIGNALS:
             return None
         starts = range(0, len(text), _CHANNEL_DIGITS)
         return {Signal.FIRST + int(text[start : start + _CHANNEL_DIGITS], 16) for start in starts}

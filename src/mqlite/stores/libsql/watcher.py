@@ -171,7 +171,7 @@ class Watcher:
             queries += [SELECT_VERSIONS, SELECT_DEADLINES]
             *results, versions, earliest = self._clock.measure(self._server, monotonic(), queries)
             self._note_versions(*versions.rows()[0])
-            for due in due_times.due_in(earliest.rows()[0], self._clock.now()):
+            for due in due_times.dues_from_row(earliest.rows()[0], self._clock.now()):
                 self._deadlines.note(due.kind, due.at)
             self._refreshed_at = monotonic()
         else:
@@ -182,7 +182,7 @@ class Watcher:
     def _note_versions(self, catalog: str, migration: int) -> None:
         """Drops the cached queues and topics if they have changed. Raises SchemaMismatch if a newer
         version has migrated the database."""
-        self._names.at(catalog, migration)
+        self._names.advance_to(catalog, migration)
         if catalog != self._catalog_version:  # an awaited queue may have been paused or deleted
             self._catalog_version = catalog
             self._waiters.wake()

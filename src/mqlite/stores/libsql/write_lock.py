@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from time import monotonic
 
 from mqlite.errors import Unavailable
-from mqlite.runtime.interrupts import taken
+from mqlite.runtime.interrupts import try_acquire
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.futures import LockHandle
 
@@ -69,11 +69,11 @@ class WriteGate:
 
     def _acquire_counting_waits(self, deadline: float) -> None:
         """Acquires `lock`, and updates the statistics if it had to wait."""
-        # `taken` acquires a lock within a timeout, by default 0, and returns whether it did.
-        if taken(self.lock):
+        # `try_acquire` acquires a lock within a timeout, by default 0, and returns whether it did.
+        if try_acquire(self.lock):
             return
         started = monotonic()
-        if not taken(self.lock, max(0.0, deadline - started)):
+        if not try_acquire(self.lock, max(0.0, deadline - started)):
             raise _timeout_error()
         self.waits += 1
         self.waited_s += monotonic() - started

@@ -15,7 +15,7 @@ from mqlite.engine.messages import send
 from mqlite.engine.steps import Append
 from mqlite.types.messages import MESSAGE_TEXTS
 
-_MESSAGE_COLUMNS: Final = f"{send.PLACED}, {columns.SENT}".split(", ")
+_MESSAGE_COLUMNS: Final = f"{send.PLACEMENT_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}".split(", ")
 """The columns whose values are in `Append.row`, in that order."""
 _LEADING_PARAMETERS: Final = [
     "catalogue",

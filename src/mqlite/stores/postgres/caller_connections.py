@@ -54,7 +54,7 @@ class PostgresCaller(NamedTuple):
     two_phase: Callable[[], bool]
 
 
-def recognise(connection: Any) -> PostgresCaller:
+def adapt_connection(connection: Any) -> PostgresCaller:
     """Accept a psycopg or asyncpg connection, a SQLAlchemy `Connection` or `Session`, sync or
     async, or a Django connection. Async calls wait through `wait_for`. Raises InvalidArgument for
     anything else."""

@@ -29,7 +29,7 @@ from mqlite.errors import (
 )
 from mqlite.stores.effects import report
 from mqlite.stores.postgres import fence, settings
-from mqlite.stores.postgres.caller_connections import PostgresCaller, recognise
+from mqlite.stores.postgres.caller_connections import PostgresCaller, adapt_connection
 from mqlite.stores.postgres.connections import Connection, check_schema
 from mqlite.stores.postgres.failures import CONFLICTS, lost_insert_race, reraise
 from mqlite.stores.postgres.greenlet_bridge import run_awaiting
@@ -115,7 +115,7 @@ class PostgresJoined:
     @cached_property
     def caller(self) -> PostgresCaller:
         """The adapted connection. Raises InvalidArgument if it cannot be joined."""
-        return recognise(self._connection)
+        return adapt_connection(self._connection)
 
     def run(self, operation: Operation[T], *, is_retry: bool = False) -> T:
         """Runs the operation in a savepoint. It is retried once if another transaction has just

@@ -30,7 +30,7 @@ class SharedNames:
         """The cache of the highest version seen. No database has version -1, so the first use
         replaces it."""
 
-    def at(self, catalogue: int) -> KnownNames:
+    def advance_to(self, catalogue: int) -> KnownNames:
         """Returns the cache for this version. It becomes `latest`, unless a later version was
         seen."""
         cache = self.latest

@@ -47,7 +47,7 @@ from mqlite.stores.postgres.locks import (
     open_transaction_error,
 )
 from mqlite.stores.postgres.name_cache import KnownNames, SharedNames
-from mqlite.stores.postgres.statements import Text, insert_of, qualified, text_of
+from mqlite.stores.postgres.statements import RenderedStatement, insert_of, qualified, render
 from mqlite.stores.remote import NeedsExclusiveLock
 
 T = TypeVar("T")
@@ -100,7 +100,7 @@ class PostgresRunner(Driver):
     READ COMMITTED, every later operation gets a transaction.
     """
 
-    combines = True
+    can_combine_writes = True
 
     def __init__(
         self,
@@ -209,7 +209,7 @@ class PostgresRunner(Driver):
     def committed(self) -> None:
         """Invalidates the shared name cache after a commit that changed names."""
         if self._new_catalogue:
-            self._shared_names.at(self._new_catalogue)
+            self._shared_names.advance_to(self._new_catalogue)
 
     @property
     def changes_names(self) -> bool:
@@ -239,7 +239,7 @@ class PostgresRunner(Driver):
             if self._used_cached_names:
                 self._shared_names.latest = KnownNames(catalogue)
                 raise Outdated
-            self._names = self._versioned_names = self._shared_names.at(catalogue)
+            self._names = self._versioned_names = self._shared_names.advance_to(catalogue)
         self._locker.take_initial()
 
     def _begin_sql(self) -> str:
@@ -303,7 +303,7 @@ class PostgresRunner(Driver):
         super()._changed(step)
 
     def _statement(self, step: Statement) -> list[Row]:
-        text = text_of(self._schema, step.sql, self._async_lease_commit)
+        text = render(self._schema, step.sql, self._async_lease_commit)
         if text.alone and not self._exclusive_fence:
             raise NeedsExclusiveLock
         if text.lock is not None:
@@ -324,7 +324,7 @@ class PostgresRunner(Driver):
         shape, parameters = Columns.of([self._encodable(sql, each.params) for each in step])
         if not any(is_array for _, is_array in shape):
             return super()._statements(step)
-        text = text_of(self._schema, sql)
+        text = render(self._schema, sql)
         self._set_lock_timeout_for(text)
         results: list[list[Row]] = [[] for _ in step]
         for row in self._fetch(columns.for_each(text.sql, shape), parameters):
@@ -358,7 +358,7 @@ class PostgresRunner(Driver):
             return parameters
         return settings.encodable(self._encoding, sql, parameters)
 
-    def _set_lock_timeout_for(self, text: Text) -> None:
+    def _set_lock_timeout_for(self, text: RenderedStatement) -> None:
         """Sets the lock timeout for a statement.
 
         Rows of jobs are locked in no fixed order, so a wait for one may be a deadlock. An operation
@@ -391,7 +391,7 @@ class PostgresRunner(Driver):
                 self._check_catalogue()
                 raise Outdated
             return keys
-        text = text_of(self._schema, last.sql, self._async_lease_commit)
+        text = render(self._schema, last.sql, self._async_lease_commit)
         if text.waits or isinstance(last, Many):
             return super()._last(step)
         rows = self._rows_of(last, text.sql, self._autocommit)
@@ -423,7 +423,7 @@ class PostgresRunner(Driver):
     def _many(self, step: Many) -> None:
         if not step.rows:
             return
-        text = text_of(self._schema, step.sql)
+        text = render(self._schema, step.sql)
         if text.lock is not None:
             self._locker.lock(text.lock, step.rows)
         self._set_lock_timeout_for(text)
@@ -441,7 +441,7 @@ class PostgresRunner(Driver):
             self.execute(columns.insert(into, values, shape) + rest, parameters)
 
     def _recorded(self, step: Recorded) -> int:
-        sql = text_of(self._schema, step.sql).sql
+        sql = render(self._schema, step.sql).sql
         parameters = self._encodable(step.sql, step.params)
         if self.in_transaction or not self._may_autocommit:
             [(number,)] = self._fetch(sql, parameters)

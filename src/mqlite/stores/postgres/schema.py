@@ -62,8 +62,8 @@ CREATE FUNCTION mqlite_keep_step() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
     EXECUTE format('INSERT INTO %1$I.mqlite_finished (
                         seq, queue_id, outcome, finished_at, delivery_count, failure_count, enqueued_at,
-                        visible_at, ttl_ms, {columns.SENT})
-                    SELECT seq, 0, $2, $3, 0, 0, enqueued_at, visible_at, ttl_ms, {columns.SENT}
+                        visible_at, ttl_ms, {columns.SENDER_COLUMN_LIST})
+                    SELECT seq, 0, $2, $3, 0, 0, enqueued_at, visible_at, ttl_ms, {columns.SENDER_COLUMN_LIST}
                       FROM %1$I.mqlite_messages WHERE seq = $1 ON CONFLICT DO NOTHING', TG_TABLE_SCHEMA)
         USING NEW.seq, NEW.phase, NEW.finished_at;
     EXECUTE format('UPDATE %I.mqlite_jobs SET former_key = $2 WHERE seq = $1', TG_TABLE_SCHEMA)

@@ -26,7 +26,7 @@ _ROW_LOCKS: Final[dict[LockMode, str]] = {
 _TABLE_NAME: Final = re.compile(r"(?<![\w\".])(mqlite_\w+)")
 
 
-class Text(NamedTuple):
+class RenderedStatement(NamedTuple):
     """A statement translated for PostgreSQL. `lock` names the keys to lock before it runs, and
     `alone` is whether it needs the fence exclusively."""
 
@@ -68,10 +68,10 @@ def qualified(schema: str, sql: str) -> str:
 
 
 @cache
-def text_of(schema: str, sql: Sql, async_lease_commit: bool = False) -> Text:
+def render(schema: str, sql: Sql, async_lease_commit: bool = False) -> RenderedStatement:
     """Translates an engine statement for PostgreSQL: see `text`."""
     rendered = qualified(schema, text(sql, single=async_lease_commit))
-    return Text(
+    return RenderedStatement(
         rendered,
         sql.key,
         alone=sql.lock == "exclusive",

@@ -24,7 +24,7 @@ from mqlite.engine.steps import Effect, Operation, Pass
 from mqlite.errors import Unavailable
 from mqlite.observation.schema import Pool
 from mqlite.runtime import forks
-from mqlite.runtime.interrupts import taken
+from mqlite.runtime.interrupts import try_acquire
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.postgres import failures, joined, schema, settings
@@ -382,7 +382,7 @@ class PostgresStore(RemoteStore):
     def _drain(self, timeout: float) -> None:
         self._thread_pool.finish(timeout)
         # Also wait for an operation that is running on a caller's thread, by acquiring its lock.
-        if taken(
+        if try_acquire(
             self._caller,
             min(timeout, _INTERRUPTED_SEND_WAIT_S) if self._caller_interruptible else timeout,
         ):

@@ -64,7 +64,7 @@ class Caller:
         )
 
 
-def recognise(connection: Any) -> Caller:
+def adapt_connection(connection: Any) -> Caller:
     """Accept a `sqlite3.Connection`, a SQLAlchemy `Connection` or `Session`, or a Django
     connection. Raises InvalidArgument for anything else."""
     unwrapped = unwrap(connection)
@@ -100,13 +100,13 @@ def check_async(connection: Any) -> None:
 
 
 async def recognise_async(connection: Any) -> tuple[Any, Caller]:
-    """Like `recognise`, for an async connection. Also returns the underlying aiosqlite
+    """Like `adapt_connection`, for an async connection. Also returns the underlying aiosqlite
     connection."""
     if "aiosqlite" in packages_of(connection):
         return connection, Caller(Unwrapped(unproxied(connection._conn)))
     if hasattr(connection, "get_bind"):
         connection = await connection.connection()
-    caller = await connection.run_sync(recognise)
+    caller = await connection.run_sync(adapt_connection)
     return (await connection.get_raw_connection()).driver_connection, caller
 
 

@@ -24,7 +24,7 @@ from weakref import WeakSet
 
 from mqlite.errors import WrongProcess
 from mqlite.runtime import forks
-from mqlite.runtime.interrupts import taken
+from mqlite.runtime.interrupts import try_acquire
 from mqlite.runtime.locks import new_rlock
 from mqlite.stores.sqlite.inode import mark_in_use
 
@@ -75,7 +75,7 @@ class ForkGuard:
         `_WAIT_S`."""
         until = monotonic() + _WAIT_S
         for lock in self._locks:
-            if not taken(lock, max(until - monotonic(), 0)):
+            if not try_acquire(lock, max(until - monotonic(), 0)):
                 # Wait briefly for the holder to sleep or finish. No other thread runs between this
                 # and the fork, unless a later hook releases the GIL.
                 while not self._sleeping() and lock.locked() and monotonic() < until + _ATTEMPT_S:
@@ -112,7 +112,7 @@ def no_fork() -> Iterator[None]:
 
 
 def _before_fork() -> None:
-    forks.check()
+    forks.current_pid()
     _fork_lock.acquire()
     for done in _no_fork_blocks.copy():
         done.wait(_NO_FORK_WAIT_S)

@@ -13,7 +13,7 @@ from mqlite.clock import Clock
 from mqlite.engine.steps import Operation, Row, Statement
 from mqlite.errors import Closed, Unavailable
 from mqlite.runtime.executors import LastingExecutor
-from mqlite.runtime.interrupts import taken
+from mqlite.runtime.interrupts import try_acquire
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.name_cache import NoNames
@@ -103,7 +103,7 @@ class Reader:
     def with_connection(self, query: Callable[[sqlite3.Connection], T], deadline: float) -> T:
         """Calls `query` with the connection, and returns its result. Raises Unavailable."""
         remaining_s = deadline - monotonic()
-        if remaining_s <= 0 or not taken(self.lock, remaining_s):
+        if remaining_s <= 0 or not try_acquire(self.lock, remaining_s):
             raise _overloaded()
         try:
             if self._finished:
@@ -118,7 +118,7 @@ class Reader:
 
     def between(self, work: Callable[[], T], timeout_s: float) -> T:
         """Calls `work` between two reads. If a read outlasts `timeout_s`, calls it anyway."""
-        held = taken(self.lock, timeout_s)
+        held = try_acquire(self.lock, timeout_s)
         try:
             return work()
         finally:

@@ -44,7 +44,7 @@ def refuse_if_in_transaction(store: object) -> None:
 
 def check_process(owner_pid: int) -> None:
     """Raises WrongProcess for a transaction that another process began."""
-    if forks.check() != owner_pid:  # `forks.check` returns the current process id
+    if forks.current_pid() != owner_pid:  # `forks.current_pid` returns the current process id
         raise WrongProcess(
             "this transaction was open before a fork, and belongs to the parent: begin another one here"
         )

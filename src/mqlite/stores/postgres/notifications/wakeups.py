@@ -310,10 +310,10 @@ class Wakeups:
             return
         self._full_poll_at = monotonic()
         signals_and_deleted, version, *times = rest
-        self._names.at(version)  # drops the cached queues and topics if they have changed
+        self._names.advance_to(version)  # drops the cached queues and topics if they have changed
         for id_ in signals_and_deleted:
             self._waiters.wake_all(id_)
-        for due in due_times.due_in(times, self._clock.now()):
+        for due in due_times.dues_from_row(times, self._clock.now()):
             self._deadlines.note(due.kind, due.at)
         if monotonic() - self._clock_synced_at >= SYNC_EVERY_S:
             self._clock_synced_at = monotonic()

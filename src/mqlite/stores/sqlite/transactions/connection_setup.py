@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from mqlite.errors import InvalidArgument
 from mqlite.stores.sqlite.caller_connections import (
+    adapt_connection,
     main_file,
     post,
-    recognise,
     remember,
     remember_engine,
 )
@@ -37,17 +37,17 @@ def configure(connection: Any) -> None:
     elif "aiosqlite" in packages:
         post(connection, _prepare)
     elif "django" in packages:
-        _prepare(recognise(connection).connection)
+        _prepare(adapt_connection(connection).connection)
         django_setup.install(connection, "first_write")
     else:
-        _prepare(recognise(connection).connection)
+        _prepare(adapt_connection(connection).connection)
 
 
 def configure_for_app(
     connection: Any, lock: django_setup.AtomicLock, aliases: django_setup.Aliases
 ) -> None:
     """Set up a Django connection for mqlite's Django app. A call of `configure` takes precedence."""
-    _prepare(recognise(connection).connection)
+    _prepare(adapt_connection(connection).connection)
     django_setup.install(connection, lock, aliases)
 
 
@@ -100,7 +100,7 @@ def _connected(connection: Any) -> None:
         if "aiosqlite" in packages_of(driver):
             connection.connection.dbapi_connection.run_async(lambda _: post(driver, _prepare))
         else:
-            _prepare(recognise(driver).connection)
+            _prepare(adapt_connection(driver).connection)
     except BaseException:  # such as a canceled task; the caller cannot return it to the pool
         connection.close()
         raise

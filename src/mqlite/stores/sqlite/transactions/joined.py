@@ -22,10 +22,10 @@ from mqlite.stores.name_cache import NoNames
 from mqlite.stores.sqlite.caller_connections import (
     DEFERRED_FIX,
     Caller,
+    adapt_connection,
     check_async,
     main_file,
     post,
-    recognise,
     recognise_async,
     remember,
     with_text_factory,
@@ -218,7 +218,7 @@ def join(
     if is_async(connection):
         check_async(connection)
         return AsyncSqliteJoined(connection, validate, clock, admit)
-    caller = recognise(connection)
+    caller = adapt_connection(connection)
     with remember(caller.connection).lock:
         validate(caller)
     return SqliteJoined(caller, clock, admit)

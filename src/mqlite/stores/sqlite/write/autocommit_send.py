@@ -26,7 +26,7 @@ def guarded_insert(into: str, values: str, rows: int) -> str:
     return f"{table} SELECT {source} WHERE {CATALOG_VERSION} = ?"
 
 
-_MESSAGE_COLUMNS: Final = f"{send.PLACED}, {columns.SENT}".split(", ")
+_MESSAGE_COLUMNS: Final = f"{send.PLACEMENT_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}".split(", ")
 _EXTRA_COLUMNS: Final = [
     "apart",
     "line",

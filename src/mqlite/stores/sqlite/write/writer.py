@@ -30,7 +30,7 @@ from typing import Any, Final, TypeVar
 
 from mqlite.engine.steps import Operation
 from mqlite.errors import MqliteError, Unavailable
-from mqlite.runtime.interrupts import run_uninterrupted, taken
+from mqlite.runtime.interrupts import run_uninterrupted, try_acquire
 from mqlite.runtime.locks import new_lock
 from mqlite.runtime.threads import daemon
 from mqlite.stores.futures import (
@@ -251,7 +251,7 @@ class Writer:
             if not self._priority_lock.locked() and lock_handle.try_take():
                 return
             time.sleep(pause)
-        if not taken(self._priority_lock, max(deadline - monotonic(), 0)):
+        if not try_acquire(self._priority_lock, max(deadline - monotonic(), 0)):
             raise self._timeout_error()
         try:
             if not lock_handle.take_within(max(deadline - monotonic(), 0)):
