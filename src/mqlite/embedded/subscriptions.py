@@ -20,7 +20,8 @@ from mqlite.stores.waiters import ThreadWaiter
 
 
 class _Callback:
-    """Replaces the event of a `ThreadWaiter`, so that a wake-up calls a function."""
+    """Stands in for the event of a `ThreadWaiter`. The store wakes a waiter by calling
+    `event.set()`, which here calls the callback."""
 
     def __init__(self, callback: Callable[[], object]) -> None:
         self.set = callback
@@ -44,19 +45,19 @@ class StoreSubscription:
         self._cancellation_waiter: ThreadWaiter | None = None
 
     def is_notified(self) -> bool:
-        """Whether wake-ups from other processes arrive. They do not if the store cannot start a
-        listener thread, as in a pre-fork server's master process."""
+        """Whether the store is notified of other processes' commits. It has to poll instead if it
+        cannot start a listener thread, as in a pre-fork server's master process."""
         return self._store.waiters.poll is None
 
     def take_woken(self) -> list[str]:
         """Returns the queues that may have new messages. The caller must claim from each, or call
         `pass_on`."""
-        # Pop the names one by one, because other threads may add more meanwhile.
-        names = [self._woken_queues.popitem()[0] for _ in range(len(self._woken_queues))]
+        # Pop the queues one by one, because other threads may add more meanwhile.
+        queues = [self._woken_queues.popitem()[0] for _ in range(len(self._woken_queues))]
         self._unused_wakeups.update(
-            (name, self._waiter_by_queue[name]) for name in names if name in self._waiter_by_queue
+            (name, self._waiter_by_queue[name]) for name in queues if name in self._waiter_by_queue
         )
-        return names
+        return queues
 
     def pass_on(self) -> None:
         """Passes the wake-ups that no claim has used to other receivers."""
@@ -70,8 +71,12 @@ class StoreSubscription:
             self._wait_on(queue, waiter.queue_id)
 
     def after_claim(self, queue: str, queue_id: int) -> None:
-        """Registers a waiter if the queue has none for this id, which only a claim reveals. A
-        message may have arrived since the claim, so the queue then also counts as woken."""
+        """Registers a waiter unless one is already registered for this queue id.
+
+        Waiters are registered by id, and the worker learns a queue's id only from a claim. A
+        message may have arrived between that claim and this registration, so the queue is also
+        marked as woken.
+        """
         if (waiter := self._waiter_by_queue.get(queue)) is None or waiter.queue_id != queue_id:
             self._wait_on(queue, queue_id)
             self._mark_woken(queue)
@@ -95,6 +100,7 @@ class StoreSubscription:
         """Whether a running job of these queues may have been canceled since the last call. The
         first call starts watching the queues, and returns True."""
         if (waiter := self._cancellation_waiter) is None:
+            # No queue has the id 0. This waiter listens only to the cancellation signals.
             waiter = self._cancellation_waiter = self._new_waiter(queue_id=0, callback=self._wake)
             self._store.waiters.watch(
                 waiter, [job_state.interruption_signal(q).channel for q in queues]

@@ -2,8 +2,8 @@
 
 There are three sources:
 
-- "counters": this process's event counters. They are exact, but begin when the queue is opened, and
-  on a database server they miss other processes.
+- "counters": this process's event counters. They are exact, but begin when the database is opened,
+  and on a database server they miss other processes.
 - "rows": the recent rows that `engine/activity/traffic.py` counts in the database.
 - "workers": the numbers of attempts that workers have reported to the database.
 
@@ -38,6 +38,7 @@ class Throughput:
         """Where the last read of the traffic ended, and the next one starts."""
         self._counters_started_at = counters_started_at
         self._previous_counters: Counter[_QueueColumn] | None = None
+        """The totals of this process's counters at the last sample, or None before the first."""
         self._unreported: _CountsBySource = {}
         """For each source, the events that the last sample included but that the source had not
         reported yet."""
@@ -62,8 +63,9 @@ class Throughput:
         is_first_call = not self.has_begun
         traffic_by_time = {}
         if traffic:
-            # If the first read of the traffic failed, the next one covers a whole day. That must
-            # not go into one sample, so it only sets the position.
+            # If the first read of the traffic failed, a later read has no position to start from
+            # and covers a whole day. A day's events must not go into one sample, so we discard
+            # that read's counts and keep only its position.
             if is_first_call or self.position:
                 traffic_by_time = _by_time(traffic, queue_ids, now, by_minute=is_first_call)
             self.position = traffic.position
@@ -74,7 +76,7 @@ class Throughput:
         }
         own_counts = self._counter_growth(events)
         if is_first_call and now - self._counters_started_at > 2 * INTERVAL_MS:
-            own_counts.clear()  # These events did not all happen in the last minute.
+            own_counts.clear()  # The counters span several minutes, too long for one sample.
         # Events that an earlier sample already shows must not be counted again for `now`.
         for sample_time, counts in counts_by_time.items():
             if sample_time > self._counters_started_at:
@@ -88,12 +90,12 @@ class Throughput:
         """Returns how much this process's counters have grown since the last call."""
         # The counters of a deleted queue move to `_DELETED_QUEUE`, so its previous values do too.
         previous: Counter[_QueueColumn] = Counter()
-        for (queue, column), number in (self._previous_counters or {}).items():
-            previous[queue if queue in events else _DELETED_QUEUE, column] += number
+        for (queue_id, column), number in (self._previous_counters or {}).items():
+            previous[queue_id if queue_id in events else _DELETED_QUEUE, column] += number
         self._previous_counters = Counter(
             {
-                (queue, column): sum(counts[event] for event in column_events)
-                for queue, counts in events.items()
+                (queue_id, column): sum(counts[event] for event in column_events)
+                for queue_id, counts in events.items()
                 for column, column_events in EVENTS.items()
             }
         )
@@ -102,22 +104,24 @@ class Throughput:
     def _largest_counts(self, sources: _CountsBySource) -> Counter[_QueueColumn]:
         """Returns the largest count among the sources, for each queue and column.
 
-        A worker reports a completion slightly later, possibly in the next minute. So the events
-        that the workers' reports lacked in one sample are subtracted from them in the next, to
-        avoid counting them twice.
+        A worker reports a completion slightly after it happens, possibly in the next minute. By
+        then a sample may already include that completion, from another source. To avoid counting it
+        twice, we remember how far the "workers" source fell short of each sample, and subtract that
+        amount from the same source in the next sample.
         """
         adjusted = {
-            name: counts - self._unreported.get(name, Counter()) for name, counts in sources.items()
+            source: counts - self._unreported.get(source, Counter())
+            for source, counts in sources.items()
         }
         largest: Counter[_QueueColumn] = Counter()
         for counts in adjusted.values():
             largest |= counts  # The union of two Counters keeps the maximum of each key.
         self._unreported = {"workers": largest - adjusted.get("workers", Counter())}
         # The traffic has no deliveries. If the counters have none either, estimate them.
-        for queue in {queue for queue, _ in largest}:
-            if not (self._previous_counters and self._previous_counters[queue, "delivered"]):
-                finished = largest[queue, "completed"] + largest[queue, "failed"]
-                largest[queue, "delivered"] = finished
+        for queue_id in {queue_id for queue_id, _ in largest}:
+            if not (self._previous_counters and self._previous_counters[queue_id, "delivered"]):
+                finished = largest[queue_id, "completed"] + largest[queue_id, "failed"]
+                largest[queue_id, "delivered"] = finished
         return largest
 
 
@@ -129,27 +133,33 @@ def _by_time(
     grouped: dict[int, _CountsBySource] = defaultdict(lambda: defaultdict(Counter))
     existing_ids = {*queue_ids.values()}
 
-    def add(minute_start: int, source: str, queue: int, column: str, number: int) -> None:
+    def add(minute_start: int, source: str, queue_id: int, column: str, number: int) -> None:
         sample_time = min(minute_start + INTERVAL_MS, now) if by_minute else now
         if number and sample_time > now - MAX_SAMPLES * INTERVAL_MS:
             grouped[sample_time][source][
-                queue if queue in existing_ids else _DELETED_QUEUE, column
+                queue_id if queue_id in existing_ids else _DELETED_QUEUE, column
             ] += number
 
     rows = {"enqueued": traffic.sent, "completed": traffic.completed, "failed": traffic.failed}
     for column, minutes in rows.items():
         for minute_start, counts in minutes.items():
-            for queue, number in counts.items():
-                add(minute_start, "rows", queue, column, number)
-    for minute_start, name, succeeded, failed in traffic.attempts:
-        add(minute_start, "workers", queue_ids.get(name, _DELETED_QUEUE), "completed", succeeded)
-        add(minute_start, "workers", queue_ids.get(name, _DELETED_QUEUE), "failed", failed)
+            for queue_id, number in counts.items():
+                add(minute_start, "rows", queue_id, column, number)
+    for minute_start, queue_name, succeeded, failed in traffic.attempts:
+        add(
+            minute_start,
+            "workers",
+            queue_ids.get(queue_name, _DELETED_QUEUE),
+            "completed",
+            succeeded,
+        )
+        add(minute_start, "workers", queue_ids.get(queue_name, _DELETED_QUEUE), "failed", failed)
     return dict(grouped)
 
 
 def _by_queue(counts: Counter[_QueueColumn]) -> EventsByQueue:
     grouped: dict[int, Counter[str]] = defaultdict(Counter)
-    for (queue, column), number in counts.items():
+    for (queue_id, column), number in counts.items():
         if number:
-            grouped[queue][column] = number
+            grouped[queue_id][column] = number
     return dict(grouped)

@@ -1,9 +1,9 @@
-"""Transactions: the caller's SQL, sends and settlements in one commit, on the queue's own
-connection.
+"""Transactions that commit an application's SQL together with its sends and settlements, on
+mqlite's own database connection.
 
 The classes here wrap a `HeldTransaction`, the store's object for a transaction that holds a
-connection until it ends. Their inherited methods, such as `send` and `complete`, build a request
-and pass it to `do`.
+connection until it ends. `Transaction` and `AsyncTransaction` inherit methods such as `send` and
+`complete`, which build a request and pass it to `do`.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Transaction(Settling):
         self.clock = clock
         self._held = held
         self._sender = sender
-        self._names = names
+        self._names = names  # The store's cache of queues and topics.
         self._pid = forks.pid
 
     def _checked_transaction(self) -> HeldTransaction:

@@ -2,7 +2,8 @@
 
 A watch runs a query, and repeats it whenever a commit signals one of its channels. A channel is an
 integer by which the store wakes waiters: a queue's id, or the number of a `Signal`, such as the end
-of a job. `LongPolls` lets a handle end all of its long polls early.
+of a job. The `waits` parameter holds the long polls of one handle (the object that `mqlite.open`
+returns), so that the handle can end them all early.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class _Watch:
         self.channels = [signal.channel for signal in signals]
         self.is_satisfied = is_satisfied
         self.woken = False
-        """Whether the watch has already waited once."""
+        """Whether the watch has returned from a wait at least once."""
 
     def response(self, result: Any) -> Any:
         """Converts the query's result to the request's response."""
@@ -56,7 +57,9 @@ class _QueueWatch(_Watch):
     def _has_changed(self, states: list[readiness.QueueState]) -> bool:
         """Whether the queues differ from what the caller already knows: a queue has a next message
         that is not in `request.known`, or a queue is newly missing. Also sets `channels`."""
-        self.channels = [state.id for state in states] or [0]  # No queue has the id 0.
+        # To `watch`, an empty list means that the channels are not known yet. So if none of the
+        # queues exists, use 0, which is no queue's id.
+        self.channels = [state.id for state in states] or [0]
         result, request = self.response(states), self._request
         # After a wait, any claimable message counts as new.
         known = {} if self.woken else request.known
@@ -80,7 +83,7 @@ def _watch_for(request: WatchRequest[Any]) -> _Watch:
         return _Watch(query, [job_state.end_signal(request.id)], lambda job: job.finished)
     if isinstance(request, GetValues):
         read = stored_values.get_values(request.keys, request.known)
-        # The result is empty while the caller already knows the current values.
+        # The result is empty while the values equal `request.known`, so `bool` detects a change.
         return _Watch(read, [stored_values.change_of(request.keys)], bool)
     if isinstance(request, WaitForMessages):
         return _QueueWatch(request)
@@ -102,6 +105,7 @@ def watch(store: Store, request: WatchRequest[Any], waits: LongPolls) -> Any:
         store.start()  # Start the threads that deliver wake-ups and run maintenance.
     else:
         store.catch_up()  # Only run overdue maintenance.
+    # The queue id is 0 because this waiter claims from no queue; it only watches channels.
     waiter = ThreadWaiter(store.waiters, clock, queue_id=0)
 
     def leave() -> None:

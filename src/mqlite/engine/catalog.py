@@ -22,6 +22,7 @@ from mqlite.errors import NotFound
 from mqlite.types.queues import SETTING_TYPES, QueueConfig, QueueKind
 
 SETTINGS: Final = tuple(SETTING_TYPES)
+"""The names of the fields of `QueueConfig`, which are also columns of `mqlite_queues`."""
 _TOPIC_PAUSED: Final = """
     EXISTS (SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
              WHERE s.queue_id = mqlite_queues.id AND t.paused = 1)
@@ -83,7 +84,7 @@ class Queue(msgspec.Struct, frozen=True):
 
     def sort_at(self, visible_at: int) -> int:
         """Returns the value of a message's `sort_at` column. Claims sort by priority, then by this
-        value, then by sequence number."""
+        value, then by sequence number. So a constant 0 leaves the order to the sequence number."""
         return visible_at if self.config.claim_order == "due_time" else 0
 
     def line_of(self, group_id: str | None) -> str | None:
@@ -96,6 +97,7 @@ class Subscription(msgspec.Struct, frozen=True):
     name: str
     queue_id: int
     expr: str
+    """The filter expression, or "" for no filter."""
 
 
 class Topic(msgspec.Struct, frozen=True, dict=True):

@@ -36,8 +36,9 @@ SENDER_COLUMN_LIST: Final = ", ".join(_SENDER_COLUMNS)
 """The columns of the sender's fields. The tables of live and of finished messages both have
 them."""
 _NULLABLE_PLACEHOLDERS: Final = {"group_id": "nullif(?, '')", "payload_id": "nullif(?, 0)"}
-"""The placeholders of nullable columns. They are bound as '' or 0 instead of None, because
-`sqlite3` searches for an adapter for every None, which takes as long as binding ten numbers."""
+"""The placeholders of nullable columns. We bind '' or 0 instead of None, and `nullif` turns that
+into NULL. Binding None is slow: `sqlite3` searches for an adapter each time, which takes as long as
+binding ten numbers."""
 SENT_VALUES: Final = ", ".join(_NULLABLE_PLACEHOLDERS.get(name, "?") for name in _SENDER_COLUMNS)
 """One placeholder for each column in `SENDER_COLUMN_LIST`."""
 

@@ -46,7 +46,8 @@ _encoder: Final = msgspec.json.Encoder(order="deterministic")
 _decoder: Final = msgspec.json.Decoder(dict[str, str])
 
 Content = tuple[int | None, str, bytes]
-"""The columns payload_id, properties and body of a message's row."""
+"""The columns `payload_id`, `properties` (as JSON) and `body` of a message's row. Either
+`payload_id` is None, or it refers to a payload row and the other two are empty."""
 
 ReserveMemory = Callable[[int], object]
 """A callback that reserves memory for this many bytes of messages before they are read. It raises

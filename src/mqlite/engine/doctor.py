@@ -1,19 +1,9 @@
 """Checks the database's invariants, and repairs violations where possible.
 
-Each rule maps the description of a problem to a query that finds the affected rows. The `line`
-column names a message's FIFO group, and `head` marks the group's first message; see
-`state/fifo.py`.
-
-Terms:
-- `lasting`: the topic was created explicitly, and so may exist without subscriptions.
-- follow-up: work that is recorded now and run after the commit; see `state/follow_ups.py`.
-- slot: a job's share of a concurrency or rate limit. Jobs with the same limit key compete for its
-  slots.
-- `forget_at`: when a finished job may be deleted. It is 0 while the job is unfinished.
-- payload: a separate row for a message's body and properties, if they are large or shared.
+Each rule maps the description of a problem to a query that finds the affected rows.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `Changed` invalidates the cached queue or topic of a name.
+`engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -37,13 +27,19 @@ _WITHOUT_QUEUE: Final = f"NOT {queue_exists_sql('s')}"
 _WITHOUT_TOPIC: Final = "NOT EXISTS (SELECT 1 FROM mqlite_topics AS t WHERE t.name = s.topic)"
 _UNUSED_TOPIC: Final = """lasting = 0
     AND NOT EXISTS (SELECT 1 FROM mqlite_subscriptions AS s WHERE s.topic = mqlite_topics.name)"""
+"""The SQL condition that a topic should be gone. Only a `lasting` topic, such as one that was
+created explicitly, may exist without subscriptions."""
 _STILL_LIVE: Final = "seq IN (SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = f.seq)"
 _LOCKED_WITHOUT_LEASE: Final = "state = 'locked' AND (lock_token IS NULL OR locked_until = 0)"
 _UNLOCKED_WITH_LEASE: Final = "state <> 'locked' AND (lock_token IS NOT NULL OR locked_until <> 0)"
 _STRANDED: Final = """phase = 'limited'
     AND NOT EXISTS (SELECT 1 FROM mqlite_slots AS s WHERE s.limit_key = j.limit_key)"""
-"""The SQL condition that a job waits for a slot, although no slot of its key is in use."""
+"""The SQL condition that a job waits for a slot, although no slot of its limit key is in use. A
+slot is one job's share of a concurrency or rate limit."""
 
+# The `line` column names a message's FIFO group, and is NULL for no group. `head` is 1 for the
+# first message of each group and for every ungrouped message; only those can be claimed. A payload
+# is a separate row for a message's body and properties, if they are large or shared.
 _RULES_OF_MESSAGES: Final = {
     "a FIFO group has no head, or more than one": """
         SELECT queue_id, line FROM mqlite_messages WHERE line IS NOT NULL
@@ -74,6 +70,8 @@ _RULES_OF_MESSAGES: Final = {
 _RULES_OF_TOPICS: Final = {
     "a finished delivery is still in its queue": f"""
         SELECT seq FROM mqlite_finished AS f WHERE {_STILL_LIVE}""",
+    # A payload has a fingerprint if it was published with an idempotency key. The message's id must
+    # then be a UUID, which has 36 characters.
     "a message published with a key cannot be found by its id": """
         SELECT m.seq FROM mqlite_payloads AS p JOIN mqlite_messages AS m ON m.payload_id = p.id
          WHERE p.fingerprint IS NOT NULL AND length(m.message_id) <> 36""",
@@ -100,6 +98,8 @@ _RULES_OF_JOBS: Final = {
             'open active', 'open locked', 'open scheduled', 'open deferred', 'blocked deferred',
             'limited deferred', 'limited active',
             'failed dead_lettered', 'failed gone', 'completed gone', 'canceled gone')""",
+    # `forget_at` is 0 while a job is unfinished. A dependency with `place >= 0` names a
+    # predecessor; one with a negative place names a child job.
     "a job's pending dependencies do not match its predecessors": """
         SELECT job_id FROM mqlite_jobs AS j
          WHERE forget_at = 0 AND waiting_for > 0 AND waiting_for <> (
@@ -112,7 +112,7 @@ _RULES_OF_JOBS: Final = {
     "a job waits for a slot, and none is taken": f"""
         SELECT job_id FROM mqlite_jobs AS j WHERE {_STRANDED}""",
 }
-_RULES_OF_STEPS: Final = {
+_RULES_OF_CHECKPOINTS: Final = {
     "a checkpoint belongs to no job": """
         SELECT id FROM mqlite_checkpoints AS c
          WHERE NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.job_id = c.job_id)""",
@@ -124,7 +124,7 @@ _RULES_BY_TABLE: Final = {
     "mqlite_messages": _RULES_OF_MESSAGES,
     "mqlite_failures": _RULES_OF_TOPICS,
     "mqlite_jobs": _RULES_OF_JOBS,
-    "mqlite_checkpoints": _RULES_OF_STEPS,
+    "mqlite_checkpoints": _RULES_OF_CHECKPOINTS,
 }
 """The rules, keyed by the newest table that they need. A database of an earlier version lacks some
 tables, and their rules are skipped."""
@@ -139,9 +139,10 @@ _REPAIRED_BY_FOLLOW_UPS: Final = (
     "a FIFO group has no head, or more than one",
     "a job's pending dependencies do not match its predecessors",
     "a job waits for a slot, and none is taken",
-    *_RULES_OF_STEPS,
+    *_RULES_OF_CHECKPOINTS,
 )
-"""The problems that are normal for as long as a follow-up is pending."""
+"""The problems that are normal for as long as a follow-up is pending. A follow-up is work that a
+transaction records, to be run after its commit; see `state/follow_ups.py`."""
 CHECKS_AFTER_FOLLOW_UPS: Final = {
     description: Sql.no_lock(f"""
         SELECT * FROM ({CHECKS[description].text}) AS found
@@ -212,12 +213,13 @@ def repair() -> Steps[None]:
     """Repairs every violation that can be repaired without losing a message. Problems that
     `examine` still reports afterwards cannot be repaired automatically."""
     for (topic,) in (yield Statement(SELECT_TOPICS)):
+        # The repairs may change any topic, so remove each one from the store's cache.
         yield Changed(topic)
     for sql in REPAIRS:
         yield Statement(sql)
     for (topic,) in (yield Statement(SELECT_TOPICLESS)):
         yield from topics.ensure_topic(topic, lasting=False)
     stranded = yield Statement(SELECT_STRANDED)
-    yield from admission.admit(key for (key,) in stranded)
+    yield from admission.admit(limit_key for (limit_key,) in stranded)
     for (queue_id,) in (yield Statement(SELECT_QUEUE_IDS)):
         yield from fifo.wake(queue_id)

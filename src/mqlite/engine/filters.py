@@ -27,9 +27,9 @@ _CACHE_SIZE: Final = 1024
 
 _BASE_SECONDS: Final = 1.0
 """The base time limit of a budget."""
-# The budget grows by this amount for each evaluation, and by 1 for each `_BYTES_PER_UNIT` bytes of body,
-# both in work units and in microseconds. So a filter does not fail merely because its message is in
-# a large batch.
+# A budget grows with its batch, so that a filter does not fail merely because the batch is large.
+# It gets extra work units for each evaluation and for the bytes of the bodies. Each extra unit also
+# adds one microsecond to the time limit.
 _UNITS_PER_EVALUATION: Final = 20
 _BYTES_PER_UNIT: Final = 4
 
@@ -37,11 +37,12 @@ _ERRORS_WITHOUT_VALUES: Final = re.compile(
     r"invalid operation: |index out of range: |interface conversion: |invalid argument for "
     r"|reflect|runtime error: |operator |cannot use |illegal base64|memory budget|work budget"
 )
+"""Matches the errors that quote no value from the message, and so are safe to log."""
 _CONVERSION_ERROR: Final = re.compile(r"(invalid operation: (?:int|float))\(.*", re.DOTALL)
 """Matches a failed `int(...)` or `float(...)`, whose error quotes the value."""
 _MISSING_FIELD_ERROR: Final = re.compile(r"cannot fetch (\w+) from \S+$")
-"""Matches the error for a missing field. Its name is safe to log if the filter itself contains
-it."""
+"""Matches the error for a missing field. The field's name may come from the message, so it is safe
+to log only if it also appears in the filter."""
 
 
 Matches: TypeAlias = "Callable[[FilterInput, Budget | None], bool]"
@@ -64,8 +65,8 @@ class InvalidFilter:
 
 
 def compiled(expr: str) -> Filter | InvalidFilter:
-    """Compiles a filter, using a cache. An oversized text bypasses the cache, which would keep it
-    in memory."""
+    """Compiles a filter, using a cache. An oversized filter is compiled without the cache, so that
+    it does not stay in memory."""
     return (
         _compile_cached(expr) if len(expr) <= MAX_TEXT_BYTES else _compile_cached.__wrapped__(expr)
     )
@@ -100,8 +101,8 @@ def input_of(message: OutMessage | MessageData, enqueued_at: int, visible_at: in
 def budget_of(
     messages: Sequence[OutMessage | MessageData], filters: int, seconds: float | None = None
 ) -> Budget:
-    """Returns the total budget for running this number of `filters` on all of the messages.
-    `seconds` overrides the base time limit, whose default suits a publish."""
+    """Returns the total budget for running several filters on each of the messages; `filters` is
+    their number. `seconds` overrides the base time limit, whose default suits a publish."""
     from mqlite.expr import WORK_BUDGET, Budget
 
     body_bytes = sum(len(message.body) for message in messages)

@@ -1,21 +1,16 @@
-"""Retries, cancels or deletes the jobs and messages that match a filter, in bounded steps.
+"""Retries, cancels or deletes the jobs and messages that match a filter, one page at a time.
 
-Each call of `step` handles one page and returns a cursor for the next. It finds messages with the
-search of `peek`, and finished jobs with the search of `find_jobs`, so an action applies to exactly
-the items that those two list. Queues are visited in id order and messages oldest first, which
-preserves the order of FIFO groups.
+Each call of the function `step` handles one page and returns a cursor for the next. It finds
+messages with the search of `peek`, and finished jobs with the search of `find_jobs`, so an action
+applies to exactly the items that those two list. Queues are visited in id order and messages oldest
+first (by `seq`, their sequence number), which preserves the order of FIFO groups.
 
-Terms:
-- dependents: jobs that run after a failed job, and that its failure has canceled.
-- `hold`: why a peeked message is not being delivered. For a job, it may be "blocked" (by other
-  jobs) or "limited" (by a concurrency or rate limit).
-- `seq`: a message's sequence number, the key of its row.
-- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+The *dependents* of a failed job are the jobs that were to run after it, and that its failure has
+canceled.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction. After
-the commit, `Event` updates a metric. `start()` runs another operation within the current
-transaction. In SQL, no-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse index.
+A generator of type `Steps` yields SQL to the store, which runs it and sends back the rows; see
+`engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction. In
+SQL, no-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse index.
 """
 
 from __future__ import annotations
@@ -75,6 +70,8 @@ LOCK_MESSAGES: Final = Sql.for_update(
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? ORDER BY seq
     """
 )
+"""Locks the given messages of a queue. Each row has the columns from which `fifo.ref` builds a
+reference to the message, followed by the message's state."""
 SELECT_IN_WORKFLOW: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_jobs WHERE seq IN (SELECT value FROM json_each(?))
        AND workflow + 0 = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)
@@ -85,6 +82,7 @@ SELECT_FAILED_JOBS: Final = Sql.no_lock("""
 SELECT_LIVE: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
 """)
+"""Selects those of the given sequence numbers that still have a message, even a dead letter."""
 
 
 class Selection(msgspec.Struct, frozen=True, kw_only=True):
@@ -103,6 +101,8 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
 
     def includes(self, message: PeekedMessage) -> bool:
         """Whether the message meets the conditions that the search by `wanted` cannot check."""
+        # `hold` says why the message is not being delivered. For a job, the reason may be "blocked"
+        # (by other jobs) or "limited" (by a concurrency or rate limit); both are also job states.
         hold_reason = message.hold.reason if message.hold else ""
         if self.jobs_only and not message.job_id:
             return False
@@ -116,7 +116,8 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     def finished_states(self) -> Sequence[str]:
         """Returns the selected states in which a job has finished and may have no message left."""
         wanted = self.wanted
-        # Without its message, a job can be matched only by task and error.
+        # Without its message, a job can be matched only by task and error. So a filter with any
+        # other search condition matches no such job.
         if replace(wanted, subject="", error="").searched:
             return ()
         states = [STATE_OF_JOB.get(state, state) for state in self.states]
@@ -126,23 +127,26 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _BulkCursor(NamedTuple):
-    """Where the next step continues.
+    """Where the next call of `step` continues.
 
-    `newest` is the highest sequence number at the start of the action; later messages are ignored.
-    An action first visits the finished states, and then the queues. So `place` is either a negative
-    index into `_FINISHED_STATES`, or a queue id. `seq` is the position within that state or queue.
+    An action first visits the jobs in each of `_FINISHED_STATES`, and then the messages of each
+    queue.
     """
 
     newest: int
+    """The highest sequence number at the start of the action. Later messages are ignored."""
     place: int
+    """If negative, an index from the end of `_FINISHED_STATES`. Otherwise the id of the first queue
+    to visit, or 0 to visit all. Counting up thus leads from the finished states to the queues."""
     seq: int
+    """The sequence number at which to continue within that state or queue, or 0 at its start."""
 
     @classmethod
     def parse(cls, text: str) -> _BulkCursor:
         try:
             cursor = cls(*map(int, text.split(":")))
         except (TypeError, ValueError):
-            cursor = cls(-1, 0, 0)
+            cursor = cls(-1, 0, 0)  # The range check below rejects this.
         if (
             min(cursor.newest, cursor.place + len(_FINISHED_STATES), cursor.seq) < 0
             or max(cursor) >= MAX_INT64
@@ -194,6 +198,7 @@ def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[
     examined = count = 0
     outcomes: list[dependents.Dependents] = []
     for index, (queue_id, name) in enumerate(queues if states else ()):
+        # Go on to another queue only if this call has found nothing and done little work so far.
         if count or examined >= CHUNK or index == _QUEUES_PER_STEP:
             next_position = _BulkCursor(position.newest, queue_id, 0)
             return _progress(examined, count, outcomes, str(next_position))
@@ -204,6 +209,7 @@ def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[
             for message in page
             if message.seq_number <= position.newest
             and selection.includes(message)
+            # Only a message that has failed has a failure group, and can be retried.
             and (action != "retry" or message.failure_group)
         ]
         if seqs and selection.workflow:
@@ -215,6 +221,8 @@ def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[
                 outcomes.append((yield _preview_dependents(seqs, selection.restore)))
         else:
             if seqs and selection.restore:
+                # Earlier commits may have left dependents to cancel. Finish that work first, so
+                # that the retry finds them.
                 yield job_retry.settle_follow_ups()
             apply = partial(_apply, action, queue_id, states, restore=selection.restore)
             for changed, outcome in (yield from _in_chunks(apply, seqs)):
@@ -264,8 +272,12 @@ def _delete_finished(
     )
     page: JobPage = yield job_search.find_jobs(search, position.seq or position.newest + 1, CHUNK)
     ids = {job.seq_number: job.id for job in page.jobs}
-    spare_steps = "canceled" not in selection.finished_states()
-    count = sum((yield from _in_chunks(partial(_delete_jobs, ids, dry_run, spare_steps), [*ids])))
+    # Unless canceled jobs are selected too, keep the jobs that a later retry may need.
+    keep_restorable = "canceled" not in selection.finished_states()
+    count = sum(
+        (yield from _in_chunks(partial(_delete_jobs, ids, dry_run, keep_restorable), [*ids]))
+    )
+    # `next_before_seq` is 0 after the last page, and then `place` advances by one.
     next_position = _BulkCursor(
         position.newest, position.place + (not page.next_before_seq), page.next_before_seq
     )
@@ -303,8 +315,9 @@ def _newest() -> Steps[int]:
 
 @operation(reads=True)
 def _queues_from(first: int, name: str) -> Steps[list[tuple[int, str]]]:
-    """Returns the ids and names of the queues for one step, plus the queue at which the next step
-    begins."""
+    """Returns the ids and names of the queues for one call of `step`, starting at the id `first`,
+    plus the queue at which the next call begins. If `name` is given, only that queue is
+    considered."""
     if name:
         queue = yield from existing_queue(name)
         return [(queue.id, name)] if queue.id >= first else []
@@ -321,8 +334,8 @@ def _delete_jobs(
     ids: Mapping[int, str], dry_run: bool, spare_steps: bool, seqs: Sequence[int]
 ) -> Steps[int]:
     """Deletes the jobs that have no message, and returns how many. A job that still has a dead
-    letter is deleted later, together with it. With `spare_steps`, the jobs that a retry may need
-    are kept."""
+    letter is deleted later, together with it. With `spare_steps`, the jobs that a retry may
+    need are kept."""
     with_message = {seq for (seq,) in (yield Statement(SELECT_LIVE, (json.dumps(seqs),)))}
     ids_without_message = [ids[seq] for seq in seqs if seq not in with_message]
     if dry_run:
@@ -352,6 +365,8 @@ def _apply(
         yield from delayed.deliver_now(queue.name, [ref.seq for ref in live]).start()
         return len(revived) + len(live), outcome
     if live:
+        # A queue may retain copies of canceled messages. For a delete, `keys_only` limits that to
+        # the messages that have an idempotency key.
         yield from removal.finish(queue, live, "canceled", _REASON, keys_only=action == "delete")
         yield Event("canceled", queue_id, len(live))
     if dead:

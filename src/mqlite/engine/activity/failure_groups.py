@@ -1,11 +1,10 @@
 """Groups dead letters and retrying messages by task, exception type and location.
 
 A *task* is a message's subject. `OTHER` is the placeholder name for whatever is summed up beyond a
-limit. `FAILING` has the SQL conditions for dead letters and for retrying messages.
+limit.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction.
-`Work` runs a slow function outside any transaction.
 """
 
 from __future__ import annotations
@@ -44,6 +43,9 @@ SELECT_FAILING: Final = {
     """)
     for kind, condition in FAILING.items()
 }
+"""Two statements, one for dead letters and one for retrying messages, that select a chunk of such
+messages with their latest failure. Parameters: the queue id, the sequence number to start after,
+and the chunk size."""
 
 
 def count() -> Plan[tuple[list[FailureGroup], int]]:
@@ -53,6 +55,7 @@ def count() -> Plan[tuple[list[FailureGroup], int]]:
         for sql in SELECT_FAILING.values():
             after_seq, rows_read = 0, CHUNK
             while rows_read == CHUNK and (rows := (yield _read(sql, queue_id, after_seq, CHUNK))):
+                # `Work` has the store run this slow function outside any transaction.
                 yield Work(partial(_add_to_groups, groups, name, rows))
                 after_seq, rows_read = rows[-1][0], len(rows)
     by_size = sorted(groups.values(), key=lambda group: (-group.count, -group.last_at_ms, group.id))
@@ -96,6 +99,7 @@ def _add_to_groups(groups: dict[str, FailureGroup], queue: str, rows: list[Row])
             continue
         key = id_ = cause.group_id(queue, task)
         if key not in groups and len(groups) >= _MAX_GROUPS:
+            # Use the queue's overflow group, which has a key in `groups` but no public id.
             key, id_, task = f"{OTHER} {queue}", "", OTHER
             cause = cause._replace(error_type=OTHER, location="")
         if (group := groups.get(key)) is None:

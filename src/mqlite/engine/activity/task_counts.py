@@ -54,8 +54,11 @@ state, because `COUNT_JOBS` has counted it."""
 
 
 def count() -> Plan[tuple[StateCounts, int]]:
-    """Returns the counts and the number of rows read. Each chunk is read in a separate snapshot."""
-    queue_names = {queue.id: queue.name for queue in (yield all_queues())}
+    """Returns the counts and the number of rows read. Each chunk is read in a separate
+    transaction."""
+    queue_names = {
+        queue_name_or_id.id: queue_name_or_id.name for queue_name_or_id in (yield all_queues())
+    }
     counts: StateCounts = defaultdict(Counter)
     task_limit, examined = TaskLimit(), 0
     for sql in (COUNT_JOBS, COUNT_MESSAGES):
@@ -67,9 +70,12 @@ def count() -> Plan[tuple[StateCounts, int]]:
                 sum(row[1] for row in rows),
             )
             examined += rows_in_chunk
-            for _, number, queue, task, state in rows:
-                queue_name = queue if sql is COUNT_JOBS else queue_names.get(queue)
-                # Skip the messages of deleted queues and of jobs.
+            for _, number, queue_name_or_id, task, state in rows:
+                queue_name = (
+                    queue_name_or_id if sql is COUNT_JOBS else queue_names.get(queue_name_or_id)
+                )
+                # A deleted queue's message has no queue name here, and a job's message has no
+                # state. Skip both.
                 if queue_name and state:
                     # If there are too many tasks, `admit` returns a shared key for the rest.
                     task_counts = counts[task_limit.admit((queue_name, task))]

@@ -47,6 +47,7 @@ SELECT_TOTALS_BY_ID: Final = Sql.no_lock(
     f"SELECT task_id, totals FROM mqlite_tasks WHERE {_TASK_IN_LIST}"
 )
 SELECT_NAMES: Final = Sql.no_lock("SELECT task_id, name, first_at FROM mqlite_tasks")
+"""Selects each task's id, its `TaskKey` as JSON, and the time of its first sample."""
 SELECT_TOTALS: Final = Sql.no_lock("SELECT name, totals FROM mqlite_tasks ORDER BY first_at, name")
 SELECT_PERIOD: Final = Sql.no_lock(f"""
     SELECT task_id, totals FROM mqlite_task_periods WHERE span_ms = ? AND start_at = ? AND {_TASK_IN_LIST}
@@ -87,8 +88,8 @@ class MinuteAttempts(NamedTuple):
 
 
 class TaskLimit:
-    """Limits the number of distinct tasks. A task's name is a message's subject, which may be any
-    text."""
+    """Limits the number of distinct tasks. A task's name is a message's subject, which senders
+    choose freely, so the number would otherwise be unbounded."""
 
     def __init__(self) -> None:
         self._known: set[TaskKey] = set()
@@ -106,6 +107,7 @@ class TaskLimit:
         return key
 
     def add(self, key: TaskKey) -> None:
+        """Registers a task without checking the limits."""
         self._by_queue[key[0]] += key not in self._known
         self._known.add(key)
 
@@ -122,17 +124,23 @@ def add(samples: Sequence[TaskSample], now: int) -> Steps[None]:
             limit.add(_parse_key(name))
         keys = [*map(limit.admit, keys)]
         totals = dict((yield Statement(SELECT_TOTALS_BY_ID, (json.dumps([*map(_task_id, keys)]),))))
-    names = {_task_id(key): json.dumps(key) for key in keys}
-    new_samples = {id_: TaskSample() for id_ in names}
+    key_json_by_id = {_task_id(key): json.dumps(key) for key in keys}
+    new_samples = {id_: TaskSample() for id_ in key_json_by_id}
     for key, sample in zip(keys, samples, strict=True):
         new_samples[_task_id(key)].add(sample)
     yield Many(
-        SAVE_TASK, [(id_, names[id_], now, now, text) for id_, text in _sums(totals, new_samples)]
+        SAVE_TASK,
+        [
+            (id_, key_json_by_id[id_], now, now, sum_json)
+            for id_, sum_json in _sums(totals, new_samples)
+        ],
     )
-    for span in _RETENTION_MS:
-        start = now - now % span
-        stored = dict((yield Statement(SELECT_PERIOD, (span, start, json.dumps([*new_samples])))))
-        yield Many(SAVE_PERIOD, [(span, start, *each) for each in _sums(stored, new_samples)])
+    for span_ms in _RETENTION_MS:
+        start = now - now % span_ms
+        stored = dict(
+            (yield Statement(SELECT_PERIOD, (span_ms, start, json.dumps([*new_samples]))))
+        )
+        yield Many(SAVE_PERIOD, [(span_ms, start, *each) for each in _sums(stored, new_samples)])
 
 
 def _sums(
@@ -179,52 +187,64 @@ def _parse_key(name: str) -> TaskKey:
 def recent(window_ms: int) -> Steps[tuple[int, dict[TaskKey, tuple[TaskSample, int]]]]:
     """Sums up each task's samples over the last `window_ms`.
 
-    The window is extended back to the start of a minute or hour. Returns its actual length, and for
-    each task the sum and the milliseconds of the window since the task first ran.
+    The window is extended back to the start of a minute or hour. The result is a pair: the window's
+    actual length, and a dict that gives each task's sum and age. The age is the time since the task
+    first ran, raised to at least a minute and then capped at the window's length.
     """
     now: int = yield NOW
     span = _MINUTE if window_ms <= _RETENTION_MS[_MINUTE] else _HOUR
     start = (now - window_ms) // span * span
-    names, rows = yield Statement(SELECT_NAMES), Statement(SELECT_SINCE, (span, start))
-    sums = {id_: TaskSample() for id_, _, _ in names}
-    for id_, text in rows:
+    task_rows, rows = yield Statement(SELECT_NAMES), Statement(SELECT_SINCE, (span, start))
+    sums = {id_: TaskSample() for id_, _, _ in task_rows}
+    for id_, sum_json in rows:
         if id_ in sums:
-            sums[id_].add(_decode(text))
+            sums[id_].add(_decode(sum_json))
     return now - start, {
         _parse_key(name): (sums[id_], min(now - start, max(now - first_at, _MINUTE)))
-        for id_, name, first_at in names
+        for id_, name, first_at in task_rows
     }
 
 
 def by_minute(start: int, now: int) -> Steps[list[MinuteAttempts]]:
     """Returns the attempts per minute since `start`. If only an hour's sum is still stored, it is
     spread evenly over that hour's minutes."""
+    # Sums by minute are complete from this time on: the start of the oldest hour whose minutes are
+    # all still retained. For earlier times we read the sums by hour, and also those minutes of the
+    # preceding hour that still exist.
     minutes_from = now - now % _HOUR - _RETENTION_MS[_MINUTE] + _HOUR
-    names, hours, minutes = yield (
+    task_rows, hours, minutes = yield (
         Statement(SELECT_NAMES),
         Statement(SELECT_BETWEEN, (_HOUR, start - start % _HOUR, minutes_from)),
         Statement(SELECT_BETWEEN, (_MINUTE, minutes_from - _HOUR, now + _HOUR)),
     )
-    queues = {id_: _parse_key(name)[0] for id_, name, _ in names}
+    queues = {id_: _parse_key(name)[0] for id_, name, _ in task_rows}
+    # Both counters are keyed by a period's length, its start, and a queue name.
     succeeded: Counter[tuple[int, int, str]] = Counter()
     failed = succeeded.copy()
     for span, rows in ((_HOUR, hours), (_MINUTE, minutes)):
-        for at, id_, text in rows:
-            sample, queue = _decode(text), queues.get(id_, OTHER)
-            succeeded[span, at, queue] += sample.succeeded
-            failed[span, at, queue] += sample.failed
-            # The oldest stored minutes overlap the newest hour, so do not count them twice.
+        for period_start, id_, sum_json in rows:
+            sample, queue = _decode(sum_json), queues.get(id_, OTHER)
+            succeeded[span, period_start, queue] += sample.succeeded
+            failed[span, period_start, queue] += sample.failed
+            # An hour's sum includes its minutes, so subtract each minute that is counted by itself.
+            # If that hour was not read, its entry turns negative and is treated as 0 below.
             if span == _MINUTE:
-                succeeded[_HOUR, at - at % _HOUR, queue] -= sample.succeeded
-                failed[_HOUR, at - at % _HOUR, queue] -= sample.failed
+                succeeded[_HOUR, period_start - period_start % _HOUR, queue] -= sample.succeeded
+                failed[_HOUR, period_start - period_start % _HOUR, queue] -= sample.failed
     result = []
     for key in succeeded:
-        (span, at, queue), sums = key, (max(succeeded[key], 0), max(failed[key], 0))
+        (span, period_start, queue), sums = key, (max(succeeded[key], 0), max(failed[key], 0))
         minute_count = span // _MINUTE
-        for part in range(minute_count if any(sums) else 0):
-            # Adding `part` spreads the remainder, so that the shares add up to the total.
-            succeeded_share, failed_share = ((total + part) // minute_count for total in sums)
-            result.append(MinuteAttempts(at + part * _MINUTE, queue, succeeded_share, failed_share))
+        for minute_index in range(minute_count if any(sums) else 0):
+            # Adding `minute_index` spreads the remainder, so that the shares add up to the total.
+            succeeded_share, failed_share = (
+                (total + minute_index) // minute_count for total in sums
+            )
+            result.append(
+                MinuteAttempts(
+                    period_start + minute_index * _MINUTE, queue, succeeded_share, failed_share
+                )
+            )
     return result
 
 
@@ -232,8 +252,8 @@ def by_minute(start: int, now: int) -> Steps[list[MinuteAttempts]]:
 def totals() -> Steps[list[TaskSample]]:
     """Returns each task's sum since it first ran, oldest task first."""
     samples = []
-    for name, text in (yield Statement(SELECT_TOTALS)):
-        samples.append(total := _decode(text))
+    for name, sum_json in (yield Statement(SELECT_TOTALS)):
+        samples.append(total := _decode(sum_json))
         total.queue, total.task = _parse_key(name)
     return samples
 

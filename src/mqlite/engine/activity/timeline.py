@@ -1,12 +1,7 @@
 """Lists the attempts of a job or message: the failed ones, followed by the running or final one.
 
-Terms:
-- report: what a worker reported about an attempt, such as its number and timing.
-- `rejected`: the kind of a row in `mqlite_failures`. It is 0 for a failure, 1 for a rejection
-  (which dead-letters the message), and one of `OUTCOMES` for a start that did not count as an
-  attempt.
-- `lease_until`: above 0 if a job was canceled while running.
-- `seq`: the sequence number of a job's message, which is also the key of the job's row.
+A *report* is what a worker reported about an attempt, such as its number and timing. A job and its
+message share one sequence number, `seq`.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. `start()` runs another operation within the current transaction.
@@ -49,6 +44,9 @@ SELECT_FAILURES: Final = Sql.no_lock("""
            traceback
       FROM mqlite_failures WHERE seq = ? ORDER BY id
 """)
+"""Selects a message's history, oldest first. The `rejected` column is the kind of the row: 0 for a
+failure, 1 for a rejection (which dead-letters the message), and a key of `OUTCOMES` for a start
+that did not count as an attempt. The `attempt` column is the worker's report as JSON."""
 
 
 class _Timeline:
@@ -56,8 +54,9 @@ class _Timeline:
     message's delivery or failure count."""
 
     def __init__(self, queue: Queue | None, of_task: bool, reported_max: int) -> None:
-        """With `of_task`, the queue's delivery limit is ignored: a task has its own maximum number
-        of attempts, which is known only from its workers' reports."""
+        """`reported_max` is the maximum number of attempts that a worker reported, or 0 if none
+        did. The queue's delivery limit is the fallback, except with `of_task`: a job that runs a
+        task has the task's own maximum, which only the workers know."""
         self.attempts: list[JobAttempt] = []
         self._by_failures = queue is not None and queue.config.max_counts == "failures"
         self._max_attempts = reported_max or (
@@ -76,8 +75,9 @@ class _Timeline:
         it."""
         self._max_attempts = report.max_attempts or self._max_attempts
         number = report.number or (failures + 1 if self._by_failures else deliveries)
-        # A task rejects its last attempt, so a "failed" one is always followed by another. After a
-        # crash, a job may get more attempts than its maximum; no maximum is shown for those.
+        # When a task's last attempt fails, the worker rejects the message. So the outcome "failed"
+        # means that another attempt follows. After a crash, a job may get more attempts than its
+        # maximum. If this attempt or the next exceeds the maximum, we show 0, meaning no maximum.
         has_next_attempt = bool(report.max_attempts) and outcome == "failed"
         attempt = JobAttempt(
             number=number,
@@ -128,31 +128,37 @@ def attempts(
         )
     ]
     max_attempts = next((report.max_attempts for report in reports if report.max_attempts), 0)
-    # A job with a subject may belong to a task, because a task stores its name there. If any worker
-    # has reported an attempt, that report decides instead.
+    # A job with a subject may belong to a task, because a task stores its name there. We need this
+    # guess only if no worker has reported an attempt, because a report carries the task's maximum.
     maybe_task = any(row[2] for row in jobs) and not any(report.worker for report in reports)
     timeline, failures, last_rejection = _Timeline(queue, maybe_task, max_attempts), 0, None
     # First the recorded failures, then the job's final attempt or else the message's current state.
     # `jobs` and `messages` have at most one row each.
-    for rejected, deliveries, failures, at, timing, *error_fields in failure_rows:
-        if rejected in OUTCOMES:
+    for kind, deliveries, failures, at, report_json, *error_fields in failure_rows:
+        if kind in OUTCOMES:
             if uncounted:
-                report = failure_history.report_from_json(timing)
-                timeline.add(
-                    OUTCOMES[rejected], deliveries, failures, at, report
-                ).error = error_fields[0]
+                report = failure_history.report_from_json(report_json)
+                timeline.add(OUTCOMES[kind], deliveries, failures, at, report).error = error_fields[
+                    0
+                ]
             continue
-        outcome: AttemptOutcome = "rejected" if rejected else "failed"
-        last_rejection = error_fields[0] if rejected else None
-        failures_before = failures if rejected else failures - 1
+        outcome: AttemptOutcome = "rejected" if kind else "failed"
+        last_rejection = error_fields[0] if kind else None
+        # A failure's row includes that failure in its count. A rejection does not raise the count.
+        failures_before = failures if kind else failures - 1
         attempt = timeline.add(
-            outcome, deliveries, failures_before, at, failure_history.report_from_json(timing)
+            outcome, deliveries, failures_before, at, failure_history.report_from_json(report_json)
         )
         attempt.error, attempt.error_type, attempt.location, attempt.traceback = error_fields
-    for _, _, _, phase, deliveries, at, lease_until, timing in jobs:
+    for _, _, _, phase, deliveries, at, lease_until, report_json in jobs:
+        # `lease_until` is above 0 only if the job was canceled while it was running.
         if phase == "completed" or (phase == "canceled" and lease_until):
-            failures = min(failures, deliveries - 1)  # a redrive resets the counts
-            timeline.add(phase, deliveries, failures, at, failure_history.report_from_json(timing))
+            # `failures` comes from the last history row. A redrive may have reset the message's
+            # counts since then, so cap it at the number of earlier deliveries.
+            failures = min(failures, deliveries - 1)
+            timeline.add(
+                phase, deliveries, failures, at, failure_history.report_from_json(report_json)
+            )
             return timeline.attempts
     for state, deliveries, failures, at, reason, description in messages:
         if state == "locked" and queue is not None:
@@ -168,7 +174,8 @@ def attempts(
             timeline.add("completed", deliveries, failures, at, AttemptReport())
         elif reason not in _NO_REJECTION:
             error = f"{reason}: {description}" if description else reason
-            # The message was rejected without a report, so the history has no row for it.
+            # A rejection without a report leaves no row in the history. Add this one, unless the
+            # history already ends with it.
             if failure_history.shortened(error) != last_rejection:
                 timeline.add("rejected", deliveries, failures, at, AttemptReport()).error = error
     return timeline.attempts

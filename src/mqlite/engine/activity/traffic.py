@@ -49,8 +49,11 @@ SELECT_FAILURES: Final = Sql.no_lock(f"""
          WHERE rejected IN (0, 1)) AS newest
      GROUP BY 1, 2
 """)
+"""`rejected` is 0 for a failure and 1 for a rejection; higher values mark runs that did not count
+as attempts. The queue id is 0 if neither the message nor its job still exists."""
 # Extracts the queue id from a completion's receipt, whose digest is the id, a space (parameter ?5)
-# and the lock token. The digests of other settlements are hashes of 16 bytes.
+# and the lock token. The digests of other settlements are hashes of 16 bytes, so
+# `length(digest) > 16` below selects the completions.
 _QUEUE_ID_CASES: Final = " ".join(
     f"WHEN substr(digest, {digits + 1}, 1) = ?5 THEN substr(digest, 1, {digits})"
     for digits in range(1, 13)
@@ -83,7 +86,9 @@ class TrafficPosition(NamedTuple):
 
     at: int
     seq: int
+    """The highest sequence number that has been counted."""
     failure_id: int
+    """The highest id in `mqlite_failures` that has been counted."""
     completed_then: Counter[int]
     """The completions in the millisecond `at` that were already counted, by queue id."""
     attempts: dict[task_history.TaskKey, tuple[int, int]]
@@ -103,6 +108,7 @@ def since(last: TrafficPosition | None, start: int, now: int) -> Steps[Traffic]:
     """Returns the traffic after the `last` reading. Without one, it returns the traffic since
     `start`, as far as its rows still exist."""
     last_seq, failure_id = (last.seq, last.failure_id) if last else (0, 0)
+    # A receipt stores only its expiry time, which is `LIFETIME_MS` after the completion.
     expiry_range = (last.at if last else start) + LIFETIME_MS, now + LIFETIME_MS
     # Receipts are read first, so that a message that is completed between two statements is not
     # counted twice.
@@ -115,13 +121,13 @@ def since(last: TrafficPosition | None, start: int, now: int) -> Steps[Traffic]:
     sent: ByMinute = defaultdict(Counter)
     completed: ByMinute = defaultdict(Counter)
     completed_now: Counter[int] = Counter()
-    for queue, minute, count, just_now, new_messages, seq in receipts:
-        if queue is not None and bytes(queue).isdigit():
-            queue_id, last_seq = int(bytes(queue)), max(last_seq, seq)
+    for queue_digits, minute, count, in_last_millisecond, unseen_messages, seq in receipts:
+        if queue_digits is not None and bytes(queue_digits).isdigit():
+            queue_id, last_seq = int(bytes(queue_digits)), max(last_seq, seq)
             completed[minute * MINUTE][queue_id] += count
-            completed_now[queue_id] += just_now
+            completed_now[queue_id] += in_last_millisecond
             # A plain message's send time is deleted with it, so use its completion time instead.
-            sent[minute * MINUTE][queue_id] += new_messages
+            sent[minute * MINUTE][queue_id] += unseen_messages
     if last:
         # The two readings overlap by one millisecond, so subtract what the last one counted there.
         completed[last.at - last.at % MINUTE] -= last.completed_then

@@ -1,12 +1,7 @@
 """Records job runs that end without counting as an attempt, such as a snooze or an interruption.
 
-They are stored in `mqlite_failures`, with a code above 1 in the `rejected` column (see `OUTCOMES`).
-Only `timeline` lists them.
-
-Terms:
-- `UNKNOWN_TASK`: how the reason begins if a worker returned a job because it does not know the
-  task.
-- `Lease`: a claimed message's sequence number and lock token.
+They are stored in `mqlite_failures`. Its `rejected` column is 0 for a failure and 1 for a
+rejection; these runs have the higher codes in `OUTCOMES`. Only `timeline` lists them.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -62,6 +57,7 @@ def recorded_with(
 ) -> Operation[T]:
     """Wraps an operation on these leases, so that it first records the reported run of each lease
     that is still held."""
+    # A lease is a pair of sequence number and lock token. Skip those without a report or a token.
     reported = {lease: report for lease, report in reports.items() if report and lease[1]}
     if not reported:
         return operation
@@ -82,8 +78,8 @@ def recorded_with(
 def _record(
     message_rows: list[Row], outcome: AttemptOutcome, reports: Mapping[Lease, AttemptReport]
 ) -> Steps[None]:
-    """Records the reported run for each row of `SELECT_WITH_LATEST_RECORD` whose lock token matches a lease in
-    `reports`."""
+    """Records the reported run for each row of `SELECT_WITH_LATEST_RECORD` whose lock token matches
+    a lease in `reports`."""
     now: int = yield NOW
     rows = []
     for seq, token, failures, deliveries, last_kind, last_reason, last_timing in message_rows:
@@ -91,6 +87,7 @@ def _record(
             continue
         reason = yield from failure_history.fit_to_disk(report.reason)
         timing = json.dumps(failure_history.timing(report))
+        # This prefix means that the worker returned the job because it does not know the task.
         if reason.startswith(UNKNOWN_TASK):
             if (last_reason or "").startswith(UNKNOWN_TASK) and last_kind == _CODES[outcome]:
                 # Keep only the first such record, from which the wait for a worker that knows the
@@ -101,6 +98,7 @@ def _record(
             # An interruption is reported with a renewal. That keeps the lease, so a retried request
             # gets here again and must not add a second record.
             continue
+        # The empty strings are the error type, location and traceback, which only failures have.
         rows.append((seq, failures, deliveries, now, reason, _CODES[outcome], timing, "", "", ""))
     if rows:
         yield Many(failure_history.INSERT_FAILURE, rows)

@@ -1,11 +1,7 @@
 """Records the heartbeats of workers, lists workers, and passes drain requests on to them.
 
-Terms:
-- drain: stop taking jobs, and finish the running ones. `drain` is an operator's request; `draining`
-  is what the worker reports of itself.
-- sample: a worker's statistics for one task. Samples come in numbered batches, and `counted` is the
-  last batch that was added.
-- `POSTPONED`: the time until which leases do not expire, because the database was locked.
+To *drain* is to stop taking jobs and finish the running ones. The `drain` column is an operator's
+request to do so; `draining` is what the worker reports of itself.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. `Last` marks the final statement, so that the store can commit with it.
@@ -63,8 +59,11 @@ DISOWN: Final = Sql.write("""
         SELECT 1 FROM mqlite_keys AS k
          WHERE k.id = mqlite_workers.key_id AND (k.revoked_at > 0 OR k.expires_at BETWEEN 1 AND ?2))
 """)
-"""Detaches a worker from its access key, if that key is revoked or has expired by the time `?2`."""
+"""Detaches a worker from its access key, if that key is revoked or has expired by the time `?2`. An
+`expires_at` of 0 means that the key never expires."""
 SET_COUNTED: Final = Sql.write("UPDATE mqlite_workers SET counted = ? WHERE worker_id = ?")
+"""Stores the number of the last batch of samples that was added for a worker. A sample is the
+worker's statistics for one task."""
 SELECT_WORKERS: Final = Sql.no_lock("""
     SELECT started_at, seen_at, drain | draining, report FROM mqlite_workers
      WHERE stopped = 0 AND seen_at > ? ORDER BY seen_at DESC LIMIT ?
@@ -103,6 +102,7 @@ def heartbeat(
         )
     yield REPEATABLE
     now: int = yield NOW
+    # `sent_at` and the jobs' start times come from the worker's clock, so convert them to ours.
     clock_skew = sent_at - now if sent_at else 0
     running = [
         replace(job, started_at_ms=min(max(job.started_at_ms - clock_skew, 0), now))
@@ -114,6 +114,7 @@ def heartbeat(
         raise MessageTooLarge(f"the report of a worker must be at most {_MAX_REPORT_BYTES} bytes")
     register = Statement(REGISTER, (worker.id, key_id, now, int(draining), int(stopped), report))
     if not (registered := (yield register if samples else Last(register))):
+        # The worker belongs to another credential. Detach it if that is no longer valid, and retry.
         yield Many(DISOWN, [(worker.id, now)])
         if not (registered := (yield register)):
             raise PermissionDenied(
@@ -132,11 +133,12 @@ def list_workers() -> Steps[list[WorkerInfo]]:
     now: int = yield NOW
     rows = yield Statement(SELECT_WORKERS, (now - REMOVED_AFTER_MS, MAX_WORKERS))
     # While the database is locked, workers cannot write heartbeats, so none is reported as dead.
+    # `POSTPONED` is the time until which leases do not expire because of such a lock.
     database_locked = (yield POSTPONED) > now
     workers = []
-    for started_at, seen_at, drain, text in rows:
-        state: WorkerState = "draining" if drain else "running"
-        report = msgspec.json.decode(text, type=WorkerReport)
+    for started_at, seen_at, is_draining, report_json in rows:
+        state: WorkerState = "draining" if is_draining else "running"
+        report = msgspec.json.decode(report_json, type=WorkerReport)
         if now - seen_at >= DEAD_AFTER_MS and not database_locked:
             state, report.problem = "dead", ""
         workers.append(

@@ -19,8 +19,8 @@ from mqlite.types.messages import STATES
 from mqlite.types.queues import QueueKind, QueueOverview
 
 PAGE: Final = 64
-"""How many queues one statement counts. A long read can switch to a new snapshot between two
-statements."""
+"""How many queues one statement counts. Between two statements, the store may move a long read on
+to a newer snapshot of the database."""
 
 COUNT_LOCKED: Final = Sql.no_lock("""
     SELECT l.queue_id, l.number, l.ends, m.enqueued_at FROM (
@@ -35,8 +35,8 @@ _OLDEST_ACTIVE: Final = ", ".join(
     for index_range, sql in browse.OLDEST.items()
     if index_range != "locked"
 )
-"""A select list with the candidates for the enqueue time of the oldest active message in the queue
-`q`."""
+"""A select list of subqueries, each of which gives the enqueue time of an active message that may
+be the oldest in the queue `q`. `_counts_from_rows` takes the earliest of them."""
 COUNT_PAGE: Final = Sql.no_lock(f"""
     SELECT q.id, q.name, q.kind, q.deleted_at, q.paused,
            (SELECT count(*) FROM mqlite_messages
@@ -141,11 +141,11 @@ def _count_all_queues() -> Steps[list[QueueCounts]]:
     after = 0
     while page := (yield Statement(COUNT_PAGE, (after, PAGE))):
         after = page[-1][0]
-        # Keyed by name, because a queue that is deleted and recreated between two snapshots appears
-        # twice.
+        # Keyed by name, because a queue that is deleted and recreated between two pages can appear
+        # twice. `row[1]` is the name, and `row[3]` is `deleted_at`.
         queues |= {
             row[1]: _counts_from_rows(row, locked.get(row[0])) for row in page if row[3] is None
-        }  # `deleted_at`
+        }
     return [queues[name] for name in sorted(queues)]
 
 

@@ -1,7 +1,7 @@
 """Creates, lists and revokes access keys, and looks up the permissions of a token.
 
-`settles=True` gives an operation the store's reserved capacity, so that a flood of sends cannot
-block it.
+Revoking and looking up are marked `settles=True`, although they settle no message. That lets them
+use the capacity that the store reserves for settlements, so a flood of sends cannot block them.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. `Last` marks the final statement, so that the store can commit with it.
@@ -103,6 +103,7 @@ def list_page(after_id: str, limit: int, sort: str) -> Steps[KeyPage]:
         raise InvalidArgument(f"limit must be 1 to {MAX_KEY_PAGE}, got {limit}")
     sort = sort or "id_asc"
     check_choice("sort", sort, KEY_SORTS)
+    # Read one extra row, to find out whether another page follows.
     if sort == "id_asc":
         rows = yield Statement(SELECT_KEYS_BY_ID, (after_id, limit + 1))
     elif after_id:
@@ -190,7 +191,8 @@ def _normalize_permissions(permissions: Sequence[str]) -> Permissions:
 
 
 def _parse_permissions(permissions: str) -> Permissions:
-    """Parses the stored, comma-separated permissions, which `_normalize_permissions` has already validated."""
+    """Parses the stored, comma-separated permissions, which `_normalize_permissions` has already
+    validated."""
     return tuple(name for name in PERMISSIONS if name in permissions.split(","))
 
 

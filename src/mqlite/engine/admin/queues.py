@@ -1,13 +1,11 @@
 """Creates, updates, pauses, deletes and lists queues.
 
-Terms:
-- `EXTENSION_SETTINGS`: the settings that older clients do not know, and must not reset.
-- generation: a queue's id as text. It changes if the queue is deleted and created again.
-- backing queue: the queue that holds the messages of a subscription.
+A queue of the kind "subscription" is a *backing queue*: it holds the messages of a subscription.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. `REPEATABLE` lets the store rerun an operation whose commit has an unknown
-outcome. `Changed` invalidates the cached queue or topic of a name.
+outcome. `Changed(name)` removes that name from the store's cache of queues and topics. `HeldBack`
+and `Gone` tell waiting receivers that their queue was paused or deleted.
 """
 
 from __future__ import annotations
@@ -62,6 +60,7 @@ UNLOCK: Final = Sql.write("""
     UPDATE mqlite_messages SET state = 'active', lock_token = NULL, locked_until = 0
      WHERE queue_id = ? AND state = 'locked'
 """)
+"""Ends the leases of all locked messages in a queue."""
 MARK_DELETED: Final = Sql.exclusive("UPDATE mqlite_queues SET deleted_at = ? WHERE id = ?")
 _COUNT_LIMIT: Final = 1000
 COUNT_UP_TO_LIMIT: Final = Sql.no_lock(
@@ -84,8 +83,9 @@ _HOW_TO_EMPTY: Final = {
 def merge_settings(settings: Mapping[str, Any], current: QueueConfig | None) -> QueueConfig:
     """Returns the configuration that results from applying `settings` to the `current` one.
 
-    A setting that is left out is reset to its default, except for the `EXTENSION_SETTINGS`, which
-    keep their values. Raises InvalidArgument naming the setting.
+    A setting that is left out is reset to its default. The `EXTENSION_SETTINGS` keep their values
+    instead, because older clients do not know them and must not reset them. Raises InvalidArgument
+    naming the setting.
     """
     merged = dict(settings)
     if current is not None:
@@ -194,7 +194,8 @@ def announce_pause(queue: Queue, paused: bool) -> Steps[None]:
 
 @operation()
 def delete_queue(name: str, expected: str, discard_messages: bool) -> Steps[None]:
-    """Deletes a plain queue, if its generation is still the `expected` one.
+    """Deletes a plain queue, if its generation is still the `expected` one. The generation is the
+    queue's id as a string, which changes if the queue is deleted and created again.
 
     Raises InvalidArgument (for a missing generation or a backing queue), NotFound, QueueChanged,
     QueueNotEmpty.

@@ -3,13 +3,12 @@
 A topic is `lasting` if it was created explicitly or was given a schedule. Any other topic was
 created by its first subscription, and is deleted with its last.
 
-A *subscriber* is a subscription that was created through the `/v1` API. A queue's *generation* is
-its id as text, which changes if it is deleted and created again.
+A *subscriber* is a subscription that was created through the `/v1` API.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. `REPEATABLE` lets the store rerun an operation whose commit has an unknown
-outcome. `Changed` invalidates the cached queue or topic of a name. `start()` runs another operation
-within the current transaction.
+outcome. `Resolve(name)` looks up a queue or topic through the store's cache, and `Changed(name)`
+removes it from that cache. `start()` runs another operation within the current transaction.
 """
 
 from __future__ import annotations
@@ -47,6 +46,7 @@ INSERT_TOPIC: Final = Sql.write("""
     INSERT INTO mqlite_topics (uuid, name, lasting, created_at) VALUES (?, ?, ?, ?)
         ON CONFLICT (name) DO UPDATE SET lasting = max(mqlite_topics.lasting, excluded.lasting)
 """)
+"""Inserts a topic. An existing topic can become `lasting` this way, but never loses that flag."""
 DELETE_TOPIC: Final = Sql.write("DELETE FROM mqlite_topics WHERE name = ?")
 DELETE_UNUSED_TOPIC: Final = Sql.write("""
     DELETE FROM mqlite_topics WHERE name = ? AND lasting = 0
@@ -67,6 +67,7 @@ DELETE_SUBSCRIPTION: Final = Sql.write("DELETE FROM mqlite_subscriptions WHERE q
 COUNT_UNFINISHED: Final = Sql.no_lock(f"""
     SELECT {count_sql("active")} + {count_sql("scheduled")} + {count_sql("deferred")}, {count_sql("locked")}
 """)
+"""Counts a queue's waiting (active, scheduled or deferred) messages, and its locked ones."""
 SELECT_SUBSCRIPTIONS: Final = Sql.no_lock("""
     SELECT s.topic, q.name, s.expr FROM mqlite_subscriptions AS s
       JOIN mqlite_queues AS q ON q.id = s.queue_id ORDER BY s.topic, q.name
@@ -85,7 +86,7 @@ def subscribe(topic: str, name: str, expr: str = "") -> Steps[None]:
     if topic == name:
         raise NameConflict("a subscription cannot have the name of its topic")
     compile_or_raise(expr)
-    check_text(expr, "expr")  # `compile_or_raise` accepts a blank filter of any length
+    check_text(expr, "expr")  # Checks the length, which compiling skips for a blank filter.
     yield REPEATABLE
     yield from ensure_topic(topic, lasting=False)
     queue: Queue | Topic | None = yield Resolve(name)
@@ -145,7 +146,8 @@ def _attach(queue: Queue, topic: str, expr: str) -> Steps[None]:
 @operation()
 def unsubscribe(topic: str, name: str, expected: str, discard_messages: bool) -> Steps[None]:
     """Removes a subscription and its backing queue, if the queue's generation is still the
-    `expected` one. A topic that is not `lasting` is deleted with its last subscription.
+    `expected` one. The generation is the queue's id as a string, which changes if the queue is
+    deleted and created again. A topic that is not `lasting` is deleted with its last subscription.
 
     Raises InvalidArgument, NotFound, QueueChanged, QueueNotEmpty.
     """

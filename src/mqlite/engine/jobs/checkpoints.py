@@ -1,23 +1,19 @@
 """Stores and lists the checkpoints of resumable jobs.
 
-A row of `mqlite_checkpoints` is a step's saved result, a wait (for a time, a signal or child jobs),
-or a signal that was sent to the job. `parking` starts waits, and `state/waits.py` ends them.
+A row of `mqlite_checkpoints` is one of these:
+- the saved result of a *step*, a part of a job that a later run can then skip;
+- a *wait* for a time, for a signal, or for child jobs (a *gather*);
+- a signal that was sent to the job.
 
-Terms:
-- step: a part of a job whose result is saved, so that a later run can skip it.
-- gather: a wait for child jobs.
-- parked: paused in a wait, whose id is in the job's `parked_in` column.
-- `fatal`: this checkpoint made the job's attempt fail, so a retry may reset or replace it.
-- `settle.FENCE`: the SQL condition that the caller holds the message's lease.
-- `forget_at`: when a finished job may be deleted. It is 0 while the job is unfinished.
-- follow-up: work that is recorded now and run after the commit; see `state/follow_ups.py`.
+A job that is paused in a wait is *parked*, and its `parked_in` column has the wait's id. `parking`
+starts waits, and `state/waits.py` ends them. A checkpoint is `fatal` if it made the job's attempt
+fail; a retry may then reset or replace it.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it.
-`REPEATABLE` lets the store rerun an operation whose commit has an unknown outcome. `IN_CALLER` is
-true inside an application's own PostgreSQL transaction, which may stay open for long and so must
-not lock rows that others need. In SQL, no-ops such as `+ 0` keep the planner from choosing a worse
-index.
+`engine/steps.py` (its `Steps` type is unrelated to a job's steps). `Last` marks the final
+statement, so that the store can commit with it. `REPEATABLE` lets the store rerun an operation
+whose commit has an unknown outcome. In SQL, no-ops such as `+ 0` keep the planner from choosing a
+worse index.
 """
 
 from __future__ import annotations
@@ -59,11 +55,13 @@ _SAVED_STATES: Final = {
     "wait": "timed_out",
     "gather": "failed",
 }
-"""The state that `save` stores for each kind of checkpoint."""
+"""The state that `save` stores for each kind of checkpoint. A worker saves a wait only to record
+that it timed out, and a gather only to record that it failed."""
 
 _SELECT_LEASED: Final = f"SELECT job_id, expires_at, {{}} FROM mqlite_messages WHERE {settle.FENCE}"
-"""Selects a leased message's job id and expiry time. The third column is a placeholder for an
-expression with a side effect."""
+"""Selects a message's job id and expiry time, if the worker still holds its lease (`settle.FENCE`).
+The third column is unused; `CHECK_LEASED` puts a `set_config` call there, which records the lease
+for a trigger."""
 LOCK_LEASED: Final = Sql.keep(_SELECT_LEASED.format("0"))
 """Checks the lease. Its row lock allows renewals, but stops the message from being claimed again
 before the commit."""
@@ -81,9 +79,12 @@ _SAVE: Final = """
      WHERE excluded.kind <> 'step'
     RETURNING id
 """
-"""Inserts or updates a checkpoint, and returns its id. A stored step is never overwritten. A worker
-saves a signal only to set or clear `fatal`. The value stays, because a sender may just have
-replaced it."""
+"""Inserts or updates a checkpoint, and returns its id. A stored step is never overwritten, and then
+no row is returned.
+
+A worker saves a signal only to change its `fatal` flag. The signal's stored value is left alone,
+because a sender may just have replaced it.
+"""
 SAVE: Final = Sql.write(_SAVE.format("VALUES (?, ?, ?, ?, ?, ?, ?)"))
 _IF_HELD: Final = f"""
     SELECT ?, ?, ?, ?, ?, ?, job_id FROM mqlite_messages
@@ -119,8 +120,8 @@ SELECT_JOB: Final = Sql.no_lock("""
            (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = j.job_id LIMIT 1)
       FROM mqlite_jobs AS j WHERE job_id = ?
 """)
-"""Selects the wait that an unfinished job was last parked in (otherwise 0), and the id of any one
-of its checkpoints."""
+"""Selects the id of the wait that the job was last parked in, and the id of any one of its
+checkpoints. The wait's id is 0 if the job has finished, which a nonzero `forget_at` shows."""
 _SIZES: Final = """
     SELECT id, coalesce(length(value), 0) FROM mqlite_checkpoints
      WHERE job_id = ? {} AND id + 0 > ? ORDER BY id + 0 LIMIT ?
@@ -170,18 +171,26 @@ def save(
         (kind, name, _SAVED_STATES[kind], now, int(fatal), value),
         (seq, queue.id, token, now),
     )
-    in_caller = yield IN_CALLER
+    # This is true inside an application's own PostgreSQL transaction, which may stay open for long
+    # and so must not lock rows that others need.
+    in_app_transaction = yield IN_CALLER
     # Try the fast path. It stores nothing if the lease is lost, the message has a time to live or
     # no job, or the step exists.
-    if not in_caller and (yield Last(Statement(SAVE_IF_HELD, (*row, *lease)))):
+    if not in_app_transaction and (yield Last(Statement(SAVE_IF_HELD, (*row, *lease)))):
         return True
-    if not (message_rows := (yield Statement(CHECK_LEASED if in_caller else LOCK_LEASED, lease))):
+    if not (
+        message_rows := (
+            yield Statement(CHECK_LEASED if in_app_transaction else LOCK_LEASED, lease)
+        )
+    ):
         raise settle.lock_lost(seq)
     [(job_id, expires_at, _)] = message_rows
     if not job_id:
         raise not_a_job(seq)
     stored = yield Statement(SAVE, (*row, job_id))
-    if expires_at and in_caller:
+    # Clear the time to live. That update locks the message, so an application's transaction leaves
+    # it to a follow-up, which runs after the commit.
+    if expires_at and in_app_transaction:
         yield from follow_ups.record("waits", [job_id])
     elif expires_at:
         yield Many(waits.CLEAR_TTL, [(json.dumps([seq]),)])
@@ -204,6 +213,7 @@ def signal(job_id: str, name: str, value: bytes | None, call_id: int) -> Steps[J
     if job.state == "completed" or not (
         (yield Statement(INSERT_SIGNAL, row)) or (yield Statement(REPLACE_SIGNAL, row))
     ):
+        # Nothing was stored. The signal is a duplicate if another request has already sent it.
         earlier = yield Statement(SELECT_SIGNAL, (job_id, name))
         job.duplicate = any(
             not call_id or earlier_call_id != call_id for (earlier_call_id,) in earlier
@@ -248,8 +258,8 @@ def list_steps(job_id: str, name: str, after: int, limit: int) -> Steps[StepPage
 
 
 def _step_from_row(row: Row, parked_in: int, now: int) -> JobStep:
-    """Builds a `JobStep` from a row of `SELECT_STEPS`. A wait stays "waiting" in the database after
-    it has ended well or the job has moved on, so its real state is derived."""
+    """Builds a `JobStep` from a row of `SELECT_STEPS`. The stored state of a wait remains "waiting"
+    even after the wait has succeeded or the job has moved on, so this derives the real state."""
     id_, kind, name, state, saved_at, due_at, children, fatal, value = row
     if state == "waiting" and kind == "sleep" and due_at <= now:
         state = "completed"

@@ -1,8 +1,7 @@
-"""Reads the arguments of jobs. They are the body of the job's message; when the job ends, their
-beginning is copied to the job's row.
+"""Reads the arguments of jobs.
 
-Terms:
-- `seq`: the sequence number of a job's message, which is also the key of the job's row.
+A job's arguments are the body of its message. When the job ends, the first bytes of the body are
+copied to the job's row. A job and its message share one sequence number, `seq`.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -42,8 +41,8 @@ def fill(job: Job, stored: bytes | None) -> None:
     """Sets the job's `arguments` from a value of `STORED_ARGUMENTS`."""
     if stored:
         job.arguments_cut = len(stored) > MAX_ARGUMENT_BYTES
-        # If the text was cut, the last argument (`final`) is False, which drops an incomplete last
-        # character.
+        # The cut may fall inside a character. Passing False for the decoder's third parameter,
+        # `final`, makes it drop that incomplete character.
         job.arguments, _ = codecs.utf_8_decode(
             stored[:MAX_ARGUMENT_BYTES], "backslashreplace", not job.arguments_cut
         )
@@ -64,8 +63,9 @@ def contain(job: Job, text: str) -> bool:
 
 @lru_cache(maxsize=8)
 def _spellings(text: str) -> set[str]:
-    """Returns the case-folded forms in which the text may appear in JSON. Escapes such as those of
-    accented letters differ by case, so several cases are escaped."""
+    """Returns the case-folded forms in which the search text may appear in JSON. A non-ASCII letter
+    has different escapes in upper and lower case, which case folding cannot unify. So we also
+    escape the text in lower case and in title case."""
     escaped = [
         json.dumps(text, ensure_ascii=False),
         *map(json.dumps, (text, text.lower(), text.title())),

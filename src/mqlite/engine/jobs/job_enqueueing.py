@@ -1,20 +1,13 @@
 """Enqueues jobs, with idempotent ids, unique keys and dependencies.
 
-Terms:
-- predecessor: a job named in another job's `after`. It is marked as `followed`, so that its end
-  starts or cancels the jobs after it.
-- workflow: a set of jobs connected by dependencies, which share a number.
-- failure handler (`if_failed`): a job that runs only if a predecessor failed.
-- stand-in: the existing job that is returned in place of a duplicate.
-- call id: identifies a request, so that its retry is not reported as a duplicate.
-- `seq`: the sequence number of a job's message, which is also the key of the job's row.
-- follow-up: work that is recorded now and run after the commit; see `state/follow_ups.py`.
+A job's *predecessors* are the jobs named in its `after`. Jobs that are connected in this way form a
+*workflow*. A *failure handler* (`if_failed`) runs only if one of its predecessors failed. A job and
+its message share one sequence number, `seq`.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. `REPEATABLE` lets the store rerun an operation whose commit has an unknown
 outcome. `IN_CALLER` is true inside an application's own PostgreSQL transaction, which may stay open
-for long and so must not lock rows that others need. `UNLOCKED` is true while the store tries an
-operation without the database's write lock.
+for long and so must not lock rows that others need.
 """
 
 from __future__ import annotations
@@ -84,26 +77,30 @@ MARK_FOLLOWED: Final = Sql.write("""
     UPDATE mqlite_jobs SET followed = 1 WHERE job_id IN (SELECT value FROM json_each(?))
     RETURNING job_id, phase, workflow, step
 """)
-"""Marks jobs as followed, which also locks them, and returns each id with its `_Position`."""
+"""Marks predecessors as `followed`, so that their end starts or cancels the jobs after them. This
+also locks them. It returns each id with its `_Position`."""
 KEEP_PREDECESSORS: Final = Sql.keep("""
     SELECT job_id, phase, workflow, step FROM mqlite_jobs
      WHERE job_id IN (SELECT value FROM json_each(?))
 """)
-"""Replaces `MARK_FOLLOWED` in an application's transaction, which must not take locks that would stop
-these jobs from ending."""
+"""Returns the same rows as `MARK_FOLLOWED`, but only protects the jobs from deletion. An
+application's transaction uses this instead, because it must not stop these jobs from ending."""
 INSERT_DEPENDENCY: Final = Sql.write("""
     INSERT INTO mqlite_dependencies (job_id, place, after_id) VALUES (?, ?, ?)
 """)
 
 
 class _Position(NamedTuple):
-    """A job's place in its workflow. `step` is its depth, and `waiting_for` counts the predecessors
-    that still block it."""
+    """A job's place in its workflow."""
 
     phase: str
+    """The job's own state, such as "open", "completed" or "failed"."""
     workflow: int
+    """The number that all jobs of the workflow share. A job on its own uses its sequence number."""
     step: int
+    """The job's depth: 0 without predecessors, otherwise one more than its deepest predecessor."""
     waiting_for: int = 0
+    """How many predecessors still block the job."""
 
 
 def enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int = 0) -> Operation[list[Job]]:
@@ -132,6 +129,8 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> Steps[list
         yield REPEATABLE
     else:
         jobs = [job if job.id else replace(job, id=new_uuid(now)) for job in jobs]
+    # The store first tries an `optimistic` operation without the database's write lock, and only
+    # then is `UNLOCKED` true. `enqueue` asks for that only for a single plain job.
     if (yield UNLOCKED):
         try:
             return [(yield from _append(jobs[0], now, call_id))]
@@ -144,6 +143,8 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> Steps[list
     queues: dict[str, Queue] = {}
     for name in dict.fromkeys(job.queue for job in with_new_ids):
         queues[name] = yield from existing_queue(name)
+    # Filter out the jobs whose unique key is taken. `stand_ins` maps the id of each such duplicate
+    # to the id of the job that is returned in its place.
     new_jobs, stand_ins, maybe_superseded = yield from unique_jobs.screen(with_new_ids, queues, now)
     yield from _insert(new_jobs, queues, now, call_id)
     yield from superseded.cancel_after_enqueue(maybe_superseded)
@@ -285,8 +286,8 @@ def _mark_predecessors(new_jobs: Sequence[OutJob]) -> Steps[dict[str, _Position]
 def _positions(
     new_jobs: Sequence[OutJob], seqs: Sequence[int], predecessors: Mapping[str, _Position]
 ) -> Steps[dict[str, _Position]]:
-    """Returns the positions of the new jobs and their stored `predecessors` by id, and merges the workflows that
-    the new jobs connect."""
+    """Returns the positions of the new jobs and their stored `predecessors` by id, and merges the
+    workflows that the new jobs connect."""
     if not any(job.after for job in new_jobs):
         return {job.id: _Position("open", seq, 0) for seq, job in zip(seqs, new_jobs, strict=True)}
     positions, union = {**predecessors}, workflows.WorkflowUnion()
@@ -299,6 +300,8 @@ def _positions(
             waiting_for = sum(each.phase not in unblocking_phases for each in own_predecessors)
         positions[job.id] = _Position("open", seq, step, waiting_for)
     stored_workflows = {each.workflow for each in predecessors.values()}
+    # Merging workflows renumbers their stored jobs, which locks them. If we may not or cannot take
+    # those locks, record a follow-up that merges the workflows after the commit.
     if (yield IN_CALLER) or not (yield from union.renumber(stored_workflows)):
         unlinked = [job.id for job in new_jobs if not predecessors.keys().isdisjoint(job.after)]
         yield from follow_ups.record("link", unlinked)

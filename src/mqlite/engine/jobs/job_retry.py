@@ -1,23 +1,14 @@
 """Retries failed jobs, and restores the steps that their failures canceled.
 
 A *step* is a job that was enqueued to run after other jobs, its predecessors. When a job fails, the
-steps after it are canceled, but their messages are kept; see `state/canceled_steps.py`.
+steps after it are canceled, but their messages are kept; see `state/canceled_steps.py`. To
+*redrive* a failed job is to make its dead letter active again. A job and its message share one
+sequence number, `seq`.
 
-Terms:
-- redrive: make a dead letter active again.
-- `former_key`: the unique key that a job gave up when it ended. The job that has a key now is its
-  *holder*.
-- failure handler (`if_failed`): a step that runs only if a predecessor failed.
-- `seq`: the sequence number of a job's message, which is also the key of the job's row.
-- `line`, `head`: a message's FIFO group, and whether it is first there, as it must be to be
-  claimed. A message without a group counts as a head; a strict queue is one group.
-- follow-up: work that is recorded now and run after the commit; see `state/follow_ups.py`.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction. After
-the commit, `Due` sets a maintenance timer and `Event` updates a metric. `start()` runs another
-operation within the current transaction. In SQL, no-ops such as `+ 0` keep the planner from
-choosing a worse index.
+A generator of type `Steps` (unrelated to the steps above) yields SQL to the store, which runs it
+and sends back the rows; see `engine/steps.py`. A `Plan` yields whole operations instead, each of
+which is one transaction. After the commit, `Due` sets a maintenance timer and `Event` updates a
+metric. `start()` runs another operation within the current transaction.
 """
 
 from __future__ import annotations
@@ -64,12 +55,16 @@ SELECT_FORMER_KEYS: Final = Sql.no_lock(f"""
     SELECT seq, queue_id, former_key FROM mqlite_jobs
      WHERE {_SEQ_IN_LIST} AND former_key <> '' AND debounce_key = ''
 """)
+"""Selects the unique keys that these jobs gave up when they ended, except for debounced jobs."""
 SELECT_HOLDER: Final = Sql.no_lock(
     "SELECT seq FROM mqlite_jobs WHERE queue_id = ?1 AND unique_key = ?2 AND unique_key <> ''"
 )
+"""Selects the job that holds a unique key now."""
 RETAKE_KEYS: Final = Sql.write(
     f"UPDATE mqlite_jobs SET unique_key = former_key WHERE {_SEQ_IN_LIST} AND forget_at + 0 = 0"
 )
+"""Gives jobs their unique keys back, if they are unfinished again (`forget_at` is 0). The `+ 0`
+keeps the planner from choosing a worse index."""
 _RESTORED_STATE: Final = "CASE WHEN visible_at > ? THEN 'scheduled' ELSE 'deferred' END"
 """SQL for the state of a restored message, given the current time."""
 RESTORE_MESSAGES: Final = Sql.write(f"""
@@ -84,7 +79,12 @@ RESTORE_MESSAGES: Final = Sql.write(f"""
     RETURNING state, visible_at
 """)
 """Copies kept messages back into their queue. Parameters: the queue id, the current time, whether
-the queue is strict (twice), and the sequence numbers."""
+the queue is strict (twice), and the sequence numbers.
+
+`line` names the message's FIFO group; a strict queue is the single group ''. Only a message with
+`head = 1` can be claimed. An ungrouped message gets 1. A grouped one gets 0, and
+`fifo.correct_heads` then marks the first message of each group.
+"""
 RESTORE_JOBS: Final = Sql.write(f"""
     UPDATE mqlite_jobs
        SET phase = (SELECT CASE WHEN m.state = 'scheduled' THEN 'open' ELSE 'blocked' END
@@ -109,8 +109,8 @@ def retry_job(job_id: str) -> Plan[Job]:
 
 @operation(optimistic=True)
 def settle_follow_ups() -> Steps[None]:
-    """Runs pending follow-ups. This must precede a retry, because a committed transaction may have
-    left steps to cancel or workflows to merge."""
+    """Runs pending follow-ups: work that earlier transactions recorded, to be run after their
+    commit. This must precede a retry, because that work may cancel steps or merge workflows."""
     yield from follow_up_runner.run_due(waits=True).start()
 
 
@@ -173,9 +173,9 @@ def _restore_dependents(jobs: dict[str, int]) -> Steps[Dependents]:
     """Restores the canceled steps that follow these jobs, as far as they can still run."""
     steps = yield from dependents.find_canceled_steps(jobs)
     seqs = [*{*jobs.values(), *(step.seq for step in steps)}]
-    # Keys and FIFO groups are locked first, because no predecessor may be locked while this waits
-    # for them.
-    keys = yield from _lock_former_keys(seqs)
+    # Lock unique keys and FIFO groups before predecessors. We may have to wait for these locks, and
+    # must not hold a predecessor's lock while we wait.
+    former_keys = yield from _lock_former_keys(seqs)
     queues = yield from _lock_groups(steps)
     phases: dict[str, str] = {}
     if ids_to_lock := {id_ for step in steps if step.kept for id_ in (step.id, *step.after)}:
@@ -183,7 +183,7 @@ def _restore_dependents(jobs: dict[str, int]) -> Steps[Dependents]:
         phases = {id_: phase for id_, phase, *_ in rows}
         # Read the steps again, because they may have changed before they were locked.
         steps = yield from dependents.find_canceled_steps(jobs)
-    chosen, key_holders = _choose_restorable(steps, phases, queues, keys, {*jobs.values()})
+    chosen, key_holders = _choose_restorable(steps, phases, queues, former_keys, {*jobs.values()})
     yield from _restore(chosen, queues)
     if key_holders:
         yield Many(RETAKE_KEYS, [(json.dumps(key_holders),)])
@@ -193,11 +193,11 @@ def _restore_dependents(jobs: dict[str, int]) -> Steps[Dependents]:
     return Dependents([*restored], still_canceled)
 
 
-_Key = tuple[int, str]
+_UniqueKey = tuple[int, str]
 """A queue's id and a unique key in it."""
 
 
-def _lock_former_keys(seqs: Sequence[int]) -> Steps[dict[int, _Key | None]]:
+def _lock_former_keys(seqs: Sequence[int]) -> Steps[dict[int, _UniqueKey | None]]:
     """Locks the unique keys that these jobs used to hold, and returns them by sequence number. The
     value is None if another job now holds the key."""
     rows = yield Statement(SELECT_FORMER_KEYS, (json.dumps(seqs),))
@@ -229,24 +229,34 @@ def _choose_restorable(
     steps: Sequence[CanceledStep],
     phases: dict[str, str],
     queues: dict[int, Queue],
-    keys: dict[int, _Key | None],
-    retried: set[int],
+    former_keys: dict[int, _UniqueKey | None],
+    retried_seqs: set[int],
 ) -> tuple[list[CanceledStep], list[int]]:
     """Returns the steps that can be restored, and the sequence numbers of the jobs that get their
-    unique keys back. `steps` is sorted by depth, so each step is decided after its predecessors.
-    `phases` has the phases of the steps and their predecessors by id, `keys` is the result of
-    `_lock_former_keys`, and `retried` has the sequence numbers of the jobs that the retry started from."""
-    holders: dict[_Key, int] = {}
-    for seq in sorted(retried - {step.seq for step in steps}):
-        if key := keys.get(seq):
+    unique keys back.
+
+    - `steps` is sorted by depth, so each step is decided after its predecessors.
+    - `phases` has the phases of the steps and their predecessors by id. A chosen step's phase is
+      updated in it, so that the steps after it can be chosen too.
+    - `former_keys` is the result of `_lock_former_keys`.
+    - `retried_seqs` identifies the jobs that the retry started from.
+    """
+    # Each free unique key goes to the first job that asks for it. The redriven jobs ask first.
+    holders: dict[_UniqueKey, int] = {}
+    for seq in sorted(retried_seqs - {step.seq for step in steps}):
+        if key := former_keys.get(seq):
             holders.setdefault(key, seq)
     chosen = []
     for step in steps:
         queue = queues.get(step.queue_id)
+        # Skip a step if its message or queue is gone, or the application has enqueued it anew. Also
+        # skip a step with a limit if its queue is now strict, because a strict queue allows no
+        # limits.
         if not step.kept or step.replaced or queue is None or (step.limit_key and queue.strict):
             continue
         predecessor_phases = {phases.get(id_, "deleted") for id_ in step.after}
         if step.if_failed:
+            # A failure handler needs a predecessor that has failed or still may fail.
             can_run = "deleted" not in predecessor_phases and not predecessor_phases <= {
                 "completed",
                 "canceled",
@@ -255,7 +265,7 @@ def _choose_restorable(
             can_run = predecessor_phases.isdisjoint(("failed", "canceled", "deleted"))
         if not can_run or step.id not in phases:
             continue
-        key = keys.get(step.seq)
+        key = former_keys.get(step.seq)
         has_key = key is not None and holders.setdefault(key, step.seq) == step.seq
         # A step's key contains a newline and a digest of its predecessors. So if another job holds
         # it, that job is an equal step, and runs instead. A step from version 0.2 has a plain key,

@@ -1,13 +1,9 @@
 """Lists and searches jobs, newest first.
 
-Each filter field has an index that yields a superset of the matching jobs. A search reads a window
-of the same size from each such index, and uses the window that reaches furthest back. So its cost
-depends on the most selective field.
-
-Terms:
-- `seq`: the sequence number of a job's message, which is also the key of the job's row.
-- workflow: a set of jobs connected by dependencies. `followed + step > 0` means that a job has a
-  follower or a predecessor; the index of workflows covers only such jobs.
+The filters by workflow, state and queue have indexes, each of which yields a superset of the
+matching jobs. A search reads a *window* from each such index: the next N sequence numbers (`seq`,
+which a job shares with its message). It then examines the window that reaches furthest back,
+because that index skips the most jobs. So the cost depends on the most selective filter.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. In SQL, no-ops such as `+seq` keep the planner from choosing a worse index.
@@ -34,7 +30,7 @@ from mqlite.types.jobs import DEFAULT_LISTED, JOB_STATES, MAX_LISTED, Job, JobPa
 
 MAX_EXAMINED: Final = 10_000
 _MAX_WINDOW: Final = 2_000
-"""The size to which the window grows."""
+"""A search starts with a window of about one page, and quadruples it up to this size."""
 _MESSAGE_STATES: Final = {
     "scheduled": "scheduled",
     "queued": "active",
@@ -49,6 +45,8 @@ SELECT_LATEST: Final = {
         f"SELECT seq FROM mqlite_jobs WHERE {condition} AND seq < ? ORDER BY seq DESC LIMIT ?"
     )
     for by, condition in {
+        # A workflow is a set of jobs connected by dependencies. Its index covers only jobs with a
+        # follower or a predecessor, so the query must repeat that condition.
         "workflow": "followed + step > 0"
         " AND workflow = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)",
         "id": "job_id = ?",
@@ -95,8 +93,8 @@ def find_jobs(wanted: JobFilter, before: int, limit: int) -> Steps[JobPage]:
     return (yield from _search(wanted, before, limit, MAX_EXAMINED))
 
 
-def _search(wanted: JobFilter, before: int, limit: int, max_examined: int) -> Steps[JobPage]:
-    """Reads windows of candidates below the sequence number `before` (0 for the newest), and
+def _search(wanted: JobFilter, before_seq: int, limit: int, max_examined: int) -> Steps[JobPage]:
+    """Reads windows of candidates below the sequence number `before_seq` (0 for the newest), and
     filters them. It stops when the page is full, `max_examined` is reached, or the byte budget for
     arguments is used up."""
     for field in ("queue", "workflow"):
@@ -105,8 +103,8 @@ def _search(wanted: JobFilter, before: int, limit: int, max_examined: int) -> St
     if wanted.state:
         check_choice("state", wanted.state, JOB_STATES)
     limit = min(limit, MAX_LISTED) if limit > 0 else DEFAULT_LISTED
-    page = JobPage(next_before_seq=before or MAX_INT64)
-    window, error = limit + 1, wanted.error.casefold()
+    page = JobPage(next_before_seq=before_seq or MAX_INT64)
+    window_size, error_substring = limit + 1, wanted.error.casefold()
     argument_bytes: dict[int, int] = {}
     budget = job_arguments.READ_BYTES
     while (
@@ -116,22 +114,28 @@ def _search(wanted: JobFilter, before: int, limit: int, max_examined: int) -> St
         and budget > 0
     ):
         seqs = yield from _candidates(
-            wanted, page.next_before_seq, window, narrow=page.examined > 0
+            wanted, page.next_before_seq, window_size, narrow=page.examined > 0
         )
         rows = yield Statement(SELECT_CANDIDATES, (json.dumps(seqs), wanted.queue, wanted.task))
         jobs = [job_from_row(row[1:]) for row in rows]
         argument_bytes |= {job.seq_number: row[0] for job, row in zip(jobs, rows, strict=True)}
-        jobs = [j for j in jobs if wanted.state in ("", j.state) and error in j.error.casefold()]
+        jobs = [
+            j
+            for j in jobs
+            if wanted.state in ("", j.state) and error_substring in j.error.casefold()
+        ]
         jobs.sort(key=lambda job: -job.seq_number)
-        page.next_before_seq = seqs[-1] if len(seqs) == window else 0
+        # A window that is not full is the last one, which 0 signals.
+        page.next_before_seq = seqs[-1] if len(seqs) == window_size else 0
         if wanted.arguments:
             loaded, budget = yield from _read_arguments(jobs, argument_bytes, budget)
+            # If the byte budget ran out, the next page continues after the last job loaded.
             if loaded < len(jobs):
                 page.next_before_seq = jobs[loaded - 1].seq_number
             jobs = [job for job in jobs[:loaded] if job_arguments.contain(job, wanted.arguments)]
         page.jobs += jobs
         page.examined += sum(seq >= page.next_before_seq for seq in seqs)
-        window = max(min(4 * window, _MAX_WINDOW), window)
+        window_size = max(min(4 * window_size, _MAX_WINDOW), window_size)
     if len(page.jobs) > limit:
         del page.jobs[limit:]
         page.next_before_seq = page.jobs[-1].seq_number
@@ -166,6 +170,7 @@ def _candidates(wanted: JobFilter, before: int, size: int, *, narrow: bool) -> S
     queue."""
     phase = "" if wanted.state in _MESSAGE_STATES else wanted.state
     lookups = {"workflow": wanted.workflow, "phase": phase, "queue": wanted.queue}
+    # Each source is a group of statements whose combined rows form one window.
     sources: list[tuple[Statement, ...]] = [
         (Statement(SELECT_LATEST[index_name], (key, before, size)),)
         for index_name, key in lookups.items()
@@ -200,4 +205,5 @@ def _candidates(wanted: JobFilter, before: int, size: int, *, narrow: bool) -> S
         if len(seqs) < size:
             return seqs
         windows.append(seqs)
+    # All windows are full, so choose the one that reaches furthest back.
     return min(windows, key=lambda seqs: seqs[-1])

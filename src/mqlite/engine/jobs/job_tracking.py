@@ -1,12 +1,8 @@
 """Reads the state and result of jobs, records progress, and cancels jobs.
 
-Terms:
-- step: a job that runs after other jobs. The `step` column is its depth, and 0 for other jobs.
-- `lease_until`: for a job that was canceled while running, when its lease would have ended.
-- `phase`: a job's own state. An "open" job is in the state of its message, a "blocked" one waits
-  for other jobs or a signal, and a "limited" one for a concurrency or rate limit.
-- `forget_at`: when a finished job may be deleted. It is 0 while the job is unfinished.
-- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+A job's `forget_at` column says when the finished job may be deleted, so `forget_at = 0` in SQL
+means that the job is unfinished. Its `step` column is its depth in a workflow, and is above 0 only
+if the job runs after other jobs.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. `Last` marks the final statement, so that the store can commit with it. `start()`
@@ -38,6 +34,8 @@ _STATE: Final = """
     CASE WHEN j.phase <> 'open' THEN j.phase WHEN m.state = 'active' THEN 'queued'
          WHEN m.state = 'locked' THEN 'running' ELSE m.state END
 """
+"""SQL for a job's public state. That is its `phase`, except in the phase "open", where the state of
+the job's message decides."""
 _FIELD_SQL: Final = {
     "id": "j.job_id",
     "queue": "j.queue_name",
@@ -68,7 +66,8 @@ SELECT_JOBS: Final = Sql.no_lock(f"""
 SELECT_PREDECESSORS: Final = Sql.no_lock(
     "SELECT after_id FROM mqlite_dependencies WHERE job_id = ? AND place >= 0 ORDER BY place"
 )
-"""Selects the ids of the jobs that a job runs after."""
+"""Selects the ids of the jobs that a job runs after. Dependencies with a negative `place` are its
+child jobs instead."""
 COUNT_CHILDREN: Final = Sql.no_lock("""
     SELECT count(*) FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE d.job_id = ? AND d.place < 0 AND a.forget_at + 0 = 0
@@ -79,6 +78,8 @@ SELECT_UNFINISHED: Final = Sql.for_update(f"""
      WHERE seq = (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = ? AND j.forget_at = 0)
        AND state <> 'dead_lettered'
 """)
+"""Locks the message of an unfinished job. The row has the columns from which `fifo.ref` builds a
+reference to the message, followed by the queue id."""
 LOCK_CANCELED: Final = Sql.write(
     "UPDATE mqlite_jobs SET former_key = '' WHERE seq = ? AND phase = 'canceled' RETURNING seq"
 )
@@ -86,6 +87,8 @@ LOCK_CANCELED: Final = Sql.write(
 SELECT_INTERRUPTED: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_jobs WHERE queue_id = ? AND lease_until > ? AND lease_until > 0
 """)
+"""Selects a queue's jobs that were canceled while running. Their `lease_until` is when their lease
+would have ended; it is 0 for all other jobs."""
 SELECT_INTERRUPTED_IN: Final = Sql.no_lock("""
     SELECT j.job_id FROM mqlite_queues AS q CROSS JOIN mqlite_jobs AS j ON j.queue_id = q.id
      WHERE q.name IN (SELECT value FROM json_each(?)) AND q.deleted_at IS NULL
@@ -127,7 +130,8 @@ def get_job(job_id: str, *, alone: bool = False) -> Steps[Job]:
     job_arguments.fill(job, arguments)
     if result is not None:
         job.result = msgspec.json.decode(result)
-    # The job is paused in a wait, so report how many children it is waiting for.
+    # A blocked job that waits for no predecessor is waiting for a signal or for child jobs. Report
+    # the number of its unfinished children.
     if job.state == "blocked" and not job.waiting_for:
         [(job.waiting_for,)] = yield Statement(COUNT_CHILDREN, (job_id,))
     if job.step:
@@ -137,8 +141,11 @@ def get_job(job_id: str, *, alone: bool = False) -> Steps[Job]:
 
 @operation(settles=True)
 def cancel_job(job_id: str, reason: str) -> Steps[Job]:
-    """Cancels a job, even a running one. A job that has already ended keeps its state, but if it is
-    a canceled step, a retry will no longer restore it. Raises InvalidArgument, NotFound."""
+    """Cancels a job, even a running one. Raises InvalidArgument, NotFound.
+
+    A job that has already ended keeps its state. But if it was canceled because a predecessor
+    failed, a retry of that predecessor will no longer restore it.
+    """
     check_name(job_id, "id")
     unfinished = yield Statement(SELECT_UNFINISHED, (job_id,))
     for row in unfinished:

@@ -1,15 +1,8 @@
 """Parks a running job: ends its lease, and makes it wait for a time, a signal or its child jobs.
 
-A *gather* is a wait for child jobs. `state/waits.py` explains how waits are stored and ended.
-
-A wait is a row of `mqlite_checkpoints`. It is `fatal` if its timeout, or a failed child, made the
-job fail.
-
-Terms:
-- `seq`: the sequence number of a job's message, which is also the key of the job's row.
-- receipt: the record of a settlement, by which a retry of the same request is recognized.
-- slot: a job's share of a concurrency or rate limit. Jobs with the same limit key compete for its
-  slots.
+A wait is a row of `mqlite_checkpoints`. Its `kind` is "sleep" (for a time), "wait" (for a signal)
+or "gather" (for child jobs). It is `fatal` if its timeout, or a failed child, made the job fail.
+`state/waits.py` explains how waits end. A job and its message share one sequence number, `seq`.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. `REPEATABLE` lets the store rerun an operation whose commit has an unknown
@@ -144,6 +137,8 @@ def _park(
     yield REPEATABLE
     queue = yield from settle.settlement_queue(queue_name, seq, token)
     now: int = yield NOW
+    # The digest is stored in a receipt at the end. If this request is a retry, `lock_leased` finds
+    # that receipt and returns None, and nothing is left to do.
     request_digest = receipts.digest(queue.id, seq, token, "parked", kind, name)
     if (row := (yield from settle.lock_leased(queue, seq, token, now, request_digest))) is None:
         return
@@ -151,6 +146,7 @@ def _park(
         raise checkpoints.not_a_job(seq)
     wait_id, due_at, is_over = 0, 0, True
     if kind:
+        # 0 means no deadline. An `after_ms` of 0 asks for that, except that a sleep then ends now.
         due_at = now + after_ms if after_ms or kind == "sleep" else 0
         inserted = yield Statement(INSERT_WAIT, (job_id, kind, name, now, due_at, len(children)))
         if inserted and children:
@@ -170,8 +166,8 @@ def clear_fatal_waits(ids: Collection[str]) -> Steps[dict[int, dict[str, int]]]:
     number}}`."""
     ids_json = json.dumps([*ids])
     for job_id, name, saved_at, value in (yield Statement(CLEAR_TIMEOUTS, (ids_json,))):
-        # `value` counts the wait's timeouts. Store the earlier ones again, which the task has
-        # handled.
+        # `value` counts the wait's timeouts, and only the last one made the job fail. The task
+        # handled the earlier ones, so store the deleted row again with their number.
         if value and (handled := _timeouts_in(value) - 1) > 0:
             row = ("wait", name, "timed_out", saved_at, 0, b"%d" % handled, job_id)
             yield Statement(checkpoints.SAVE, row)
@@ -185,6 +181,7 @@ def clear_fatal_waits(ids: Collection[str]) -> Steps[dict[int, dict[str, int]]]:
 
 
 def _timeouts_in(value: bytes) -> int:
+    """Returns the number of timeouts in a wait's `value`. Any JSON but an integer counts as one."""
     count = json.loads(value)
     return count if isinstance(count, int) else 1
 
@@ -192,8 +189,8 @@ def _timeouts_in(value: bytes) -> int:
 def _suspend(queue: Queue, seq: int, wait_id: int, due_at: int, now: int) -> Steps[None]:
     """Schedules the job's message for the wait's deadline, or defers it if there is none."""
     limit_keys = yield Statement(PARK_JOB, (wait_id, "open" if due_at else "blocked", seq))
-    # The slot is freed before the delivery count is decremented below, so that this run counts
-    # toward a rate limit.
+    # Free the job's slot, its share of a concurrency or rate limit. This must happen before
+    # `PARK_MESSAGE` decrements the delivery count, so that this run counts toward a rate limit.
     yield from job_limits.vacate(dict(limit_keys))
     yield Many(PARK_MESSAGE, [("scheduled" if due_at else "deferred", due_at or now, seq)])
     yield from superseded.cancel_if_superseded([seq])
@@ -208,9 +205,9 @@ def _enqueue_children(
     children: list[Job] = yield from job_enqueueing.enqueue(requested, max_bytes).start()
     yield from _refuse_deadlock(parent_id, requested, children)
     # A duplicate is an existing job that this parent did not create, so it gets no `parent_id`.
-    for owner, duplicate in ((parent_id, False), ("", True)):
+    for new_parent_id, duplicate in ((parent_id, False), ("", True)):
         if ids := [child.id for child in children if child.duplicate == duplicate]:
-            yield Many(ADOPT, [(owner, json.dumps(ids))])
+            yield Many(ADOPT, [(new_parent_id, json.dumps(ids))])
     places = enumerate(children, waits.first_place(gather_id))
     rows = [(parent_id, place, child.id) for place, child in places]
     yield Many(job_enqueueing.INSERT_DEPENDENCY, rows)
