@@ -1,8 +1,8 @@
-"""Several processes on one file: this checkout and another revision, in turns.
+"""Several processes on one file: this checkout, and in turns with it a REVISION if one is given.
 
-    python -m bench.processes REVISION [--rounds 5] [--seconds 2] [--only WORD]
+    python -m bench.processes [REVISION] [--rounds 5] [--seconds 2] [--only WORD]
 
-Needs git. All send single messages of 200 bytes to a new file (WAL, NORMAL). The neighbour opens the
+A revision needs git. All send single messages of 200 bytes to a new file (WAL, NORMAL). The neighbour opens the
 file first. An idle one is a receiver that waits on another queue.
 """
 
@@ -165,7 +165,18 @@ CASES = (
 )
 
 
+def measure_checkout(case: Case, rounds: int, seconds: float) -> Result:
+    runs = [run(ROOT / "src", seconds, *case.work) for _ in range(rounds)]
+    middle = max if case.figure == "longest_ms" else statistics.median
+    figure = middle([getattr(each, case.figure) for each in runs])
+    rate, errors = statistics.median(each.rate for each in runs), sum(each.errors for each in runs)
+    value = f"{case.figure} {figure:,.2f}; {rate:,.0f}/s; {errors} errors"
+    return Result(case.name, value, "no errors", not errors)
+
+
 def measure(revision: str, rounds: int, seconds: float, only: str = "") -> list[Result]:
+    if not revision:
+        return [measure_checkout(case, rounds, seconds) for case in CASES if only in case.name]
     results = []
     with source_of(revision) as theirs:
         for case in (each for each in CASES if only in each.name):
@@ -192,7 +203,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("revision")
+    parser.add_argument("revision", nargs="?", default="")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=2)
     parser.add_argument("--only", default="", help="the cases whose name contains this")

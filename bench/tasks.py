@@ -1,9 +1,9 @@
-"""Tasks through `mqlite worker` of this checkout and of another revision, in turns: processor time at a low
-rate, the time from enqueue to result, and tasks that wait as a share of their ideal rate.
+"""Tasks through `mqlite worker` in this checkout: processor time at a low rate, the time from enqueue to
+result, and tasks that wait as a share of their ideal rate. A REVISION is measured too, in turns.
 
-    python -m bench.tasks REVISION [--rounds 3] [--url URL] [--only WORD]
+    python -m bench.tasks [REVISION] [--rounds 3] [--url URL] [--only WORD]
 
-Needs git. Without `--url` each run has a new file; with a PostgreSQL URL it has a new schema.
+A revision needs git. Without `--url` each run has a new file; with a PostgreSQL URL it has a new schema.
 """
 
 from __future__ import annotations
@@ -113,8 +113,14 @@ def run(source: Path, url: str, concurrency: int, shape: str) -> float:
 
 def measure(revision: str, rounds: int, url: str, only: str) -> list[Result]:
     results = []
+    names = [name for name in SHAPES if only in name]
+    if not revision:
+        for name in names:
+            figure = statistics.median(run(ROOT / "src", url, *SHAPES[name]) for _ in range(rounds))
+            results.append(Result(name, f"{figure:,.2f}", "", True))
+        return results
     with source_of(revision) as theirs:
-        for name in [name for name in SHAPES if only in name]:
+        for name in names:
             pairs = [
                 [run(source, url, *SHAPES[name]) for source in (ROOT / "src", theirs)]
                 for _ in range(rounds)
@@ -130,7 +136,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("revision")
+    parser.add_argument("revision", nargs="?", default="")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--url", default="")
     parser.add_argument("--only", default="", help="run the shapes whose name has this word")
