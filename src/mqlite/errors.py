@@ -1,7 +1,9 @@
 """The exceptions of mqlite, with one class for each kind of failure.
 
-In-process queues and HTTP clients raise the same classes, so error handling written for one works
-with the other. A class's `code` is the broker's error code, and `status` its HTTP status.
+The handle that `mqlite.open` returns and the HTTP clients raise the same classes, so error handling
+written for one works with the other.
+
+A class's `code` is the broker's error code, and `status` its HTTP status.
 """
 
 from __future__ import annotations
@@ -166,14 +168,14 @@ class MessageTooLarge(MqliteError):
 
 
 class Canceled(MqliteError):
-    """The caller disconnected before the operation started; nothing was written."""
+    """The client disconnected before the operation started; nothing was written."""
 
     code = "canceled"
     status = 499
 
 
 class Unavailable(MqliteError):
-    """The queue cannot run the operation now; nothing was written.
+    """mqlite cannot run the operation now; nothing was written.
 
     `reason` is `overloaded`, `database_locked`, `open_transaction`, `database_gone`, `disk_full`,
     `read_only`, `storage` or `closing`. A client can also report `unreachable` or `unspecified`.
@@ -191,7 +193,7 @@ class Unavailable(MqliteError):
 
 
 class Closed(Unavailable):
-    """The queue is closed or closing and takes no new work."""
+    """The handle is closed or closing, and takes no new work."""
 
     def __init__(self, message: str = "this queue is closed") -> None:
         super().__init__(message, reason="closing")
@@ -206,7 +208,7 @@ class OutcomeUnknown(MqliteError):
 
 
 class DatabaseLocked(MqliteError):
-    """Another process has this database file open exclusively, or has it open under another
+    """Another process has this database file open exclusively, or has it open under another file
     name."""
 
     by_same_name = False
@@ -218,8 +220,8 @@ class SchemaMismatch(MqliteError):
 
 
 class InTransaction(MqliteError):
-    """The calling context has an open transaction on this queue, and the call is not
-    made through it."""
+    """The calling context has an open transaction on this handle, and the call is not made through
+    that transaction."""
 
 
 class TransactionClosed(MqliteError):
@@ -227,16 +229,17 @@ class TransactionClosed(MqliteError):
 
 
 class TransactionNotWritable(MqliteError):
-    """The caller's transaction cannot write, or can no longer write."""
+    """The application's transaction cannot write, or can no longer write."""
 
 
 class TransactionConflict(MqliteError):
-    """The caller's transaction hit a deadlock or lock timeout: roll back and retry all of it."""
+    """The application's transaction hit a deadlock or lock timeout: roll back and retry all of
+    it."""
 
 
 class WrongProcess(MqliteError):
-    """An in-memory queue, open transaction or receiver was inherited through a fork. Create a new
-    one in the child."""
+    """An in-memory database, open transaction or receiver was inherited through a fork. Create a
+    new one in the child."""
 
     def __init__(
         self,

@@ -30,7 +30,8 @@ after base64 encoding."""
 
 
 def octets(column: str) -> str:
-    """SQL for the size of a text or blob in bytes. `octet_length` needs SQLite 3.43."""
+    """Returns SQL for the size of a text or blob in bytes. It does not use `octet_length`, which
+    SQLite lacks before version 3.43."""
     return f"length(CAST({column} AS BLOB))"
 
 
@@ -60,8 +61,8 @@ def size_of(message: OutMessage | MessageData) -> int:
 
 def metadata_length(message: OutMessage) -> int:
     """Returns the number of characters in a message's text fields and properties, as a quick
-    estimate for sends. Encoded as JSON, they take at most six bytes per character, plus six per
-    property."""
+    estimate for sends. The count also bounds their size as JSON, which is at most six bytes per
+    character, plus six bytes per property."""
     m = message
     length = len(
         m.message_id + m.group_id + m.subject + m.correlation_id + m.reply_to + m.content_type
@@ -78,8 +79,9 @@ def listed_size_of(message: MessageData) -> int:
 
 
 def _properties_bytes(properties: dict[str, str]) -> int:
-    """Returns the size of the properties as JSON, or only a lower bound if they are over the limit.
-    Many keys may share one large value, so encoding them could exhaust memory."""
+    """Returns the size of the properties as JSON. If their characters alone exceed the limit, it
+    returns that count without encoding them. Many properties may refer to one large string, so
+    encoding them could exhaust memory."""
     characters = sum(map(len, properties)) + sum(map(len, properties.values()))
     if characters > MAX_PROPERTIES_BYTES:
         return characters
@@ -93,8 +95,8 @@ def check_text(text: str, field: str) -> None:
 
 
 def check_metadata(message: OutMessage, place: str) -> None:
-    """Raises MessageTooLarge for an oversized text field or properties. `place` is prefixed to the
-    field's name in the error."""
+    """Raises MessageTooLarge for an oversized text field or properties. `place` says where the
+    message is in the request, and is prefixed to the field's name in the error."""
     for field in MESSAGE_TEXTS:
         check_text(getattr(message, field), f"{place}{field}")
     if (number := len(message.properties)) > MAX_PROPERTIES:
@@ -115,8 +117,9 @@ def check_fan_out(deliveries: int) -> None:
 
 
 def page(rows: Sequence[Row], max_bytes: int = 0) -> tuple[int, int]:
-    """Returns how many of the rows, each a key and a size, fit into one response, and their total
-    size. The row that crosses the limit is included, so a page is never empty."""
+    """Returns how many of the rows fit into one response, and their total size. Each row is an id
+    and a size in bytes. A `max_bytes` of 0 means `RESPONSE_BODY_BYTES`. The row that crosses the
+    limit is included, so that even a very large row gets into a page."""
     max_bytes = max_bytes or RESPONSE_BODY_BYTES
     total = 0
     for count, (_, size) in enumerate(rows):

@@ -2,7 +2,7 @@
 
 SQLite and libSQL have one writer at a time, and run `Sql.text` unchanged. On PostgreSQL many
 transactions write concurrently, so each statement must declare how it protects the rows that it
-reads. It does so by its choice of `Sql` constructor; steps do not accept plain strings.
+reads. The choice of `Sql` constructor is that declaration, so stores accept no plain strings.
 docs/architecture.md explains why these locks are sufficient.
 """
 
@@ -24,11 +24,13 @@ transaction ends.
 Two kinds are taken only in the engine's own short transactions:
 
 - `engine`: the general kind.
-- `named`: the same, but the statement's JSON list holds complete lock names.
+- `named`: like `engine`, but each string in the statement's JSON list is a complete lock name,
+  which gets no prefix; see `LockKey.names`.
 
 The others are also taken in an application's transaction, which may stay open for long:
 
-- `key`, `unique` and `dedup` block only the writers of exactly that key.
+- `key` (the default), `unique` (for a job's unique key) and `dedup` (for a deduplication key) block
+  only the transactions that need the lock of exactly the same name.
 - `group_send` blocks other senders to a FIFO group, and also stops the engine from changing which
   message is first in it.
 """
@@ -38,8 +40,8 @@ class LockKey(msgspec.Struct, frozen=True):
     """Says which parameters of a statement form the name of its advisory lock.
 
     `parameters` has their indexes, from 0. For example, `LockKey((0, 1))` names the lock after the
-    first two. If `each` is set, it is the index of a JSON list, and one lock is taken for each text
-    in that list.
+    first two. If `each` is set, it is the index of a JSON list, and one lock is taken for each
+    string in that list. The other parameters then form the prefix of each lock's name.
     """
 
     parameters: tuple[int, ...]
@@ -47,8 +49,9 @@ class LockKey(msgspec.Struct, frozen=True):
     kind: LockKind = "key"
 
     def names(self, values: Sequence[Any]) -> list[str]:
-        """Returns the names of the locks, given the statement's parameters. They must stay the same
-        as in version 0.2, which may share the database."""
+        """Returns the names of the locks, given the statement's parameters. A process of version
+        0.2 may share the database, and excludes this one only if both use the same names, so the
+        format must not change."""
         name = "\n".join(str(values[index]) for index in self.parameters)
         if self.each is None:
             return [name]
@@ -126,8 +129,10 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
 
     @classmethod
     def advisory(cls, text: str, *, key: LockKey, postgres: str = "") -> Sql:
-        """A statement about rows that may not exist yet. The store takes an advisory lock in an
-        earlier statement, so that this statement's snapshot is newer than the lock."""
+        """A statement about rows that may not exist yet, and so cannot be locked themselves. The
+        store takes the advisory locks that `key` describes. It does that in a separate, earlier
+        statement, so that this statement sees everything that the previous holder of a lock has
+        committed."""
         return cls(text, "advisory", postgres, key)
 
     @classmethod

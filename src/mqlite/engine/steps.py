@@ -28,8 +28,8 @@ Stage = Literal["compile", "evaluate"]
 
 
 class _Step(msgspec.Struct, frozen=True, gc=False):
-    """The base of all steps. A struct is four times faster to create than a named tuple, and a send
-    creates five."""
+    """The base of all steps. Steps are structs because a struct is four times faster to create than
+    a named tuple, and each send creates five steps."""
 
 
 class _Effect(_Step, frozen=True, tag=True, array_like=True):
@@ -51,20 +51,20 @@ class Many(_Step, frozen=True):
 
 
 class Counted(_Step, frozen=True):
-    """Runs one SQL statement that changes rows. The result is their number. This avoids RETURNING,
-    which on SQLite takes longer than deleting the row."""
+    """Runs one SQL statement that changes rows. The result is the number of changed rows. This
+    avoids RETURNING, which on SQLite takes longer than deleting a row does."""
 
     sql: Sql
     params: Sequence[Any]
 
 
 class Recorded(_Step, frozen=True):
-    """Runs `record` and then the DELETE `sql`, with the same parameters. The result is the number
-    of rows deleted.
+    """Runs the statement `record` and then the DELETE statement `sql`, with the same parameters.
+    The result is the number of rows deleted.
 
     `record` writes a receipt for each row, by which a retry of the settlement is recognized. A
-    store may do both in one statement and commit it immediately, so the deleted rows must need no
-    further cleanup.
+    store may combine the two statements and commit immediately. So use this step only if the
+    deleted rows need no further cleanup.
     """
 
     sql: Sql
@@ -87,12 +87,17 @@ class Insert(_Step, frozen=True):
 
 class Append(_Step, frozen=True):
     """Writes one message, with its job if it has one, in a single statement. The result is its
-    sequence number. It may only be the last step of an operation that is `Unlocked`.
+    sequence number. An operation may yield this only as its last step, and only if its `Unlocked`
+    step returned true.
 
-    - `row`: the message's columns, including body and properties; see `send.OUTSIDE_LINES`.
+    - `row`: the values of the message's columns, including body and properties, in the order of the
+      placeholders in `send.OUTSIDE_LINES`.
     - `apart`: store the body and properties in a separate payload row.
     - `line`: the message's FIFO group. If the message is not first in it, the store drops the
-      `Ready` that the operation has yielded.
+      `Ready` that the operation has yielded, because the message cannot be claimed yet.
+    - `job_id`, `job_subject`, `job_retain_ms`: values for the job's row. `job_id` is "" if the
+      message has no job.
+    - `job_call_id`: identifies the enqueue request, so that a retry of it can be recognized.
     """
 
     row: Row
@@ -114,7 +119,7 @@ class Now(_Step, frozen=True):
 
 
 class Resolve(_Step, frozen=True):
-    """Looks up a name. The result is a `Queue`, a `Topic` or None."""
+    """Looks up a queue or topic by name. The result is a `Queue`, a `Topic` or None."""
 
     name: str
 
@@ -126,27 +131,30 @@ class QueueById(_Step, frozen=True):
 
 
 class Earliest(_Step, frozen=True):
-    """Gets the earliest time at which work of this kind can be due, from the store's memory. The
-    result is 0 if that is unknown without a query."""
+    """Gets the earliest time at which work of this `kind` (one of `DUE_KINDS`) can be due. The
+    store answers from memory, and the result is 0 if it would need a query to know."""
 
     kind: str
 
 
 class HasSpace(_Step, frozen=True):
-    """Checks whether a settlement can store `size` more bytes without using the disk reserve. The
-    result is a bool."""
+    """Checks whether a settlement can store `size` more bytes without using the *disk reserve*: the
+    last free space, which is kept so that consumers can still settle messages. The result is a
+    bool."""
 
     size: int
 
 
 class Unlocked(_Step, frozen=True):
     """Checks whether the operation is running without the database's write lock; see
-    `Operation.optimistic`. If it then needs the lock, the store runs it again."""
+    `Operation.optimistic`. If such an operation later needs the lock, the store runs the operation
+    again from the start, with the lock."""
 
 
 class Combines(_Step, frozen=True):
-    """Checks whether the store runs the `postgres` text of a statement. That text may combine
-    writes to several tables, for which other stores need further statements."""
+    """Checks whether the store runs the `Sql.postgres` text of statements. That text may write to
+    several tables at once. If the result is false, the operation must yield further statements for
+    those writes."""
 
 
 class InCaller(_Step, frozen=True):
@@ -200,22 +208,24 @@ class Gone(_Effect, frozen=True):
 
 
 class HeldBack(_Effect, frozen=True):
-    """Announces that a queue or its topic was paused. The store wakes its waiting receivers,
-    because a `/v1` claim on a paused queue must return immediately."""
+    """Announces that a queue or its topic was paused. The store wakes the queue's waiting
+    receivers, because a claim through the broker's `/v1` API must return immediately if the queue
+    is paused."""
 
     queue_id: int
 
 
 class Signal(_Effect, frozen=True):
-    """Wakes all callers that wait on a numbered channel. Each then checks again for its condition,
-    such as the end of a job."""
+    """Wakes all threads and tasks that wait on a numbered channel. Each then checks again for its
+    condition, such as the end of a job."""
 
     FIRST: ClassVar[int] = 2**32
-    """The first channel number."""
+    """The first channel number. A channel is this number plus a 32-bit value."""
     RARE: ClassVar[int] = 2**20
     """How many channels are set aside for rare signals."""
     FIRST_RARE: ClassVar[int] = 2 * FIRST - RARE
-    """Rare signals take the top of the 32-bit range in which the libSQL store records a signal."""
+    """The first channel for rare signals. They take the highest `RARE` of the 32-bit values, so
+    that they still fit into the 32 bits in which the libSQL store records a signal."""
 
     channel: int
 
@@ -261,9 +271,12 @@ class Unrouted(_Effect, frozen=True):
 class Last(_Step, frozen=True):
     """Marks a step as the operation's last statement; effects may still follow.
 
-    A remote store may then commit in the same round trip. If it is the operation's only write, a
-    group commit needs no savepoint, because a failed statement changes nothing. If the statement
-    changes no row, other steps may still follow, possibly in a new transaction.
+    This allows two optimizations. A remote store may commit in the same round trip as the
+    statement. And a store that commits several operations together needs no savepoint for an
+    operation whose only write is this statement, because a failed statement changes nothing.
+
+    As an exception, other steps may follow if the statement changed no row. They may then run in a
+    new transaction.
     """
 
     step: Statement | Many | Insert
@@ -333,22 +346,23 @@ class Merge(_Step, frozen=True):
 class Operation(msgspec.Struct, Generic[T], eq=False):
     """A bounded transaction that any store can run, and run again if necessary.
 
-    - `size`: its estimated bytes, which count against the store's budget for pending writes. Only
-      operations that add data have one.
-    - `settles`: it is a settlement or similar. Part of that budget is reserved for these, so that
-      sends cannot starve them.
+    - `start`: creates the operation's generator. The store calls it once for each try.
+    - `size`: the estimated bytes that the operation adds, or 0. They count against the store's
+      budget for pending writes.
+    - `settles`: it is a settlement or similar. Part of the budget for pending writes is reserved
+      for such operations, so that sends cannot starve them.
     - `reads`: it writes nothing.
     - `once`: it is a settlement that is not idempotent, so it is not retried after a lost response.
     - `merge`: how remote stores batch it with similar operations.
-    - `several`: it serves several callers. A store may raise Contended instead of making all of
-      them wait for a lock that only one needs.
+    - `several`: it does the work of several requests. A store may raise Contended instead of making
+      all of them wait for a lock that only one needs.
     - `brief`: it touches only a few rows, so an event loop's thread may run it.
     - `optimistic`: it often writes nothing, or only one insert. The SQLite store first runs it
       without the write lock, and again with the lock if it needs that.
-    - `no_wait`: its caller has other work to do. If an open transaction has locked its message or
-      key, it soon raises Unavailable with the reason `open_transaction`.
-    - `claims_from`: for a claim, its queue. The store takes the write lock immediately if that
-      queue is known to have messages.
+    - `no_wait`: the calling code has other work to do. If an open transaction holds a lock that the
+      operation needs, the operation soon raises Unavailable with the reason `open_transaction`.
+    - `claims_from`: for a claim, the name of its queue. The store takes the write lock immediately
+      if that queue is known to have messages.
     """
 
     name: str
@@ -404,14 +418,15 @@ def operation(
 
 
 class Pause(NamedTuple):
-    """Yielded by a plan to sleep for `ms` milliseconds. The result is None."""
+    """Yielded by a `Plan` to sleep for `ms` milliseconds. The result is None."""
 
     ms: int
 
 
 class Work(NamedTuple):
-    """Yielded by a plan to run a slow function outside any transaction, such as compiling a filter.
-    The result is its return value. It never blocks an event loop."""
+    """Yielded by a `Plan` to run a slow function outside any transaction, such as compiling a
+    filter. The result is the function's return value. The function is run so that it does not block
+    an event loop."""
 
     function: Callable[[], Any]
 

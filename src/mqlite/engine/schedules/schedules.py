@@ -1,9 +1,9 @@
 """Creates, changes and lists cron schedules.
 
-`runs` sends their messages.
+The module `runs` sends a schedule's message when the schedule is due.
 
-A schedule's *target* is the name of the queue or topic that it sends to. Its public `id` is a UUID
-that encodes the id of its row.
+A schedule's *target* is the name of the queue or topic that it sends to. The public
+`Schedule` has the target in its `queue` field, and its `id` is a UUID that encodes the row's id.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. After the commit, `Due` sets a maintenance timer.
@@ -38,11 +38,12 @@ from mqlite.types.schedules import (
     ScheduleConfig,
 )
 
-_CONFIG: Final = """
+_CONFIG_COLUMNS: Final = """
     name, cron, timezone, message, misfire_policy, misfire_grace_ms, overlap_policy, next_run_at,
     updated_at, clock_change, job
 """
-_COLUMNS: Final = f"id, target, version, paused, created_at, {_CONFIG}"
+"""The columns that both `create` and `update` write."""
+_COLUMNS: Final = f"id, target, version, paused, created_at, {_CONFIG_COLUMNS}"
 
 SELECT_SCHEDULE: Final = Sql.for_update(f"SELECT {_COLUMNS} FROM mqlite_schedules WHERE id = ?")
 SELECT_NAMED: Final = Sql.no_lock(
@@ -51,6 +52,7 @@ SELECT_NAMED: Final = Sql.no_lock(
 SELECT_NAMED_ANYWHERE: Final = Sql.no_lock(f"""
     SELECT {_COLUMNS} FROM mqlite_schedules WHERE name = ? ORDER BY target LIMIT 2
 """)
+"""Finds schedules by name in all targets. Two rows suffice to show that the name is ambiguous."""
 SELECT_SCHEDULES: Final = Sql.no_lock(
     f"SELECT {_COLUMNS} FROM mqlite_schedules ORDER BY target, name"
 )
@@ -58,6 +60,7 @@ SELECT_SIZES: Final = Sql.no_lock("""
     SELECT id, length(message) FROM mqlite_schedules
      WHERE (target, name) > (?, ?) ORDER BY target, name LIMIT ?
 """)
+"""Selects the ids and message sizes of the schedules that sort after the given target and name."""
 SELECT_SIZES_OF_TARGET: Final = Sql.no_lock("""
     SELECT id, length(message) FROM mqlite_schedules
      WHERE target = ? AND name > ? ORDER BY name LIMIT ?
@@ -67,12 +70,12 @@ SELECT_BY_IDS: Final = Sql.no_lock(f"""
      WHERE id IN (SELECT value FROM json_each(?)) ORDER BY target, name
 """)
 INSERT_SCHEDULE: Final = Sql.write(f"""
-    INSERT INTO mqlite_schedules (target, created_at, {_CONFIG})
+    INSERT INTO mqlite_schedules (target, created_at, {_CONFIG_COLUMNS})
     VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
 """)
 UPDATE_SCHEDULE: Final = Sql.write(f"""
     UPDATE mqlite_schedules
-       SET version = version + 1, ({_CONFIG}) = (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
+       SET version = version + 1, ({_CONFIG_COLUMNS}) = (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
      WHERE id = ?
 """)
 SET_PAUSED: Final = Sql.write("""
@@ -196,11 +199,12 @@ def list_of(target: str, after: str, limit: int) -> Steps[tuple[list[Schedule], 
 def _page(select: Sql, target: str, after: str, limit: int) -> Steps[tuple[list[Schedule], bool]]:
     """Returns a page of schedules, and whether there are more. `select` finds their ids and
     sizes."""
+    # Reading one extra row shows whether there are more.
     while sizes := (yield Statement(select, (target, after, limit + 1))):
         count, _ = page(sizes[:limit])
         ids = [id_ for id_, _ in sizes[:count]]
-        # If all these schedules were deleted in the meantime, try again, because callers take an
-        # empty page for the end of the listing.
+        # If all these schedules were deleted in the meantime, try again, because the calling code
+        # takes an empty page for the end of the listing.
         if rows := (yield Statement(SELECT_BY_IDS, (json.dumps(ids),))):
             return [from_row(row) for row in rows], len(ids) < len(sizes)
     return [], False
@@ -211,7 +215,7 @@ def find(ref: ScheduleRef) -> Steps[Schedule]:
     target, name, id_ = ref
     if id_:
         rows = yield Statement(SELECT_SCHEDULE, (number_of("schedule", id_),))
-        rows = [row for row in rows if target in ("", row[1])]
+        rows = [row for row in rows if target in ("", row[1])]  # `row[1]` is the row's target
     else:
         check_present(name, "name")
         if target:
@@ -258,7 +262,7 @@ def row_id(schedule: Schedule) -> int:
 
 
 def _config_values(config: ScheduleConfig, due: int, now: int) -> Row:
-    """Returns the values for the columns in `_CONFIG`."""
+    """Returns the values for the columns in `_CONFIG_COLUMNS`."""
     return (
         config.name,
         config.cron,
@@ -275,7 +279,8 @@ def _config_values(config: ScheduleConfig, due: int, now: int) -> Row:
 
 
 def due_after(config: ScheduleConfig, instant: int) -> int | None:
-    """Returns the schedule's first time after `instant`, or None. Raises InvalidArgument."""
+    """Returns the schedule's first run time after `instant`, or None if it finds none. Raises
+    InvalidArgument."""
     return Cron.parse(config.cron, config.timezone).after(
         instant, once=config.clock_change == "once"
     )

@@ -1,29 +1,23 @@
 """Decides which jobs get the slots of a concurrency or rate limit.
 
-Jobs with the same limit key share a number of *slots*, and a job needs one to run. A free slot goes
-to the best waiting job, by priority and then by age. That makes the job's message claimable, so an
-ordinary claim does no work for limits. Until the job starts, it can lose the slot in two ways:
+Jobs with the same limit key ("key" in this file) share a number of *slots*, and a job needs one to
+run. A job that lacks a slot is *waiting*: its phase is "limited", and its message is deferred. A
+free slot goes to the best waiting job, by priority and then by age. The job's message then becomes
+claimable, so an ordinary claim does no work for limits. Until the job starts, it can lose the slot
+in two ways:
 
-- A job of higher priority takes it as soon as that job is waiting.
-- A job in another queue takes it if a worker claims from that queue first. To allow this, the best
-  waiting job of each queue is a *standby*: its message is active but marked, and a claim that meets
-  the mark calls `standbys.take_over`. The jobs that hold the slots get the same mark, because the
-  worker may prefer a standby's queue.
+- A job of higher priority takes the slot as soon as that job is waiting.
+- A job in another queue takes the slot if a worker claims from that queue first. To allow this, the
+  best waiting job of each queue becomes a *standby*: its message is active, but is marked in the
+  `standby` column. A claim that meets the mark calls `standbys.take_over`. The jobs that hold the
+  slots get the same mark, so that a worker that prefers a standby's queue can move the slot there.
 
-Each function handles many keys together, by yielding tuples of statements that the PostgreSQL store
-merges into one.
-
-Terms:
-- key: a limit key. A `KeyState` holds what this transaction knows about one.
-- waiting job: a job in the phase "limited". Its message is deferred, unless it is a standby.
-- `sort_at`: a time that orders the messages of equal priority in a queue.
-- `seq`: the sequence number of a job's message, which is also the key of the job's row.
-- follow-up: work that is recorded now and run after the commit; see `state/follow_ups.py`.
+A job is identified by `seq`, the sequence number of its message.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `IN_CALLER` is true inside an application's own PostgreSQL transaction, which may
-stay open for long and so must not lock rows that others need. After the commit, `Ready` wakes
-receivers. In SQL, no-ops such as `|| ''` keep the planner from choosing a worse index.
+`engine/steps.py`. Each handles many keys together, by yielding tuples of statements that the
+PostgreSQL store merges into one. In SQL, no-ops such as `|| ''` keep the planner from choosing a
+worse index.
 """
 
 from __future__ import annotations
@@ -53,7 +47,8 @@ _WAITING_COLUMNS: Final = "seq, queue_id, priority, concurrency, rate, per_ms, m
 _FROM_WAITING: Final = "FROM mqlite_jobs WHERE limit_key = ?1 AND phase = 'limited'"
 """The waiting jobs of the key `?1`."""
 _IF_OCCUPIED: Final = "CASE WHEN seq IS NOT NULL THEN {} END"
-"""SQL for a column of a slot, or NULL if the slot's attempt has ended."""
+"""SQL for a column of a slot, or NULL if no job holds the slot. When an attempt ends, its slot's
+`seq` is cleared, but the row stays for as long as it counts toward a rate limit."""
 
 DELETE_EXPIRED_SLOTS: Final = Sql.advisory(
     """
@@ -61,7 +56,8 @@ DELETE_EXPIRED_SLOTS: Final = Sql.advisory(
     """,
     key=LockKey((), each=0, kind="named"),
 )
-"""Locks the keys in a JSON list, and deletes their slots that have expired by the given time."""
+"""Deletes the expired slots of some keys. Parameters: a JSON list of the keys, and the current
+time. On PostgreSQL, the `LockKey` makes the store first lock each key in that list."""
 SELECT_USAGE: Final = Sql.no_lock(f"""
     SELECT count(seq), count(*), min({_IF_OCCUPIED.format("priority")}),
            min({_IF_OCCUPIED.format("queue_id")}), max({_IF_OCCUPIED.format("queue_id")})
@@ -113,6 +109,8 @@ LOCK_WAITING: Final = Sql.skip_locked(f"""
     SELECT seq, state, sort_at, delivery_count FROM mqlite_messages
      WHERE {_SEQ_IN_LIST} AND state || '' IN ('deferred', 'active')
 """)
+"""Locks the given messages if they are deferred or active, whether or not their jobs have slots. It
+skips the messages that another transaction has locked."""
 SELECT_FRONT: Final = Sql.no_lock(f"""
     SELECT seq, sort_at, (SELECT j.limit_key FROM mqlite_jobs AS j WHERE j.seq = m.seq)
       FROM mqlite_messages AS m
@@ -120,7 +118,9 @@ SELECT_FRONT: Final = Sql.no_lock(f"""
      ORDER BY sort_at, seq LIMIT {_SEARCH_DEPTH}
 """)
 """Selects the first claimable messages of the queue `?1` with the priority `?2`, each with its
-job's limit key."""
+job's limit key. `sort_at` is a time that orders the messages of equal priority; it is 0 for
+messages that are ordered only by `seq`. `head = 1` means that no earlier message of a FIFO group
+blocks the message."""
 MOVE_AHEAD: Final = Sql.write(
     f"UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE {_SEQ_IN_LIST}"
 )
@@ -134,6 +134,8 @@ DEFER: Final = Sql.write(
     f"UPDATE mqlite_messages SET state = 'deferred', standby = 0 WHERE {_SEQ_IN_LIST}"
 )
 SET_PHASE: Final = Sql.write(f"UPDATE mqlite_jobs SET phase = ?, missed = ? WHERE {_SEQ_IN_LIST}")
+"""Parameters: the phase, the value of `WaitingJob.missed`, and the sequence numbers. The phase is
+"limited" for a waiting job, and "open" for a job that has its slot."""
 INSERT_SLOT: Final = Sql.write("""
     INSERT INTO mqlite_slots (limit_key, seq, per_ms, attempts, queue_id, priority, kept_until)
     VALUES (?, ?, ?, ?, ?, ?, ?)
@@ -177,7 +179,7 @@ class UnstartedJob(NamedTuple):
 
 class KeyState:
     """The slots of one key, and the best job that waits for one. It is built from a row of
-    `SELECT_USAGE` and a row of `SELECT_BEST`."""
+    `SELECT_USAGE` (`usage`) and a row of `SELECT_BEST` (`first`)."""
 
     def __init__(self, name: str, usage: Row, first: Row) -> None:
         self.name = name
@@ -187,11 +189,14 @@ class KeyState:
         """The number of slots that count toward a rate limit: those that jobs hold now, and those
         whose attempts ended within the period."""
         self.lowest_priority: int | None = usage[2]
+        """The lowest priority of the jobs that hold slots, or None if no job holds one."""
+        # Both rows end with a lowest and a highest queue id.
         self.spans_queues = len({*usage[3:], *first[-2:]} - {None}) > 1
         """Whether the key's slot holders and waiting jobs are in more than one queue."""
         self.best_waiting: WaitingJob | None = WaitingJob(*first[:-2])
+        """The next job to get a slot, or None once all waiting jobs got one or were skipped."""
         self.skipped: set[int] = set()
-        """The jobs that were skipped because another transaction has locked them."""
+        """The sequence numbers of the jobs whose messages this transaction could not lock."""
 
     def free_for(self, job: WaitingJob) -> int:
         """Returns how many slots are free, according to the limit that this job was enqueued
@@ -218,15 +223,19 @@ _KeysAndJobs = Sequence[tuple[KeyState, WaitingJob]]
 def admit(
     names: Iterable[str], in_place: Collection[int] = (), *, claiming: int = 0
 ) -> Steps[None]:
-    """Gives the slots of these keys to the jobs that should have them.
+    """Gives the slots of the keys with these names to the jobs that should have them.
 
-    `in_place` has the sequence numbers of jobs that have only just become ready, and so keep their
-    positions in their queues. `claiming` is the id of the queue that the caller is claiming from;
-    its jobs keep their slots.
+    `in_place` has the sequence numbers of jobs that have only just become ready. They keep their
+    positions in their queues, whereas `_entry_positions` moves the jobs that have waited.
+
+    If this runs as part of a claim, `claiming` is the id of the claim's queue; otherwise it is 0.
+    During a claim, no job loses its slot to a job of higher priority.
     """
     if not (sorted_names := sorted({*names})):
         return
     if (yield IN_CALLER):
+        # This is an application's own PostgreSQL transaction, which may stay open for long and so
+        # must not lock the keys. Record a follow-up, which does this work after the commit.
         yield from follow_ups.record("limit", sorted_names)
         return
     keys = yield from lock_keys(sorted_names)
@@ -235,6 +244,7 @@ def admit(
         yield from _fill_free_slots(displaced, in_place)
     multi_queue_keys = [key for key in keys if key.best_waiting and key.spans_queues]
     yield from _add_standbys(multi_queue_keys, in_place, claiming)
+    # Try again shortly for the keys that have a job whose message could not be locked.
     yield from follow_ups.retry("limit", [key.name for key in keys if key.skipped])
 
 
@@ -247,8 +257,8 @@ def lock_keys(names: Sequence[str]) -> Steps[list[KeyState]]:
     waiting = {name: rows[0] for name, rows in zip(names, best_jobs, strict=True) if rows}
     usages = yield from select_each(SELECT_USAGE, [(name,) for name in waiting])
     return [
-        KeyState(name, usage, first)
-        for (name, first), [usage] in zip(waiting.items(), usages, strict=True)
+        KeyState(name, usage, best)
+        for (name, best), [usage] in zip(waiting.items(), usages, strict=True)
     ]
 
 
@@ -271,6 +281,8 @@ def _fill_free_slots(keys: Sequence[KeyState], in_place: Collection[int]) -> Ste
         chosen: list[tuple[KeyState, WaitingJob]] = []
         for key, rows in zip(read_limits, row_lists, strict=True):
             jobs = [WaitingJob(*row) for row in rows if row[0] not in key.skipped]
+            # If the read reached its limit, more jobs may be waiting. Hold the last job back as
+            # `best_waiting`, so that the loop reads again if slots are still free.
             fitting = key.fitting(jobs[:-1] if len(rows) == read_limits[key] else jobs)
             chosen += [(key, job) for job in fitting]
             key.best_waiting = jobs[len(fitting)] if len(fitting) < len(jobs) else None
@@ -300,7 +312,11 @@ def _activate(
     chosen: _KeysAndJobs, in_place: Collection[int], *, standby: bool
 ) -> Steps[dict[int, int]]:
     """Makes the messages of these jobs active, except those that another transaction has locked.
-    Returns the delivery counts of the messages that it could lock, by sequence number."""
+    With `standby`, the messages get the standby mark; otherwise they lose it. For `in_place`, see
+    `admit`.
+
+    Returns the delivery counts of the messages that it could lock, by sequence number.
+    """
     if not chosen:
         return {}
     rows = yield Statement(LOCK_WAITING, (json.dumps([job.seq for _, job in chosen]),))
@@ -314,7 +330,7 @@ def _activate(
             continue
         state, sort_at = locked_messages[job.seq]
         if state == "active" and standby:
-            continue
+            continue  # the job is a standby already
         ready_by_queue[job.queue_id] += 1
         if state == "active" or job.seq in in_place:
             keep_position.append(job.seq)
@@ -330,6 +346,7 @@ def _activate(
             [(int(standby), minimum, json.dumps(seqs)) for minimum, seqs in by_sort_at.items()],
         )
     for queue_id, number in ready_by_queue.items():
+        # This wakes receivers after the commit.
         yield Ready(queue_id, number)
     return {seq: deliveries for seq, _, _, deliveries in rows}
 
@@ -343,8 +360,8 @@ def _entry_positions(
     minimum `sort_at` to the sequence numbers that get it.
 
     If these jobs kept their original positions, a key's backlog would delay all later jobs. If they
-    went to the end, each would wait for the whole queue. So they enter just ahead of the first job
-    without a limit that follows `_JOBS_AHEAD` other such jobs.
+    went to the end, each would wait for the whole queue. So they let `_JOBS_AHEAD` jobs without a
+    limit go first, and enter just ahead of the next such job. If there is none, they go to the end.
     """
     now: int = yield NOW
     by_sort_at: dict[int, list[int]] = defaultdict(list)
@@ -365,6 +382,7 @@ def _entry_positions(
                     for seq, sort_at, _ in front[: unlimited_indexes[_JOBS_AHEAD]]
                     if sort_at == entry_at
                 ]
+        # Iterating over `jobs` gives its sequence numbers.
         by_sort_at[entry_at] += jobs
     if tied_seqs:
         rows = yield Statement(LOCK_WAITING, (json.dumps(tied_seqs),))
@@ -421,6 +439,8 @@ def _displace(keys: Sequence[KeyState]) -> Steps[list[KeyState]]:
     losers = []
     for (key, jobs), rows in zip(unstarted.items(), row_lists, strict=True):
         waiting = (WaitingJob(*row) for row in rows if row[0] not in key.skipped)
+        # Pair the worst slot holder with the best waiting job, the second worst with the second
+        # best, and so on. A holder loses its slot if its challenger has a higher priority.
         pairs = zip(jobs, waiting, strict=False)
         losers += [(key, job) for job, challenger in pairs if challenger.priority > job.priority]
     return (yield from evict(losers, standby=False))
@@ -429,6 +449,7 @@ def _displace(keys: Sequence[KeyState]) -> Steps[list[KeyState]]:
 def best_of_queues(keys: Sequence[KeyState]) -> Steps[_KeysAndJobs]:
     """Returns the best waiting job of each queue, for each key."""
     best: list[tuple[KeyState, WaitingJob]] = []
+    # For each key, the highest queue id read so far. A key drops out when it has no further queue.
     last_queue_ids = dict.fromkeys(keys, 0)
     while last_queue_ids:
         row_lists = yield from select_each(
@@ -447,9 +468,12 @@ def best_of_queues(keys: Sequence[KeyState]) -> Steps[_KeysAndJobs]:
 def _add_standbys(
     keys: Sequence[KeyState], in_place: Collection[int], claiming: int
 ) -> Steps[None]:
-    """Makes each queue's best waiting job a standby, if it could use a slot that an unstarted job
-    in another queue holds. The holders of these keys are marked too, except in the `claiming`
-    queue."""
+    """Makes each queue's best waiting job a standby, if that job could use a slot that an unstarted
+    job in another queue holds.
+
+    If a key has such a standby, the unstarted jobs that hold its slots are marked too. Jobs in the
+    queue with the id `claiming` are not marked, because the current claim is about to take them.
+    """
     unstarted = {
         key: jobs for key, jobs in zip(keys, (yield from unstarted_jobs(keys)), strict=True) if jobs
     }
@@ -459,6 +483,7 @@ def _add_standbys(
     chosen = []
     for key, job in (yield from best_of_queues([*unstarted])):
         slots_in_other_queues = len(unstarted[key]) - holders_by_queue[key, job.queue_id]
+        # `free_for` is negative if more slots are in use than this job's own limit allows.
         if slots_in_other_queues and key.free_for(job) + slots_in_other_queues > 0:
             chosen.append((key, job))
     yield from _activate(chosen, in_place, standby=True)

@@ -1,16 +1,13 @@
 """Keeps the messages of the steps that a failure canceled, so that `job_retry` can restore them.
 
-A *step* is a job that was enqueued to run after other jobs. Its message is stored in
-`mqlite_finished` with the queue id 0. That protects its payload from the maintenance of every
-release, and no queue lists it or applies its retention to it.
+Here a *step* is a job that was enqueued to run after other jobs, its *predecessors*. A row of
+`mqlite_dependencies` with a `place` of 0 or more links the step (`job_id`) to a predecessor
+(`after_id`). A job and its message have the same sequence number, `seq`.
 
-Terms:
-- predecessor: a job that a step runs after. A row of `mqlite_dependencies` links the step
-  (`job_id`) to it (`after_id`), with a `place` of 0 or more.
-- `seq`: the sequence number of a job's message, which is also the key of the job's row.
-- payload: a separate row for a message's body and properties, if they are large or shared.
-- workflow: a set of jobs connected by dependencies. `followed + step > 0` means that a job has a
-  follower or a predecessor; the index of workflows covers only such jobs.
+A kept message is stored in `mqlite_finished` with the queue id 0, which belongs to no queue. So no
+queue lists the message or applies its retention to it. A large body is in a separate *payload* row.
+Every version of mqlite keeps the payloads that `mqlite_finished` refers to, so the body is safe
+even if an older version shares the database.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. In SQL, no-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse
@@ -68,7 +65,12 @@ SELECT_RETRYABLE: Final = Sql.no_lock("""
        AND 0 < (SELECT m.dead_lettered_at FROM mqlite_messages AS m WHERE m.seq = j.seq) LIMIT 1
 """)
 """Finds a job of the workflow that may yet be retried: one that has a dead letter, or that was
-redriven and may fail again."""
+redriven and may fail again. In both cases, its message's `dead_lettered_at` is above 0.
+
+A *workflow* is a set of jobs connected by dependencies. `followed + step > 0` means that a job has
+a follower or a predecessor. The index of workflows covers only such jobs, so the query needs that
+condition to use the index.
+"""
 SELECT_ORPHANS: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_finished AS f
      WHERE queue_id = 0 AND (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = f.seq) IS NULL LIMIT ?
@@ -88,6 +90,8 @@ def keep(seqs: Sequence[int]) -> Steps[None]:
         followers[predecessor].append(seq)
         if caused_by_failure:
             pending.append(seq)
+    # `pending` has the steps whose own predecessor failed or is kept. Keep these steps, and all the
+    # steps that come after them.
     to_keep = set()
     while pending:
         to_keep.add(seq := pending.pop())
@@ -119,8 +123,8 @@ def needed_for_retry(ids: Collection[str]) -> Steps[set[str]]:
 
 @operation()
 def drop_orphaned_steps() -> Steps[int]:
-    """Deletes a chunk of kept messages whose jobs were deleted by version 0.2, and returns how
-    many."""
+    """Deletes a chunk of kept messages whose jobs no longer exist, and returns how many. Version
+    0.2, which may share the database, deletes jobs without deleting their kept messages."""
     rows = yield Statement(SELECT_ORPHANS, (_CHUNK,))
     yield from drop([seq for (seq,) in rows])
     return len(rows)

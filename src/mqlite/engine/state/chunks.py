@@ -60,7 +60,9 @@ def count_that_fits(seqs: Sequence[int]) -> Steps[int]:
     handle. That is at least one, unless there are none."""
     if len(seqs) < 2 or not (yield _select_if_too_large(seqs)):
         return len(seqs)
-    count = 1  # Search upwards, because a large chunk is slow to measure.
+    # Double the count for as long as the chunk fits. The search starts small, because a large chunk
+    # is slow to measure.
+    count = 1
     while not (yield _select_if_too_large(seqs[: 2 * count])) and 2 * count < len(seqs):
         count *= 2
     return count

@@ -52,11 +52,13 @@ class Screened(msgspec.Struct):
     """The result of `screen` for one queue. Messages are identified by their index in the call."""
 
     new: list[int] = []
+    """The messages that must be stored."""
     known: dict[int, int] = {}
     """Maps each duplicate of an earlier send to the sequence number of the original."""
     repeats: dict[int, int] = {}
     """Maps each duplicate within the call to the index of the original."""
     conflicts: set[int] = set()
+    """The messages whose key was already used with another body."""
     keys: dict[int, tuple[str, bytes]] = {}
     """The key and body digest of the first acceptable message with each key, by index."""
 
@@ -71,7 +73,8 @@ def screen(
     screened = Screened()
     identities = {index: _identify(messages[index]) for index in indexes}
     keys = {key for key, _ in identities.values()}
-    # Up to migration 2, a long id was stored unchanged instead of as a digest, so look for both.
+    # The key of a long message id is a digest of that id. Rows that were written under schema
+    # version 2 or earlier have the id itself, so look for both forms.
     long_ids = {
         id_ for index in indexes if len(id_ := messages[index].message_id) > MAX_INDEXED_CHARS
     }
@@ -90,6 +93,7 @@ def screen(
             else:
                 screened.repeats[index] = first_index[key]
             continue
+        # The default makes an unknown key pass the comparison; its sequence number 0 is never used.
         stored_digest, stored_seq = stored.get(key, (digest, 0))
         if stored_digest != digest:
             screened.conflicts.add(index)

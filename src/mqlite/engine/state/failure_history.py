@@ -85,9 +85,10 @@ def failures(queue_name: str, seq: int) -> Steps[list[Failure]]:
 
 
 def shortened(text: str, max_bytes: int = MAX_ERROR_BYTES) -> str:
-    """Prepares a caller's text for storage. It replaces NUL, which PostgreSQL cannot store. A text
+    """Prepares text from outside for storage. It replaces NUL, which PostgreSQL cannot store. Text
     over `max_bytes` bytes of UTF-8 is cut at a character boundary, and marked as truncated."""
     text = text[: max_bytes + 1].replace("\0", "\ufffd")
+    # A character takes at most 4 bytes, so a short text need not be encoded to be measured.
     if len(text) * 4 <= max_bytes or len(text.encode()) <= max_bytes:
         return text
     return (
@@ -139,8 +140,8 @@ def record(
             for ref, deliveries in failed
         ],
     )
-    # A redriven message's failure count has restarted, so its history may be longer than that
-    # count.
+    # Trim the histories that may be too long. A redrive resets the failure count but keeps the
+    # history, so a message that has been a dead letter is trimmed whatever its count is.
     if to_trim := [
         (ref.seq, ref.seq, MAX_KEPT)
         for ref, _ in failed

@@ -8,9 +8,9 @@ A non-empty line has exactly one head: its message with the smallest sequence nu
 only exception is while a *follow-up* is pending, which is work that a transaction has recorded to
 be run after its commit; see `follow_ups`.
 
-On PostgreSQL, the `Sql.advisory` statements first lock each line. Their `LockKey` gives the indexes
-of the parameters that name the lock, which are the queue id and the line; `each` is the index of a
-JSON list of lines.
+On PostgreSQL, the store locks the affected lines before it runs an `Sql.advisory` statement. The
+`LockKey` says which parameters identify them: `(0, 1)` means that parameters 0 and 1 are the queue
+id and the line. With `each=1`, parameter 1 is a JSON list of lines, and each of them is locked.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. `IN_CALLER` is true inside an application's own PostgreSQL transaction, which may
@@ -44,11 +44,13 @@ _PG_PROMOTE: Final = """
         RETURNING seq AS place, state)
     SELECT state, name FROM first LEFT JOIN promoted USING (place)
 """
-"""The PostgreSQL text of `PROMOTE` and `PROMOTE_SEVERAL`. It finds each line's first message, locks
-it if it is not yet the head, and promotes it. Returns the message's state and the line.
+"""The PostgreSQL text of `PROMOTE` and `PROMOTE_SEVERAL`. It finds each line's first message. If
+that message is not yet the head, it locks and promotes the message, and returns the message's state
+and the line. `place` is only an alias for `seq`.
 
-The state is NULL if another transaction has locked the message. Waiting would be unsafe: that
-transaction may be waiting for our lock on the line, or may be an application's long transaction.
+The state is NULL if another transaction has locked the message. Waiting would be unsafe: the other
+transaction may be waiting for this one's lock on the line, or may be an application's long
+transaction.
 """
 PROMOTE: Final = Sql.advisory(
     """
@@ -60,8 +62,9 @@ PROMOTE: Final = Sql.advisory(
     key=LockKey((0, 1), kind="engine"),
     postgres=_PG_PROMOTE.format(lines="(SELECT $2::text)"),
 )
-"""Makes a line's first message its head, and returns its state if that changed anything. The second
-column only matches the PostgreSQL text. Parameters: the queue id and the line."""
+"""Makes a line's first message its head, and returns the message's state if that changed anything.
+The empty second column gives the rows the same shape as those of the PostgreSQL text. Parameters:
+the queue id and the line."""
 PROMOTE_SEVERAL: Final = Sql.advisory(
     """
     UPDATE mqlite_messages SET head = 1
@@ -96,8 +99,8 @@ DEMOTE: Final = Sql.advisory(
 """Clears `head` on a line's head if the line now has an older message. Parameters: the queue id and
 the line.
 
-NOWAIT prevents a deadlock: we hold the line's lock, and the transaction that has locked the head
-may be waiting for it.
+NOWAIT prevents a deadlock: this transaction holds the line's lock, and another transaction that has
+locked the head's row may be waiting for the line's lock.
 """
 SELECT_NONEMPTY_LINE: Final = Sql.advisory(
     """
@@ -134,12 +137,14 @@ IN_STATE: Final[dict[str, str]] = {
     "aside": "state = 'active' AND (head = 0 OR priority <> 0 OR sort_at <> 0)",
     **{state: f"state = '{state}'" for state in STATES if state != "active"},
 }
-"""The SQL conditions for reading a queue's messages by state. Each matches one index range, which
-is in sequence order.
+"""The SQL conditions for reading a queue's messages by state. Each matches one index range, whose
+entries are ordered by sequence number.
 
-The keys are the states, except that active messages are split in two. "active" has the ordinary
-ones, which the index for claims already holds in that order. "aside" has those that are behind a
-head, or have a priority or a sort time; a second, small index holds them.
+The dictionary's keys are the states, except that active messages are split in two:
+
+- "active": the heads without a priority or a sort time (`sort_at`). The index for claims already
+  holds these in sequence order.
+- "aside": all other active messages. A second, small index holds them.
 """
 TO_STRICT: Final = tuple(
     Sql.exclusive(
@@ -195,7 +200,9 @@ class MessageRef(NamedTuple):
     payload_id: int | None
     failure_count: int
     dead_lettered_at: int
+    """When the message last became a dead letter, or 0 if it never did."""
     job_id: str
+    """The id of the message's job, or "" for a plain message."""
 
     @property
     def failed(self) -> bool:
@@ -221,28 +228,34 @@ def promote_heads(queue_id: int, lines: Iterable[str | None]) -> Steps[None]:
     It checks every line, even if the removed message was not the head when the caller read it.
     Another removal may have promoted that message since.
     """
-    names = {line for line in lines if line is not None}
-    if names and (yield IN_CALLER):
-        yield from follow_ups.record("group", names, queue_id)
+    line_names = {line for line in lines if line is not None}
+    if line_names and (yield IN_CALLER):
+        yield from follow_ups.record("group", line_names, queue_id)
         return
     claimable = 0
-    for batch in json_batches(names):
+    for batch in json_batches(line_names):
         if len(batch) == 1:  # a JSON list of one takes five times as long
             promoted = yield Statement(PROMOTE, (queue_id, batch[0]))
         else:
             promoted = yield Statement(PROMOTE_SEVERAL, (queue_id, json.dumps(batch)))
         claimable += sum([state == "active" for state, _ in promoted])
         if locked_lines := [line for state, line in promoted if state is None]:
+            # Another transaction has locked the first message of each of these lines, so try again
+            # shortly.
             yield from follow_ups.retry("group", locked_lines, queue_id)
     if claimable:
         yield Ready(queue_id, claimable)
 
 
 def json_batches(texts: Collection[str]) -> Iterable[list[str]]:
-    """Splits texts into lists to pass as JSON. SQLite truncates a JSON string at a NUL, so a text
-    with a NUL gets a list of its own, which callers bind as a plain parameter."""
+    """Splits strings into lists to pass to SQL as JSON. SQLite truncates a JSON string at a NUL, so
+    a string with a NUL gets a list of its own. The calling code must therefore bind the item of a
+    one-item list as a plain parameter, not as JSON."""
     if len(texts) > 1 and (with_nul := [text for text in texts if "\0" in text]):
-        return [*([text] for text in with_nul), [text for text in texts if "\0" not in text]]
+        return [
+            *([text] for text in with_nul),
+            [text for text in texts if "\0" not in text],
+        ]
     return [[*texts]] if texts else []
 
 
@@ -257,8 +270,9 @@ def head_flags(queue_id: int, lines: Sequence[str | None]) -> Steps[list[int]]:
         else:
             rows = yield Statement(SELECT_NONEMPTY_LINES, (json.dumps(batch), queue_id))
         nonempty_lines.update(line for (line,) in rows)
-    # The earlier messages may be removed by transactions that cannot see the new ones yet, so check
-    # the heads again after the commit.
+    # While an application's transaction is open, other transactions may remove the older messages.
+    # They cannot see the new messages, and so cannot promote them. A follow-up therefore checks the
+    # heads again after the commit.
     if nonempty_lines and (yield IN_CALLER):
         yield from follow_ups.record("group", nonempty_lines, queue_id)
     is_head: list[int] = []

@@ -47,15 +47,18 @@ LOCK_AND_DELETE: Final = Sql.advisory(
 """Deletes follow-ups by id, and returns them. The second parameter is a JSON list of lock names,
 which the store locks first on PostgreSQL; the SQL mentions it only so that it can be bound.
 
-So this waits for any other operation that is running the same follow-ups, and a claim that comes
-next sees their results.
+Because of those locks, the statement waits for any other operation that is running the same
+follow-ups. A claim that comes next therefore sees the results of those follow-ups.
 """
 
 
 @operation()
 def run_due(limit: int = CHUNK, *, waits: bool = False) -> Steps[int]:
-    """Runs a chunk of due follow-ups, and returns how many. If another process is already running
-    follow-ups, it returns 0, or with `waits` it waits for that process."""
+    """Runs a chunk of due follow-ups, and returns how many.
+
+    If another process is already running follow-ups, this returns 0. If the `waits` flag is set, it
+    waits for that process instead. The flag is unrelated to the follow-up kind "waits".
+    """
     now: int = yield NOW
     rows = yield Statement(SELECT_EARLIEST, (limit,))
     due = [row for row in rows if row[-1] <= now]  # the last column is `due_at`
@@ -66,6 +69,7 @@ def run_due(limit: int = CHUNK, *, waits: bool = False) -> Steps[int]:
         return 0
     if not (waits or (yield from follow_ups.try_pass_lock())):
         return 0
+    # These are the names under which other operations lock a FIFO group or a limit key.
     lock_names = [f"{queue_id}\n{name}" if queue_id else name for _, queue_id, name, _ in due]
     deleted = yield Statement(
         LOCK_AND_DELETE, (json.dumps([row[0] for row in due]), json.dumps(lock_names))

@@ -44,8 +44,8 @@ TRY_PASS_LOCK: Final = Sql.no_lock(
     "SELECT 1",
     postgres="SELECT pg_try_advisory_xact_lock('mqlite_follow_ups'::regclass::oid::int4, 0)",
 )
-"""Tries to take that pass's lock, and returns whether it did. With a single writer it always
-succeeds."""
+"""Tries to take the lock of the maintenance pass for follow-ups and slots, and returns whether it
+did. On a database with a single writer, it always succeeds."""
 
 
 def record(kind: FollowUpKind, names: Iterable[str], queue_id: int = 0, at: int = 0) -> Steps[None]:
@@ -68,8 +68,8 @@ def try_pass_lock() -> Steps[bool]:
     """Tries to take the lock of the maintenance pass for follow-ups and slots. If another process
     has it, this schedules a retry and returns False.
 
-    All processes are notified of the same work, and would delay settlements if they all waited for
-    its locks.
+    All processes are notified of the same work. Without this lock, they would all wait for the
+    locks that the work needs, and so delay the settlements that need those locks too.
     """
     [(acquired,)] = yield Statement(TRY_PASS_LOCK)
     if not acquired:

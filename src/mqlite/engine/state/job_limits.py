@@ -5,8 +5,9 @@ Until the job has a slot, its message is deferred. A slot is in one of three sta
 
 - In use: `seq` is the job's sequence number, and `free_at` is NULL.
 - Vacated: `seq` is NULL, and the slot expires at `free_at`. For a rate limit, that is one period
-  (`per_ms`) after the attempt has ended. If the period began when the slot was given out, all jobs
-  admitted while no worker was running could start simultaneously.
+  (`per_ms`) after the attempt has ended. The period cannot begin when the slot is given out:
+  slots would then expire and be given out again while no worker was running, and all those jobs
+  could later start at once.
 - On hold: both are set. The job was canceled while running, and keeps the slot until its worker has
   stopped it. The worker's renewals postpone `free_at`.
 
@@ -49,7 +50,8 @@ HOLD: Final = Sql.write(f"""
              WHERE m.seq = mqlite_slots.seq AND {held_by_worker("m.")}) IS NOT NULL
     RETURNING seq, free_at
 """)
-"""Puts slots on hold until the job's lease ends, if a worker has that lease."""
+"""Puts the slots of jobs on hold if a worker has the job's lease. Such a slot expires when the
+lease ends, plus one period for a rate limit."""
 EXTEND_HOLD: Final = Sql.write(
     f"UPDATE mqlite_slots SET free_at = ? + per_ms WHERE {_SLOT_OF_LISTED_JOB} AND free_at + 0 > 0"
 )

@@ -52,6 +52,8 @@ DELETE_JOB_ROWS: Final = (
     Sql.write(f"DELETE FROM mqlite_dependencies WHERE {_ID_IN_LIST}"),
     Sql.write(f"DELETE FROM mqlite_checkpoints WHERE {_ID_IN_LIST}"),
 )
+"""Deletes jobs, their dependencies and their checkpoints. The first statement returns each job's
+sequence number, and whether the job is a step."""
 
 
 @operation()

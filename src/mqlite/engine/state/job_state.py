@@ -1,33 +1,27 @@
 """Updates a job in the same transaction as its message, and starts or cancels the jobs that depend
 on it.
 
-With concurrent writers, only a transaction that has locked the job's message may change the job.
-When a finished job's receive-and-delete is undone, its sequence number reappears as a plain
-message.
+A job has an id, and also `seq`, the sequence number of its message. Its `phase` is one of:
 
-Terms:
-- `phase`: "open" (the job is in the state of its message), "blocked" (it waits for other jobs or a
-  signal), "limited" (it needs a slot), or one of `ENDINGS`.
-- follower, predecessor: a job that runs after another, and that other job. A row of
-  `mqlite_dependencies` links them, as `job_id` and `after_id`. `waiting_for` counts the
-  predecessors that still block a job.
-- failure handler (`if_failed`): a follower that runs only if a predecessor failed.
-- parked: a job that has paused to wait for a time, a signal or its *children*, which are jobs that
-  it enqueued; see `waits`.
-- `seq`: the sequence number of a job's message, which is also the key of the job's row.
-- `forget_at`: when a finished job may be deleted. It is 0 while the job is unfinished.
-- slot: a job's share of a concurrency or rate limit. Jobs with the same limit key compete for its
-  slots.
-- follow-up: work that is recorded now and run after the commit; see `state/follow_ups.py`.
-- workflow: a set of jobs connected by dependencies. `followed + step > 0` means that a job has a
-  follower or a predecessor; the index of workflows covers only such jobs.
-- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+- "open": the state of the job's message is also the state of the job.
+- "blocked": the job waits for other jobs or for a signal.
+- "limited": the job needs a *slot*, which is a share of a concurrency or rate limit.
+- one of `ENDINGS`: the job has ended. `forget_at`, which is 0 until then, says when the job may be
+  deleted.
+
+A *follower* is a job that runs after other jobs, its *predecessors*. A row of `mqlite_dependencies`
+links a follower (`job_id`) to a predecessor (`after_id`), and the follower's `waiting_for` counts
+the predecessors that still block it. A *failure handler* (`if_failed`) is a follower that runs only
+if a predecessor failed.
+
+With concurrent writers, only a transaction that has locked a job's message may change the job. If
+another transaction has that lock, the code here records a *follow-up*, which does the work after
+the commit. It also does so if `IN_CALLER` is true. That means an application's own PostgreSQL
+transaction, which may stay open for long and so must not lock rows that others need.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `IN_CALLER` is true inside an application's own PostgreSQL transaction, which may
-stay open for long and so must not lock rows that others need. After the commit, `Ready` wakes
-receivers and `Due` sets a maintenance timer. In SQL, no-ops such as `+ 0` and `|| ''` keep the
-planner from choosing a worse index.
+`engine/steps.py`. After the commit, `Ready` wakes receivers and `Due` sets a maintenance timer. In
+SQL, no-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse index.
 """
 
 from __future__ import annotations
@@ -63,11 +57,11 @@ from mqlite.types.jobs import MAX_ARGUMENT_BYTES, NOT_NEEDED
 from mqlite.types.limits import MAX_WAIT_MS
 
 _MAX_DEPTH: Final = 16
-"""A cancellation follows this many levels of followers one by one. Beyond that, reading the whole
-workflow is cheaper."""
+"""How many levels of followers or children a cancellation handles one by one. For deeper followers,
+it reads the whole workflow, which is cheaper. It leaves deeper children to a follow-up."""
 _MAX_JOBS_PER_JSON: Final = 48
-"""The most jobs whose results and reports are passed in one JSON object, which SQLite searches
-linearly for each row."""
+"""The most jobs whose results and reports are passed in one JSON object. SQLite searches the object
+linearly for each row, so a large object would be slow."""
 _LOW_SPACE_BYTES: Final = 16 * 1024 * 1024
 """If less disk space than this is free, a job's arguments are not kept when it ends, so that ending
 it frees space."""
@@ -75,7 +69,8 @@ it frees space."""
 Ending = Literal["completed", "failed", "canceled"]
 ENDINGS: Final = get_args(Ending)
 RefsByQueue = dict[int, list[MessageRef]]
-"""The messages of canceled jobs, by queue id. A caller that gets these must delete them, with
+"""The messages of canceled jobs, by queue id. A `MessageRef` has a message's sequence number and
+its links to other rows. Code that gets this result must delete the messages, with
 `removal.remove_canceled`."""
 
 _ORDINARY, _FAILURE_HANDLERS, _BOTH_KINDS = (0, 0), (1, 1), (0, 1)
@@ -83,7 +78,9 @@ _ORDINARY, _FAILURE_HANDLERS, _BOTH_KINDS = (0, 0), (1, 1), (0, 1)
 
 PHASE: Final = """(
     SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0)"""
-"""SQL for the phase of a message's job; NULL unless it has an unfinished job."""
+"""SQL for the phase of a message's job; NULL unless the message has an unfinished job. A message
+can outlive its job's end, for example when a receive-and-delete is undone. It then counts as a
+plain message."""
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 _MESSAGE_COLUMN: Final = "(SELECT m.{} FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq)"
 """SQL for a column of the job's message; format it with the column's name."""
@@ -150,8 +147,9 @@ def end_assignments(
     - `keep_flag`: the result of `keep_arguments_flag`.
     - `timing`: the last attempt's report as JSON; see `failure_history.timing`.
 
-    `awaited` is above 0 if a parent waits for the job, and only then is it incremented. That marks
-    this end as one that wakes the parents.
+    `awaited` is above 0 if a parent waits for the job, and only then is it incremented. That tells
+    a PostgreSQL trigger that this transaction wakes the parents itself. If a job ends without the
+    increment, the trigger records a follow-up to wake them.
     """
     return f"""phase = {phase}, error = {error}, finished_at = {now}, forget_at = {now} + retain_ms,
            unique_key = '', awaited = awaited + min(awaited, 1), waiting_for = 0,
@@ -172,9 +170,13 @@ END: Final = Sql.write(
     """,
     diagnostics=True,
 )
-"""Ends unfinished jobs, and returns the fields of `_EndedJob`. Parameters: the phase, the error, the
-time (twice), the three flags of `end_assignments`, the results and the timings as JSON objects keyed by
-sequence number, and the list of sequence numbers."""
+"""Ends unfinished jobs, and returns the fields of `_EndedJob`. The parameters are:
+
+- the phase, the error, and the current time (twice);
+- `canceled`, `not_completed` and `keep_flag`, as described in `end_assignments`;
+- the results and the timings, as two JSON objects keyed by sequence number;
+- the JSON list of sequence numbers.
+"""
 SET_ERROR: Final = Sql.write(
     f"UPDATE mqlite_jobs SET error = ? WHERE {_SEQ_IN_LIST}", diagnostics=True
 )
@@ -203,7 +205,12 @@ SELECT_PENDING_DEPENDENCIES: Final = Sql.no_lock("""
        AND j.followed + j.step > 0 AND j.waiting_for > 0 AND j.if_failed = 0
 """)
 """Selects the predecessor's and the follower's id for each dependency of a waiting job in these
-workflows, except for failure handlers."""
+workflows, except for failure handlers.
+
+A *workflow* is a set of jobs connected by dependencies. `followed + step > 0` means that a job has
+a follower or a predecessor. The index of workflows covers only such jobs, so the query needs that
+condition to use the index.
+"""
 LOCK_MESSAGES: Final = Sql.skip_locked(
     f"SELECT queue_id, {REF} FROM mqlite_messages WHERE {_SEQ_IN_LIST} ORDER BY seq"
 )
@@ -235,7 +242,8 @@ RESTART_AGE: Final = Sql.write(f"""
            expires_at = CASE WHEN ttl_ms > 0 THEN max(visible_at, ?) + ttl_ms ELSE 0 END
      WHERE {_SEQ_IN_LIST} RETURNING expires_at
 """)
-"""When a job is unblocked, its message's age, position in the queue and time to live start anew."""
+"""Restarts the age, the position in the queue (`sort_at`) and the time to live of the messages of
+unblocked jobs. Parameters: the current time (three times), and the sequence numbers."""
 
 
 class _EndedJob(NamedTuple):
@@ -250,8 +258,9 @@ class _EndedJob(NamedTuple):
     lease_until: int
     """When its lease would have ended, if it was canceled while running; otherwise 0."""
     parked_in: int
-    """The id of the wait that it was last parked in, or 0. Only a job that was parked has
-    children."""
+    """The id of the wait that the job was last parked in, or 0. A job is *parked* while it pauses
+    for a time, a signal or its *children*, which are jobs that it enqueued. So a job with 0 here
+    has no children."""
     awaited: int
     """Above 0 if a parent waits for it."""
 
@@ -276,8 +285,9 @@ def interruption_signal(queue_name: str) -> Signal:
 
 
 def mark_due(seqs: Sequence[int]) -> Steps[list[int]]:
-    """Sets the phases of jobs that have become due, and returns the jobs that are ready to run. The
-    messages of the others are deferred, and limited jobs get any free slots."""
+    """Sets the phases of jobs that have become due, and returns the sequence numbers of those that
+    wait for neither a predecessor nor a slot. It defers the messages of the other jobs, and then
+    gives any free slots to the limited ones."""
     if not seqs:
         return []
     rows = yield Statement(SET_PHASE_WHEN_DUE, (json.dumps(seqs),))
@@ -345,6 +355,8 @@ def end(
     ended = yield from _mark_ended(seqs, ending, error, reports, results)
     followed_ids = [job.job_id for job in ended if job.followed]
     canceled: RefsByQueue = {}
+    # If the jobs completed, their followers no longer wait for them. Otherwise the followers are
+    # canceled, except for failure handlers.
     if followed_ids and (yield IN_CALLER):
         yield from follow_ups.record("followers", followed_ids)
     elif ending == "completed":
@@ -355,8 +367,8 @@ def end(
         )
     if ending == "canceled" and (parents := [job.job_id for job in ended if job.parked_in]):
         _merge_into(canceled, (yield from cancel_children(parents, depth)))
-    # Limit keys are locked last, as in an enqueue, because other jobs of the key wait from here
-    # until the commit.
+    # Freeing a slot locks its limit key until the commit, which holds up all other jobs with that
+    # key. So the slots are freed last. An enqueue also locks limit keys last.
     limit_keys = {job.seq: job.limit_key for job in ended}
     # A job that was canceled while running keeps its slot until its worker has stopped it.
     if any(job.lease_until for job in ended):
@@ -366,8 +378,9 @@ def end(
 
 
 def cancel_children(ids: Collection[str], depth: int = 0) -> Steps[RefsByQueue]:
-    """Cancels the children of each of these jobs that is canceled, and returns their messages.
-    Beyond `_MAX_DEPTH` generations, a follow-up continues."""
+    """For each of these jobs that is canceled, cancels its children (the jobs that it enqueued and
+    waits for) and their descendants. Returns the messages of the jobs that this cancels. After
+    `_MAX_DEPTH` generations, it leaves the rest to a follow-up."""
     if depth == _MAX_DEPTH or (yield IN_CALLER):
         yield from follow_ups.record("waits", ids)
         return {}
@@ -378,8 +391,8 @@ def cancel_children(ids: Collection[str], depth: int = 0) -> Steps[RefsByQueue]:
 
 
 def wake(ids: Collection[str]) -> Steps[bool]:
-    """Resumes each of these jobs that is parked and whose wait has ended. Returns whether any job
-    was resumed."""
+    """Resumes each of these jobs that is parked (paused) in a wait that is now over; see `waits`.
+    Returns whether any job was resumed."""
     if seqs := (yield from waits.lock_resumable(ids)):
         yield from _start(dict.fromkeys(seqs, "blocked"))
     return bool(seqs)
@@ -400,6 +413,8 @@ def _cancel_followers(reasons: Mapping[str, str]) -> Steps[RefsByQueue]:
     """
     canceled: RefsByQueue = defaultdict(list)
     ended_ids, depth = [*reasons], 0
+    # Each round cancels one level of followers, and replaces `reasons` with those for the next
+    # level.
     while followers := (yield from _lock_followers(reasons, _ORDINARY)):
         for follower in followers:
             canceled[follower.queue_id].append(follower.ref)
@@ -409,6 +424,7 @@ def _cancel_followers(reasons: Mapping[str, str]) -> Steps[RefsByQueue]:
         ended_ids += reasons
         depth += 1
         if reasons and depth == _MAX_DEPTH:
+            # The chain is long, so let the next round cancel all remaining levels at once.
             reasons = yield from _with_descendants(reasons)
     return _merge_into(canceled, (yield from _unblock(ended_ids, _FAILURE_HANDLERS)))
 
@@ -419,8 +435,8 @@ def _cancel(reasons: Mapping[int, str]) -> Steps[dict[str, str]]:
     by_reason: dict[str, list[int]] = defaultdict(list)
     for seq, reason in reasons.items():
         by_reason[reason].append(seq)
-    # One call ends all the jobs with the first reason, and the other reasons are corrected after
-    # it.
+    # `_mark_ended` takes a single error. So end all the jobs with the first reason, and then
+    # correct the error of the jobs that have another reason.
     first, *others = by_reason
     ended = yield from _mark_ended([*reasons], "canceled", first)
     if others:
@@ -455,14 +471,18 @@ def recount(seqs: Sequence[int]) -> Steps[tuple[RefsByQueue, set[int]]]:
     if not waiting:
         return {}, set()
     rows = yield Statement(LOCK_MESSAGES, (json.dumps([seq for (seq,) in waiting]),))
+    # `ref[0]` is the message's sequence number.
     messages = {ref[0]: (queue_id, MessageRef(*ref)) for queue_id, *ref in rows}
     predecessor_states = yield Statement(SELECT_PREDECESSOR_STATES, (json.dumps([*messages]),))
+    # A job is canceled if it has a `cause`, which names a failed or canceled predecessor. The other
+    # jobs subtract their newly ended predecessors from `waiting_for`.
     to_cancel = {
         seq: _cancel_reason(*cause.split(" ", 1)) for seq, _, cause in predecessor_states if cause
     }
     updated_jobs = yield from _count_down(
         {seq: ended for seq, ended, cause in predecessor_states if ended and not cause}
     )
+    # `reasons` gets the canceled jobs that have followers of their own, which are canceled in turn.
     reasons = (yield from _cancel(to_cancel)) if to_cancel else {}
     canceled: RefsByQueue = defaultdict(list)
     for queue_id, ref in map(messages.__getitem__, to_cancel):
@@ -513,7 +533,8 @@ def _mark_ended(
     results: Mapping[int, str] | None = None,
 ) -> Steps[list[_EndedJob]]:
     """Writes the end of these jobs, and returns the jobs that were still unfinished. It notifies
-    the callers, workers and parents that wait for them, but does not handle followers or slots."""
+    the applications and parent jobs that wait for these jobs, and the workers that are running
+    canceled ones. It does not handle followers or slots."""
     if not seqs:
         return []
     now: int = yield NOW
@@ -545,8 +566,9 @@ def _mark_ended(
 
 
 def _lock_followers(ids: Collection[str], kinds: tuple[int, int]) -> Steps[list[_Follower]]:
-    """Locks and returns the waiting followers of these jobs. A follower that another transaction
-    has locked is left to a follow-up."""
+    """Locks and returns the waiting followers of these jobs. `kinds` is `_ORDINARY`,
+    `_FAILURE_HANDLERS` or `_BOTH_KINDS`. A follower that another transaction has locked is left to
+    a follow-up."""
     if not ids:
         return []
     predecessors: dict[int, list[str]] = defaultdict(list)
@@ -588,7 +610,7 @@ def _unblock(ended_ids: Sequence[str], kinds: tuple[int, int]) -> Steps[RefsByQu
 def _start_unblocked(updated_jobs: Sequence[Row]) -> Steps[RefsByQueue]:
     """Takes rows of `COUNT_DOWN`, and starts the jobs whose `waiting_for` has reached 0. A failure
     handler that is not needed is canceled instead; returns the messages of the canceled jobs."""
-    unblocked = [row for row in updated_jobs if not row[1]]
+    unblocked = [row for row in updated_jobs if not row[1]]  # `row[1]` is `waiting_for`
     canceled = yield from cancel_unneeded([seq for seq, _, _, if_failed in unblocked if if_failed])
     canceled_seqs = {ref.seq for refs in canceled.values() for ref in refs}
     if phases := {seq: phase for seq, _, phase, _ in unblocked if seq not in canceled_seqs}:

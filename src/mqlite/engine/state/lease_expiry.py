@@ -1,20 +1,9 @@
-"""Lease tokens, and leases that end without a settlement: expired, released, or held by a dead
-process.
-
-Terms:
-- holder mark: a text that identifies a process in the tokens of its leases, so that they can be
-  reclaimed as soon as it dies.
-- worker's lease: a lease that is renewed automatically. While a locked database prevents renewals,
-  such leases do not expire; `POSTPONED` returns until when.
-- `head`: 1 if a message is not blocked behind another in its FIFO group.
-- `Lease`: a claimed message's sequence number and lock token.
-- chunk: the rows that one transaction handles. Chunks are small, so that other writers never wait
-  long.
+"""Creates lease tokens, and handles the leases that end without a settlement: those that expire,
+are released, or are held by a dead process.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `REPEATABLE` lets the store rerun an operation whose commit has an unknown
-outcome. After the commit, `Ready` wakes receivers, `Due` sets a maintenance timer and `Event`
-updates a metric.
+`engine/steps.py`. After the commit, `Ready` wakes receivers, `Due` sets a maintenance timer and
+`Event` updates a metric.
 """
 
 from __future__ import annotations
@@ -57,13 +46,16 @@ from mqlite.runtime.random_pool import RandomPool
 from mqlite.types.messages import Lease
 
 CHUNK: Final = 500
+"""The most messages that one transaction handles, so that other writers never wait long."""
 _RECHECK_MS: Final = 100
 """The shortest interval between checks while the expiry of workers' leases is postponed."""
 
 _IN_PROCESS_PREFIX: Final = "own-"
-"""The prefix of a token whose holder has opened the database directly, not through a broker. The
-holder's process mark follows it."""
+"""The prefix of a token whose holder has opened the database directly, not through a broker. It is
+followed by a mark that identifies the holder's process, so that the lease can be reclaimed as soon
+as that process dies."""
 _random: Final = RandomPool(32)
+"""Calling it returns a new random token."""
 
 SELECT_EXPIRED: Final = Sql.skip_locked(
     f"""
@@ -99,8 +91,9 @@ RELEASE: Final = Sql.write(f"""
      WHERE seq = ? AND lock_token = ? AND queue_id = ? AND state = 'locked' AND {live()}
     RETURNING head, seq, job_id
 """)
-"""Ends a lease and uncounts its delivery. Parameters: the new state, the lease, the queue id and
-the current time."""
+"""Ends a lease and uncounts its delivery. Parameters: the new state, the sequence number, the lock
+token, the queue id and the current time. The returned `head` is 1 unless an earlier message of its
+FIFO group blocks the message."""
 RELEASE_SEVERAL: Final = Sql.write(f"""
     UPDATE mqlite_messages AS m
        SET state = ?, lock_token = NULL, locked_until = 0,
@@ -133,6 +126,8 @@ def expire(limit: int = CHUNK) -> Steps[int]:
     """Requeues or dead-letters a chunk of messages whose leases have expired, and returns how
     many."""
     now: int = yield NOW
+    # Workers renew their leases automatically. If a locked database has prevented that, their
+    # leases must not expire before the time that `POSTPONED` returns.
     postponed = (yield POSTPONED) > now
     select = SELECT_EXPIRED_EXCEPT_WORKERS if postponed else SELECT_EXPIRED
     rows: list[Row] = yield Statement(select, (now, limit))
@@ -159,13 +154,15 @@ def recover(holder: str = "", limit: int = CHUNK) -> Steps[int]:
 def _reclaim(rows: list[Row], now: int, event: str) -> Steps[None]:
     """Counts a failed delivery for each message, which requeues or dead-letters it. Each row is a
     queue id followed by `retries.COLUMNS`. `event` names the metric."""
-    yield REPEATABLE  # a retry selects only the leases that are still held
+    # The store may rerun the operation if the outcome of its commit is unknown. That is harmless,
+    # because a rerun selects only the leases that are still held.
+    yield REPEATABLE
     by_queue: dict[int, list[Row]] = defaultdict(list)
     for row in rows:
         by_queue[row[0]].append(row[1:])
     for queue_id, leased_rows in by_queue.items():
         queue: Queue | None = yield QueueById(queue_id)
-        if queue is None:
+        if queue is None:  # the queue was deleted
             yield from removal.discard([fifo.ref(row) for row in leased_rows])
             continue
         yield from retries.fail(queue, leased_rows, now, error=failure_history.LEASE_EXPIRED)

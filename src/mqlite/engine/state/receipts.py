@@ -82,5 +82,5 @@ def insert_parameters(seq: int, request_digest: bytes, now: int) -> Row:
 
 
 def insert_step(seq: int, request_digest: bytes, now: int) -> Last:
-    """Returns the step that writes a receipt, which must be the settlement's last statement."""
+    """Returns the statement that writes a receipt. A settlement must yield it as its last one."""
     return Last(Many(INSERT_RECEIPT, (insert_parameters(seq, request_digest, now),)))

@@ -25,6 +25,7 @@ from mqlite.types.activity import AttemptReport
 from mqlite.types.queues import QueueConfig
 
 COLUMNS: Final = f"{REF}, delivery_count, message_id, head"
+"""The columns of a message that `fail` needs."""
 
 RETRY: Final = Sql.write("""
     UPDATE mqlite_messages

@@ -40,7 +40,8 @@ class Claimant(NamedTuple):
     strict_order: bool = False
 
     def prefers(self, other_queue: Queue | None, own_queue: Queue) -> bool:
-        """Whether the claimant would claim from `other_queue` before `own_queue`."""
+        """Whether the claimant would claim from `other_queue` before `own_queue`. It never prefers
+        a queue that is deleted (None) or paused (`held_back`)."""
         if not self.strict_order or other_queue is None or other_queue.held_back:
             return False
         names = self.queues
@@ -55,8 +56,8 @@ def take_over(queue: Queue, seqs: Sequence[int], limit: int, claimant: Claimant)
     waiting jobs of the same keys may get slots too.
     """
     now: int = yield NOW
-    names = {name for _, name, _ in (yield Statement(SELECT_KEYS, (json.dumps(seqs),)))}
-    keys = yield from admission.lock_keys(sorted(names))
+    key_names = {name for _, name, _ in (yield Statement(SELECT_KEYS, (json.dumps(seqs),)))}
+    keys = yield from admission.lock_keys(sorted(key_names))
     target_queues = yield from _target_queues(keys, queue, claimant)
     # Find the jobs that should get the slots: the best ones in each key's target queue.
     parameters = [(key.name, target_queues[key].id, limit) for key in keys]
@@ -64,7 +65,7 @@ def take_over(queue: Queue, seqs: Sequence[int], limit: int, claimant: Claimant)
     waiting = {
         key: [WaitingJob(*row) for row in rows] for key, rows in zip(keys, row_lists, strict=True)
     }
-    # Choose unstarted jobs that must give up their slots, as far as the free slots are too few.
+    # If a key has too few free slots for these jobs, choose unstarted jobs to give up theirs.
     losers: list[tuple[KeyState, UnstartedJob]] = []
     keys_with_unstarted = set()
     for key, unstarted in zip(keys, (yield from admission.unstarted_jobs(keys)), strict=True):
@@ -78,11 +79,14 @@ def take_over(queue: Queue, seqs: Sequence[int], limit: int, claimant: Claimant)
         if (jobs := waiting[key]) and key.free_for(jobs[0]) + len(evictable) > 0:
             shortage = max(len(jobs) - key.free_for(jobs[0]), 0)
             losers += [(key, job) for job in evictable[:shortage]]
+    # Move the slots. The losers become standbys, and the chosen jobs keep their queue positions.
     yield from admission.evict(losers, standby=True)
     chosen = [(key, job) for key, jobs in waiting.items() for job in key.fitting(jobs)]
     yield from admission.give_slots(chosen, {job.seq for _, job in chosen})
+    # Give out any slots that are still free, and choose new standbys.
     yield from admission.admit({key.name for key, _ in (*losers, *chosen)}, claiming=queue.id)
     keys_without_slot = yield from _unmark(seqs, missed=claimant.worker)
+    # Try again shortly for the keys that have a job whose message could not be locked.
     yield from follow_ups.retry("limit", [key.name for key in keys if key.skipped])
     # A slot that this claim could not take stays unused if no worker claims from the other queue,
     # so check it again when its reservation ends.

@@ -25,6 +25,7 @@ T = TypeVar("T")
 
 CHUNK: Final = 200
 _NEVER: Final = MAX_INT64
+"""The stored `expires_at` of a key that does not expire."""
 _ANY_CHANGE: Final = Signal.of("values")
 """The signal that every write sends. A `Signal` wakes the waiting readers after the commit."""
 _KEY_IN_LIST: Final = "key IN (SELECT value FROM json_each(?))"
@@ -34,6 +35,8 @@ _LOCK_EACH_KEY: Final = LockKey((), each=0)
 SELECT_FOR_WRITE: Final = Sql.advisory(
     f"SELECT version, expires_at, items FROM mqlite_values WHERE {_KEY_IN_LIST}", key=_LOCK_EACH_KEY
 )
+"""Locks a key, and selects its version, expiry time and number of items. The functions below call
+the result `old_rows`; it has one row, or none if the key is not stored."""
 _UPSERT: Final = """
     INSERT INTO mqlite_values (key, version, expires_at, items, data) VALUES (?, ?, ?, ?, ?)
         ON CONFLICT (key) DO UPDATE
@@ -118,6 +121,7 @@ def _append_item(key: str, data: bytes, item_id: str, ttl_ms: int) -> Steps[int]
     if _is_live(old_rows, now):
         if duplicate := (yield Statement(SELECT_POSITION, (_encode_key(key), item_id))):
             return int(duplicate[0][0])
+        # The new position is the stored number of items, plus one.
         position, upsert = old_rows[0][2] + 1, UPSERT_KEEPING_DATA
     yield from _write(upsert, key, b"", position, ttl_ms, old_rows, now)
     yield Statement(INSERT_ITEM, (_encode_key(key), position, item_id, data))
@@ -126,7 +130,7 @@ def _append_item(key: str, data: bytes, item_id: str, ttl_ms: int) -> Steps[int]
 
 def _is_live(old_rows: list[Row], now: int) -> bool:
     """Whether a result of `SELECT_FOR_WRITE` has a row that has not expired."""
-    return bool(old_rows) and old_rows[0][1] > now
+    return bool(old_rows) and old_rows[0][1] > now  # compares `expires_at`
 
 
 def _write(
@@ -134,8 +138,8 @@ def _write(
 ) -> Steps[int]:
     """Writes the key's row, wakes its readers and returns the new version. `old_rows` is the result
     of `SELECT_FOR_WRITE`; if that row has expired, its list is deleted."""
-    # Versions are derived from the clock, so that a key that is deleted and written again does not
-    # reuse an old version.
+    # The new version is the old one plus 1, but at least the current time in microseconds. So a key
+    # that is deleted and written again does not reuse an old version.
     version = max(old_rows[0][0] + 1 if old_rows else 1, now * 1000)
     expires_at = min(now + ttl_ms, _NEVER) if ttl_ms else _NEVER
     yield Statement(upsert, (_encode_key(key), version, expires_at, item_count, data))

@@ -46,7 +46,8 @@ LOCK_MESSAGES: Final = Sql.skip_locked(f"""
     SELECT queue_id, state, delivery_count > 0 OR {waits.HAS_STEPS}, {REF} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?))
 """)
-"""Locks messages. The third column says whether the job has ever started."""
+"""Locks messages. The third column says whether the job has ever started: it has been delivered, or
+it has stored a checkpoint (`HAS_STEPS`)."""
 
 
 def successors(seqs: Sequence[int]) -> Steps[dict[str, str]]:

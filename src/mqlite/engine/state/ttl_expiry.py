@@ -23,7 +23,8 @@ from mqlite.engine.steps import EXPIRY_DUE, NOW, Due, Event, QueueById, Statemen
 
 CHUNK: Final = 500
 _POSTPONE_MS: Final = 1000
-"""By how much the expiry of a running job is postponed, each time that it is reached."""
+"""If a job's time to live ends while the job is running, its expiry is postponed by this much, as
+often as necessary."""
 
 SELECT_EXPIRED_ACTIVE: Final = Sql.skip_locked(
     f"""
@@ -76,7 +77,7 @@ def expire(limit: int = CHUNK) -> Steps[int]:
     """
     now: int = yield NOW
     rows = yield Statement(SELECT_EXPIRED, (now, limit))
-    count = yield from chunks.count_that_fits([row[1] for row in rows])
+    count = yield from chunks.count_that_fits([row[1] for row in rows])  # the sequence numbers
     chunk = [(queue_id, MessageRef(*ref)) for queue_id, *ref in rows[:count]]
     postponed_seqs: set[int] = set()
     if job_seqs := [ref.seq for _, ref in chunk if ref.job_id]:

@@ -3,12 +3,13 @@
 A *parked* job has paused to wait for a time, a signal, or the end of its child jobs (a *gather*).
 The wait is a row of `mqlite_checkpoints`, to which the job's `parked_in` column points. If the wait
 has a deadline, the job's message is scheduled for that time. Otherwise the message is deferred and
-the job's phase is "blocked". Both states already existed in version 0.2, which may share the
-database.
+the job's phase is "blocked". Parking thus uses only states that version 0.2 understands, because a
+process of that version may share the database.
 
 A row of `mqlite_dependencies` links a parent (`job_id`) to each child (`after_id`). Its `place` is
-negative, unlike that of an ordinary dependency. So a child is retained for as long as its parent
-can run, but a failed child does not cancel the parent.
+negative, unlike that of an ordinary dependency. The link keeps the child from being deleted for as
+long as its parent can run, but unlike a dependency, it does not cancel the parent if the child
+fails.
 
 An operation that parks or wakes a job locks its message before it checks the wait. So if the two
 race, one always sees the other's change.
@@ -45,8 +46,9 @@ CHILDREN: Final = f"""
     mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
     WHERE d.job_id = c.job_id
       AND d.place >= c.id * -{MAX_ENQUEUE} AND d.place < c.id * -{MAX_ENQUEUE} + c.children"""
-"""SQL: the children `a` of the gather `c`. Each gather has its own range of `MAX_ENQUEUE` places,
-which begins at `first_place`."""
+"""SQL for the children `a` of the gather `c`, to follow FROM. Each gather has its own range of
+`MAX_ENQUEUE` negative places, which begins at `first_place(c.id)`. The gather's children take the
+first `c.children` places of that range."""
 IS_OVER: Final = f"""CASE c.kind
     WHEN 'wait' THEN (
         SELECT s.id FROM mqlite_checkpoints AS s
@@ -54,13 +56,15 @@ IS_OVER: Final = f"""CASE c.kind
     WHEN 'gather' THEN (
         SELECT a.seq FROM {CHILDREN} AND a.forget_at + 0 = 0 ORDER BY d.place DESC LIMIT 1) IS NULL
     ELSE 1 = 0 END"""
-"""SQL: whether the wait `c` is over, because its signal has arrived or all its children have ended.
-The last child usually ends last, so searching backwards finds an unfinished child quickly."""
+"""SQL for whether the wait `c` is over, because its signal has arrived (kind 'wait') or all its
+children have ended (kind 'gather'). It is false for a wait that only time can end. The last child
+usually ends last, so searching backwards finds an unfinished child quickly."""
 HAS_STEPS: Final = """(
     SELECT c.id FROM mqlite_checkpoints AS c
      WHERE c.job_id = mqlite_messages.job_id AND c.kind <> 'signal' LIMIT 1) IS NOT NULL"""
-"""SQL: whether a message's job has stored a step or wait. If so, it has started, even if its
-delivery count is 0."""
+"""SQL for whether a message's job has stored a checkpoint of its own: a wait, or the result of a
+*step*, which here is a part of a resumable job's work. If so, the job has started, even if its
+delivery count is 0. Signals do not count, because they come from outside the job."""
 
 SELECT_UNFINISHED: Final = Sql.no_lock(
     f"SELECT seq, job_id FROM mqlite_jobs WHERE {_ID_IN_LIST} AND forget_at + 0 = 0"
@@ -81,6 +85,8 @@ before a retry."""
 UNSCHEDULE: Final = Sql.write(
     f"UPDATE mqlite_messages SET state = 'deferred', visible_at = ?, sort_at = 0 WHERE {_SEQ_IN_LIST}"
 )
+"""Defers the messages of resumed jobs, and resets their positions in their queues (`sort_at`).
+`job_state.wake` then sets new positions. Parameters: the current time and the sequence numbers."""
 CLEAR_TTL: Final = Sql.write(f"""
     UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE {_SEQ_IN_LIST} AND {HAS_STEPS}
 """)
@@ -98,8 +104,9 @@ SELECT_ABANDONED_CHILDREN: Final = Sql.no_lock("""
         SELECT o.seq FROM mqlite_dependencies AS e CROSS JOIN mqlite_jobs AS o ON o.job_id = e.job_id
          WHERE e.after_id = a.job_id AND e.place + 0 < 0 AND o.forget_at + 0 = 0 LIMIT 1) IS NULL
 """)
-"""Finds the unfinished children of canceled parents. It excludes a unique child that the
-application enqueued itself, or that another parent still needs."""
+"""Selects the unfinished children of canceled parents, each with its parent's id. With a unique
+key, a gather can get an existing job as its child. So this excludes a child that the application
+enqueued itself (its `parent_id` is empty), or that another unfinished parent still needs."""
 DELETE_ORPHANS: Final = Sql.write(f"""
     DELETE FROM mqlite_checkpoints WHERE {_ID_IN_LIST} AND (
         SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = mqlite_checkpoints.job_id) IS NULL
@@ -162,6 +169,6 @@ def _lock_messages(retry_ids: dict[int, str]) -> Steps[list[tuple[int, int, Mess
     the message, it is skipped, and a follow-up is recorded for that job.
     """
     rows = (yield Statement(LOCK_MESSAGES, (json.dumps([*retry_ids]),))) if retry_ids else []
-    skipped = retry_ids.keys() - {row[2] for row in rows}
+    skipped = retry_ids.keys() - {row[2] for row in rows}  # `row[2]` is the sequence number
     yield from follow_ups.retry("waits", [retry_ids[seq] for seq in sorted(skipped)])
     return [(queue_id, expires_at, MessageRef(*ref)) for queue_id, expires_at, *ref in rows]

@@ -5,7 +5,7 @@ column.
 
 Terms:
 - predecessor: a job that another job, its follower, runs after. In `mqlite_dependencies`, these are
-  `after_id` and `job_id`; rows with a negative `place` are of another kind.
+  `after_id` and `job_id`; rows with a negative `place` link a parent to its child job instead.
 - `seq`: the sequence number of a job's message, which is also the key of the job's row.
 - follow-up: work that is recorded now and run after the commit; see `state/follow_ups.py`.
 
@@ -76,6 +76,8 @@ class WorkflowUnion:
             return True
         old_json = json.dumps([old for old_numbers in old_by_new.values() for old in old_numbers])
         locked_jobs = yield Statement(LOCK_MEMBERS, (old_json,))
+        # `LOCK_MEMBERS` skips the jobs that another transaction has locked. So if the count differs
+        # from the number of rows that it returned, some job was not locked.
         if [(len(locked_jobs),)] != (yield Statement(COUNT_MEMBERS, (old_json,))):
             return False
         yield Many(
