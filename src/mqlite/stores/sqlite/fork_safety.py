@@ -29,16 +29,19 @@ from mqlite.runtime.locks import new_rlock
 from mqlite.stores.sqlite.inode import mark_in_use
 
 _WAIT_S: Final = 1.0
-_ATTEMPT_S: Final = 0.01
+"""How long a fork waits for the locks of each `ForkGuard`."""
+_EXTRA_WAIT_S: Final = 0.01
 _NO_FORK_WAIT_S: Final = 30.0
+"""The longest time that a fork waits for each running `no_fork` block."""
 _fork_lock = new_rlock()
 _no_fork_blocks: Final[set[threading.Event]] = set()
 """An event for each running `no_fork` block, which is set when the block ends."""
-_all: Final[WeakSet[ForkGuard]] = WeakSet()
+_guards: Final[WeakSet[ForkGuard]] = WeakSet()
 _unusable_files: Final[set[Path]] = set()
 _abandoned: Final[list[ForkGuard]] = []
-"""Connections that were in use at the fork. They are never freed, because SQLite's cleanup on
-closing must not run in the child, on files that the parent is using."""
+"""The guards whose connections were in use at the fork. This list keeps them from being freed:
+closing a connection would run SQLite's cleanup in the child, on files that the parent is still
+using."""
 
 
 class ForkGuard:
@@ -51,18 +54,18 @@ class ForkGuard:
         locks: Sequence[threading.Lock],
         sleeping: Callable[[], bool],
     ) -> None:
-        """The last of `locks` is the one for the writing connection. `sleeping` returns whether its
-        holder is only waiting for another process, and so has no transaction open."""
+        """The last of `locks` guards the writer connection. `sleeping` returns whether the thread
+        that holds that lock is only waiting for another process, and so has no transaction open."""
         self._sleeping = sleeping
         self.file = file
         self.connections = connections
         self._locks = locks
         self._acquired: list[threading.Lock] = []
-        _all.add(self)
+        _guards.add(self)
 
     def forget(self) -> None:
         """Unregisters the guard, because its connections are being closed."""
-        _all.discard(self)
+        _guards.discard(self)
 
     @property
     def quiet(self) -> bool:
@@ -71,14 +74,17 @@ class ForkGuard:
         return all(lock in self._acquired or not lock.locked() for lock in locks)
 
     def pause(self) -> None:
-        """Takes the locks before a fork, so that no connection is in use. Gives up after
-        `_WAIT_S`."""
+        """Takes the locks before a fork, so that no connection is in use. After `_WAIT_S`
+        it lets the fork proceed without the remaining locks."""
         until = monotonic() + _WAIT_S
         for lock in self._locks:
             if not try_acquire(lock, max(until - monotonic(), 0)):
-                # Wait briefly for the holder to sleep or finish. No other thread runs between this
-                # and the fork, unless a later hook releases the GIL.
-                while not self._sleeping() and lock.locked() and monotonic() < until + _ATTEMPT_S:
+                # Wait briefly until the lock's holder sleeps or finishes. It will still be in that
+                # state at the fork, because no other thread runs until then, unless a later fork
+                # hook releases the GIL.
+                while (
+                    not self._sleeping() and lock.locked() and monotonic() < until + _EXTRA_WAIT_S
+                ):
                     time.sleep(0)
                 return
             self._acquired.append(lock)
@@ -116,12 +122,12 @@ def _before_fork() -> None:
     _fork_lock.acquire()
     for done in _no_fork_blocks.copy():
         done.wait(_NO_FORK_WAIT_S)
-    for guard in list(_all):
+    for guard in list(_guards):
         guard.pause()
 
 
 def _in_parent() -> None:
-    for guard in list(_all):
+    for guard in list(_guards):
         guard.resume()
     with suppress(RuntimeError):  # `_before_fork` was interrupted before it got the lock
         _fork_lock.release()
@@ -131,18 +137,21 @@ def _in_child() -> None:
     global _fork_lock
     _fork_lock = new_rlock()
     _no_fork_blocks.clear()
-    for guard in list(_all):
+    for guard in list(_guards):
         if guard.quiet:
             _close_inherited(guard)
         else:
             _unusable_files.add(guard.file)
             _abandoned.append(guard)
-    _all.clear()
+    _guards.clear()
 
 
 def _close_inherited(guard: ForkGuard) -> None:
-    """Closes the child's copies of the connections. The parent may have exited, so SQLite must not
-    treat them as the last ones and delete a write-ahead log that has changed since."""
+    """Closes the child's copies of the connections.
+
+    If the parent has exited, SQLite could take these for the file's last connections, and delete a
+    write-ahead log that has changed since the fork. Marking the file as in use prevents that.
+    """
     with ExitStack() as marks:
         mark_in_use(guard.file, marks)
         for connection in guard.connections:

@@ -39,16 +39,18 @@ _ACCESS_BYTE: Final = 0x40000000 + 512
 _NAME_BYTES_START: Final = _ACCESS_BYTE + 1
 """The start of a range with one byte for each name under which the file may be open."""
 _SQLITE_IN_USE_BYTES: Final = {"": 0x40000000 + 2, "-shm": 128}
-"""The bytes that SQLite locks in a database and its `-shm` file while it uses them."""
+"""The byte that SQLite locks in a database and in its `-shm` file while it uses them, by the suffix
+of the file's name."""
 
 _descriptors_lock = new_lock()
-_used: Final[set[int]] = set()
-_kept: Final[set[int]] = set()
-"""`_used` has the descriptors that hold a lock, and `_kept` those that wait to be reused or closed.
+_locking_descriptors: Final[set[int]] = set()
+"""The descriptors that hold a lock."""
+_idle_descriptors: Final[set[int]] = set()
+"""The descriptors that hold no lock any more, and wait to be reused or closed.
 
-Closing any descriptor of a file drops all of the process's POSIX locks on it, including SQLite's
-locks for the application's connections. So a descriptor is closed only when the process has no
-other one for that file.
+Closing any descriptor of a file drops all of the process's POSIX locks on that file, including
+SQLite's locks for the application's connections. So a descriptor is closed only when the process
+has no other one for that file.
 """
 
 
@@ -75,14 +77,15 @@ class InodeLock:
     _descriptor: int
 
     def __init__(self, path: Path, byte: int = _ACCESS_BYTE, kind: str = "F_WRLCK") -> None:
-        """Locks the file at `path`. Raises BlockingIOError if it is already locked,
+        """Locks one byte of the file at `path`. `kind` is "F_WRLCK" for an exclusive lock, or
+        "F_RDLCK" for a shared one. Raises BlockingIOError if another lock conflicts,
         NotImplementedError if the system has no such locks, and OSError."""
         if sys.platform not in ("linux", "darwin"):
             raise NotImplementedError
         self._byte = byte
         with _descriptors_lock:
             self._descriptor = _open(path)
-            _used.add(self._descriptor)
+            _locking_descriptors.add(self._descriptor)
         try:
             _lock(self._descriptor, kind, byte)
         except BaseException:
@@ -90,7 +93,8 @@ class InodeLock:
             raise
 
     def read(self, size: int, offset: int) -> bytes:
-        """Reads from the file. Opening and closing it separately would drop locks: see `_kept`."""
+        """Reads from the file through this lock's descriptor. Opening and closing another
+        descriptor would drop SQLite's locks on the file."""
         if sys.platform == "win32":
             raise NotImplementedError
         return os.pread(self._descriptor, size, offset)
@@ -103,20 +107,21 @@ class InodeLock:
         return _is_locked(self._descriptor, self._byte, 1)
 
     def release(self) -> None:
-        _lock(self._descriptor, "F_UNLCK", 0, 0)
+        _lock(self._descriptor, "F_UNLCK", 0, 0)  # a length of 0 covers the whole file
         self._retire_descriptor()
 
     def _retire_descriptor(self) -> None:
         with _descriptors_lock:
-            _used.remove(self._descriptor)
-            _kept.add(self._descriptor)
-            _close_kept()
+            _locking_descriptors.remove(self._descriptor)
+            _idle_descriptors.add(self._descriptor)
+            _close_idle_descriptors()
 
 
 def lock_by_name(database: Path, *, shared: bool) -> InodeLock:
     """Locks a database. Only processes that opened it by the same name can share the lock. Raises
     the same errors as `InodeLock`."""
-    # untested on macOS, where a false conflict would refuse every open
+    # This is untested on macOS, so it is not used there: a false conflict would keep every
+    # database from opening.
     if sys.platform == "darwin":
         raise NotImplementedError
     # Each process locks one byte that is derived from its name for the file. If any other byte of
@@ -139,12 +144,14 @@ def lock_by_name(database: Path, *, shared: bool) -> InodeLock:
 
 
 def mark_in_use(database: Path, undo: ExitStack) -> InodeLock | None:
-    """Duplicate the locks by which SQLite in other processes knows that the database is in use.
+    """Duplicates the locks by which SQLite in other processes knows that the database is in use.
 
-    This process loses SQLite's own when it opens and closes the file, for example to copy it. The
-    next process to close the database would then delete the write-ahead log. `undo` releases the
-    locks, which must happen before the last connection closes. Returns the lock on the `-shm` file
-    if this process holds it.
+    This process loses SQLite's own locks if it opens and closes the file, for example to copy it.
+    Without the duplicates, the next process to close the database would then delete the write-ahead
+    log.
+
+    `undo` releases the duplicates, which must happen before the last connection closes. Returns the
+    lock on the `-shm` file if this process holds it.
     """
     if sys.platform == "win32":  # Windows locks belong to a handle, and are not lost
         return None
@@ -157,7 +164,7 @@ def mark_in_use(database: Path, undo: ExitStack) -> InodeLock | None:
             for path, byte in locks.items():
                 lock = InodeLock(path, byte, "F_RDLCK")
                 undo.callback(lock.release)
-            return lock
+            return lock  # the last one, which is on the `-shm` file
         except NotImplementedError:
             undo.callback(LockKeeper(locks).release)
     return None
@@ -196,28 +203,28 @@ def _fcntl_lock(descriptor: int, command: str, kind: str, start: int, length: in
 
 
 def _open(path: Path) -> int:
-    """Returns a descriptor for the file, reusing a kept one if possible."""
+    """Returns a descriptor for the file, reusing an idle one if possible."""
     with suppress(FileNotFoundError):
         wanted = identity(path)
-        for descriptor in _kept:
+        for descriptor in _idle_descriptors:
             if identity(descriptor) == wanted:
-                _kept.remove(descriptor)
+                _idle_descriptors.remove(descriptor)
                 return descriptor
     return open_descriptor(path, os.O_RDWR)
 
 
-def _close_kept() -> None:
-    """Closes each kept descriptor, unless the process has another one for the same file."""
-    others = set()
+def _close_idle_descriptors() -> None:
+    """Closes each idle descriptor, unless the process still uses another one for the same file."""
+    files_in_use = set()
     try:
         for name in os.listdir(_OPEN_FILES):
-            if int(name) not in _kept:
+            if int(name) not in _idle_descriptors:
                 with suppress(OSError):  # closed meanwhile
-                    others.add(identity(int(name)))
+                    files_in_use.add(identity(int(name)))
     except OSError:  # without /proc, it is not known whether closing is safe
         return
-    for descriptor in [each for each in _kept if identity(each) not in others]:
-        _kept.remove(descriptor)
+    for descriptor in [each for each in _idle_descriptors if identity(each) not in files_in_use]:
+        _idle_descriptors.remove(descriptor)
         os.close(descriptor)
 
 
@@ -226,10 +233,10 @@ def _leave_to_parent() -> None:
     locks alive after its exit. This is safe, because the child has no SQLite locks yet."""
     global _descriptors_lock
     _descriptors_lock = new_lock()
-    for descriptor in _used | _kept:
+    for descriptor in _locking_descriptors | _idle_descriptors:
         os.close(descriptor)
-    _used.clear()
-    _kept.clear()
+    _locking_descriptors.clear()
+    _idle_descriptors.clear()
 
 
 forks.on_fork(_leave_to_parent)

@@ -81,14 +81,15 @@ def parse_location(database: str | os.PathLike[str]) -> SqliteLocation:
         raise InvalidArgument(
             f"the database must be text or a path, got {type(database).__name__}: {_ACCEPTED_FORMS}"
         )
-    text, is_text = os.fspath(database), isinstance(database, str)
-    # Parse the name twice: as it is written, which counts only if that file exists, and cleaned up.
+    name, may_be_url = os.fspath(database), isinstance(database, str)
+    # Parse the name twice. `existing` is the name exactly as it is written, and is set only if that
+    # file exists. `intended` is the name after it has been cleaned up.
     existing = None
     with suppress(InvalidArgument):
-        literal = _parse(text, is_text, _literal_file)
+        literal = _parse(name, may_be_url, _literal_file)
         existing = literal if literal.path is not None and literal.path.exists() else None
     try:
-        intended = _parse(unwrapped(text), is_text, _cleaned_file)
+        intended = _parse(unwrapped(name), may_be_url, _cleaned_file)
     except InvalidArgument:
         if existing is None:
             raise
@@ -102,11 +103,11 @@ def parse_location(database: str | os.PathLike[str]) -> SqliteLocation:
 
 
 def anchored(database: str | os.PathLike[str], directory: str) -> str | os.PathLike[str]:
-    """Resolves a database name relative to `directory`, and returns the absolute path. A database
-    in memory is returned unchanged. Raises InvalidArgument.
+    """Resolves a database name relative to `directory`, and returns the absolute path. The name of
+    a database in memory is returned unchanged. Raises InvalidArgument.
 
-    Version 0.2.0 resolved the name at its first use. So if the file exists only relative to the
-    current directory, it may hold waiting jobs, and is used.
+    If the file exists only relative to the current directory, that file is used instead, with a
+    warning, because it may hold waiting jobs.
     """
     with relative_to(directory):
         intended = parse_location(database).path
@@ -114,32 +115,32 @@ def anchored(database: str | os.PathLike[str], directory: str) -> str | os.PathL
         return database
     with suppress(InvalidArgument):
         if not intended.exists() and (found := parse_location(database).path) and found.exists():
-            text = "using the existing %s, because %s does not exist; give an absolute path"
-            logging.getLogger("mqlite").warning(text, found, intended)
+            warning = "using the existing %s, because %s does not exist; give an absolute path"
+            logging.getLogger("mqlite").warning(warning, found, intended)
             return found
     return intended
 
 
 def _parse(
-    text: str, is_text: bool, to_location: Callable[[str], SqliteLocation]
+    text: str, may_be_url: bool, to_location: Callable[[str], SqliteLocation]
 ) -> SqliteLocation:
-    """Parses one spelling of the name. `is_text` is false for a path object, which is never a
-    URL."""
+    """Parses one spelling of the name. `may_be_url` is false if the name was given as a path
+    object. `to_location` resolves the file path that the name contains."""
     if not text or "\0" in text:
         raise InvalidArgument(f"{text!r} names no database: {_ACCEPTED_FORMS}")
-    if is_text:
+    if may_be_url:
         text = _SQLALCHEMY.sub("sqlite:", text)
     if text.partition("?")[0] in _MEMORY:
         return SqliteLocation(None)
-    if is_text and text.startswith("sqlite:"):
+    if may_be_url and text.startswith("sqlite:"):
         if not text.startswith("sqlite:///"):
             raise InvalidArgument(
                 "a SQLAlchemy URL is sqlite:///relative/mq.db or sqlite:////absolute/mq.db"
             )
         text = "file:" + text.removeprefix("sqlite:///").removeprefix("file:")
-    scheme = _SCHEME.match(text) if is_text else None
+    scheme = _SCHEME.match(text) if may_be_url else None
     if scheme is None:
-        if is_text and _SERVER.search(text):
+        if may_be_url and _SERVER.search(text):
             raise InvalidArgument(f"this is the address of a server, not a file: {_ACCEPTED_FORMS}")
         return to_location(text)
     if scheme[1].lower() != "file":

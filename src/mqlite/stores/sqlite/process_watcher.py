@@ -1,11 +1,12 @@
 """Watches the other processes of a file: their commits, wake-ups and deaths.
 
-A send inside an application's own transaction (an *outbox* send) can only announce that a commit is
-coming. The watcher then polls more often, until it sees that commit.
+A waiting thread or task waits on a *channel*, which is a queue's id or the number of a `Signal`.
+Channels are hashed to *buckets* of flags in shared memory. This process *arms* a bucket to request
+a wake-up, and another process *rings* the bucket after a commit (`processes/wakeups.py`).
 
-Callers wait on *channels*: a queue's id, or a signal from `Signal.FIRST` up. Channels are hashed to
-*buckets* of flags in shared memory. This process *arms* a bucket to request a wake-up, and another
-process *rings* it after a commit (`processes/wakeups.py`).
+A send inside an application's own transaction (an *outbox* send) cannot ring after the commit,
+because the application commits later, without mqlite. It can only *announce* that a commit is
+coming. The watcher then polls more often, until it sees that commit.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from mqlite.stores.waiters import Waiters
 
 FASTEST_POLL_S: Final = 0.0005
 FAST_POLL_S: Final = 0.005
+"""After an announcement, the pause between polls grows from `FASTEST_POLL_S` to this."""
 POLL_S: Final = 0.05
 """The normal pause between polls, while no commit has been announced."""
 _IDLE_FACTOR: Final = 8
@@ -80,10 +82,14 @@ class ProcessWatcher:
         self._logger = logger
         self._collected_up_to = 0
         """The value of `foreign.seen` when outbox effects were last collected."""
+        # Monotonic times: when a commit was last announced, when waiters are next woken in case a
+        # wake-up was lost, and when to next look for dead processes.
         self._announced_at = self._fallback_at = self._check_dead_at = float("-inf")
         self._no_idling_until = float("-inf")
+        # The number of commits at the previous poll, and when the file was last seen to be busy.
         self._written, self._last_busy_at = 0, monotonic()
         self._idle = False
+        """Whether the file has been quiet for `_QUIET_S`, so that polling may slow down."""
         self._stopped = False
         self._thread: threading.Thread | None = None
 
@@ -105,6 +111,8 @@ class ProcessWatcher:
             self._wake_after_commits(seen)
         if thorough or now >= self._check_dead_at:
             self._check_dead_at = now + _DEAD_PROCESS_CHECK_S
+            # Without the watcher thread, read every process's slot file instead of relying on the
+            # hints in shared memory.
             for mark in self._membership.dead_holders(thorough=self._thread is None):
                 self.recover(mark, deadline)
 
@@ -112,8 +120,8 @@ class ProcessWatcher:
         """Ends the leases of a dead process, so that its messages are delivered again.
 
         `mark` is the text that identifies the process in its lease tokens; if it is empty, all
-        leases end. On a full disk they are left to expire, so that the queue can still be opened
-        and drained.
+        leases end. On a full disk they are left to expire, so that the database can still be
+        opened and its queues drained.
         """
         try:
             while self._run(lease_expiry.recover(mark), deadline) >= lease_expiry.CHUNK:
@@ -123,13 +131,18 @@ class ProcessWatcher:
                 raise
 
     def _collect(self, deadline: float) -> None:
-        """Publishes the effects that applications' transactions have stored."""
+        """Publishes the effects, such as wake-ups, that outbox sends have stored in the
+        database."""
         only_process = not self._membership.board.numbers[board.JOINED]
+        # `seen` counts the first check too, so a value above 1 means a real commit. If no other
+        # mqlite process has opened the file, it came from a connection that may run its own
+        # checkpoints, which `collect` warns about.
         collect = self._foreign.collect(suspicious=only_process and self._foreign.seen > 1)
         while (rows := self._committer.run_alone(collect, deadline)) >= foreign_commits.CHUNK:
             pass
         if rows:
-            # Poll quickly for a while: more may follow, from a program that cannot announce them.
+            # Poll quickly for a while, because more commits may follow from a program that cannot
+            # announce them.
             self._announced_at = monotonic()
             self._no_idling_until = float("-inf")
 
@@ -139,8 +152,8 @@ class ProcessWatcher:
             return self._committer.run_alone(operation, deadline)
 
     def _wake_after_commits(self, seen: int) -> None:
-        """After another connection's commit, rechecks deadlines and wakes waiters, in case its
-        wake-up was lost."""
+        """If another connection has committed since the last call, invalidates the cached deadlines
+        and wakes the waiters on every channel. This makes up for a wake-up that was lost."""
         if seen != self._foreign.invalidated_at:
             self._deadlines.invalidate(self._clock.now())
             self._foreign.invalidated_at = seen
@@ -148,6 +161,8 @@ class ProcessWatcher:
                 self._wake(channel)
 
     def _wake(self, channel: int) -> None:
+        """Wakes this process's waiters on the channel, and arms it for the next wake-up. Channels
+        from `Signal.FIRST` up are signals, and the lower ones are queues."""
         self._listener.arm(channel)
         if channel >= Signal.FIRST:
             self._waiters.wake_all(channel)
@@ -191,8 +206,8 @@ class ProcessWatcher:
     def _slow_down_if_quiet(self, now: float) -> None:
         """Slows the polling while the file is quiet. Operations then check the files themselves."""
         before, self._written = self._written, self._committer.written
-        # While idle, one commit is tolerated (True counts as 1), because it may be only a
-        # heartbeat.
+        # `_idle` serves as 0 or 1 here. While the file is idle, a single commit does not make it
+        # busy, because that may be only a heartbeat.
         if self._written - before > self._idle or not self._listener.is_listening:
             self._last_busy_at = now
         self._idle = now - self._last_busy_at >= _QUIET_S
@@ -206,8 +221,8 @@ class ProcessWatcher:
             return
         for channel in self._waiters.queues():
             if wakeups.bucket_of(channel) in rung:
-                # The only waiting process can claim directly. If several are woken, each should
-                # read before it takes the write lock.
+                # If no other process waits on this queue, the claim will probably succeed, so it
+                # takes the write lock at once. Otherwise it first reads whether a message is left.
                 if channel < Signal.FIRST and self._listener.waits_alone(channel):
                     self._committer.expect_messages(channel)
                 self._wake(channel)

@@ -25,6 +25,7 @@ from mqlite.stores.sqlite.runner import SqliteRunner
 T = TypeVar("T")
 
 MAX_PENDING: Final = 1_024
+"""The most async reads that may be queued or running on one reader."""
 _INLINE_WAIT_S: Final = 0.001
 SNAPSHOT_S: Final = 1.0
 """How long a reader keeps one snapshot. A snapshot prevents a reset of the write-ahead log."""
@@ -91,7 +92,7 @@ class Reader:
 
     async def seek(self, operation: Operation[T], deadline: float) -> T:
         """Like `run_async`, for a read that is cheaper than a thread switch. It runs directly on
-        the event loop if the connection is free."""
+        the event loop if the connection is free, unless recent reads have stalled the loop."""
         if not (self.busy or self._stalls.expected):
             began = monotonic()
             with suppress(Unavailable):
@@ -141,7 +142,8 @@ class Reader:
             self._runner.begin()
             return self._runner.run(operation)
         finally:
-            # One C call, which an interrupt cannot skip. A leftover snapshot would pin the log.
+            # This is a single C call, so a signal handler's exception cannot skip it. A snapshot
+            # that stayed open would prevent a reset of the write-ahead log.
             self.connection.rollback()
 
 

@@ -34,8 +34,8 @@ Each statement releases the GIL, and must wait for it again if another thread is
 it needs one statement and no savepoint, which would cost 3% of the broker's throughput.
 """
 _NUMBERS_ARE_NAMES: Final = (3, 12) <= sys.version_info < (3, 12, 4)
-"""These Pythons, Ubuntu 24.04's among them, take `?1` for a named parameter and warn when its value
-comes in a sequence (CPython gh-117995)."""
+"""Whether this Python takes `?1` for a named parameter, and warns when its value comes in a
+sequence (CPython gh-117995). Ubuntu 24.04's Python does. Values are then passed in a dict."""
 
 
 class SqliteRunner(Driver):
@@ -56,7 +56,8 @@ class SqliteRunner(Driver):
         """Whether the operation has written without calling `before_write`, so that no savepoint
         can undo the write."""
         self.execute = cursor.execute
-        """Executes SQL on the runner's only cursor, which also resets an interrupted statement."""
+        """Executes SQL on the runner's only cursor. Reusing that cursor also resets any statement
+        that an interrupt left unfinished on it."""
         self._execute: Callable[[str, Sequence[Any]], sqlite3.Cursor] = (
             partial(_execute_by_name, cursor) if _NUMBERS_ARE_NAMES else cursor.execute
         )
@@ -99,8 +100,8 @@ class SqliteRunner(Driver):
         self._executemany(step.sql.text, step.rows)
 
     def _changed(self, step: Changed) -> None:
-        """Also stores a new catalog version, which makes other processes drop their cached queues
-        and topics."""
+        """Handles a change to queues or topics. It also stores a new random *catalog version* in
+        the database, which makes other processes drop their cached queues and topics."""
         super()._changed(step)
         version = os.urandom(7).hex()
         self._statement(Statement(SET_VERSION, (version,)))
@@ -114,20 +115,21 @@ class SqliteRunner(Driver):
             hook()
 
     def _insert(self, step: Insert) -> list[int]:
+        """Inserts the rows, and returns their row ids."""
         if self.before_write is not None and step.rows:
             self._announce_write()
         if len(step.rows) == 1:
             self._execute(_insert_sql(step.into.text, step.values, 1), step.rows[0])
             return [self._cursor.lastrowid or 0]
-        keys: list[int] = []
+        row_ids: list[int] = []
         for at in range(0, len(step.rows), MAX_ROWS):
             rows = step.rows[at : at + MAX_ROWS]
             sql = _insert_sql(step.into.text, step.values, len(rows))
             self._execute(sql, [*chain.from_iterable(rows)])
-            # The keys are consecutive, because no other connection can write during the statement.
+            # The ids are consecutive, because no other connection can write during the statement.
             last = self._cursor.lastrowid or 0
-            keys.extend(range(last - len(rows) + 1, last + 1))
-        return keys
+            row_ids.extend(range(last - len(rows) + 1, last + 1))
+        return row_ids
 
 
 def _execute_by_name(cursor: sqlite3.Cursor, sql: str, params: Sequence[Any]) -> sqlite3.Cursor:

@@ -1,12 +1,13 @@
 """The store on a SQLite file or in memory. It connects these parts:
 
-- `Writer` and `GroupCommitter` run writes on one connection, and two `Reader`s run reads.
+- `Writer` and `GroupCommitter` run writes on one connection, and each of two readers runs
+  reads on a connection of its own.
 - `Membership` and `ProcessWatcher` coordinate with other processes that have the file open.
 - `Checkpointer` and `FileUpkeep` keep the write-ahead log small.
 - `Reserve` holds disk space for consumers, and `Presence` detects a moved or deleted file.
 
-Background threads start with `start`, or with the first async call. Until then, callers do the
-periodic work themselves.
+Background threads start with `start`, or with the first async call. Until then, the application's
+threads do the periodic work before their own operations.
 """
 
 from __future__ import annotations
@@ -62,7 +63,8 @@ from mqlite.stores.transactions.lifecycle import HeldAsyncTransaction
 T = TypeVar("T")
 
 _CATCH_UP_S: Final = 0.05
-"""How often a process without threads checks for other processes' work, and its lock timeout."""
+"""How often a process without background threads checks for other processes' work. Such a check
+also waits at most this long for a lock."""
 _CHECKPOINT_PASS: Final = "checkpoint"
 _CHECKPOINT_EVERY_MS: Final = 1_000
 _TRANSACTIONS_EVERY_MS: Final = 1_000
@@ -88,7 +90,7 @@ class SqliteStore(Store):
         max_pending: int = MAX_PENDING,
         max_pending_bytes: int = MAX_PENDING_BYTES,
     ) -> None:
-        """Open a path, `file:` URI or `:memory:` and bring its schema up to date. No thread runs
+        """Opens a path, `file:` URI or `:memory:`, and brings its schema up to date. No thread runs
         before `start`. Without `share`, no other process can open the file. Raises InvalidArgument,
         DatabaseLocked, SchemaMismatch, and Unavailable."""
         super().__init__(parse_location(database), clock, SystemClock(), logger)
@@ -98,16 +100,21 @@ class SqliteStore(Store):
         self.names = FileNames(self._membership.board)
         self._shared = share
         self._started = False
+        """Whether `_start_threads` has run."""
         self._catch_up_at = 0.0
+        """When (monotonic) `_run_due_work` may next poll for other processes' commits."""
         with no_fork(), ExitStack() as undo:
             self._open(undo, synchronous, share, Backlog(max_pending, max_pending_bytes))
             self._resources = undo.pop_all()
 
     def _open(self, undo: ExitStack, synchronous: str, share: bool, backlog: Backlog) -> None:
+        """Locks, opens and migrates the database, and creates the store's parts. `undo` receives
+        their cleanup. A database in memory has no path, and so no file locks, readers or
+        checkpoints."""
         path, membership = self.location.path, self._membership
         check_usable(path)
         access = None if path is None else membership.open(undo, share=share)
-        alone = access is None or access.alone
+        alone = access is None or access.alone  # no other process has the database open
         self.reserve = Reserve(path, alone=alone)
         check_file(self.location, in_use=not alone)
         connection = self._connection = connections.open_writer(self.location, synchronous)
@@ -122,6 +129,8 @@ class SqliteStore(Store):
         self._open_writer(
             undo, backlog, commits_are_fast=path is None or synchronous in ("OFF", "NORMAL")
         )
+        # `_reader` runs most reads. `_lookup_reader` runs only the short ones of `seek_async`, so
+        # that they do not wait behind a long scan.
         self._reader: Reader | None = None
         self._lookup_reader: Reader | None = None
         self._checkpointer: Checkpointer | None = None
@@ -152,6 +161,7 @@ class SqliteStore(Store):
         if access is not None:
             if alone:
                 # No other process has the file open, so all leases are left over from ended ones.
+                # The empty string makes `recover` end the leases of every process.
                 self._watch.recover("", monotonic() + WAIT_S)
                 self._watch.poll()
             if self.reserve.had_leftover_file:
@@ -186,16 +196,19 @@ class SqliteStore(Store):
         )
 
     def _open_file(self, undo: ExitStack, path: Path) -> None:
-        for suffix in ("-wal", "-shm"):  # SQLite copies the database's group only under root
+        """Sets up what only a database in a file needs: this process's registration, checkpoints,
+        the readers, and the protection against forks."""
+        # SQLite gives these files the database's group only when it runs as root, so do it here.
+        for suffix in ("-wal", "-shm"):
             copy_permissions(path, companion_of(path, suffix))
         self._membership.enter()
         connections.skip_checks(self._connection, True)
-        second = connections.open_second(self.location)
-        undo.callback(second.close)
+        checkpoint_connection = connections.open_second(self.location)
+        undo.callback(checkpoint_connection.close)
         checkpointer = self._checkpointer = Checkpointer(
             path,
             self._connection,
-            second,
+            checkpoint_connection,
             self._committer,
             self.presence,
             self.reserve,
@@ -209,7 +222,7 @@ class SqliteStore(Store):
         readers = checkpointer.readers = self._reader, self._lookup_reader
         guard = ForkGuard(
             path,
-            (self._connection, second, *(reader.connection for reader in readers)),
+            (self._connection, checkpoint_connection, *(reader.connection for reader in readers)),
             (*(reader.lock for reader in readers), self._writer.lock),
             lambda: self._committer.wait.sleeping,
         )
@@ -234,7 +247,8 @@ class SqliteStore(Store):
         if operation.reads:
             with Measured(self._meter, operation):
                 return (self._reader or self._writer).run(operation, deadline)
-        started = perf_counter()  # `Measured` would add 5% to a send
+        # Writes are timed by hand, because the `Measured` context manager would add 5% to a send.
+        started = perf_counter()
         try:
             result = self._writer.run(operation, deadline, abandoned)
         except BaseException as error:
@@ -262,11 +276,15 @@ class SqliteStore(Store):
         self.admit()
         if not self._started:
             self._start_threads()
+        # Here `alone` means that no other request is expected in this iteration of the event loop.
+        # There is then nothing to share a commit with, so try to run the operation at once.
         if not (alone and self._try_on_loop(operation, waiter)):
             measured = MeasuredWaiter(self._meter, operation, waiter)
             self._writer.submit(operation, monotonic() + WAIT_S, measured)
 
     def _try_on_loop(self, operation: Operation[Any], waiter: Waiter) -> bool:
+        """Runs the operation on the event loop's thread, and gives `waiter` the outcome. Returns
+        False, with nothing written, if that would block the loop."""
         started = perf_counter()
         try:
             result = self._writer.run_nonblocking(operation)
@@ -307,6 +325,8 @@ class SqliteStore(Store):
     def maintain_with(self, passes: Sequence[Pass]) -> None:
         self._maintenance = self._maintained_by(passes)
         if self._background:
+            # Background work is allowed, which it is not with a custom clock. Until the threads
+            # start, the application's threads do that work themselves.
             self._maintenance.enable()
             self._upkeep.set_run_by_callers(True)
             self._writer.threadless = self._writer.commits_are_fast
@@ -322,7 +342,8 @@ class SqliteStore(Store):
     def _start(self) -> None:
         if self._background:
             self._run_due_work()
-        # A pre-forking server's master process must run no threads, so waiting callers poll.
+        # A pre-forking server's master process must run no background threads. There, a thread that
+        # waits for messages polls through `catch_up` instead.
         if forks.in_master():
             self._committer.runner.holder = self._membership.hold_leases()
             self.waiters.poll = self.catch_up
@@ -331,6 +352,8 @@ class SqliteStore(Store):
                 self._start_threads()
 
     def _start_threads(self) -> None:
+        """Registers this process as a lease holder, and starts the threads that the store needs.
+        They take over the periodic work from the application's threads."""
         with self._starting:
             if self._started or self.closing:
                 return
@@ -356,12 +379,14 @@ class SqliteStore(Store):
         """Polls for other processes' commits and runs due maintenance, on the caller's thread."""
         if monotonic() >= self._catch_up_at:
             self._catch_up_at = monotonic() + _CATCH_UP_S
-            with suppress(Unavailable):  # the request itself may need no lock
+            # Ignore a failed poll, because the application's request may succeed without a lock.
+            with suppress(Unavailable):
                 self._watch.poll(_CATCH_UP_S)
         self._maintenance.run_due(self._run_for_caller)
 
     def _run_for_caller(self, operation: Operation[T]) -> T:
-        """Runs maintenance before a request. If the file is busy, the pass is canceled."""
+        """Runs a maintenance operation on an application's thread. If the database is busy, it
+        cancels the maintenance pass instead of delaying the application."""
         operation.optimistic = True
         try:
             return self._writer.run(operation, monotonic() + _CATCH_UP_S)
@@ -392,6 +417,8 @@ class SqliteStore(Store):
         )
 
     def _admit_joined(self) -> None:
+        """Raises if the store accepts no work, or its file is gone. This runs before each operation
+        on an application's own connection."""
         self.admit()
         if monotonic() >= self._upkeep.due_at:
             self.presence.refresh()
@@ -444,6 +471,7 @@ class SqliteStore(Store):
         super().repair()
 
     def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
+        """Returns a `Maintenance` that runs `passes`, and also those that a SQLite file needs."""
         file_passes: list[Pass] = []
         if self._checkpointer is not None:
             file_passes = [
@@ -461,6 +489,8 @@ class SqliteStore(Store):
             return self._writer.run(operation, monotonic() + WAIT_S)
 
     def _check_log(self) -> None:
+        """Checks the size of the write-ahead log after many writes, and requests a checkpoint if
+        the log is large."""
         self._upkeep.watch_log()
         if self._started and self._checkpointer is not None and self._checkpointer.is_urgent():
             self._maintenance.request(_CHECKPOINT_PASS)

@@ -1,13 +1,10 @@
 """Keeps the write-ahead log ("the log") and the database file small.
 
-A checkpoint copies the log into the file, so that SQLite can reuse the log from its start.
-Incremental vacuum returns free pages to the disk. The *reserve* is disk space that is set aside for
-consumers (`file/disk_reserve.py`), and the *writer lock* guards this process's writer connection.
-The *write lock* is different: it is SQLite's lock on the file, which all processes compete for. The
-*board* is memory that those processes share.
+A checkpoint copies the log into the file. Once all of it is copied, the next writer *resets* the
+log: it starts again at the beginning. Incremental vacuum returns the file's free pages to the disk.
 
-`Committer.written` counts commits, and `Committer.copied` is its value at the last complete
-checkpoint. While the two are equal, there is nothing to copy.
+Two locks have similar names. The *writer lock* guards the writer connection against this process's
+other threads. The *write lock* is SQLite's lock on the file, which all processes compete for.
 """
 
 from __future__ import annotations
@@ -45,25 +42,30 @@ RECLAIM_PAGES: Final = 256
 """With this many free pages, the maintenance pass returns them to the disk."""
 
 _CHUNK_PAGES: Final = 512
+"""The most free pages that one transaction returns to the disk."""
 _RETRY_S: Final = 1.0
+"""The longest pause before an incomplete checkpoint is retried."""
 _CONTENDED_BYTES: Final = 4 * CHECKPOINT_BYTES
-"""From this size on, a checkpoint runs even if busy threads make it slow for other processes."""
+"""From this log size on, a checkpoint runs even if this process's threads compete for the GIL,
+which makes other processes wait longer for the write lock."""
 _LONG_COPY_BYTES: Final = 8 * CHECKPOINT_BYTES
 """From this size on, most of the log is copied before the write lock is taken. Otherwise an
 application's write could time out behind the checkpoint."""
 _FORCE_RESET_BYTES: Final = 6 * CHECKPOINT_BYTES
-"""From this size on, even an idle process blocks the writers, so that the log can be reset."""
+"""From this log size on, even a process that writes nothing itself takes the write lock for a
+checkpoint. The log cannot be reset while other writers keep appending to it."""
 _SYNC_FILE_RANGE_WRITE: Final = 2
 _IN_PROGRESS_MS: Final = 250
 """For this long after a process has started a checkpoint, others do not start one."""
 READERS_S: Final = 0.05
-"""How long a checkpoint, and so every writer, waits for each of our own readers. Without this wait,
-back-to-back reads would always hold a snapshot, and the log could never be reset."""
+"""How long a checkpoint waits for each `Reader` of this process to finish its current read. All
+writers are blocked meanwhile. Without this wait, back-to-back reads would always hold a snapshot,
+and the log could never be reset."""
 
 # The format of the log: https://sqlite.org/fileformat2.html#walformat. It is safe to open and close
 # that file, unlike the database: SQLite holds no locks on it.
 _HEADER: Final = struct.Struct(">8xI4x8s8x")
-"""The page size, and the salt, which changes whenever the log restarts."""
+"""The page size, and the salt, which changes whenever the log is reset."""
 _FRAME_HEADER: Final = struct.Struct(">8x8s8x")
 """The salt under which the frame was written."""
 
@@ -71,9 +73,14 @@ _FRAME_HEADER: Final = struct.Struct(">8x8s8x")
 class Checkpointer:
     """Runs checkpoints and vacuum for one file.
 
-    `connection` is the writer connection, and `exclusive` takes the writer lock. `second` is the
-    connection that performs the checkpoints. `presence` detects files that were moved or
-    overwritten.
+    - `connection` is the writer connection, and `exclusive` takes the writer lock.
+    - `second` is another connection, which runs checkpoints while the first holds the write lock or
+      a snapshot.
+    - `committer` counts commits in `written`. Its `copied` is the value of `written` at the last
+      complete checkpoint, so there is nothing to copy while the two are equal.
+    - `presence` detects files that were moved or overwritten.
+    - `reserve` is disk space that is set aside, so that consumers can still write on a full disk.
+    - `board` is the memory that all processes of the file share.
     """
 
     def __init__(
@@ -97,10 +104,12 @@ class Checkpointer:
         self._exclusive = exclusive
         self.readers: Sequence[Reader] = ()
         self._board = board
+        # The first three are counts that `checkpoint_if_due` remembers between its runs.
+        # `_copied_frames` is how far the last checkpoint without the write lock got in the log.
         self._commits_at_last_pass = self._own_commits_at_last_pass = self._checkpoints_seen = (
             self._copied_frames
         ) = 0
-        self._advancing = True
+        self._made_progress = True
         """Whether the last checkpoint without the write lock made progress."""
         self._last_was_complete = True
         """Whether the last checkpoint copied the whole log."""
@@ -124,13 +133,15 @@ class Checkpointer:
         """
         if not (self._may_retry() and has_reached(self._log, size or CHECKPOINT_BYTES)):
             return False
-        if abs(_now() - self._board.numbers[CHECKPOINT_AT]) < _IN_PROGRESS_MS:
+        # Do not start a checkpoint if some process has just started one.
+        if abs(_now_ms() - self._board.numbers[CHECKPOINT_AT]) < _IN_PROGRESS_MS:
             return False
         return not self._would_delay_others() or has_reached(self._log, _CONTENDED_BYTES)
 
     def start_flush(self) -> None:
         """Starts writing the log to disk in the background, if the system supports that. This
-        shortens the next checkpoint, which a caller must wait for in a process without threads."""
+        shortens the next checkpoint, which matters in a process without background threads: there,
+        the application's own call waits for the checkpoint."""
         if (sync_file_range := _sync_file_range()) is not None:
             with suppress(OSError):
                 (file,) = map(FileIO, (self._log,))  # interrupt-safe, as in `has_reached`
@@ -138,7 +149,8 @@ class Checkpointer:
                     sync_file_range(file.fileno(), 0, 0, _SYNC_FILE_RANGE_WRITE)
 
     def _would_delay_others(self) -> bool:
-        """Whether busy threads would make this process hold the write lock for long."""
+        """Whether a checkpoint here would block other processes for long. That is so if another
+        process has opened the file (`JOINED`), and this one's threads compete for the GIL."""
         return bool(self._board.numbers[JOINED]) and is_gil_contended()
 
     def _may_retry(self) -> bool:
@@ -151,7 +163,7 @@ class Checkpointer:
         With `lock=False` it does not take SQLite's write lock, so other connections may keep
         appending to the log.
         """
-        self._board.numbers[CHECKPOINT_AT] = _now()
+        self._board.numbers[CHECKPOINT_AT] = _now_ms()
         self._committer.flushing = True
         try:
             _flush(self._log)
@@ -164,12 +176,17 @@ class Checkpointer:
             self._board.numbers[CHECKPOINT_AT] = 0
 
     def _copy_log(self, wait_s: float = WAIT_S, lock: bool = True) -> bool:
-        """Like `checkpoint`, for a caller that holds the writer lock. It does not even try if the
-        file cannot grow enough, because a failed attempt would use up the remaining space."""
+        """Like `checkpoint`, for a caller that holds the writer lock.
+
+        If the disk has no room for the file to grow, the reserve is released during the copy. If
+        that is still not enough, nothing is copied, because a failed attempt would use up the
+        remaining space.
+        """
         growth = self._growth_bytes()
         reserve_released = growth > self._reserve.growable_bytes and self._reserve.release()
         try:
-            # Retry soon at first: the usual obstacle is a short read in another process.
+            # Set the pause that applies if this attempt is incomplete. It starts short, because the
+            # usual obstacle is a brief read in another process, and doubles with each failure.
             self._retry_s = (
                 _RETRY_S / 32 if self._last_was_complete else min(2 * self._retry_s, _RETRY_S)
             )
@@ -184,11 +201,13 @@ class Checkpointer:
         return self._last_was_complete
 
     def _copy_locked(self, wait_s: float) -> bool:
+        """Checkpoints while holding the write lock. Returns whether the whole log was copied."""
         # Check the files first. A log that another program has overwritten must not be copied, and
         # an overwritten database can be detected only before a checkpoint changes it.
         self._presence.refresh()
         # While the writer connection holds the write lock, no other can write or reset the log.
-        # That makes a checkpoint on a second connection safe despite SQLite's WAL-reset bug.
+        # A checkpoint on the second connection is therefore safe from SQLite's WAL-reset bug, which
+        # can corrupt the file if the log is reset during a checkpoint.
         try:
             if has_reached(self._log, _LONG_COPY_BYTES):
                 checkpoint_without_lock(self._connection, self._second)
@@ -199,7 +218,7 @@ class Checkpointer:
             for reader in self.readers:
                 copy = partial(reader.between, copy, READERS_S)
             row = copy().fetchone()
-            # The row is (busy, frames in the log, frames copied).
+            # The row is (busy, frames in the log, frames copied). Count a complete checkpoint.
             self._board.numbers[CHECKPOINTS] += row[1] == row[2]
         except sqlite3.Error as error:
             refuse(error)
@@ -226,9 +245,10 @@ class Checkpointer:
         finally:
             self._committer.release_write_lock()
         self._presence.refresh()
-        self._advancing = copied not in (-1, self._copied_frames)  # -1: another checkpoint runs
-        if self._advancing:
+        self._made_progress = copied not in (-1, self._copied_frames)  # -1: another checkpoint runs
+        if self._made_progress:
             self._copied_frames = copied
+        # The checkpoint is incomplete if it did not run, or left some frames uncopied.
         if not 0 <= copied == frames:
             return False
         self._committer.copied = written
@@ -238,8 +258,9 @@ class Checkpointer:
     def free_space(self, size: int) -> bool:
         """Frees space on a full disk by a checkpoint. The caller must hold the writer lock.
 
-        `size` is the size of a send, or 0 for any other operation. Only those others may also use
-        the reserve. Returns whether a retry may succeed, which is never the case for a send.
+        `size` is the size of the send that needs the space, or 0 if the operation is not a send.
+        Only operations that are not sends may also use the reserve. Returns whether a retry of the
+        operation may succeed, which is never the case for a send.
         """
         may_retry = not size and self._reserve.release()
         if self._committer.written != self._committer.copied and (not size or self._may_retry()):
@@ -261,8 +282,9 @@ class Checkpointer:
         return True
 
     def watch_log(self) -> None:
-        """Reports the pending growth of the file to the reserve, which refuses sends before the
-        next checkpoint would run out of space. The caller must hold the writer lock."""
+        """Tells the reserve how much the file will grow at the next checkpoint, so that it can
+        refuse sends before that checkpoint would run out of space. The caller must hold the writer
+        lock."""
         if self.log_bytes() > self._reserve.covered_bytes:
             self._reserve.watch(self._growth_bytes())
 
@@ -280,6 +302,7 @@ class Checkpointer:
         reclaims the file's free pages and truncates the log."""
         if self._presence.lost:
             return
+        # The space that is needed to accept sends again, including the largest refused one.
         lacking = self._reserve.lacking_bytes + self._reserve.refused_bytes
         log_bytes = self.log_bytes() if self._reserve.is_depleted else 0
         try:
@@ -295,6 +318,7 @@ class Checkpointer:
             self._reserve.keep()
 
     def _free_bytes(self) -> int:
+        """Returns the total size of the free pages inside the database file."""
         with self._exclusive(monotonic() + WAIT_S):
             pages = pragma(self._connection, "freelist_count")
             return int(pages * pragma(self._connection, "page_size"))
@@ -306,12 +330,12 @@ class Checkpointer:
         no_new_commits = written == self._commits_at_last_pass
         # `foreign.seen` counts other connections' commits, plus one for the first check.
         own_commits = written - max(self._committer.foreign.seen - 1, 0)
-        this_process_idle = (
-            own_commits - self._own_commits_at_last_pass <= 1
-        )  # a single commit may be just a heartbeat
+        # One commit still counts as idle, because it may be only a heartbeat.
+        this_process_idle = own_commits - self._own_commits_at_last_pass <= 1
         self._commits_at_last_pass, self._own_commits_at_last_pass = written, own_commits
         checkpoints = self._board.numbers[CHECKPOINTS]
-        # Note how many checkpoints all processes had completed when the last commit was seen.
+        # `checkpoints` counts the complete checkpoints of all processes. If it has grown since the
+        # last pass that saw a new commit, that commit has already been copied.
         if not no_new_commits:
             self._checkpoints_seen = checkpoints
         elif checkpoints != self._checkpoints_seen:  # another process has copied the whole log
@@ -321,13 +345,15 @@ class Checkpointer:
                 _flush(self._log)  # as durable as a checkpoint, and needs no lock
                 self._committer.copied = written
             elif no_new_commits or self.is_urgent():
-                # If only other connections write, avoid the write lock: SQLite would fail their
-                # statements that need it in the middle of a read.
+                # If only other connections write, avoid taking the write lock. When one of them
+                # starts to write during a read, SQLite fails it instead of waiting for the lock.
                 if this_process_idle and written != own_commits:
                     self.checkpoint(lock=False)
+                    # If the copying makes progress but the log is still very large, the writers
+                    # append too fast for it to be reset. Block them for one checkpoint.
                     if (
                         not no_new_commits
-                        and self._advancing
+                        and self._made_progress
                         and has_reached(self._log, _FORCE_RESET_BYTES)
                     ):
                         self.checkpoint()
@@ -343,7 +369,8 @@ class Checkpointer:
             yield from self.reclaim()
 
     def reclaim(self, enough_bytes: int = sys.maxsize) -> Plan[None]:
-        """Returns free pages to the disk in chunks, so that other writers can run in between."""
+        """Returns free pages to the disk, until none are left or `enough_bytes` have been returned.
+        It works in chunks, so that other writers can run in between."""
         yield Pause(0)
         self.checkpoint()
         previous_free = -1
@@ -360,7 +387,7 @@ class Checkpointer:
         self.checkpoint()
 
     def vacuum(self) -> None:
-        """Rewrite the whole file. Raises Unavailable."""
+        """Rewrites the whole file. Raises Unavailable."""
         with self._exclusive(monotonic() + WAIT_S):
             try:
                 # takes effect with this VACUUM
@@ -377,6 +404,7 @@ class Checkpointer:
         Returns False if a reader or a full disk prevented that. No data is lost then, and the call
         can be retried.
         """
+        # If another file has replaced the log, leave that file alone.
         if not self._presence.log_is_ours:
             return True
         if self._presence.overwritten is not None:
@@ -420,12 +448,15 @@ class Checkpointer:
 def checkpoint_without_lock(
     guard: sqlite3.Connection, second: sqlite3.Connection
 ) -> tuple[int, int]:
-    """Copy committed frames into the file while other connections write. Returns how many frames
-    the log has, and how many of them are copied. Raises sqlite3.Error.
+    """Copies committed frames into the file while other connections write. Returns how many frames
+    the log has, and how many of them are copied; both are -1 if another checkpoint is running.
+    Raises sqlite3.Error.
 
-    SQLite's WAL-reset bug needs a writer to reset the log during a checkpoint that copies. A
-    snapshot on `guard` excludes that: it either prevents the reset or, if the whole log is already
-    copied, prevents the copying."""
+    The checkpoint runs on `second`, while `guard` holds a read transaction. That avoids SQLite's
+    WAL-reset bug, which occurs only if a writer resets the log while a checkpoint is copying. If
+    part of the log is uncopied, the read transaction prevents a reset. Otherwise it prevents the
+    checkpoint from copying anything.
+    """
     try:
         guard.execute("BEGIN")
         guard.execute("PRAGMA schema_version").fetchall()
@@ -435,15 +466,21 @@ def checkpoint_without_lock(
     return frames, copied
 
 
-def _now() -> int:
+def _now_ms() -> int:
     return time_ns() // 1_000_000
 
 
 def has_reached(log: Path, size: int) -> bool:
-    """Whether about `size` bytes were written to the log since it last restarted. The file's size
-    does not show this, because SQLite overwrites old frames; so this compares a frame's salt."""
+    """Whether about `size` bytes were written to the log since its last reset.
+
+    The file's size does not show this, because SQLite overwrites old frames instead of truncating
+    the file. So this reads the frame at that offset. The frame was written since the reset if it
+    has the same salt as the log's header.
+    """
     try:
-        (file,) = map(FileIO, (log,))  # with `map`, an interrupt cannot leak the file
+        # Python runs signal handlers after an ordinary call returns, but not after this unpacking.
+        # So a handler's exception cannot leak the file before it is assigned.
+        (file,) = map(FileIO, (log,))
         with file:
             page_size, salt = _HEADER.unpack(file.read(_HEADER.size))
             file.seek(size - size % (_FRAME_HEADER.size + page_size), os.SEEK_CUR)

@@ -19,6 +19,7 @@ from mqlite.stores.sqlite.write.gil_contention import is_gil_contended
 from mqlite.stores.store import WAIT_S
 
 _EVERY_S: Final = 0.05
+"""How often callers normally do the work."""
 _SLOW_INTERVAL_S: Final = 1.0
 """The interval for the expensive checks, and for all checks while threads compete for the GIL."""
 _CHECKPOINT_S: Final = 0.5
@@ -32,8 +33,9 @@ class FileUpkeep:
     """Checks that the files are in place, restores the disk space that is reserved for consumers,
     and runs checkpoints.
 
-    In a process without background threads, callers do this before their operations. `exclusive`
-    locks this process's writer connection, and `wake` wakes all its waiting receivers.
+    In a process without background threads, *callers* do this work: the application's threads run
+    it before their own operations. `exclusive` takes the writer lock, which guards this process's
+    writer connection. `wake` wakes all receivers that wait in this process.
     """
 
     def __init__(
@@ -58,11 +60,14 @@ class FileUpkeep:
         self._wake = wake
         self._logger = logger
         self._run_by_callers = False
+        # When to next recreate deleted companion files, and when to next refill the disk reserve.
+        # A reserve that is already in use is refilled at the first opportunity.
         self._restore_files_at = monotonic() + _SLOW_INTERVAL_S
         self._restore_reserve_at = 0 if reserve.in_use else self._restore_files_at
 
     def set_run_by_callers(self, inline: bool) -> None:
-        """Sets whether callers do the work before their operations."""
+        """Sets whether callers do the work before their operations. A database in memory has no
+        checkpointer, and needs no such work."""
         self._run_by_callers = inline and self._checkpointer is not None
         self.due_at = 0 if self._run_by_callers else float("inf")
 

@@ -1,7 +1,8 @@
 """Acquires shared or exclusive access to a database file.
 
-Every process locks `<database>.lock`. Earlier versions always lock it exclusively, so they never
-have the file open at the same time as this version, and it is never migrated while they use it.
+Every process locks `<database>.lock`. Earlier versions of mqlite always lock it exclusively. So
+they never have the database open at the same time as this version, and the database is never
+migrated while they use it.
 """
 
 from __future__ import annotations
@@ -25,8 +26,8 @@ from mqlite.stores.sqlite.processes.board import INODE, STATE, Board
 from mqlite.stores.sqlite.processes.registry import Registry
 
 _LOCK: Final = ".lock"
-"""This file is never deleted on release, or two processes could lock different files of one
-name."""
+"""The suffix of the lock file. That file is not deleted on release: one process could then lock the
+deleted file, while another locks a new file of the same name."""
 _NAME_ATTRIBUTE: Final = "user.mqlite.name"
 """An extended attribute that records the path by which the file was last opened."""
 _BUSY_S: Final = 1.0
@@ -75,7 +76,7 @@ class FileAccess:
         resources.callback(lambda: self._lock.close())
         self.registry = Registry(database, board)
         resources.callback(self._leave)
-        self._inode = database.stat().st_ino % 2**63
+        self._inode = database.stat().st_ino % 2**63  # the board holds signed 64-bit integers
         if not self.registry.first and board.attach(database):
             self._refuse_replaced(board.numbers[INODE], created)
         try:
@@ -91,7 +92,12 @@ class FileAccess:
                 os.setxattr(database, _NAME_ATTRIBUTE, os.fsencode(database))
 
     def _refuse_replaced(self, inode: int, created: bool) -> None:
-        """Refuses a file that has replaced an open one, whose write-ahead log it would inherit."""
+        """Refuses a file that has replaced an open one, whose write-ahead log it would inherit.
+
+        `inode` identifies the file that the other processes have open, and is 0 if they have not
+        recorded it. `created` means that this process has just created the file, and so must delete
+        it again.
+        """
         if inode not in (0, self._inode):
             if created:
                 self._database.unlink()
@@ -102,7 +108,7 @@ class FileAccess:
             )
 
     def enter(self, now: int) -> None:
-        """Register this process. Raises Unavailable."""
+        """Registers this process. Raises Unavailable."""
         try:
             self.registry.enter(now, alone=self.alone)
         except OSError as error:
@@ -141,6 +147,8 @@ class FileAccess:
     def _leave(self) -> None:
         if self._is_last:
             remove(self._database, announcement.SUFFIX)
+        # `_is_last` is still None if opening has failed. This process is then the last one if it
+        # was also the first.
         self.registry.leave(last=self.registry.first if self._is_last is None else self._is_last)
 
 
@@ -169,6 +177,8 @@ def _lock_companion(database: Path, *, share: bool) -> Companion:
                 by_this_version = (not share and lock.try_lock(shared=True)) or _is_registered(
                     database
                 )
+                # If exclusive access is wanted and this version has the database open, fail without
+                # waiting.
                 if timed_out or (by_this_version and not share):
                     refusal = (
                         _in_use_error(database, share=share)

@@ -1,8 +1,8 @@
-"""`<database>.owner`: a file that shows the database to be open, for processes that cannot share
-it.
+"""`<database>.owner`: a file that tells processes that cannot share the database that it is open.
 
-Earlier versions read it and fail immediately, instead of waiting for a process to serve them.
-Processes on another kernel, which share neither our locks nor our memory, also check it.
+Earlier versions of mqlite send their requests to the process that has the database open. This
+version does not serve them, and the file makes them fail immediately instead of waiting for that.
+Processes on another kernel, which share neither our locks nor our memory, also check the file.
 """
 
 from __future__ import annotations
@@ -26,14 +26,16 @@ _NEWER: Final = ", with a newer version of mqlite"
 """Appended to the program's name, which earlier versions print when they cannot open the file."""
 _CHALLENGE: Final = b"\n"
 _CHALLENGE_S: Final = 3.0
+"""How long a running process gets to answer a challenge: see `refuse_other_kernel`."""
 _POLL_S: Final = 0.05
 
 
 class Announcement(msgspec.Struct, frozen=True):
-    """A process that has the file open. `kernel` identifies the system that it runs on.
+    """A process that has the database open. `kernel` identifies the system that it runs on.
 
-    Earlier versions need all of these fields, including `secret`, which this version does not read.
-    It always writes `alone` as true, so that they do not wait to be served.
+    Two fields exist for earlier versions. They require `secret`, which this version does not read.
+    This version always writes `alone` as true, which tells them that the process serves no
+    requests.
     """
 
     pid: int
@@ -63,7 +65,7 @@ def read(database: Path) -> Announcement | None:
 def write(database: Path, *, share: bool) -> None:
     """Announces this process. Errors, such as a full disk, are ignored."""
     now = time.time_ns() // 1_000_000
-    program = _program() + _NEWER * share
+    program = _program() + _NEWER * share  # the suffix is added only if `share` is true
     text = msgspec.json.encode(
         Announcement(os.getpid(), program, now, os.urandom(8).hex(), True, _kernel())
     )
@@ -76,7 +78,8 @@ def renew(database: Path, *, share: bool) -> None:
     """Rewrites the announcement if it was deleted or challenged (see `refuse_other_kernel`)."""
     path = companion_of(database, SUFFIX)
     with suppress(FileNotFoundError, PermissionError):
-        # A challenge appends a newline. Earlier versions set the modification time to 0 instead.
+        # An unchallenged announcement ends with the JSON's closing brace, since a challenge appends
+        # a newline. Earlier versions challenge by setting the modification time to 0 instead.
         if path.read_bytes().endswith(b"}") and path.stat().st_mtime_ns:
             return
     write(database, share=share)

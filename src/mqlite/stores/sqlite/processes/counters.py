@@ -23,15 +23,20 @@ from mqlite.stores.sqlite.companion_files import Companion
 from mqlite.stores.sqlite.processes.registry import slot_suffix, slots
 
 _RECORD_INTEGERS: Final = 32
-"""The number of integers in a record. The first is the key: a queue's id, or `~kind` for a kind of
-storage operation. Record 0 belongs to the registry."""
-_BYTES: Final = 8 * _RECORD_INTEGERS
-_FIRST_RECORDS: Final = 16
+"""The number of integers in a record.
+
+The first integer is the record's key, which says what it counts. A positive key is a queue's id. A
+negative key is `~kind`, for a kind of storage operation. A key of 0 marks an unused record. The
+file's first record holds no counts, because the registry uses that space.
+"""
+_RECORD_BYTES: Final = 8 * _RECORD_INTEGERS
+_INITIAL_RECORDS: Final = 16
 _MAX_RECORDS: Final = 16_384
 """Beyond this the oldest records are reused, since a program may keep creating and deleting
 queues."""
 _EVENTS: Final = (*EVENTS, *FILTER_EVENTS)
 _COLUMNS: Final = {event: column for column, event in enumerate(_EVENTS, 1)}
+"""In a queue's record, the index of each event's count."""
 _TOTAL_NS_INDEX: Final = 1
 """In a storage operation's record, the index of the total time."""
 _HISTOGRAM_INDEX: Final = 2
@@ -47,8 +52,11 @@ class SharedCounters:
         self._recorder = recorder
         self._lock = new_lock()
         self._slot = -1
+        """This process's slot, or -1 while it has none."""
         self._records: dict[int, memoryview] = {}
+        """This process's records, by key."""
         self._numbers: memoryview = memoryview(b"").cast("q")
+        """The mapped slot file, as 64-bit integers."""
         self._next_free_record = 1
         self._last_merged: dict[tuple[int, int], array[int]] = {}
         """The values at the last merge, by the file's inode and the record's number."""
@@ -60,7 +68,7 @@ class SharedCounters:
             self._slot = slot
             with Companion(self._database, slot_suffix(slot), create=False) as file:
                 self._merge(file)
-                if (records := file.size // _BYTES) > 1:
+                if (records := file.size // _RECORD_BYTES) > 1:
                     self._map(file, records)
             keys = self._numbers[_RECORD_INTEGERS::_RECORD_INTEGERS]
             self._records = {key: self._record(at) for at, key in enumerate(keys, 1) if key}
@@ -90,12 +98,12 @@ class SharedCounters:
                 try:
                     record = self._next_record()
                 except (OSError, ValueError):
-                    record = memoryview(bytearray(_BYTES)).cast("q")
+                    record = memoryview(bytearray(_RECORD_BYTES)).cast("q")
                 self._records.pop(record[0], None)
                 # Clear the key first and set it last, so that no reader sees old counts under the
                 # new key.
                 record[0] = 0
-                record[:] = memoryview(bytes(_BYTES)).cast("q")
+                record[:] = memoryview(bytes(_RECORD_BYTES)).cast("q")
                 record[0] = key
                 self._records[key] = record
             return self._records[key]
@@ -104,23 +112,23 @@ class SharedCounters:
         if self._next_free_record >= _MAX_RECORDS:
             self._next_free_record = 1
         if self._next_free_record * _RECORD_INTEGERS >= len(self._numbers):
-            records = min(max(2 * self._next_free_record, _FIRST_RECORDS), _MAX_RECORDS)
+            records = min(max(2 * self._next_free_record, _INITIAL_RECORDS), _MAX_RECORDS)
             with Companion(self._database, slot_suffix(self._slot), create=False) as file:
                 # Write real zeros: on a full disk, touching a sparse mapped page kills the process.
-                start = max(file.size, _BYTES)
-                file.write(bytes(max(records * _BYTES - start, 0)), start)
+                start = max(file.size, _RECORD_BYTES)
+                file.write(bytes(max(records * _RECORD_BYTES - start, 0)), start)
                 self._map(file, records)
         self._next_free_record += 1
         return self._record(self._next_free_record - 1)
 
     def _map(self, file: Companion, records: int) -> None:
-        self._numbers = memoryview(mmap.mmap(file.descriptor, records * _BYTES)).cast("q")
+        self._numbers = memoryview(mmap.mmap(file.descriptor, records * _RECORD_BYTES)).cast("q")
 
     def _record(self, number: int) -> memoryview:
         return self._numbers[number * _RECORD_INTEGERS : (number + 1) * _RECORD_INTEGERS]
 
     def merge(self) -> None:
-        """Add what other processes have counted since the last call to the meters."""
+        """Adds to the meters what other processes have counted since the last call."""
         with self._lock, suppress(OSError):
             for slot, file in slots(self._database):
                 if slot != self._slot and self._slot >= 0:
@@ -129,13 +137,14 @@ class SharedCounters:
     def _merge(self, file: Companion) -> None:
         """Adds the increases in one slot file to the meters."""
         data, inode = file.read(), os.fstat(file.descriptor).st_ino
-        for number in range(1, len(data) // _BYTES):
-            record = array("q", data[number * _BYTES : (number + 1) * _BYTES])
+        for number in range(1, len(data) // _RECORD_BYTES):
+            record = array("q", data[number * _RECORD_BYTES : (number + 1) * _RECORD_BYTES])
             seen = self._last_merged.get((inode, number))
             if not record[0] or record == seen:
                 continue
+            # If the record is new, or was reused for another key, all of its counts are new.
             if seen is None or seen[0] != record[0]:
-                seen = array("q", bytes(_BYTES))
+                seen = array("q", bytes(_RECORD_BYTES))
             self._add_to_meters(
                 record[0], [max(new - old, 0) for new, old in zip(record, seen, strict=True)]
             )

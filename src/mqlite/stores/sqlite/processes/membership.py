@@ -1,8 +1,8 @@
 """A store's interface to the other processes that have its file open.
 
-Each process has a numbered *slot* (`registry.py`). They share hints through the *board*, a
+Each process has a numbered *slot* (`registry.py`). The processes share hints through the *board*, a
 memory-mapped file (`board.py`). The `Bell` sends wake-ups to other processes, and the `Listener`
-receives theirs (`wakeups.py`). A *lease* is a receiver's temporary hold on a message.
+receives theirs (`wakeups.py`).
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ _SOON_MS: Final = 2_000
 _HEARTBEAT_VALID_MS: Final = 1_000
 """A process counts as running for this long after its last heartbeat."""
 _MAX_POSTPONED_MS: Final = 10_000
+"""A postponement that ends further in the future than this is ignored."""
 _AFTER_SLEEP_MS: Final = 8_000
 """The time that workers get to renew their leases after the machine has slept."""
 
@@ -50,7 +51,7 @@ class Membership:
         self._listening = False
 
     def open(self, undo: ExitStack, *, share: bool) -> FileAccess:
-        """Take the locks. Raises DatabaseLocked, Unavailable."""
+        """Takes the locks on the database. Raises DatabaseLocked, Unavailable."""
         access = self.access = FileAccess(self._database, self.board, share=share)
         undo.callback(access.release)
         undo.callback(self.counters.detach)
@@ -59,7 +60,7 @@ class Membership:
         return access
 
     def enter(self) -> None:
-        """Take a slot. Raises Unavailable."""
+        """Takes a slot, and starts sharing metrics with other processes. Raises Unavailable."""
         assert self.access is not None
         self.access.enter(self._clock.now())
         self._use_slot(self.access.registry.slot)
@@ -79,6 +80,7 @@ class Membership:
             self.listener.listen(self.access.registry.slot)
 
     def interrupt_listener(self) -> None:
+        """Wakes this process's own listening thread, by sending it a datagram."""
         if self.listener.slot < board.SLOTS:
             self.bell.poke(self.listener.slot)
 
@@ -92,19 +94,21 @@ class Membership:
                 self.listen()
 
     def postpone_expiry(self, until: int = 0) -> int:
-        """Keeps all processes from ending workers' leases before `until`; 0 changes nothing.
-        Returns the time until which expiry is now postponed.
+        """Keeps all processes from ending workers' leases on messages before `until`. Returns the
+        time until which expiry is now postponed, or 0. Pass 0 to only ask for that time.
 
-        Expiry is also postponed after the machine has slept. A time far in the future is ignored,
-        because it was written before the clock was set back.
+        Expiry is also postponed after the machine has slept. A stored time far in the future is
+        ignored, because it must have been written before the clock was set back.
         """
         numbers = self.board.numbers
-        offset = self._sleep_watch.offset
+        # The offset is wall time minus monotonic time. It grows while the machine sleeps, and
+        # shrinks when the clock is set back. `has_slept` measures it anew.
+        previous_offset = self._sleep_watch.offset
         if slept := self._sleep_watch.has_slept(numbers[board.CLOCK_OFFSET]):
             numbers[board.POSTPONED] = self._clock.now() + _AFTER_SLEEP_MS
         # Write the offset only when this process sees it change, because a process in a container
         # may have a different monotonic clock.
-        if slept or self._sleep_watch.offset < offset - _HEARTBEAT_VALID_MS:
+        if slept or self._sleep_watch.offset < previous_offset - _HEARTBEAT_VALID_MS:
             numbers[board.CLOCK_OFFSET] = self._sleep_watch.offset
         if until and not slept:
             numbers[board.POSTPONED] = until
@@ -116,8 +120,8 @@ class Membership:
         return "" if self.access is None else self.access.registry.hold_leases()
 
     def close(self) -> None:
-        """Lets the leases outlive this process if it opened the file while others had it open. One
-        CLI command may receive a message, and a later one complete it."""
+        """Lets this process's leases outlive it, if other processes had the file open when it
+        opened it. One CLI command can then receive a message, and a later one complete it."""
         if self.access is not None and not self.access.alone:
             self.access.registry.keep_leases()
 
@@ -148,8 +152,8 @@ class Membership:
         return not self.broker and abs(self._clock.now() - seen_at) < _HEARTBEAT_VALID_MS
 
     def announce(self, effects: Sequence[Effect]) -> None:
-        """Wakes the processes that these committed effects concern. `Waiters` handles ready
-        messages."""
+        """Wakes the processes that these committed effects concern. `Ready` effects are skipped,
+        because `Waiters` itself tells other processes about ready messages."""
         for effect in effects:
             if isinstance(effect, Due):
                 if effect.at < self._clock.now() + _SOON_MS and effect.kind in wakeups.DUE:

@@ -65,6 +65,7 @@ class Registry:
         self.board = shared
         self.slot = 0
         self.mark = ""
+        """The mark in this process's lease tokens, or "" until `hold_leases` is called."""
         self.first = False
         """Whether no other process is registered. Others then wait until `admit_others`."""
         self._database = database
@@ -73,6 +74,7 @@ class Registry:
         self._state = self._lock_state(_OPENING_S)
 
     def _lock_state(self, timeout: float) -> Companion:
+        """Opens and locks `<database>-state`, and retries for up to `timeout` seconds."""
         started = monotonic()
         while True:
             waited = monotonic() - started
@@ -96,7 +98,8 @@ class Registry:
             time.sleep(random.uniform(0.5, 1.5) * min(_RETRY_S + waited / 8, 0.1))
 
     def _remove_stale_state(self) -> bool:
-        """Deletes another user's state file if it is stale, as a missing write-ahead log shows."""
+        """Deletes another user's state file if the database has no write-ahead log, which shows
+        that no process has it open. Returns whether the file was deleted."""
         unused = not companion_of(self._database, "-wal").exists()
         return unused and remove(self._database, STATE)
 
@@ -106,6 +109,7 @@ class Registry:
         self._state_is_exclusive = state.try_lock()
         if not self._state_is_exclusive and not state.try_lock(shared=True):
             return False
+        # A slot that cannot be locked belongs to a running process.
         any_slot_in_use = any(not file.try_lock(shared=True) for _, file in slots(self._database))
         self.first = self._state_is_exclusive and not any_slot_in_use
         # A shared lock with no occupied slot means that two processes are starting together. Retry,
@@ -113,7 +117,8 @@ class Registry:
         return self._state_is_exclusive or any_slot_in_use or waited > _GRACE_S
 
     def enter(self, now: int, *, alone: bool) -> None:
-        """Takes a slot. A process that is `alone` first removes stale state. Raises OSError."""
+        """Takes a slot. A process that is `alone`, the only one with the database open, first
+        removes what earlier processes left behind. Raises OSError."""
         if alone:
             self._remove_slots()
         if alone or (self._state_is_exclusive and self._state.size < board.SIZE):
@@ -122,6 +127,8 @@ class Registry:
         attached = self.board.attach(self._database)
         numbers = self.board.numbers
         numbers[board.OPENED_AT] = numbers[board.OPENED_AT] or now
+        # `JOINED` means that other processes may have the file open. Without shared memory this
+        # process would not learn of their arrival, so it must assume that they do.
         numbers[board.JOINED] = not (alone and attached)
         for slot in count():
             if self._try_take_slot(slot):
@@ -158,7 +165,8 @@ class Registry:
         return self.mark
 
     def keep_leases(self) -> None:
-        """Let this process's leases outlive it."""
+        """Lets this process's leases outlive it. With its mark erased, other processes do not
+        reclaim them."""
         if self._slot_file is not None and self.mark:
             self._erase_mark(self.slot, self._slot_file)
 
@@ -170,7 +178,8 @@ class Registry:
         are checked.
         """
         hints = self.board.numbers[board.HOLDING : board.HOLDING + board.SLOTS]
-        # Shared memory covers only the first `SLOTS` slots. If there may be more, read the files.
+        # Shared memory covers only the first `SLOTS` slots. There may be more if this process has a
+        # higher slot, or if the last covered one is taken. In that case, read the files.
         if thorough or self.slot >= board.SLOTS or hints[-1]:
             suspects = [slot for slot, file in slots(self._database) if _mark_of(file)]
         else:
@@ -183,7 +192,9 @@ class Registry:
                 Companion(self._database, slot_suffix(slot), create=False) as file,
             ):
                 if file.try_lock(shared=True) and (mark := _mark_of(file)):
-                    file.unlock()  # or a suspension of this process would block recovery by others
+                    # Unlock during the recovery. If this process were suspended with the lock, no
+                    # other could finish the recovery.
+                    file.unlock()
                     yield mark
                     if file.try_lock() and _mark_of(file) == mark:
                         self._erase_mark(slot, file)

@@ -45,8 +45,8 @@ _FIXED_BUCKETS: Final = 1 + len(DUE)
 _IDLE, _ARMED, _RUNG = range(3)
 _FIND_ARMED: Final = bytes([_ARMED])
 _UNIX_ADDRESS: Final = -1
-"""The address that stands for a Unix socket next to the database. Positive addresses are UDP
-ports."""
+"""The address that stands for a Unix socket next to the database. A positive address is a UDP port
+on the loopback interface, and 0 means that the process has no socket."""
 _LOOPBACK: Final = "127.0.0.1"
 _MAX_BELLS: Final = 16
 
@@ -56,8 +56,8 @@ def bucket_of(channel: int) -> int:
 
 
 class Bell:
-    """Sends wake-ups to other processes. `own` is this process's slot, which is normally
-    skipped."""
+    """Sends wake-ups to other processes. `own` is this process's slot, or -1 if it has none. That
+    slot is skipped, except for the `OUTBOX` bucket."""
 
     def __init__(self, database: Path, board: Board) -> None:
         self.own = -1
@@ -66,6 +66,7 @@ class Bell:
         self._sockets: dict[int, _socket.socket] = {}
 
     def ring_channel(self, channel: int) -> None:
+        """Rings the channel's bucket, unless no other process has opened the file."""
         if self._board.numbers[JOINED]:
             self.ring(bucket_of(channel))
 
@@ -90,8 +91,8 @@ class Bell:
                 self._socket(_socket.AF_INET).sendto(b"!", (_LOOPBACK, address))
         # the process has ended or is busy; a live one still finds its flag
         except OSError as error:
-            # Python's error for a path that is too long has no `errno`, like one from a signal
-            # handler.
+            # An OSError without `errno` is taken to come from a signal handler, and is re-raised.
+            # Python's error for a path that is too long has no `errno` either, so exclude it.
             if not error.args or "too long" not in str(error):
                 reraise_if_interrupt(error)
 
@@ -173,7 +174,9 @@ class Listener:
                 memory[offset] = _ARMED
 
     def waits_alone(self, channel: int) -> bool:
-        """Whether no other living process waits on this channel."""
+        """Whether no other process waits on this channel's bucket. Only processes that are
+        registered as lease holders (`HOLDING`) count, because a dead process leaves its flags
+        set."""
         start = FLAGS + bucket_of(channel) * SLOTS
         flags, numbers = (
             self._board.memory[start : start + SLOTS].rstrip(b"\0"),
@@ -199,6 +202,7 @@ class Listener:
         if self.slot >= SLOTS:
             return []
         memory = self._board.memory
+        # This slot's flag in every bucket.
         flags = memory[FLAGS + self.slot :: SLOTS]
         rung, bucket = [], flags.find(_RUNG)
         while bucket >= 0:
@@ -210,7 +214,8 @@ class Listener:
         return rung
 
     def close(self, *, tidy: bool = False) -> None:
-        """Closes the socket. `tidy` also removes the address, and requires the slot's lock."""
+        """Closes the socket. `tidy` also removes the slot's address and socket file, which is safe
+        only while this process still holds the slot."""
         if self._socket is not None:
             self._socket.close()
             if tidy:

@@ -27,8 +27,9 @@ class BufferedCursor:
     def __init__(self, cursor: Any, connection: sqlite3.Connection) -> None:
         self._connection, self._cursor = connection, cursor
         self._rows: Iterator[Any] | None = None
+        """The buffered rows, or None while rows still come from the wrapped cursor."""
         self._open_cursors = remember(connection).cursors
-        if cursor.description:
+        if cursor.description:  # only a statement that returns rows has a description
             self._open_cursors.add(self)
 
     def __getattr__(self, name: str) -> Any:
@@ -87,13 +88,15 @@ class BufferedCursor:
     def _buffer(self) -> None:
         self._open_cursors.discard(self)
         self._rows = _spool(self._cursor)
+        # The first `next` makes `_spool` fetch all rows. What it yields is not a row.
         interrupt = next(self._rows)
         if interrupt is not None:
             raise interrupt
 
 
 def buffer_open_reads(connection: sqlite3.Connection, *, except_for: object = None) -> None:
-    """Fetch the unread rows of the connection's `BufferedCursor`s, which ends its snapshot."""
+    """Makes each `BufferedCursor` of the connection fetch its unread rows, so that it no longer
+    keeps the connection on a snapshot."""
     for cursor in [*remember(connection).cursors]:
         if cursor is not except_for:
             cursor._buffer()
@@ -102,13 +105,15 @@ def buffer_open_reads(connection: sqlite3.Connection, *, except_for: object = No
 def _spool(cursor: Any) -> Iterator[Any]:
     """Fetches all rows, into a temporary file if they are large.
 
-    The first item yielded is the interrupt that stopped the fetching, or None. The rows follow. If
-    fetching failed, the error is raised after the rows that preceded it.
+    The first item yielded is not a row. It is the interrupt, such as KeyboardInterrupt, that
+    stopped the fetching, or None. The rows follow. If fetching failed, the error is raised after
+    the rows that preceded it.
     """
     import pickle
     from tempfile import SpooledTemporaryFile
 
-    chunks: list[list[Any] | None] = []  # None stands for the next chunk in the file
+    # Each entry is a list of rows that could not be pickled, or None for the next list in the file.
+    chunks: list[list[Any] | None] = []
     failure: BaseException | None = None
     remaining = iter(cursor.fetchone, None)
     with SpooledTemporaryFile(_MEMORY_BYTES) as file:

@@ -1,4 +1,4 @@
-"""`mqlite.configure`: sets up an application's connections to share a file with a queue.
+"""`mqlite.configure`: sets up an application's connections to share a database file with mqlite.
 
 A transaction that has read cannot write once another connection has committed. But a transaction
 that takes the write lock at its start blocks all writers, even while it only reads. So a configured
@@ -27,6 +27,7 @@ from mqlite.stores.transactions.orm import driver_of, packages_of
 BUSY_TIMEOUT_MS: Final = 5000
 
 _INCREMENTAL: Final = 2
+"""The number that `PRAGMA auto_vacuum` returns for the mode INCREMENTAL."""
 
 
 def configure(connection: Any) -> None:
@@ -35,6 +36,7 @@ def configure(connection: Any) -> None:
     if "sqlalchemy" in packages and hasattr(connection, "dialect"):
         _configure_engine(getattr(connection, "sync_engine", connection).engine)
     elif "aiosqlite" in packages:
+        # `post` calls `_prepare` on aiosqlite's thread, with the underlying `sqlite3` connection.
         post(connection, _prepare)
     elif "django" in packages:
         _prepare(adapt_connection(connection).connection)
@@ -46,7 +48,8 @@ def configure(connection: Any) -> None:
 def configure_for_app(
     connection: Any, lock: django_setup.AtomicLock, aliases: django_setup.Aliases
 ) -> None:
-    """Set up a Django connection for mqlite's Django app. A call of `configure` takes precedence."""
+    """Sets up a Django connection for mqlite's Django app. If the project has called `configure` on
+    the connection, the locking mode of that call takes precedence over `lock`."""
     _prepare(adapt_connection(connection).connection)
     django_setup.install(connection, lock, aliases)
 
@@ -55,6 +58,8 @@ def _prepare(connection: Any) -> None:
     """Sets up a `sqlite3` connection: BEGIN IMMEDIATE before the first write, write-ahead logging
     without checkpoints of its own, and a busy timeout."""
     remember(connection).prepared = True
+    # With `autocommit=False` a transaction is always open, and `isolation_level` has no effect. So
+    # switch to the legacy mode, but only if nothing was written, because the switch commits.
     if getattr(connection, "autocommit", None) is False and not connection.total_changes:
         connection.autocommit = True  # ends the transaction that `autocommit=False` keeps open
         connection.autocommit = -1  # sqlite3.LEGACY_TRANSACTION_CONTROL
@@ -62,9 +67,9 @@ def _prepare(connection: Any) -> None:
         connection.isolation_level = "IMMEDIATE"
     cursor = sqlite3.Cursor(connection)
     with suppress(sqlite3.OperationalError):  # fails during a transaction on any connection
-        # The queue needs auto-vacuum, which must be set before any connection creates a table.
+        # mqlite needs auto-vacuum, which must be set before any connection creates a table.
         if cursor.execute("PRAGMA auto_vacuum").fetchall() != [(_INCREMENTAL,)]:
-            # this writes even if nothing changes
+            # Setting it writes to the file even if the value is the same, hence the check.
             cursor.execute("PRAGMA auto_vacuum = INCREMENTAL")
         cursor.execute("PRAGMA journal_mode = WAL")
     cursor.execute("PRAGMA wal_autocheckpoint = 0")
@@ -115,6 +120,7 @@ def _before_statement(
     driver = driver_of(connection)
     if driver.in_transaction:
         return
+    # SQLAlchemy omits FOR UPDATE from SQLite's SQL, so look for it in the statement object.
     for_update = getattr(context.invoked_statement, "_for_update_arg", None) is not None
     if for_update or not only_reads(statement):
         if isinstance(driver, sqlite3.Connection):

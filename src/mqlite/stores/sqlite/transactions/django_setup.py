@@ -7,10 +7,13 @@ has committed since its first read, and a worker commits all the time. There are
 - "first_write" delays BEGIN until the first write or `select_for_update`. Earlier reads block no
   writer, but are outside the transaction, as under READ COMMITTED.
 
-A project's own `transaction_mode` turns both off.
+If the project sets Django's `transaction_mode` option, neither remedy is used.
 
-One thread can have transactions on two aliases for the same file. It must not wait for its own lock,
-so a transaction that has only read passes the lock on.
+One thread can have transactions on two database aliases for the same file, and would then wait
+for a lock that it holds itself. So a transaction that has only read gives up the lock when the
+other one needs it.
+
+In this file, `connection` is Django's connection object, and `driver` is its `sqlite3` connection.
 """
 
 from __future__ import annotations
@@ -46,29 +49,37 @@ class Aliases(NamedTuple):
 
     file: Path
     holds_queue: bool
-    """Whether this alias holds the queue. If two transactions have only read, this one gets the
-    lock, because it is more likely to write."""
+    """Whether mqlite uses this alias. If two transactions have only read, the one on this alias
+    gets the lock, because it is more likely to write."""
     of_thread: Callable[[], Iterable[Any]]
     """Returns the current thread's connections."""
 
 
 class _Locking:
-    """An execute wrapper for one of Django's connection objects, which outlives reconnects."""
+    """An execute wrapper that decides when a connection takes the write lock. It belongs to
+    Django's connection object, so it stays in place when Django reconnects."""
 
     def __init__(self) -> None:
         self.mode: AtomicLock = "first_query"
         self.explicit = False
+        """Whether `mqlite.configure` has set `mode`, so that the Django app must not change it."""
         self.for_update = False
         """Whether the next statement was compiled from `select_for_update`."""
         self.changes_before = -1
         """The driver's `total_changes` before the current transaction."""
         self.aliases: Aliases | None = None
+        # For the mode "first_query": whether the current transaction has yet to try to take the
+        # write lock, and whether `_lock` has taken it.
         self._lock_pending = self._has_lock = False
         self._schema_before: object = None
+        """The schema version before the current transaction. It reveals schema changes, which
+        `total_changes` does not count."""
         self._savepoints: list[str] | None = None
-        """The savepoint statements of a transaction that has only read; otherwise None."""
+        """The savepoint statements that the transaction has run, as long as it has only read. None
+        means that the transaction cannot give up its lock, for example because it has written."""
 
     def mode_of(self, connection: Any) -> AtomicLock | None:
+        """Returns the mode that applies, or None if the project has set `transaction_mode`."""
         return None if getattr(connection, "transaction_mode", None) else self.mode
 
     def __call__(self, execute: Any, sql: str, parameters: Any, many: bool, context: Any) -> Any:
@@ -87,11 +98,14 @@ class _Locking:
                 self._has_lock, self._savepoints = False, None
                 if mode == "first_query" and self.aliases and sql == "BEGIN":
                     self._savepoints, self._schema_before = [], _schema_version(driver)
+                # Prepare for a write: unread rows would keep the connection on an old snapshot, and
+                # a checkpoint can finish only between transactions.
                 if for_update or not only_reads(sql):
                     buffer_open_reads(driver, except_for=context["cursor"].cursor)
                     outbox.checkpoint_large_logs()
                 if many and isinstance(parameters, Iterator):
                     parameters = _buffering_reads(parameters, driver)
+            # This statement needs the write lock, which another alias of this thread may hold.
             if self.aliases and not self._has_lock and (for_update or _takes_lock(sql)):
                 self.reclaim_lock()
             if has_begun and mode == "first_query":
@@ -106,7 +120,8 @@ class _Locking:
                         result = execute(sql, parameters, many, context)
                         self._savepoints.append(sql)
                         return result
-        # BEGIN comes before a PRAGMA too: Django relies on SQLite refusing some in a transaction.
+        # In the mode "first_write", send the delayed BEGIN before the first write. Also send it
+        # before a PRAGMA, because Django relies on SQLite refusing some of those in a transaction.
         begin_is_delayed = mode == "first_write" and not (has_begun or connection.autocommit)
         if begin_is_delayed and (for_update or WRITES.match(sql) or SETS_PRAGMA.match(sql)):
             execute("BEGIN IMMEDIATE", None, False, context)
@@ -120,6 +135,8 @@ class _Locking:
         """
         if CONTROLS_TRANSACTION.match(sql):
             return
+        # If another alias of this thread keeps the lock, waiting would be futile, so read without
+        # the lock.
         if self.aliases and not WRITES.match(sql):
             if self.aliases.holds_queue:
                 self.reclaim_lock()
@@ -130,7 +147,8 @@ class _Locking:
             sqlite3.Cursor(driver).execute(TAKE_WRITE_LOCK)
             self._has_lock = True
         except sqlite3.OperationalError as error:
-            # The other errors mean that the connection is read-only, or the file has no queue yet.
+            # Errors other than "busy" are ignored. They mean that the connection is read-only, or
+            # that the file does not have mqlite's tables yet.
             if is_busy(error):
                 if WRITES.match(sql):
                     raise
@@ -156,7 +174,7 @@ class _Locking:
                 yield locking, driver
 
     def reclaim_lock(self) -> None:
-        """Free the lock if another connection of this thread holds it and has only read."""
+        """Makes this thread's other connections give up the write lock, if they have only read."""
         for locking, driver in self._other_lock_holders():
             # These two values also reveal writes that bypassed Django and used the driver directly.
             unchanged = (driver.total_changes, _schema_version(driver)) == (
@@ -177,8 +195,12 @@ def _takes_lock(sql: str) -> bool:
 
 
 def _release_lock(driver: sqlite3.Connection, savepoints: list[str]) -> None:
-    """Turn a transaction without changes into a deferred one. An unfinished query carries its
-    snapshot across the commit, so SQLite still refuses a write that would follow a stale read."""
+    """Gives up the write lock of a transaction that has not written. It commits, begins a deferred
+    transaction, and recreates the savepoints.
+
+    A query is left unfinished meanwhile, which keeps the connection on the same snapshot. So SQLite
+    still refuses a later write if another connection has committed since the earlier reads.
+    """
     with closing(sqlite3.Cursor(driver)) as unfinished:
         unfinished.execute("SELECT 1 FROM main.sqlite_master")
         for sql in ("COMMIT", "BEGIN", *savepoints):
@@ -215,7 +237,9 @@ def install(connection: Any, mode: AtomicLock, aliases: Aliases | None = None) -
 
 
 def current_or(connection: Any, aliases: Aliases) -> tuple[AtomicLock, Aliases]:
-    """Returns the arguments for an `install` that keeps the Django app's settings."""
+    """Returns the connection's current mode and aliases, so that passing them to `install` keeps
+    the Django app's settings. If the connection has no aliases yet, `aliases` is returned for
+    them."""
     locking = _locking_of(connection) or _Locking()
     return locking.mode, locking.aliases or aliases
 
@@ -225,8 +249,8 @@ def holds_lock(connection: Any) -> bool:
     locking, driver = _locking_of(connection), connection.connection
     if locking is None or not driver.in_transaction:
         return False
-    own_mode = getattr(connection, "transaction_mode", None)
-    locks_at_begin = own_mode != "DEFERRED" if own_mode else locking.mode == "first_write"
+    project_mode = getattr(connection, "transaction_mode", None)
+    locks_at_begin = project_mode != "DEFERRED" if project_mode else locking.mode == "first_write"
     return locks_at_begin or locking._has_lock or driver.total_changes != locking.changes_before
 
 

@@ -30,8 +30,9 @@ LONG_S: Final = 1.0
 
 
 class SqliteTransaction(BackendTransaction):
-    """A caller's transaction. It holds the *writer lock*, which guards this process's one writing
-    connection, until it ends. `give_back` releases that lock, even if a signal handler raises."""
+    """A transaction that the application has opened. Until it ends, it holds the *writer lock*,
+    which guards this process's writer connection. `give_back` releases that lock, even if a signal
+    handler raises."""
 
     def __init__(
         self, source: Transactions, lock_handle: TransactionLockHandle, deadline: float
@@ -101,7 +102,7 @@ class SqliteTransaction(BackendTransaction):
         self._close_cursors()
         if last is not None:
             self._run(last)
-        self._committer.commit()  # this also publishes the effects
+        self._committer.commit()  # this publishes the effects, so none are left to return
         self.report_long()
         return ()
 
@@ -147,8 +148,9 @@ class Transactions:
         self._checks_enforced = False
 
     def enforce_checks(self) -> None:
-        """Turns CHECK constraints on before the caller's own SQL. They stay on, because each change
-        of this setting recompiles all statements."""
+        """Turns CHECK constraints on before the application's own SQL runs; the store skips them
+        for its own statements. They then stay on, because each change of this setting recompiles
+        all statements."""
         if not self._checks_enforced:
             skip_checks(self.connection, False)
             self._checks_enforced = True

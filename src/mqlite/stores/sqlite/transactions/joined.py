@@ -3,6 +3,9 @@
 This takes no lock of the store, and waits for none of its threads. An operation's *effects*, such
 as wake-ups, are written as a row in the same transaction. A worker publishes them after the commit,
 and a rollback discards them.
+
+A `Caller` describes the application's connection: its `sqlite3` connection, its file, and the
+library through which the application uses it.
 """
 
 from __future__ import annotations
@@ -56,8 +59,8 @@ class SqliteJoined:
     else.
 
     If a connection in the legacy mode of `sqlite3` has no transaction yet, one is begun here, and
-    the caller's commit or rollback ends it. If threads share the connection, their operations run
-    one at a time.
+    the application's commit or rollback ends it. If threads share the connection, their operations
+    run one at a time.
     """
 
     def __init__(
@@ -99,8 +102,8 @@ class SqliteJoined:
             raise
 
     def _read(self, cursor: sqlite3.Cursor, operation: Operation[T]) -> T:
-        """Runs a read in one snapshot. It avoids the write lock, which the caller would then
-        keep."""
+        """Runs a read in one snapshot. It does not take the write lock, because the application's
+        transaction would then keep that lock until it ends."""
         cursor.execute("SAVEPOINT mqlite_joined")
         try:
             return SqliteRunner(cursor, self._clock, NoNames()).run(operation)
@@ -125,11 +128,14 @@ class SqliteJoined:
             pending = runner.take_effects()
             if pending:
                 text = effects.encode(pending)
+                # The prefix tells the process that publishes these effects that it need not warn
+                # about this connection running its own checkpoints.
                 if outbox.leaves_checkpoints(self._connection):
                     text = PREPARED + text
                 cursor.execute(INSERT_EFFECTS, (text,))
         except BaseException:
-            # Undo first, in one call that no interrupt can skip: the caller may still commit.
+            # The application may still commit, so the partial operation must be undone. Do that
+            # first, in a single C call, which a signal handler's exception cannot skip.
             try:
                 cursor.execute("ROLLBACK TO mqlite_joined")
                 cursor.execute("RELEASE mqlite_joined")
@@ -170,11 +176,12 @@ class AsyncSqliteJoined(AsyncJoinedTransaction):
 
 
 def _retry_while_busy(cursor: sqlite3.Cursor, attempt: Callable[[], T]) -> T:
-    """Retries `attempt` while the write lock is busy, up to the connection's busy timeout.
+    """Retries `attempt` while the write lock is busy, up to the connection's busy timeout. Raises
+    sqlite3.Error.
 
-    SQLite itself does not wait when a transaction that has read wants to write. But the lock's
-    holder may end without writing; if it does write, the next attempt fails with another error.
-    Raises sqlite3.Error.
+    SQLite itself does not wait for the lock when a transaction that has read wants to write.
+    Waiting can still succeed, because the lock's holder may end without writing. If the holder does
+    write, the next attempt fails with SQLITE_BUSY_SNAPSHOT, which is not retried.
     """
     started = monotonic()
     while True:
@@ -207,10 +214,10 @@ def join(
     *,
     admit: Callable[[], None] = lambda: None,
 ) -> SqliteJoined | AsyncSqliteJoined:
-    """Joins the caller's transaction on a queue's file.
+    """Joins the application's transaction on an mqlite database.
 
-    `validate` validates the connection; the default accepts any file with a queue of this version.
-    `admit` is called before every operation, and raises if the queue accepts no work. Raises
+    `validate` checks the connection; the default accepts any database with this version's schema.
+    `admit` is called before every operation, and raises if the store accepts no work. Raises
     InvalidArgument, DatabaseLocked, SchemaMismatch or Unavailable. For an async connection, the
     first operation raises them instead.
     """
@@ -225,8 +232,8 @@ def join(
 
 
 def check_schema(caller: Caller) -> None:
-    """Checks that the connection's file holds a writable queue of this version. Raises Unavailable,
-    DatabaseLocked, SchemaMismatch."""
+    """Checks that the connection's file is a writable mqlite database with this version's schema,
+    and records its path in `caller.file`. Raises Unavailable, DatabaseLocked, SchemaMismatch."""
     path = caller.file = main_file(caller.connection)
     try:
         path.stat()  # `exists` would swallow a signal handler's TimeoutError, which is an OSError.
@@ -237,6 +244,8 @@ def check_schema(caller: Caller) -> None:
     refuse_other_log(path)
     cursor = sqlite3.Cursor(caller.connection)
     try:
+        # Take the write lock before reading. A read would start a snapshot, from which the
+        # transaction cannot write once another connection commits.
         if caller.connection.in_transaction:
             _retry_while_busy(cursor, lambda: cursor.execute(TAKE_WRITE_LOCK))
         row = cursor.execute(_SELECT_SCHEMA_VERSION).fetchone()

@@ -1,7 +1,8 @@
-"""Wake-ups and checkpoints after sends on an application's connection.
+"""Wake-ups and checkpoints after *outbox* sends: sends on an application's own connection.
 
-A configured connection leaves checkpoints to mqlite. If no process with background threads has the
-queue open, the sender itself must keep the write-ahead log from growing.
+A connection that `mqlite.configure` has set up runs no checkpoints of its own. If no process with
+background threads has the database open, the sender itself must therefore keep the write-ahead log
+from growing.
 """
 
 from __future__ import annotations
@@ -50,9 +51,9 @@ def after_write(caller: Caller) -> None:
     announce_outbox(caller.file)
     state = remember(caller.connection)
     if state.prepared and caller.library != "sqlite3":
-        watch_log_of(
-            caller.file
-        )  # the ORM's hook calls `checkpoint_large_logs` between transactions
+        # The hook that mqlite has added to the ORM calls `checkpoint_large_logs` between
+        # transactions, so it is enough to register the file.
+        watch_log_of(caller.file)
         return
     with state.lock:
         if leaves_checkpoints(caller.connection):
@@ -60,18 +61,22 @@ def after_write(caller: Caller) -> None:
 
 
 def leaves_checkpoints(connection: sqlite3.Connection) -> bool:
-    """Whether mqlite decides when this connection's writes are checkpointed."""
+    """Whether the connection leaves checkpoints to mqlite: its automatic checkpoints are either
+    off, or were turned on by `_PlainSender`."""
     return _pragma(connection, "wal_autocheckpoint") in (0, _OWN_CHECKPOINT_PAGES)
 
 
 class _PlainSender:
     """Limits the write-ahead log for a connection without ORM hooks.
 
-    On such a connection mqlite runs only inside transactions, where no checkpoint can finish. A
-    checkpoint in another thread would need the write lock to catch up, and that would fail the
-    application's statements that start writing during a read. So if this is the file's only writer,
-    SQLite's automatic checkpoints are turned on. That is safe, because the WAL-reset bug needs a
-    second writer.
+    On such a connection, mqlite's code runs only inside the application's transactions, where no
+    checkpoint can finish. A checkpoint in another thread would need the write lock to catch up with
+    the writer. While it held that lock, SQLite would fail any statement of the application that
+    starts writing during a read.
+
+    So if this connection is the file's only writer, SQLite's automatic checkpoints are turned on
+    when the log is large. That is safe, because SQLite's WAL-reset bug needs a second writer. If
+    there are other writers, checkpoints run in another thread after all.
     """
 
     def __init__(self) -> None:
@@ -81,6 +86,7 @@ class _PlainSender:
     def limit_log_size(self, caller: Caller) -> None:
         connection, now = caller.connection, monotonic()
         version = _pragma(connection, "data_version")
+        # `data_version` changes when another connection has committed.
         if self._data_version not in (None, version):
             self._shared_until = now + _SHARED_S
             _pragma(connection, "wal_autocheckpoint = 0")
@@ -100,7 +106,8 @@ def _pragma(connection: sqlite3.Connection, text: str) -> int:
 
 
 def watch_log_of(database: Path) -> None:
-    """Include the file in `checkpoint_large_logs`."""
+    """Includes the file in `checkpoint_large_logs`. If too many files are included, the oldest one
+    is dropped."""
     if database not in _watched_logs:
         if len(_watched_logs) >= _MAX_FILES:
             _watched_logs.pop(next(iter(_watched_logs.copy())), None)
@@ -131,7 +138,9 @@ class _UnattendedLog:
     def __init__(self, database: Path) -> None:
         self.database = database
         self.check_at = 0.0
+        """When (monotonic) the size of the log is next checked."""
         self._copied = -1
+        """The number of copied frames that the last checkpoint reported, or -1 if there is none."""
 
     def checkpoint(self) -> None:
         """Checkpoints without the write lock if possible. Holding it would fail the application's
@@ -152,12 +161,14 @@ class _UnattendedLog:
             writers_outrun_us = frames > earlier_frames >= 0 and copied >= earlier_frames
             if writers_outrun_us and has_reached(log_of(self.database), _FORCE_RESET_BYTES):
                 _checkpoint_with_lock(guard, second)
+            # The checkpoint has made progress, so the next check need not wait for `_STALLED_S`.
             if copied != self._copied:
                 self._copied, self.check_at = copied, monotonic() + _EVERY_S
 
 
 def _checkpoint_with_lock(guard: sqlite3.Connection, second: sqlite3.Connection) -> None:
     """Checkpoints with all writers blocked, which is the only way to let a busy log be reset."""
-    guard.execute("PRAGMA busy_timeout = 1")  # a longer timeout backs off, and misses the gaps
+    # With a longer timeout, SQLite would back off and miss the gaps between other transactions.
+    guard.execute("PRAGMA busy_timeout = 1")
     retry_while_busy(lambda: guard.execute("BEGIN IMMEDIATE"), _STALLED_S)
     second.execute("PRAGMA wal_checkpoint(PASSIVE)")

@@ -1,8 +1,12 @@
 """Runs and commits transactions on the writer connection.
 
 Callers must hold the *writer lock*, which serializes this process's threads (`writer.py`). The
-*write lock* is SQLite's lock on the file. An operation with a `size` is a send, and an *optimistic*
-one first runs without a transaction. An *interrupt* is an exception from a signal handler.
+*write lock* is different: it is SQLite's lock on the file.
+
+An operation collects *effects*, such as wake-ups, which are published only after its commit. A
+signal handler can raise at almost any point (an *interrupt*), even between the commit and the
+publishing. So the `Committer` records how far each attempt got, and `clean_up` then either
+publishes or rolls back.
 """
 
 from __future__ import annotations
@@ -38,12 +42,14 @@ from mqlite.stores.sqlite.write.space_guard import GrowthRefused, SpaceGuard
 T = TypeVar("T")
 
 PROGRESS_OPERATIONS: Final = 64
+"""The number of committed operations after which `Committer.on_progress` is called."""
 PROGRESS_BYTES: Final = 64 * 1024
-"""Each multiple of this size counts as one more operation."""
+"""A large operation counts as one more operation for each multiple of this size."""
 
 _PUBLISH_ATTEMPTS: Final = 5
 _ATTEMPTS_WHEN_FULL: Final = 8
-"""More than one retry, because other processes may take the space that was freed."""
+"""How often an operation is attempted on a full disk. One retry is not enough, because other
+processes may take the space that was freed for it."""
 BUSY: Final[Any] = object()
 """Returned instead of a result when another connection has the write lock."""
 NEEDS_LOCK: Final[Any] = object()
@@ -63,7 +69,14 @@ class TransactionLost(Exception):
 
 
 class Committer:
-    """Runs operations in transactions, and publishes their effects after the commit."""
+    """Runs operations in transactions, and publishes their effects after the commit.
+
+    - `names` is the cache of queues and topics.
+    - `foreign` detects the commits of other connections.
+    - `presence` detects a database file that was moved or deleted.
+    - `reserve` is disk space that is set aside for consumers. It refuses sends when the disk is
+      nearly full. A send is recognized by its `size`, which is 0 for other operations.
+    """
 
     def __init__(
         self,
@@ -82,12 +95,16 @@ class Committer:
         self.torn = False
         """Whether the transaction may hold half an operation, whose undo was interrupted."""
         self.copied = 0
-        """The value of `written` at the last complete checkpoint. The next commit restarts the
-        write-ahead log, and is the only one that syncs under `synchronous=NORMAL`."""
+        """The value of `written` at the last complete checkpoint, or -1 to force the next
+        checkpoint. While the two are equal, the next commit restarts the write-ahead log. That is
+        the only kind of commit that waits for the disk under `synchronous=NORMAL`."""
         self.flushing = False
         """Whether a thread is syncing the write-ahead log, which may block a commit."""
         self.check_files_at = inf
-        """When (monotonic) an operation must next check that the files are in place."""
+        """When (monotonic) an operation must next check that the files are in place. It is infinite
+        while operations need not check."""
+        # The connection's `total_changes` at its last commit, and how many of its commits have
+        # changed rows.
         self._changes_at_last_commit = self._own_commits = 0
         self.on_retry: Callable[[], None] = lambda: None
         self.on_progress: Callable[[], None] = lambda: None
@@ -104,7 +121,8 @@ class Committer:
         self._connection = connection
 
         def earliest(kind: str) -> int:
-            """The deadline is unknown while another connection may have added earlier work."""
+            """Returns when work of this kind is next due. That is unknown if another connection has
+            committed since the cached times were invalidated, as it may have added earlier work."""
             return deadlines.earliest(kind) if foreign.invalidated_at == foreign.seen else UNKNOWN
 
         runner = self.runner = SqliteRunner(connection.cursor(), clock, names, earliest)
@@ -118,13 +136,16 @@ class Committer:
         self.wait = LockWait(membership.board, connection)
         self._names = names
         self._names_version = names.version
+        """The name cache's version at the start of the attempt. If it differs at a rollback, the
+        cache may hold uncommitted changes, and is cleared."""
         self._publisher = publisher
         self._presence = presence
         self._reserve = reserve
         self._clock = clock
         self._has_savepoint = False
         self._open = False
-        """Whether a transaction has begun and is neither rolled back nor published."""
+        """Whether an attempt has begun, with or without a transaction, and is neither rolled back
+        nor published."""
         self._committing = False
         """Set just before COMMIT. If the transaction has ended since, it was committed."""
         self._changes_before: int | None = None
@@ -134,6 +155,7 @@ class Committer:
     @property
     def written(self) -> int:
         """A counter of the commits that changed the database, on any connection."""
+        # `foreign.seen` also counts its first check, which is not a commit.
         return self._own_commits + max(self.foreign.seen - 1, 0)
 
     def run_alone(
@@ -164,13 +186,16 @@ class Committer:
                 return self.checked(result)
 
     def _copy_log(self) -> None:
-        """Frees space by a checkpoint. Passing a size keeps the disk reserve in place."""
+        """Frees space by a checkpoint. The nonzero size makes `free_space` treat this as a send, so
+        that the disk reserve is still in place afterwards."""
         self.free_space(1)
 
     def _handle_full(self, error: BaseException, size: int, attempts: int) -> bool:
-        """Frees space after a "disk full" error. Returns whether a retry may succeed."""
+        """Frees space after a "disk full" error. Returns whether a retry may succeed. `size` is the
+        operation's size, and `attempts` is how often it has failed."""
         if attempts == 1:
             self.copied = -1  # the log may hold commits from before this process opened the file
+        # Our own `SpaceGuard` refused the commit, before SQLite ran out of space.
         if isinstance(error, GrowthRefused):
             self._copy_log()
             return attempts == 1 or (attempts < _ATTEMPTS_WHEN_FULL and self.shrink_log())
@@ -182,6 +207,8 @@ class Committer:
 
     def run_nonblocking(self, operation: Operation[T]) -> T:
         """Like `run_alone`, but raises WouldWait instead of waiting for a lock or the disk."""
+        # In each of these cases the commit would wait for the disk: it would restart the
+        # write-ahead log, run while the log is being synced, or need a checkpoint first.
         if self.written == self.copied or self.flushing or self._reserve.needs_checkpoint:
             raise WouldWait
         if operation.size:
@@ -201,10 +228,17 @@ class Committer:
         return self.checked(result)
 
     def _attempt(self, operation: Operation[T]) -> T:
-        """Returns the result after the commit, or `BUSY` with nothing written."""
+        """Runs the operation once. Returns its result after the commit, or `BUSY` with nothing
+        written.
+
+        An *optimistic* operation, which often writes nothing or only one row, is first tried
+        without a transaction. There are two exceptions. A send on a nearly full disk needs a
+        transaction, so that `SpaceGuard` can check it before the commit. A claim that is expected
+        to find messages would need a transaction anyway.
+        """
         if (
             operation.optimistic
-            and not (operation.size and self._reserve.low)  # autocommit skips `SpaceGuard`
+            and not (operation.size and self._reserve.low)
             and not (operation.claims_from and self._take_ready_hint(operation))
         ):
             result = self._run_unlocked(operation)
@@ -230,27 +264,35 @@ class Committer:
         return False
 
     def _run_unlocked(self, operation: Operation[T]) -> T:
-        """Runs the operation without a transaction, or returns `BUSY` or `NEEDS_LOCK`."""
-        sends = bool(operation.size)
-        if sends and self._board.numbers[WAITING_UNTIL] and self.wait.must_yield():
+        """Runs the operation without a transaction, or returns `BUSY` or `NEEDS_LOCK`. If the
+        operation has used outdated entries of the name cache, this clears the cache and runs it
+        again."""
+        is_send = bool(operation.size)
+        # A send's INSERT takes the write lock, so it must let a process go first that has waited
+        # long for that lock.
+        if is_send and self._board.numbers[WAITING_UNTIL] and self.wait.must_yield():
             return BUSY  # type: ignore[no-any-return]
         while True:
             self._prepare()
             changes = self._connection.total_changes
-            self._unlocked.may_read = not sends
+            self._unlocked.may_read = not is_send
             try:
-                # A send validates the name cache in its INSERT, or below if it never gets that far.
-                if not sends or self._names.unverified:
+                # `foreign.refresh` validates the name cache, and returns False if it was stale. A
+                # send normally skips this call, because its INSERT does the same validation.
+                if not is_send or self._names.unverified:
                     self.foreign.refresh()
                 self._changes_before = changes
                 try:
                     result = self._unlocked.run(operation)
                 except MqliteError:
-                    if not sends or self.foreign.refresh():
+                    # A send that failed before its INSERT has not validated the cache. Its error
+                    # counts only if the cache was current.
+                    if not is_send or self.foreign.refresh():
                         raise
                     raise StaleNames from None
                 wrote = self._connection.total_changes != changes
-                if sends and not wrote and not self.foreign.refresh():
+                # The same holds for the result of a send that wrote nothing.
+                if is_send and not wrote and not self.foreign.refresh():
                     raise StaleNames
             except StaleNames:
                 self._names.clear()
@@ -381,16 +423,18 @@ class Committer:
             self._switch_interval.end()
         effects = self.runner.effects
         if effects:
-            only_plain_send = True  # for a plain send, `Waiters` notifies other processes
+            # `Ready`, `Changed` and `Event` effects need no `Membership.announce`. For ready
+            # messages, the publisher's `Waiters` notify the other processes.
+            nothing_to_announce = True
             for effect in effects:
                 if type(effect) is Ready:
                     self._names.ready_queues.add(effect.queue_id)
                 elif type(effect) is Changed:
                     self._names.announce()
                 elif type(effect) is not Event:
-                    only_plain_send = False
+                    nothing_to_announce = False
             self._publisher.publish(effects)
-            if announce and not only_plain_send and self._board.numbers[JOINED]:
+            if announce and not nothing_to_announce and self._board.numbers[JOINED]:
                 self._membership.announce(effects)
             effects.clear()
         self._changes_before = None
@@ -398,7 +442,8 @@ class Committer:
         self._publish_failures_in_a_row = 0
 
     def checked(self, result: T) -> T:
-        """Lets a result revalidate itself, since a lease may have expired during the commit."""
+        """Returns the result after calling its `recheck` method, if it has one. A result with
+        leases needs that, because a lease may have expired during the commit."""
         recheck = getattr(result, "recheck", None)
         return result if recheck is None else recheck(self._clock.now())
 
@@ -421,6 +466,8 @@ class Committer:
             return BUSY
         self._prepare()
         has_other_processes = self._board.numbers[JOINED]
+        # Shorten the GIL's switch interval, so that this process's busy threads do not prolong the
+        # time for which other processes wait for the write lock.
         if has_other_processes and not self._membership.broker:
             self._switch_interval.begin()
         try:

@@ -1,7 +1,7 @@
 """Group commit: runs the operations that wait for the writer thread in one transaction.
 
 Each waiting operation is a `Ticket` in the `Backlog`. The ticket also receives its result or error.
-Only sends have a `size`. An *optimistic* operation, such as a claim, often needs no transaction.
+Only sends have a nonzero `size`.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ GROUP_BYTES: Final = 8 * 1024 * 1024
 GROUP_S: Final = 0.02
 """A group takes no more tickets after this time, or after the number or bytes above."""
 _ANY_SIZE: Final = 2**63
+"""A capacity for `Backlog.take` that every ticket fits into."""
 
 
 class GroupCommitter(Committer):
@@ -46,6 +47,7 @@ class GroupCommitter(Committer):
             self._copy_log()
         try:
             if self._try_begin() is BUSY:
+                # Each ticket has its own deadline, so keep trying for as long as any ticket waits.
                 self._retry_while_busy(self._try_begin, inf, lambda: bool(backlog.waiting))
         except CallerGone:
             return
@@ -70,10 +72,12 @@ class GroupCommitter(Committer):
                         ticket.error = lost
 
     def _ran_first_alone(self, backlog: Backlog, done: list[Ticket]) -> bool:
-        """Runs the first operation separately if it may need no transaction. Returns whether it
-        did.
+        """Tries to run the first operation outside a group. Returns whether it did.
 
-        That applies to an optimistic operation that is alone in the backlog, or that finds no work.
+        Only an *optimistic* operation qualifies: one, such as a claim, that often needs no
+        transaction. If it is the only one in the backlog, it runs by itself. Otherwise it is tried
+        without the write lock, unless it is expected to write. If it turns out to need the lock, it
+        stays in the backlog for the group.
         """
         first = backlog.first()
         operation = None if first is None else first.operation
@@ -116,7 +120,8 @@ class GroupCommitter(Committer):
         be rolled back and retried separately."""
         if self._open and ticket.size and self._reserve.is_short(ticket.size):
             raise TransactionLost  # outside the group, a checkpoint can free space for it
-        # A base `Ticket` never times out: it undoes a receive, and has no caller who could retry.
+        # A ticket of the base class `Ticket` comes from `Writer.post`, for example to undo a claim.
+        # No caller waits for it and could retry it, so it runs even after its deadline.
         if ticket.deadline <= monotonic() and type(ticket) is not Ticket:
             ticket.error = Unavailable(
                 "the operation timed out before it started", reason="overloaded"
@@ -138,7 +143,8 @@ class GroupCommitter(Committer):
         self._run_separately(ticket)
 
     def _run_separately(self, ticket: Ticket) -> None:
-        # A base `Ticket` has no caller who could retry, so it gets a new timeout.
+        # A ticket from `Writer.post` has no caller who could retry, so it gets `WAIT_S` from now.
+        # For any other ticket the product is 0, and no time is added.
         deadline = max(ticket.deadline, monotonic() + WAIT_S * (type(ticket) is Ticket))
         run = partial(self.run_alone, deadline=deadline, wanted=lambda: ticket.wanted)
         self._run_ticket(ticket, run)

@@ -28,6 +28,7 @@ _SLOW_PAUSE_MS: Final = 10
 _QUICK_AT_FIRST_S: Final = 2.0
 """Poll quickly at first even without commits: transactions that write nothing also have gaps."""
 _QUICK_AFTER_COMMIT_S: Final = 10.0
+"""How long polls stay quick after another connection was seen to commit."""
 
 
 class LockWait:
@@ -35,11 +36,13 @@ class LockWait:
 
     def __init__(self, board: Board, connection: sqlite3.Connection) -> None:
         self.sleeping = False
+        """Whether the waiting thread is asleep between two attempts, with no transaction open."""
         self._board = board
         self._connection = connection
         self._waiting_since = 0
         """When the current wait began, in epoch milliseconds, or 0 if there is none."""
         self._quick_until = 0.0
+        """The monotonic time until which polls stay quick."""
         self._data_version: int | None = None
 
     def restart(self) -> None:
@@ -52,27 +55,31 @@ class LockWait:
         """Whether another process has waited longer, and is about to try again."""
         numbers = self._board.numbers
         until = numbers[WAITING_UNTIL]
+        # Either no writer has requested priority, or this one has waited at least as long.
         if not until or (self._waiting_since and self._waiting_since <= numbers[WAITING_SINCE]):
             return False
-        # A request that has expired, or lies too far ahead because the clock was set back, is
-        # cleared.
+        # Honor a request that is still valid. Clear one that has expired, or that ends too far in
+        # the future because the clock was set back.
         if 0 < until - _now() <= _PRIORITY_MS + _SLOW_PAUSE_MS:
             return True
         numbers[WAITING_UNTIL] = 0
         return False
 
     def pause(self) -> None:
-        """Sleep between two attempts."""
+        """Sleeps between two attempts. After a long wait, it also requests priority."""
         now = _now()
         self._waiting_since = self._waiting_since or now
         waited_ms = now - self._waiting_since
+        # `slow_ms` is 0 while polls are quick. Otherwise it is the length of this pause, and a
+        # request for priority must last that much longer.
         slow_ms = _SLOW_PAUSE_MS if waited_ms >= _STARVING_MS and not self._expects_gaps() else 0
         if waited_ms >= _STARVING_MS and not self.must_yield():
             self._board.numbers[WAITING_SINCE] = self._waiting_since
             self._board.numbers[WAITING_UNTIL] = now + _PRIORITY_MS + slow_ms
             seconds = RETRY_S / 2
         else:
-            # Many writers that poll quickly take the processor from the one that has the lock.
+            # Back off gradually, because many writers that poll quickly would take the processor
+            # from the one that has the lock.
             seconds = min(RETRY_S + waited_ms / 4000, _MAX_QUICK_PAUSE_S)
         self.sleeping = True
         try:

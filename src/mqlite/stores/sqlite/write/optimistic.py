@@ -54,7 +54,8 @@ class UnlockedRunner(SqliteRunner):
         super().__init__(cursor, clock, names, earliest, effects)
         self.unlocked = True
         self.may_read = True
-        """False for sends, because what they read without the lock could change before they
+        """Whether the operation may run any query. It is false exactly for sends, which may run
+        only `_QUEUE_LOOKUPS`, because other data could change between their read and their
         write."""
         self.before_write = _raise_needs_lock
         self._handlers[Append] = self._append
@@ -70,8 +71,12 @@ class UnlockedRunner(SqliteRunner):
         return super()._statement(step)
 
     def _last(self, step: Last) -> Any:
-        """Runs a send's final INSERT, which also checks that the cached queues are current. Returns
-        the new keys. Raises NeedsLock for any other write."""
+        """Runs a send's final INSERT, and returns the new row ids. Raises NeedsLock for any other
+        write.
+
+        The INSERT writes nothing if queues or topics have changed since they were cached, which it
+        detects by the version in `FileNames.catalog`. In that case this raises StaleNames.
+        """
         insert = step.step
         if not isinstance(insert, Insert) or self.may_read or len(insert.rows) > MAX_ROWS:
             raise NeedsLock
@@ -90,7 +95,9 @@ class UnlockedRunner(SqliteRunner):
             for sql in autocommit_send.PREPARE:
                 self.execute(sql)
             self._has_trigger = True
-        line = 0 if step.line is None else step.line  # None and bools are slow to bind
+        # `line` is the message's FIFO group. None and bools are slow to bind, so both are passed as
+        # integers. The SQL turns a `line` of 0 back into NULL.
+        line = 0 if step.line is None else step.line
         job = (step.job_id, step.job_subject, step.job_retain_ms, step.job_call_id)
         extra_values = (int(step.apart), line, *job)
         changes = self._connection.total_changes
@@ -100,10 +107,11 @@ class UnlockedRunner(SqliteRunner):
             )
         except sqlite3.IntegrityError:  # a job with this id already exists
             raise NeedsLock from None
+        # The trigger writes nothing if queues or topics have changed since they were cached.
         if self._connection.total_changes == changes:
             raise StaleNames
-        [(seq, head)] = self.execute(autocommit_send.SELECT_APPENDED).fetchall()
-        if not head:  # it waits behind others in its FIFO group, so no receiver should wake
+        [(seq, is_first_in_group)] = self.execute(autocommit_send.SELECT_APPENDED).fetchall()
+        if not is_first_in_group:  # the message cannot be received yet, so wake no receiver
             self.effects[:] = [each for each in self.effects if not isinstance(each, Ready)]
         return int(seq)
 

@@ -1,21 +1,21 @@
 """Schedules access to the writer connection, which the *writer lock* gives to one thread at a time.
 
-That is a lock within this process, and not SQLite's lock on the file. A `Ticket` is a waiting
-caller's request and future, and the `Backlog` is the queue of tickets.
+That is a lock within this process; SQLite's lock on the file is called the *write lock*. An
+operation reaches the connection in one of three ways:
 
 - A thread runs its own operation if the lock is free and no other caller is waiting.
 - An event loop does the same if the operation cannot block and is the only one in this iteration of
   the loop.
-- Any other caller puts a `Ticket` in the `Backlog`. The writer thread commits these operations in
-  groups, or hands the lock to a caller that needs the connection for itself.
+- Any other caller adds a `Ticket`, which holds its request and later the outcome, to the `Backlog`.
+  The writer thread commits these operations in groups. A ticket without an operation asks for the
+  connection itself, so the writer thread hands the lock to that ticket's caller.
 
 The writer thread starts on first use. A process that only sends has none, and its threads wait for
 the lock instead.
 
-A signal handler can raise almost anywhere (an *interrupt*), and the holder must still release the
-lock. `(free,) = map(lock.acquire, ...)` acquires it so that an interrupt cannot lose the result,
-and a `LockHandle` records whether its owner holds it. If an interrupt leaves a transaction
-unfinished, the next holder cleans up (`Committer.clean_up`).
+A signal handler can raise almost anywhere (an *interrupt*), and the lock must still be released.
+A `LockHandle` therefore records whether its owner holds the lock. If an interrupt leaves a
+transaction unfinished, the lock's next holder cleans up (`Committer.clean_up`).
 """
 
 from __future__ import annotations
@@ -53,9 +53,13 @@ from mqlite.stores.sqlite.write.group_commit import GroupCommitter
 T = TypeVar("T")
 
 _NON_BLOCKING: Final = (False,)
+"""Used in `(acquired,) = map(lock.acquire, _NON_BLOCKING)`, which calls `lock.acquire(False)`.
+Python runs signal handlers after an ordinary call returns, but not after this unpacking. So an
+interrupt cannot come between taking the lock and storing the result."""
 _YIELD_S: Final = 0.001
 """The pause between two groups while other processes write too, to let them take the write lock."""
 _POLL_PAUSES_S: Final = (0.0001, 0.0003, 0.001, 0.003, 0.006)
+"""The pauses between a thread's attempts to take the writer lock, before it blocks on the lock."""
 _MAX_ON_LOOP_BYTES: Final = 64 * 1024
 """The largest operation that may run on an event loop."""
 
@@ -115,8 +119,8 @@ class Writer:
         stops waiting, a committed result is passed to `abandoned`."""
         if not (self._backlog.waiting or self._priority_lock.locked()):
             # The fast path: no other caller is waiting, so try the lock without blocking.
-            (free,) = map(self._writer_lock.acquire, _NON_BLOCKING)
-            if free:
+            (acquired,) = map(self._writer_lock.acquire, _NON_BLOCKING)
+            if acquired:
                 try:
                     return self._committer.run_alone(operation, deadline)
                 finally:
@@ -155,8 +159,8 @@ class Writer:
         if not self._can_run_nonblocking(operation):
             raise WouldWait
         began = monotonic()
-        (free,) = map(self._writer_lock.acquire, _NON_BLOCKING)
-        if not free:
+        (acquired,) = map(self._writer_lock.acquire, _NON_BLOCKING)
+        if not acquired:
             raise WouldWait
         try:
             result = self._committer.run_nonblocking(operation)
@@ -172,8 +176,9 @@ class Writer:
         self._tasks.of(ticket.loop).watch(ticket)
 
     def _schedule(self, ticket: AsyncTicket) -> None:
-        """Sends the ticket to the writer thread. If it could run on the event loop, it is instead
-        held until the end of this iteration, to see whether others arrive."""
+        """Sends the ticket to the writer thread. If the ticket could run on the event loop, it is
+        instead held until the end of the loop's current iteration, to see whether other tickets
+        arrive."""
         assert ticket.operation is not None
         if not self._can_run_nonblocking(ticket.operation):
             self._add_to_backlog(ticket)
@@ -279,8 +284,9 @@ class Writer:
         self._backlog.close()
         deadline = monotonic() + timeout
         if self._thread is None:
-            # Mark the empty backlog as drained. The thread may be starting right now, which is why
-            # the next statement checks again.
+            # No writer thread will call `wait`, so call it here. On a closed and empty backlog it
+            # returns at once, and marks the backlog as drained. The thread may be starting right
+            # now, which is why the next statement checks again.
             self._backlog.wait()
         if self._thread is not None:
             self._thread.join(timeout)
@@ -294,6 +300,8 @@ class Writer:
         return lock_handle.held
 
     def _timeout_error(self) -> Unavailable:
+        """Returns the error for a timeout. It blames another connection if the writer has been
+        waiting for SQLite's write lock."""
         return locked() if self._committer.contended else timeout_error()
 
     def _writer_loop(self) -> None:
@@ -356,6 +364,6 @@ class Exclusive:
 
     @property
     def __exit__(self) -> Callable[..., None]:
-        """Returns the lock's own `__exit__`, since a Python function could be interrupted on
-        entry."""
+        """Returns the lock's own `__exit__`, which is written in C. A Python method could be
+        interrupted before it has released the lock."""
         return self._lock.__exit__
