@@ -13,8 +13,9 @@ MAX_INDEXED_CHARS: Final = 255
 
 
 def key_of(id_: str) -> str:
-    """Returns the index key of a caller's id: the id itself, or its digest if it is long. An entry
-    of a PostgreSQL index can hold only about 2,700 bytes."""
+    """Returns the form in which an id from the application is stored in an index: the id itself, or
+    its digest if it is long. A long id might not fit, because an entry of a PostgreSQL index can
+    hold only about 2,700 bytes."""
     return (
         id_
         if len(id_) <= MAX_INDEXED_CHARS
@@ -31,6 +32,7 @@ def stored_keys(id_: str) -> tuple[str, ...]:
 def check_name(name: str, field: str = "name") -> None:
     """Raises InvalidArgument, naming `field`, unless the name is 1 to 255 bytes of UTF-8 without
     control characters."""
+    # Accept the usual kind of name quickly, without the slower checks below.
     if (
         type(name) is str
         and name.isascii()

@@ -1,23 +1,23 @@
 """Detects duplicates among unique and debounced jobs, with a few statements for a whole batch.
 
-A duplicate is not inserted. The caller gets its *stand-in* instead: the earlier job that holds the
-same key. A *step* is a job that runs after other jobs.
+The application gives such a job a *plain key*, which the job *holds* until it ends. A later job
+with the same key is a duplicate and is not inserted. The application gets its *stand-in* instead:
+the earlier job that holds the key. If the duplicate is *debounced*, it also replaces the stand-in's
+content and postpones the stand-in.
 
-`mqlite_jobs.unique_key` is unique within a queue. A caller's key has no control characters, so two
-more forms can be stored next to the plain key:
+The column `mqlite_jobs.unique_key` is unique within a queue, but several jobs sometimes need the
+same plain key. A plain key has no control characters, so the column can hold it in three *stored
+forms* that never collide:
 
-- `key \\t id`: a job that is not a duplicate, although another job held the plain key when it was
-  enqueued.
-- `key \\n digest`: a step, with the digest of its predecessors' ids.
-
-A job *holds* its key until it ends. A *debounced* call does not only return its stand-in: it also
-replaces the stand-in's content and postpones it.
-
-Terms:
-- `seq`: the sequence number of a job's message, which is also the key of the job's row.
+- `key`: the usual form.
+- `key <tab> id`: a job that is not a duplicate, although another job had the usual form when it was
+  enqueued. For example, a debounced job cannot postpone a job that has already started.
+- `key <newline> digest`: a *step*, which is a job that runs after other jobs. The digest covers the
+  ids of these predecessors, so steps with different predecessors do not duplicate each other.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. After the commit, `Due` sets a maintenance timer and `Event` updates a metric.
+`engine/steps.py`. (Their type, `Steps`, is unrelated to the jobs that are called steps.) After the
+commit, `Due` sets a maintenance timer and `Event` updates a metric.
 """
 
 from __future__ import annotations
@@ -46,8 +46,13 @@ _SELECT_KEY_RANGE: Final = """
      WHERE queue_id = ?1 AND unique_key >= ?2 AND unique_key < ?3 AND unique_key <> ''
 """
 """Selects a `_KeyHolder` for each job of the queue `?1` whose stored key is at least `?2` and less
-than `?3`. Tab, newline and vertical tab are consecutive characters, so a range can select the forms
-of one key."""
+than `?3`. The last column is `will_run`; its subquery looks for a later job `n` whose debounce key
+is `?2`.
+
+Tab, newline and vertical tab are consecutive characters. So the range from `key` to `key <newline>`
+has the usual form and the tab forms of a key, and the range from there to `key <vertical tab>` has
+its steps.
+"""
 LOCK_KEYS: Final = Sql.advisory(
     "SELECT length(CAST(? AS TEXT))", key=LockKey((), each=0, kind="unique")
 )
@@ -62,7 +67,8 @@ LOCK_UNSTARTED: Final = Sql.for_update(f"""
     SELECT seq, payload_id FROM mqlite_messages
      WHERE {_SEQ_IN_LIST} AND delivery_count = 0 AND state <> 'dead_lettered' AND NOT {waits.HAS_STEPS}
 """)
-"""Locks each given message whose job has never run."""
+"""Locks each given message whose job has never run, and returns its sequence number and payload
+id."""
 REPLACE_CONTENT: Final = Sql.write("""
     UPDATE mqlite_messages
        SET content_type = ?, body_size = ?, payload_id = ?, properties = ?, body = ? WHERE seq = ?
@@ -82,11 +88,12 @@ WAIT_FOR_TIME: Final = Sql.write(f"""
 limit."""
 
 _Key = tuple[int, str]
-"""A queue's id, and a key in it."""
+"""A queue's id, and a job's key in that queue."""
 
 
 class _KeyHolder(NamedTuple):
-    """A stored job that holds a key. The greatest of several is the newest."""
+    """A stored job that holds a key. Holders compare by `seq`, the sequence number of the job's
+    message, so `max` returns the newest."""
 
     seq: int
     id: str
@@ -111,57 +118,64 @@ class ScreenedJobs(NamedTuple):
 
 
 def plain_key(stored: str) -> str:
-    """Returns the caller's key from the stored key of a debounced job."""
+    """Returns the plain key from the stored key of a debounced job."""
     return stored.partition("\t")[0]
 
 
 def lock_keys(keys: Iterable[_Key]) -> Statement:
+    """Returns the statement that makes other writers of these keys wait for this transaction."""
     return Statement(LOCK_KEYS, (json.dumps([f"{id_} {key}" for id_, key in keys]),))
 
 
 def debounce_delay(job: OutJob, waited_ms: int = 0) -> int:
-    """Returns how long from now a debounced job waits, given that its first call was `waited_ms`
-    ago."""
+    """Returns how many milliseconds from now a debounced job waits, given that it was first
+    enqueued `waited_ms` ago. The result is 0 once the job has reached its maximum wait."""
     if not job.max_debounce_ms:
         return job.debounce_ms
     return max(min(job.debounce_ms, job.max_debounce_ms - waited_ms), 0)
 
 
 def screen(jobs: Sequence[OutJob], queues: Mapping[str, Queue], now: int) -> Steps[ScreenedJobs]:
-    """Separates new jobs from duplicates; the ids of `jobs` must be unused. A debounced duplicate
-    updates the content and due time of its stand-in."""
+    """Separates new jobs from duplicates. No stored job may have the id of one of `jobs`. A
+    debounced duplicate updates the content and due time of its stand-in."""
     if not any(job.unique for job in jobs):
         return ScreenedJobs([*jobs], {}, set())
-    stored = _StoredKeys(queues, now)
-    yield from stored.load(jobs)
+    stored_keys = _StoredKeys(queues, now)
+    yield from stored_keys.load(jobs)
+    # `new_jobs` has the jobs to insert, by id, and `first_in_batch` has the id of the new job for
+    # each key. `debounced_duplicates` has the last debounced duplicate of each stored job.
     new_jobs: dict[str, OutJob] = {}
     first_in_batch: dict[_Key, str] = {}
     stand_ins: dict[str, str] = {}
-    updates: dict[_KeyHolder, OutJob] = {}
+    debounced_duplicates: dict[_KeyHolder, OutJob] = {}
     for job in jobs:
         job = replace(job, after=[stand_ins.get(id_, id_) for id_ in job.after])
-        key = stored.key_of(job, job.after)
+        key = stored_keys.key_of(job, job.after)
         if not job.unique:
             new_jobs[job.id] = job
         elif earlier_id := first_in_batch.get(key):
+            # The job duplicates a new job of this batch.
             stand_ins[job.id] = earlier_id
             if job.debounce_ms:
-                new_jobs[earlier_id] = _debounced(new_jobs[earlier_id], job)
-        elif holder := stored.stand_in(job, key):
+                new_jobs[earlier_id] = _with_later_content(new_jobs[earlier_id], job)
+        elif holder := stored_keys.stand_in(job, key):
+            # The job duplicates a stored job.
             stand_ins[job.id] = holder.id
             if job.debounce_ms:
-                updates[holder] = job
+                debounced_duplicates[holder] = job
         else:
+            # The job is new. If a stored job already has exactly this key, appending the job's id
+            # keeps the column unique.
             first_in_batch[key] = job.id
-            key_in_use = key in stored.in_use
+            key_in_use = key in stored_keys.in_use
             new_jobs[job.id] = replace(job, unique=f"{key[1]}\t{job.id}" if key_in_use else key[1])
     for job in jobs:
         if job.id in stand_ins:
             yield Event("deduplicated", queues[job.queue].id)
-    yield from _apply_debounced_calls(updates, stored.unstarted, now)
-    debounced = [key for key, id_ in first_in_batch.items() if new_jobs[id_].debounce_ms]
+    yield from _apply_debounced_calls(debounced_duplicates, stored_keys.unstarted, now)
+    new_debounced_keys = [key for key, id_ in first_in_batch.items() if new_jobs[id_].debounce_ms]
     return ScreenedJobs(
-        [*new_jobs.values()], stand_ins, (yield from stored.earlier_jobs(debounced))
+        [*new_jobs.values()], stand_ins, (yield from stored_keys.earlier_jobs(new_debounced_keys))
     )
 
 
@@ -177,12 +191,15 @@ class _StoredKeys:
         self._queues = queues
         self._now = now
         self._holders: dict[_Key, list[_KeyHolder]] = {}
+        """The stored jobs that hold each key. For a plain key, it has only those that
+        `will_run`."""
         self._steps: dict[_Key, _KeyHolder] = {}
-        """For a plain key without a holder: a step with that key that no longer waits for other
-        jobs."""
+        """For each plain key that has no holder, a step with that key that no longer waits for
+        other jobs. Such a step can be the stand-in of a job that has no predecessors."""
 
     def key_of(self, job: OutJob, after: Sequence[str]) -> _Key:
-        """Returns the job's key in stored form, given the ids of its predecessors."""
+        """Returns the job's queue id and key. `after` has the ids of the job's predecessors; if
+        there are any, the key includes their digest."""
         queue_id = self._queues[job.queue].id
         if not (after and job.unique):
             return queue_id, job.unique
@@ -200,10 +217,10 @@ class _StoredKeys:
         return max(self._holders.get(key, ()), default=None) or self._steps.get(key)
 
     def _postponable(self, job: OutJob, key: _Key) -> _KeyHolder | None:
-        """Returns the holder that a debounced call may postpone, if any.
+        """Returns the holder that this debounced job may postpone, if any.
 
-        A job that has reached its maximum wait is not touched. Otherwise overlapping transactions
-        could keep it locked, and no worker could claim it.
+        A holder that has reached its maximum wait is not returned, and so is not locked. Otherwise
+        overlapping transactions could keep it locked forever, and no worker could claim it.
         """
         holder = max(self._holders.get(key, ()), default=None)
         return holder if holder and debounce_delay(job, self._now - holder.enqueued_at) else None
@@ -211,8 +228,11 @@ class _StoredKeys:
     def load(self, jobs: Sequence[OutJob]) -> Steps[None]:
         """Reads the holders of the jobs' keys.
 
-        A step's key depends on the stand-ins of its predecessors, so this takes one round for each
-        level of duplicates. A step after a new job cannot have a stored duplicate, and is skipped.
+        A step's key includes the ids of its predecessors, and a predecessor that is a duplicate is
+        replaced by its stand-in. So this works in rounds. Each round looks up the jobs whose
+        predecessors are all known to be stored: they are outside the batch, or an earlier round
+        found their stand-ins. A step that follows a new job is never looked up, because no stored
+        step can have that predecessor.
         """
         pending = [job for job in jobs if job.unique]
         in_batch = {job.id for job in jobs}
@@ -225,29 +245,31 @@ class _StoredKeys:
             }
             if not keys:
                 return
-            yield from self._load([*keys.values()])
+            yield from self._read_and_lock([*keys.values()])
             holders = {id_: self.stand_in(job, key) for id_, (job, key) in keys.items()}
             stand_ins |= {id_: holder.id for id_, holder in holders.items() if holder}
             pending = [job for job in pending if job.id not in keys]
 
-    def _load(self, jobs_with_keys: Sequence[tuple[OutJob, _Key]]) -> Steps[None]:
+    def _read_and_lock(self, jobs_with_keys: Sequence[tuple[OutJob, _Key]]) -> Steps[None]:
         """Reads the holders of these keys, and locks only the keys that will be written. A
         duplicate that is not debounced writes nothing, so it does not block other calls."""
-        yield from self._read([key for job, key in jobs_with_keys if not job.debounce_ms])
+        yield from self._read_holders([key for job, key in jobs_with_keys if not job.debounce_ms])
         to_write = [
             key for job, key in jobs_with_keys if job.debounce_ms or not self.stand_in(job, key)
         ]
         if not to_write:
             return
+        # Read the holders after taking the locks, even those that were read above: another
+        # transaction may have inserted a holder in between.
         yield lock_keys(to_write)
-        yield from self._read(to_write)
+        yield from self._read_holders(to_write)
         postponable = [
             self._postponable(job, key) for job, key in jobs_with_keys if job.debounce_ms
         ]
         if seqs := [holder.seq for holder in postponable if holder]:
             self.unstarted |= dict((yield Statement(LOCK_UNSTARTED, (json.dumps(seqs),))))
 
-    def _read(self, requested: Sequence[_Key]) -> Steps[None]:
+    def _read_holders(self, requested: Sequence[_Key]) -> Steps[None]:
         """Reads the holders of these keys. For a plain key without a holder, it then looks for a
         step with that key that is ready to run."""
         if not (keys := [*dict.fromkeys(requested)]):
@@ -260,7 +282,9 @@ class _StoredKeys:
             holders = [_KeyHolder(*row) for row in rows]
             if any(each.unique_key == key[1] for each in holders):
                 self.in_use.add(key)
-            if "\n" not in key[1]:  # version 0.2 stored steps under the plain key, too
+            # A key without a newline is a plain key. Its holders may include waiting steps, because
+            # version 0.2 stored steps under the plain key. The filter below excludes those.
+            if "\n" not in key[1]:
                 holders = [each for each in holders if each.will_run]
                 if not holders:
                     unheld_keys.append(key)
@@ -274,8 +298,11 @@ class _StoredKeys:
             self._steps |= {key: _KeyHolder(*rows[0]) for key, rows in steps if rows}
 
     def earlier_jobs(self, keys: Sequence[_Key]) -> Steps[set[str]]:
-        """Returns the ids of the jobs that may be unfinished under these keys. A redriven job no
-        longer holds its unique key, so jobs are also looked up by debounce key."""
+        """Returns the ids of the stored jobs that new debounced jobs with these keys may supersede.
+
+        These are the keys' holders, and the latest job that has each key as its debounce key. The
+        second lookup finds a redriven job, which is unfinished but no longer holds its unique key.
+        """
         row_lists = (
             (yield tuple(Statement(SELECT_LAST_DEBOUNCED, key) for key in keys)) if keys else []
         )
@@ -283,7 +310,7 @@ class _StoredKeys:
         return holders | {id_ for rows in row_lists for (id_,) in rows}
 
 
-def _debounced(earlier: OutJob, later: OutJob) -> OutJob:
+def _with_later_content(earlier: OutJob, later: OutJob) -> OutJob:
     """Returns the `earlier` job with the content and the delay of a `later` call in the same
     batch."""
     new_content = later.message
@@ -300,7 +327,8 @@ def _debounced(earlier: OutJob, later: OutJob) -> OutJob:
 def _apply_debounced_calls(
     updates: Mapping[_KeyHolder, OutJob], unstarted: Mapping[int, int | None], now: int
 ) -> Steps[None]:
-    """Gives stored jobs the content and the due time of later debounced calls."""
+    """Gives each stored job in `updates` the content and the due time of its debounced duplicate.
+    `unstarted` maps the sequence numbers of the stored jobs to the ids of their old payloads."""
     if not updates:
         return
     contents = yield from content.store([job.message for job in updates.values()])
@@ -313,6 +341,7 @@ def _apply_debounced_calls(
     yield from content.drop(unstarted[holder.seq] for holder in updates)
     yield Many(POSTPONE, [(at, seq) for seq, at in due_times.items()])
     job_rows = yield Statement(WAIT_FOR_TIME, (json.dumps([*due_times]),))
+    # A postponed job cannot run yet, so it gives up any slot that it has in its limit.
     yield from job_limits.vacate({seq: key for seq, key, _ in job_rows})
     yield Due(ACTIVATION_DUE, min(due_times.values()))
     if expiry_times := [expires_at for _, _, expires_at in job_rows if expires_at]:

@@ -1,17 +1,10 @@
-"""Deletes expired and orphaned records, in bounded chunks.
+"""Deletes expired and orphaned records.
 
-Terms:
-- receive attempt: the record by which a retried receive gets its first batch again.
-- key lock: a row of `mqlite_locks`, which PostgreSQL transactions lock in place of a key.
-- chunk: the rows that one transaction handles. Chunks are small, so that other writers never wait
-  long.
-- receipt: the record of a settlement, by which a retry of the same request is recognized.
-- payload: a separate row for a message's body and properties, if they are large or shared.
-- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+Each transaction handles one *chunk* of rows. Chunks are small, so that other writers never wait
+long.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction.
-`UNLOCKED` is true while the store tries an operation without the database's write lock.
 """
 
 from __future__ import annotations
@@ -42,6 +35,8 @@ SELECT_LAST_RECEIPT: Final = Sql.no_lock("""
     SELECT max(seq) FROM (
         SELECT seq FROM mqlite_receipts WHERE seq > ? ORDER BY seq LIMIT ?) AS chunk
 """)
+"""Selects the sequence number at which the next chunk of receipts ends, or NULL if no receipts are
+left."""
 SELECT_RECEIPTS: Final = Sql.skip_locked("""
     SELECT seq, digest FROM mqlite_receipts WHERE seq > ? AND seq <= ? AND expires_at <= ?
 """)
@@ -68,12 +63,16 @@ SELECT_OF_QUEUE: Final = Sql.no_lock(
         for condition in _NOT_LOCKED_CONDITIONS
     )
 )
+"""Selects some of a queue's messages, as the fields of `MessageRef`. Parameters: the queue id and a
+limit, repeated for each condition."""
 DELETE_OF_QUEUE: Final = (
     Sql.write("""DELETE FROM mqlite_dedup WHERE queue_id = ? AND key IN (
         SELECT key FROM mqlite_dedup WHERE queue_id = ? LIMIT ?) RETURNING 1"""),
     Sql.write("""DELETE FROM mqlite_attempts WHERE queue_id = ? AND attempt_id IN (
         SELECT attempt_id FROM mqlite_attempts WHERE queue_id = ? LIMIT ?) RETURNING 1"""),
 )
+"""These delete a chunk of a queue's deduplication records and receive attempts. They return one row
+for each deleted row, so that the rows can be counted."""
 DELETE_QUEUE: Final = Sql.write("DELETE FROM mqlite_queues WHERE id = ?")
 _OF_NO_SCHEDULE: Final = """
     NOT EXISTS (SELECT 1 FROM mqlite_schedules AS s WHERE s.id = mqlite_runs.schedule_id)
@@ -113,7 +112,8 @@ def forget_duplicates(limit: int = CHUNK) -> Steps[int]:
 
 @operation(optimistic=True)
 def forget_locks(limit: int = CHUNK) -> Steps[int]:
-    """Deletes the rows of key locks that no transaction holds, and returns how many."""
+    """Deletes the rows of `mqlite_locks` that no transaction has locked, and returns how many. A
+    PostgreSQL transaction locks such a row to keep other writers away from a key."""
     if rows := (yield Statement(SELECT_LOCKS, (limit,))):
         yield Many(DELETE_LOCKS, [(json.dumps([hash_ for (hash_,) in rows]),)])
     return len(rows)
@@ -121,18 +121,20 @@ def forget_locks(limit: int = CHUNK) -> Steps[int]:
 
 @operation()
 def forget_attempts(limit: int = CHUNK) -> Steps[int]:
-    """Deletes expired receive attempts, and returns how many."""
+    """Deletes expired receive attempts, and returns how many. A receive attempt is the record by
+    which a retried receive gets its first batch again."""
     now: int = yield NOW
     return (yield from _prune(SELECT_ATTEMPTS, DELETE_ATTEMPT, now, limit))
 
 
 def forget_receipts(*, full_scan: bool = False) -> Plan[None]:
-    """Deletes expired settlement receipts.
+    """Deletes expired receipts. A receipt is the record of a settlement, by which a retry of the
+    same request is recognized.
 
     Receipts are stored by sequence number, which is nearly the order of expiry. So this stops at
     the first chunk without an expired receipt, unless `full_scan` is set.
     """
-    after, removed = 0, 1
+    after, removed = 0, 1  # `removed` starts above 0 only to enter the loop
     while after is not None and (removed or full_scan):
         after, removed = yield forget_receipts_of(after)
 
@@ -149,8 +151,9 @@ def forget_receipts_of(after: int, limit: int = CHUNK) -> Steps[tuple[int | None
 
 
 def _prune(select: Sql, delete: Sql, *parameters: int) -> Steps[int]:
-    """Selects rows and deletes each by its key. A single DELETE with a list of two-column keys
-    would use only the first column of the index."""
+    """Runs `select`, which returns primary keys, and runs `delete` for each. Returns how many rows
+    it deleted. One DELETE with a list of two-column keys would be slower, because it would use only
+    the first column of the index."""
     rows = yield Statement(select, parameters)
     if rows:
         yield Many(delete, rows)
@@ -165,8 +168,11 @@ def clear_deleted_queue(limit: int = CHUNK) -> Steps[int]:
     if not queue_rows:
         return 0
     queue_id = queue_rows[0][0]
-    share = max(limit // len(_NOT_LOCKED_CONDITIONS), 1)
-    messages = yield Statement(SELECT_OF_QUEUE, (queue_id, share) * len(_NOT_LOCKED_CONDITIONS))
+    limit_per_state = max(limit // len(_NOT_LOCKED_CONDITIONS), 1)
+    messages = yield Statement(
+        SELECT_OF_QUEUE, (queue_id, limit_per_state) * len(_NOT_LOCKED_CONDITIONS)
+    )
+    # Messages go first. Take only as many as one transaction may handle, given their sizes.
     if messages := messages[: (yield from chunks.count_that_fits([row[0] for row in messages]))]:
         yield from removal.discard([MessageRef(*row) for row in messages])
         return len(messages)
@@ -199,7 +205,8 @@ def drop_orphans_of(table: str, after: int, limit: int = CHUNK) -> Steps[int]:
     last = (yield Statement(SELECT_LAST_OF_CHUNK[table], (after, limit)))[0][0]
     if last is None:
         return 0
-    # Without the write lock, check first, so that the lock is taken only if there is an orphan.
+    # `UNLOCKED` is true while the store tries this operation without the database's write lock. In
+    # that case check first, so that the lock is taken only if there is an orphan.
     if not (yield UNLOCKED) or (yield Statement(ANY_ORPHAN[table], (after, last))):
         yield Statement(DELETE_ORPHANS[table], (after, last))
     return int(last)

@@ -1,9 +1,7 @@
 """Limits dead letters by age, count and size, deleting the oldest first.
 
-Terms:
-- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
-- chunk: the rows that one transaction handles. Chunks are small, so that other writers never wait
-  long.
+Each transaction deletes one *chunk* of dead letters. Chunks are small, so that other writers never
+wait long.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction. After
@@ -24,8 +22,7 @@ from mqlite.types.integers import MAX_INT64
 
 CHUNK: Final = 1000
 CHUNKS_PER_PASS: Final = 100
-"""One pass deletes about this many full chunks from each queue at most, even if it has to use
-smaller chunks."""
+"""One pass deletes at most about `CHUNKS_PER_PASS * CHUNK` dead letters from each queue."""
 
 FIRST_YOUNG: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages
@@ -37,10 +34,13 @@ LAST_DEAD_BEFORE: Final = Sql.no_lock("""
      WHERE queue_id = ? AND state = 'dead_lettered' AND seq < ? AND enqueued_at < ?
      ORDER BY seq DESC LIMIT 1
 """)
+"""Selects the last dead letter that has a lower sequence number than the given one, and was
+enqueued before the cutoff time."""
 NTH_NEWEST_DEAD: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' ORDER BY seq DESC LIMIT 1 OFFSET ?
 """)
+"""Skips the given number of newest dead letters, and selects the next one."""
 FIRST_OVER_BYTES: Final = Sql.no_lock("""
     SELECT max(seq) FROM (
         SELECT seq, sum(body_size) OVER (ORDER BY seq DESC) AS total FROM mqlite_messages
@@ -83,6 +83,8 @@ def retain(defaults: Bounds) -> Plan[None]:
         if not any(bounds):
             continue
         last_excess_seq: int = yield find_excess(queue, bounds)
+        # `quota` is how many more dead letters this pass may delete from the queue, and is 0 if no
+        # excess is left. `size` is the chunk size, which shrinks if the disk is too full.
         quota, size = CHUNKS_PER_PASS * CHUNK if last_excess_seq else 0, CHUNK
         while quota > 0:
             chunk = partial(delete_up_to, queue.id, last_excess_seq)
@@ -99,10 +101,11 @@ def find_excess(queue: Queue, bounds: Bounds) -> Steps[int]:
         now: int = yield NOW
         cutoff = now - bounds.max_age_ms
         first_young = yield Statement(FIRST_YOUNG, (queue.id, cutoff))
-        before = first_young[0][0] if first_young else MAX_INT64
-        # `before - 1` would be unsafe: younger messages below it may become dead letters before the
-        # deletion runs.
-        rows = yield Statement(LAST_DEAD_BEFORE, (queue.id, before, cutoff))
+        first_young_seq = first_young[0][0] if first_young else MAX_INT64
+        # Look up the last dead letter that is too old, instead of using `first_young_seq - 1`. A
+        # young message between the two could become a dead letter before the deletion runs, and
+        # would then be deleted too.
+        rows = yield Statement(LAST_DEAD_BEFORE, (queue.id, first_young_seq, cutoff))
         candidates += [row[0] for row in rows]
     if bounds.max_count:
         rows = yield Statement(NTH_NEWEST_DEAD, (queue.id, bounds.max_count))
@@ -115,7 +118,8 @@ def find_excess(queue: Queue, bounds: Bounds) -> Steps[int]:
 
 @operation()
 def delete_up_to(queue_id: int, last: int, limit: int = CHUNK) -> Steps[tuple[int, bool]]:
-    """Deletes a chunk of the oldest dead letters. Returns how many, and whether more may follow."""
+    """Deletes a chunk of the oldest dead letters, up to the sequence number `last`. Returns how
+    many it deleted, and whether more may be left."""
     rows = yield Statement(SELECT_DEAD_UP_TO, (queue_id, last, limit))
     count = yield from chunks.count_that_fits([row[0] for row in rows])
     if count:

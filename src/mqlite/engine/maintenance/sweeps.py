@@ -1,10 +1,11 @@
 """The list of maintenance passes, in the order in which they run.
 
-A pass with a deadline kind runs when its earliest known work is due; its fixed interval is only a
-fallback. Every pass works in bounded chunks, so that a backlog never blocks other writers for long.
+A `Pass` has a name, an interval, and a function that returns its *plan*: a generator of operations,
+each of which is one transaction. Each operation handles a bounded chunk of rows, so that a backlog
+never blocks other writers for long.
 
-A `Pass` has a name, an interval, a function that returns its plan, and optionally a deadline kind.
-A *plan* is a generator of operations, each of which is one transaction.
+Some passes also name a kind of timed work, such as `LOCK_DUE`. Such a pass runs as soon as work of
+that kind is due, and its interval is only a fallback.
 """
 
 from __future__ import annotations
@@ -81,8 +82,8 @@ def recover(holder: str = "") -> Plan[None]:
 
 
 def _run_schedules() -> Plan[Any]:
-    """This wrapper and the next keep imports lazy: naming `runs.run_due` in `passes` would load its
-    module."""
+    """Calls `runs.run_due`. The modules `runs` and `janitor` are imported lazily, and naming one of
+    their functions in `passes` would load them. This wrapper and `_drop_orphans` avoid that."""
     return runs.run_due()
 
 

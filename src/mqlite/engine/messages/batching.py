@@ -1,13 +1,12 @@
 """Batches concurrent completions and claims on a remote store.
 
-Each operation here has a `Merge`, with which the store can combine it with similar operations into
-one. Each caller still gets its own result.
+Each public function here returns an operation that has a `Merge`. With it, the store can replace
+several similar operations by one, and still give each of them its own result. `Merge` takes three
+arguments:
 
-A `Merge` has three parts: a key that must be equal within a batch, this caller's item, and the
-function that builds one operation from all the items.
-
-Terms:
-- `Lease`: a claimed message's sequence number and lock token.
+- a key, which must be equal for operations to be batched together;
+- an item, which holds this operation's arguments;
+- a function that builds the batched operation from all the items.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. `start()` runs another operation within the current transaction.
@@ -35,14 +34,16 @@ def complete(queue_name: str, seq: int, token: str) -> Operation[None]:
 
 
 def _merge_completions(items: Sequence[tuple[str, Lease]]) -> Operation[list[LockLost | None]]:
+    """Each item is a queue name, which is the same for all, and a lease: a claimed message's
+    sequence number and lock token."""
     return _complete(items[0][0], [lease for _, lease in items])
 
 
 @operation(settles=True)
 def _complete_one(queue_name: str, lease: Lease) -> Steps[None]:
-    [lost] = yield from _complete(queue_name, [lease]).start()
-    if lost is not None:
-        raise lost
+    [error] = yield from _complete(queue_name, [lease]).start()
+    if error is not None:
+        raise error
 
 
 @operation(settles=True)
@@ -68,7 +69,7 @@ def _merge_claims(items: Sequence[tuple[str, bool, ClaimCallback | None]]) -> Op
 
 
 class Shares(list[ClaimedMessages]):
-    """The result of a batched claim: one `ClaimedMessages` for each caller."""
+    """The result of a batched claim: one `ClaimedMessages` for each claim in the batch."""
 
     def recheck(self, now: int) -> Shares:
         """See `ClaimedMessages.recheck`."""
@@ -79,7 +80,8 @@ class Shares(list[ClaimedMessages]):
 def _claim(
     queue_name: str, remote: bool, callbacks: Sequence[ClaimCallback | None]
 ) -> Steps[Shares]:
-    """Claims one message for each caller, and passes it to that caller's callback."""
+    """Claims up to one message for each entry of `callbacks`, and passes each callback its share of
+    the result."""
     claimed = yield from receive.claim(queue_name, len(callbacks), remote=remote).start()
     shares = Shares(_share(claimed, index) for index in range(len(callbacks)))
     for on_claimed, share in zip(callbacks, shares, strict=True):

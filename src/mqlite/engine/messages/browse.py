@@ -1,12 +1,8 @@
 """Read-only views of a queue: peek, search, and counts by state.
 
-A *source* is an index range from which candidate messages are read in sequence order. The `line`
-column names a message's FIFO group; see `state/fifo.py`.
-
-Terms:
-- `IN_STATE`: the SQL condition for each state's index range. Active messages have two ranges.
-- `seq`: a message's sequence number, the key of its row.
-- `reserve`: a callback that reserves memory for this many bytes before they are read, or raises.
+A peek first reads sequence numbers (`seq`) from one or more *sources*, and then reads the messages
+with these numbers. A source is a range of an index, such as the messages in one state or in one
+FIFO group. A search is a peek that also examines each message, and returns only those that match.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction.
@@ -44,14 +40,20 @@ if TYPE_CHECKING:
 MAX_EXAMINED: Final = 10_000
 """A search stops after about this many messages, and returns a cursor."""
 _CHUNK: Final = 1_000
+"""The most messages that a search reads in one transaction. `_CHUNK_BYTES` limits their size."""
 _CHUNK_BYTES: Final = 8 * 1024 * 1024
 _FILTER_SECONDS: Final = 0.2
 """The processor time that a filter may spend on one chunk."""
 
 SORT_KEYS: Final = dict.fromkeys(IN_STATE, "seq") | {"locked": "+seq"}
-"""The sort key for each state. Locked messages are indexed only by deadline, because every claim
-would pay for another index. Few are locked at a time, so sorting them is cheap. The unary plus stops
-the planner from scanning the whole table in sequence order."""
+"""For each index range in `IN_STATE`, the SQL expression that sorts it by sequence number.
+`IN_STATE` has the SQL condition of one range for each state, except that active messages have two
+ranges.
+
+Locked messages are indexed only by their lease's deadline, because a second index would slow down
+every claim. So they must be sorted, which is cheap because few are locked at a time. The unary plus
+stops the planner from avoiding that sort by scanning the whole table in sequence order.
+"""
 FAILING: Final = {
     "dead_lettered": IN_STATE["dead_lettered"],
     "retrying": "failure_count > 0 AND state <> 'dead_lettered'",
@@ -63,8 +65,9 @@ _SOURCES: Final = {
     "line": ("line = ?", "seq"),
     "id": ("message_id = ? AND message_id <> ''", "+seq"),
 }
-"""The SQL condition and sort key of each source: retrying messages, each state, one FIFO group, and
-one message id."""
+"""The SQL condition and the sort expression of each source. The source "line" has the messages of
+one FIFO group, and "id" has those with one message id. Only these two take a *lookup value*, which
+is the group id or the message id."""
 SELECT_EARLIEST: Final = {
     source: Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
@@ -73,8 +76,8 @@ SELECT_EARLIEST: Final = {
     for source, (condition, seq) in _SOURCES.items()
 }
 """For each source, selects sequence numbers in ascending order; `SELECT_LATEST` does so in
-descending order. Parameters: the queue id, the lookup key if the source has one, the first number,
-and a limit."""
+descending order. Parameters: the queue id, the lookup value if the source takes one, the sequence
+number to start at, and a limit."""
 SELECT_LATEST: Final = {
     source: Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
@@ -88,8 +91,9 @@ _EARLIEST_OF_EACH, _LATEST_OF_EACH = (
 )
 SELECT_EARLIEST_OF_SEVERAL: Final = Sql.no_lock(_EARLIEST_OF_EACH)
 SELECT_LATEST_OF_SEVERAL: Final = Sql.no_lock(_LATEST_OF_EACH)
-"""These read all sources in one statement. Between two statements, a message could change its state
-and be missed by both. An unwanted source gets a limit of 0."""
+"""This and `SELECT_EARLIEST_OF_SEVERAL` read all sources in one statement. With a statement for
+each source, a message could change its state in between and be missed. A source that is not wanted
+gets a limit of 0."""
 SELECT_SIZES: Final = Sql.no_lock(f"""
     SELECT seq, {LISTED_SIZE} FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
 """)
@@ -101,16 +105,18 @@ SELECT_MESSAGES: Final = Sql.no_lock(f"""
            dead_lettered_at
       FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
 """)
-"""Selects messages, followed by what explains their state: the job's phase, `head`, the first
-message of the FIFO group, and the time of dead-lettering."""
+"""Selects messages. Four further columns explain each message's state: its job's phase, whether it
+is the head (first message) of its FIFO group, the sequence number of that group's head, and when it
+was dead-lettered."""
 SELECT_FAILED: Final = Sql.no_lock(f"""
     SELECT m.seq, {failure_causes.COLUMNS} FROM mqlite_messages AS m {failure_causes.LATEST_FAILURE}
      WHERE m.seq IN (SELECT value FROM json_each(?))
 """)
+"""Selects the sequence number and the latest failure of each given message."""
 COUNT: Final = {state: Sql.no_lock(f"SELECT {count_sql(state)}") for state in STATES}
 COUNT_ALL: Final = Sql.no_lock(f"SELECT {', '.join(map(count_sql, STATES))}")
-"""Counts all states in one statement. Between two statements, a message could change its state and
-be missed by both."""
+"""Counts all states in one statement. With a statement for each state, a message could change its
+state in between and be missed."""
 OLDEST: Final = {
     range_name: Sql.no_lock(f"""
     SELECT enqueued_at FROM mqlite_messages
@@ -123,9 +129,13 @@ OLDEST: Final = {
      WHERE queue_id = ? AND state = 'active' AND head = 1 ORDER BY priority DESC, sort_at, seq LIMIT 1
     """)
 }
-"""Statements that find candidates for the oldest message, mostly by lowest sequence number. A job's
-age restarts when it is unblocked, so the lowest number may belong to a young job. That is why the
-next job to be claimed is a candidate too."""
+"""Each statement selects the enqueue time of one message that may be the oldest active or locked
+one.
+
+Usually the oldest has the lowest sequence number in its index range. But a job's age restarts when
+it is unblocked, so the lowest number may belong to a young job. The statement "next job" therefore
+adds the message that would be claimed next, or selects NULL if that message is not a job.
+"""
 COUNT_QUEUES: Final = Sql.no_lock(
     "SELECT count(*) FROM mqlite_queues WHERE deleted_at IS NULL AND kind = 'queue'"
 )
@@ -133,10 +143,10 @@ COUNT_SUBSCRIPTIONS: Final = Sql.no_lock("SELECT count(*) FROM mqlite_subscripti
 
 
 class Wanted(msgspec.Struct, frozen=True, kw_only=True):
-    """The filter and order of a peek. An empty field matches every message.
+    """The conditions and the order of a peek. An empty condition matches every message.
 
-    With `explained`, each message also reports why it is not being delivered and its latest
-    failure, and an unknown queue raises NotFound. Without it, an unknown queue appears empty.
+    `explained` has two effects. Each message also reports its latest failure and why it is not
+    being delivered. And an unknown queue raises NotFound, instead of appearing empty.
     """
 
     states: Sequence[str] = STATES
@@ -152,8 +162,8 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def searched(self) -> bool:
-        """Whether this is a search: the filter has conditions besides the state, so each message
-        must be examined."""
+        """Whether this is a search: there are conditions besides the state, so each message must be
+        examined."""
         return (
             any((self.message_id, self.group_id, self.subject, self.properties, self.expr.strip()))
             or self.failing
@@ -165,14 +175,16 @@ class Wanted(msgspec.Struct, frozen=True, kw_only=True):
         return bool(self.error or self.failure_group)
 
     def sources(self, queue: Queue) -> Sequence[tuple[str, str]]:
-        """Returns the narrowest sources that contain all matching messages, each with its lookup
-        key."""
+        """Returns the narrowest sources that contain all matching messages. Each is a pair of its
+        name in `_SOURCES` and its lookup value, which is empty if it takes none."""
         if self.message_id:
             return [("id", self.message_id)]
         if self.failing:
             kinds = {"dead_lettered" if s == "dead_lettered" else "retrying" for s in self.states}
             return [(range_name, "") for range_name in FAILING if range_name in kinds]
         states = [(range_name, "") for range_name in index_ranges(self.states)]
+        # In a strict queue all messages form one FIFO group, so the "line" source cannot select
+        # them by group id.
         if self.group_id and not queue.strict:
             # A dead letter has left its FIFO group, so the "line" source does not find it.
             dead = [(name, key) for name, key in states if name == "dead_lettered"]
@@ -204,11 +216,14 @@ def peek(
     queue_name: str, wanted: Wanted, from_seq: int, limit: int, reserve: ReserveMemory | None = None
 ) -> Plan[PeekedMessages]:
     """Returns up to `limit` messages, starting at `from_seq`, and the cursor for the next page. A
-    `from_seq` of 0 starts at the beginning in either order.
+    `from_seq` of 0 starts at the beginning in either order. A returned cursor (`next_from_seq`) of
+    0 means that no page follows.
 
     A page ends at 32 MiB, but has at least one message. A search also ends after `MAX_EXAMINED`
-    messages, or when its filter expression has used up its budget. Raises NotFound, InvalidArgument
-    for an invalid expression, and any error from `reserve`.
+    messages, or when its filter expression has used up its budget of work and time.
+
+    `reserve` is a callback that reserves memory for the page, or raises. Raises NotFound,
+    InvalidArgument for an invalid expression, and any error from `reserve`.
     """
     if not wanted.searched:
         unfiltered: PeekedMessages = yield look(
@@ -216,18 +231,18 @@ def peek(
         )
         return unfiltered
     compiled_filter: Filter = yield Work(partial(filters.compile_or_raise, wanted.expr))
-    matches = PeekedMessages(next_from_seq=from_seq)
+    found = PeekedMessages(next_from_seq=from_seq)
     chunk_size, stopped = limit, False
     while not stopped:
         chunk: PeekedMessages = yield look(
-            queue_name, wanted, matches.next_from_seq, chunk_size, max_bytes=_CHUNK_BYTES
+            queue_name, wanted, found.next_from_seq, chunk_size, max_bytes=_CHUNK_BYTES
         )
-        stopped = yield Work(partial(_filter_chunk, chunk, wanted, compiled_filter, matches, limit))
-        stopped = stopped or not matches.next_from_seq or matches.examined >= MAX_EXAMINED
+        stopped = yield Work(partial(_filter_chunk, chunk, wanted, compiled_filter, found, limit))
+        stopped = stopped or not found.next_from_seq or found.examined >= MAX_EXAMINED
         chunk_size = min(2 * chunk_size, _CHUNK)
     if reserve is not None:
-        reserve(sum(map(listed_size_of, matches)))
-    return matches
+        reserve(sum(map(listed_size_of, found)))
+    return found
 
 
 def _filter_chunk(
@@ -237,20 +252,24 @@ def _filter_chunk(
     found: PeekedMessages,
     limit: int,
 ) -> bool:
-    """Adds the matching messages of a chunk to `found`, and moves its cursor past the examined
-    ones. Returns True if the page is full or the filter has used up its budget."""
+    """Adds the matching messages of a chunk to `found`, and moves the cursor of `found` past the
+    messages that were examined. Returns True if the page is full or the filter has used up its
+    budget."""
     budget = filters.budget_of(chunk, 1, _FILTER_SECONDS)
     total_bytes = sum(map(listed_size_of, found))
     found.next_from_seq = chunk.next_from_seq
     for index, message in enumerate(chunk):
         if wanted.matches_fields(message):
             try:
-                sample = filters.input_of(message, message.enqueued_at_ms, message.visible_at_ms)
-                matches = compiled_filter.matches(sample, budget)
+                filter_input = filters.input_of(
+                    message, message.enqueued_at_ms, message.visible_at_ms
+                )
+                matches = compiled_filter.matches(filter_input, budget)
             except Exception:  # As for a subscription, a filter that raises does not match.
                 matches = False
-                # The budget is used up, so the next page starts at this message. The first message
-                # is never retried in this way, so that the search makes progress.
+                # If the filter raised because its budget is used up, end the page here, so that the
+                # next page tries this message again. The chunk's first message already had a full
+                # budget, so it is skipped instead; otherwise the search would never get past it.
                 if budget.work < 0 and index:
                     return True
             if matches:
@@ -274,8 +293,9 @@ def look(
     max_bytes: int = 0,
     reserve: ReserveMemory | None = None,
 ) -> Steps[PeekedMessages]:
-    """Returns a page of the filter's sources. It may include messages that do not match the
-    filter."""
+    """Returns a page of the messages in the sources of `wanted`. It does not check the other
+    conditions of `wanted`, so some messages may not match. A `max_bytes` of 0 means the size limit
+    of a response."""
     check_present(queue_name)
     resolve = existing_queue if wanted.explained else resolve_queue
     queue = yield from resolve(queue_name)
@@ -283,6 +303,7 @@ def look(
         return PeekedMessages()
     newest = wanted.newest_first
     start = from_seq or (MAX_INT64 if newest else 0)
+    # The one number beyond `limit` shows whether another page follows.
     seqs = yield from find_seqs(queue, wanted.sources(queue), start, limit + 1, newest=newest)
     rows, count = yield from read_page(SELECT_MESSAGES, seqs[:limit], reserve, max_bytes)
     now: int = yield NOW
@@ -300,16 +321,22 @@ def find_seqs(
 ) -> Steps[list[int]]:
     """Returns up to `limit` sequence numbers from each source, starting at `start`, in sorted
     order. `sources` has the form that `Wanted.sources` returns."""
-    keys = dict(sources)
-    if len(keys) == 1:
-        names, sql = [*keys], (SELECT_LATEST if newest else SELECT_EARLIEST)[sources[0][0]]
+    lookup_values = dict(sources)
+    if len(lookup_values) == 1:
+        source_names, sql = (
+            [*lookup_values],
+            (SELECT_LATEST if newest else SELECT_EARLIEST)[sources[0][0]],
+        )
     else:
-        names, sql = [*_SOURCES], SELECT_LATEST_OF_SEVERAL if newest else SELECT_EARLIEST_OF_SEVERAL
+        source_names, sql = (
+            [*_SOURCES],
+            SELECT_LATEST_OF_SEVERAL if newest else SELECT_EARLIEST_OF_SEVERAL,
+        )
     parameters: list[int | str] = []
-    for name in names:
-        # Only a source whose condition has a placeholder takes a lookup key.
-        key = [keys.get(name, "")] if "?" in _SOURCES[name][0] else []
-        parameters += queue.id, *key, start, limit if name in keys else 0
+    for name in source_names:
+        # Only a source whose condition has a placeholder takes a lookup value.
+        lookup_parameters = [lookup_values.get(name, "")] if "?" in _SOURCES[name][0] else []
+        parameters += queue.id, *lookup_parameters, start, limit if name in lookup_values else 0
     rows = yield Statement(sql, tuple(parameters))
     return sorted((seq for (seq,) in rows), reverse=newest)
 
@@ -318,7 +345,8 @@ def read_page(
     select: Sql, seqs: Sequence[int], reserve: ReserveMemory | None, max_bytes: int = 0
 ) -> Steps[tuple[list[Row], int]]:
     """Reads as many of these messages as fit into one response. Returns their rows, and how many of
-    `seqs` that covers. Raises any error from `reserve`."""
+    `seqs` it has dealt with. There are fewer rows than that if messages have been deleted
+    meanwhile. Raises any error from `reserve`."""
     size_by_seq = dict((yield Statement(SELECT_SIZES, (json.dumps(seqs),)))) if seqs else {}
     sizes = [(seq, size_by_seq.get(seq, 0)) for seq in seqs]
     count, total = page(sizes, max_bytes)

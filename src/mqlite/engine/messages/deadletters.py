@@ -1,14 +1,10 @@
-"""Redrives and purges dead letters, in chunks so that the work can be canceled.
+"""Redrives dead letters, which makes them active again, and purges them, which deletes them.
 
-Terms:
-- redrive, purge: make a dead letter active again; delete it.
-- `sort_at`: a time that orders the messages of equal priority in a queue.
-- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
-- `line`, `head`: a message's FIFO group, and whether it is first there, as it must be to be
-  claimed. A message without a group counts as a head; a strict queue is one group.
-- chunk: the rows that one transaction handles. Chunks are small, so that other writers never wait
-  long.
-- superseded: replaced by a later job with the same debounce key.
+Each transaction handles one small *chunk* of dead letters, so that other writers never wait long
+and the work can be canceled between chunks.
+
+The column `line` names a message's FIFO group. It is '' in a strict queue, where all messages form
+one group. Only a message with `head = 1` can be claimed: the first of a group, or one in no group.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction. After
@@ -58,8 +54,9 @@ SELECT_DEAD: Final = Sql.skip_locked(f"""
      WHERE queue_id = ? AND state = 'dead_lettered' AND seq > ? AND seq <= ?
      ORDER BY seq LIMIT ?
 """)
-"""Locks the next dead letters. Parameters: the queue id, the sequence numbers after which to start
-and at which to stop, and a limit."""
+"""Locks the next dead letters. Each row has the fields of `MessageRef` (a sequence number with its
+links to other rows), the enqueue time and the group id. Parameters: the queue id, the sequence
+numbers after which to start and at which to stop, and a limit."""
 LOCK_CHOSEN_DEAD: Final = Sql.for_update(f"""
     SELECT {REF}, enqueued_at, group_id FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'dead_lettered'
@@ -97,9 +94,12 @@ REVIVE: Final = Sql.write("""
      WHERE seq IN (SELECT value FROM json_each(?)) AND state = 'dead_lettered'
     RETURNING head, expires_at
 """)
-"""Makes dead letters active in their own queue. Those with a FIFO group get `head = 0`, which
-`_make_claimable` corrects. Parameters: whether the queue is strict (twice), `sort_at` (twice), the current
-time (twice), and the sequence numbers."""
+"""Makes dead letters active in their own queue, and restarts a time to live that has run out. A
+message in a FIFO group gets `head = 0`; `_make_claimable` then marks the first of each group.
+
+Parameters: whether the queue is strict (twice), the result of `Queue.sort_at` (twice), the current
+time (twice), and the sequence numbers. The column `sort_at` orders the messages of equal priority.
+"""
 COPY: Final = Sql.write(f"""
     INSERT INTO mqlite_messages (
         queue_id, state, head, line, sort_at, visible_at, enqueued_at, ttl_ms, expires_at,
@@ -112,15 +112,16 @@ COPY: Final = Sql.write(f"""
      ORDER BY seq
     RETURNING job_id, seq
 """)
-"""Copies dead letters to another queue as new messages. Parameters: its id, whether it is strict
-(twice), `sort_at`, the current time (twice), and the sequence numbers."""
+"""Copies dead letters to another queue as new messages. Parameters: that queue's id, whether it
+is strict (twice), `sort_at`, the current time (twice), and the sequence numbers."""
 
 
 class Scope(NamedTuple):
     """The dead letters that a redrive or purge applies to.
 
     - `last`: the highest sequence number among the dead letters when the request began.
-    - `before`: only messages that were enqueued before this time are included.
+    - `before`: only messages that were enqueued before this time are included. It is `MAX_MS` if
+      the request has no age limit.
     - `chosen`: if given, only these sequence numbers, which are sorted.
     """
 
@@ -133,7 +134,8 @@ class Chunk(NamedTuple):
     """The result of one transaction of a redrive or purge.
 
     - `number`: how many messages it moved or deleted.
-    - `after`: the sequence number after which the next chunk starts, if there is `more`.
+    - `after`: the sequence number after which the next chunk starts.
+    - `more`: whether another chunk follows.
     - `still_canceled`: the ids of dependent jobs that the redrive left canceled.
     """
 
@@ -160,7 +162,7 @@ def redrive(
     mqlite. `rate` is in messages per second, and 0 means unlimited. Raises InvalidArgument,
     NotFound.
     """
-    _check_bounds(max=limit, older_than_ms=older_than_ms, rate_per_sec=rate)
+    _check_not_negative(max=limit, older_than_ms=older_than_ms, rate_per_sec=rate)
     target = "" if target == queue_name else target
 
     def chunk(scope: Scope, after: int, count: int) -> Operation[Chunk]:
@@ -179,7 +181,7 @@ def purge(
 ) -> Plan[MoveResult]:
     """Deletes all or the `chosen` dead letters, oldest first. A `limit` of 0 means unlimited.
     Raises InvalidArgument, NotFound."""
-    _check_bounds(max=limit, older_than_ms=older_than_ms)
+    _check_not_negative(max=limit, older_than_ms=older_than_ms)
 
     def chunk(scope: Scope, after: int, count: int) -> Operation[Chunk]:
         return purge_chunk(queue_name, scope, after, count)
@@ -197,20 +199,20 @@ def preview(
     chosen: Iterable[int] | None = None,
     redrive: bool = False,
 ) -> Plan[MoveResult]:
-    """Returns how many dead letters a redrive or purge would affect. Raises InvalidArgument,
-    NotFound."""
-    _check_bounds(max=limit, older_than_ms=older_than_ms)
+    """Returns how many dead letters a redrive or purge would affect. With `redrive`, it also lists
+    the dependent jobs that would stay canceled. Raises InvalidArgument, NotFound."""
+    _check_not_negative(max=limit, older_than_ms=older_than_ms)
     scope: Scope = yield survey(queue_name, target, older_than_ms, chosen)
     number: int = yield count(queue_name, scope)
     number = min(number, limit) if limit else number
     still_canceled: list[str] = (
-        (yield _dependents(queue_name, scope, number)) if redrive and number else []
+        (yield _jobs_left_canceled(queue_name, scope, number)) if redrive and number else []
     )
     return MoveResult(number, still_canceled=tuple(still_canceled[:MAX_LISTED]))
 
 
 @operation(reads=True)
-def _dependents(queue_name: str, scope: Scope, number: int) -> Steps[list[str]]:
+def _jobs_left_canceled(queue_name: str, scope: Scope, number: int) -> Steps[list[str]]:
     """Returns the ids of the jobs that a redrive would leave canceled. Only the first `_MAX_PREVIEWED`
     dead letters are examined."""
     queue = yield from existing_queue(queue_name)
@@ -225,6 +227,7 @@ def _dependents(queue_name: str, scope: Scope, number: int) -> Steps[list[str]]:
 
 @operation(reads=True)
 def count(queue_name: str, scope: Scope) -> Steps[int]:
+    """Returns the number of dead letters in the scope."""
     queue = yield from existing_queue(queue_name)
     if scope.chosen is not None:
         chosen = json.dumps(scope.chosen)
@@ -237,7 +240,7 @@ def count(queue_name: str, scope: Scope) -> Steps[int]:
     return number
 
 
-def _check_bounds(**bounds: int) -> None:
+def _check_not_negative(**bounds: int) -> None:
     for name, value in bounds.items():
         if value < 0:
             raise InvalidArgument(f"{name} must not be negative, got {value}")
@@ -249,8 +252,8 @@ def _run_chunks(
     """Runs one chunk after another, up to `limit` messages and at `rate` messages per second; 0
     means unlimited. `make_chunk` takes the scope, the sequence number to start after, and a size.
 
-    If the plan is canceled, or fails after moving some messages, it returns the partial count
-    instead of raising.
+    If the plan is canceled, or fails after moving some messages, it does not raise. It returns the
+    count so far, and the result's second field is False to say that the work is unfinished.
     """
     moved, after, more, size = 0, 0, True, min(rate or CHUNK, CHUNK)
     still_canceled: tuple[str, ...] = ()
@@ -260,8 +263,10 @@ def _run_chunks(
             result, used_size = yield from chunks.run_shrinking(
                 partial(make_chunk, scope, after), requested_size
             )
+            # If a full disk forced a smaller chunk, keep that size for the following chunks.
             size = used_size if used_size < requested_size else size
             moved, after, more = moved + result.number, result.after, result.more
+            # Append the new ids without repeating any, up to the most that a result may list.
             still_canceled = tuple(dict.fromkeys((*still_canceled, *result.still_canceled)))[
                 :MAX_LISTED
             ]
@@ -310,6 +315,8 @@ def redrive_chunk(
     dependent_jobs = yield from dependents.leave_canceled(
         {ref.job_id for ref in selected.refs if ref.job_id}
     )
+    # A job is superseded if a later job has the same debounce key. Such a job was canceled instead
+    # of redriven, so it does not count.
     number = len(selected.refs) - len(superseded_ids)
     return selected.chunk._replace(number=number, still_canceled=dependent_jobs.still_canceled)
 
@@ -325,8 +332,13 @@ def purge_chunk(queue_name: str, scope: Scope, after: int, limit: int) -> Steps[
 
 
 class SelectedDeadLetters(NamedTuple):
-    """The dead letters of one chunk. `grouped` counts the messages that have a group id, `groups`
-    has these ids, and `chunk` is the result to report."""
+    """The dead letters of one chunk.
+
+    - `refs`: the messages.
+    - `grouped`: how many of them have a group id.
+    - `groups`: their group ids.
+    - `chunk`: the result to report for this chunk.
+    """
 
     refs: list[MessageRef]
     grouped: int
@@ -345,6 +357,7 @@ def _lock_chunk(queue: Queue, scope: Scope, after: int, limit: int) -> Steps[Sel
         rows = yield Statement(LOCK_CHOSEN_DEAD, (json.dumps(seqs), queue.id))
         last_seq = seqs[-1] if seqs else scope.last
     rows.sort()
+    # If the messages are too large for one transaction, end the chunk early.
     if (count := (yield from chunks.count_that_fits([row[0] for row in rows]))) < len(rows):
         rows, last_seq = rows[:count], rows[count - 1][0]
     # The column after `REF` is `enqueued_at`.
@@ -369,6 +382,7 @@ def revive(queue: Queue, seqs: Iterable[int]) -> Steps[set[int]]:
     dead_seqs = {row[0] for row in rows}
     if not dead_seqs:
         return dead_seqs
+    # The `Chunk` is only a placeholder: `_revive` does not read it.
     selected = _from_rows(rows, Chunk(len(rows), 0, False))
     superseded_ids = yield from _revive(queue, selected)
     yield Event("redriven", queue.id, len(dead_seqs))
@@ -417,6 +431,7 @@ def _make_claimable(queue: Queue, selected: SelectedDeadLetters, ungrouped: int)
     `ungrouped` is the number of messages that are in no group."""
     if ungrouped:
         yield Ready(queue.id, ungrouped)
+    # The only FIFO group of a strict queue is named "".
     yield from fifo.correct_heads(queue.id, {""} if queue.strict else selected.groups)
 
 

@@ -1,16 +1,12 @@
 """Claims, settles and lists deliveries by message id, for the `/v1` API.
 
-A *delivery* is the copy of a published message in one subscription's backing queue. If a message's
-id is not a UUID, the API shows a UUID derived from its sequence number. The API calls a lock token
-a *receipt*.
+A *delivery* is the copy of a published message in one subscription's *backing queue*, the queue
+that holds the subscription's messages. A delivery is *live* while it is in that queue. A completed
+or canceled one is *finished*, and may be retained in `mqlite_finished`.
 
-Terms:
-- live, finished: a delivery is live while it is in its queue. A completed or canceled one is
-  finished, and may be retained in `mqlite_finished`.
-- held: locked with the caller's token, under a lease that has not expired.
-- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
-- backing queue: the queue that holds the messages of a subscription.
-- `reserve`: a callback that reserves memory for this many bytes before they are read, or raises.
+The API identifies a message by a UUID. If the message's own id is not a UUID, the API shows a
+*derived id*, which encodes the sequence number. `number_of` decodes a derived id, and returns 0 for
+any other id.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. `Last` marks the final statement, so that the store can commit with it. After the
@@ -40,7 +36,7 @@ from mqlite.types.messages import Failure, MessageData, OutMessage
 
 LONGEST_LEASE_MS: Final = 12 * 3600 * 1000
 DEFAULT_ERROR: Final = "delivery negatively acknowledged"
-"""The error that is recorded if the caller gives none."""
+"""The error that is recorded if the subscriber gives none."""
 
 HAS_UUID_LENGTH: Final = "message_id <> '' AND length(message_id) = 36"
 """The SQL condition that the id has the length of a UUID. Its first term lets the planner use the
@@ -73,6 +69,8 @@ SELECT_HELD: Final = Sql.for_update(f"""
      WHERE message_id IN (SELECT value FROM json_each(?)) AND {HAS_UUID_LENGTH}
        AND queue_id = ? AND state = 'locked' AND locked_until > ?
 """)
+"""Locks the messages with the given ids that have an unexpired lease. It does not compare their
+tokens. Parameters: the ids, the queue id and the current time."""
 EXTEND: Final = Sql.write(
     """
     UPDATE mqlite_messages SET locked_until = min(locked_until + ?, ?)
@@ -84,7 +82,9 @@ EXTEND: Final = Sql.write(
 """Extends a lease. Parameters: the extension, the latest allowed deadline, the sequence number, the
 queue id, the token and the current time."""
 DEAD_SINCE: Final = "CASE WHEN state = 'dead_lettered' THEN dead_lettered_at ELSE 0 END"
+"""SQL for the time at which a message became a dead letter, or 0 if it is not one now."""
 WAITING: Final = ("active", "scheduled", "deferred")
+"""The states of a message that is neither leased nor a dead letter."""
 SELECT_LISTED: Final = Sql.no_lock(f"""
     SELECT {columns.PEEKED}, coalesce(lock_token, ''), {DEAD_SINCE} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) ORDER BY seq DESC
@@ -92,8 +92,8 @@ SELECT_LISTED: Final = Sql.no_lock(f"""
 
 
 class FoundDelivery(NamedTuple):
-    """A delivery that was looked up. For a finished delivery, `ref` is None and `state` is its
-    outcome."""
+    """A delivery that was looked up. `ref` has its sequence number and its links to other rows. For
+    a finished delivery, `ref` is None and `state` is its outcome."""
 
     seq: int
     state: str
@@ -109,8 +109,8 @@ def shown_id(message: MessageData | OutMessage, seq: int) -> str:
 def _find(queue: Queue, message_id: str, token: str = "") -> Steps[FoundDelivery]:
     """Finds a message's delivery in this queue. Raises NotFound.
 
-    Messages that were sent rather than published can share an id. Then this prefers the one that is
-    locked with `token`, and otherwise takes the latest.
+    Several messages can have the same id if they were sent rather than published. Among those, this
+    prefers the one that has `token`, and otherwise takes the latest.
     """
     if seq := number_of("message", message_id):
         delivery = yield from _find_by_seq(queue, seq)
@@ -127,8 +127,8 @@ def _find_by_seq(queue: Queue, seq: int) -> Steps[FoundDelivery | None]:
 
 
 def _find_by_id(queue: Queue, message_id: str, token: str) -> Steps[FoundDelivery | None]:
-    """Returns the live or finished delivery that has the token. If neither has it, returns the live
-    one, or else the finished one."""
+    """Returns the live or finished delivery that has the token. If the token is empty or neither
+    has it, returns the live one, or else the finished one."""
     live = _live_from_rows((yield Statement(SELECT_LIVE, (message_id, queue.id, token))))
     if live and token in ("", live.token):
         return live
@@ -157,9 +157,12 @@ def claim(
     lease_ms: int = 0,
     reserve: ReserveMemory | None = None,
 ) -> Steps[ClaimedMessages]:
-    """Claims deliveries for a subscriber. If the subscription or its topic is paused, it raises
-    Paused, so that the subscriber does not wait. Also raises NotFound, and any error from
-    `reserve`."""
+    """Claims deliveries for a subscriber. `reserve` is a callback that reserves memory for them, or
+    raises.
+
+    If the subscription or its topic is paused, this raises Paused, so that the subscriber does not
+    wait. It also raises NotFound, and any error from `reserve`.
+    """
     queue = yield from backing_queue(topic, subscription)
     if queue.held_back:
         raise Paused(f"{subscription!r} is paused" if queue.paused else f"{topic!r} is paused")
@@ -177,6 +180,7 @@ def acknowledge(topic: str, subscription: str, message_id: str, token: str) -> S
 
 def _acknowledge(queue: Queue, message_id: str, token: str) -> Steps[None]:
     delivery = yield from _find(queue, message_id, token)
+    # If this token has already completed the delivery, the call is a retry and does nothing.
     if delivery.state != "completed" or delivery.token != token:
         yield from settle.complete(queue.name, delivery.seq, token).start()
 
@@ -222,7 +226,8 @@ def snooze(
 
 
 def _lock_held(queue: Queue, message_id: str, token: str, now: int) -> Steps[Row]:
-    """Returns the leased message as a row of `retries.COLUMNS`. Raises NotFound, LockLost."""
+    """Locks the row of the message on which `token` has a live lease, and returns its
+    `retries.COLUMNS`. Raises NotFound, LockLost."""
     delivery = yield from _find(queue, message_id, token)
     rows = yield Statement(settle.SELECT_HELD, (delivery.seq, queue.id, token, now))
     if not rows:
@@ -232,6 +237,7 @@ def _lock_held(queue: Queue, message_id: str, token: str, now: int) -> Steps[Row
 
 
 def _lease_lost(message_id: str) -> LockLost:
+    # The API calls a lock token a "receipt".
     return LockLost(f"the receipt does not hold a live lease on message {message_id!r}")
 
 
@@ -291,8 +297,9 @@ def acknowledge_batch(
 
 
 def _lock_all_held(queue: Queue, items: Sequence[Item], now: int) -> Steps[dict[Row, Row]]:
-    """Returns the items' leased messages as rows of `retries.COLUMNS`, keyed by id and token. It
-    finds only messages whose stored id is a UUID."""
+    """Locks and returns the messages on which the items' tokens have an unexpired lease. The result
+    maps each pair of message id and token to the message's `retries.COLUMNS`. Items with a derived
+    id are not found."""
     requested = {(item.message_id, item.token) for item in items}
     ids = json.dumps([item.message_id for item in items])
     rows = yield Statement(SELECT_HELD, (ids, queue.id, now))
@@ -321,12 +328,12 @@ def fail_batch(
             error_text = (yield from failure_history.fit_to_disk(item.error)) or DEFAULT_ERROR
             by_options[item.delay_ms, error_text][index] = row
     for (delay_ms, error_text), rows in by_options.items():
-        due = yield from retries.fail(
+        retry_times = yield from retries.fail(
             queue, [*rows.values()], now, delay_ms=delay_ms, visible_at=now, error=error_text
         )
         yield Event("abandoned", queue.id, len(rows))
-        for index, at in zip(rows, due, strict=True):
-            results[index] = at
+        for index, retry_at in zip(rows, retry_times, strict=True):
+            results[index] = retry_at
     for index in unmatched_indexes:
         try:
             results[index] = yield from _fail(queue, *items[index])
@@ -343,6 +350,8 @@ def cancel(
     lease. Canceling again has no effect. Raises NotFound, Finished, LockLost."""
     queue = yield from backing_queue(topic, subscription)
     delivery = yield from _find(queue, message_id, token)
+    # Check the token only if the delivery can still be canceled. `_cancel_found` handles finished
+    # deliveries and dead letters.
     if token and delivery.ref is not None and delivery.state != "dead_lettered":
         now: int = yield NOW
         yield from _lock_held(queue, message_id, token, now)
@@ -369,7 +378,7 @@ def _cancel_found(queue: Queue, delivery: FoundDelivery, reason: str) -> Steps[N
 
 
 def cancel_live(queue: Queue, ref: MessageRef, reason: str) -> Steps[None]:
-    """Cancels a message that the caller has found to be neither finished nor a dead letter."""
+    """Cancels a message that the calling code has found to be neither finished nor a dead letter."""
     yield from removal.finish(
         queue, [ref], "canceled", (yield from failure_history.fit_to_disk(reason))
     )
@@ -394,9 +403,12 @@ def list_deliveries(
     limit: int,
     reserve: ReserveMemory | None = None,
 ) -> Steps[tuple[list[Listed], bool]]:
-    """Returns the unfinished deliveries, or the `dead` letters, below the sequence number `before`,
-    newest first; and whether there are more. A page ends at 32 MiB. Raises NotFound, and any error
-    from `reserve`."""
+    """Returns a page of deliveries, newest first, and whether more follow. It lists dead letters if
+    `dead` is set, and otherwise waiting and leased deliveries. Only sequence numbers below `before`
+    are listed.
+
+    A page ends at 32 MiB. Raises NotFound, and any error from `reserve`.
+    """
     queue = yield from backing_queue(topic, subscription)
     ranges = fifo.index_ranges(("dead_lettered",) if dead else (*WAITING, "locked"))
     sources = [(range_name, "") for range_name in ranges]
@@ -415,6 +427,7 @@ def redrive(topic: str, subscription: str, message_ids: Iterable[str]) -> Steps[
     seq_by_id: dict[str, int] = dict(
         (yield Statement(SELECT_SEQS_BY_ID, (json.dumps(ids), queue.id)))
     )
+    # An unknown id gets the sequence number 0, which no message has.
     seqs = [number_of("message", id_) or seq_by_id.get(id_, 0) for id_ in ids]
     revived = yield from deadletters.revive(queue, set(seqs))
     results: list[bool] = []

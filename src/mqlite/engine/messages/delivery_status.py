@@ -1,11 +1,8 @@
 """Reports the status of a published message in each subscription of its topic, and cancels its
 deliveries.
 
-Terms:
-- delivery: the copy of a message in one subscription's queue. It is *live* while it is in that
-  queue, and may be retained in `mqlite_finished` afterwards.
-- generation: a queue's id as text. It changes if the queue is deleted and created again.
-- payload: a separate row for a message's body and properties, if they are large or shared.
+A *delivery* is the copy of a message in one subscription's queue. It is *live* while it is in that
+queue, and may be retained in `mqlite_finished` afterwards.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -38,6 +35,8 @@ from mqlite.types.messages import DeliveryStatus, MessageStatus
 _UNFINISHED: Final = (*WAITING, "locked")
 _sort_key: Final = attrgetter("subscription", "seq_number")
 _STATUS: Final = "queue_id, seq, {state}, delivery_count, failure_count, visible_at, {rest}"
+"""The columns of a delivery's status. `state` and `rest` differ between live and finished
+deliveries; `rest` is the time at which the delivery ended and the reason."""
 _LIVE_STATUS: Final = _STATUS.format(state="state", rest=f"{DEAD_SINCE}, ''")
 _FINISHED_STATUS: Final = _STATUS.format(state="outcome", rest="finished_at, coalesce(reason, '')")
 SELECT_DELIVERIES: Final = Sql.no_lock(f"""
@@ -52,12 +51,14 @@ SELECT_MESSAGE: Final = tuple(
     Sql.no_lock(f"SELECT enqueued_at, payload_id, {columns.OUT_MESSAGE} FROM {table} WHERE seq = ?")
     for table in ("mqlite_messages", "mqlite_finished")
 )
+"""Two statements that read a message: the first from a live delivery, the second from a finished
+one."""
 SELECT_PUBLICATION: Final = Sql.no_lock("""
     SELECT coalesce(idempotency_key, ''), scheduled_at, coalesce(conflicts, 0)
       FROM mqlite_payloads WHERE id = ?
 """)
 """Selects a publication's idempotency key, its requested time, and how often that key was reused
-with other content."""
+with other content. They are stored in the payload row, which the message's deliveries share."""
 
 
 @operation()
@@ -70,6 +71,7 @@ def cancel_message(topic: str, message_id: str, reason: str) -> Steps[list[Deliv
     for delivery in (yield from _deliveries(stored_topic, message_id)):
         if delivery.state not in _UNFINISHED:
             continue
+        # A delivery's `generation` is the id of its queue, as a string.
         queue: Queue = yield QueueById(int(delivery.generation))
         # The listing took no lock, so on PostgreSQL the delivery may have been settled since. Lock
         # it and check again.
@@ -104,8 +106,9 @@ def get_message(topic: str, message_id: str) -> Steps[MessageStatus]:
 
 
 def _read_message_status(seq: int, deliveries: list[DeliveryStatus]) -> Steps[MessageStatus | None]:
-    """Reads the message from one of its deliveries. Returns None if that delivery was just deleted,
-    which can happen on a server, where each statement has its own snapshot."""
+    """Reads the message from its delivery with the sequence number `seq`. Returns None if that
+    delivery has been deleted since it was listed. That can happen on a database server, where each
+    statement sees the latest commits of other transactions."""
     live, finished = SELECT_MESSAGE
     rows = (yield Statement(live, (seq,))) or (yield Statement(finished, (seq,)))
     if not rows:
@@ -129,26 +132,27 @@ def _read_message_status(seq: int, deliveries: list[DeliveryStatus]) -> Steps[Me
 
 def _deliveries(topic: Topic, message_id: str) -> Steps[list[DeliveryStatus]]:
     """Returns the live and retained deliveries of a message, sorted by subscription name."""
-    names = {each.queue_id: each.name for each in topic.subscriptions}
-    # A message whose own id is not a UUID is shown with one that encodes its sequence number.
+    subscription_names = {each.queue_id: each.name for each in topic.subscriptions}
+    # A message whose own id is not a UUID is shown with a UUID that encodes its sequence number.
+    # `number_of` decodes such a UUID, and returns 0 for any other id.
     if encoded_seq := number_of("message", message_id):
         rows = yield Statement(SELECT_DELIVERY, (encoded_seq, encoded_seq))
     else:
         rows = yield Statement(SELECT_DELIVERIES, (message_id, message_id))
     statuses = [
         DeliveryStatus(
-            subscription=names[queue_id],
+            subscription=subscription_names[queue_id],
             generation=str(queue_id),
             seq_number=seq,
             state=state,
-            delivery_count=deliveries,
+            delivery_count=count,
             failure_count=failures,
             visible_at_ms=visible_at,
             finished_at_ms=finished_at,
             reason=reason,
         )
-        for queue_id, seq, state, deliveries, failures, visible_at, finished_at, reason in rows
-        if queue_id in names
+        for queue_id, seq, state, count, failures, visible_at, finished_at, reason in rows
+        if queue_id in subscription_names
     ]
     return sorted(statuses, key=_sort_key)
 

@@ -1,19 +1,15 @@
 """Finds the steps that a job's failure canceled, so that a redrive can report them or a retry can
 restore them.
 
-A *step* is a job that was enqueued to run after other jobs. `state/canceled_steps.py` keeps the
-messages of canceled steps.
-
-Terms:
-- redrive: makes a failed job's dead letter active again, but leaves its steps canceled.
-- retry: a redrive that also restores the canceled steps.
-- `seq`: the sequence number of a job's message, which is also the key of the job's row.
-- workflow: a set of jobs connected by dependencies. `followed + step > 0` means that a job has a
-  follower or a predecessor; the index of workflows covers only such jobs.
+A *step* is a job that was enqueued to run after other jobs, its *predecessors*; it is their
+*follower*. A *workflow* is a set of jobs that are connected in this way. A *redrive* makes a failed
+job's dead letter active again, but leaves the job's steps canceled. A *retry* also restores them.
+For that purpose, `state/canceled_steps.py` *keeps* the message of a canceled step in
+`mqlite_finished`, under the queue id 0.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. In SQL, no-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse
-index.
+`engine/steps.py`. (Their type, `Steps`, is unrelated to the jobs that are called steps.) In SQL,
+no-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse index.
 """
 
 from __future__ import annotations
@@ -34,6 +30,9 @@ _CANCELED_STEPS: Final = """
     j.workflow IN (SELECT value FROM json_each(?)) AND j.followed + j.step > 0
     AND j.phase || '' = 'canceled'
 """
+"""The SQL condition that the job `j` is canceled and belongs to one of the given workflows.
+`followed + step > 0` means that the job has a follower or a predecessor. The index of workflows
+covers only such jobs, so the planner needs this term to use it."""
 _kept_column: Final = (
     "(SELECT f.{} FROM mqlite_finished AS f WHERE f.seq = j.seq AND f.queue_id + 0 = 0)".format
 )
@@ -58,6 +57,7 @@ SELECT_PREDECESSORS: Final = Sql.no_lock(f"""
     SELECT j.job_id, d.after_id FROM mqlite_jobs AS j
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id WHERE {_CANCELED_STEPS}
 """)
+"""Selects a pair of ids for each canceled job of these workflows and each of its predecessors."""
 SELECT_REPLACED: Final = Sql.no_lock(f"""
     SELECT j.job_id FROM mqlite_jobs AS j WHERE j.seq IN (SELECT value FROM json_each(?)) AND (
         SELECT n.seq FROM mqlite_dependencies AS d
@@ -67,8 +67,9 @@ SELECT_REPLACED: Final = Sql.no_lock(f"""
            AND n.queue_id + 0 = j.queue_id AND n.subject = j.subject AND n.if_failed = j.if_failed
          LIMIT 1) IS NOT NULL
 """)
-"""Selects each given step for which a job `n` was enqueued since the redrive, with the same queue
-and task and a common predecessor."""
+"""Selects each given step `j` that the application has replaced by a job `n`. That job was enqueued
+after the redrive, has the same queue and task, and shares a predecessor with `j`. `d` and `e` are
+the links from `j` and from `n` to that predecessor."""
 MARK_LEFT_CANCELED: Final = Sql.write("""
     UPDATE mqlite_finished SET redriven_after = (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0)
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id + 0 = 0
@@ -84,16 +85,11 @@ class Dependents(NamedTuple):
 
 
 class CanceledStep(msgspec.Struct):
-    """A step that was canceled because a job before it did not complete.
-
-    - `redriven_after`: None if its message is not kept. Otherwise 0, until a redrive leaves the
-      step canceled; from then on, the highest sequence number of any job at that time.
-    - `replaced`: after such a redrive, the application enqueued the same task again after the same
-      predecessor.
-    """
+    """A step that was canceled because a job before it did not complete."""
 
     depth: int
     seq: int
+    """The sequence number of its message, which is also the key of the job's row."""
     id: str
     queue_id: int
     if_failed: int
@@ -103,9 +99,18 @@ class CanceledStep(msgspec.Struct):
     """The unique key that the step held before it was canceled."""
     group_id: str
     redriven_after: int | None
+    """One of:
+
+    - None: the step's message is not kept.
+    - 0: the message is kept, and no redrive has left the step canceled yet.
+    - Otherwise, the highest sequence number of any job when a redrive left the step canceled. A job
+      with a higher number was enqueued after that redrive.
+    """
     after: list[str] = []
     """The ids of its predecessors."""
     replaced: bool = False
+    """Whether the application has enqueued this step, or a step before it, again since that
+    redrive."""
 
     @property
     def kept(self) -> bool:
@@ -113,7 +118,8 @@ class CanceledStep(msgspec.Struct):
 
     @property
     def is_missed(self) -> bool:
-        """Whether work is left undone while it stays canceled."""
+        """Whether leaving this step canceled leaves work undone. That is not so for a failure
+        handler or a replaced step."""
         return not (self.if_failed or self.replaced)
 
 
@@ -129,12 +135,14 @@ def find_canceled_steps(ids: Collection[str]) -> Steps[list[CanceledStep]]:
         Statement(SELECT_STEPS, (workflows,)),
         Statement(SELECT_PREDECESSORS, (workflows,)),
     )
+    # A row begins with the step's depth, so sorting puts each step after its predecessors.
     steps = {step.id: step for step in (CanceledStep(*row) for row in sorted(rows))}
     followers: dict[str, list[str]] = defaultdict(list)
     for id_, predecessor in links:
         if id_ in steps:
             steps[id_].after.append(predecessor)
             followers[predecessor].append(id_)
+    # Collect the given jobs, and all canceled steps that follow them directly or indirectly.
     reached, pending = set(), [*ids]
     while pending:
         reached.add(id_ := pending.pop())

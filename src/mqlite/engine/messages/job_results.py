@@ -1,9 +1,5 @@
 """Stores the results of jobs whose messages are being completed.
 
-Terms:
-- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
-- disk reserve: the last free space, which is kept so that consumers can still settle messages.
-
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
 """
@@ -21,11 +17,13 @@ from mqlite.engine.steps import HasSpace, Many, Statement, Steps
 from mqlite.errors import Unavailable
 
 _SHORT_RESULT_BYTES: Final = 256
-"""Results up to this size are written by `job_state.END`. They must be short, because that
-statement gets them as one JSON text, which SQLite searches once for every row."""
+"""Results up to this size are written by `job_state.END`, the statement that ends the jobs. That
+statement gets all results in one JSON parameter, which SQLite searches once for every job. Long
+results would make this slow."""
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 
 KEEP_RESULT: Final = Sql.write("UPDATE mqlite_jobs SET result = ? WHERE seq = ? AND forget_at = 0")
+"""Stores the result of a job that has not ended yet, which is what `forget_at = 0` means."""
 SELECT_FREED_BYTES: Final = Sql.no_lock(f"""
     SELECT coalesce(sum(body_size), 0) FROM mqlite_messages
      WHERE {_SEQ_IN_LIST} AND 0 = (SELECT retain_completed_ms FROM mqlite_queues WHERE id = queue_id)
@@ -41,14 +39,15 @@ def is_short(result: bytes) -> bool:
 
 
 def keep_results(results: Sequence[tuple[bytes, MessageRef]]) -> Steps[dict[int, str]]:
-    """Stores the long results, and returns the short ones by sequence number. The caller passes
-    those to `job_state.end`, which saves an update.
+    """Stores the long results, and returns the short ones by sequence number. The calling code
+    passes the short ones to `job_state.end`, which updates the jobs' rows anyway.
 
-    Raises Unavailable if only the disk reserve is left, and the results need more space than
-    deleting their messages frees.
+    Raises Unavailable if the disk is nearly full, and the results need more space than deleting
+    their messages frees. The last free space is reserved, so that consumers can still settle
+    messages.
     """
     rows = [(result, ref.seq) for result, ref in results if ref.job_id]
-    # Each settlement may store `SMALL_BYTES` even on a full disk.
+    # Each settlement may store `SMALL_BYTES` even on a full disk, so only the excess needs space.
     growth = sum(len(result) - SMALL_BYTES for result, _ in rows)
     if growth > 0 and not (yield HasSpace(growth)):
         [(freed,)] = yield Statement(SELECT_FREED_BYTES, (json.dumps([seq for _, seq in rows]),))

@@ -1,13 +1,9 @@
 """A fast path that completes plain jobs, with a single statement on PostgreSQL.
 
-A job is *plain* if completing it affects only its own row and its message. So it has no concurrency
-or rate limit, no other job waits for it, and it has never paused. Its message has no FIFO group
-(`line`), separately stored body (`payload_id`) or earlier failure.
-
-Terms:
-- `Lease`: a claimed message's sequence number and lock token.
-- receipt: the record of a settlement, by which a retry of the same request is recognized.
-- `seq`: the sequence number of a job's message, which is also the key of the job's row.
+A job is *plain* if completing it affects only its own row and its message. So the job has no
+concurrency or rate limit, no other job waits for it, and it has never been suspended to wait for
+something. Its message has no FIFO group (`line`), separately stored body (`payload_id`) or earlier
+failure.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. `Last` marks the final statement, so that the store can commit with it. In SQL,
@@ -32,15 +28,17 @@ from mqlite.types.messages import Lease
 _PLAIN_JOB: Final = """
     forget_at + 0 = 0 AND limit_key || '' = '' AND followed + awaited + parked_in = 0
 """
-"""The SQL condition that a job is unfinished (`forget_at` is 0) and plain. The sum is 0 only if the
-job has no follower, has no waiting parent and was never parked in a wait."""
+"""The SQL condition that a job is unfinished (`forget_at` is 0) and plain. The sum is 0 only if no
+job is to run after this one (`followed`), no parent job waits for it (`awaited`), and it has never
+been suspended (`parked_in`)."""
 _PLAIN_MESSAGE: Final = f"""
     m.queue_id = ?2 AND m.state || '' = 'locked' AND {live("?3", "m.")}
     AND m.line IS NULL AND m.payload_id IS NULL AND m.failure_count = 0 AND m.dead_lettered_at = 0
 """
 """The SQL condition that the message `m` is plain and has a live lease in the queue."""
 _PG_ENTRY_ELEMENT: Final = "((SELECT ?1::text::jsonb) -> seq::text ->> {})"
-"""PostgreSQL's SQL for one element of this row's entry in parameter `?1`; see `COMPLETE`."""
+"""PostgreSQL's SQL for one element of this row's entry in parameter `?1` of `COMPLETE`. Format it
+with 0 for the lock token, 1 for the result, or 2 for the timing."""
 
 
 def _completion_assignments(result: str, timing: str) -> str:
@@ -99,9 +97,10 @@ COMPLETE: Final = Sql.write(
 - `?3`: the current time.
 - `?4`: the result of `job_state.keep_arguments_flag`.
 
-The PostgreSQL text also deletes the messages and writes the receipts. Read from the innermost query
-outwards, it finds the plain jobs, locks their messages, and then locks and rechecks the jobs. It
-skips rows that another transaction has locked; the caller completes those jobs by the general path.
+The PostgreSQL version also deletes the messages and writes the receipts, by which a retry of the
+same request is recognized. Its innermost query finds the plain jobs, the query around that locks
+their messages, and the next one locks the jobs and checks them again. It skips rows that another
+transaction has locked; `settle_batch` completes those jobs by the general path.
 """
 
 
@@ -112,8 +111,8 @@ def complete(
     reports: Mapping[int, AttemptReport],
     now: int,
 ) -> Steps[list[Lease]]:
-    """Completes the leases that belong to plain jobs with no result or a short one, and returns
-    those leases."""
+    """Completes the plain jobs that have no result or a short one, and returns their leases. A
+    lease is a message's sequence number and lock token; `reports` is keyed by sequence number."""
     entries = {}
     for seq, token in leases:
         result, report = results.get((seq, token)) or b"", reports.get(seq)
@@ -124,7 +123,7 @@ def complete(
         return []
     keep_flag = yield from job_state.keep_arguments_flag(len(entries))
     statement = Statement(COMPLETE, (json.dumps(entries), queue.id, now, keep_flag))
-    # `COMBINES` is true if the store runs the PostgreSQL text, which does all the work by itself.
+    # `COMBINES` is true if the store runs the PostgreSQL version, which does all the work.
     single_statement = yield COMBINES
     rows = yield Last(statement) if single_statement else statement
     completed = [(seq, entries[seq][0]) for seq, _ in rows]

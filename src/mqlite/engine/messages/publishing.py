@@ -1,14 +1,12 @@
-"""Publishes messages to the subscriptions of a topic. All deliveries of a message share its id.
+"""Publishes messages to the subscriptions of a topic.
 
-A message with an idempotency key is published only once, for as long as any of its deliveries is
-stored. Its *terms*, which are the key and the requested time, are stored with a fingerprint of the
-message in the payload row that the deliveries share.
+Each subscription that matches a message gets a *delivery*: a copy of the message, with the same id,
+in the subscription's queue. A message with an idempotency key is published only once, for as long
+as any of its deliveries is stored.
 
-Terms:
-- delivery: the copy of a message in one subscription's backing queue.
-- `Routes`: the subscriptions that each message matches. The caller may compute them in advance.
-- payload: a separate row for a message's body and properties, if they are large or shared.
-- backing queue: the queue that holds the messages of a subscription.
+The *terms* of a publication are its idempotency key and the time that the publisher requested. They
+are stored with the message's body, properties and fingerprint in a *payload*, which is a separate
+row that the deliveries share.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. After the commit, `Event` updates a metric.
@@ -55,8 +53,9 @@ SELECT_EARLIER_PUBLICATION: Final = Sql.advisory(
     """,
     key=LockKey((0,)),
 )
-"""Finds an earlier publication by message id. It requires a fingerprint, because a consumer that
-forwards the message may send it under the same id with another payload."""
+"""Finds the payload of an earlier publication by message id. A consumer that forwards the message
+may send it under the same id with another payload. Such a payload has no fingerprint, so the
+statement ignores payloads without one."""
 COUNT_CONFLICT: Final = Sql.write("""
     UPDATE mqlite_payloads SET conflicts = coalesce(conflicts, 0) + 1 WHERE id = ?
 """)
@@ -77,12 +76,13 @@ TERMS: Final = """
 has no terms. `restore_content` reads the array."""
 _terms_of: Final = attrgetter("idempotency_key", "delay_ms", "scheduled_at_ms")
 _NO_TERMS: Final = _terms_of(Publication())
+"""The result of `_terms_of` for a message with no idempotency key and no requested time."""
 _encoder: Final = msgspec.json.Encoder(order="deterministic")
 
 
 class PublishResults(list[Published]):
-    """The result for each message. `conflicts` maps the index of a message whose key was already
-    used with different content to its error."""
+    """The result for each message. A message *conflicts* if its idempotency key was already used
+    with different content; `conflicts` maps the index of each such message to its error."""
 
     conflicts: Mapping[int, DedupConflict] = MappingProxyType({})
 
@@ -98,10 +98,13 @@ def publish(
 ) -> Operation[PublishResults]:
     """Publishes to a topic in one transaction.
 
-    With `all_or_none`, a key conflict fails the whole call; otherwise it fails only its own message.
-    If `caller_waits` is false, no caller waits for the result, so such a conflict is counted on the
-    earlier publication instead. Raises InvalidArgument, MessageTooLarge, NotFound, NoSubscription,
-    GroupRequired, DedupConflict.
+    - `routes`: the subscriptions that each message matches, if they were computed in advance.
+    - `all_or_none`: a conflict of idempotency keys fails the whole call, and not only its own
+      message.
+    - `caller_waits`: if false, the publisher does not wait for the result, and so cannot be told of
+      a conflict. Without `all_or_none`, the conflict is then counted on the earlier publication.
+
+    Raises InvalidArgument, MessageTooLarge, NotFound, NoSubscription, GroupRequired, DedupConflict.
     """
     steps = partial(_publish, topic, messages, max_bytes, routes, all_or_none, caller_waits)
     return Operation("publish", steps, size=send.weight(messages))
@@ -127,9 +130,11 @@ def accept(
     now: int,
     duplicate: bool | None = None,
 ) -> list[Published]:
-    """Validates the messages, and assigns an id to each that has none. Returns the results for a
-    caller that does not wait for the write. Raises the errors that can be detected without the
-    database. `duplicate` is copied into each result; None means that it is not known yet."""
+    """Validates the messages without the database, assigns an id to each that has none, and returns
+    a provisional result for each. A publisher that does not wait for the write gets these results.
+
+    `duplicate` is copied into each result; None means that it is not known yet.
+    """
     send.check_messages(messages, max_bytes)
     if not topic.subscriptions:
         raise NoSubscription(f"topic {topic.name!r} has no subscription that would get the message")
@@ -199,6 +204,7 @@ def _screen(
     """
     new_indexes: list[int] = []
     conflicts: dict[int, DedupConflict] = {}
+    # For each message id, the fingerprint and due time of the first new message that has it.
     first_in_call: dict[str, tuple[bytes, int]] = {}
     for index, message in enumerate(messages):
         if not message.idempotency_key:
@@ -224,6 +230,8 @@ def _screen(
                     raise _conflict()
                 if not caller_waits:
                     yield Statement(COUNT_CONFLICT, (payload_id,))
+        # The key was used before. The message is a duplicate if it is the same as the earlier one,
+        # and otherwise a conflict.
         if fingerprint == earlier_fingerprint:
             results[index] = Published(message.message_id, scheduled_at, True)
         else:
@@ -271,6 +279,7 @@ def _store(
     contents = yield from _store_contents(messages, delivery_counts, due_times)
     for queue, screened in screened_by_queue:
         seqs: dict[int, int] = {}
+        # `send.insert` takes one due time, so the messages are grouped by theirs.
         by_time: dict[int, list[int]] = {}
         for index in screened.new:
             by_time.setdefault(due_times[index], []).append(index)
@@ -289,8 +298,9 @@ def _store(
 def _store_contents(
     messages: Sequence[Publication], delivery_counts: dict[int, int], due_times: list[int]
 ) -> Steps[dict[int, Content]]:
-    """Stores the content of the messages that have deliveries, and returns its columns by index. A
-    message with terms always gets a payload row, which holds them."""
+    """Stores the content of the messages that have deliveries, and returns a `Content` for each by
+    its index. A message with terms always gets a payload row, because only that row can hold the
+    terms."""
     delivered = [index for index, number in delivery_counts.items() if number]
     without_terms = [index for index in delivered if _terms_of(messages[index]) == _NO_TERMS]
     stored = yield from content.store(
@@ -306,22 +316,27 @@ def _store_contents(
                 _payload_row(message, key, key and _fingerprint(message), due_times[index], None)
             )
         ids: list[int] = yield Insert(INTO_PAYLOADS, PAYLOAD, rows)
+        # A `Content` is a payload id, properties and a body. The last two are empty here, because
+        # the payload holds them.
         contents.update((index, (id_, "", b"")) for index, id_ in zip(with_terms, ids, strict=True))
     return contents
 
 
 def _payload_row(message: OutMessage | MessageData, *terms: Any) -> Row:
+    """Returns a row for `INTO_PAYLOADS`. `terms` are the idempotency key, the fingerprint, the
+    requested time and the number of conflicts."""
     return (message.body, encode_properties(message.properties), *terms)
 
 
 def restore_content(message: MessageData, terms: str) -> Steps[Content]:
-    """Stores the content and `TERMS` of a deleted message that is being restored. If another
-    delivery of it is still stored, the two share that payload again."""
+    """Stores the content of a deleted message that is being restored. `terms` is the JSON array
+    that `TERMS` selected. If another delivery of the message is still stored, this returns that
+    delivery's payload instead of storing a new one."""
     key, fingerprint_hex, scheduled_at, conflicts = json.loads(terms)
     fingerprint = bytes.fromhex(fingerprint_hex) if fingerprint_hex else None
     earlier = yield Statement(SELECT_EARLIER_PUBLICATION, (message.message_id,))
     if earlier and earlier[0][1] == fingerprint:
         return earlier[0][0], "", b""
     row = _payload_row(message, key, fingerprint, scheduled_at, conflicts)
-    [id_] = yield Insert(INTO_PAYLOADS, PAYLOAD, [row])
-    return id_, "", b""
+    [payload_id] = yield Insert(INTO_PAYLOADS, PAYLOAD, [row])
+    return payload_id, "", b""

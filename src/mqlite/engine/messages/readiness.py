@@ -34,8 +34,9 @@ FIFO group. Parameters: the current time and the names."""
 
 
 class QueueState(NamedTuple):
-    """A queue and its next delivery. `next` is a text that identifies the delivery that a claim
-    would get, and is empty if there is none."""
+    """A queue and its next delivery. `next` identifies the delivery that a claim would get, as
+    "<sequence number>.<delivery count>". It is empty if there is none, or if the queue or its topic
+    is paused."""
 
     id: int
     name: str

@@ -1,20 +1,17 @@
 """Claims messages for receivers, and fetches deferred messages by sequence number.
 
-Terms that this module uses:
+A claim takes active messages that have `head = 1`: those that are first in their FIFO group (the
+column `line`), or are in no group. Two things can make a claim take nothing at first:
 
-- `line` and `head`: a message's FIFO group, and whether it is first in it; see `state/fifo.py`.
-- standby: a job that must get a slot of its limit before it can be claimed; see
-  `state/admission.py`.
-- follow-up: work that an earlier transaction postponed; see `state/follow_ups.py`.
-- `reserve`: a callback that reserves memory for this many bytes before they are read, or raises.
-- `final`: no statement follows the claim in this operation.
+- A *standby* is among the next messages. This is a job that must get a slot of its concurrency or
+  rate limit before it can be claimed; see `state/admission.py`.
+- A *follow-up* has not run yet. This is work that an earlier transaction postponed, and that may
+  make messages claimable; see `state/follow_ups.py`.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it.
-`REPEATABLE` lets the store rerun an operation whose commit has an unknown outcome. `UNLOCKED` is
-true while the store tries an operation without the database's write lock. After the commit, `Ready`
-wakes receivers, `Due` sets a maintenance timer and `Event` updates a metric. `start()` runs another
-operation within the current transaction.
+`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it. After the
+commit, `Ready` wakes receivers, `Due` sets a maintenance timer and `Event` updates a metric.
+`start()` runs another operation within the current transaction.
 """
 
 from __future__ import annotations
@@ -79,8 +76,9 @@ _MORE_READY: Final = """
              WHERE other.queue_id = mqlite_messages.queue_id AND other.state = 'active'
                AND other.head = 1 AND other.seq <> mqlite_messages.seq)
 """
-"""Whether other claimable messages remain. This is reliable only for the last row that a statement
-changes, so callers require it of all returned rows."""
+"""SQL for a RETURNING clause: whether other claimable messages remain. For all rows but the last,
+it may see messages that the same statement goes on to take. So more messages remain only if it is
+true in every returned row."""
 _RETURNED_COLUMNS: Final = f"{columns.CLAIMED}, sort_at, visible_at"
 """The columns that a claim returns for each message that it locks."""
 _PG_READY: Final = """
@@ -108,11 +106,12 @@ _PG_FIT: Final = """
               FROM next) AS summed
          WHERE before < {budget} AND NOT EXISTS (SELECT FROM next WHERE standby = 1))
 """
-"""Defines `fit`: the candidates in `next` that fit into one response, or none if any is a
-standby."""
+"""Defines the table `fit`, which has the candidates in `next` that fit into one response, or none
+if any candidate is a standby. `place` is a candidate's sequence number, and `before` is the total
+size of the candidates ahead of it."""
 _PG_IS_FIT: Final = "seq = ANY (ARRAY(SELECT place FROM fit))"
-"""This uses an array instead of a join. The planner cannot know how few rows `fit` has, so a join
-might scan the whole table."""
+"""The SQL condition that a message is in `fit`. It uses an array instead of a join: the planner
+cannot know how few rows `fit` has, so a join might scan the whole table."""
 CLAIM_ONE: Final = Sql.write(
     f"""
     UPDATE mqlite_messages
@@ -151,8 +150,9 @@ _SET_LEASE: Final = """
        SET state = 'locked', locked_until = ?, lock_token = ? || printf('%08x', seq & 0xffffffff),
            delivery_count = delivery_count + 1
 """
-"""Each message's token is the batch's random prefix plus its sequence number. So only a client that
-holds another token of the same batch could guess it."""
+"""Leases the messages of a batch. Each token is the batch's random prefix, followed by the
+message's sequence number as eight hex digits. So only a client that holds another token of the same
+batch could guess a token."""
 CLAIM: Final = Sql.write(
     f"""
     UPDATE mqlite_messages {_SET_LEASE} WHERE seq IN (SELECT seq FROM {_BATCH})
@@ -179,6 +179,7 @@ LOCK: Final = Sql.write(
     """,
     lease=True,
 )
+"""Locks the given messages. Parameters: the deadline, the token prefix and the sequence numbers."""
 SIZE_OR_END: Final = f"""
     CASE WHEN line IS NOT NULL AND (
             SELECT next.seq FROM mqlite_messages AS next
@@ -186,8 +187,9 @@ SIZE_OR_END: Final = f"""
              ORDER BY next.seq LIMIT 1) IS NOT NULL
          THEN {2**40} ELSE {SIZE} END
 """
-"""A message's size, or a huge number if another message follows it in its FIFO group. That ends the
-statement's batch, because the follower may be the next to take."""
+"""SQL for a message's size, or for a huge number if another message follows it in its FIFO group.
+The huge number makes the message the last that this statement takes. Deleting it makes its follower
+claimable, and the follower may come before the remaining candidates in claim order."""
 TAKE: Final = Sql.write(
     f"""
     DELETE FROM mqlite_messages
@@ -214,6 +216,8 @@ of a due follow-up."""
 LOCK_FIRST: Final = Sql.skip_locked(
     f"SELECT seq, standby FROM mqlite_messages WHERE {_READY} LIMIT ?"
 )
+"""Locks the rows of the next ready messages, without leasing them, and selects whether each is a
+standby."""
 SELECT_DEFERRED: Final = Sql.for_update(f"""
     SELECT seq, {SIZE} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'deferred'
@@ -221,18 +225,19 @@ SELECT_DEFERRED: Final = Sql.for_update(f"""
 """)
 _PRIORITY_INDEX: Final = MessageData.__struct_fields__.index("priority")
 UNLIMITED_DELIVERIES: Final = 1_000_000
-"""A queue with a delivery limit this high, such as a task queue, ignores `max_last`. Its messages
-practically never reach their last delivery, and the check would cost the two extra round trips of a
-transaction."""
+"""`claim` ignores `max_last` for a queue whose delivery limit is this high, such as a task queue.
+The messages of such a queue practically never reach their last delivery. Checking for it would make
+the claim need a transaction, which costs two extra round trips."""
 _MAX_TRIES: Final = 100
 """The most tries of one claim. It bounds the transaction if the claim keeps meeting standbys that
 get no slot."""
 _VISIBLE_AT_INDEX: Final = columns.WIDTH + 1
+"""The position of `visible_at` in `_RETURNED_COLUMNS`."""
 
 
 ClaimCallback = Callable[[ClaimedMessages], object]
-"""A callback that gets the claimed messages before the commit, so that the caller can undo the
-claim if it is interrupted. It is called again if the operation is retried."""
+"""A callback that gets the claimed messages before the commit, so that the receiver can undo the
+claim if the call is interrupted. The callback runs again if the operation is retried."""
 
 
 @operation(optimistic=True)
@@ -255,11 +260,14 @@ def claim(
     ends at 32 MiB, but has at least one message if any is ready.
 
     - `lease_ms` overrides the queue's lock duration.
+    - `reserve`: a callback that reserves memory for this many bytes of messages, or raises.
     - `attempt_id`: a retry with the same id returns the first batch again.
     - `remote`: the receiver is an HTTP client, so its leases outlive this process.
-    - `worker`: the leases are of the kind that `worker_leases` describes.
+    - `worker`: the receiver is a worker, whose leases stay live after their deadline until
+      maintenance reclaims them; see `worker_leases`.
     - `max_last`: the most messages in the batch that may be on their last allowed delivery.
-    - `served_queues` and `strict_order`: see `standbys.Claimant`.
+    - `served_queues`: the receiver's queues, if it has several. `strict_order` means that it always
+      tries them in that order. Both matter only for standbys; see `standbys.Claimant`.
 
     Raises NotFound, InvalidArgument, and any error from `reserve`; then nothing is claimed.
     """
@@ -267,7 +275,9 @@ def claim(
     now: int = yield NOW
     claimed = ClaimedMessages(queue_id=queue.id, attempt_id=attempt_id and key_of(attempt_id))
     if mode == "peek_lock" or attempt_id:
-        yield REPEATABLE  # the leases of a lost response simply expire
+        # The store may rerun this claim if the outcome of its commit is unknown. That loses no
+        # message: either the first batch is replayed, or its leases expire.
+        yield REPEATABLE
     if attempt_id and (yield from receive_attempts.replay(queue, claimed, attempt_id, mode, now)):
         if reserve is not None:
             reserve(sum(map(size_of, claimed)))
@@ -283,14 +293,18 @@ def claim(
         return claimed
     if (yield Earliest(EXPIRY_DUE)) <= now:
         yield from expire_active(queue, now)
+    # While the store tries this operation without the database's write lock, check first, so that
+    # polling an empty queue does not take the lock.
     if (yield UNLOCKED) and not (yield Statement(ANY_READY, (queue.id, now))):
         return claimed
     if (yield FOLLOW_UPS_EXPECTED):
-        # A program that commits and then claims must see all effects of its commit.
+        # An application's transaction has recently recorded follow-ups. Run them now, because a
+        # program that commits and then claims must see all effects of its commit.
         yield from follow_up_runner.run_due(waits=True).start()
     until = now + (lease_ms or queue.config.lock_duration_ms)
     token = lease_expiry.new_token(None if remote else (yield HOLDER))
     token = worker_leases.marked(token) if worker else token
+    # `final` means that no statement follows a successful claim, so the store can commit with it.
     final = not attempt_id and max_last is None
     lock = _lock_one if limit == 1 else partial(_lock_several, limit=limit)
     for try_number in range(_MAX_TRIES):
@@ -304,6 +318,7 @@ def claim(
         if not (yield from _resolve_obstacles(queue, limit, now, claimant, try_number, final)):
             break
     else:
+        # The tries are used up, but claimable messages may remain.
         claimed.more = True
     if max_last is not None and mode == "peek_lock":
         yield from _limit_last_deliveries(queue, claimed, max_last, now)
@@ -319,29 +334,35 @@ def claim(
 def _resolve_obstacles(
     queue: Queue, limit: int, now: int, claimant: standbys.Claimant, try_number: int, final: bool
 ) -> Steps[bool]:
-    """Handles the reasons for which a claim may have taken nothing: it resolves the standbys that
-    blocked it, or runs follow-ups that may make messages claimable. Returns whether to try
-    again."""
+    """Deals with what may have made a claim take nothing, and returns whether to try the claim
+    again.
+
+    If there are standbys among the next messages, it resolves them. Otherwise it runs any due
+    follow-ups, but only after the first try, for which `try_number` is 0.
+    """
     check = Statement(SELECT_OBSTACLES, (queue.id, now, limit, now))
-    [(standby, follow_up_id)] = yield Last(check) if final and not try_number else check
-    if standby:
+    [(any_standby, follow_up_id)] = yield Last(check) if final and not try_number else check
+    if any_standby:
         rows = yield Statement(LOCK_FIRST, (queue.id, now, limit))
-        if seqs := [seq for seq, marked in rows if marked]:
+        if seqs := [seq for seq, is_standby in rows if is_standby]:
             yield from standbys.take_over(queue, seqs, limit, claimant)
             return True
     if try_number:
         return False
     if follow_up_id:
         yield from follow_up_runner.run_due(waits=True).start()
-    # Another transaction may have run the follow-ups since the claim, and left a message ready.
-    return follow_up_id is not None or standby is not None
+    # `any_standby` is None only if no message is ready. One may be ready now although the claim
+    # found none, because another transaction may have run the follow-ups in between.
+    return follow_up_id is not None or any_standby is not None
 
 
 def _limit_last_deliveries(
     queue: Queue, claimed: ClaimedMessages, max_last: int, now: int
 ) -> Steps[None]:
-    """Cuts the batch so that at most `max_last` messages are on their last delivery, and releases the
-    rest. This is rarely needed, so the claim's statement does not check it."""
+    """Cuts the batch so that at most `max_last` messages are on their last delivery, and releases
+    the messages that were cut off. A batch rarely needs cutting, so this is done afterwards instead
+    of in the claim's SQL."""
+    # Find the messages that would be dead-lettered if this delivery failed.
     last_indexes = [
         index
         for index, message in enumerate(claimed)
@@ -361,9 +382,11 @@ def _lock_one(
     token: str,
     final: bool,
 ) -> Steps[None]:
-    """Claims one message. It calls `reserve` only after reading the body, because one body is small
-    enough. `final` means that no statement follows."""
+    """Leases one message until the time `until`, and adds it to `claimed`. It calls `reserve` only
+    after reading the body, because one body is small enough. `final` means that no statement
+    follows in the operation."""
     claim = Statement(CLAIM_ONE, (until, token, queue.id, now))
+    # If `reserve` raises, the claim must be rolled back, so it must not commit before that call.
     rows: list[Row] = yield Last(claim) if final and reserve is None else claim
     if rows:
         claimed.more = bool(rows[0][-1])
@@ -388,6 +411,7 @@ def _lock_several(
     *,
     limit: int,
 ) -> Steps[None]:
+    """Like `_lock_one`, for up to `limit` messages. It calls `reserve` before reading them."""
     batch_parameters = (queue.id, now, limit, RESPONSE_BODY_BYTES)
     if reserve is not None:
         reserve(int((yield Statement(SELECT_BATCH_BYTES, batch_parameters))[0][0]))
@@ -405,6 +429,7 @@ def _lock_several(
 
 def _sort_in_claim_order(rows: list[Row]) -> None:
     """Sorts rows into claim order: by priority, then `sort_at`, then sequence number."""
+    # Sorting is stable, so sort by the least significant column first.
     rows.sort(key=itemgetter(0))
     rows.sort(key=itemgetter(columns.WIDTH))
     rows.sort(key=itemgetter(_PRIORITY_INDEX), reverse=True)
@@ -416,6 +441,7 @@ def _lock_by_seq(
     """Locks these messages, and adds them to `claimed` in the given order."""
     if not seqs:
         return
+    # SQL replaces the token's last eight characters with the sequence number.
     token = lease_expiry.new_token(None if remote else (yield HOLDER))[:-8]
     rows = yield Statement(LOCK, (until, token, json.dumps(seqs)))
     locked = {message.seq_number: message for message in map(columns.message, rows)}
@@ -442,6 +468,8 @@ def _receive_and_delete(
     while batch_size and bytes_left > 0:
         batch_parameters = (queue.id, now, batch_size, bytes_left)
         if reserve is not None:
+            # `TAKE` may take less than was measured and reserved. The difference stays in
+            # `unused_reservation`, and counts toward the next round.
             batch_bytes = int((yield Statement(SELECT_BATCH_BYTES, batch_parameters))[0][0])
             reserve(max(batch_bytes - unused_reservation, 0))
             unused_reservation = max(batch_bytes, unused_reservation)
@@ -452,6 +480,8 @@ def _receive_and_delete(
         yield from restoring.keep_keys(queue, deleted, refs, now)
         yield from removal.clean_up_after_delete(queue.id, refs)
         if job_messages := [each.message for each in deleted if each.message.job_id]:
+            # Ending a job normally reads its delivery count and arguments from its message. These
+            # messages are already deleted, so copy the values to the jobs first.
             job_rows = [
                 (m.delivery_count, m.body[: MAX_ARGUMENT_BYTES + 1], m.seq_number)
                 for m in job_messages
@@ -463,6 +493,8 @@ def _receive_and_delete(
         claimed.more = bool(rows) and all(row[-1] for row in rows)
         used_bytes = sum([size_of(each.message) for each in deleted])
         bytes_left, unused_reservation = bytes_left - used_bytes, unused_reservation - used_bytes
+        # Ask for at most twice as many as this round got, so that rounds that end early do not keep
+        # scanning many candidates. A round that got nothing ends the loop.
         batch_size = min(limit - len(claimed), 2 * len(rows))
     if claimed:
         yield from _count_deliveries(queue, claimed)

@@ -1,13 +1,9 @@
 """Idempotent receives: a retry with the same attempt id returns the first batch instead of claiming
 another.
 
-A record stores the sequence numbers and lock tokens of the batch. It stores whole messages only for
-receive-and-delete, whose rows no longer exist.
-
-Terms:
-- `Taken`: a message that a receive-and-delete removed, with what is needed to restore it.
-- `answer`: the column that holds the encoded `ReceiveAttempt`.
-- `Lease`: a claimed message's sequence number and lock token.
+Each batch is recorded as a `ReceiveAttempt`, which is encoded in the column `answer`. The record
+has the sequence numbers and lock tokens of the batch. For receive-and-delete it has the whole
+messages instead, because their rows no longer exist.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -84,6 +80,7 @@ def _decode(mode: ReceiveMode, encoded: bytes) -> ReceiveAttempt:
         # restart for an upgrade is exactly when clients retry their receives.
         if mode == "receive_and_delete":
             messages = msgspec.msgpack.decode(encoded, type=list[MessageData])
+            # That format has no batch id and none of the four times in `Taken`.
             return ReceiveAttempt(b"", taken=[Taken(each, 0, 0, 0, 0) for each in messages])
         claims = msgspec.msgpack.decode(encoded)
         return ReceiveAttempt(b"", locked=[(seq, token) for seq, token, *_ in claims])
@@ -98,6 +95,7 @@ def replay(
     Messages that are no longer locked with the same token are left out. Raises InvalidArgument if
     the earlier receive used another mode.
     """
+    # A long attempt id may be stored in either of two forms, so try each.
     for key in stored_keys(attempt_id):
         if rows := (yield Statement(SELECT_ATTEMPT, (queue.id, key, now))):
             break

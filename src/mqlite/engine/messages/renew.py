@@ -38,7 +38,8 @@ RENEW: Final = Sql.write(
 """Extends one lease. Parameters: the new deadline, and then those of `FENCE`, the condition that
 the lease is live: the sequence number, queue id, token and current time."""
 RENEW_DURABLY: Final = Sql.write(RENEW.text)
-"""The same without `lease=True`, which lets a commit return before it has reached the disk."""
+"""Like `RENEW`, but its commit waits for the disk. `RENEW` does not wait, because it has
+`lease=True`."""
 RENEW_BATCH: Final = Sql.write(
     f"""
     UPDATE mqlite_messages AS m SET locked_until = max(m.locked_until, ?)
@@ -68,9 +69,14 @@ RENEW_BATCH: Final = Sql.write(
     """,
     lease=True,
 )
-"""Parameters: the new deadline, the leases as a JSON list, the queue id and the current time. On
-PostgreSQL, a message that another transaction has locked is skipped, and keeps its current
-deadline. That may be the handler's own transaction, which must not delay the other renewals."""
+"""Extends several leases, and returns each live lease with its deadline. Parameters: the new
+deadline, the leases as a JSON list, the queue id and the current time.
+
+On PostgreSQL, `held` has the live leases (`place` is the sequence number), and `free` has those
+whose rows no other transaction has locked. Only these are renewed; the others are returned with
+their current deadline. The statement does not wait, because a row may be locked by its handler's
+own transaction, which must not delay the other renewals.
+"""
 SELECT_TOKENS: Final = Sql.no_lock("""
     SELECT seq, lock_token, locked_until FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
@@ -78,7 +84,8 @@ SELECT_TOKENS: Final = Sql.no_lock("""
 
 
 class Renewal(RenewResult, frozen=True):
-    """A renewed lease. The commit may take time, so `recheck` is called after it."""
+    """A renewed lease. The lease may expire during a slow commit, so `recheck` is called after the
+    commit."""
 
     def recheck(self, now: int) -> Renewal:
         """Returns the renewal with the lease's remaining time. Raises LockLost if it has
@@ -139,7 +146,8 @@ def renew_batch(queue_name: str, leases: Sequence[Lease]) -> Steps[Renewals]:
     rows = yield statement if worker_leases else Last(statement)
     deadlines = {(row[0], row[1]): row[2] for row in rows}
     # A worker's lease that was not renewed may belong to a job that was canceled while running.
-    # That job counts toward its concurrency limit for as long as the worker tries to renew it.
+    # That job counts toward its concurrency limit for as long as the worker tries to renew
+    # the lease, so extend the job's hold on its slot.
     yield from job_limits.extend_hold(
         [each[0] for each in worker_leases if each not in deadlines], until
     )
@@ -152,8 +160,9 @@ def renew_batch(queue_name: str, leases: Sequence[Lease]) -> Steps[Renewals]:
 
 @operation(reads=True)
 def still_held(queue_name: str, leases: Sequence[Lease], until: int) -> Steps[Renewals]:
-    """Replaces `renew_batch` while the database is locked and the expiry of workers' leases is
-    postponed to `until`. It only reads which leases are still held."""
+    """Reads which leases are still held, without renewing them. Workers use this instead of
+    `renew_batch` while the database is locked. The store has then postponed the expiry of workers'
+    leases to the time `until`, so each lease is reported to last at least that long."""
     queue = yield from existing_queue(queue_name)
     rows = yield Statement(SELECT_TOKENS, (json.dumps([seq for seq, _ in leases]), queue.id))
     held = {(seq, token): max(locked_until, until) for seq, token, locked_until in rows}

@@ -1,12 +1,6 @@
 """Supports receive-and-delete: retains deleted messages that have an idempotency key, and restores
 messages whose response never reached the receiver.
 
-Terms:
-- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
-- `line`, `head`: a message's FIFO group, and whether it is first there, as it must be to be
-  claimed. A message without a group counts as a head; a strict queue is one group.
-- payload: a separate row for a message's body and properties, if they are large or shared.
-
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. After the commit, `Ready` wakes receivers, `Due` sets a maintenance timer and
 `Event` updates a metric.
@@ -78,7 +72,8 @@ def keep_keys(
     queue: Queue, messages: Sequence[Taken], refs: Sequence[MessageRef], now: int
 ) -> Steps[None]:
     """Retains the messages that were published with an idempotency key, so that a repeated publish
-    is still recognized. Call this before their payloads are deleted."""
+    is still recognized. The key is in the message's payload row, so call this before the payloads
+    are deleted."""
     rows = [
         (
             ref.seq,
@@ -88,6 +83,7 @@ def keep_keys(
             each.message.failure_count,
             each.message.enqueued_at_ms,
             each.visible_at,
+            # The properties and body are left empty, because the payload row holds them.
             *columns.sent(each.message, (ref.payload_id, "", b"")),
         )
         for each, ref in zip(messages, refs, strict=True)
@@ -102,13 +98,14 @@ def restore(queue: Queue, messages: Sequence[Taken]) -> Steps[int]:
     their sequence numbers and sort positions. A later message of the same FIFO group may already be
     in flight, as after a redrive."""
     contents = yield from _restore_contents(messages)
+    # A line is the name of a message's FIFO group, or None if the message is in no group.
     lines = [queue.line_of(each.message.group_id) for each in messages]
     rows = [
         (
             each.message.seq_number,
             queue.id,
             line,
-            line is None,  # `head`; `correct_heads` sets it for the others
+            line is None,  # `head`: claimable at once; for groups, `correct_heads` decides below
             each.message.delivery_count - 1,
             each.message.failure_count,
             each.message.enqueued_at_ms,

@@ -30,7 +30,7 @@ _QUICK_BYTES: Final = 64 * 1024
 class Routes(msgspec.Struct, frozen=True):
     """The result of running a topic's filters on a batch.
 
-    `accepted` has each subscription that matches any message, with the indexes of its messages.
+    `accepted` pairs each subscription that matches any message with the indexes of those messages.
     `failures` has the filters' errors. Routes are computed before the write lock is taken, and are
     used only if the topic has not changed since.
     """
@@ -56,6 +56,8 @@ def route(
         return Routes(topic, tuple((subscription, all_indexes) for subscription in subscriptions))
     if budget is None:
         budget = budget_of(messages, len(filters))
+    # A position identifies a subscription within the topic, and an index identifies a message
+    # within the batch. `failure_counts` is keyed by position, error text and stage.
     indexes_by_position: dict[int, list[int]] = {}
     failure_counts: dict[tuple[int, str, Stage], int] = {}
     deliveries = 0
@@ -110,4 +112,5 @@ def route_quickly(
 
     budget = Budget(_QUICK_WORK, _QUICK_SECONDS)
     routes = route(topic, messages, enqueued_at, visible_at, budget)
+    # A negative `work` means that the filters ran out of budget, so some matches may be missing.
     return routes if budget.work >= 0 else None

@@ -1,18 +1,12 @@
 """Sends and schedules messages to a queue or topic, and cancels scheduled ones.
 
 The `line` column names a message's FIFO group, and `head` marks the group's first message; see
-`state/fifo.py`.
-
-Terms:
-- `Routes`: the subscriptions that each message matches. The caller may compute them in advance.
-- `Screened`: the messages of a call, sorted into new ones, duplicates and conflicts.
-- payload: a separate row for a message's body and properties, if they are large or shared.
+`state/fifo.py`. A *payload* is a separate row for a message's body and properties, which is used if
+they are large or several copies of the message share them.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it.
-`REPEATABLE` lets the store rerun an operation whose commit has an unknown outcome. `UNLOCKED` is
-true while the store tries an operation without the database's write lock. After the commit, `Ready`
-wakes receivers, `Due` sets a maintenance timer and `Event` updates a metric.
+`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it. After the
+commit, `Ready` wakes receivers, `Due` sets a maintenance timer and `Event` updates a metric.
 """
 
 from __future__ import annotations
@@ -124,7 +118,7 @@ class SequenceNumbers(list[int]):
 
     For a topic, it is the number of the copy in the last matching subscription. It is 0 if no
     subscription matched, or if the message had a deduplication conflict. `conflicts` maps the index
-    of each such message to its error.
+    of each message with such a conflict to its error.
     """
 
     conflicts: Mapping[int, DedupConflict] = MappingProxyType({})
@@ -141,8 +135,10 @@ def send(
 ) -> Operation[SequenceNumbers]:
     """Sends to a queue or topic in one transaction.
 
-    `at` schedules the messages for that time, in epoch milliseconds; 0 means now. Raises
-    InvalidArgument, MessageTooLarge, NotFound, GroupRequired, and for a single message
+    `at` schedules the messages for that time, in epoch milliseconds; 0 means now. `routes` has the
+    subscriptions that each message matches, if they were computed in advance.
+
+    Raises InvalidArgument, MessageTooLarge, NotFound, GroupRequired, and for a single message
     DedupConflict.
     """
     steps = partial(_send, target, messages, at, ttl_ms, max_bytes, routes)
@@ -193,18 +189,21 @@ def _send(
         return (yield from _send_to_topic(destination, messages, times, routes))
     check_groups(destination, messages)
     if not destination.config.dedup_window_ms:
-        contents = content.inline(messages)
+        contents = content.inline(messages)  # None if any message needs a payload
         # A single message that needs a payload or has a FIFO group normally takes several
-        # statements. `append` writes it with one.
-        is_plain = contents and not (messages[0].group_id or destination.strict)
-        if not is_plain and len(messages) == 1 and (yield UNLOCKED):
+        # statements. `append` writes it with one, but only while the store tries this operation
+        # without the database's write lock, which `UNLOCKED` reports.
+        inline_and_ungrouped = contents and not (messages[0].group_id or destination.strict)
+        if not inline_and_ungrouped and len(messages) == 1 and (yield UNLOCKED):
             return SequenceNumbers([(yield from append(destination, messages[0], times))])
         contents = contents or (yield from content.store(messages))
         return SequenceNumbers(
             (yield from insert(destination, messages, contents, times, last=True))
         )
     if destination.config.dedup_window_ms >= _RETRY_PERIOD_MS:
-        yield REPEATABLE  # a retry is deduplicated against the first try
+        # The store may rerun this send if the outcome of its commit is unknown, because the second
+        # try is deduplicated against the first.
+        yield REPEATABLE
     screened = yield from dedup.screen(destination, messages, range(len(messages)), now)
     return (yield from _store_screened([(destination, screened)], messages, times))
 
@@ -242,13 +241,15 @@ def check_messages(
         raise MessageTooLarge(f"{len(messages)} messages in one send, the limit is {MAX_SEND}")
     total = 0
     for index, message in enumerate(messages):
-        size, length = len(message.body), metadata_length(message)
-        if length and (length > _SHORT_METADATA_CHARS or len(message.properties) > MAX_PROPERTIES):
+        body_bytes, metadata_chars = len(message.body), metadata_length(message)
+        if metadata_chars and (
+            metadata_chars > _SHORT_METADATA_CHARS or len(message.properties) > MAX_PROPERTIES
+        ):
             check_metadata(message, place.format(index))
-        total += size + length
+        total += body_bytes + metadata_chars
         if total > MAX_SEND_BYTES:
             raise MessageTooLarge(f"the messages of one send are over {MAX_SEND_BYTES} bytes")
-        if size > max_bytes:
+        if body_bytes > max_bytes:
             raise MessageTooLarge(
                 f"{place.format(index)}body is {len(message.body)} bytes, the limit is {max_bytes} bytes"
             )
@@ -283,8 +284,11 @@ def _store_screened(
     messages: Sequence[OutMessage],
     times: SendTimes,
 ) -> Steps[SequenceNumbers]:
-    """Writes the new copies queue by queue, and each payload only once. Raises DedupConflict if the
-    call has a single message, and a conflict prevented storing it."""
+    """Writes the new copies of the messages, queue by queue, and writes each payload only once.
+    Each `Screened` sorts the indexes of the messages into new ones, duplicates and conflicts.
+
+    Raises DedupConflict if the call has a single message, and a conflict prevented storing it.
+    """
     copy_counts = [0] * len(messages)
     for _, screened in screened_by_queue:
         for index in screened.new:
@@ -297,6 +301,9 @@ def _store_screened(
     contents = dict(zip(stored_indexes, stored_contents, strict=True))
     numbers = SequenceNumbers([0] * len(messages))
     for queue, screened in screened_by_queue:
+        # `seqs` maps each message's index to its sequence number in this queue. A duplicate gets
+        # the number of its original, which is in an earlier send (`known`) or in this one
+        # (`repeats`).
         seqs = dict(screened.known)
         if screened.new:
             new_seqs = yield from insert(
@@ -334,6 +341,7 @@ def insert(
     statement follows in the operation."""
     if not messages:
         return []
+    # These columns are the same for all messages. The last of them is the expiry time.
     shared_columns = _state_and_times(queue, times, of_job=False)
     rows: list[Row] = []
     any_in_group = queue.strict
@@ -421,8 +429,9 @@ def _state_and_times(queue: Queue, times: SendTimes, *, of_job: bool) -> Row:
 def _effects(
     queue: Queue, number: int, ready: int, times: SendTimes, expires_at: int
 ) -> list[Effect]:
-    """Returns the effects of a send. Callers yield them before the write, because that may be a
-    single statement that commits immediately."""
+    """Returns the effects of sending `number` messages, of which `ready` are not behind another
+    message in a FIFO group. The calling code yields the effects before the write, because the write
+    may be a single statement that commits immediately."""
     effects: list[Effect] = [Event("enqueued", queue.id, number)]
     if expires_at:
         effects.append(Due(EXPIRY_DUE, expires_at))

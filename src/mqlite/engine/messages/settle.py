@@ -1,13 +1,11 @@
-"""Completes, abandons, releases, rejects or defers one message.
+"""Completes, abandons, releases, rejects or defers one message, which is identified by its sequence
+number, `seq`.
 
-Each of these settlements needs the message's current lock token and a live lease, which `FENCE`
-checks. A lease is already expired at the exact time of its deadline, as in Go mqlite. A retry of a
-request that has already settled the message succeeds again; see `receipts`.
+Each of these *settlements* needs the message's current lock token and a live lease, which `FENCE`
+checks. A lease is already expired at the exact time of its deadline, as in Go mqlite.
 
-Terms:
-- `seq`: a message's sequence number, the key of its row.
-- receipt: the record of a settlement, by which a retry of the same request is recognized.
-- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+Each settlement also writes a *receipt*, which holds a digest of the request. A retry of the request
+no longer has a lease, but it finds the receipt and so succeeds again.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. After the commit, `Event` updates a metric.
@@ -54,7 +52,9 @@ lock token and current time."""
 SIMPLE: Final = """
     line IS NULL AND payload_id IS NULL AND failure_count = 0 AND dead_lettered_at = 0 AND job_id = ''
 """
-"""The SQL condition that a message has no FIFO group, separate payload, failure history or job."""
+"""The SQL condition that a message has no FIFO group, separately stored body, failure history or
+job. `dead_lettered_at` is checked because a redrive resets `failure_count` but keeps the
+history."""
 COMPLETE: Final = Sql.write(f"DELETE FROM mqlite_messages WHERE {FENCE} AND {SIMPLE}")
 """The fast path: a `SIMPLE` message is completed by deleting its row."""
 SELECT_HELD: Final = Sql.for_update(f"SELECT {retries.COLUMNS} FROM mqlite_messages WHERE {FENCE}")
@@ -73,8 +73,9 @@ def complete(
     now: int = yield NOW
     request_digest = receipts.digest(queue.id, seq, token, "completed")
     queue_retains = queue.config.retain_completed_ms
-    # Try the fast path if nothing must be stored. If it deletes no row, the message is not simple,
-    # or the lease is gone.
+    # The condition runs the fast path, `COMPLETE`, unless the message or a result must be stored.
+    # The block is the general path. It also runs if `COMPLETE` deleted no row, which means that the
+    # message is not simple or the lease is gone.
     if queue_retains or result or not (yield Counted(COMPLETE, (seq, queue.id, token, now))):
         rows: list[Row] = yield Statement(SELECT_HELD, (seq, queue.id, token, now))
         if not rows:

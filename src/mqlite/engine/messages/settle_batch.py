@@ -47,7 +47,8 @@ _SIMPLE_HELD: Final = f"""
         ON m.seq = CAST(lease.key AS INTEGER) AND m.lock_token = lease.value
      WHERE m.queue_id = ?2 AND m.state = 'locked' AND {live("?3", "m.")} AND {SIMPLE}
 """
-"""The listed messages that have a live lease and no dependent rows. `?1` is a JSON object `{seq:
+"""The FROM and WHERE clauses for the listed messages that have a live lease and are `SIMPLE`: they
+have no FIFO group, separately stored body, failure history or job. `?1` is a JSON object `{seq:
 lock token}`, `?2` is the queue id, and `?3` is the current time."""
 COMPLETE: Final = Sql.write(
     f"DELETE FROM mqlite_messages WHERE seq IN (SELECT m.seq {_SIMPLE_HELD})",
@@ -64,11 +65,11 @@ COMPLETE: Final = Sql.write(
     SELECT count(*) FROM gone
     """,
 )
-"""The fast path, for messages without dependent rows (see `SIMPLE`).
+"""The fast path, which completes `SIMPLE` messages by deleting their rows.
 
-The PostgreSQL text also writes the receipts, because another transaction could change the messages
-between two statements. Its `state || ''` stops the planner from scanning the index of all locked
-messages.
+The PostgreSQL version also writes the receipts. A separate statement would be unsafe there, because
+another transaction could change the messages between the two. `state || ''` stops the planner from
+scanning the index of all locked messages.
 """
 RECORD: Final = Sql.write(
     f"""
@@ -77,7 +78,8 @@ RECORD: Final = Sql.write(
     """,
     postgres="SELECT 1",
 )
-"""Writes the receipts, just before `COMPLETE` deletes the messages. PostgreSQL does not need it."""
+"""Writes the receipts, just before `COMPLETE` deletes the messages. On PostgreSQL, `COMPLETE`
+writes them itself, so that version of this statement does nothing."""
 SELECT_HELD: Final = Sql.for_update(f"""
     SELECT lock_token, {REF} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
@@ -92,11 +94,11 @@ def complete_batch(
     results: Mapping[Lease, bytes] | None = None,
     reports: Mapping[int, AttemptReport] | None = None,
 ) -> Steps[list[SettleResult]]:
-    """Completes any number of messages, and returns a result for each lease.
+    """Completes any number of messages, and returns a `SettleResult` for each lease. It is ok if
+    the token holds a live lease, or if an earlier request with that token completed the message.
 
-    A result is ok if the token holds a live lease, or if an earlier request with that token
-    completed the message. The messages' jobs store the `results`, and the `reports`, which are
-    keyed by sequence number.
+    `results` has the return values of the messages' jobs, by lease, and `reports` has the workers'
+    reports, by sequence number. Both are stored with the jobs.
     """
     check_present(queue_name)
     queue = yield from resolve_queue(queue_name)
@@ -106,6 +108,7 @@ def complete_batch(
     # A token with a NUL is never valid, and SQLite would truncate it in a JSON parameter.
     lost = {lease for lease in leases if not lease[1] or "\0" in lease[1]}
     candidates = [lease for lease in dict.fromkeys(leases) if lease not in lost]
+    # The leases that the general path completes. The fast paths write their own receipts.
     needing_receipts: list[Lease] = []
     results, reports = results or {}, reports or {}
     use_fast_paths = (
@@ -127,12 +130,15 @@ def complete_batch(
         if use_fast_paths and len(job_leases) < len(chunk):
             # If a message is listed with several tokens, this tries only the last. The others are
             # handled below.
+            # `Recorded` runs `RECORD` and `COMPLETE`, and returns only how many messages were
+            # deleted.
             fast_count += yield Recorded(COMPLETE, RECORD, (json.dumps(dict(chunk)), queue.id, now))
         if fast_count:
             yield Event("completed", queue.id, fast_count)
         if fast_count < len(chunk):
             # Complete the rest by the general path. A lease that neither path completed is lost,
-            # unless it has a receipt.
+            # unless an earlier request left a receipt for it. `remaining` still has the leases that
+            # `COMPLETE` deleted, but those have receipts too.
             remaining = [each for each in chunk if each not in completed_jobs]
             completed = yield from _finish_held(queue, remaining, results, reports, now)
             needing_receipts += completed
@@ -189,6 +195,8 @@ def release_batch(queue_name: str, leases: Sequence[Lease]) -> Steps[list[Settle
     if queue is None:
         return [SettleResult(seq, False) for seq, _ in leases]
     now: int = yield NOW
+    # In this function, leases are keyed as (token, seq), which is how the rows of `SELECT_HELD`
+    # begin.
     digests = {
         (token, seq): receipts.digest(queue.id, seq, token, "released")
         for seq, token in leases

@@ -1,11 +1,9 @@
-"""Undoes claims whose messages never reached their receiver, because it disconnected or was
-interrupted.
+"""Undoes claims whose messages never reached their receiver, because the receiver disconnected or
+was interrupted.
 
-Terms:
-- `Taken`: a message that a receive-and-delete removed, with what is needed to restore it.
-- attempt id: a client's id for a receive. A retry with the same id *replays* the first batch.
-- `Lease`: a claimed message's sequence number and lock token.
-- receipt: the record of a settlement, by which a retry of the same request is recognized.
+Leased messages are released, and the messages of a receive-and-delete are inserted again. A receive
+may have an *attempt id*, which the client chooses. A retry with the same id *replays* the first
+batch, and the receiver may then have got the messages after all.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -72,11 +70,12 @@ def give_back(queue_id: int, held: Sequence[Lease], *, deferred: bool = False) -
 
 @operation(settles=True)
 def put_back(queue_id: int, taken: Sequence[Taken], token: str) -> Steps[int]:
-    """Restores the messages of an undelivered receive-and-delete.
+    """Restores the messages of an undelivered receive-and-delete, and returns how many.
 
-    A message that still exists is skipped: the claim was interrupted before its commit. A receipt
-    for `token` makes a retry do nothing, because another receiver may have taken the restored
-    messages by then.
+    If a message still exists, the claim was interrupted before its commit, so the message is
+    skipped. This operation may be retried after another receiver has taken the restored messages,
+    and must not restore them again. So it writes a receipt for `token`, and does nothing if it
+    finds that receipt.
     """
     queue: Queue | None = yield QueueById(queue_id)
     if queue is None:
@@ -96,7 +95,9 @@ def put_back(queue_id: int, taken: Sequence[Taken], token: str) -> Steps[int]:
 
 @operation(settles=True)
 def undo_attempt(queue_id: int, attempt_id: str, batch_id: bytes) -> Steps[int]:
-    """Undoes the claim with this attempt id, unless a retry has returned its batch since."""
+    """Undoes the claim with this attempt id, and returns the number of messages affected. It does
+    nothing if a retry has replayed the batch, or if the recorded batch is not the one that
+    `batch_id` identifies."""
     queue: Queue | None = yield QueueById(queue_id)
     if queue is None:
         return 0
@@ -111,8 +112,8 @@ def undo_attempt(queue_id: int, attempt_id: str, batch_id: bytes) -> Steps[int]:
 def cancel_receive(queue_name: str, attempt_id: str, *, repeated: bool) -> Steps[int]:
     """Undoes a receive on behalf of a client that knows only its attempt id.
 
-    A batch that a retry has returned is undone only with `repeated`, which a client passes if no
-    other receiver uses that id. Raises InvalidArgument.
+    A batch that a retry has replayed is undone only if `repeated` is true. A client passes that if
+    no other receiver uses the attempt id. Raises InvalidArgument.
     """
     if not attempt_id:
         raise InvalidArgument("receive_attempt_id must be given")

@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
 SCHEMA_VERSION: Final = "py1"
 UNFINISHED: Final = "mqlite_copy"
-"""This table exists while `mqlite copy` fills a database, and holds the source's name. Stores
-refuse to open a database that has it."""
+"""The name of a table that exists only while `mqlite copy` fills a database. It holds the name of
+the source database. Stores refuse to open a database that has this table."""
 
 _FILE: Final = re.compile(r"(\d{4})_(\w+)\.sql")
 
@@ -40,8 +40,8 @@ class Migration(NamedTuple):
 
     @property
     def checksum(self) -> str:
-        """The digest of the script. `migrations` normalizes line endings, so it is the same for
-        every git checkout."""
+        """The digest of the script. It is the same for every git checkout, because the function
+        `migrations` normalizes line endings."""
         return digest(self.script)
 
 

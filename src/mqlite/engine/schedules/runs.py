@@ -1,23 +1,17 @@
 """Runs the schedules that are due, and keeps the history of their runs.
 
 Each run is a row. It is written in the transaction that sends the message and advances the
-schedule, so no run is lost or repeated. A run is *queued* if the overlap policy makes it wait for
-the previous run's message.
+schedule, so no run is lost or repeated. Within its schedule, a run is identified by the time that
+it is scheduled for, which the functions here call `at`.
 
-Terms:
-- misfire policy: whether a run that is late still happens.
-- overlap policy: whether a run starts, waits or is skipped while the previous run's message is
-  unfinished.
-- `at`: the time that a run is scheduled for, which identifies it within its schedule.
-- `Routes`: the subscriptions of a topic that the message matches.
-- chunk: the rows that one transaction handles. Chunks are small, so that other writers never wait
-  long.
+A schedule's *misfire policy* decides whether a late run still happens. Its *overlap policy* decides
+whether a run starts, is skipped or is *queued* (waits) while the previous run's message is
+unfinished.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction.
-`Work` runs a slow function outside any transaction. `UNLOCKED` is true while the store tries an
-operation without the database's write lock. After the commit, `Due` sets a maintenance timer.
-`start()` runs another operation within the current transaction.
+`Work` runs a slow function outside any transaction. After the commit, `Due` sets a maintenance
+timer. `start()` runs another operation within the current transaction.
 """
 
 from __future__ import annotations
@@ -73,9 +67,10 @@ ON_TIME_MS: Final = 60_000
 """Under the misfire policy "skip", a run that is at most this late still counts as on time."""
 MINUTE_MS: Final = 60_000
 MAX_QUEUED: Final = 100
+"""The most queued runs of one schedule. Further runs are skipped."""
 _POLL_INTERVAL_MS: Final = 1000
-"""How often queued runs are polled. Signaling the end of the previous run instead would slow down
-every settlement."""
+"""How often to check whether a queued run can start. Without polling, every settlement would have
+to check whether it ends a run, which would slow it down."""
 
 _UNKNOWN_ZONE_RETRY_MS: Final = 3_600_000
 """The delay before retrying a schedule whose time zone this machine does not know."""
@@ -91,6 +86,7 @@ _PERMANENT_ERRORS: Final = (
 """The errors that a retry of the same run would raise again."""
 
 _COLUMNS: Final = "id, scheduled_for, status, message_id, started_at, finished_at, error"
+"""The columns of a run. Several functions read the status by its index, 2."""
 _MESSAGE_IS_LIVE: Final = f"""
     EXISTS (SELECT 1 FROM mqlite_messages AS m
              WHERE m.message_id = r.message_id AND m.message_id <> ''
@@ -110,6 +106,8 @@ SELECT_NEXT: Final = Sql.no_lock("""
     SELECT id, next_run_at FROM mqlite_schedules
      WHERE paused = 0 AND next_run_at > 0 ORDER BY next_run_at LIMIT ?
 """)
+"""Selects the schedules that are due first. A `next_run_at` of 0 means that a schedule has no
+further run."""
 SET_NEXT_RUN: Final = Sql.write("UPDATE mqlite_schedules SET next_run_at = ? WHERE id = ?")
 SELECT_RUN: Final = Sql.no_lock(f"""
     SELECT {_COLUMNS} FROM mqlite_runs WHERE schedule_id = ? AND scheduled_for = ?
@@ -135,6 +133,7 @@ UPSERT_RUN: Final = Sql.write(
 SELECT_UNFINISHED: Final = Sql.no_lock(f"""
     SELECT 1 FROM mqlite_runs AS r WHERE schedule_id = ? AND status = 'running' AND {_MESSAGE_IS_LIVE} LIMIT 1
 """)
+"""Returns a row if the schedule has a run whose message is still unfinished."""
 SELECT_QUEUED: Final = Sql.no_lock("""
     SELECT scheduled_for FROM mqlite_runs WHERE schedule_id = ? AND status = 'queued'
      ORDER BY scheduled_for
@@ -153,6 +152,8 @@ COMPLETE: Final = Sql.write(f"""
        SET status = 'completed', finished_at = coalesce(nullif({_FINISHED_AT}, 0), ?)
      WHERE id IN (SELECT value FROM json_each(?)) AND NOT {_MESSAGE_IS_LIVE}
 """)
+"""Marks each given run as completed if its message has ended. Parameters: the time to record if the
+message's end time is unknown, and the ids of the runs."""
 SELECT_AHEAD_OF_CLOCK: Final = Sql.no_lock("""
     SELECT id FROM mqlite_schedules AS s WHERE next_run_at > 0 AND (?1 < updated_at OR ?1 < (
         SELECT started_at FROM mqlite_runs AS r
@@ -178,6 +179,8 @@ def run_due() -> Plan[None]:
         try:
             routes = yield from _routes(schedule)
             run_operation = _with_message_size(run(schedule.id, at, routes), schedule)
+            # An application's open transaction may hold a lock that this run needs. With `no_wait`
+            # the run then raises Unavailable, so that it does not hold up the other schedules.
             yield msgspec.structs.replace(run_operation, no_wait=True)
         except _PERMANENT_ERRORS as refusal:
             yield fail(schedule.id, at, str(refusal))
@@ -213,8 +216,8 @@ def _with_message_size(sending: Operation[Any], schedule: Schedule) -> Operation
 
 
 def _routes(schedule: Schedule) -> Plan[Routes | None]:
-    """Returns the routes of the message if its target is a topic with filters, and otherwise None.
-    The filters run here, outside any transaction."""
+    """Returns the subscriptions that the schedule's message matches if its target is a topic with
+    filters, and otherwise None. The filters run here, outside any transaction."""
     target: Queue | Topic | None = yield catalog.look_up(schedule.queue)
     if not isinstance(target, Topic) or not target.filtered:
         return None
@@ -225,7 +228,8 @@ def _routes(schedule: Schedule) -> Plan[Routes | None]:
 
 @operation(reads=True)
 def present() -> Steps[int]:
-    """Returns the store's current time."""
+    """Returns the store's current time. A plan needs this operation, because it cannot yield
+    `NOW`."""
     now: int = yield NOW
     return now
 
@@ -238,11 +242,13 @@ def next_due(blocked_ids: Collection[int] = ()) -> Steps[tuple[Schedule, int] | 
     key that they need.
     """
     now: int = yield NOW
+    # Read one more schedule than are blocked, so that the earliest unblocked one is among them.
     rows = yield Statement(SELECT_NEXT, (len(blocked_ids) + 1,))
     upcoming = [row for row in rows if row[0] not in blocked_ids]
     if upcoming and upcoming[0][1] <= now:
         id_, at = upcoming[0]
         return (yield from _schedule(id_)), at
+    # No regular run is due, so look for a queued run whose previous run has finished.
     for id_, at in (queued := (yield Statement(SELECT_ALL_QUEUED))):
         if id_ not in blocked_ids and not (yield Statement(SELECT_UNFINISHED, (id_,))):
             return (yield from _schedule(id_)), at
@@ -265,15 +271,21 @@ def run(schedule_id: str, at: int, routes: Routes | None = None) -> Steps[None]:
     if schedule is None:
         return
     now: int = yield NOW
-    grace = {"fire_once": MAX_MS, "skip": ON_TIME_MS, "within": schedule.misfire_grace_ms}
-    earliest = now - grace[schedule.misfire_policy]
+    allowed_lateness_ms = {
+        "fire_once": MAX_MS,
+        "skip": ON_TIME_MS,
+        "within": schedule.misfire_grace_ms,
+    }
+    earliest_allowed = now - allowed_lateness_ms[schedule.misfire_policy]
     if at != schedule.next_run_at_ms:  # a queued run, for which the schedule has already advanced
         yield from _start_run(schedule, at, now, routes)
-    elif at >= earliest:
+    elif at >= earliest_allowed:
         yield from _advance(schedule, now)
         yield from _start_run(schedule, at, now, routes)
     else:
-        yield from _advance(schedule, earliest - 1)
+        # The run is too late. Advance only to the first time that is not too late, because that
+        # time may already be due too.
+        yield from _advance(schedule, earliest_allowed - 1)
         yield from _record_run(
             schedule, at, now, "skipped", error="missed: it could not run in time"
         )
@@ -311,7 +323,8 @@ def _still_due(schedule_id: str, at: int) -> Steps[Schedule | None]:
 
 @operation()
 def run_extra(schedule_id: str, force: bool, routes: Routes | None = None) -> Steps[ScheduleRun]:
-    """Runs a schedule now, outside its regular times. Raises NotFound, and the errors of a send."""
+    """Runs a schedule now, in addition to its regular times, for `run_now`. Raises NotFound, and
+    the errors of a send."""
     schedule = yield from schedules.find(ScheduleRef(id=schedule_id))
     now: int = yield NOW
     at = yield from _unused_run_time(schedule, now)
@@ -353,7 +366,8 @@ def _start_run(
     if overlap is not None:
         return (yield from _record_run(schedule, at, now, *overlap))
     target: Queue | Topic | None = yield Resolve(schedule.queue)
-    # A producer that could predict the id could suppress the run by using that id first.
+    # The id is random. A producer that could predict it could send a message with that id first,
+    # and the run's message would then be dropped as a duplicate.
     message_id = str(uuid4())
     started = yield from _record_run(schedule, at, now, "running", message_id)
     fields: dict[str, Any] = msgspec.structs.asdict(schedule.message) | {"message_id": message_id}
@@ -364,6 +378,7 @@ def _start_run(
         ).start()
     elif schedule.job is not None:
         job = schedules.job_of(schedule.job, schedule.queue, OutMessage(**fields))
+        # The message was checked when the schedule was stored, so no size limit applies here.
         yield from job_enqueueing.enqueue([job], MAX_INT64).start()
     else:
         yield from send.send(schedule.queue, [OutMessage(**fields)], max_bytes=None).start()
@@ -371,8 +386,9 @@ def _start_run(
 
 
 def _check_overlap(schedule: Schedule, at: int) -> Steps[tuple[RunStatus, str, str] | None]:
-    """Applies the overlap policy. Returns None if the run may start, and otherwise its status, an
-    empty message id and the reason."""
+    """Applies the overlap policy. Returns None if the run may start. Otherwise it returns the last
+    three arguments for `_record_run`: the status, an empty message id, and the reason for skipping,
+    if any."""
     if schedule.overlap_policy == "allow":
         return None
     id_ = schedules.row_id(schedule)
@@ -445,6 +461,7 @@ def tidy(retained_ms: int) -> Plan[None]:
     completes the runs whose messages have ended, and deletes runs that finished more than
     `retained_ms` ago."""
     yield come_back()
+    # The cursor is the schedule id and the scheduled time of the last run that was checked.
     after: tuple[int, int] | None = (0, 0)
     while after is not None:
         after = yield complete_after(*after)
@@ -454,8 +471,9 @@ def tidy(retained_ms: int) -> Plan[None]:
 
 @operation()
 def come_back() -> Steps[None]:
-    """Recomputes the next run times from now, if the clock was set back by more than a minute. A
-    time that already has a run is not run again."""
+    """Corrects the schedules' next run times if the clock was set back by more than a minute. Those
+    times were computed from the later clock, and may now be too far ahead, so this computes them
+    again from the current time. A time that already has a run is not run again."""
     now: int = yield NOW
     for (id_,) in (yield Statement(SELECT_AHEAD_OF_CLOCK, (now + MINUTE_MS,))):
         schedule = yield from _schedule(id_)
@@ -472,8 +490,8 @@ def come_back() -> Steps[None]:
 def complete_after(
     schedule_id: int, scheduled_for: int, limit: int = CHUNK
 ) -> Steps[tuple[int, int] | None]:
-    """Checks a chunk of running runs for completion. Returns the cursor for the next chunk, or None
-    at the end."""
+    """Completes the runs whose messages have ended, among the next `limit` running runs after the
+    cursor (`schedule_id`, `scheduled_for`). Returns the next cursor, or None at the end."""
     rows = yield Statement(SELECT_RUNNING, (schedule_id, scheduled_for, limit))
     if rows:
         yield from _complete([row[0] for row in rows])
@@ -484,6 +502,8 @@ def complete_after(
 def forget(retained_ms: int, limit: int = CHUNK) -> Steps[int]:
     """Deletes a chunk of old runs, and returns how many."""
     now: int = yield NOW
+    # While the store tries this operation without the database's write lock, check first, so that
+    # the lock is taken only if there is something to delete.
     if (yield UNLOCKED) and not (yield Statement(ANY_OLD, (now - retained_ms,))):
         return 0
     return len((yield Statement(DELETE_OLD, (now - retained_ms, limit))))
