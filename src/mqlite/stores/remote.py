@@ -65,6 +65,7 @@ class RemoteStore(Store):
     """A store on a database server: a few threads run the operations, and callers wait for them."""
 
     merges = True
+    """This store batches similar operations: see `Operation.merge`."""
     _thread_pool: OperationPool
 
     def __init__(
@@ -79,7 +80,8 @@ class RemoteStore(Store):
         self.names = names
         self._publish_lock = new_lock()
         self._threads_deferred = False
-        """Whether the background threads have yet to start, because this was a master process."""
+        """Whether the background threads have yet to start, because the store was opened in a
+        master process."""
         self._tasks = TasksByLoop(lambda ticket: self._pool_for(ticket).drop(ticket), timeout_error)
         self._maintenance = self._maintained_by(())
 
@@ -90,7 +92,8 @@ class RemoteStore(Store):
     def admit(self) -> None:
         super().admit()
         if self._threads_deferred and not forks.in_master():
-            # A server that does not fork turns the process that loaded the app into its worker.
+            # This process is no longer a master, so it may start the threads. That happens if the
+            # web server does not fork, and makes the process that loaded the app its worker.
             run_uninterrupted(self._start_deferred_threads)
 
     def run(
@@ -130,7 +133,7 @@ class RemoteStore(Store):
             ticket = AsyncTicket(operation, monotonic() + timeout, abandoned)
             self._pool_for(ticket).join(ticket)
             result: T | Contended = await self._tasks.wait(ticket)
-        # The pool delivers Contended as a result: see `Store.submit`.
+        # The thread pool delivers Contended as the ticket's result, not as its exception.
         if isinstance(result, Contended):
             raise result
         return result
@@ -165,7 +168,7 @@ class RemoteStore(Store):
         return transaction
 
     def publish_effects(self, effects: Sequence[Effect]) -> None:
-        """Publish committed effects in this process."""
+        """Publishes committed effects in this process."""
         if effects:
             with self._publish_lock:  # several threads commit
                 try:
@@ -177,12 +180,13 @@ class RemoteStore(Store):
 
     @abstractmethod
     def _begin(self) -> BackendTransaction:
-        """Open a transaction on the server."""
+        """Opens a transaction on the server."""
 
     def maintain_with(self, passes: Sequence[Pass]) -> None:
         self._maintenance = self._maintained_by(passes)
         if self._background and forks.in_master():
             self._threads_deferred = True
+            # No thread runs the maintenance, so callers run it while they wait for messages.
             self.waiters.poll = self.catch_up
         elif self._background:
             self._start_threads()
@@ -202,6 +206,7 @@ class RemoteStore(Store):
     def catch_up(self) -> None:
         self.admit()
         if self._threads_deferred:
+            # No thread has kept the cached deadlines current, so do not trust them.
             self.deadlines.invalidate(self.clock.now())
             self._maintenance.run_due()
 
@@ -225,8 +230,8 @@ def with_retries(
     `retried` is called before each retry.
 
     If one attempt may have committed and the later ones fail, this raises Unacknowledged, because
-    their error would wrongly imply that nothing was written. The exception is a refusal by the
-    operation itself, such as NotFound, which is raised unchanged.
+    their error would wrongly imply that nothing was written. Only a refusal by the operation
+    itself, such as NotFound, is raised unchanged.
     """
     unacknowledged: Unacknowledged | None = None
     while True:

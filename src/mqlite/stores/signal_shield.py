@@ -32,7 +32,7 @@ _CANCEL_AFTER_S: Final = 0.1
 
 
 class ShieldedTransaction(HeldTransaction):
-    """A caller's open transaction, whose calls run in order on a thread of its own. A signal
+    """An application's transaction, whose calls run in order on a thread of its own. A signal
     handler can interrupt only the wait for a call.
 
     `give_back` releases the transaction: its thread rolls back whatever is uncommitted, and ends.
@@ -44,14 +44,18 @@ class ShieldedTransaction(HeldTransaction):
         self.store = store
         self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         """The calls for the transaction's thread. None ends that thread."""
+        # `_begun`: the server's transaction was opened, so `_transaction` is set.
+        # `_released`: `give_back` was called.
+        # `_interrupted`: a signal handler has raised during the wait for a call.
         self._begun = self._released = self._interrupted = False
         self._thread_ended = InterruptibleEvent()
         ender = self._end_when_closed()
-        next(ender)
+        next(ender)  # runs it up to its `yield`, so that `close` will run its `finally` block
         self.give_back = ender.close
 
     def begin(self, begin: Callable[[], BackendTransaction]) -> None:
-        """Opens the transaction for the calling context. Raises the errors of `begin`."""
+        """Starts the transaction's thread, and calls the function `begin` there to open the
+        server's transaction. Raises the errors of that function."""
 
         def open_transaction() -> None:
             self._transaction, self._begun = begin(), True
@@ -76,7 +80,8 @@ class ShieldedTransaction(HeldTransaction):
         return self._call(partial(self._transaction.execute, sql, parameters))
 
     def executemany(self, sql: str, rows: Iterable[Parameters]) -> Any:
-        # The rows may come from something that belongs to the caller's thread, such as a cursor.
+        # Read the rows into a list here, because their source, such as a cursor, may work only on
+        # the calling thread.
         return self._call(partial(self._transaction.executemany, sql, list(rows)))
 
     def commit(self) -> None:
@@ -117,8 +122,8 @@ class ShieldedTransaction(HeldTransaction):
                 _thread.start_new_thread(detach, (self._cancel_until_ended,))
 
     def _serve(self) -> None:
-        """The transaction's thread: runs the calls, and then rolls back unless one has
-        committed."""
+        """The transaction's thread: runs the calls until `give_back`, and then rolls back whatever
+        is uncommitted."""
         try:
             for call in iter(self._calls.get, None):
                 call()

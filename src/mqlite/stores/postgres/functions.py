@@ -53,6 +53,8 @@ _COLUMN_EXPRESSIONS: Final = {
     "payload_id": "payload",
     "properties": "CASE WHEN payload IS NULL THEN described ELSE '' END",
     "body": "CASE WHEN payload IS NULL THEN body ELSE '' END",
+    # `line` is the message's FIFO group. `head` is 0 while an earlier message of that group keeps
+    # this one from being claimed, and 1 otherwise.
     "line": "place",
     "head": "first",
     "job_id": "''",
@@ -62,23 +64,23 @@ _COLUMN_EXPRESSIONS: Final = {
         for name in ("message_id", "correlation_id", "reply_to", "content_type", "subject")
     },
 }
-"""The expressions for columns that are not simply the argument of the same name. They use the
-variables of `_SEND`. A NULL argument, which a trigger may pass from a nullable column, counts as
-omitted."""
+"""The value of each column of the new message, unless that is simply the argument of the same name.
+The expressions use the variables that are listed below `_SEND`. A trigger may pass NULL from a
+nullable column, so a NULL argument counts as omitted."""
 
 
-def _inline_parameters(sql: Sql, *values: str) -> str:
+def _inline_parameters(sql: Sql, *expressions: str) -> str:
     """Returns the statement with these expressions in place of its parameters."""
-    text = statements.text(sql)
-    return re.sub(r"\$(\d+)(::text\[\])?", lambda match: values[int(match[1]) - 1], text)
+    translated = statements.text(sql)
+    return re.sub(r"\$(\d+)(::text\[\])?", lambda match: expressions[int(match[1]) - 1], translated)
 
 
-def _lock(kind: LockKind, text: str) -> str:
-    """Returns PL/pgSQL that locks a key in the target queue, as an application's transaction does.
-    `text` is the SQL expression for the key."""
-    name = f"target.id || E'\\n' || {text}"
-    # These are the three lists of `locks.KeyLocks`. An application takes no engine lock, so the
-    # second list is empty.
+def _lock(kind: LockKind, key_expression: str) -> str:
+    """Returns PL/pgSQL that locks a key of the target queue: a FIFO group or a dedup id. It takes
+    the same locks as a send from Python in an application's transaction."""
+    name = f"target.id || E'\\n' || {key_expression}"
+    # These are the three fields of `locks.KeyLocks`: the locks shared with version 0.2, the locks
+    # that only mqlite's own transactions take (so none here), and the row locks.
     lock_parameters = (
         f"ARRAY[{name}]",
         "ARRAY[]::text[]",
@@ -88,6 +90,7 @@ def _lock(kind: LockKind, text: str) -> str:
         _inline_parameters(Sql.no_lock(sql), *lock_parameters).strip()
         for sql in (locks.LOCK_ROWS, locks.LOCK_ADVISORY)
     )
+    # PL/pgSQL requires PERFORM in place of a SELECT whose result is not used.
     return f"{rows}; {advisory.replace('SELECT', 'PERFORM', 1)}"
 
 
@@ -213,13 +216,19 @@ subscription if `queue` is a topic, checks for a duplicate, inserts the message,
 receivers. Its variables:
 
 - `target`: the queue's row.
-- `due`: the argument `at` in epoch milliseconds, or 0. `visible`: when it can first be claimed.
-- `life`: the time to live in milliseconds, or 0.
+- `due`: the argument `at` in epoch milliseconds, or 0 if the message is not scheduled.
+- `visible`: the time at which the message can first be claimed.
+- `life`: the time to live in milliseconds, or 0 if the message does not expire.
 - `described`: the properties as JSON text.
 - `identity`: the key for duplicate detection. `known`: an earlier message with that key.
-- `place`: the FIFO group, or NULL. `first`: 1 unless that group has earlier messages.
+- `place`: the FIFO group, or NULL for none. A `strict_fifo` queue is the single group ''.
+- `first`: 0 if that group has earlier messages, and 1 otherwise.
 - `payload`: the id of the separate row for a large body, or NULL.
 - `number`: the new message's sequence number, which is returned.
+
+If `first` is 0, the earlier messages may be gone by the time this transaction commits. So the
+function records a *follow-up*, a task that is due at once (time 0), and that checks the group again
+after the commit. The notification then announces that follow-up instead of the queue.
 """
 _SEND_TEXT: Final = f"""
     SELECT mqlite_send(queue, convert_to(body, 'UTF8'), {", ".join(_OPTIONS)})
@@ -232,9 +241,11 @@ _SELECT_SOURCES: Final = """
 """
 
 
-def _source_for_schema(schema: str, text: str) -> str:
+def _source_for_schema(schema: str, template: str) -> str:
+    """Returns a function's body with the schema's name before each table, and with the schema's
+    notification channel in place of the word CHANNEL."""
     # Insert the channel last: it begins with mqlite_, and would be qualified like a table.
-    return qualified(schema, text).replace("CHANNEL", common_channel(schema))
+    return qualified(schema, template).replace("CHANNEL", common_channel(schema))
 
 
 def installed(connection: Connection, schema: str) -> bool:
@@ -243,15 +254,15 @@ def installed(connection: Connection, schema: str) -> bool:
         source for (source,) in connection.execute(_SELECT_SOURCES, (schema,)).fetchall()
     }
     return installed_sources == {
-        _source_for_schema(schema, text) for _, text in _OVERLOADS.values()
+        _source_for_schema(schema, template) for _, template in _OVERLOADS.values()
     }
 
 
 def install(connection: Connection, schema: str) -> None:
     """Creates or replaces the functions."""
     options = ", ".join(f"{name} {kind}" for name, kind in _OPTIONS.items())
-    for kind, (language, text) in _OVERLOADS.items():
+    for kind, (language, template) in _OVERLOADS.items():
         connection.execute(
             f'CREATE OR REPLACE FUNCTION "{schema}".mqlite_send(queue text, body {kind}, {options})'
-            f" RETURNS bigint LANGUAGE {language} AS $mqlite${_source_for_schema(schema, text)}$mqlite$"
+            f" RETURNS bigint LANGUAGE {language} AS $mqlite${_source_for_schema(schema, template)}$mqlite$"
         )

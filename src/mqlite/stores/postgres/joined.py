@@ -2,9 +2,6 @@
 
 Each operation runs in a savepoint, so that a failure leaves the transaction usable. Receivers are
 woken by a notification, which the server sends on commit and discards on rollback.
-
-A *follow-up* is work that such a transaction only records, because doing it would lock rows that
-other writers need. A worker does it after the commit.
 """
 
 from __future__ import annotations
@@ -67,7 +64,7 @@ _SET_ENCODING: Final = "SELECT FROM set_config('client_encoding', $1, true)"
 
 
 class Tables(NamedTuple):
-    """Identifies one queue's tables, to check that a connection leads to the right database.
+    """Identifies one set of mqlite's tables, to check that a connection leads to the right ones.
 
     `table` is the OID of the messages table, and `made_at` is the time of the first migration.
     """
@@ -78,13 +75,13 @@ class Tables(NamedTuple):
 
 
 def find_tables(connection: Connection, schema: str) -> Tables:
-    """Returns the identity of the queue's tables in this schema."""
+    """Returns the identity of mqlite's tables in this schema."""
     [(_, _, _, _, *identity)] = connection.execute(qualified(schema, SELECT_TABLES)).fetchall()
     return Tables(*identity)
 
 
 class JoinedRunner(PostgresRunner):
-    """A runner inside a transaction that the caller begins and ends."""
+    """A runner inside a transaction that the application begins and ends."""
 
     @property
     def in_transaction(self) -> bool:
@@ -92,7 +89,8 @@ class JoinedRunner(PostgresRunner):
 
 
 class PostgresJoined:
-    """A `JoinedTransaction`. For an async connection it runs within `run_awaiting`."""
+    """A `JoinedTransaction` on PostgreSQL. Its methods are synchronous. For an async connection,
+    `AsyncPostgresJoined` calls them through `run_awaiting`, which awaits their I/O."""
 
     def __init__(
         self,
@@ -103,8 +101,12 @@ class PostgresJoined:
         admit: Callable[[], None] = lambda: None,
         on_follow_up: Callable[[], None] = lambda: None,
     ) -> None:
-        """If `tables` is given, the connection must lead to those tables. `admit` is called
-        before every operation, and raises if the queue accepts no work."""
+        """If `tables` is given, the connection must lead to those tables. `admit` is called before
+        every operation, and raises if the store accepts no work.
+
+        `on_follow_up` is called when an operation has recorded a *follow-up*: work that is left
+        until after the commit, because doing it now would lock rows that other writers need.
+        """
         self._connection = connection
         self._clock = clock
         self._schema = schema
@@ -114,12 +116,13 @@ class PostgresJoined:
 
     @cached_property
     def caller(self) -> PostgresCaller:
-        """The adapted connection. Raises InvalidArgument if it cannot be joined."""
+        """The application's connection, behind an interface that is the same for all drivers.
+        Raises InvalidArgument if the connection cannot be joined."""
         return adapt_connection(self._connection)
 
     def run(self, operation: Operation[T], *, is_retry: bool = False) -> T:
-        """Runs the operation in a savepoint. It is retried once if another transaction has just
-        inserted the same key."""
+        """Runs the operation in a savepoint. If it violates a unique index because another
+        transaction has just inserted the same value, it is retried once."""
         self._admit()
         self.caller.check()
         caller: Any = self.caller  # stands in for a connection: the runner needs only `cursor`
@@ -134,7 +137,9 @@ class PostgresJoined:
         )
         try:
             runner.execute("SAVEPOINT joined_by_mqlite")
-            if client_encoding != "UTF8":  # a rollback to the savepoint also restores the encoding
+            # The operation runs in UTF-8. The application's encoding is restored below, or after an
+            # error by the rollback to the savepoint.
+            if client_encoding != "UTF8":
                 runner.execute(_SET_ENCODING, ("UTF8",))
             self._check_tables(runner, writes=not operation.reads)
             result = runner.run(operation)
@@ -150,8 +155,8 @@ class PostgresJoined:
         return result
 
     def _check_tables(self, runner: PostgresRunner, *, writes: bool) -> None:
-        """Raises unless the connection's settings and schema suit this queue. For a write, it first
-        takes the lock that keeps queues from being deleted."""
+        """Raises unless mqlite can work with the connection's settings and with the tables that it
+        leads to. For a write, this first takes the lock that keeps queues from being deleted."""
         if writes:
             runner.execute(fence.SHARED_IN_ANY_SCHEMA)
         [(other_isolation, unsupported, applied_migrations, unfinished, *identity)] = (
@@ -177,9 +182,12 @@ class PostgresJoined:
             )
 
     def _notify(self, runner: PostgresRunner) -> None:
-        """Queues a notification for the operation's effects. `notifications/channels.py` describes
-        its *words*. A two-phase transaction sends none, because PREPARE TRANSACTION fails after
-        NOTIFY."""
+        """Has the server announce the operation's effects when the transaction commits.
+
+        A notification is a list of *words*: "7" wakes one receiver of queue 7, and "-7" wakes all
+        waiters on the id 7. A two-phase transaction sends no notification, because PREPARE
+        TRANSACTION fails after NOTIFY.
+        """
         effects = runner.take_effects()
         words = set()
         if has_follow_ups(effects):
@@ -196,7 +204,7 @@ class PostgresJoined:
             runner.execute(NOTIFY, notifications(common_channel(self._schema), words))
 
     def _reraise(self, error: BaseException) -> NoReturn:
-        """Raises the error, translated for the owner of a joined transaction."""
+        """Raises the error, translated for the application that owns the transaction."""
         if isinstance(error, errors.UndefinedTable | errors.InvalidSchemaName):
             raise SchemaMismatch(
                 f"the schema {self._schema!r} of this database holds no queue; give mqlite.outbox"
@@ -229,8 +237,9 @@ class AsyncPostgresJoined(AsyncJoinedTransaction):
 def _undo(runner: PostgresRunner) -> None:
     """Rolls back to the operation's savepoint.
 
-    After an interrupt that savepoint may not exist, and naming a missing one would abort the
-    caller's transaction. So a second savepoint guards the attempt.
+    If a signal handler has raised, that savepoint may not have been created yet, or may already be
+    released. A rollback to a missing savepoint would abort the application's whole transaction. So
+    this first sets a second savepoint, and returns to that one if the rollback fails.
     """
     with suppress(psycopg.Error):
         runner.execute("SAVEPOINT undone_by_mqlite")
@@ -251,7 +260,8 @@ def join(
     admit: Callable[[], None] = lambda: None,
     on_follow_up: Callable[[], None] = lambda: None,
 ) -> PostgresJoined | AsyncPostgresJoined:
-    """Joins the caller's transaction in a queue's database. Raises InvalidArgument."""
+    """Joins the application's transaction on `connection`. `PostgresJoined` describes the other
+    parameters. Raises InvalidArgument."""
     check_schema(schema)
     joined = PostgresJoined(connection, clock, schema, tables, admit, on_follow_up)
     if is_async(connection):

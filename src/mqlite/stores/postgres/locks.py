@@ -1,16 +1,16 @@
-"""The locks on keys: FIFO groups, dedup ids, unique keys, stored values and limits.
+"""The locks on *keys*: FIFO groups, dedup ids, unique keys, stored values and limits.
 
 A lock lasts until its transaction ends, which can take long if the transaction is an application's.
-So there are two kinds:
+Such a transaction must not block unrelated keys, so there are two kinds of lock:
 
 - A *row lock* is a row of `mqlite_locks`. It covers exactly one key, and needs no shared memory
   however many there are. Only operations that write under that key take it.
 - An *engine lock* is one of 1,024 advisory locks, to which all keys are hashed. Only mqlite's own
   short transactions take these: claims, settlements and maintenance.
 
-Version 0.2 hashes all keys to another 1,024 advisory locks, and may run concurrently during an
-upgrade. We also take its lock for a key, in shared mode. That excludes its processes, and makes
-none of our own transactions wait for another.
+Version 0.2 of mqlite may still be running during an upgrade. It hashes all keys to another 1,024
+advisory locks, and takes those exclusively. We take the same locks in shared mode, which excludes
+the old version's processes without making our own transactions wait for each other.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from mqlite.engine.steps import Row
 from mqlite.errors import Unavailable
 
 _LOCK_NAMESPACE: Final = "'mqlite_messages'::regclass::oid::int4"
-"""The first key of every advisory lock. It is the OID of a table, so that each schema has its own
-locks."""
+"""The first of the two integers that identify an advisory lock. It is the OID of a table, so that
+each schema has its own locks."""
 _BUCKETS: Final = 1024
-"""The second key is a *bucket*. The first 1,024 are those of version 0.2, and the next are the
-engine locks."""
+"""The second integer is a *bucket*, computed from the key's hash. The first 1,024 buckets are the
+locks of version 0.2, and the next 1,024 are the engine locks."""
 
 
 def _bucket(name: str) -> str:
@@ -37,7 +37,8 @@ def _bucket(name: str) -> str:
 
 
 def try_engine_lock(name: str) -> str:
-    """Returns an SQL condition that tries to take the engine lock for the expression `name`."""
+    """Returns an SQL condition that tries to take a key's engine lock, and its lock of version 0.2.
+    `name` is the SQL expression for the key."""
     return f"""(pg_try_advisory_xact_lock_shared({_LOCK_NAMESPACE}, {_bucket(name)})
         AND pg_try_advisory_xact_lock({_LOCK_NAMESPACE}, {_BUCKETS} + {_bucket(name)}))"""
 
@@ -50,13 +51,13 @@ LOCK_ADVISORY: Final = f"""
             SELECT {_BUCKETS} + {_bucket("name")} FROM unnest($2::text[]) AS name
              ORDER BY bucket) AS buckets
 """
-"""Takes the locks of version 0.2 for the names in `$1`, and the engine locks for those in `$2`."""
+"""Takes the locks of version 0.2 for the keys in `$1`, and the engine locks for those in `$2`."""
 LOCK_ROWS: Final = """
     INSERT INTO mqlite_locks (hash)
     SELECT DISTINCT hashtextextended(name, 0) FROM unnest($3::text[]) AS name ORDER BY 1
         ON CONFLICT (hash) DO UPDATE SET hash = excluded.hash WHERE false
 """
-"""Takes the row locks for the names in `$3`. `WHERE false` locks an existing row without rewriting
+"""Takes the row locks for the keys in `$3`. `WHERE false` locks an existing row without rewriting
 it."""
 LOCK_BOTH: Final = f"""
     WITH locked AS ({LOCK_ROWS} RETURNING 1) {LOCK_ADVISORY} WHERE (SELECT count(*) FROM locked) >= 0
@@ -64,12 +65,13 @@ LOCK_BOTH: Final = f"""
 """Takes the locks of `LOCK_ROWS` and `LOCK_ADVISORY`. The WHERE clause forces the row locks to come
 first, because a transaction must not wait for them while it holds an engine lock."""
 TRY_ENGINE: Final = f"SELECT 1 FROM unnest($1::text[]) AS name WHERE NOT {try_engine_lock('name')}"
-"""Tries to take the engine locks. Returns no row if it got all of them."""
+"""Tries to take the engine locks for the keys in `$1`. Returns no row if it got all of them."""
 SET_TIMEOUT: Final = "SELECT set_config('lock_timeout', $1, true)"
 
 
 class KeyLocks(NamedTuple):
-    """A set of locks: the key names for each kind of lock."""
+    """A set of locks. The fields hold the keys that need a lock of version 0.2, an engine lock and
+    a row lock. In that order, they are the parameters `$1` to `$3` of the statements above."""
 
     previous_version: frozenset[str] = frozenset()
     engine: frozenset[str] = frozenset()
@@ -77,14 +79,17 @@ class KeyLocks(NamedTuple):
 
     @classmethod
     def of(cls, kind: LockKind, names: Iterable[str], *, in_caller: bool) -> KeyLocks:
-        """Returns the locks for these keys. `statements.LockKind` in the engine explains each
-        `kind`, and `in_caller` means that the transaction is an application's."""
+        """Returns the locks that the keys in `names` need. `in_caller` means that the transaction
+        is an application's."""
         keys: frozenset[str] = frozenset(names)
+        # Only mqlite's own transactions lock these two kinds, so they need no row lock.
         if kind in ("engine", "named"):
             return cls(previous_version=keys, engine=keys)
         rows = frozenset(row_name(kind, name) for name in keys)
         if kind == "unique":  # the unique index already excludes version 0.2
             return cls(rows=rows)
+        # A send to a FIFO group must also keep the engine from changing which message is first in
+        # that group. An application must not hold an engine lock, so its send goes without one.
         engine = keys if kind == "group_send" and not in_caller else frozenset()
         return cls(previous_version=keys, engine=engine, rows=rows)
 
@@ -97,16 +102,16 @@ class KeyLocks(NamedTuple):
     def statement(self) -> tuple[str, Sequence[Any]]:
         """Returns the SQL and parameters that take these locks, in an order common to all
         transactions."""
-        names = [[*each] for each in self]
-        return (LOCK_BOTH, names) if self.rows else (LOCK_ADVISORY, names[:2])
+        key_lists = [[*each] for each in self]
+        return (LOCK_BOTH, key_lists) if self.rows else (LOCK_ADVISORY, key_lists[:2])
 
 
 NO_LOCKS: Final = KeyLocks()
 
 
 class LockedLate(Exception):
-    """The operation holds locks and needs another one that is taken. Waiting could deadlock, so it
-    must restart and take all of `locks` first."""
+    """The operation holds locks, and needs one that another transaction holds. Waiting could
+    deadlock, so the operation must restart, and take all of `locks` at its beginning."""
 
     def __init__(self, locks: KeyLocks) -> None:
         super().__init__()
@@ -132,6 +137,7 @@ class KeyLocker:
         self.timeout_ms = wait_ms
         """The transaction's current `lock_timeout`."""
         self._wait_ms = wait_ms
+        """The lock timeout that the transaction starts with, and uses when it waits for a key."""
         self._held = locks
         self._in_caller = in_caller
         self._no_wait = no_wait
@@ -142,9 +148,11 @@ class KeyLocker:
             self._take(self._held)
 
     def lock(self, key: LockKey, rows: Sequence[Sequence[Any]]) -> None:
-        """Locks the keys in a statement's parameters until the transaction ends.
+        """Locks the keys in a statement's parameters until the transaction ends. `rows` has the
+        parameters of each execution, and `key` says which of them form a key.
 
-        An operation that already holds engine locks does not wait, and raises LockedLate instead.
+        An operation that already holds engine locks must not wait for more locks. If one of them is
+        not free, this raises LockedLate.
         """
         names = (name for row in rows for name in key.names(row))
         missing = KeyLocks.of(key.kind, names, in_caller=self._in_caller).minus(self._held)
@@ -177,7 +185,7 @@ class KeyLocker:
         if not wanted.rows:
             return not self._execute(TRY_ENGINE, ([*wanted.engine],))
         timeout_ms = self.timeout_ms
-        self.set_timeout(1)  # an INSERT has no NOWAIT
+        self.set_timeout(1)  # an INSERT has no NOWAIT option, so wait for only 1 ms
         try:
             self._execute(*wanted.statement())
         except LockNotAvailable:
@@ -192,6 +200,6 @@ def open_transaction_error(what: str) -> Unavailable:
 
 
 def row_name(kind: LockKind, name: str) -> str:
-    """Prefixes the kind, so that a FIFO group and a dedup id with the same text get different
-    locks."""
+    """Returns the text that is hashed for a key's row lock. It starts with the kind, so that a FIFO
+    group and a dedup id that are spelled alike get different locks."""
     return f"{kind} {name}"

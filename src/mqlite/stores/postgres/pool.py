@@ -32,7 +32,8 @@ class ConnectionPool:
 
     A signal handler can raise between any two Python instructions (an *interrupt*), but not inside
     a C call. So permits and connections are moved into a local list with `list.extend(map(...))`,
-    which is a single C call, and the cleanup code checks that list.
+    which is a single C call, and the cleanup code checks that list. With a plain `x = take()`, an
+    interrupt before the assignment would lose what was taken.
     """
 
     def __init__(self, connect: Callable[[float], Connection], size: int) -> None:
@@ -47,6 +48,7 @@ class ConnectionPool:
         self._idle: deque[tuple[float, Connection]] = deque()
         """The idle connections, oldest first, each with the monotonic time of its last use."""
         self._permits: queue.SimpleQueue[None] = queue.SimpleQueue()
+        """The free permits. Each is represented by None."""
         for _ in range(size):
             self._permits.put(None)
 
@@ -64,12 +66,12 @@ class ConnectionPool:
         and the driver's OperationalError."""
         deadline = monotonic() + timeout
         held_entries: list[tuple[float, Connection]] = []
-        permit: list[None] = []
+        held_permits: list[None] = []
         try:
-            self._acquire_permit(permit, timeout)
+            self._acquire_permit(held_permits, timeout)
             return self._take_connection(held_entries, deadline)
         except BaseException:
-            if permit:
+            if held_permits:
                 self._permits.put(None)
             raise
 
@@ -78,10 +80,12 @@ class ConnectionPool:
         is closed, which ends its transaction. Raises the same errors as `getconn`."""
         deadline = monotonic() + timeout
         held_entries: list[tuple[float, Connection]] = []
-        permit: list[None] = []
+        held_permits: list[None] = []
+        # `put_back` stays None unless the connection is known to be reusable. Otherwise the
+        # `finally` block closes the connection with `pgconn.finish`.
         put_back = None
         try:
-            self._acquire_permit(permit, timeout)
+            self._acquire_permit(held_permits, timeout)
             connection = self._take_connection(held_entries, deadline)
             try:
                 result = work(connection)
@@ -100,18 +104,20 @@ class ConnectionPool:
                 elif held_entries:
                     held_entries[-1][1].pgconn.finish()
             finally:
-                if permit:
+                if held_permits:
                     self._permits.put(None)
 
-    def _acquire_permit(self, permit: list[None], timeout: float) -> None:
-        """Moves a permit into the list `permit`. Raises Unavailable if none is free within
+    def _acquire_permit(self, held_permits: list[None], timeout: float) -> None:
+        """Moves a permit into `held_permits`. Raises Unavailable if none is free within
         `timeout`."""
         try:
-            return permit.extend(map(self._permits.get, (False,)))
+            # This is `get(block=False)`. Only if it fails does the call count as a wait.
+            return held_permits.extend(map(self._permits.get, (False,)))
         except queue.Empty:
             started = monotonic()
         try:
-            permit.extend(map(self._permits.get, (True,), (max(0.0, timeout),)))
+            # This is `get(block=True, timeout=timeout)`.
+            held_permits.extend(map(self._permits.get, (True,), (max(0.0, timeout),)))
         except queue.Empty:
             raise Unavailable(
                 "timed out waiting for a free connection to the database",
@@ -126,7 +132,8 @@ class ConnectionPool:
     def _take_connection(
         self, held_entries: list[tuple[float, Connection]], deadline: float
     ) -> Connection:
-        """Returns an idle or new connection. It is also appended to `held_entries`, for cleanup
+        """Returns the most recently used idle connection, or a new one. The connection is also
+        appended to `held_entries`, as an entry like those of `_idle`, so that it can be closed
         after an interrupt."""
         while self._idle:
             try:
@@ -136,7 +143,7 @@ class ConnectionPool:
             if _is_alive(held_entries[-1][1]):
                 return held_entries[-1][1]
         connection = self._connect(deadline - monotonic())
-        held_entries.append((0, connection))
+        held_entries.append((0, connection))  # the time of the last use is not needed here
         # Without a handler, psycopg would accumulate the notifications that a pooler passes on.
         connection.add_notify_handler(_ignore)
         return connection
@@ -148,8 +155,8 @@ class ConnectionPool:
         if the connection is unusable.
         """
         now = monotonic()
-        # If one connection has stopped responding, the idle ones probably have too. Close them all,
-        # since each would take just as long to fail.
+        # If this connection has stopped responding (`went_silent`), the idle ones probably have
+        # too. Close them all, since each would take just as long to fail.
         cutoff = now if getattr(connection, "went_silent", False) else now - _IDLE_S
         with suppress(IndexError):
             while self._idle and self._idle[0][0] < cutoff:
@@ -165,6 +172,7 @@ class ConnectionPool:
     def putconn(self, connection: Connection) -> None:
         """Returns the connection to the pool, rolling back any open transaction."""
         try:
+            # Put the connection back, or close it if it is unusable.
             (self._prepare_reuse(connection) or connection.close)()
         finally:
             self._permits.put(None)

@@ -1,8 +1,11 @@
 """Drives an operation's steps over one connection to PostgreSQL.
 
-"Names" are the cached queues and topics. They are valid for one version of the *catalogue*, a
-counter that every change to them increments. The *fence* (`fence.py`) is a table lock that writers
-share. An operation that runs *alone*, such as deleting a queue, takes it exclusively.
+Queues and topics are cached by name, so identifiers here call that cache `names`. The table
+`mqlite_catalogue` holds a counter, the *catalogue version*, which every change to a queue or topic
+increments. A cache is valid for only one such version.
+
+The *fence* is a lock on that table. Every writer takes it in shared mode. An operation that must
+run *alone*, such as deleting a queue, takes it exclusively.
 """
 
 from __future__ import annotations
@@ -63,8 +66,8 @@ CHECK_VERSION: Final = (
     f"{SELECT_VERSION} WHERE version = $1 AND {fence.SHARED_CONDITION}"
     f" AND {settings.READ_COMMITTED}"
 )
-"""Takes the shared fence, and returns a row if the catalogue's version is `$1`. It needs READ
-COMMITTED: a higher level would read the version from before the wait for the fence."""
+"""Takes the shared fence, and returns a row if the catalogue version is `$1`. It also returns no
+row above READ COMMITTED, where it would read the version from before its wait for the fence."""
 NEXT_VERSION: Final = "UPDATE mqlite_catalogue SET version = version + 1 RETURNING version"
 SET_TIMEOUT_AND_PLANNER: Final = f"{SET_TIMEOUT}, " + ", ".join(
     f"set_config('{setting}', '0', true)"
@@ -76,15 +79,17 @@ SET_TIMEOUT_AND_PLANNER: Final = f"{SET_TIMEOUT}, " + ", ".join(
         "max_parallel_workers_per_gather",
     )
 )
-"""Sets the lock timeout to `$1`, and forces index scans for statements on jobs. Otherwise a plan
-for a small table would be kept while one request adds thousands of rows. JIT and parallel workers
-never pay off here."""
+"""Sets the lock timeout to `$1`, and forces index scans for statements on jobs. Otherwise the
+server would keep a full scan that it planned for a small table, even while one request adds
+thousands of rows. JIT and parallel workers never pay off here, so they are turned off too."""
 _UNORDERED_LOCK_MS: Final = 150
-"""The timeout for a lock that may deadlock. It ends long before the server's deadlock check."""
+"""The timeout for a lock that may deadlock. It is much shorter than the time after which the server
+checks for deadlocks, so the operation is retried sooner."""
 
 
 class Outdated(Exception):
-    """The operation relied on cached names that have since changed. Nothing was written."""
+    """The operation must restart, usually because it relied on cached queues or topics that have
+    since changed. Nothing was written."""
 
 
 class NeedsTransaction(Exception):
@@ -94,10 +99,10 @@ class NeedsTransaction(Exception):
 class PostgresRunner(Driver):
     """Runs operations on an autocommit connection.
 
-    The first statement opens a transaction, which the caller ends. An operation with only one
-    statement needs none, and takes a single round trip that also validates the cached names. Such a
-    statement runs at the session's default isolation level. If that turns out to be higher than
-    READ COMMITTED, every later operation gets a transaction.
+    The first statement opens a transaction, and the code that uses the runner must end it. An
+    operation with only one statement needs no transaction, and takes a single round trip that also
+    validates the cache. Such a statement runs at the session's default isolation level. If that
+    turns out to be higher than READ COMMITTED, every later operation gets a transaction.
     """
 
     can_combine_writes = True
@@ -117,7 +122,9 @@ class PostgresRunner(Driver):
         self.worked_s = 0.0
         """The time spent in operations since the connection's query plans were last discarded."""
         self.publish: Callable[[Sequence[Effect]], object] = lambda effects: None
-        """Publishes the effects of an autocommitted statement, if a transaction follows it."""
+        """Publishes the effects of a statement that has autocommitted. It is called only if the
+        operation goes on to open a transaction, whose failure would otherwise discard those
+        effects."""
         self._connection = connection
         self._cursor = connection.cursor()
         self._shared_names = shared
@@ -130,7 +137,10 @@ class PostgresRunner(Driver):
         self._version_check = (
             f"{CHECK_VERSION} AND {statements.UNFLUSHED}" if synchronous == "OFF" else CHECK_VERSION
         )
+        """The condition under which an autocommitted send writes. With `synchronous` OFF, it also
+        tells the server not to wait for the disk."""
         self._flushes_leases = synchronous not in ("NORMAL", "OFF")
+        """Whether even a commit that only leases messages must wait for the disk."""
         super().__init__(clock, shared, earliest)
         self._handlers[Append] = self._append
         self.begin()
@@ -145,25 +155,38 @@ class PostgresRunner(Driver):
         unlocked: bool = False,
         lock_version: bool = False,
     ) -> None:
-        """Resets the runner for one `operation`, or for a caller's transaction if there is none.
+        """Resets the runner for one `operation`, or for an application's transaction if that is
+        None. This sends nothing to the server: `open` does.
 
         - `alone` takes the fence exclusively.
         - `wait_s` is the lock timeout, or 0 for none.
         - `locks` are key locks to take first.
         - `unlocked` lets a send try to do everything in one autocommitted statement.
-        - `lock_version` locks the catalogue's version from the start, so other changes must wait.
+        - `lock_version` locks the catalogue version from the start, so that other changes to queues
+          and topics must wait.
         """
         self._locks_version = lock_version
         self.unlocked = unlocked and self._may_autocommit
         self.effects.clear()
+        # `_versioned_names` is the shared cache, whose `catalogue` is the version that we rely on.
+        # Lookups use `_names`, which is the same cache until this transaction changes a queue or
+        # topic, and a private one afterward.
         self._names = self._versioned_names = self._shared_names.latest
+        # `_used_cached_names`: the operation has looked up a queue or topic.
+        # `_changes_names`: it has changed one.
+        # `_contacted_server`: it has sent a statement.
+        # `_names_unverified`: an autocommitted statement found no rows, perhaps because the cache
+        # is outdated.
         self._used_cached_names = self._changes_names = self._contacted_server = (
             self._names_unverified
         ) = False
+        # `_touched_jobs`: an operation that writes has used the jobs table, and may hold row locks.
+        # `_has_committed`: an autocommitted statement has written, and its effects are unpublished.
         self._touched_jobs = self._has_committed = False
         self.in_caller = operation is None
+        """Whether the transaction is an application's."""
         self._single_operation = operation is not None
-        """Whether the transaction holds one operation, and is not a caller's."""
+        """Whether the transaction is mqlite's own, and holds just one operation."""
         self._began_locked = any(locks)
         self._async_lease_commit = operation is not None and not self._flushes_leases
         """Whether a commit that only leases messages may skip waiting for the disk."""
@@ -173,11 +196,12 @@ class PostgresRunner(Driver):
         self._exclusive_fence = alone
         self._wait_ms = math.ceil(wait_s * 1000)
         self._locker.reset(locks, self._wait_ms, in_caller=self.in_caller, no_wait=self._no_wait)
-        self._new_catalogue = 0
+        self._written_version = 0
+        """The catalogue version that `finish` has written, or 0 if it has written none."""
 
     def run(self, operation: Operation[T]) -> T:
-        """See `Driver.run`. If the outcome rests on cached names alone, this first checks with the
-        server that no other process has changed them."""
+        """See `Driver.run`. If the result or error rests only on cached queues and topics, this
+        asks the server whether another process has changed them, and raises Outdated if so."""
         try:
             result = super().run(operation)
         except MqliteError:
@@ -188,28 +212,33 @@ class PostgresRunner(Driver):
 
     def _confirm_names(self) -> None:
         if self._used_cached_names and (self._names_unverified or not self._contacted_server):
-            self._check_catalogue()
+            self._check_version()
 
     def forget_names(self) -> None:
-        """Discards the transaction's changes of names, after a rollback to a savepoint."""
+        """Drops the transaction's private cache of queues and topics. Call it after a rollback to a
+        savepoint, which may have undone changes that are cached there."""
         if self._changes_names:
             self._names = NameCache()
 
     def finish(self) -> None:
-        """Increments the catalogue's version before the commit, if names were changed. Raises
-        Outdated if another transaction has changed any meanwhile, and may have taken a new name."""
+        """Increments the catalogue version if the transaction has changed a queue or topic. Call it
+        just before the commit.
+
+        For a single operation, this raises Outdated if another transaction has incremented the
+        version meanwhile, because the two may have created a queue or topic with the same name.
+        """
         if self._changes_names:
-            [(self._new_catalogue,)] = self.execute(NEXT_VERSION)
+            [(self._written_version,)] = self.execute(NEXT_VERSION)
             if (
                 self._single_operation
-                and self._new_catalogue != self._versioned_names.catalogue + 1
+                and self._written_version != self._versioned_names.catalogue + 1
             ):
                 raise Outdated
 
     def committed(self) -> None:
-        """Invalidates the shared name cache after a commit that changed names."""
-        if self._new_catalogue:
-            self._shared_names.advance_to(self._new_catalogue)
+        """Invalidates the shared cache if the committed transaction changed a queue or topic."""
+        if self._written_version:
+            self._shared_names.advance_to(self._written_version)
 
     @property
     def changes_names(self) -> bool:
@@ -221,7 +250,8 @@ class PostgresRunner(Driver):
         return self._connection.pgconn.transaction_status != TransactionStatus.IDLE
 
     def open(self) -> None:
-        """Begins the transaction. The fence keeps queues from being deleted until it ends."""
+        """Begins the transaction, and takes the fence unless the operation only reads. Raises
+        Outdated if the operation has already used a cache that now proves to be outdated."""
         if self._has_committed:  # these effects are committed, even if this transaction fails
             self._has_committed = False
             self.publish(self.take_effects())
@@ -233,13 +263,13 @@ class PostgresRunner(Driver):
             raise
         while self._cursor.nextset():  # skip to the result of the last statement
             pass
-        [(catalogue,)] = self._cursor.fetchall()
+        [(version,)] = self._cursor.fetchall()
         self._contacted_server, self._names_unverified = True, False
-        if catalogue != self._versioned_names.catalogue:
+        if version != self._versioned_names.catalogue:
             if self._used_cached_names:
-                self._shared_names.latest = KnownNames(catalogue)
+                self._shared_names.latest = KnownNames(version)
                 raise Outdated
-            self._names = self._versioned_names = self._shared_names.advance_to(catalogue)
+            self._names = self._versioned_names = self._shared_names.advance_to(version)
         self._locker.take_initial()
 
     def _begin_sql(self) -> str:
@@ -276,7 +306,9 @@ class PostgresRunner(Driver):
         return cursor.fetchall() if cursor.rownumber is not None else []
 
     def _autocommit(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
-        """Runs a statement outside a transaction, so that it autocommits."""
+        """Runs a statement outside a transaction, so that it autocommits. A serialization failure
+        shows that the session's isolation level is above READ COMMITTED, so this runner then stops
+        autocommitting."""
         try:
             with committing(self._connection, repeatable=self.repeatable):
                 return self._query(sql, parameters)
@@ -303,15 +335,17 @@ class PostgresRunner(Driver):
         super()._changed(step)
 
     def _statement(self, step: Statement) -> list[Row]:
-        text = render(self._schema, step.sql, self._async_lease_commit)
-        if text.alone and not self._exclusive_fence:
+        rendered = render(self._schema, step.sql, self._async_lease_commit)
+        if rendered.alone and not self._exclusive_fence:
             raise NeedsExclusiveLock
-        if text.lock is not None:
-            self._locker.lock(text.lock, [step.params])
-        self._set_lock_timeout_for(text)
+        if rendered.lock is not None:
+            self._locker.lock(rendered.lock, [step.params])
+        self._set_lock_timeout_for(rendered)
         try:
-            return self._rows_of(step, text.sql, self._fetch)
+            return self._fetch_with_floors(step, rendered.sql, self._fetch)
         except LockNotAvailable as error:
+            # After the operation has used the jobs table, the timeout may be due to a deadlock
+            # instead of an open transaction. The store must then retry, so the error is unchanged.
             if self._no_wait and not self._touched_jobs:
                 raise open_transaction_error("message") from error
             raise
@@ -322,18 +356,25 @@ class PostgresRunner(Driver):
         if sql is None or sql.lock != "no_lock" or any(each.sql is not sql for each in step):
             return super()._statements(step)
         shape, parameters = Columns.of([self._encodable(sql, each.params) for each in step])
+        # Only parameters that differ between the statements are passed as arrays. Without any
+        # array, there is nothing for the combined query to iterate over.
         if not any(is_array for _, is_array in shape):
             return super()._statements(step)
-        text = render(self._schema, sql)
-        self._set_lock_timeout_for(text)
+        rendered = render(self._schema, sql)
+        self._set_lock_timeout_for(rendered)
         results: list[list[Row]] = [[] for _ in step]
-        for row in self._fetch(columns.for_each(text.sql, shape), parameters):
+        for row in self._fetch(columns.for_each(rendered.sql, shape), parameters):
+            # The first column is the number of the statement that the row answers, from 1.
             results[row[0] - 1].append(row[1:])
         return results
 
-    def _rows_of(self, step: Statement, sql: str, fetch: _Fetch) -> list[Row]:
-        """Runs an engine statement through `fetch`. A claim skips dead index entries: see
-        `floors.py`."""
+    def _fetch_with_floors(self, step: Statement, sql: str, fetch: _Fetch) -> list[Row]:
+        """Runs an engine statement through `fetch`, and speeds it up if it is part of a claim.
+
+        Finished messages can leave many dead entries at the front of a queue's index. A *probe*
+        query detects that, and sets *floors*: the positions at which later scans start. `spans`
+        holds the floors as query parameters, and is empty while none are needed.
+        """
         parameters = self._encodable(step.sql, step.params)
         if step.sql not in floors.QUEUE_PARAMETER:
             return fetch(sql, parameters)
@@ -344,10 +385,13 @@ class PostgresRunner(Driver):
             queue_floors.probe(probe)
         while True:
             started, spans = monotonic(), queue_floors.spans
-            text = floors.from_floors(sql, len(parameters), self._schema) if spans else sql
-            rows = fetch(text, (*parameters, *spans))
+            bounded_sql = floors.from_floors(sql, len(parameters), self._schema) if spans else sql
+            rows = fetch(bounded_sql, (*parameters, *spans))
+            # These two statements scan the same index, but return no claimed messages.
             if step.sql not in (SELECT_BATCH_BYTES, SELECT_OBSTACLES):
                 queue_floors.note(rows, monotonic() - started)
+            # An empty result may have missed a message below a floor. In that case, probe and scan
+            # again if a probe is due, but probe at most once for each statement.
             if rows or probed or not (spans and queue_floors.is_due(empty=True)):
                 return rows
             queue_floors.probe(probe)
@@ -358,7 +402,7 @@ class PostgresRunner(Driver):
             return parameters
         return settings.encodable(self._encoding, sql, parameters)
 
-    def _set_lock_timeout_for(self, text: RenderedStatement) -> None:
+    def _set_lock_timeout_for(self, rendered: RenderedStatement) -> None:
         """Sets the lock timeout for a statement.
 
         Rows of jobs are locked in no fixed order, so a wait for one may be a deadlock. An operation
@@ -366,16 +410,19 @@ class PostgresRunner(Driver):
         store then retries it.
         """
         is_first_on_jobs = (
-            text.of_jobs and self._single_operation and not (self._read_only or self._touched_jobs)
+            rendered.of_jobs
+            and self._single_operation
+            and not (self._read_only or self._touched_jobs)
         )
         self._touched_jobs |= is_first_on_jobs
-        ms = self._locker.timeout_ms
+        timeout_ms = self._locker.timeout_ms
         if self._touched_jobs or self._began_locked:
-            ms = min(self._wait_ms, _UNORDERED_LOCK_MS)
+            timeout_ms = min(self._wait_ms, _UNORDERED_LOCK_MS)
         if is_first_on_jobs:
-            self._locker.timeout_ms = ms
-            self.execute(SET_TIMEOUT_AND_PLANNER, (str(ms),))
-        self._locker.set_timeout(ms)
+            # This statement sets the timeout too, so record that, and `set_timeout` does nothing.
+            self._locker.timeout_ms = timeout_ms
+            self.execute(SET_TIMEOUT_AND_PLANNER, (str(timeout_ms),))
+        self._locker.set_timeout(timeout_ms)
 
     def _last(self, step: Last) -> list[Row] | list[int]:
         """Runs the operation's final statement. If it is also the first, and needs no lock timeout,
@@ -386,16 +433,17 @@ class PostgresRunner(Driver):
         if isinstance(last, Insert):
             if len(last.rows) > _MAX_INSERT_ROWS:
                 return self._insert(last)
-            keys = self._insert_rows(last, last.rows, autocommit=True)
-            if not keys:
-                self._check_catalogue()
+            ids = self._insert_rows(last, last.rows, autocommit=True)
+            if not ids:  # the version check has failed, so nothing was inserted
+                self._check_version()
                 raise Outdated
-            return keys
-        text = render(self._schema, last.sql, self._async_lease_commit)
-        if text.waits or isinstance(last, Many):
+            return ids
+        rendered = render(self._schema, last.sql, self._async_lease_commit)
+        if rendered.waits or isinstance(last, Many):
             return super()._last(step)
-        rows = self._rows_of(last, text.sql, self._autocommit)
-        # An empty result may mean that the cached queue is outdated, so `run` must check.
+        rows = self._fetch_with_floors(last, rendered.sql, self._autocommit)
+        # An empty result may mean that the cached queue is outdated, so `run` must check. A write
+        # that has changed rows cancels that check: it is committed, and must not be restarted.
         self._names_unverified = not rows or (self._names_unverified and last.sql.lock != "write")
         self._has_committed |= bool(rows) and last.sql.lock == "write"
         return rows
@@ -410,57 +458,64 @@ class PostgresRunner(Driver):
         parameters = autocommit_send.parameters(step, self._versioned_names.catalogue, queue.name)
         for (seq,) in self._autocommit(sql, parameters):
             return int(seq)
-        self._check_catalogue()
+        # Nothing was inserted. Either the cache is outdated, or this send needs a transaction.
+        self._check_version()
         raise NeedsTransaction
 
-    def _check_catalogue(self) -> None:
-        """Reads the catalogue's version. Raises Outdated if it has changed."""
-        [(catalogue, self._may_autocommit)] = self._query(qualified(self._schema, SELECT_STATE), ())
-        if catalogue != self._versioned_names.catalogue:
-            self._shared_names.latest = KnownNames(catalogue)
+    def _check_version(self) -> None:
+        """Raises Outdated if the catalogue version has changed. The same query also finds out
+        whether the session's isolation level allows autocommitted statements."""
+        [(version, self._may_autocommit)] = self._query(qualified(self._schema, SELECT_STATE), ())
+        if version != self._versioned_names.catalogue:
+            self._shared_names.latest = KnownNames(version)
             raise Outdated
 
     def _many(self, step: Many) -> None:
+        """Runs a statement once for each row of parameters. An INSERT is rewritten to write all
+        rows in one statement."""
         if not step.rows:
             return
-        text = render(self._schema, step.sql)
-        if text.lock is not None:
-            self._locker.lock(text.lock, step.rows)
-        self._set_lock_timeout_for(text)
-        parts = columns.split_insert(step.sql.text)
+        rendered = render(self._schema, step.sql)
+        if rendered.lock is not None:
+            self._locker.lock(rendered.lock, step.rows)
+        self._set_lock_timeout_for(rendered)
+        insert_parts = columns.split_insert(step.sql.text)
         rows = [self._encodable(step.sql, row) for row in step.rows]
         if len(rows) == 1:
-            self._fetch(text.sql, rows[0])
-        elif parts is None:
+            self._fetch(rendered.sql, rows[0])
+        elif insert_parts is None:
             if not self.in_transaction:
                 self.open()
-            self._cursor.executemany(text.sql, rows)
+            self._cursor.executemany(rendered.sql, rows)
         else:
-            into, values, rest = parts
+            into, values, rest = insert_parts
             shape, parameters = Columns.of(rows)
             self.execute(columns.insert(into, values, shape) + rest, parameters)
 
     def _recorded(self, step: Recorded) -> int:
+        """Deletes settled messages and writes their receipts in one statement, which autocommits if
+        possible. Returns the number of deleted rows."""
         sql = render(self._schema, step.sql).sql
         parameters = self._encodable(step.sql, step.params)
         if self.in_transaction or not self._may_autocommit:
-            [(number,)] = self._fetch(sql, parameters)
+            [(deleted,)] = self._fetch(sql, parameters)
         else:
-            [(number,)] = self._autocommit(statements.with_short_lock_timeout(sql), parameters)
-            self._has_committed |= bool(number)
-        return int(number)
+            [(deleted,)] = self._autocommit(statements.with_short_lock_timeout(sql), parameters)
+            self._has_committed |= bool(deleted)
+        return int(deleted)
 
     def _insert(self, step: Insert) -> list[int]:
-        keys: list[int] = []
+        ids: list[int] = []
         for start in range(0, len(step.rows), _MAX_INSERT_ROWS):
-            keys += self._insert_rows(step, step.rows[start : start + _MAX_INSERT_ROWS])
-        return keys
+            ids += self._insert_rows(step, step.rows[start : start + _MAX_INSERT_ROWS])
+        return ids
 
     def _insert_rows(
         self, step: Insert, rows: Sequence[Sequence[Any]], *, autocommit: bool = False
     ) -> list[int]:
-        """Inserts the rows and returns their keys. With `autocommit` there is no transaction, and
-        no keys are returned if the cached names are outdated."""
+        """Inserts the rows and returns their generated ids. With `autocommit` there is no
+        transaction, so the statement checks the catalogue version itself. If that check fails, it
+        inserts nothing, and the result is empty."""
         shape, parameters = Columns.of(rows)
         version_check = self._version_check if autocommit else ""
         sql = insert_of(
@@ -468,7 +523,7 @@ class PostgresRunner(Driver):
         )
         if autocommit:
             return [
-                key
-                for (key,) in self._autocommit(sql, [self._versioned_names.catalogue, *parameters])
+                id_
+                for (id_,) in self._autocommit(sql, [self._versioned_names.catalogue, *parameters])
             ]
-        return [key for (key,) in self._fetch(sql, parameters)]
+        return [id_ for (id_,) in self._fetch(sql, parameters)]

@@ -1,7 +1,7 @@
 """Applies the engine's migrations to a PostgreSQL schema, and vacuums its tables.
 
-The table `mqlite_ledger` records the applied migrations. Version 0.2 may keep running on an
-upgraded schema, so some migrations also install triggers that refuse or correct what it does.
+The table `mqlite_ledger` records the applied migrations. Version 0.2 of mqlite may keep running on
+an upgraded schema, so some migrations also install triggers that refuse or correct what it does.
 """
 
 from __future__ import annotations
@@ -36,6 +36,8 @@ CREATE TABLE IF NOT EXISTS mqlite_ledger (
 CREATE TABLE IF NOT EXISTS mqlite_catalogue (version bigint NOT NULL);
 INSERT INTO mqlite_catalogue SELECT 1 WHERE NOT EXISTS (SELECT 1 FROM mqlite_catalogue);
 """
+"""Creates the ledger, and `mqlite_catalogue`, whose one row counts the changes to queues and
+topics."""
 _NO_TIMEOUTS: Final = "SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0"
 """No timeouts: a migration may take long, or wait for another process that is running it."""
 _INSTALL_GUARD: Final = f"""
@@ -43,9 +45,12 @@ SET LOCAL lock_timeout = {fence.EXCLUSIVE_WAIT_MS};
 ALTER TABLE mqlite_catalogue REPLICA IDENTITY FULL;
 {fence.GUARD}
 """
-"""Installs the trigger `fence.GUARD`, and gives the catalogue table a replica identity, without
-which it could not be updated in a publication. This is not recorded as a migration, so that the
-previous release can still open the schema."""
+"""Installs the trigger `fence.GUARD`, which keeps the previous release from deleting or reordering
+a queue. It also gives `mqlite_catalogue` a replica identity: the table has no primary key, so the
+server would refuse to update it under logical replication.
+
+Neither change is recorded as a migration, so that the previous release can still open the schema.
+"""
 _REFUSE_STANDBY: Final = """
 CREATE FUNCTION mqlite_refuse_standby() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -76,9 +81,13 @@ CREATE TRIGGER keep_step AFTER UPDATE OF forget_at ON mqlite_jobs FOR EACH ROW
           AND strpos(current_query(), 'former_key') = 0)
     EXECUTE FUNCTION mqlite_keep_step();
 """
-"""When a job of a workflow fails, the jobs after it are canceled. Version 0.2 deletes their
-messages, and no retry could restore them, so this trigger saves a copy. It recognizes that version
-by its statement, which does not mention `former_key`."""
+"""When a job of a workflow (a *step*, with `step > 0`) fails, the jobs after it are canceled.
+Version 0.2 deletes their messages, and no retry could restore them. So this trigger saves a copy in
+`mqlite_finished`, where the queue id 0 marks such copies.
+
+The trigger fires when such a job ends, which is when its `forget_at` changes from 0. It recognizes
+version 0.2 by the text of the statement, which does not mention `former_key`.
+"""
 _CHECK_LEASE: Final = """
 CREATE FUNCTION mqlite_check_lease() RETURNS trigger LANGUAGE plpgsql AS $$
 DECLARE
@@ -109,8 +118,9 @@ CREATE CONSTRAINT TRIGGER lease AFTER INSERT OR UPDATE ON mqlite_checkpoints
 
 A *checkpoint* is a saved result of a running job. When an application's transaction writes one, it
 sets `mqlite.lease` to the message's sequence number and lock token. The check is deferred, so that
-the open transaction need not lock the message. The second query accepts a job that this same
-transaction has already settled.
+the open transaction need not lock the message. If the lease is gone, this same transaction may
+have settled the job, which is allowed. The second query detects that: it tests whether the writer
+of the job's row (`xmin`) is still in progress, and the only such rows that we can see are our own.
 """
 _PROTECT_RESUMABLE_JOBS: Final = """
 CREATE FUNCTION mqlite_follow_up_waits() RETURNS trigger LANGUAGE plpgsql AS $$
@@ -151,9 +161,11 @@ CREATE TRIGGER debounce AFTER UPDATE OF body ON mqlite_messages FOR EACH ROW
 """Compensates for version 0.2, which does not know that a job can save checkpoints, and be *parked*
 while it waits for its child jobs. These triggers:
 
-- record that a parent must be woken, or that a canceled parent's children must be canceled;
+- record a follow-up task when a job ends (`forget_at` changes from 0), in two cases. If a parent
+  waits for the job (`awaited > 0`) and was not woken (`awaited` is unchanged), the task wakes the
+  parent. If the job was parked and is now canceled, the task cancels its children;
 - delete a job's checkpoints together with the job;
-- refuse new arguments for a job that has checkpoints.
+- refuse to replace the arguments of a job that has checkpoints, as debouncing would.
 """
 _AFTER_MIGRATION: Final = {
     "follow_ups": _REFUSE_STANDBY,
@@ -199,8 +211,9 @@ _SELECT_VACUUM_BLOCKER: Final = """
      ORDER BY missed DESC LIMIT 1
 """
 """Selects the oldest transaction or replication slot that holds back vacuum: its description, its
-age in seconds, and the number of dead rows. It is reported only if a vacuum has run since it began,
-and has left more than `$1` dead rows."""
+age in seconds (NULL for a slot), and the number of dead rows. `missed` is its age in transaction
+ids. A blocker is selected only if a vacuum has run since the blocker began, and more than `$1` dead
+rows remain."""
 
 
 def migrate(
@@ -208,13 +221,14 @@ def migrate(
 ) -> tuple[Migration, ...]:
     """Applies the missing migrations in one transaction, and returns them.
 
-    If none is missing, the role needs no privilege to change the schema. `unfinished` accepts an
-    interrupted `mqlite copy`, so that it can be resumed. Raises SchemaMismatch, and the driver's
-    errors.
+    If none is missing, the role needs no privilege to change the schema. With `unfinished`, the
+    target of an interrupted `mqlite copy` is accepted, so that the copy can be resumed. Raises
+    SchemaMismatch, and the driver's errors.
     """
     if not unfinished and UNFINISHED in tables(connection, location):
         raise unfinished_copy(location)
     tables_are_current = False
+    # These errors mean that the schema or its ledger has yet to be created.
     with suppress(UndefinedTable, InvalidSchemaName):
         tables_are_current = not _missing_migrations(connection, location) and _has_guard(
             connection, location
@@ -259,13 +273,14 @@ def _apply(connection: Connection, location: PostgresLocation, now: int) -> tupl
         connection.execute(f'CREATE SCHEMA "{location.schema}"')
     connection.execute(f'SET LOCAL search_path TO "{location.schema}"')
     connection.execute(_LEDGER_TABLES)
-    missing = _missing_migrations(
-        connection, location
-    )  # another process may have migrated meanwhile
+    # Read the ledger again, because another process may have migrated while we waited for the lock.
+    missing = _missing_migrations(connection, location)
     if missing:
-        # Exclude all writers first. They lock the tables in any order, so we could deadlock.
+        # Exclude all writers first. They lock the tables in any order, so the migration could
+        # otherwise deadlock with them.
         connection.execute(f"SET LOCAL lock_timeout = {fence.EXCLUSIVE_WAIT_MS}; {fence.EXCLUSIVE}")
     for migration in missing:
+        # The function `schema` translates the script from SQLite's dialect.
         connection.execute(schema(migration.script) + _AFTER_MIGRATION.get(migration.name, ""))
         row = (migration.version, migration.name, migration.checksum, now)
         connection.execute(_INSERT_APPLIED, row)
@@ -283,8 +298,11 @@ def tables(connection: Connection, location: PostgresLocation) -> list[str]:
 
 
 def vacuum(location: PostgresLocation, *, full: bool) -> None:
-    """Vacuums and analyzes the tables. `full` blocks all access to them. Raises
-    InsufficientPrivilege if the server skips a table, for which it only sends a warning."""
+    """Vacuums and analyzes the tables. `full` blocks all access to them.
+
+    The server skips a table that the role may not vacuum, and only sends a warning. This function
+    turns such a warning into InsufficientPrivilege.
+    """
     refusals: list[str] = []
 
     def on_notice(notice: Diagnostic) -> None:

@@ -53,6 +53,8 @@ _END_SESSION: Final = f"""
     SELECT pg_terminate_backend(pid) FROM pg_stat_activity
      WHERE {_IS_OUR_USERS_SESSION} AND pid = $1 AND application_name = $2 AND xact_start IS NOT NULL
 """
+"""Ends the session with the process id `$1` and the application name `$2`, if it is in a
+transaction."""
 
 
 class _Finding(Enum):
@@ -65,15 +67,14 @@ class _Finding(Enum):
 
 
 class WatchedConnection(psycopg.Connection[Row]):
-    """A connection that closes itself and raises OperationalError if the server has lost its call.
-
-    `connect_again` opens another connection to the same server, for the check. That second
-    connection has no `connect_again` itself, and simply times out. `went_silent` is set once a call
-    was given up.
-    """
+    """A connection that closes itself and raises OperationalError if the server has lost its
+    call."""
 
     connect_again: Callable[[WatchedConnection, float], WatchedConnection] | None = None
+    """Opens a second connection to the same server, with a timeout, to check on this one. It is
+    None on that second connection, whose calls simply time out."""
     went_silent = False
+    """Whether this connection was closed because a call got no response."""
 
     def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
         return super().wait(self._watched(gen), *args, **kwargs)
@@ -105,11 +106,17 @@ class _Silence:
         self._began = monotonic()
         self._check_at = self._began + (SILENT_S if connection.connect_again else SILENT_S / 2)
         self._findings: list[_Finding] = []
+        """The results of the checks since the statement was last found running."""
         self._verdict: _Finding | None = None
+        """The finding that has made us decide to give up, or None while we keep waiting."""
 
     def check(self) -> None:
-        """Checks the server when that is due. A negative verdict takes effect only at the next
-        call, so that a response that arrived during the check is still read."""
+        """Checks the server if that is due. This method is called each time the driver wakes
+        without a response.
+
+        A decision to give up takes effect only the next time, so that a response that arrived
+        during the check is still read.
+        """
         if self._verdict is not None:
             self._give_up(self._verdict)
         if monotonic() < self._check_at:
@@ -126,11 +133,12 @@ class _Silence:
 
     def _check_server(self) -> _Finding:
         silent = self._connection
-        if silent.connect_again is None:
+        if silent.connect_again is None:  # the silent connection is itself making a check
             return _Finding.LOST
         try:
             checker = silent.connect_again(silent, SILENT_S / 2)
         except psycopg.Error as error:
+            # "FATAL:" marks a refusal by the server itself, which is therefore still alive.
             return _Finding.INCONCLUSIVE if "FATAL:" in str(error) else _Finding.UNREACHABLE
         try:
             if is_direct(checker):
@@ -147,7 +155,7 @@ class _Silence:
         """Closes the silent connection, and raises OperationalError."""
         silent = self._connection
         if verdict is _Finding.LOST and silent.connect_again is not None:
-            # The server may still have the session, and its transaction would keep its locks.
+            # The server may still have the session, whose transaction would keep its locks. End it.
             session = silent.info.backend_pid, silent.info.parameter_status("application_name")
             with suppress(psycopg.Error), silent.connect_again(silent, SILENT_S / 2) as checker:
                 checker.execute(_END_SESSION, session)

@@ -1,9 +1,4 @@
-"""The store on a PostgreSQL database, which any number of processes share.
-
-Terms: a *settlement* completes or otherwise ends a message's delivery. "Names" are the cached
-queues and topics, and the *catalogue* is the counter of their changes. A *follow-up* is work that
-an application's own ("joined") transaction leaves for after its commit.
-"""
+"""The store on a PostgreSQL database, which any number of processes share."""
 
 from __future__ import annotations
 
@@ -59,33 +54,37 @@ T = TypeVar("T")
 
 _SELECT_SIZE: Final = "SELECT pg_database_size(current_database())"
 _SETTLEMENT_CONNECTIONS: Final = 2
-"""Extra connections for settlements, so that finished work does not wait behind sends."""
+"""Extra connections for *settlements*, the operations that complete or otherwise end a message's
+delivery. They keep finished work from waiting behind sends."""
 REPLAN_S: Final = 1.0
 """A connection discards its query plans after this much time in operations.
 
 The server keeps a plan for a nearly empty table until the next ANALYZE, however much the table
-grows. Counting work instead of elapsed time drops the slowest plans first, and costs an idle
-connection nothing.
+grows. We count working time instead of elapsed time, so the slower the plans are, the sooner they
+are discarded, and an idle connection keeps its plans.
 """
 _DEADLINE_PASS_MS: Final = 300_000
-"""The shortest interval of a maintenance pass with deadlines. It can be long, because `Wakeups`
-polls for due work. `_OTHER_PASS_MS` applies to the other passes."""
+"""The shortest interval between the periodic runs of a maintenance pass that also runs at
+deadlines. It can be long, because `Wakeups` polls for those deadlines."""
 _OTHER_PASS_MS: Final = 60_000
+"""The shortest interval between the runs of any other maintenance pass."""
 _NO_WAIT_S: Final = 0.25
 """The lock timeout of an operation whose caller has other work (`Operation.no_wait`). It is long
 enough for one of our own transactions to end."""
 _EXPECT_FOLLOW_UPS_S: Final = 10.0
-"""After a joined transaction has recorded a follow-up, claims check for follow-ups for this long,
-because its commit may come at any time."""
+"""A *follow-up* is work that a transaction on the application's connection leaves until after its
+commit. We do not see that commit, so once a follow-up is recorded, claims look for follow-ups for
+this long."""
 _INTERRUPTED_SEND_WAIT_S: Final = 1.0
 """How long `close` waits for a send on the main thread. A signal handler may be calling `close` in
 the middle of that send, which then cannot finish."""
 _MAX_RESTARTS: Final = 2
-"""After this many restarts, an operation that changes names locks the catalogue first. Otherwise
-short changes could restart a long one indefinitely."""
+"""An operation that changes queues or topics restarts if another such change commits first. After
+this many restarts it begins by locking out other changes, because short ones could otherwise
+restart a long one indefinitely."""
 _FIRST_LOCK_WAIT_S: Final = 0.05
-"""How long an operation first waits for a lock. It then moves to the thread pool's queue for long
-waits, which may use only half of the connections."""
+"""How long an operation first waits for a lock. After that, the thread pool runs it again as an
+operation that may wait long. Such operations may use only half of the connections."""
 
 
 class PostgresStore(RemoteStore):
@@ -93,6 +92,7 @@ class PostgresStore(RemoteStore):
 
     location: PostgresLocation
     names: SharedNames
+    """The cache of queues and topics."""
 
     def __init__(
         self,
@@ -102,8 +102,9 @@ class PostgresStore(RemoteStore):
         synchronous: str = "NORMAL",
         logger: logging.Logger | None = None,
     ) -> None:
-        """Open a `postgresql://` URL and bring its schema up to date. With a `clock` no background
-        thread runs: see `maintain`. Raises InvalidArgument, SchemaMismatch, Unavailable."""
+        """Opens a `postgresql://` URL and brings its schema up to date. If a `clock` is given, no
+        background thread runs, and maintenance runs only through `maintain`. Raises
+        InvalidArgument, SchemaMismatch, Unavailable."""
         self._server_clock = DatabaseClock()
         super().__init__(parse_location(database), SharedNames(), clock, self._server_clock, logger)
         self._synchronous = parse_synchronous(synchronous)
@@ -121,10 +122,12 @@ class PostgresStore(RemoteStore):
         self._runners: dict[Connection, PostgresRunner] = {}
         self._floors = QueueFloors()
         self._caller = new_lock()
-        """Held by the one caller that is running an operation on its own thread."""
+        """Held while an operation runs *inline*: on the calling thread instead of in the thread
+        pool. Only one operation at a time does so."""
         self._caller_interruptible = False
-        """Whether a signal handler or gevent can interrupt that caller."""
+        """Whether a signal handler or gevent can interrupt that operation."""
         self._follow_ups_until = float("-inf")
+        """The monotonic time until which claims look for follow-ups."""
         self._thread_pool = OperationPool(
             self._run, self.location.connections, _SETTLEMENT_CONNECTIONS
         )
@@ -152,7 +155,8 @@ class PostgresStore(RemoteStore):
         connection = connect(self.location, timeout, flushed=self._synchronous != "OFF")
         if self._background:
             self._server_clock.measure(connection)
-        # The new connection may lead to another server, after a failover.
+        # After a failover the new connection leads to another server, whose queues and topics may
+        # differ from the cached ones.
         self.names.forget()
         return connection
 
@@ -163,7 +167,8 @@ class PostgresStore(RemoteStore):
         (pool if pool.in_use < pool.size else self._settling_pool).run(work, 1)
 
     def start(self, *, broker: bool = False) -> None:
-        # A receiver needs the poll, because a claim does not validate its cached queue.
+        # A claim does not check that its cached queue is current. So a process that receives needs
+        # the poll, which drops the cache when another process has changed a queue.
         self._wakeups.polls = True
         super().start()
 
@@ -173,9 +178,13 @@ class PostgresStore(RemoteStore):
     def _dispatch(
         self, operation: Operation[T], deadline: float, abandoned: Callable[[T], object] | None
     ) -> T:
-        """Runs the operation on the caller's thread if the store is idle, which saves two thread
-        switches. If a signal handler or gevent can interrupt that thread, only sends do this,
-        because an interrupted send leaves nothing to undo."""
+        """Runs the operation inline if the store is idle, which saves two thread switches, and
+        otherwise in the thread pool.
+
+        If a signal handler or gevent can interrupt the calling thread, only sends run inline,
+        because an interrupted send leaves nothing to undo. Other operations also go to the pool if
+        it can merge them into a batch.
+        """
         interruptible = threading.current_thread() is threading.main_thread() or forks.patched()
         # Only an operation that adds messages has a `size`. It is `optimistic` if one statement may
         # be enough.
@@ -208,6 +217,8 @@ class PostgresStore(RemoteStore):
             try:
                 return self._run_on(connection, operation, wait_s)
             except LockNotAvailable as error:
+                # A timeout before `wait_s` is the runner's guard against deadlocks. It calls for an
+                # ordinary retry, not for a longer wait.
                 if waits_for_locks or monotonic() - started < wait_s:
                     raise
                 raise Contended from error
@@ -223,9 +234,12 @@ class PostgresStore(RemoteStore):
     def _run_on(self, connection: Connection, operation: Operation[T], wait_s: float) -> T:
         """Runs and commits the operation on this connection.
 
-        The runner raises one of four exceptions to have the operation restarted with other options
-        (see `PostgresRunner.begin`): NeedsExclusiveLock to run alone, Outdated for fresh names,
-        LockedLate to take key locks first, and NeedsTransaction if one statement is not enough.
+        The runner raises one of four exceptions to have the operation restarted:
+
+        - NeedsExclusiveLock: it must run `alone`, while no other transaction writes.
+        - Outdated: it must look up its queues and topics again.
+        - LockedLate: it must take its key `locks` at the beginning.
+        - NeedsTransaction: it cannot run `unlocked`, that is, as one autocommitted statement.
         """
         runner = self.runner(connection)
         if runner.worked_s >= REPLAN_S:
@@ -250,6 +264,7 @@ class PostgresStore(RemoteStore):
                 break
             except (NeedsExclusiveLock, Outdated, LockedLate, NeedsTransaction) as restart:
                 connection.rollback()
+                # Every reason but an outdated cache rules out a single autocommitted statement.
                 unlocked = unlocked and isinstance(restart, Outdated)
                 restarts += isinstance(restart, Outdated) and runner.changes_names
                 alone = alone or isinstance(restart, NeedsExclusiveLock)
@@ -260,7 +275,8 @@ class PostgresStore(RemoteStore):
                 connection.commit()
         runner.committed()
         self.publish_effects(runner.take_effects())
-        # A result with leases validates itself, since they may have expired during the commit.
+        # Leases may have expired during the commit, so a result that holds leases has a method
+        # `recheck`, which compares them with the current time.
         recheck = getattr(result, "recheck", None)
         return result if recheck is None else recheck(self.clock.now())
 
@@ -268,6 +284,7 @@ class PostgresStore(RemoteStore):
         """Returns the runner for this connection, creating it on first use."""
         runner = self._runners.get(connection)
         if runner is None:
+            # Take this opportunity to drop the runners of closed connections.
             for other in self._runners.copy():
                 if other.closed:
                     self._runners.pop(other, None)
@@ -381,7 +398,7 @@ class PostgresStore(RemoteStore):
 
     def _drain(self, timeout: float) -> None:
         self._thread_pool.finish(timeout)
-        # Also wait for an operation that is running on a caller's thread, by acquiring its lock.
+        # Also wait for an operation that is running inline, by acquiring its lock.
         if try_acquire(
             self._caller,
             min(timeout, _INTERRUPTED_SEND_WAIT_S) if self._caller_interruptible else timeout,

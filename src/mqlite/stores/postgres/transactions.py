@@ -1,4 +1,4 @@
-"""Transactions that callers hold open (`mq.transaction()`), each on a connection of its own."""
+"""Transactions that the application holds open (`mq.transaction()`), each on its own connection."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ T = TypeVar("T")
 
 
 class PostgresTransaction(BackendTransaction):
-    """A caller's transaction. Other writers continue, and wait only for the rows that it has
-    locked."""
+    """A transaction that the application holds open. Other writers continue meanwhile, and wait
+    only for the rows that this transaction has locked."""
 
     store: RemoteStore
 
@@ -40,13 +40,15 @@ class PostgresTransaction(BackendTransaction):
         runner: PostgresRunner,
     ) -> None:
         super().__init__(store, store.recorder.storage)
+        # `give_back` is how a held transaction releases its resources when it ends.
         self.give_back = self._return_connection
         self._open = True
         self._pool = pool
         self._connection = connection
         self._runner = runner
         self._cancel_lock = new_lock()
-        """Keeps a cancellation from reaching the connection's next user."""
+        """Keeps the connection from returning to the pool during `cancel`, which could otherwise
+        cancel a statement of the connection's next user."""
         runner.begin()  # resets the runner's state
         runner.open()  # sends BEGIN
 
@@ -66,8 +68,8 @@ class PostgresTransaction(BackendTransaction):
                 self._connection.cancel_safe(timeout=WAIT_S)
 
     def _run(self, operation: Operation[T], *, is_retry: bool = False) -> T:
-        """Runs an operation in a savepoint. It is retried once if another transaction has just
-        inserted the same key."""
+        """Runs an operation in a savepoint. If it violates a unique index because another
+        transaction has just inserted the same value, it is retried once."""
         effects_before = len(self._runner.effects)
         try:
             with self._connection.transaction():  # nested, so psycopg uses a savepoint
@@ -81,7 +83,8 @@ class PostgresTransaction(BackendTransaction):
             reraise(error)
 
     def _execute(self, sql: str, parameters: Parameters) -> Any:
-        # A rollback to a savepoint may undo changes of queues or topics that are already cached.
+        # If the application rolls back to a savepoint, it may undo changes to queues or topics. The
+        # runner has cached those changes, so it must drop that cache.
         if "rollback" in sql.lower():
             self._runner.forget_names()
         return psycopg.Cursor(self._connection).execute(sql, parameters)
@@ -93,11 +96,12 @@ class PostgresTransaction(BackendTransaction):
         return cursor
 
     def _commit(self, last: Operation[None] | None) -> Sequence[Effect]:
+        """Runs the operation `last`, if any, and commits. Returns the effects to publish."""
         if self._connection.info.transaction_status == TransactionStatus.INERROR:
             raise errors.InFailedSqlTransaction  # the server would roll back and report success
         if last is not None:
             self._runner.run(last)
-        self._runner.finish()
+        self._runner.finish()  # records in the database whether queues or topics have changed
         with committing(self._connection, repeatable=False):
             self._connection.commit()
         self._runner.committed()
@@ -116,8 +120,8 @@ class PostgresTransaction(BackendTransaction):
 
     def _run_follow_ups(self) -> None:
         """Runs the *follow-ups*: work that the transaction left for after its commit, to avoid
-        holding locks. The caller then sees all results. If this fails, a maintenance pass does the
-        work."""
+        holding locks. Running them now lets the application see their results as soon as its commit
+        returns. If this fails, a maintenance pass does the work later."""
         with suppress(MqliteError):
             # Each run handles one chunk, and returns its size.
             while self.store.run(follow_up_runner.run_due(waits=True)) >= follow_up_runner.CHUNK:
@@ -129,5 +133,7 @@ class PostgresTransaction(BackendTransaction):
             self._connection.rollback()
 
     def _ended_by(self) -> str | None:
+        """Describes what has ended the transaction without our knowledge, such as a COMMIT that the
+        application has executed. Returns None if the transaction is still open."""
         idle = self._connection.info.transaction_status == TransactionStatus.IDLE
         return "an SQL statement" if idle else None

@@ -22,8 +22,9 @@ _TYPE_RULES: Final = (
     (r"\bREAL\b", "double precision"),
     (r"\)\s*STRICT(, WITHOUT ROWID)?;", ");"),
 )
-# An index entry holds at most 2,700 bytes, and two columns can be longer. So `line` (the FIFO
-# group) is indexed by its hash, and `message_id` by a prefix.
+# An index entry holds at most 2,700 bytes, and the values of `line` (the FIFO group) and
+# `message_id` can be longer. So `line` is indexed by its hash, and `message_id` by a prefix. The
+# last rule uses two hashes with different seeds, so that two groups practically never collide.
 _INDEX_RULES: Final = (
     (r"\(message_id, queue_id\)", "(left(message_id, 100), queue_id)"),
     (r"\(queue_id, line, seq\)", "(queue_id, hashtextextended(line, 0), seq)"),
@@ -36,7 +37,8 @@ _GROUP_EQUALS: Final = re.compile(r"((?:\w+\.)?\bline) = (\$\d+|value\b|\w+\.\w+
 _MESSAGE_ID_EQUALS: Final = re.compile(
     r"((?:\w+\.)?\bmessage_id) = (\$\d+|(?!excluded)\w+\.message_id)"
 )
-"""This and `_GROUP_EQUALS` match comparisons, which must be extended to use the indexes above."""
+"""This and `_GROUP_EQUALS` match comparisons of those two columns. The server uses the indexes
+above only if a statement also compares the hash or prefix, so `STATEMENT_RULES` adds that."""
 _NEW_UUID: Final = re.compile(r"lower\(hex\(randomblob.*?hex\(randomblob\(6\)\)\)", re.DOTALL)
 """Matches the expression that builds a UUID in SQLite."""
 
@@ -63,9 +65,9 @@ def _apply_rules(rules: Sequence[Rewrite], text: str) -> str:
 _IN_NUMBER_LIST: Final = (
     r"\b((?:\w+\.)?(?:seq|id|value|workflow|hash)) IN \(SELECT value FROM json_each\(\?\)\)"
 )
-"""Matches a test of an integer column against a JSON list. `_IN_TEXT_LIST` matches all other
-columns."""
+"""Matches a test of an integer column against a JSON list."""
 _IN_TEXT_LIST: Final = r"\b((?:\w+\.)?\w+) IN \(SELECT value FROM json_each\(\?\)\)"
+"""Matches the same test of any column, so it must be applied after `_IN_NUMBER_LIST`."""
 _LOOKUP_BY_SEQ: Final = re.compile(r"WHERE\s+(\w+\.)?seq (= \?|= json_extract|IN \(SELECT value)")
 _STATE_CONDITION: Final = re.compile(r"AND ((?:\w+\.)?(?:state|phase)) = '")
 _LEASE_LIST_RULE: Final = (
@@ -75,17 +77,24 @@ _LEASE_LIST_RULE: Final = (
        AND ((m.seq, m.lock_token) IN (
             SELECT (value ->> 0)::bigint, value ->> 1 FROM jsonb_array_elements($\1::text::jsonb))) IS TRUE""",
 )
-"""Rewrites a join with a JSON list of `[seq, lock_token]` pairs."""
+"""Rewrites a join with a JSON list of `[seq, lock_token]` pairs into a lookup by `seq`. `IS TRUE`
+keeps the planner from turning the subquery back into a join.
+
+A join can be slow while an old transaction holds back vacuum. The table then has few live rows
+among many dead ones, and the planner, which counts only live rows, may choose to scan a whole
+index.
+"""
 _JOB_MESSAGE_JOIN_RULE: Final = (
     r"LEFT JOIN mqlite_messages AS m ON m\.seq = j\.seq(?! AND)",
     "LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true",
 )
-"""This rule and `_LEASE_LIST_RULE` force lookups by key instead of a join. Under an old snapshot
-the table has few live rows among many dead ones, so the planner thinks that a full index scan is
-just as cheap."""
+"""Makes the server look up each job's message by `seq`, for the same reason. `OFFSET 0` keeps the
+planner from turning the subquery back into a join."""
 _WHOLE_CHARACTERS: Final = r"""CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(\1) > \2
     THEN regexp_replace(\g<0>, E'[\\\\xc0-\\\\xff][\\\\x80-\\\\xbf]*$', '') ELSE \g<0> END"""
-"""Trims a partial character after `substr`, because a SQL_ASCII database counts bytes."""
+"""The replacement for a `substr` call, whose column and length are groups 1 and 2 of the match. A
+SQL_ASCII database counts bytes, so `substr` may cut a character in two. This removes a trailing
+multibyte character, which may be incomplete."""
 _SYNTAX_RULES: Final = (
     (r"\bsubstr\((\w+\.(?:error|subject|dead_letter_description)), 1, (\d+)\)", _WHOLE_CHARACTERS),
     # The next two rules read a message's value from a JSON object whose keys are sequence numbers.
@@ -116,9 +125,9 @@ _SYNTAX_RULES: Final = (
 
 
 def _state_without_index(match: re.Match[str]) -> str:
-    """Appends `|| ''` to the state column in a lookup by key, so that the planner cannot use the
-    state's index. With stale statistics it might otherwise scan all rows in that state, believing
-    that they are few."""
+    """If the statement looks rows up by `seq`, appends `|| ''` to its state column, so that the
+    planner cannot use the index on the state. With stale statistics the planner might otherwise
+    scan all rows in that state, believing that they are few."""
     return f"AND {match[1]} || '' = '" if _LOOKUP_BY_SEQ.search(match.string) else match[0]
 
 
@@ -131,8 +140,8 @@ STATEMENT_RULES: Final[Sequence[Rewrite]] = (
     (_GROUP_EQUALS, r"(hashtextextended(\1, 0) = hashtextextended(\2, 0) AND \1 = \2)"),
     (_MESSAGE_ID_EQUALS, r"(left(\1, 100) = left(\2, 100) AND \1 = \2)"),
 )
-"""Applied in order. A test fails if a rule matches nothing; `tests/plans/postgres.sql` has the
-results."""
+"""The rules for statements, which are applied in order. A test fails if a rule matches no
+statement. `tests/plans/postgres.sql` shows the translated statements."""
 
 
 @cache

@@ -1,4 +1,4 @@
-"""Adapts the connections that callers pass in, and finds the `sqlite3` connection inside."""
+"""Adapts the connections that applications pass in, and finds the `sqlite3` connection inside."""
 
 from __future__ import annotations
 
@@ -36,26 +36,29 @@ _SUPPORTED: Final = (
     "library in the same process can break the file's locks"
 )
 
-# Not a SELECT from pragma_database_list: that would begin reading in the caller's transaction.
+# A SELECT from pragma_database_list would count as a read in the application's transaction, after
+# which that transaction may be unable to write. The PRAGMA statement does not.
 _DATABASES: Final = "PRAGMA database_list"
 
 
 class Caller:
-    """An application's `sqlite3` connection, and the library that it came from. `check` raises
-    TransactionClosed if the ORM's transaction has ended."""
+    """An application's `sqlite3` connection, together with the library that it came from."""
 
     def __init__(self, unwrapped: Unwrapped) -> None:
         self.connection: sqlite3.Connection = unwrapped.driver
         self.library = unwrapped.orm or "sqlite3"
         self.check = unwrapped.check
+        """A function that raises TransactionClosed if the ORM's transaction has ended."""
         self.file = Path()
-        """The path of its main database, set once that has been checked."""
+        """The path of the connection's main database. It is empty until that path has been
+        checked."""
         self._wrapper = unwrapped.wrapper
+        """The ORM's own connection object, if there is an ORM."""
 
     @property
     def autocommits(self) -> bool:
-        """Whether the connection is in autocommit mode, so that the caller would never end a
-        transaction that we begin."""
+        """Whether the connection is in autocommit mode, in which case the application would never
+        end a transaction that we begin."""
         if self.library == "Django":
             return bool(self._wrapper.get_autocommit())
         return (
@@ -65,7 +68,7 @@ class Caller:
 
 
 def adapt_connection(connection: Any) -> Caller:
-    """Accept a `sqlite3.Connection`, a SQLAlchemy `Connection` or `Session`, or a Django
+    """Accepts a `sqlite3.Connection`, a SQLAlchemy `Connection` or `Session`, or a Django
     connection. Raises InvalidArgument for anything else."""
     unwrapped = unwrap(connection)
     is_sqlalchemy = unwrapped.orm == "SQLAlchemy"
@@ -73,14 +76,19 @@ def adapt_connection(connection: Any) -> Caller:
         unwrapped = unwrapped._replace(driver=unproxied(unwrapped.driver._conn))
     if not isinstance(unwrapped.driver, sqlite3.Connection):
         raise unsupported(unwrapped.driver, _SUPPORTED)
+    # With an isolation level, `sqlite3` sends BEGIN only before a write, and not before SAVEPOINT.
     if is_sqlalchemy and unwrapped.driver.isolation_level is not None:
         _keep_savepoints(unwrapped.wrapper)
     return Caller(unwrapped)
 
 
 def _keep_savepoints(connection: Any) -> None:
-    """Keeps SQLAlchemy's savepoints from committing. Without an explicit BEGIN, the outermost
-    `begin_nested` is SQLite's whole transaction, and its RELEASE would commit too early."""
+    """Keeps the release of a SQLAlchemy savepoint from committing.
+
+    If no BEGIN was sent, SQLite treats the outermost savepoint (`begin_nested`) as the whole
+    transaction, and its RELEASE would commit too early. So just before each RELEASE, we create a
+    second savepoint with the same name.
+    """
     from sqlalchemy import event
 
     if not event.contains(connection, "release_savepoint", _duplicate_savepoint):
@@ -111,8 +119,8 @@ async def recognise_async(connection: Any) -> tuple[Any, Caller]:
 
 
 def post(driver: Any, work: Callable[[sqlite3.Connection], T]) -> asyncio.Future[T]:
-    """Queues `work` on an aiosqlite connection's own thread, behind its earlier calls. aiosqlite
-    has no public API for this; SQLAlchemy uses the same private queue."""
+    """Queues `work` on the thread of `driver`, an aiosqlite connection, behind its earlier calls.
+    aiosqlite has no public API for this; SQLAlchemy uses the same private queue."""
     future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
     driver._tx.put_nowait((future, partial(work, unproxied(driver._conn))))
     return future
@@ -145,7 +153,8 @@ def same_file(caller: Caller, path: Path) -> None:
     """Raises InvalidArgument unless the connection's main database is the file at `path`. Otherwise
     sets `caller.file`.
 
-    The write-ahead logs must match too, because each name of a file gets a log of its own.
+    The write-ahead logs must be the same file too. Two hard links lead to one database file, but
+    SQLite would keep a separate log for each of them.
     """
     main = main_file(caller.connection)
     try:
@@ -162,10 +171,11 @@ def same_file(caller: Caller, path: Path) -> None:
 
 
 class ConnectionState:
-    """Our state for an application's connection or engine.
+    """Our state for an application's connection or SQLAlchemy engine.
 
-    `prepared` is whether it was configured. `lock` is held while an operation uses it. `cursors`
-    are its `BufferedCursor`s that may have unread rows.
+    - `prepared`: whether it has been set up for mqlite, as by `mqlite.configure`.
+    - `lock`: held while an operation uses the connection.
+    - `cursors`: the connection's `BufferedCursor` objects that may have unread rows.
     """
 
     __slots__ = ("__weakref__", "cursors", "lock", "prepared")
@@ -180,6 +190,7 @@ class ConnectionState:
 
 
 _states: WeakValueDictionary[int, ConnectionState] = WeakValueDictionary()
+"""The states, by the `id` of their connection or engine."""
 _states_lock: Final = new_lock()
 
 
@@ -188,8 +199,9 @@ def remember(connection: sqlite3.Connection) -> ConnectionState:
     with _states_lock:
         state = _states.get(id(connection))
         if state is None:
-            # Connections do not support weak references, and their ids are reused. A registered SQL
-            # function lives exactly as long as the connection is open, so the state poses as one.
+            # The entry must disappear with the connection, whose id may be reused, but connections
+            # do not support weak references. So we register the state as an SQL function. The
+            # connection then keeps the state alive for exactly as long as it is open.
             state = ConnectionState()
             sqlite3.Connection.create_function(connection, "mqlite_known", 0, state)
             _states[id(connection)] = state
@@ -197,13 +209,14 @@ def remember(connection: sqlite3.Connection) -> ConnectionState:
 
 
 def remember_engine(engine: Any) -> None:
-    """Records that an engine is configured, even if it has no connection yet."""
+    """Records that a SQLAlchemy engine is prepared, even if it has no connection yet. An attribute
+    on the engine keeps the state alive."""
     with _states_lock:
         engine.mqlite_known = _states[id(engine)] = ConnectionState()
         engine.mqlite_known.prepared = True
 
 
 def any_prepared() -> bool:
-    """Whether this process has a configured engine or an open, configured connection."""
+    """Whether this process has a prepared engine, or a prepared connection that is open."""
     with _states_lock:
         return any(state.prepared for state in _states.values())

@@ -1,7 +1,8 @@
 """Files next to a database: their permissions, and locks that end with the process.
 
-These are `flock` locks, or `LockFileEx` on Windows. They belong to an open file, so unlike POSIX
-locks they survive a program that opens and closes the same path, for instance to copy its folder.
+The locks use `flock`, or `LockFileEx` on Windows, and belong to one open file. POSIX locks would
+not do: a process loses those when it closes any descriptor of the file, as happens if the
+application copies the database's folder.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ def companion_of(database: Path, suffix: str) -> Path:
 
 
 def remove(database: Path, suffix: str) -> bool:
-    """Delete a companion file; False if there is none, or it cannot be deleted."""
+    """Deletes a companion file. Returns False if there is none, or if it cannot be deleted."""
     try:
         os.unlink(companion_of(database, suffix))
     except OSError as error:
@@ -65,6 +66,7 @@ def copy_permissions(database: Path, file: Path | int) -> None:
                 os.chown(file, user, database_stat.st_gid, follow_symlinks=isinstance(file, int))
             except PermissionError:
                 # The file keeps a different group, which must get no more rights than "others".
+                # So keep only those group bits that are also set for "others".
                 mode &= 0o606 | (mode & 0o006) << 3
                 os.chmod(file, mode)
                 return
@@ -87,8 +89,9 @@ class Companion:
                 raise
             self.descriptor = open_descriptor(self.path, os.O_RDWR | os.O_CREAT | _FLAGS)
         _open_companions.add(self)
-        # On Windows a locked byte cannot be read, so lock one far beyond the contents. `.lock`
-        # keeps the first byte, which earlier versions use.
+        # The offset of the byte to lock on Windows. A locked byte cannot be read there, so we lock
+        # one far beyond the contents. In the `.lock` file it must be the first byte, because
+        # earlier versions of mqlite lock that one.
         self._byte = 0 if suffix == ".lock" else 2**31
         if create:
             copy_permissions(database, self.descriptor)
@@ -126,12 +129,14 @@ class Companion:
             return False
 
     def try_lock(self, *, shared: bool = False) -> bool:
-        """Takes the lock without waiting, or converts it, which is not atomic.
+        """Takes the lock without waiting. If this file already holds it, the lock changes to the
+        requested mode, but another process may take it in between.
 
         If this returns False, no lock is held. Raises OSError if the file system has no locks.
         """
         if sys.platform == "win32":
             self.unlock()
+            # The flags are 1 (do not wait), plus 2 for an exclusive lock.
             return _windows_call("LockFileEx", self, 1 if shared else 3)
         else:
             kind = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
@@ -153,7 +158,9 @@ class Companion:
             _open_companions.remove(self)
             try:
                 with suppress(OSError):
-                    self.unlock()  # a child that was forked in C may still have the open file
+                    # Closing would not release the lock while a child that was forked by C code
+                    # still has the file open.
+                    self.unlock()
             finally:
                 os.close(self.descriptor)
 
@@ -171,10 +178,11 @@ if sys.platform == "win32":
         )
 
     def _windows_call(function: str, file: Companion, *flags: int) -> bool:
-        """Locks or unlocks one byte. Flag 1 means non-blocking, and flag 2 exclusive."""
+        """Calls `LockFileEx` or `UnlockFileEx` on one byte, and returns whether that succeeded."""
         where = _Overlapped(offset=(wintypes.DWORD * 2)(file._byte, 0))
         handle = wintypes.HANDLE(msvcrt.get_osfhandle(file.descriptor))
         call = getattr(ctypes.windll.kernel32, function)
+        # 0 is a reserved argument, and 1, 0 are the low and high halves of the length.
         return bool(call(handle, *flags, 0, 1, 0, ctypes.byref(where)))
 
 else:

@@ -19,8 +19,9 @@ SLICE_S: Final = 0.05
 """SQLite's own busy timeout. It is short, so that a longer wait is a series of attempts, and can be
 canceled between them."""
 LOG_LIMIT_BYTES: Final = 8 * 1024 * 1024
-"""The size to which SQLite truncates the write-ahead log on a reset. It exceeds the log's usual
-size, because writers would wait for the file system to shrink and extend the file."""
+"""The size to which SQLite truncates the write-ahead log when it restarts the log. This exceeds the
+log's usual size, because otherwise writers would keep waiting for the file system to shrink and
+extend the file."""
 
 FREE_SPACE_WARNING_BYTES: Final = 64 * 1024 * 1024
 """The amount of free space in a file without auto-vacuum at which the status shows a warning."""
@@ -63,7 +64,7 @@ def open_writer(location: SqliteLocation, synchronous: str) -> sqlite3.Connectio
             _prepare(connection, location, synchronous)
             undo.pop_all()
     except sqlite3.Error as error:
-        refuse(error, str(location))
+        refuse(error, str(location))  # raises Unavailable if the database has failed
         raise
     return connection
 
@@ -84,7 +85,7 @@ def _prepare(connection: sqlite3.Connection, location: SqliteLocation, synchrono
         checkpoint_fullfsync=1,
         foreign_keys="ON",
         temp_store="MEMORY",
-        wal_autocheckpoint=0,
+        wal_autocheckpoint=0,  # the store runs the checkpoints itself
         journal_size_limit=LOG_LIMIT_BYTES,
         # Debian's SQLite overwrites deleted data. Completing a message would then write its whole
         # body again, and fail on a full disk. FAST overwrites only where that costs no extra I/O.
@@ -93,14 +94,18 @@ def _prepare(connection: sqlite3.Connection, location: SqliteLocation, synchrono
 
 
 def disable_busy_handler(connection: sqlite3.Connection) -> None:
-    """Turns off SQLite's busy handler, which backs off too far. The writer then retries by
-    itself."""
+    """Turns off SQLite's busy handler, whose pauses between attempts grow too long. The writer then
+    retries by itself."""
     _set_pragmas(connection, busy_timeout=0)
 
 
 def skip_checks(connection: sqlite3.Connection, skip: bool) -> None:
-    """Turns all CHECK constraints off or on. For `state IN (...)` SQLite builds a temporary table
-    at every write, which costs an eighth of a send. The engine validates these columns itself."""
+    """Turns all CHECK constraints off (if `skip`) or on.
+
+    They are slow: for `state IN (...)` SQLite builds a temporary table at every write, which takes
+    an eighth of a send's time. Skipping them is safe for the engine, which validates these columns
+    itself.
+    """
     _set_pragmas(connection, ignore_check_constraints=int(skip))
 
 
@@ -113,7 +118,7 @@ def open_reader(location: SqliteLocation) -> sqlite3.Connection:
 
 
 def open_second(location: SqliteLocation) -> sqlite3.Connection:
-    """Opens a second writing connection, for checkpoints."""
+    """Opens another read-write connection to an existing file, for example for checkpoints."""
     connection = _connect(location.uri(mode="rw"))
     _set_pragmas(connection, busy_timeout=_SLICE_MS, wal_autocheckpoint=0, checkpoint_fullfsync=1)
     return connection
@@ -143,7 +148,8 @@ def settings(connection: sqlite3.Connection) -> dict[str, str | int]:
 
 def has_log_reset_bug(version: tuple[int, int, int]) -> bool:
     """Whether this SQLite can lose pages when two connections write and checkpoint."""
-    # The fix is in 3.51.3, and was backported to these two release series.
+    # The fix is in 3.51.3, and was backported to these two release series. Other earlier series
+    # have no fix, which 1_000_000 expresses as a patch number that is never reached.
     first_fixed_patch = {(3, 44): 6, (3, 50): 7}
     return version < (3, 51, 3) and version[2] < first_fixed_patch.get(version[:2], 1_000_000)
 
@@ -155,7 +161,8 @@ def pragma(connection: sqlite3.Connection, name: str) -> Any:
 
 
 def _connect(database: str, *, uri: bool = True) -> sqlite3.Connection:
-    # Tracing tools wrap `sqlite3.connect`, and would record every poll of an idle queue.
+    # We avoid `sqlite3.connect`, because tracing tools wrap it, and would then record every poll of
+    # an idle database.
     return sqlite3.Connection(
         database,
         uri=uri,
@@ -172,7 +179,7 @@ def _set_pragmas(connection: sqlite3.Connection, **values: str | int) -> None:
 
 
 def _enable_wal(connection: sqlite3.Connection, location: SqliteLocation) -> None:
-    """Switch to write-ahead logging."""
+    """Switches to write-ahead logging."""
     try:
         (mode,) = retry_while_busy(
             lambda: connection.execute("PRAGMA journal_mode = WAL").fetchone()

@@ -1,7 +1,7 @@
 """Detects the commits of other connections, and collects the effects that they have stored.
 
 A transaction on an application's connection writes its effects, such as wake-ups, to the table
-`mqlite_effects`. A process that has the queue open then publishes them.
+`mqlite_effects`. A process that has the database open then publishes them.
 """
 
 from __future__ import annotations
@@ -22,13 +22,14 @@ PREPARED: Final = "prepared "
 """Prefixes the stored effects if their connection is *prepared*: it runs no checkpoints of its own,
 for example after `mqlite.configure`."""
 CHUNK: Final = 1000
+"""The most rows of effects that one operation collects."""
 
 _PREPARED_BYTES: Final = PREPARED.encode()
-_VERSION: Final = "PRAGMA data_version"
+_DATA_VERSION: Final = "PRAGMA data_version"
 _SELECT: Final = Sql.no_lock(
     f"SELECT id, CAST(effects AS BLOB) FROM mqlite_effects ORDER BY id LIMIT {CHUNK}"
 )
-"""Selects bytes, because the driver cannot return text that is not valid UTF-8."""
+"""Selects the effects as bytes, because the driver would fail on a row that is not valid UTF-8."""
 _DELETE: Final = Sql.write("DELETE FROM mqlite_effects WHERE id <= ?")
 _RECENT_S: Final = 1.0
 
@@ -43,14 +44,16 @@ class ForeignCommits:
         self.seen = 0
         """How many times a commit was detected. The first check counts as one."""
         self.invalidated_at = 0
-        """The value of `seen` when the cached deadlines were last invalidated."""
+        """The value of `seen` when the store last invalidated its cached maintenance deadlines.
+        While the two differ, another connection may have made those deadlines wrong."""
         self.reset_bug_risk = False
         """Whether SQLite's WAL-reset bug is a risk: this version has it, and a connection that may
         run its own checkpoints has committed."""
         self._execute = connection.cursor().execute
         self._names = names
         self._logger = logger
-        self._version = -1
+        self._data_version = -1
+        """The `data_version` at the last check, or -1 before the first."""
         self._seen_at = float("-inf")
         self._saw_prepared_connection = False
 
@@ -60,26 +63,30 @@ class ForeignCommits:
         return monotonic() < self._seen_at + _RECENT_S
 
     def refresh(self) -> bool:
-        """Checks for commits. If the name cache is stale, clears it and returns False."""
-        [(version,)] = self._execute(_VERSION).fetchall()
+        """Checks for commits. If one has changed a queue or topic, this clears the cache of queues
+        and topics (`names`) and returns False. Otherwise it returns True."""
+        [(data_version,)] = self._execute(_DATA_VERSION).fetchall()
         names = self._names
-        if version == self._version and not names.unverified:
+        if data_version == self._data_version and not names.unverified:
             return True
+        # The *hint* is a number in shared memory by which other processes announce such changes. It
+        # must be recorded before `SELECT_VERSION` reads the version of the queues and topics.
         names.record_hint()
         names_are_current = names.confirm(self._execute(SELECT_VERSION).fetchall()[0][0])
-        if version != self._version:
-            # The first check only learns the version, and does not show a recent commit.
+        if data_version != self._data_version:
+            # The first check only learns the current value, so it is no sign of a recent commit.
             self._seen_at = monotonic() if self.seen else self._seen_at
             self.seen += 1
-            self._version = version
+            self._data_version = data_version
         return names_are_current
 
     def collect(self, *, suspicious: bool) -> Operation[int]:
         """Returns an operation that deletes a chunk of stored effects, and yields them for
         publishing. Its result is the number of rows.
 
-        It also warns of the WAL-reset bug if the writer may not be prepared. `suspicious` means
-        that a commit was seen although no other mqlite process has the file open.
+        It also warns of the WAL-reset bug if the connection that committed may not be prepared.
+        `suspicious` means that a commit was seen although no other mqlite process has the file
+        open, so the commit came from an application's connection.
         """
 
         def steps() -> Steps[int]:
@@ -89,6 +96,8 @@ class ForeignCommits:
                 prepared = all(text.startswith(_PREPARED_BYTES) for _, text in rows)
                 self._saw_prepared_connection |= prepared
             else:
+                # No stored effects show who committed. Assume that an application's connection is
+                # prepared if we know of any that is.
                 prepared = not suspicious or self._saw_prepared_connection or any_prepared()
             if not prepared:
                 self._warn_of_reset_bug()

@@ -2,9 +2,9 @@
 
 The same poll finds out when timed work is due, so an idle process runs one statement a second.
 
-Terms: a notification carries *words*, each of which names a queue or a signal (`channels.py`). A
-*follow-up* is work that an application's transaction leaves for after its commit; the maintenance
-pass for `SLOT_DUE` runs it.
+A *waiter* waits on an id: that of a queue, or the number of a signal, such as the end of a job. A
+notification is a list of *words*. The word "7" wakes one receiver of queue 7, and "-7" wakes all
+waiters on the id 7.
 """
 
 from __future__ import annotations
@@ -41,49 +41,55 @@ from mqlite.stores.waiters import Waiters
 
 _SHORTEST_PAUSE_S: Final = 0.002
 _LONGEST_PAUSE_S: Final = 0.02
-"""The pause after sending a notification, which costs a commit and reaches every listener. It
-doubles under load, so a single message is announced immediately and a stream of them in batches."""
+"""The sending thread pauses after each notification, because one costs a commit and reaches every
+listener. Under load the pause doubles from the shortest to the longest, so a single message is
+announced immediately and a stream of messages in batches."""
 _POLL_S: Final = 1.0
 _FALLBACK_POLL_S: Final = 0.1
 """The poll interval for queues with waiters, if notifications do not arrive."""
 _TEST_TIMEOUT_S: Final = 1.0
+"""How long the listener waits for its own test notification."""
 _RETRY_S: Final = 1.0
+"""The pause after a failure to reach the server."""
 _CONNECT_S: Final = 10.0
 
 _DISABLE_IDLE_TIMEOUT: Final = """
     SELECT set_config(name, '0', false) FROM pg_settings WHERE name = 'idle_session_timeout'
 """
-"""Keeps the server from closing the idle listener. The setting exists since PostgreSQL 14."""
+"""Keeps the server from closing the idle listener. The setting exists only since PostgreSQL 14, so
+it is looked up in `pg_settings`, and nothing happens on an older server."""
 POLL_QUEUES: Final = """
     SELECT ARRAY(SELECT awaited FROM unnest($1::bigint[]) AS awaited WHERE EXISTS (
                 SELECT 1 FROM mqlite_messages WHERE queue_id = awaited AND state = 'active' AND head = 1)),
            EXISTS (SELECT 1 FROM mqlite_follow_ups WHERE due_at = 0)
 """
-"""Selects which of the ids in `$1` are queues with a claimable message, and whether any follow-up
-is due."""
+"""Selects which of the ids in `$1` are queues with a claimable message (`head = 1` means that no
+earlier message of its FIFO group blocks it). Also selects whether a follow-up (see
+`has_follow_ups`) is waiting to run at once, which is what `due_at = 0` means."""
 POLL_ALL: Final = f"""{POLL_QUEUES},
            ARRAY(SELECT awaited FROM unnest($1::bigint[]) AS awaited WHERE NOT EXISTS (
                 SELECT 1 FROM mqlite_queues WHERE id = awaited AND deleted_at IS NULL)),
            (SELECT version FROM mqlite_catalogue), {due_times.COLUMNS}
 """
-"""Also selects the ids that are no live queue (signals and deleted queues), the version of the
-cached queues and topics, and the deadlines of maintenance work."""
+"""Extends `POLL_QUEUES` with the ids that are not those of an existing queue (signals and deleted
+queues), the counter of changes to queues and topics, and the deadlines of maintenance work."""
 
 
 def has_follow_ups(effects: Sequence[Effect]) -> bool:
-    """Whether an application's transaction with these effects has left work for after its commit."""
+    """Whether an application's transaction with these effects has recorded a *follow-up*: work that
+    is left until after its commit. The maintenance pass for `SLOT_DUE` runs that work."""
     return any(isinstance(effect, Due) and effect.kind == SLOT_DUE for effect in effects)
 
 
 class Wakeups:
     """Sends and receives wake-ups, with one thread for each direction.
 
-    `borrow` calls a function with a pooled connection, and the sending thread uses only those. The
-    receiving thread polls on pooled connections too, until a caller first waits. From then on it is
-    the *listener*, and has its own connection.
+    `borrow` calls a function with a pooled connection. The sending thread uses only such
+    connections. The receiving thread polls on them too, until this process has its first waiter.
+    From then on that thread is the *listener*, and has its own connection.
 
     A pooler that gives each transaction a different session accepts LISTEN, but delivers no
-    notifications. So behind a pooler, the listener first tests this by notifying itself.
+    notifications. So behind a pooler, the listener first sends itself a test notification.
     """
 
     def __init__(
@@ -98,7 +104,7 @@ class Wakeups:
         logger: logging.Logger | Log,
     ) -> None:
         self.polls = True
-        """Whether to poll while no caller has waited."""
+        """Whether to poll every second even before this process has had a waiter."""
         self.failing: set[str] = set()
         """The threads that currently cannot reach the server: "speaker" (the sending one) and
         "listener"."""
@@ -109,8 +115,8 @@ class Wakeups:
         self._deadlines = deadlines
         self._waiters = waiters
         self._awaited = InterruptibleEvent()
-        """Set once any caller has waited, or on `stop`. The receiving thread then leaves its first
-        loop."""
+        """Set when this process gets its first waiter, which turns the receiving thread into the
+        listener. `stop` sets it too, to wake that thread."""
         waiters.notify_others = lambda queue_id: self._enqueue(str(queue_id))
         waiters.on_wait = self._on_wait
         self._logger = logger
@@ -120,8 +126,12 @@ class Wakeups:
         """The channel on which this process notifies itself. That is the only way to end the
         listener's wait early, so that it can subscribe to a new channel or stop."""
         self._wanted_channels: set[str] = set()
-        """The channels on which callers have waited."""
+        """The channels of all ids that have had a waiter. The listener subscribes to them."""
+        # `_must_interrupt_listener`: the sending thread has yet to notify the private channel.
+        # `_polling_only`: the listener has found that notifications do not arrive.
+        # `_listener_worked`: the listener has completed a poll on its current connection.
         self._must_interrupt_listener = self._polling_only = self._listener_worked = False
+        # When `POLL_ALL` last ran, and when the server's clock was last measured.
         self._full_poll_at = self._clock_synced_at = monotonic()
         self._unsent_words: set[str] = set()
         self._sender_wakeup = InterruptibleEvent()
@@ -173,7 +183,8 @@ class Wakeups:
                 try:
                     self._borrow(self._notify)
                 except (psycopg.Error, Unavailable) as error:
-                    # The first failure is routine: an idle timeout may have ended the connection.
+                    # Retry the first failure at once and silently, since an idle timeout may have
+                    # ended the connection. Pause after later ones, and give up after `stop`.
                     if (failures := failures + 1) == 1 or self._pause_after(error, "speaker"):
                         continue
                     return
@@ -205,7 +216,8 @@ class Wakeups:
             raise
 
     def _pause_after(self, error: Exception, thread: str) -> bool:
-        """Logs the first failure and pauses. Returns whether to retry."""
+        """Marks `thread` as failing, logs the error unless a failure is already known, and pauses.
+        Returns whether to retry, which is False after `stop`."""
         if not self.failing:
             cause = str(error).partition("\n")[0]
             self._logger.warning("no connection for wake-ups; retrying: %s", cause)
@@ -213,10 +225,10 @@ class Wakeups:
         return not self._stopped.wait(_RETRY_S)
 
     def _watch(self) -> None:
-        """The receiving thread: polls until a caller first waits, and listens from then on."""
+        """The receiving thread: polls until there is a first waiter, and listens from then on."""
         while not self._awaited.wait(_POLL_S):
             if self.polls or monotonic() - self._clock_synced_at >= SYNC_EVERY_S:
-                # An outage is not logged here, because the callers' own operations report it.
+                # An outage is not logged here, because the application's operations report it.
                 with suppress(psycopg.Error, Unavailable):
                     self._borrow(self._poll)
         while not self._stopped.is_set():
@@ -242,7 +254,7 @@ class Wakeups:
         else:
             self._fall_back_to_polling(connection)
         self._polling_only, subscribed = not gets_notifications, {self._common_channel}
-        # Force a full poll, because a signal may have come before the LISTEN.
+        # Make a full poll overdue, because a wake-up may have been sent before the LISTEN.
         self._full_poll_at = float("-inf")
         while not self._stopped.is_set():
             if gets_notifications and (new_channels := self._wanted_channels - subscribed):
@@ -259,8 +271,8 @@ class Wakeups:
                 self._stopped.wait(_FALLBACK_POLL_S)
 
     def _notifications_arrive(self, connection: Connection) -> bool:
-        """Whether a test notification arrives. It uses a new connection, as a pooled one may be
-        dead."""
+        """Whether a test notification reaches `connection`. The test is sent on a new connection,
+        because a pooled one may be dead."""
         with self._connect(_CONNECT_S) as sender:
             sender.execute(NOTIFY, notifications(self._common_channel, (), self._private_channel))
         return self._receive_until(connection, monotonic() + _TEST_TIMEOUT_S)
@@ -294,7 +306,7 @@ class Wakeups:
         """Makes up for lost notifications by waking a receiver of each queue that has a message.
 
         Once a second it also wakes all waiters of signals and deleted queues, and reads the
-        catalog's version and the due times.
+        counter of changes to queues and topics, and the deadlines of maintenance work.
         """
         awaited_ids = self._waiters.queues()
         is_full_poll = monotonic() - self._full_poll_at >= _POLL_S

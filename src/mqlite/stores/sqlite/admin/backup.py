@@ -1,4 +1,4 @@
-"""Online backups of a queue's file, verified and with a checksum."""
+"""Online backups of a database file. A backup, or *snapshot*, is verified and has a checksum."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ _SIDE_FILES: Final = ("-wal", "-journal")
 
 
 class Snapshot(NamedTuple):
-    """A verified snapshot. `orphaned` lists the application's tables that violate foreign keys. The
-    queue's own tables never do, or the verification fails."""
+    """A verified snapshot. `orphaned` lists the application's tables that violate foreign keys. A
+    violation in mqlite's own tables makes the verification fail instead."""
 
     path: Path
     size: int
@@ -37,10 +37,10 @@ class Snapshot(NamedTuple):
 
 def take(source: SqliteLocation, target: SqliteLocation) -> Snapshot:
     """Writes the committed contents of `source` to the new file `target`, and its SHA-256 to a file
-    next to it, in the format of `sha256sum`. Only their owner can read the two files.
+    next to it, in the format of `sha256sum`. Both files are readable only by their owner.
 
     This neither locks nor writes `source`, so other processes can keep using it. Its write-ahead
-    log grows while the snapshot is read. `target` appears complete and verified, or not at all.
+    log grows while the copy is made. `target` appears complete and verified, or not at all.
     Raises InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable, and OSError.
     """
     source_path, target_path = existing(source), _target(target)
@@ -97,8 +97,8 @@ def _refuse_side_files(path: Path) -> None:
 @contextmanager
 def _temporary_file(target: Path) -> Iterator[Path]:
     """Yields an empty temporary file next to the target, and deletes it unless it was renamed."""
-    handle, name = tempfile.mkstemp(".partial", f".{target.name}.", target.parent)
-    os.close(handle)
+    descriptor, name = tempfile.mkstemp(".partial", f".{target.name}.", target.parent)
+    os.close(descriptor)
     temporary = Path(name)
     try:
         yield temporary
@@ -110,15 +110,16 @@ def _temporary_file(target: Path) -> Iterator[Path]:
 
 def _examine(path: Path, display_name: str) -> list[str]:
     """Checks a snapshot without creating files next to it, and returns the application's tables
-    that have orphaned rows. Raises if the file or the queue is damaged."""
+    that have rows which violate a foreign key. Raises if the file or mqlite's tables are
+    damaged."""
     with reading(SqliteLocation(path).uri(mode="ro", immutable=1), display_name) as connection:
         require_queue(connection, path)
         require_integrity(connection, display_name)
         orphaned = {row[0] for row in connection.execute("PRAGMA foreign_key_check")}
-    queue_tables = sorted(table for table in orphaned if table.startswith("mqlite_"))
-    if queue_tables:
+    own_tables = sorted(table for table in orphaned if table.startswith("mqlite_"))
+    if own_tables:
         raise Unavailable(
-            f"{display_name} has rows in {', '.join(queue_tables)} that refer to missing rows",
+            f"{display_name} has rows in {', '.join(own_tables)} that refer to missing rows",
             reason="storage",
         )
     return sorted(orphaned)
@@ -145,12 +146,13 @@ def _recorded_digest(path: Path) -> str:
 
 
 def _publish(temporary: Path, target: Path, digest: str) -> None:
-    """Renames a finished snapshot to `target`. The checksum file is created first, and exclusively.
-    So a snapshot never lacks its checksum, and two backups cannot take the same name."""
+    """Renames a finished snapshot to `target`. The checksum file is created first, so a snapshot
+    never lacks its checksum. Creating it fails if it exists, so two backups cannot take the same
+    name."""
     checksum = _checksum_file(target)
-    handle = os.open(checksum, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    descriptor = os.open(checksum, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
-        with os.fdopen(handle, "w", encoding="utf-8") as file:
+        with os.fdopen(descriptor, "w", encoding="utf-8") as file:
             file.write(f"{digest}  {target.name}\n")
             file.flush()
             os.fsync(file.fileno())
@@ -165,8 +167,8 @@ def _publish(temporary: Path, target: Path, digest: str) -> None:
 
 
 def _flush_directory(directory: Path) -> None:
-    handle = os.open(directory, os.O_RDONLY)
+    descriptor = os.open(directory, os.O_RDONLY)
     try:
-        os.fsync(handle)
+        os.fsync(descriptor)
     finally:
-        os.close(handle)
+        os.close(descriptor)

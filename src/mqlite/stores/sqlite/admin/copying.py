@@ -29,9 +29,11 @@ _SELECT_TABLES: Final = """
     SELECT name FROM {} WHERE type = 'table' AND substr(name, 1, 7) NOT IN ('sqlite_', 'libsql_')
        AND substr(name, 1, 16) <> '__turso_internal'
 """
-_SELECT_LAST: Final = "SELECT seq FROM sqlite_sequence WHERE name = ?"
-_UPDATE_LAST: Final = "UPDATE sqlite_sequence SET seq = ? WHERE name = ?"
-_INSERT_LAST: Final = "INSERT INTO sqlite_sequence (seq, name) VALUES (?, ?)"
+"""Selects the tables, except those internal to SQLite, libSQL and Turso. `{}` stands for the
+`sqlite_master` table of the database in question."""
+_SELECT_LAST_ID: Final = "SELECT seq FROM sqlite_sequence WHERE name = ?"
+_UPDATE_LAST_ID: Final = "UPDATE sqlite_sequence SET seq = ? WHERE name = ?"
+_INSERT_LAST_ID: Final = "INSERT INTO sqlite_sequence (seq, name) VALUES (?, ?)"
 
 
 class SqliteSide:
@@ -51,15 +53,17 @@ class SqliteSide:
             yield
 
     def rows(self, table: CopiedTable, after: Row = ()) -> Rows:
+        """Yields the table's rows in the order of their keys, starting after the key `after`, if
+        given."""
         row: Row = ()
         try:
             for row in self._connection.execute(table.select(after), after):
                 yield row
         except sqlite3.Error as error:
             if "decode to UTF-8" not in str(error):
-                refuse(error, self.name)
+                refuse(error, self.name)  # raises Unavailable if the database has failed
                 raise
-            # Do not chain the driver's error, because it quotes the text.
+            # Do not chain the driver's error, because it quotes the stored value.
             where = f"behind {table.describe(row)}" if row else f"in {table.name}"
             raise InvalidArgument(f"{self.name} has text that is not UTF-8 {where}") from None
 
@@ -77,27 +81,29 @@ class SqliteSide:
 
     def last_assigned_id(self, table: CopiedTable) -> int:
         """Returns the highest id that the table has ever assigned."""
-        found = self.execute(_SELECT_LAST, (table.name,))
+        found = self.execute(_SELECT_LAST_ID, (table.name,))
         return int(found[0][0] or 0) if found else 0
 
     def continue_ids_after(self, table: CopiedTable, last: int) -> None:
         """Makes the table assign only ids above `last`."""
-        # `sqlite_sequence` has no key for an upsert, and Turso ignores deletions from it.
-        existing_rows = self.execute(_SELECT_LAST, (table.name,))
-        self.execute(_UPDATE_LAST if existing_rows else _INSERT_LAST, (last, table.name))
+        # Choose between UPDATE and INSERT. An upsert would need a key, which `sqlite_sequence`
+        # lacks, and we cannot delete the row first, because Turso ignores that.
+        existing_rows = self.execute(_SELECT_LAST_ID, (table.name,))
+        self.execute(_UPDATE_LAST_ID if existing_rows else _INSERT_LAST_ID, (last, table.name))
 
 
 class _UpstreamSide(SqliteSide):
     """A file of the Go program mqlite."""
 
     def table_names(self) -> list[str]:
+        """Returns the file's tables other than the Go program's own."""
         found = self.execute(_SELECT_TABLES.format("upstream.sqlite_master"))
         return [name for (name,) in found if name not in upstream_import.TABLES]
 
 
 @contextmanager
 def source(database: str) -> Iterator[SqliteSide]:
-    """Opens a queue's file as the source. It may also be a file of the Go program mqlite."""
+    """Opens a database file as the source. It may also be a file of the Go program mqlite."""
     check_library()
     location = parse_location(database)
     path = existing(location)
@@ -107,7 +113,8 @@ def source(database: str) -> Iterator[SqliteSide]:
             upstream_import.attached(location) if is_go_file else connections.open_second(location)
         )
         connection = resources.enter_context(closing(opened))
-        # Take the write lock too, because applications that join the queue do not lock the file.
+        # Take SQLite's write lock too. Exclusive access keeps out only other stores, and not an
+        # application that sends through its own connection.
         connections.retry_while_busy(lambda: connection.execute("BEGIN IMMEDIATE"))
         if is_go_file:
             upstream_import.translate(connection)
@@ -143,8 +150,8 @@ def _is_go_file(location: SqliteLocation) -> bool:
 
 @contextmanager
 def _exclusive_access(path: Path) -> Iterator[ExitStack]:
-    """Holds exclusive access to the file, and yields a stack for resources that must be closed
-    first. Raises DatabaseLocked, or Unavailable if SQLite fails."""
+    """Holds exclusive access to the file, and yields a stack whose resources are closed before that
+    access ends. Raises DatabaseLocked, or Unavailable if SQLite fails."""
     with ExitStack() as resources:
         access = FileAccess(path, Board(), share=False)
         resources.callback(access.release)

@@ -24,8 +24,8 @@ from mqlite.stores.sqlite.write.writer import Writer
 from mqlite.stores.store import Probe
 
 PROBE_WAIT_S: Final = 1.0
-"""The timeout for getting a connection. It is short because a metrics scrape has already waited to
-count messages, and is abandoned after 10 seconds."""
+"""The timeout for getting a connection. It is short because a metrics scrape is abandoned after 10
+seconds, and has already spent part of that time on counting messages."""
 
 
 def probe(
@@ -53,6 +53,7 @@ def probe(
         ping_s = perf_counter() - started
     size = _size(path)
     log_bytes = None if checkpointer is None or size is None else checkpointer.log_bytes()
+    # The last two fields are `in_place` and `sends_refused`.
     return Probe(ping_s, free_pages, size, log_bytes, not presence.lost, reserve.in_use)
 
 
@@ -91,7 +92,11 @@ def warnings(
     *,
     reset_bug_risk: bool,
 ) -> list[str]:
-    """Returns problems that an operator should know about, for the store's status."""
+    """Returns problems that an operator should know about, for the store's status.
+
+    `transaction` is the one that the application holds open, if any. `reset_bug_risk` means that
+    another connection's writes could trigger SQLite's WAL-reset bug.
+    """
     problems = []
     free_bytes = (probe.free_pages or 0) * int(pragmas["page_size"])
     if free_bytes >= FREE_SPACE_WARNING_BYTES and not pragmas["auto_vacuum"]:

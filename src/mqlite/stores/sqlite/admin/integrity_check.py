@@ -1,4 +1,4 @@
-"""Checks a file that may be in use for corruption and for broken invariants."""
+"""Checks a database file for corruption and broken invariants, even while the file is in use."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from mqlite.stores.sqlite.runner import SqliteRunner
 
 _BUSY_S: Final = 10.0
 _INSTRUCTIONS_PER_CHECK: Final = 100_000
-"""How many SQLite instructions run between two checks for a signal: a few milliseconds' worth."""
+"""How many SQLite instructions run between two checks for Ctrl-C: a few milliseconds' worth."""
 _SELECT_LEDGER_TABLE: Final = (
     "SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = 'mqlite_ledger'"
 )
@@ -57,7 +57,7 @@ def reading(uri: str, display_name: str) -> Iterator[sqlite3.Connection]:
     except sqlite3.Error as error:
         if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_INTERRUPT:
             raise KeyboardInterrupt from None
-        refuse(error, display_name)
+        refuse(error, display_name)  # raises Unavailable if the database has failed
         raise
 
 
@@ -70,7 +70,7 @@ def examine(location: SqliteLocation) -> list[str]:
     path = existing(location)
     check_file(location)
     with _query_only(location) as connection:
-        connection.execute("BEGIN")  # all checks use one snapshot
+        connection.execute("BEGIN")  # so that all checks see the same state
         require_queue(connection, path)
         require_integrity(connection, str(location))
         broken_invariants = SqliteRunner(connection.cursor(), SystemClock(), NoNames()).run(
@@ -86,7 +86,7 @@ def check_integrity(location: SqliteLocation) -> None:
 
 
 def require_queue(connection: sqlite3.Connection, path: Path) -> None:
-    """Raises SchemaMismatch if the file holds no queue."""
+    """Raises SchemaMismatch if the file is not an mqlite database."""
     if not connection.execute(_SELECT_LEDGER_TABLE).fetchone():
         raise SchemaMismatch(f"{path} holds no queue")
 
@@ -100,7 +100,8 @@ def require_integrity(connection: sqlite3.Connection, display_name: str) -> None
 
 @contextmanager
 def _query_only(location: SqliteLocation) -> Iterator[sqlite3.Connection]:
-    # Not `mode=ro`: a read-only connection that closes last leaves the -wal and -shm files behind.
+    # We forbid writes with a pragma instead of `mode=ro`. If a read-only connection is the last to
+    # close, it leaves the -wal and -shm files behind.
     with reading(location.uri(mode="rw"), str(location)) as connection:
         connection.execute("PRAGMA query_only = ON")
         connection.execute("PRAGMA wal_autocheckpoint = 0")

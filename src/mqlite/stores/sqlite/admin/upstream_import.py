@@ -1,13 +1,16 @@
 """Reads the files of mqlite v0.3, the Go program ("upstream"), through views in our schema.
 
-The file is attached to an empty queue in memory, whose tables are shadowed by temporary views of
-the file. Upstream's schema lacks three things:
+The file is attached to an empty mqlite database in memory. Temporary views of the file have the
+same names as that database's tables, so a query of our tables reads the file instead.
 
-- the number of failed deliveries, which starts at 0;
-- the time at which a message became a dead letter;
-- the time to live of a delivered message, which is counted from when it was sent.
+Upstream's schema lacks three things:
 
-An unreadable value becomes NULL, which the target's columns reject.
+- The number of failed deliveries. We start it at 0.
+- The time at which a message became a dead letter.
+- The time to live. We compute it as the time until the message expires, counted from when it became
+  visible or, if it has been delivered, from when it was sent.
+
+The views turn an unreadable value into NULL. The target's columns reject NULL, so the copy fails.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ from mqlite.types.queues import QueueConfig
 VERSION: Final = "5"
 """The supported version of upstream's schema."""
 
-_HAS_KEYS: Final = "SELECT 1 FROM upstream.sqlite_master WHERE name = 'access_keys'"
+_HAS_ACCESS_KEYS: Final = "SELECT 1 FROM upstream.sqlite_master WHERE name = 'access_keys'"
 _COPY_ID_COUNTERS: Final = """
     INSERT INTO main.sqlite_sequence (name, seq)
     SELECT 'mqlite_messages', seq FROM upstream.sqlite_sequence WHERE name = 'messages'
@@ -38,15 +41,18 @@ _COPY_ID_COUNTERS: Final = """
     UNION ALL SELECT 'mqlite_queues', max(rowid) FROM upstream.queues
     UNION ALL SELECT 'mqlite_topics', max(rowid) FROM upstream.subscriptions
 """
+"""Records the highest ids that the file has used, so that the target continues after them."""
 
 _FIFO_GROUP: Final = """CASE WHEN m.state = 'dead_lettered' THEN NULL
     WHEN q.ordering_mode = 'strict_fifo' THEN '' ELSE nullif(m.group_id, '') END"""
-"""SQL for our column `line`: the group within which a message keeps its order, or NULL."""
+"""SQL for our column `line`: the group within which a message keeps its order, or NULL for none. A
+`strict_fifo` queue is the single group ''."""
 _IS_LARGE: Final = f"length(m.body) + length(coalesce(m.properties, '')) > {INLINE_BYTES}"
 """SQL: whether the body and properties belong in a separate row of `mqlite_payloads`."""
 _PROPERTIES: Final = """
     CASE WHEN properties IS NULL THEN '' WHEN json_valid(properties) THEN properties END
 """
+"""SQL: a message's properties, '' if it has none, or NULL if they are not valid JSON."""
 _MESSAGES: Final = "upstream.messages AS m LEFT JOIN upstream.queues AS q ON q.name = m.queue"
 _CREATE_HEADS: Final = f"""
     CREATE TEMP TABLE heads (seq INTEGER PRIMARY KEY);
@@ -65,8 +71,9 @@ TABLES: Final = (
 class _View(NamedTuple):
     """Defines one of our tables over upstream's.
 
-    `source` is the FROM clause, `same` lists the columns that keep their name, and `other` maps
-    columns to expressions. The remaining columns get their defaults.
+    `source` is the FROM clause. `same` lists, separated by spaces, the columns that are copied from
+    upstream's columns of the same name. `other` maps our columns to SQL expressions. The remaining
+    columns get their defaults.
     """
 
     source: str
@@ -81,7 +88,7 @@ _VIEWS: Final = {
         " updated_at",
         {
             "id": "q.rowid",
-            # All negative values have the same meaning.
+            # Upstream treats all negative values alike, so each is mapped to a single one.
             "default_ttl_ms": "max(default_ttl_ms, 0)",
             "dedup_window_ms": "max(dedup_window_ms, 0)",
             "dlq_max_age_ms": "max(dlq_max_age_ms, -1)",
@@ -108,7 +115,7 @@ _VIEWS: Final = {
             "id": "min(rowid)",
             "uuid": "uuid_of_topic(topic, min(created_at))",
             "name": "topic",
-            "lasting": "0",
+            "lasting": "0",  # the topic is deleted with its last subscription
             "created_at": "min(created_at)",
         },
     ),
@@ -124,6 +131,7 @@ _VIEWS: Final = {
         {
             "seq": "m.id",
             "queue_id": "q.rowid",
+            # 1 unless an earlier message of the same FIFO group blocks this one.
             "head": f"{_FIFO_GROUP} IS NULL OR m.id IN (SELECT seq FROM heads)",
             "line": _FIFO_GROUP,
             "priority": "0",
@@ -175,8 +183,8 @@ _VIEWS: Final = {
 
 
 def attached(location: SqliteLocation) -> sqlite3.Connection:
-    """Returns a connection to an empty queue with the file attached. Call `translate` on it
-    next."""
+    """Returns a connection to an empty mqlite database in memory, with the file attached as
+    `upstream`. Call `translate` on the connection next."""
     connection = sqlite3.connect(":memory:", uri=True, isolation_level=None)
     migration_ledger.migrate(connection, 0)
     connection.execute("ATTACH ? AS upstream", (location.uri(mode="rw"),))
@@ -185,15 +193,16 @@ def attached(location: SqliteLocation) -> sqlite3.Connection:
 
 def translate(connection: sqlite3.Connection) -> None:
     """Creates the views that present the attached file as our tables, in the open transaction."""
+    # The views call these Python functions by name.
     for function in (uuid_of_topic, bytes_of, receipt_of):
         count = function.__code__.co_argcount
         connection.create_function(function.__name__, count, function, deterministic=True)
     for statement in _CREATE_HEADS.split(";"):
         connection.execute(statement)
     connection.execute(_COPY_ID_COUNTERS)
-    has_keys = connection.execute(_HAS_KEYS).fetchone()
+    has_access_keys = connection.execute(_HAS_ACCESS_KEYS).fetchone()
     for table, view in _VIEWS.items():
-        if table != "mqlite_keys" or has_keys:  # access keys were added in v0.3.1
+        if table != "mqlite_keys" or has_access_keys:  # access keys were added in v0.3.1
             connection.execute(_definition(connection, table, view))
 
 
@@ -218,6 +227,7 @@ def uuid_of_topic(name: str, created_at: int) -> str:
 
 
 def bytes_of(digits: str) -> bytes | None:
+    """Decodes hexadecimal digits. Returns None if they are invalid."""
     try:
         return bytes.fromhex(digits)
     except ValueError:
@@ -233,10 +243,15 @@ _CONVERTIBLE_SETTLEMENTS: Final = {
     ("completed", ""): ("completed",),
     ("deferred", ""): ("deferred",),
     ("abandoned", _arguments("0")): ("abandoned", "0"),
-    ("dead_lettered", _arguments(APP_REQUESTED, "")): ("dead_lettered", APP_REQUESTED, ""),
+    ("dead_lettered", _arguments(APP_REQUESTED, "")): (
+        "dead_lettered",
+        APP_REQUESTED,
+        "",
+    ),
 }
-"""The settlements whose receipts can be converted. Upstream stores only a digest of the arguments,
-so only default arguments can be recognized."""
+"""The settlements whose receipts can be converted. This maps upstream's operation and its digest of
+the arguments to our operation and the arguments themselves. A digest cannot be reversed, so we can
+recognize only the default arguments."""
 
 
 def receipt_of(queue_id: int, seq: int, token: str, operation: str, arguments: str) -> bytes | None:

@@ -1,9 +1,9 @@
-"""Reserves disk space, so that consumers can drain a queue on a full disk.
+"""Reserves disk space, so that consumers can drain the queues on a full disk.
 
-Receives and completions need to write, too. A file next to the database holds the space, and is
-deleted when one of them finds the disk full. Sends never get that space, and are refused until the
-reserve is restored. Large results and errors may use half of it, and its last part is only for
-deletions: see `write/space_guard.py`.
+Receives and completions need to write, too. So a file next to the database, the *reserve*, occupies
+some space, and is deleted when such a write finds the disk full. Sends never get that space, and
+are refused until the reserve is restored. Large results and errors of jobs may use half of the
+reserve, and only deletions may use its last part. `write/space_guard.py` applies these rules.
 
 Commits go to the write-ahead log ("the log"). *Growth* is the number of bytes by which the database
 file must grow when the next checkpoint copies the log into it.
@@ -34,7 +34,7 @@ _SUFFIX: Final = "-reserve"
 _DISK_DIVISOR: Final = 8
 """The reserve is at most one eighth of the disk."""
 _SPARE_BYTES: Final = 256 * 1024
-"""Left free, since allocating a disk's last block fails."""
+"""The space that the reserve leaves free, because allocating a disk's last block fails."""
 _WRITE_CHUNK_BYTES: Final = 1024 * 1024
 _DELETION_BYTES: Final = 512 * 1024
 """The space that the database must leave free, so that a small deletion always fits into the
@@ -52,17 +52,19 @@ class Reserve:
     """
 
     def __init__(self, database: Path | None, *, alone: bool = True) -> None:
-        """`alone` means that no other process has the database open. All share one reserve file."""
+        """`alone` means that no other process has the database open. Only then may an existing
+        reserve file be deleted, because all processes share it."""
         self.problem = ""
         self._database = database
         self._file = database and companion_of(database, _SUFFIX)
         self.refused_bytes = 0
-        """The space needed by the largest send that was refused since the last `keep`."""
+        """The space needed by the largest send that was refused since `keep` last tried to restore
+        the reserve."""
         self._released = False
         """Whether the reserve was released, and has not been restored yet."""
         self._file_lock = new_lock()
-        # Opening the database may need the space of a leftover reserve file. The caller must call
-        # `keep` as soon as the database is open.
+        # Delete a leftover reserve file, because opening the database may need its space. The store
+        # must call `keep` to restore the reserve as soon as the database is open.
         self.had_leftover_file = alone and self._delete_file()
         """Whether an earlier process left a reserve file behind, which is now deleted."""
         self._file_size_limit = _process_file_size_limit()
@@ -70,11 +72,12 @@ class Reserve:
             RESERVE_BYTES, min(self._disk()[0], self._file_size_limit) // _DISK_DIVISOR
         )
         """The size of the reserve file when it is complete."""
-        self.watch(0)
+        self.watch(0)  # sets `in_use`, `low`, `_growth` and `_available_to_sends`
 
     def is_short(self, size: int) -> bool:
-        """Whether the estimated free space is too small for a send of `size` bytes, and must be
-        measured again. A send needs its size twice: in the log and in the file."""
+        """Whether a send of `size` bytes exceeds the estimated free space, so that the disk must be
+        measured again. A send needs its size twice: in the log and in the file. This is False while
+        sends are refused anyway."""
         return not self.in_use and 2 * size > self._available_to_sends
 
     def admit(self, size: int) -> None:
@@ -109,6 +112,7 @@ class Reserve:
         """Records the pending growth, measures the disk, and updates `in_use` and `low`."""
         self._growth = growth
         self._available_to_sends = -self.lacking_bytes
+        """The bytes that sends may still use. `admit` lowers this estimate between measurements."""
         self.in_use = self._released or self._available_to_sends < 0
         self.low = self.in_use or self._available_to_sends < _LOW_BYTES
 
@@ -121,7 +125,11 @@ class Reserve:
         the space that is kept for deletions."""
         reserved, free = self._reserved_bytes, self._free_disk_bytes()
         kept_for_deletions = 0 if deleting else min(_DELETION_BYTES, self._full_size // 2)
-        # New pages take free space twice: in the log, and then in the file.
+        # The growth must stay within three limits:
+        # - The reserve plus half of the free space. Only half counts, because new pages take free
+        #   space twice: in the log, and then in the file.
+        # - All remaining space, less the part for deletions.
+        # - The process's file size limit, less the part for deletions.
         return growth <= min(
             reserved + free // 2,
             reserved + free - kept_for_deletions,
@@ -129,7 +137,8 @@ class Reserve:
         )
 
     def cover_growth(self) -> None:
-        """Reserves the space that the next checkpoint needs, before the log can take it."""
+        """Extends the reserve file to the space that the next checkpoint needs, so that the growing
+        log cannot take that space first."""
         with self._file_lock:
             wanted = min(self._growth, self._full_size)
             if self._database is not None and not self.problem and self._reserved_bytes < wanted:
@@ -155,6 +164,8 @@ class Reserve:
     def lacking_bytes(self) -> int:
         """How much more space is needed before sends are accepted. Negative if there is a
         surplus."""
+        # The disk must hold a complete reserve, and the growth that the reserve cannot absorb.
+        # Under the file size limit, there must be room for a complete reserve and all growth.
         wanted = self._full_size + max(0, self._growth - self.covered_bytes) + _SPARE_BYTES
         return max(
             wanted - self._reserved_bytes - self._free_disk_bytes(),
@@ -192,8 +203,8 @@ class Reserve:
             return freed
 
     def leave(self) -> None:
-        """Deletes the reserve file when the last process closes. On a full disk the file is kept,
-        so that the next process has space to open the database."""
+        """Called when the last process closes the database. Deletes the reserve file, unless the
+        disk is nearly full: the next process then needs that file's space to open the database."""
         if self._free_disk_bytes() >= self._full_size:
             self._delete_file()
         else:
@@ -244,8 +255,8 @@ def _file_size(file: Path) -> int:
 
 
 def _usage(folder: Path) -> tuple[int, int]:
-    """Returns the total and free bytes. `shutil` is slow to import, but macOS needs it for large
-    disks."""
+    """Returns the total and free bytes. Linux uses `statvfs`, because `shutil` is slow to import.
+    Other systems use `shutil`, since macOS needs it for large disks."""
     if sys.platform == "linux":
         disk = os.statvfs(folder)
         return disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize
@@ -254,7 +265,7 @@ def _usage(folder: Path) -> tuple[int, int]:
 
 
 def _process_file_size_limit() -> int:
-    """Returns this process's file size limit."""
+    """Returns this process's file size limit, or `sys.maxsize` if there is none."""
     if sys.platform == "win32":
         limit = -1
     else:

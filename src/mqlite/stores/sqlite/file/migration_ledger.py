@@ -46,8 +46,11 @@ def upgrade(
     alone: bool,
     logger: logging.Logger,
 ) -> tuple[Migration, ...]:
-    """Migrates a file that is being opened, and logs an upgrade. Raises Unavailable, or
-    DatabaseLocked if migrations are missing and other processes have the file open."""
+    """Migrates a file that is being opened, and logs a warning if that upgrades an existing
+    database. `alone` means that no other process has the file open.
+
+    Raises Unavailable, or DatabaseLocked if migrations are missing and this process is not alone.
+    """
     try:
         if not alone and retry_while_busy(lambda: _missing(connection)):
             raise DatabaseLocked(
@@ -56,7 +59,7 @@ def upgrade(
             )
         applied = retry_while_busy(lambda: migrate(connection, clock.now()))
     except sqlite3.Error as error:
-        refuse(error, str(location))
+        refuse(error, str(location))  # raises Unavailable if the database has failed
         raise
     if applied and (previous_version := applied[0].version - 1):  # 0 for a new database
         logger.warning(
@@ -103,10 +106,10 @@ def _script(missing: tuple[Migration, ...]) -> str:
     by step, which matters to test suites that create a database for each test.
     """
     if missing[0].version == 1:
-        # These are the tables of `LEDGER_TABLES`, which the caller creates.
-        existing = _schema_after(())
+        # Leave out the tables of `LEDGER_TABLES`, which `migrate` creates itself.
+        ledger_tables = _schema_after(())
         return "".join(
-            f"{sql};" for name, sql in _schema_after(missing).items() if name not in existing
+            f"{sql};" for name, sql in _schema_after(missing).items() if name not in ledger_tables
         )
     return "\n".join(each.script for each in missing)
 
@@ -117,8 +120,9 @@ def schema(connection: sqlite3.Connection) -> dict[str, str]:
 
 
 def digest_of(found: Mapping[str, str], applied: int) -> str:
-    """Returns a digest of the schema, which each upgrade stores. If it still matches, opening can
-    skip the slow comparison with `expected_schema`."""
+    """Returns a digest of `found`, the result of `schema`, and of `applied`, the number of applied
+    migrations. Each upgrade stores this digest. While it still matches, opening the file can skip
+    the slow comparison with `expected_schema`."""
     return digest(repr((applied, sorted(found.items()))))
 
 

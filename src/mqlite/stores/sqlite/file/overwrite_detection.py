@@ -1,9 +1,10 @@
 """Detects that the files of an open database were truncated or overwritten outside SQLite.
 
 SQLite does not notice this, and keeps writing to the damaged files. But its own writes all show in
-the WAL index (the `-shm` file, https://www.sqlite.org/walformat.html): how many frames the
-write-ahead log has, and how many were copied into the database. Only that copying changes the
-database file, so any other change came from outside.
+the WAL index (the `-shm` file, https://www.sqlite.org/walformat.html). The index counts the
+*frames* (changed pages) in the write-ahead log, and how many of them a *checkpoint* has copied into
+the database. SQLite changes the database file only in a checkpoint, so any other change came from
+outside.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ _HEADER_BYTES: Final = 100
 _CHANGE_COUNTER: Final = slice(24, 28)
 """The header's change counter. It only grows, so an older copy of the file has a smaller one."""
 _JOURNAL_MODE: Final = slice(18, 20)
-"""The header's journal mode. An open database is in WAL mode, and a backup is not."""
+"""The header's journal mode. An open database is in WAL mode and a backup is not, so this changes
+if a backup is copied over the database."""
 
 _INDEX: Final = struct.Struct("=HI12x8s")
 """The WAL index from byte 14: the page size, the number of frames in the log, and the salts."""
@@ -29,17 +31,20 @@ _INDEX_BYTES: Final = 132
 _INDEX_HEADER_COPIES: Final = slice(0, 48), slice(48, 96)
 """The two copies of the WAL index's header. They differ while SQLite is updating it."""
 _COPIED_OFFSET: Final = 96
-"""This and `_ATTEMPTED_OFFSET` are the offsets of the checkpoint's counters in the WAL index."""
+"""The offset of `_WalState.copied` in the WAL index."""
 _ATTEMPTED_OFFSET: Final = 128
+"""The offset of `_WalState.attempted` in the WAL index."""
 
 _LOG_HEADER_BYTES: Final = 32
 _FRAME_HEADER_BYTES: Final = 24
-_LOG_SALTS: Final = 16
-_FRAME_SALTS: Final = 8
-"""The offset of the salts in a frame's header. `_LOG_SALTS` is that in the log's header."""
+_LOG_SALTS_OFFSET: Final = 16
+"""The offset of the salts in the log's header."""
+_FRAME_SALTS_OFFSET: Final = 8
+"""The offset of the salts in a frame's header."""
 
 
 _Stage: TypeAlias = tuple[bytes, int, int]
+"""How far the checkpoints have come: see `_WalState.stage`."""
 
 
 class _WalState(NamedTuple):
@@ -49,9 +54,10 @@ class _WalState(NamedTuple):
     """Random values that change whenever the log restarts."""
     frames: int
     copied: int
+    """The number of frames that were copied into the database so far."""
     attempted: int
-    """The frames copied into the database so far, and the frames that the latest checkpoint
-    attempted."""
+    """The number of frames that the latest checkpoint set out to copy. It differs from `copied`
+    while a checkpoint is unfinished."""
     page_bytes: int
 
     @property
@@ -75,13 +81,16 @@ class OverwriteDetector:
         self._log_path = log
         self._log_identity = identity(log)
         self._header = file.read(_HEADER_BYTES, 0)
-        self._log: _WalState | None = None
+        self._previous_wal: _WalState | None = None
+        """The state of the log at the last check that could read it consistently."""
         self._last_seen: tuple[_Stage, int, bytes] | None = None
-        """The database's size and header as last seen, with the checkpoint stage at that time."""
+        """The checkpoint stage, the database's size and its header at the last check, or None if
+        there is nothing to compare with."""
 
     def find_overwritten(self) -> str | None:
-        """Returns the suffix of the overwritten file ("" for the database), or None if both are
-        intact."""
+        """Returns the suffix of the overwritten file: "-wal" for the log, or the empty string for
+        the database itself. Returns None if no damage was found."""
+        # Read the index before and after the files, to notice a checkpoint that runs in between.
         before = self._read_index()
         size, header = self._file.size(), self._file.read(_HEADER_BYTES, 0)
         log_is_whole = before is None or self._log_is_whole(before)
@@ -94,7 +103,7 @@ class OverwriteDetector:
             return ""
         if before is None or after is None or before.stage != after.stage:
             return None  # SQLite is changing the files, so leave it to the next check
-        self._log = before
+        self._previous_wal = before
         if not log_is_whole:
             return "-wal"
         # During a checkpoint, the database file is expected to change.
@@ -102,6 +111,7 @@ class OverwriteDetector:
             self._last_seen = None
             return None
         # If no checkpoint has run since the last check, the size and header must be the same.
+        # `previous[0]` is the stage at the last check.
         previous, self._last_seen = self._last_seen, (before.stage, size, header)
         return (
             "" if previous and previous[0] == before.stage and previous != self._last_seen else None
@@ -115,9 +125,13 @@ class OverwriteDetector:
         """
         if not log.frames:
             return True
-        salt_offsets = {_LOG_SALTS, log.offset_of(log.frames) + _FRAME_SALTS}
-        if self._log is not None and self._log.salts == log.salts and self._log.frames:
-            salt_offsets.add(log.offset_of(self._log.frames) + _FRAME_SALTS)
+        salt_offsets = {_LOG_SALTS_OFFSET, log.offset_of(log.frames) + _FRAME_SALTS_OFFSET}
+        if (
+            self._previous_wal is not None
+            and self._previous_wal.salts == log.salts
+            and self._previous_wal.frames
+        ):
+            salt_offsets.add(log.offset_of(self._previous_wal.frames) + _FRAME_SALTS_OFFSET)
         # A failure to open the log is no evidence of damage. Closing it is safe, because SQLite
         # holds no locks on it.
         with suppress(OSError), open(self._log_path, "rb", buffering=0) as file:

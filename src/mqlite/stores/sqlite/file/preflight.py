@@ -18,11 +18,12 @@ MIN_SQLITE: Final = (3, 37, 0)
 
 _TABLES: Final = "SELECT name FROM sqlite_master WHERE type = 'table'"
 GO_TABLES: Final = frozenset({"meta", "queues", "messages", "subscriptions"})
-"""The tables that identify a file of the Go program mqlite. BlockQueue is another Go queue."""
+"""The tables that identify a file of the Go program mqlite."""
 _GO_VERSION: Final = "SELECT value FROM meta WHERE key = 'schema_version'"
 _BLOCKQUEUE_TABLES: Final = frozenset(
     {"topics", "topic_subscribers", "messages", "message_deliveries", "schema_migrations"}
 )
+"""The tables that identify a file of BlockQueue, another message queue written in Go."""
 _OUR_VERSION: Final = "SELECT value FROM mqlite_meta WHERE key = 'schema_version'"
 
 
@@ -60,8 +61,8 @@ def check_library() -> None:
 def check_file(location: SqliteLocation, *, unfinished: bool = False, in_use: bool = False) -> None:
     """Raises SchemaMismatch if the file must not be opened, or Unavailable if it cannot be read.
 
-    `unfinished` accepts an unfinished copy, so that it can be resumed. `in_use` means that other
-    processes may be writing to the file.
+    With `unfinished`, the target of an interrupted `mqlite copy` is accepted, so that the copy can
+    be resumed. `in_use` means that other processes may be writing to the file.
     """
     path = location.path
     if path is None or not path.exists() or path.stat().st_size == 0:
@@ -79,14 +80,18 @@ def check_file(location: SqliteLocation, *, unfinished: bool = False, in_use: bo
                 f"{path} is not an SQLite database, or is encrypted or damaged: give another path,"
                 " or restore it from a backup"
             ) from None
-        refuse(error, str(path))
+        refuse(error, str(path))  # raises Unavailable if the database has failed
         raise
 
 
 def _inspection_uri(location: SqliteLocation, path: Path) -> str:
-    # Reading a file in WAL mode would create the log and its index. Without a log the file is
-    # complete, so it is opened as immutable. A journal left by a killed writer must be rolled back,
-    # which needs write access.
+    """Returns the URI that opens the file with the fewest side effects.
+
+    - If there is a write-ahead log, SQLite must read it too, so the file is opened read-only.
+    - If a killed writer has left a journal, SQLite must roll it back, which needs write access.
+    - Otherwise the file is complete, and is opened as immutable. That keeps SQLite from creating a
+      log and its index, as it would even for a reader.
+    """
     for suffix, mode in (("-wal", "ro"), ("-journal", "rw")):
         side = path.with_name(path.name + suffix)
         if side.exists() and side.stat().st_size:
@@ -115,6 +120,8 @@ def _check(connection: sqlite3.Connection, path: Path, unfinished: bool) -> None
 
 
 def _check_not_go(connection: sqlite3.Connection, path: Path) -> None:
+    """Raises GoFile if the file records a schema version as the Go program does. Without one, the
+    tables are an application's that happen to have the same names."""
     rows = _rows(connection, _GO_VERSION)
     if rows:
         raise GoFile(path, rows[0][0])
@@ -145,6 +152,8 @@ def _check_ledger(connection: sqlite3.Connection, path: Path) -> None:
 
 
 def _check_schema(present: Mapping[str, str], applied: int, path: Path) -> None:
+    """Compares the definitions that are `present` with those that the recorded migrations create.
+    `applied` is the number of those migrations."""
     expected = migration_ledger.expected_schema(applied)
     latest = migration_ledger.expected_schema(len(migrations()))
     if from_later_migrations := sorted((latest.keys() - expected.keys()) & present.keys()):
