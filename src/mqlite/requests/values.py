@@ -1,8 +1,8 @@
-"""Requests for the key-value store. Each key has a value and a list of items.
+"""Requests for the key-value store, in which a key can hold both a value and a list of items.
 
-Each struct is a request and its JSON form. Each function validates its arguments and returns a
-request, or yields requests and receives their results. `base` turns the functions into methods of
-the queue's handle.
+Each struct defines a request and its JSON form. Each public function validates its arguments, and
+then either returns one request, or yields several and receives their results. `base.py` turns these
+functions into methods of the handle that `mqlite.open` or `mqlite.connect` returns.
 """
 
 from __future__ import annotations
@@ -77,7 +77,8 @@ def get_values(
     while remaining_keys:
         page = yield GetValues(keys=remaining_keys, known=versions, wait_time_ms=wait_ms)
         values.update((value.key, value) for value in page)
-        # A response ends at `PAGE_BYTES`. After a full one, request the other keys without waiting.
+        # A response is cut off once it reaches `PAGE_BYTES`, so a smaller one is complete. After a
+        # full response, request the remaining keys without waiting.
         if sum(len(value.data) for value in page) < PAGE_BYTES:
             break
         remaining_keys, wait_ms = [key for key in remaining_keys if key not in values], 0
@@ -96,6 +97,7 @@ def append_item(key: str, data: Body, *, id: str = "", ttl: Duration | None = No
     return AppendItem(
         key=checks.text(key, "key"),
         data=_data(data),
+        # The item always gets an id, so that a retry of this request cannot append it twice.
         id=checks.text(id, "id") or str(uuid4()),
         ttl_ms=checks.positive_ms(ttl, "ttl"),
     )
@@ -108,6 +110,7 @@ def list_items(key: str) -> RequestSteps[list[bytes]]:
     while True:
         page = yield ListItems(key=checks.text(key, "key"), offset=len(items))
         items += page
+        # A page that reaches neither limit is the last one.
         if len(page) < PAGE_ITEMS and sum(map(len, page)) < PAGE_BYTES:
             return items
 

@@ -1,7 +1,8 @@
 """Detects forks and gevent's monkey-patching, and resets process state after them.
 
-Python's fork hooks do not run where a server forks in C, as uWSGI does. So every public entry point
-calls `current_pid`, and modules reset their state with `on_fork` and `on_patch`.
+Modules register functions that reset their state with `on_fork` and `on_patch`, and `current_pid`
+runs those functions when needed. Python's fork hooks do not run if a server forks in C, as uWSGI
+does. So every public entry point of mqlite also calls `current_pid`.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from mqlite.runtime.locks import new_lock
 _JOIN_TIMEOUT_S: Final = 2.0
 
 pid = os.getpid()
-"""The process id as of the last `current_pid`."""
+"""The process id that `current_pid` saw last. If `os.getpid()` differs, the process has forked."""
 _lock_factory = threading.Lock
 """`threading.Lock` as of the last `current_pid`. gevent replaces it when it patches, so a difference
 shows that gevent has patched since."""
@@ -29,8 +30,9 @@ _after_fork: Final[list[Callable[[], object]]] = []
 _before_patch: Final[list[Callable[[], object]]] = []
 _after_patch: Final[list[Callable[[], object]]] = []
 _reset_locks: Final[dict[object, threading.Lock]] = {}
-"""The locks that let only one thread run the resets, by process id and lock factory. A single lock
-could be inherited in a locked state, or predate gevent's patch."""
+"""The locks that let only one thread run the resets, by process id and lock factory. Each fork or
+patch gets a new lock, because a child could inherit the old one while it is locked, and because a
+lock from before gevent's patch would block all greenlets."""
 
 
 def on_fork(reset: Callable[[], object]) -> None:
@@ -44,7 +46,8 @@ def before_patch(stop: Callable[[], object]) -> None:
 
 
 def on_patch(reset: Callable[[], object]) -> None:
-    """Call `reset` once gevent has patched: earlier locks and sockets would block all greenlets."""
+    """Call `reset` once gevent has patched. It should replace locks and sockets that were created
+    before the patch, because waiting on those would block all greenlets."""
     _after_patch.append(reset)
 
 
@@ -66,8 +69,8 @@ def current_pid() -> int:
 
 
 def prepare_for_patch(event: Any) -> None:
-    """A gevent plugin that stops our threads before gevent patches. If another thread is running
-    during the patch, the import that triggers it fails."""
+    """A gevent plugin that stops mqlite's threads before gevent patches. This is needed because an
+    import that applies the patch fails if another thread is running meanwhile."""
     if patched() or not event.will_patch_module("thread"):
         return
     current_pid()
@@ -89,8 +92,9 @@ def patched(module: str = "threading") -> bool:
 def in_master() -> bool:
     """Whether this is a server's master process, in which no background thread may run.
 
-    uWSGI can fork at any moment, and the worker hangs if another thread holds the GIL then. A
-    gunicorn master that gevent has patched stops running greenlets, which then keep their locks.
+    uWSGI's master can fork at any moment, and the new worker hangs if another thread holds the GIL
+    at that moment. In a gunicorn master that gevent has patched, background threads are greenlets.
+    The master stops running them, so they never release the locks that they hold.
     """
     uwsgi = sys.modules.get("uwsgi")
     if uwsgi is not None and hasattr(uwsgi, "masterpid"):
@@ -100,8 +104,11 @@ def in_master() -> bool:
 
 
 def _in_arbiter() -> bool:
-    """Whether this is gunicorn's master. Only the main greenlet's stack distinguishes it from a
-    worker."""
+    """Whether this is gunicorn's master, which gunicorn calls the arbiter.
+
+    Only the main greenlet's stack distinguishes it from a worker. A forked worker still has the
+    arbiter's frames further out, so the innermost frame of either kind decides.
+    """
     main = sys.modules["greenlet"].getcurrent()
     while main.parent is not None:
         main = main.parent

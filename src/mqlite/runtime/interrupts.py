@@ -33,7 +33,8 @@ from mqlite.runtime.threads import daemon
 T = TypeVar("T")
 
 UNDOING_S: Final = 1.0
-"""The longest time for which cleanup may delay an exception."""
+"""The longest time for which an interrupted thread waits for its cleanup, before it lets the
+exception propagate."""
 
 
 def try_acquire(lock: threading.Lock, timeout: float = 0) -> bool:
@@ -57,7 +58,8 @@ def reraise_if_interrupt(error: OSError) -> None:
 
 
 class InterruptibleEvent(threading.Event):
-    """An event whose methods may be interrupted at any point. That can cause a spurious wake-up."""
+    """An event whose methods may be interrupted at any point without leaving it unusable. After
+    such an interrupt, `wait` may return early although the event is not set."""
 
     def __init__(self) -> None:
         self._is_set = False
@@ -70,7 +72,7 @@ class InterruptibleEvent(threading.Event):
 
     def set(self) -> None:
         self._is_set = True
-        try:  # noqa: SIM105 - `suppress` would be a call in between
+        try:  # noqa: SIM105 - an interrupt in `suppress` would skip the release
             self._gate.release()
         except RuntimeError:  # already released
             pass
@@ -94,7 +96,7 @@ def detach(call: Callable[[], object]) -> None:
     """Run `call` in a thread of its own, which no signal handler interrupts.
 
     Use it as `_thread.start_new_thread(detach, (call,))`. That is one call into C, so as the first
-    call of a `finally` or an `except` it happens whatever else interrupts.
+    call of a `finally` or an `except`, no further interrupt can prevent it.
     """
     try:
         # Use a `Thread`, because a raw thread that logs stays in `threading.enumerate()` forever.
@@ -154,7 +156,9 @@ def run_uninterrupted(work: Callable[[], T], undo: Callable[[T], object] = lambd
 
     If the wait is interrupted, `work` still finishes, and its result is passed to `undo`.
     """
-    if forks.in_master():  # a thread that is still ending could hold the GIL at the fork
+    # A server's master process must not start threads. Even one that has finished its work could
+    # still hold the GIL when the server forks, and the new worker would hang.
+    if forks.in_master():
         return work()
     call = ThreadCall(work)
     undo_call = ThreadCall(lambda: undo(call.result()))
@@ -162,6 +166,7 @@ def run_uninterrupted(work: Callable[[], T], undo: Callable[[T], object] = lambd
         call.start()
         return call.result()
     except BaseException:
+        # Unless `work` itself has raised, this is an interrupt, and the result must be undone.
         if not call.failed:
             _thread.start_new_thread(detach, (undo_call,))
             undo_call.wait()
@@ -225,6 +230,8 @@ def _leave(
     except BaseException as raised:
         if raised is not error:
             raise
+        # The generator has re-raised the block's own exception. The `with` statement raises it
+        # again when this returns, so restore its original traceback.
         raised.__traceback__ = traceback
     finally:
         generator.close()
@@ -233,10 +240,17 @@ def _leave(
 class Block(ABC, Generic[T]):
     """A context manager written as a generator, whose cleanup runs however the block is left.
 
-    An interrupt can arrive before the first instruction of an ordinary `__exit__`. So only the exit
-    callable, which the `with` statement holds, refers to the generator. When the statement ends,
-    that callable is freed, and CPython closes the generator. A reference from the frame of
-    `__exit__` would not work, because the traceback keeps that frame alive.
+    An ordinary `__exit__` cannot guarantee that, because an interrupt can arrive before its first
+    instruction. This class relies on reference counting instead:
+
+    - The `with` statement first looks up `__exit__`. That runs `_Exit.__get__`, which creates the
+      generator and returns an exit callable. Only that callable keeps the generator alive.
+    - `__enter__` finds the generator through a weak reference, and runs it up to its `yield`.
+    - When the statement ends, it calls the exit callable, which resumes the generator. If an
+      interrupt prevents that, the callable is still freed, and CPython closes the generator.
+
+    The generator cannot be a local variable of an `__exit__` method, because the interrupt's
+    traceback would keep that frame, and so the generator, alive.
     """
 
     _entered: Callable[[], Generator[T] | None] | None = None
@@ -253,6 +267,7 @@ class Block(ABC, Generic[T]):
 
     def __enter__(self) -> T:
         get_generator, self._entered = self._entered, None
+        # There is no generator yet if `__enter__` is called by hand or by an ExitStack.
         generator = get_generator and get_generator()
         if generator is None:
             generator = self._block()

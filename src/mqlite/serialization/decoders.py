@@ -1,7 +1,7 @@
 """Decodes JSON payloads and results to the types that programs declare.
 
-msgspec decodes most types. A class that it does not know, such as a path or a pydantic model, is
-called custom. `kind` is always a type annotation.
+msgspec decodes most types. A *custom class* is one that msgspec cannot decode by itself, such as a
+path or a pydantic model. Throughout this file, `kind` is the type annotation to decode to.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _QUOTED_VALUE_ERROR: Final = re.compile(
     r"(Invalid (?:enum )?value|Input tag) .*?( - at `[^`]*`| found using '\w+' does.*)?", re.DOTALL
 )
 """Matches the messages in which msgspec and pydantic quote a value that is not among the allowed
-ones."""
+ones. The two groups are the parts before and after that value."""
 
 
 def describe_mismatch(error: Exception) -> str:
@@ -61,6 +61,8 @@ def decoder(kind: Any) -> Callable[[bytes], Any]:
         f"{kind!r}; use a msgspec.Struct, a dataclass, a TypedDict, a pydantic model, or builtin"
         " types of these"
     )
+    # Prefer pydantic if the program has imported it. If it has not, or if pydantic rejects the
+    # type, msgspec can still decode it, provided that all custom classes are models or paths.
     if pydantic := sys.modules.get("pydantic"):
         try:
             return _pydantic_decoder(kind)
@@ -75,8 +77,8 @@ def annotation_decoder(kind: Any) -> Callable[[bytes], Any]:
     """Like `decoder`, for a parameter's annotation. Raises InvalidArgument.
 
     It uses pydantic only for pydantic's own types, so that the result does not depend on whether a
-    process has imported pydantic. If a union's members look alike in JSON, the first that matches
-    is used.
+    process has imported pydantic. If several members of a union accept the same JSON, the value is
+    decoded as the first of them.
     """
     origin, members = get_origin(kind), get_args(kind)
     if kind is object:
@@ -91,8 +93,10 @@ def annotation_decoder(kind: Any) -> Callable[[bytes], Any]:
         custom_classes = None
     if custom_classes and all(_is_path(each) or _is_base_model(each) for each in custom_classes):
         return msgspec.json.Decoder(kind, dec_hook=_decode_custom).decode
+    # msgspec cannot decode this union as a whole, so try its members one by one.
     if custom_classes != [] and origin in _UNIONS and not any(map(_is_model, members)):
-        # Try paths last, because any string decodes as a path, which would normalize it.
+        # Try paths last. A path accepts any string, and normalizes it, so it would change a string
+        # that was meant for another member.
         ordered = sorted(members, key=_is_path)
         return partial(_decode_with_first_match, [*map(annotation_decoder, ordered)])
     return decoder(kind)
@@ -147,8 +151,9 @@ def _decode_custom(kind: Any, value: Any) -> Any:
 def _custom_classes(kind: Any) -> list[Any] | None:
     """Returns the classes inside a type that msgspec cannot decode by itself.
 
-    Returns None if the type is a pydantic model, or if such classes keep msgspec from inspecting
-    it. Raises InvalidArgument for any other unsupported type.
+    An empty list means that msgspec can decode the whole type. None means that the classes cannot
+    be listed: the type is itself a pydantic model, or msgspec refuses to inspect it because of a
+    custom class. Raises InvalidArgument for any other unsupported type.
     """
     if _is_model(kind):
         return None
@@ -158,6 +163,7 @@ def _custom_classes(kind: Any) -> list[Any] | None:
         if "custom type" in str(error):
             return None
         raise InvalidArgument(f"type cannot be decoded from JSON: {error}") from None
+    # Walk msgspec's description of the type. `seen` keeps a recursive type from looping forever.
     found, seen = [], set()
     while pending:
         node = pending.pop()

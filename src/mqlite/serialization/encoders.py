@@ -18,6 +18,7 @@ from mqlite.types.limits import MAX_MESSAGE_BYTES
 _SECRET_MASK: Final = b"**********"
 """What pydantic writes instead of a secret."""
 _MISSING: Final = object()
+"""Stands for a key or field that a value does not have."""
 _SAMPLED_VALUES: Final = 32
 """How many values `refuse_oversized` inspects. The number is small because every enqueue pays for
 it."""
@@ -40,7 +41,8 @@ def check_size(size: int, limit: int) -> None:
 
 def refuse_oversized(values: Iterable[Any], limit: Callable[[], int]) -> None:
     """Raises MessageTooLarge if the first few strings and bytes in these values already exceed
-    `limit()`. Call it before `to_json`, which needs up to six times their memory."""
+    `limit()`. Call it before `to_json`, because the JSON can be six times as large as the
+    values."""
     size, pending = 0, [*values]
     for value in islice(pending, _SAMPLED_VALUES):  # the loop appends to `pending`
         if isinstance(value, (str, bytes, bytearray)):
@@ -49,6 +51,7 @@ def refuse_oversized(values: Iterable[Any], limit: Callable[[], int]) -> None:
             pending += value[:_SAMPLED_VALUES]
         elif isinstance(value, dict):
             pending += islice(value.values(), _SAMPLED_VALUES)
+    # Compare with the constant first, so that `limit` is called only for very large values.
     if size > MAX_MESSAGE_BYTES and size > (max_size := limit()):
         raise MessageTooLarge(f"body is at least {size} bytes, the limit is {max_size} bytes")
 
@@ -56,10 +59,11 @@ def refuse_oversized(values: Iterable[Any], limit: Callable[[], int]) -> None:
 def checked_json(
     decode: Callable[[bytes], Any], value: Any, data: bytes, *, exact: bool = False
 ) -> msgspec.Raw:
-    """Checks that `data`, the JSON of `value`, survives decoding with `decode`, and returns it.
+    """Checks that `data`, the JSON of `value`, survives decoding, and returns `data`.
 
-    Raises InvalidArgument if the handler would reject the value or receive a different one. With
-    `exact`, it also raises if an object would arrive as plain JSON or as another class.
+    `decode` is the decoder of the handler that will receive the value. Raises InvalidArgument if
+    the handler would reject the value or receive a different one. With `exact`, it also raises if
+    an object would lose its class, for example if a dataclass would arrive as a dict.
     """
     try:
         received = decode(data)
@@ -76,11 +80,12 @@ def checked_json(
 
 
 def canonical_json(value: Any) -> bytes:
-    """Returns JSON that is identical for equal dicts and sets, whatever their order. Raises
-    InvalidArgument."""
+    """Encodes the value with its dict keys and set items sorted, so that equal values give
+    identical JSON. Raises InvalidArgument."""
     try:
         return msgspec.json.encode(value, enc_hook=_encodable, order="deterministic")
-    except TypeError:  # keys or items that cannot be sorted
+    except TypeError:
+        # Some keys or items cannot be sorted. A round trip through JSON makes all keys strings.
         return msgspec.json.encode(
             msgspec.json.decode(to_json(value, "key")), order="deterministic"
         )
@@ -173,8 +178,11 @@ def _equal(sent: Any, received: Any) -> bool:
 
 
 def _paired_parts(sent: Any, received: Any) -> list[tuple[str, Any, Any]] | None:
-    """Pairs up the items or fields of two containers, each with its path segment. Returns None if
-    they cannot be paired."""
+    """Pairs up the items or fields of two containers. Returns None if they cannot be paired.
+
+    Each tuple has a path segment for error messages, the sent part, and the received part. The
+    segment of a dict item is `[...]`, whatever its key.
+    """
     if isinstance(sent, Mapping) and isinstance(received, Mapping):
         if len(sent) != len(received):
             return [("[...]", v, received.get(k, _MISSING)) for k, v in sent.items()]

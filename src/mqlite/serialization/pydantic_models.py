@@ -1,9 +1,14 @@
 """Decodes the JSON that a pydantic model has written.
 
 A model is sent as `model_dump_json(by_alias=True)` writes it, because consumers in other languages
-expect that form. pydantic itself cannot always read it back: a field may have one alias for writing
-and another for reading, computed fields count as extra input, and a `Json` field is written parsed.
-This module translates such a document before validation, guided by the type's core schema.
+expect that form. pydantic itself cannot always read that form back:
+
+- A field may have one alias for writing and another for reading.
+- Computed fields are written, but count as unexpected input when they are read.
+- A `Json` field is written as its parsed value, but must be read from a string.
+
+So this module translates the document before pydantic validates it. The translation follows the
+type's *core schema*, the tree of dicts by which pydantic describes a type.
 """
 
 from __future__ import annotations
@@ -19,7 +24,7 @@ _RECORD_TYPES: Final = ("model-fields", "dataclass-args", "typed-dict")
 """The types of core schemas that have named fields (records)."""
 _NON_SCHEMA_KEYS: Final = ("default", "metadata", "serialization", "expected")
 """The keys of a schema that hold other data, which is not searched for nested schemas."""
-# Numbers keep their digits, for fields of type Decimal.
+# Floats are kept as raw JSON, so that a field of type Decimal loses no digits in the translation.
 _parse: Final = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
 
 
@@ -27,7 +32,8 @@ def validator(adapter: Any) -> Callable[[bytes], Any]:
     """Returns a function that decodes JSON with a pydantic `TypeAdapter`."""
     validate: Callable[..., Any] = adapter.validate_json
     schemas = [*_nested_schemas(adapter.core_schema)]
-    # `by_name` requires pydantic 2.11.
+    # Skip the translation if the type does not need it. Also skip it before pydantic 2.11, which
+    # lacks the `by_name` option that the translated document relies on.
     if not any(map(_is_asymmetric, schemas)) or "by_name" not in validate.__annotations__:
         return validate
     translator = _Translator({each["ref"]: each for each in schemas if "ref" in each})
@@ -68,9 +74,9 @@ def _is_asymmetric(schema: Schema) -> bool:
     if schema["type"] not in _RECORD_TYPES:
         return bool(schema["type"] == "json")
     # A pydantic dataclass is encoded by msgspec, which ignores aliases.
-    by_name = schema["type"] == "dataclass-args"
+    written_without_aliases = schema["type"] == "dataclass-args"
     return bool(schema.get("computed_fields")) or any(
-        field.read != [field.written] or (by_name and field.name != field.written)
+        field.read != [field.written] or (written_without_aliases and field.name != field.written)
         for field in _fields(schema)
     )
 
@@ -98,6 +104,7 @@ def _alias_keys(alias: Any) -> list[str]:
     """Returns the top-level keys that an alias, `AliasPath` or `AliasChoices` reads."""
     if isinstance(alias, str):
         return [alias]
+    # An `AliasPath` is a list of keys, and `AliasChoices` is a list of such lists.
     return [path[0] for path in alias] if isinstance(alias[0], list) else alias[:1]
 
 
@@ -127,6 +134,7 @@ class _Translator(NamedTuple):
         # For a union, use the first member that changes the data.
         if choices := schema.get("choices"):
             members = choices.values() if isinstance(choices, dict) else choices
+            # A member of a union is either a schema, or a tuple of a schema and its label.
             unlabelled = (each[0] if isinstance(each, tuple) else each for each in members)
             results = (self.translate(each, data, in_union=True) for each in unlabelled)
             return next((each for each in results if each != data), data)
@@ -141,6 +149,7 @@ class _Translator(NamedTuple):
             return {
                 key: self.translate(values, each, in_union=in_union) for key, each in data.items()
             }
+        # Other schemas, such as a default or a validator function, may wrap an inner schema.
         inner = schema.get("schema") or schema.get("json_schema") or schema.get("lax_schema")
         return self.translate(inner, data, in_union=in_union) if inner else data
 
@@ -160,6 +169,8 @@ class _Translator(NamedTuple):
             key: each for key, each in data.items() if key in read_keys or key not in computed
         }
         for field in fields:
+            # If validation would not find the field, move it from its written key to its name.
+            # Leave it in place if another field is read from that key.
             key = next((each for each in field.read if each in data), field.name)
             if key not in data and field.written in translated and field.written not in read_keys:
                 translated[key] = translated.pop(field.written)
@@ -169,9 +180,11 @@ class _Translator(NamedTuple):
 
 
 def _could_write(fields: list[_ModelField], computed: set[str], data: dict[str, Any]) -> bool:
-    """Returns whether `data` has all keys and literal tags that this record type writes."""
+    """Returns whether this record type could have written `data`: all the keys that it writes are
+    present, and each of its `Literal` fields has an allowed value."""
     written = [field for field in fields if not field.excluded]
     if not data.keys() >= computed | {field.written for field in written}:
         return False
+    # The schema of a `Literal` lists its values under "expected". It may be inside a wrapper.
     tags = ((f.written, f.schema.get("schema", f.schema).get("expected")) for f in written)
     return all(data[key] in allowed for key, allowed in tags if allowed)

@@ -1,8 +1,9 @@
-"""Copies a stopped queue from one database to another, of any backend, and verifies the copy.
+"""Copies an mqlite database that is not in use to another, of any backend, and verifies the copy.
 
 The tables and columns are read from the schema. Tables are copied in creation order, so that no row
-refers to one that is still missing, and rows are copied in key order. A partial copy is therefore a
-prefix of the source, and can resume without bookkeeping.
+refers to one that is still missing. Rows are copied in the order of their primary key, which this
+file calls the *key*. A partial copy therefore holds the first rows of the source, and can be
+resumed by finding the first row that differs.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ _BOOKKEEPING_TABLES: Final = (
     "mqlite_meta",
     "mqlite_catalogue",
 )
-"""The mqlite tables that are not copied, because the target has its own."""
+"""The mqlite tables that are not copied, because the target has its own. They are listed so that
+they are not reported as left behind."""
 _CHUNK_ROWS: Final = 5_000
 _CHUNK_BYTES: Final = 8 * 1024 * 1024
 _ROWS_PER_PROGRESS_MESSAGE: Final = 1_000
@@ -92,8 +94,8 @@ class CopiedTable(NamedTuple):
 
 
 class Database(Protocol):
-    """The source or target of a copy, which no other program writes to. Its methods take SQL in
-    SQLite's dialect, and raise errors that can be shown to users."""
+    """The source or target of a copy. No other program may write to it during the copy. Its methods
+    take SQL in SQLite's dialect, and raise errors that can be shown to users."""
 
     name: str
 
@@ -122,7 +124,7 @@ class CopyBackend(Protocol):
     `copy`."""
 
     def source(self, database: str) -> AbstractContextManager[Database]:
-        """Opens an existing queue, without changing it."""
+        """Opens an existing mqlite database, without changing it."""
 
     def target(self, database: str) -> AbstractContextManager[Database]:
         """Opens a database and applies the latest schema. It may hold an unfinished copy."""
@@ -130,7 +132,7 @@ class CopyBackend(Protocol):
 
 class Copied(NamedTuple):
     """The result of a copy. `rows` has the number of verified rows for each table. `left_behind`
-    lists the source's tables that do not belong to the queue."""
+    lists the source's tables that were not copied because they do not belong to mqlite."""
 
     source: str
     target: str
@@ -156,20 +158,20 @@ _EMPTY_PREFIX: Final = _CommonPrefix(0, (), False)
 def copy(
     source: str, target: str, progress: ProgressCallback, kind_of: Callable[[str], CopyBackend]
 ) -> Copied:
-    """Copies the queue from `source` to `target`, and compares them row by row.
+    """Copies mqlite's tables from `source` to `target`, and compares them row by row.
 
-    The target must be empty, or hold an unfinished copy of the same source. It cannot be opened as
-    a queue until the comparison has succeeded. The source is not changed, and must not be written
-    to meanwhile. `progress` receives progress messages. Raises InvalidArgument, DatabaseLocked,
-    SchemaMismatch, Unavailable.
+    The target must be empty, or hold an unfinished copy of the same source. mqlite refuses to open
+    the target until the comparison has succeeded. The source is not changed, and must not be
+    written to meanwhile. `progress` receives progress messages, and `kind_of` returns the backend
+    for a path or URL. Raises InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable.
     """
     with kind_of(source).source(normalized(source)) as source_db:
         if source_db.execute(_COUNT_MIGRATIONS) != [(len(migrations()),)]:
             raise SchemaMismatch(
                 f"{source_db.name} is from an earlier version: upgrade it with 'mqlite migrate'"
             )
-        queue_tables = {*_BOOKKEEPING_TABLES, *(table.name for table in tables())}
-        left_behind = sorted({*source_db.table_names()} - queue_tables)
+        mqlite_tables = {*_BOOKKEEPING_TABLES, *(table.name for table in tables())}
+        left_behind = sorted({*source_db.table_names()} - mqlite_tables)
         with kind_of(target).target(normalized(target)) as target_db:
             is_unfinished, reader = (
                 _mark_unfinished(target_db, source_db.name),
@@ -178,8 +180,8 @@ def copy(
             if is_unfinished:
                 _copy_missing_rows(reader, target_db)
             counts, difference = _compare(reader, target_db)
-            # A complete queue that equals the source is accepted, so that a finished copy can be
-            # run again.
+            # A target that already had data is accepted only if it equals the source. That lets
+            # the user repeat the command after a finished copy.
             if difference and not is_unfinished:
                 raise InvalidArgument(
                     f"{target_db.name} has a queue already: give an empty database"
@@ -242,8 +244,11 @@ class _SourceReader:
 
 
 def _mark_unfinished(target: Database, source: str) -> bool:
-    """Marks the target as an unfinished copy. Returns False instead if it already holds a complete
-    queue. Raises InvalidArgument if it holds an unfinished copy of another source."""
+    """Marks the target as an unfinished copy of `source`, and returns True.
+
+    If the target has data but no such mark, this leaves it unmarked and returns False. Raises
+    InvalidArgument if it is marked as an unfinished copy of another source.
+    """
     with target.transaction():
         target.execute(_CREATE_UNFINISHED)
         recorded_sources = target.execute(_SELECT_UNFINISHED)

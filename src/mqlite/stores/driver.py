@@ -70,8 +70,8 @@ def _returning(sql: Sql) -> Sql:
 
 
 class Driver(ABC):
-    """Runs operations on one connection. The caller opens and ends the transaction, and publishes
-    the `effects` after the commit."""
+    """Runs operations on one connection. The code that uses the driver opens and ends the
+    transaction, and publishes the `effects` after the commit."""
 
     can_combine_writes = False
     """Whether statements run in their PostgreSQL form, which may write to several tables."""
@@ -93,16 +93,17 @@ class Driver(ABC):
         self.unlocked = False
         """Whether the operation is running outside a transaction, without the write lock."""
         self.in_caller = False
-        """Whether the operation is part of an application's transaction on a store with concurrent
-        writers."""
+        """Whether the operation runs inside an application's own transaction, on a store that
+        allows concurrent writers. It must then avoid locking rows that those writers need."""
         self.expects_follow_ups: Callable[[], bool] = bool
         """Returns whether an application's transaction has recently left work for after its commit.
         The default, `bool`, returns False."""
         self.holder = ""
-        """The text that identifies this process in its lease tokens, or "" if there is none."""
+        """The mark that this process puts into its lease tokens to identify them, or "" if the
+        store does not track processes."""
         self.postponed: Callable[[], int] = int
-        """Returns the time until which workers' leases do not expire. The default, `int`, returns
-        0."""
+        """Returns the time before which workers' leases must not expire, because a locked database
+        has prevented their renewal. The default, `int`, returns 0, which postpones nothing."""
         self._clock = clock
         self._names = names
         self._earliest = earliest
@@ -172,7 +173,7 @@ class Driver(ABC):
 
     @abstractmethod
     def _insert(self, step: Insert) -> list[int]:
-        """Inserts rows, and returns their new keys."""
+        """Inserts rows, and returns the primary keys that the database has assigned to them."""
         ...
 
     def _counted(self, step: Counted) -> int:
@@ -180,7 +181,8 @@ class Driver(ABC):
         return len(self._statement(Statement(_returning(step.sql), step.params)))
 
     def _recorded(self, step: Recorded) -> int:
-        """Writes a record of each row and then deletes the rows. Returns their number."""
+        """Writes a receipt for each matching row, by which a retry is recognized, and then deletes
+        the rows. Returns the number of deleted rows."""
         self._statement(Statement(step.record, step.params))
         return self._counted(Counted(step.sql, step.params))
 

@@ -1,7 +1,8 @@
 """Publishes the effects of a committed transaction: wake-ups, deadlines and message events.
 
-The thread that commits one of the store's own transactions publishes its effects directly. A
-transaction on an application's connection stores them in the database, as JSON.
+If the store commits a transaction itself, the committing thread publishes the effects directly. If
+an application commits on its own connection, the effects are stored in the table `mqlite_effects`
+as JSON, and are published when the store reads them from there.
 """
 
 from __future__ import annotations
@@ -47,13 +48,15 @@ class Publisher:
     ) -> None:
         self.listeners: list[Callable[[Sequence[Event]], None]] = []
         self.mirror: Callable[[Event], None] | None = None
-        """If set, it also counts each event in shared memory, where other processes can read it."""
+        """An optional function that counts each event in shared memory too, where other processes
+        can read the counts."""
         self._waiters = waiters
         self._deadlines = deadlines
         self._meter = meter
         self._logger = logger
         self._events_counted = 0
-        """How many events of the current transaction have been counted."""
+        """How many events of the current transaction have been counted. Between calls of `publish`
+        it is 0, unless the last call was interrupted."""
 
     def publish(self, effects: Sequence[Effect]) -> None:
         """Publishes the effects of one transaction. `engine/steps.py` describes each kind."""

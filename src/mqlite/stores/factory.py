@@ -29,9 +29,9 @@ def open_store(
 ) -> Store:
     """Opens the store for a database, and brings its schema up to date.
 
-    `database` is a path, a `file:` URI, `:memory:`, or a PostgreSQL or libSQL URL. With a `clock`,
-    no background thread runs. `share` lets other processes open the same SQLite file. Raises
-    InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable.
+    `database` is a path, a `file:` URI, `:memory:`, or a PostgreSQL or libSQL URL. If a `clock` is
+    given, as in tests, the store starts no background thread. `share` lets other processes open the
+    same SQLite file. Raises InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable.
     """
     if on_libsql(database):
         from mqlite.stores.libsql.store import LibsqlStore
@@ -97,10 +97,10 @@ def _copying_module(database: str) -> CopyBackend:
 
 
 def join(connection: Any, clock: Clock, schema: str) -> JoinedTransaction | AsyncJoinedTransaction:
-    """Joins the caller's open transaction on a queue's database.
+    """Joins the transaction that an application has open on its own connection to the database.
 
-    The queue need not be open in this process. `schema` applies only to PostgreSQL. Raises
-    InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable.
+    This process need not have opened the database with mqlite. `schema` applies only to PostgreSQL.
+    Raises InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable.
     """
     if on_postgres(connection):
         from mqlite.stores.postgres import joined as postgres_joined
@@ -112,14 +112,14 @@ def join(connection: Any, clock: Clock, schema: str) -> JoinedTransaction | Asyn
 
 
 def configure(connection: Any) -> None:
-    """Prepare your connections to share a SQLite file with a queue. Call it once per connection, or
+    """Prepare your connections to share a SQLite file with mqlite. Call it once per connection, or
     once per SQLAlchemy engine.
 
     Takes a SQLAlchemy `Engine`, sync or async, for all of its connections; a `sqlite3` or aiosqlite
     connection; or Django's connection, in a `connection_created` receiver. A transaction then
     begins at the first write or send, and takes the write lock immediately. So readers block no
     other connection, and a connection that has read can still write. The connection waits at least
-    5 s for the lock, and leaves checkpoints of the write-ahead log to the queue. A PostgreSQL
+    5 s for the lock, and leaves checkpoints of the write-ahead log to mqlite. A PostgreSQL
     connection needs no preparation, and is not changed.
     """
     if not on_postgres(connection):

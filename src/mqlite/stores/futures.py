@@ -1,15 +1,13 @@
 """Futures by which threads and tasks wait for a store's thread to run their operation.
 
-Terms: a *ticket* is such a future, together with its request. The *backlog* is the queue of tickets
-that have not started. The *writer lock* gives one thread the use of a SQLite store's writing
-connection. A *settlement* completes or otherwise ends the delivery of a message.
+A *ticket* is such a future, together with its request. The thread or task that waits for it is its
+*caller*. Tickets that have not started wait in the *backlog*.
 
-The waiting side enforces its own deadline: a thread in `SyncTicket.wait`, and the tasks of an event
-loop with one shared timer in `WaitingTasks`. So a wait ends even if the store's thread is stuck.
+Callers enforce their own deadlines, so that a wait ends even if the store's thread is stuck. A
+thread does that in `SyncTicket.wait`. The tasks of an event loop share one timer in `WaitingTasks`.
 
-A signal handler can raise almost anywhere in a waiting thread; that is an *interrupt*. `(x,) =
-map(lock.acquire, ...)` and `try_acquire(lock)` acquire a lock in such a way that an interrupt cannot lose
-the result. See `runtime/interrupts.py`.
+A signal handler can raise an exception almost anywhere in a waiting thread; that is an *interrupt*.
+The order of many statements here matters for that reason: see `runtime/interrupts.py`.
 """
 
 from __future__ import annotations
@@ -32,8 +30,9 @@ _DEADLINE_CHECK_S: Final = 0.05
 MAX_PENDING: Final = 16_384
 MAX_PENDING_BYTES: Final = 64 * 1024 * 1024
 _SEND_SHARE: Final = 0.75
-"""The share of the backlog that sends may fill. The rest is kept for settlements and renewals,
-because refusing those would make finished work run again."""
+"""The share of the backlog that sends may fill. The rest is kept for lease renewals and for
+*settlements*, which complete or otherwise end the delivery of a message. Refusing those would make
+finished work run again."""
 
 
 class Waiter(Protocol):
@@ -49,14 +48,17 @@ class Waiter(Protocol):
 
 
 Drop = Callable[["Ticket"], bool]
-"""Removes a ticket from the backlog. Returns False if it has already started."""
+"""A function that removes a ticket from the backlog. It returns False if the ticket is no longer
+there, normally because it has started."""
 
 
 class LockHandle:
-    """One holder's handle on a lock, which may be passed between threads.
+    """One holder's handle on a lock. One thread may acquire the lock and pass the handle to
+    another.
 
-    `held` changes together with the lock, with no call in between. So the lock is released exactly
-    once, even after an interrupt.
+    `held` changes together with the lock, at no point where an interrupt can arrive. So the lock is
+    released exactly once. That is why `acquire` is called through `map`: after a direct call,
+    CPython could raise an interrupt before the result is stored in `held`.
     """
 
     __slots__ = ("held", "lock")
@@ -76,17 +78,19 @@ class LockHandle:
         return self.held
 
     def take_back(self) -> None:
-        """Releases a lock that was handed to a caller who has stopped waiting."""
+        """Releases the lock if this handle holds it. It is used when the lock was acquired for a
+        caller who has stopped waiting."""
         if self.held:
             self.held = False
             self.lock.release()
 
 
 class TransactionLockHandle(LockHandle):
-    """A transaction's handle on a lock. `give_back` calls `undo` and releases the lock.
+    """A transaction's handle on a lock.
 
-    `give_back` is a generator's `close`, which is a C function. So no interrupt can prevent it when
-    it is the first call in a `finally`.
+    If the lock is held, `give_back()` calls `undo` and releases the lock. `give_back` is the
+    `close` method of a generator that does this cleanup. Unlike a Python method, `close` is a C
+    function, so no interrupt can prevent it when it is the first call in a `finally`.
     """
 
     __slots__ = ("give_back",)
@@ -112,10 +116,15 @@ class TransactionLockHandle(LockHandle):
 
 
 class Ticket:
-    """A request in the backlog: an `operation` to run, or a `lock_handle` for the writer lock.
+    """A request in the backlog.
 
-    `deadline` is on the monotonic clock. If the caller stops waiting, `abandoned` receives the
-    committed result, on any thread.
+    A ticket normally asks the store's thread to run an `operation`. A ticket with a `lock_handle`
+    instead asks for the *writer lock*, which gives one thread the use of a SQLite store's writing
+    connection.
+
+    `deadline` is the monotonic time by which the ticket must have started. If the operation commits
+    after its caller has stopped waiting, the callback `abandoned` receives the result, so that it
+    can undo the work. That callback may run on any thread.
     """
 
     __slots__ = (
@@ -145,7 +154,8 @@ class Ticket:
         self.started = False
         self.size = 0 if operation is None else operation.size
         self.settles = operation is None or operation.settles
-        """Whether the ticket may use the part of the backlog that is kept free of sends."""
+        """Whether the ticket may use the part of the backlog that `_SEND_SHARE` reserves for
+        settlements. A request for the writer lock may use it too."""
         self.result: Any = None
         self.error: BaseException | None = None
         self._prepare()
@@ -159,8 +169,12 @@ class Ticket:
         return True
 
     def finish(self, loops: dict[asyncio.AbstractEventLoop, list[AsyncTicket]]) -> None:
-        """Delivers the outcome, or adds the ticket to `loops` for delivery on its event loop. No
-        caller waits for a base ticket."""
+        """Delivers the outcome. This default does nothing, because no caller waits for a plain
+        `Ticket`.
+
+        An `AsyncTicket` only adds itself to `loops`, which collects tickets by event loop, so that
+        `deliver_outcomes` can wake each loop once.
+        """
 
     def report_abandoned(self) -> None:
         """Passes a committed result to `abandoned`, because the caller is gone. Idempotent."""
@@ -211,6 +225,7 @@ class SyncTicket(Ticket):
             # Set this first. If the cleanup below is interrupted too, the store's thread sees the
             # flag and handles the result.
             self._caller_left = True
+            # If the operation has started, wait for it, and pass its result to `abandoned`.
             if not drop(self) and self.started:
                 with self._done:
                     self.report_abandoned()
@@ -235,8 +250,8 @@ class AsyncTicket(Ticket):
         self.loop = asyncio.get_running_loop()
         self.waiter: Any = waiter or self.loop.create_future()
         self.watched: dict[AsyncTicket, None] = {}
-        """The tickets whose deadlines `WaitingTasks` checks, as an ordered set. `deliver` removes
-        this ticket from it."""
+        """The ordered set of tickets whose deadlines `WaitingTasks` checks. `WaitingTasks.watch`
+        assigns its own set here, so that `deliver` can remove this ticket from it."""
 
     @property
     def wanted(self) -> bool:
@@ -290,10 +305,12 @@ class WaitingTasks:
         self._drop = drop
         self._on_timeout = on_timeout
         self._waiting: dict[AsyncTicket, None] = {}
-        # This is only a flag, because the timer's handle would keep a closed loop alive.
+        # The timer's handle is not stored, because it refers to the loop, and would keep a closed
+        # loop from being freed.
         self._timer_is_set = False
         self.arrivals: list[AsyncTicket] = []
-        """The tickets that arrived in the current iteration of the loop."""
+        """The tickets that arrived in the current iteration of the loop. SQLite's writer collects
+        them here, so that they can share a transaction."""
 
     def watch(self, ticket: AsyncTicket) -> None:
         """Fails the ticket with `on_timeout()` if it has not started by its deadline."""
@@ -393,12 +410,13 @@ class Backlog:
         self._tickets: OrderedDict[Ticket, float] = OrderedDict()
         """Each ticket, with the monotonic time at which it was added."""
         self.waiting = self._tickets.keys()
-        """A live view of the tickets, which can be tested for emptiness without a call."""
+        """A live view of the tickets. Other code can test it for emptiness without taking the lock
+        or calling a method."""
         self._bytes = 0
         self._closed = False
         self._drained = False
-        """Whether the backlog was found empty after `close`, so that the writer thread has
-        ended."""
+        """Whether the writer thread has found the backlog empty after `close`. That thread then
+        ends, so no further ticket could run."""
         self._idle = False
         """Whether the writer thread is blocked on `_wakeup`."""
         self._lock = new_lock()
@@ -450,8 +468,8 @@ class Backlog:
             return next(iter(self._tickets), None)
 
     def take(self, capacity: int, only: Ticket | None = None) -> Ticket | None:
-        """Removes and returns the next ticket if it has an operation of at most `capacity` bytes.
-        If `only` is given, no other ticket is taken."""
+        """Removes and returns the first ticket, if it has an operation of at most `capacity` bytes.
+        If `only` is given, the first ticket must also be that one. Otherwise returns None."""
         with self._lock:
             ticket = next(iter(self._tickets), None)
             if ticket is None or ticket.operation is None or ticket.size > capacity:

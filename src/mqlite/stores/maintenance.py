@@ -1,8 +1,9 @@
 """Schedules the maintenance passes, such as expiring leases or deleting old rows.
 
-A *pass* is a generator of operations, each of which is one transaction. It runs at a fixed interval
-(`Pass.every_ms`). If it names a kind of timed work (`Pass.due`), it also runs at that work's next
-deadline, and the interval is only a fallback.
+A *pass* is a generator of operations, each of which is one transaction. Every pass runs at a fixed
+interval (`Pass.every_ms`). Some passes do work that becomes due at a known time, such as the expiry
+of a lease. Such a pass *has deadlines*: `Pass.due` names its kind of work, and `Deadlines` knows
+when that work is next due. The pass also runs at that time, so its interval is only a fallback.
 """
 
 from __future__ import annotations
@@ -33,13 +34,13 @@ _EARLY_FRACTION: Final = 0.95
 """A pass may run after this fraction of its interval, so that passes with equal intervals share one
 wake-up of the thread."""
 _CALLER_LIMIT_S: Final = 1.0
-"""The longest time that a caller's thread spends on maintenance."""
+"""How long `run_due` may keep starting operations on an application's thread."""
 _LONG_PASS_S: Final = 0.05
 """After this time a pass counts as long, and lets urgent passes run between its operations."""
 _RETRY_MS: Final = 1000
 """The pause before a failed pass with deadlines runs again."""
 _DEFERRED_MS: Final = 100
-"""The extra delay for due work while another process has priority."""
+"""The extra delay for due work while another process has priority: see `Maintenance.defers`."""
 _DEFERRED_INTERVAL_FACTOR: Final = 5
 """While another process has priority, intervals above `_URGENT_MS` are multiplied by this."""
 _URGENT_MS: Final = 1000
@@ -77,8 +78,9 @@ class Maintenance:
         self.periodic = True
         """If false, a pass runs only when its work is known to be due."""
         self.defers: Callable[[], bool] = lambda: False
-        """Returns whether another process has priority. Passes are then delayed, so that the other
-        process usually does the work."""
+        """Returns whether another process, such as a broker on the same file, has priority for
+        maintenance. This process then delays its passes, so that the other one usually does the
+        work."""
         meter.declare([pass_.name for pass_ in passes])
 
     def enable(self) -> None:
@@ -99,8 +101,12 @@ class Maintenance:
             self._run(pass_)
 
     def run_due(self, run: PassRunner | None = None) -> None:
-        """Runs the passes that may be due, on a caller's thread in a process without the
-        maintenance thread. Work that takes more than a second is left for the next call."""
+        """Runs the passes whose deadlines may have passed, on the calling thread.
+
+        This is for a process without the maintenance thread. Work that remains after
+        `_CALLER_LIMIT_S` is left for the next call. `run` replaces the store's function for running
+        an operation.
+        """
         deadline = monotonic() + _CALLER_LIMIT_S
 
         def run_before_deadline(operation: Operation[Any]) -> Any:
@@ -141,7 +147,8 @@ class Maintenance:
         every_ms = pass_.every_ms * (
             _DEFERRED_INTERVAL_FACTOR if defers and pass_.every_ms > _URGENT_MS else 1
         )
-        # The first run is needed even without `periodic`, because it finds the pass's deadline.
+        # Without `periodic`, the interval never ends. The exception is a pass with deadlines that
+        # has never run (`since_last_s` is infinite): it must run once to find its next deadline.
         if not self.periodic and since_last_s != float("inf"):
             every_ms = NEVER
         if since_last_s >= every_ms * _EARLY_FRACTION / 1000 or pass_.name in self._requested:
@@ -152,6 +159,8 @@ class Maintenance:
         earliest = self._deadlines.earliest(pass_.due)
         if earliest == UNKNOWN:  # the pass has failed, so its work may be overdue
             return min(interval_left_ms, int(_RETRY_MS - since_last_s * 1000))
+        # Run at the work's deadline, but leave `_MIN_GAP_S` after the last run. If the interval
+        # ends before that, run then.
         gap_left_ms = int((_MIN_GAP_S - since_last_s) * 1000)
         return min(
             interval_left_ms,

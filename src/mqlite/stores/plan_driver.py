@@ -20,8 +20,11 @@ E = TypeVar("E", "threading.Event", "asyncio.Event")
 
 
 class Stop(Generic[E]):
-    """A request to end a plan early. Only `requested` is reliable: the event merely wakes the plan,
-    and a clock may set it too."""
+    """A request to end a plan early.
+
+    Test `requested` to learn whether a stop was requested. The event only wakes the plan from a
+    pause, and other code, such as the clock, may set it for that purpose too.
+    """
 
     def __init__(self, event: E) -> None:
         self.requested = False

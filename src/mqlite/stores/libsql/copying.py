@@ -35,7 +35,8 @@ _MAX_PARAMETERS: Final = 30_000
 """The most parameters in one statement."""
 _FETCH_ROWS: Final = 2_000
 _FETCH_BYTES: Final = 4 * 1024 * 1024
-"""A response is limited to 10 MB, and base64 makes blobs a third larger."""
+"""The size of the values in one page of rows. It is well below the server's limit of 10 MB for a
+response, because base64 makes blobs a third larger."""
 
 
 class LibsqlSide(SqliteSide):
@@ -72,6 +73,7 @@ class LibsqlSide(SqliteSide):
         """Streams the rows in pages, which are sized so that even the widest rows fit into a
         response."""
         sized_columns = (name for name, type_ in table.columns.items() if type_ in ("TEXT", "BLOB"))
+        # Estimate a row's size as its texts and blobs, plus 64 bytes for everything else.
         row_bytes_sql = " + ".join(
             ["64", *(f"coalesce({octets(name)}, 0)" for name in sized_columns)]
         )
@@ -83,7 +85,8 @@ class LibsqlSide(SqliteSide):
             except sqlite3.Error as error:
                 if not is_too_large(error) or limit == 1:
                     raise
-                limit //= 2  # in JSON a control character takes six bytes
+                # The estimate was too low, as JSON needs six bytes for a control character.
+                limit //= 2
                 continue
             if not page:
                 return
@@ -114,7 +117,8 @@ class LibsqlSide(SqliteSide):
 
 @contextmanager
 def source(database: str) -> Iterator[LibsqlSide]:
-    """Opens a queue as the source. Raises DatabaseLocked if a worker is running on it."""
+    """Opens an mqlite database as the source. Raises DatabaseLocked if a worker is running on
+    it."""
     with _connected(database) as (location, server):
         side = LibsqlSide(location, server)
         deadline = monotonic() + _TIMEOUT_S

@@ -1,6 +1,8 @@
 """Decides which libSQL errors are retried, and translates the others into mqlite's errors.
 
-A failed statement raises an error of `sqlite3`, as it would on a file. sqld is the libSQL server.
+A statement that fails on the server raises the same `sqlite3` exception as it would on a local
+file. Failures of the HTTP request raise the classes defined here. *sqld* is libSQL's server
+program.
 """
 
 from __future__ import annotations
@@ -18,9 +20,9 @@ from mqlite.stores.sqlite.failures import is_busy, unavailable
 T = TypeVar("T")
 
 _PAUSE_S: Final = 0.04
+"""The usual pause before a retry."""
 _RESTART_PAUSE_S: Final = 0.25
-"""The pause before a retry while the server may be restarting. `_PAUSE_S` applies to other
-retries."""
+"""The pause before a retry while the server may be restarting."""
 _SQLITE_CODES: Final = {
     "TRANSACTION_TIMEOUT": sqlite3.SQLITE_BUSY,
     "TRANSACTION_BUSY": sqlite3.SQLITE_BUSY,
@@ -42,8 +44,11 @@ class ResponseLost(ServerFailure):
 
 
 class Refused(ServerFailure):
-    """The server or a proxy rejected the request without running its statements. `kept` is whether
-    the request continued an open transaction."""
+    """The server or a proxy rejected the request without running its statements.
+
+    `kept` is true if the request belonged to a transaction that an earlier request had left open.
+    The refusal may then only mean that the server has dropped that transaction.
+    """
 
     def __init__(self, status: int, message: str, *, kept: bool) -> None:
         super().__init__(message)
@@ -96,8 +101,9 @@ def open_with_retries(
 ) -> T:
     """Like `with_retries`, for the first requests to a server.
 
-    At this point a missing database may mean a wrong address, which raises InvalidArgument. The
-    request is retried first only if the response came from sqld, which may be restarting.
+    At this point NoDatabase may mean that the address is wrong, so it is turned into
+    InvalidArgument. If the response came from sqld, the request is retried before that, because
+    sqld gives the same response while it restarts.
     """
 
     def pause(error: Exception) -> float | None:
@@ -108,7 +114,8 @@ def open_with_retries(
     try:
         return with_retries(work, deadline, retried, pause)
     except NoDatabase as error:
-        # A running sqld always has the database `default`, so the address is not wrong.
+        # Only status 404 suggests a wrong address. Even that does not if the missing database is
+        # `default`, because a running sqld always has that one.
         if error.status != 404 or "`default`" in str(error):
             raise
         raise InvalidArgument(
@@ -128,8 +135,11 @@ def row_too_large(error: BaseException) -> bool:
 
 
 def reraise(error: BaseException, *, callers_sql: bool = False) -> NoReturn:
-    """Raises the error in translated form, or unchanged if it is not a database failure. Errors of
-    `sqlite3` pass through only for the caller's own SQL."""
+    """Raises the error in translated form, or unchanged if it is not a database failure.
+
+    A `sqlite3` error without a specific translation becomes Unavailable. If `callers_sql` says that
+    the statement was the application's own, such an error is raised unchanged instead.
+    """
     translation = translated(error)
     if translation is None and isinstance(error, sqlite3.Error) and not callers_sql:
         translation = Unavailable(

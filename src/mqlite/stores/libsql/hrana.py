@@ -1,11 +1,12 @@
 """A client for Hrana, libSQL's HTTP protocol. Each batch of statements takes one round trip.
 
-A transaction that spans several round trips uses one *stream*. The server identifies the stream by
-a *baton*, a token that is valid only for the next request. *sqld* is the libSQL server.
+A transaction that spans several round trips uses one *stream*, which is a session on the server.
+Each response carries a *baton*: a single-use token that the next request must present to continue
+the stream.
 
-The private structs mirror the protocol's JSON. An HTTP response is a `_Pipeline`, which has a
-`_Result` for each request in the body. The result of a batch has a result or error for each
-statement.
+The body of an HTTP request is a list of *protocol requests*, here a batch, a "close", or both. The
+private structs mirror the JSON of the response: a `_Pipeline` has one `_Result` for each protocol
+request, and the `_Batch` inside it has a result or an error for each statement.
 """
 
 from __future__ import annotations
@@ -48,15 +49,19 @@ from mqlite.types.integers import MAX_INT64
 
 PATH: Final = "/v2/pipeline"
 RESPONSE_TIMEOUT_S: Final = 10.0
-"""The response timeout. It exceeds the 5 s after which a server ends a blocking transaction."""
+"""How long to wait for a response. A statement may first have to wait for another client's
+transaction, which the server ends after 5 s, so this must be longer than that."""
 _CONNECT_S: Final = 5.0
 _FIRST_PAUSE_S: Final = 0.04
 """The pause before the first retry of a request that did not reach the server. It then doubles."""
 _CLOSE_REQUEST: Final = {"type": "close"}
 _MAX_REASON_CHARS: Final = 500
 _EXPIRED_CODE: Final = "STREAM_EXPIRED"
+"""The error code for a stream that the server has already closed."""
 _SHUTDOWN_MESSAGE: Final = "Namespace store has shutdown"
+"""What sqld, libSQL's server program, responds while it shuts down."""
 _MAX_PARAMETER_BYTES: Final = 5_000_000
+"""sqld's size limit for one parameter of a statement."""
 _REDIRECT_HINT: Final = "; it redirects to another host, to which the token is not sent"
 
 
@@ -68,7 +73,7 @@ class Query(NamedTuple):
     rows: bool = True
     """Whether the server should return the result rows."""
     raises: type[Exception] | None = None
-    """Raised instead of the statement's own error."""
+    """If set, a failure of the statement raises this exception instead of the `sqlite3` error."""
 
 
 class _Value(msgspec.Struct):
@@ -230,8 +235,8 @@ class Stream:
         self._server = server
         self._base = server.location.base
         self._redirect_declined = False
-        """Whether the server has named another URL for this stream, to which the token must not
-        go."""
+        """Whether the server has asked to continue this stream at a URL that is not trusted with
+        the authentication token. The stream then keeps its old URL."""
         self._baton: str | None = None
         self.open = False
         """Whether the stream has started and has not been closed."""
@@ -278,6 +283,8 @@ class Stream:
     ) -> list[_Result]:
         """Sends the protocol requests in one HTTP request, and returns their results. Keeps the
         baton for the next call."""
+        # Without a baton, the server would start a new stream, outside our transaction. So refuse
+        # the request here. The status is a placeholder, since nothing is sent.
         if self.open and self._baton is None:
             raise Refused(200, "it has ended the transaction", kept=True)
         baton = self._baton
@@ -296,7 +303,8 @@ class Stream:
                 hint=_REDIRECT_HINT if self._redirect_declined else "",
             )
             if requests and isinstance(refusal, Refused):
-                self._baton = baton  # for `close`: the transaction may still hold the write lock
+                # The transaction may still hold the write lock, so keep the baton for `close`.
+                self._baton = baton
             raise refusal
         try:
             pipeline = _pipeline_decoder.decode(response.body)
@@ -343,7 +351,8 @@ def _plain_text(body: bytes) -> str:
 
 def _statement_failure(error: _Error, queries: Sequence[Query] = ()) -> Exception:
     code = error.code or ""
-    # sqld has the same code for a parameter over its size limit as for a missing one.
+    # sqld reports ARGS_INVALID both for an oversized parameter and for a missing one, so the
+    # message and the parameters must tell them apart.
     if code == "ARGS_INVALID" and (
         "too big" in error.message or any(map(_has_oversized_parameter, queries))
     ):

@@ -1,8 +1,10 @@
-"""The cache of queues and topics ("names") of a libSQL store.
+"""A libSQL store's cache of queues and topics. In identifiers, "names" means this cache.
 
-The *catalog version* is a random text in the database, which is replaced whenever a queue or topic
-changes. Any process may do that. So the server checks the cache's version in the same round trip as
-the statements that rely on it. It also checks the number of the last migration.
+Any process may change a queue or topic, which makes the caches of the others outdated. To detect
+that, the database holds a *catalog version*: a random string that every such change replaces. Each
+cache remembers the version that it was filled at. The server compares the two in the same round
+trip as the statements that rely on the cache. It also checks the number of the last migration, in
+case a newer mqlite has changed the schema.
 """
 
 from __future__ import annotations
@@ -32,8 +34,8 @@ class OutdatedNames(Exception):
 
 
 class NamesAtVersion(NameCache):
-    """The cached queues and topics of one catalog version. With None as the version, it stays
-    empty."""
+    """The cached queues and topics of one catalog version, which is held in `catalog`. A cache
+    whose version is None is an empty placeholder, used until the version has been read."""
 
     def __init__(self, catalog: str | None) -> None:
         super().__init__()
@@ -54,7 +56,8 @@ class LibsqlNames:
         self.latest = NamesAtVersion(None)
 
     def advance_to(self, catalog: str, migration: int) -> NamesAtVersion:
-        """Returns the cache for the result of `SELECT_VERSIONS`. Raises SchemaMismatch."""
+        """Takes the result of `SELECT_VERSIONS`, and returns the cache for that catalog version. If
+        the version is new, an empty cache replaces the latest one. Raises SchemaMismatch."""
         if migration > migrations()[-1].version:
             raise SchemaMismatch(
                 "a newer version of mqlite has migrated the database: upgrade this process"
@@ -81,7 +84,7 @@ class LibsqlNames:
 
 
 class TransactionNames:
-    """The names as one transaction sees them. Its changes stay private until it has committed."""
+    """The cache as one transaction sees it. Its changes stay private until it has committed."""
 
     def __init__(self, shared: LibsqlNames, *, reads: bool, cached: bool) -> None:
         """`reads` means that the operation writes nothing. Unless `cached` is set, the transaction
@@ -89,6 +92,10 @@ class TransactionNames:
         self._shared = shared
         self._read_only = reads
         self._cache = shared.latest if cached else NamesAtVersion(None)
+        # `_used_cache`: the transaction has read or added an entry, so it depends on the version.
+        # `_version_checked`: the server has confirmed or reported the version.
+        # `_changed_names`: the transaction has changed a queue or topic, so `_cache` is now a
+        # private copy with a new version.
         self._used_cache = self._version_checked = self._changed_names = False
 
     def known(self, name: str) -> Queue | Topic | None:
@@ -102,8 +109,8 @@ class TransactionNames:
         return found
 
     def remember(self, found: Queue | Topic) -> None:
-        # A read-only operation runs without a transaction, so the catalog version of this entry is
-        # not known.
+        # A read-only operation keeps no transaction open, so the catalog version may have changed
+        # before it read this entry. Such an entry is therefore not cached.
         if not self._read_only:
             self._cache.remember(found)
             self._used_cache = True
@@ -131,7 +138,9 @@ class TransactionNames:
         reads the version, to choose the cache that it may use later. `begins` and `commits` say
         whether the next request starts or ends the transaction.
         """
-        if begins and not self._read_only:  # a settlement may continue in a second transaction
+        # An operation that settles messages may commit and then begin a second transaction. The
+        # version can change in between, so the earlier check no longer counts.
+        if begins and not self._read_only:
             self._version_checked = False
         if self.unchecked:
             versions = (self._cache.catalog, migrations()[-1].version)
@@ -140,6 +149,8 @@ class TransactionNames:
 
     def checked(self, row: Row) -> None:
         """Records the result of the query from `check`. Raises SchemaMismatch."""
+        # If no entry was used, the query was `SELECT_VERSIONS`, and the row has the versions.
+        # Otherwise it was `_CHECK_VERSIONS`, whose success is all that matters.
         if not self._used_cache:
             self._cache = self._shared.advance_to(*row)
         self._version_checked = True

@@ -1,10 +1,9 @@
 """Drives an operation's steps on a libSQL server, in as few round trips as possible.
 
-"Names" are the cached queues and topics, which the server validates (`name_cache.py`). A *claim*
-takes ready messages for a receiver. A *signal* wakes waiters in other processes (`signals.py`). The
-server, *sqld* or the hosted Turso, limits the size of rows and responses. After such an error the
-store runs the operation again with a *row limit*, which makes it claim and read fewer rows at a
-time.
+The server is either sqld or the hosted service Turso. It limits the size of rows and responses. If
+an operation exceeds such a limit, the store runs it again with a *row limit*. The runner then reads
+query results in pages of that many rows, and limits each *claim*, the statement that takes ready
+messages for a receiver, to that many messages.
 """
 
 from __future__ import annotations
@@ -66,7 +65,8 @@ _TURSO_VARIANTS: Final = {
     sql: sql.text.replace(_LEASES_BY_JOIN, _LEASES_BY_SUBQUERY)
     for sql in (renew.RENEW_BATCH, lease_expiry.RELEASE_SEVERAL)
 }
-"""Rewritten statements. With the originals, Turso would scan all messages for each lease."""
+"""Replacement SQL for two statements, which matches leases with a subquery instead of a join. With
+the join, Turso would scan all messages for each lease."""
 _CLAIM_STATEMENTS: Final = frozenset({receive.CLAIM, receive.SELECT_BATCH_BYTES, receive.TAKE})
 """The claim statements, whose last two parameters limit the number and total size of the
 messages."""
@@ -80,7 +80,8 @@ _MAX_TEXT_BYTES: Final = 1024 * 1024
 
 
 class LibsqlRunner(Driver):
-    """Runs one operation, or a caller's whole transaction.
+    """Runs one operation, or all operations of a transaction that the application holds open.
+    Identifiers call the latter the "caller's transaction".
 
     A statement whose result is not needed is buffered, and sent with the next request. BEGIN is
     sent with the first request, and COMMIT with the last. A read-only operation normally keeps no
@@ -100,19 +101,22 @@ class LibsqlRunner(Driver):
         cached: bool = True,
         row_limit: int = 0,
     ) -> None:
-        """Without an `operation`, the runner serves a caller's transaction.
+        """Without an `operation`, the runner serves a transaction that the application holds open.
 
-        - `holder` returns the text that identifies this process in its lease tokens.
-        - Unless `cached` is set, names are read from the database, and OutdatedNames cannot occur.
+        - `names` is the cache of queues and topics. If it turns out to be outdated, the runner
+          raises OutdatedNames. With `cached=False` the runner reads from the database, so that
+          cannot happen.
+        - `holder` returns the mark that identifies this process in its lease tokens.
         - `row_limit` limits the messages claimed and the rows read at a time; 0 means no limit.
         """
         self.claims = False
         """Whether the operation has tried to claim several messages."""
         self._row_limit = row_limit
         self._messages_taken = 0
+        """How many messages `receive.TAKE` has removed so far. They count against the row limit."""
         self.largest_row_limit = 0
-        """The most rows that a claim or a divisible query has requested at a time. If a response is
-        too large, the store retries with half of this."""
+        """The most rows that a claim, or a query that can be read in pages, has requested at a
+        time. If a response is too large, the store retries with half of this as the row limit."""
         self._read_only = operation is not None and operation.reads
         self.names = TransactionNames(names, reads=self._read_only, cached=cached)
         super().__init__(clock, self.names, earliest)
@@ -121,22 +125,28 @@ class LibsqlRunner(Driver):
         self._is_callers_transaction = operation is None
         """Whether this is a caller's transaction, which stays open between operations."""
         self._has_sent = False
+        """Whether any request has been sent to the server."""
         self._effects_at_commit = 0
-        """How many effects had been collected when COMMIT was sent. Their signals were stored with
-        it."""
+        """How many effects had been collected when COMMIT was sent. The commit has stored their
+        *signals*, the records that wake waiters in other processes. `finish` stores any later
+        ones."""
         self._deadline = deadline
         self._stream = Stream(server)
         self._buffered: list[Query] = []
 
     def open(self) -> None:
-        """Begin a transaction for a caller."""
+        """Begins a transaction that the application will hold open."""
         self._send([_BEGIN_WRITE], [])
 
     def run_and_commit(self, operation: Operation[T]) -> T:
-        """Runs and commits the operation. The cached names are checked even if it ran no statement,
-        such as a claim from a paused queue. Raises OutdatedNames if they have changed."""
+        """Runs and commits the operation. Raises OutdatedNames if it relied on an outdated cache.
+
+        The cache is checked even if the operation ran no statement. For example, a claim ends at
+        once if the cache says that its queue is paused, which may no longer be true.
+        """
         try:
             result = self.run(operation)
+        # An outdated cache may have caused the error. If so, raise OutdatedNames instead.
         except MqliteError:
             self._check_names()
             raise
@@ -144,14 +154,18 @@ class LibsqlRunner(Driver):
         return result
 
     def _check_names(self) -> None:
-        """Has the server confirm the cached names, if no request has done so yet. This is skipped
-        once a write was sent, because a committed operation must not run again."""
+        """Asks the server to confirm the cache's version, if no request has done so yet.
+
+        This is skipped once a writing operation has sent a request. It may have committed, and
+        OutdatedNames would make the store run it a second time.
+        """
         if self.names.unchecked and (self._read_only or not self._has_sent):
             self._send([], [], last=True)
 
     def has_ended(self) -> bool:
-        """Whether the transaction has ended, since some errors roll back more than their statement.
-        The test is a BEGIN, which fails inside a transaction."""
+        """Whether the server has ended the transaction. Some errors roll back the whole
+        transaction, and not only their statement. This tests it by sending BEGIN, which fails
+        inside a transaction."""
         try:
             self._stream.execute([_BEGIN_READ], self._deadline)
         except sqlite3.Error:
@@ -170,8 +184,8 @@ class LibsqlRunner(Driver):
             self._flush([], commit=True)
         self._check_names()
         if late_signals := signals.recording(self.effects[self._effects_at_commit :]):
-            # These signals came after the commit. If they are lost, waiters only wake at their
-            # timeout.
+            # The operation yielded these signals after COMMIT was sent. A failure to store them is
+            # ignored, because it only makes their waiters sleep until their timeout.
             with suppress(sqlite3.Error, *LOST):
                 self._stream.execute(late_signals, self._deadline, last=True)
         self.names.committed()
@@ -273,6 +287,7 @@ class LibsqlRunner(Driver):
                 step.sql.text, (*other_params, max_messages, min(max_bytes, PORTION_BYTES))
             )
         if _is_divisible(step.sql):
+            # Without a row limit, record twice the first page size, because the store halves it.
             self.largest_row_limit = max(
                 self.largest_row_limit, self._row_limit or 2 * _FIRST_PAGE_ROWS
             )
@@ -285,8 +300,8 @@ class LibsqlRunner(Driver):
         [result] = self._flush([query])
         rows = result.rows()
         if step.sql is receive.TAKE:
-            # These messages are also saved in one row, for a retry of the receive. So the row limit
-            # applies to their total.
+            # TAKE deletes the messages, and the operation saves them all in one row in case the
+            # receive is retried. That row must fit too, so the row limit applies to their total.
             self._messages_taken += len(rows)
         return rows
 
@@ -319,8 +334,9 @@ class LibsqlRunner(Driver):
         ]
 
     def _recorded(self, step: Recorded) -> int:
-        """Records and deletes rows in one request. If that request begins the transaction, it also
-        commits."""
+        """Writes a receipt for each matching row and deletes the rows, in one request. If that
+        request begins the transaction, it also commits, which `Recorded` allows and which saves a
+        round trip."""
         queries = [Query(sql.text, step.params, rows=False) for sql in (step.record, step.sql)]
         _, result = self._flush(
             queries, commit=not (self._is_callers_transaction or self._stream.open)
@@ -373,7 +389,8 @@ def _insert_queries(step: Insert) -> list[Query]:
 
 
 def _new_keys(results: Sequence[QueryResult]) -> list[int]:
-    """Returns the new keys in row order. Keys ascend, but RETURNING may list them in any order."""
+    """Returns the primary keys of the inserted rows, in the order of insertion. RETURNING may list
+    them in any order, but they are assigned in ascending order, so sorting restores it."""
     return sorted(key for result in results for (key,) in result.rows())
 
 

@@ -27,7 +27,8 @@ _SELECT_TABLES: Final = Query("SELECT name FROM sqlite_master WHERE type = 'tabl
 _WORKERS_MIGRATION: Final = 11
 """The migration that created the table of workers."""
 _SHARING_MIGRATION: Final = 13
-"""A version without this migration assumes that no other process uses the database."""
+"""The migration since which several processes may share a database. An older mqlite assumes that it
+is the only user, so `migrate` refuses to apply this one while an older worker runs."""
 _SELECT_HEARTBEATS: Final = f"""
     SELECT worker_id, seen_at FROM mqlite_workers
      WHERE stopped = 0 AND abs(seen_at - {SERVER_TIME}) < ?
@@ -61,9 +62,8 @@ def migrate(
         worker_running = _worker_is_running(server, pending[0].version - 1, deadline)
         # The wait for a heartbeat does not count against the deadline.
         deadline += monotonic() - started
-        pending = (
-            find_missing() if worker_running else pending
-        )  # the worker may be a new one that has just migrated
+        # The worker may run the current version, and have migrated the database during the wait.
+        pending = find_missing() if worker_running else pending
         if worker_running and pending:
             raise DatabaseLocked(
                 f"a worker of an older version of mqlite uses {location}, which must be upgraded: "
@@ -76,10 +76,8 @@ def migrate(
             )
             break
         except sqlite3.Error:
-            attempted, pending = (
-                pending,
-                find_missing(),
-            )  # another process may have migrated meanwhile
+            # Another process may have applied some of the migrations first. If so, try the rest.
+            attempted, pending = pending, find_missing()
             if pending == attempted:
                 raise
     return pending
@@ -88,8 +86,9 @@ def migrate(
 def check(
     server: Server, location: LibsqlLocation, deadline: float, *, unfinished: bool = False
 ) -> list[Row]:
-    """Returns the rows of the applied migrations, or none if the database has no queue. Raises
-    SchemaMismatch if it must not be opened."""
+    """Returns a row for each applied migration, or an empty list if the database has no mqlite
+    tables. Raises SchemaMismatch if it belongs to the Go program of the same name, or if it is an
+    unfinished copy and `unfinished` is not set."""
     [result] = Stream(server).execute([_SELECT_TABLES], deadline, last=True)
     tables = {name for (name,) in result.rows()}
     if UNFINISHED in tables and not unfinished:
@@ -116,8 +115,8 @@ def heartbeats(server: Server, applied: int, deadline: float) -> set[Row]:
 
 
 def _worker_is_running(server: Server, applied: int, deadline: float) -> bool:
-    """Whether a worker is alive. This waits for a new heartbeat, because a broker that was just
-    stopped leaves recent ones behind."""
+    """Whether a worker is alive. A recent heartbeat does not prove that, because its process may
+    have just stopped. So this waits for a new one."""
     initial = latest = heartbeats(server, applied, deadline)
     give_up_at = monotonic() + HEARTBEAT_WAIT_S
     # Both are sets. While `latest` is a subset of `initial`, no new heartbeat has arrived.

@@ -44,16 +44,19 @@ T = TypeVar("T")
 
 _WRITER_THREADS: Final = 4
 _SETTLEMENT_THREADS: Final = 2
-"""Extra writer threads for settlements, so that finished work does not wait behind sends."""
+"""Extra writer threads for operations that settle (for example, complete) messages, so that
+finished work does not wait behind sends."""
 _READER_THREADS: Final = 4
 _BATCH_WAIT_FRACTION: Final = 0.1
-"""The fraction of a round trip that a batch waits for more operations."""
+"""How long the thread pool waits for more operations to join a batch, as a fraction of the last
+round trip."""
 _MAX_BATCH_WAIT_S: Final = 0.005
 """The longest time that a batch waits for more operations."""
 _MIN_PASS_PERIOD_MS: Final = 60_000
-"""The shortest interval of a maintenance pass. It can be long, because the `Watcher` polls for work
-that becomes due, and that starts the pass too."""
+"""The shortest interval of a maintenance pass. It can be this long because the `Watcher` polls the
+deadlines of maintenance work, and a pass also runs as soon as its work is due."""
 _END_LEASES_S: Final = 1.0
+"""The timeout for ending one chunk of this store's leases when it closes."""
 _SELECT_SIZE: Final = Query(
     "SELECT page_count * page_size FROM pragma_page_count(), pragma_page_size()"
 )
@@ -95,9 +98,10 @@ class LibsqlStore(RemoteStore):
             self.server.close()
             reraise(error)
         self._write_gate = WriteGate()
-        """Makes this process's writes wait while a caller's transaction is open."""
+        """Makes this process's writes wait while the application holds a transaction open."""
         self._lease_mark = os.urandom(4).hex()
-        """A random text in this store's lease tokens, by which `close` finds its leases."""
+        """A random string that is part of this store's lease tokens, so that `close` can find the
+        leases."""
         self._has_claimed = False
         self._watcher = Watcher(
             self.server, self._server_clock, self.names, self.waiters, self.deadlines, self._logger
@@ -133,7 +137,8 @@ class LibsqlStore(RemoteStore):
         return self._read_pool if reads else self._thread_pool
 
     def _run(self, operation: Operation[T], deadline: float, waits_for_locks: bool) -> T:
-        """Runs the operation in its own transaction, and retries it when that is safe."""
+        """Runs the operation in its own transaction, and retries it when that is safe.
+        `waits_for_locks` is ignored; only the PostgreSQL store uses it."""
 
         def run() -> T:
             self._sync_clock(deadline)
@@ -152,8 +157,10 @@ class LibsqlStore(RemoteStore):
     ) -> T:
         """Runs and commits the operation, and publishes its effects.
 
-        It starts again without the name cache if that was outdated, and with a smaller `row_limit`
-        if a response was too large. See `LibsqlRunner` for both options.
+        Two failures make it start again. If the cache of queues and topics was outdated, it runs
+        with `cached=False`, which reads them from the database. If a response was too large, it
+        runs with a smaller `row_limit`, the number of rows to claim or read at a time (0 means no
+        limit).
         """
         runner = LibsqlRunner(
             self.server,
@@ -175,11 +182,13 @@ class LibsqlStore(RemoteStore):
                 return self._run_once(operation, deadline, cached=False, row_limit=row_limit)
             # Only an operation that adds messages has a `size`.
             if isinstance(error, OutcomeUnknown) and (operation.size or operation.settles):
-                # The commit may have made messages ready or scheduled them, so check everything.
+                # The commit may have succeeded, and made messages ready or scheduled them. Its
+                # effects are lost, so make maintenance and all waiters check the database.
                 self.deadlines.invalidate(self.clock.now())
                 self.waiters.wake()
-            # A smaller row limit shrinks a response. It shrinks an oversized row only in a claim,
-            # which saves all its messages in one row for a retry of the receive.
+            # A smaller row limit helps if the response was too large. If a single row was too
+            # large, it helps only a claim: that saves all its messages in one row, from which a
+            # retried receive gets them again.
             can_shrink = runner.largest_row_limit > 1 and (
                 runner.claims or not row_too_large(error)
             )
@@ -189,7 +198,8 @@ class LibsqlStore(RemoteStore):
                 )
             raise
         self.publish_effects(runner.take_effects())
-        # A result with leases validates itself, since they may have expired during the commit.
+        # Leases may have expired during the commit. A result that contains leases has a `recheck`
+        # method, which drops or reports the expired ones.
         recheck = getattr(result, "recheck", None)
         return result if recheck is None else recheck(self.clock.now())
 

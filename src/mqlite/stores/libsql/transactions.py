@@ -1,4 +1,5 @@
-"""Transactions that callers hold open (`mq.transaction()`), each in a server session of its own."""
+"""Transactions that the application (the "caller") holds open with `mq.transaction()`. Each runs in
+a server session of its own."""
 
 from __future__ import annotations
 
@@ -57,6 +58,7 @@ class LibsqlTransaction(BackendTransaction):
         super().__init__(store, store.recorder.storage)
         self._runner = runner
         self._lock_handle = lock_handle
+        # Calling this releases the lock that keeps this process's other writes waiting.
         self.give_back = lock_handle.give_back
 
     @property
@@ -108,6 +110,8 @@ class LibsqlTransaction(BackendTransaction):
         return LibsqlCursor(last)
 
     def _commit(self, last: Operation[None] | None) -> Sequence[Effect]:
+        """Runs the final operation `last`, if there is one, and commits. Returns the effects to
+        publish."""
         if last is not None:
             self._runner.run(last)
         self._runner.finish()
@@ -124,8 +128,9 @@ class LibsqlTransaction(BackendTransaction):
         self._runner.abort()
 
     def _raise_translated(self, error: BaseException, *, callers_sql: bool = False) -> NoReturn:
-        """Raises the translated error. If that error ended the transaction on the server, this
-        closes it here too, because the next statement would otherwise autocommit."""
+        """Raises the translated error. If the error has ended the transaction on the server, this
+        first ends it on our side too. Otherwise the next statement would run outside a transaction,
+        and commit immediately."""
         if isinstance(error, LOST) or (
             isinstance(error, sqlite3.Error) and self._runner.has_ended()
         ):

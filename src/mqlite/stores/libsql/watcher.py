@@ -1,11 +1,13 @@
 """Polls the server for what other processes have done, because libSQL has no notifications.
 
-A poll reads the state itself, so it also makes up for a lost response, an outage or a process that
-has died. Turso bills by rows read: while nothing is ready, a poll reads a few rows, whatever the
-number of queues and messages.
+A poll reads the current state of the queues, so it also finds messages whose wake-up was lost
+through an outage or a crash. Turso bills by rows read. So while nothing is ready, a poll reads only
+a few rows, however many queues and messages there are.
 
-Callers wait on *channels*. A channel below `Signal.FIRST` is a queue's id; any other is a signal,
-such as the end of a job. Some polls also *refresh*: they read the server's time, the version of the
+Threads and tasks wait on numbered *channels*. A channel below `Signal.FIRST` is a queue's id. Any
+other channel stands for a *signal*, such as the end of a job.
+
+At a longer interval, a poll also does a *refresh*: it reads the server's time, the version of the
 cached queues and topics, and the deadlines of maintenance work.
 """
 
@@ -37,8 +39,9 @@ from mqlite.stores.waiters import Waiters
 _MIN_PAUSE_S: Final = 0.05
 _MAX_PAUSE_S: Final = 0.5
 _PAUSE_FRACTION: Final = 0.25
-"""While a caller waits, the pause between polls is this fraction of the time since the last
-activity."""
+"""While anyone waits, the pause between polls is this fraction of the time since the last activity,
+so polls slow down as the database stays idle. Activity is a new awaited channel, an awaited signal,
+or a queue that has become ready."""
 _REFRESH_S: Final = 1.0
 """The refresh interval of a process that does more than send. It is also the pause after a failed
 poll."""
@@ -47,6 +50,8 @@ _SENDER_REFRESH_S: Final = 10.0
 _STOP_TIMEOUT_S: Final = 1.0
 
 _IS_CLAIMABLE: Final = "state = 'active' AND head = 1"
+"""The condition for a message that a receiver can take. `head = 1` excludes messages that wait
+behind an earlier one of their FIFO group."""
 SELECT_READY: Final = f"""
     SELECT q.id FROM mqlite_queues AS q
      WHERE q.id IN (SELECT value FROM json_each(CASE WHEN EXISTS (
@@ -61,14 +66,15 @@ SELECT_READY: Final = f"""
 """
 """Selects the awaited queues that have a claimable message, and are not paused.
 
-The parameters are the lowest id, the highest id, and all ids as JSON. The CASE avoids reading a row
-for each queue while all of them are empty.
+The parameters are the lowest id, the highest id, and all ids as JSON. The CASE first tests the
+whole range of ids for a claimable message. If there is none, it yields no ids, and no queue is read.
 """
 SELECT_DEADLINES: Final = Query(f"SELECT {due_times.COLUMNS}")
 
 
 class Watcher:
-    """Wakes the callers that wait in this process, and keeps its deadlines, names and clock current."""
+    """Wakes the threads and tasks that wait in this process. It also keeps the store's deadlines,
+    its clock, and its cache of queues and topics up to date."""
 
     def __init__(
         self,
@@ -92,7 +98,9 @@ class Watcher:
         self._ready_queues: set[int] = set()
         """The awaited queues that had a message at the last poll."""
         self._refresh_every_s = _SENDER_REFRESH_S
+        # The monotonic times of the last poll, the last refresh, and the last activity.
         self._polled_at = self._refreshed_at = self._last_activity = monotonic()
+        # `_failing` means that the last poll has failed. Only the first failure in a row is logged.
         self._failing = self._stopped = False
         self._wakeup = InterruptibleEvent()
         self._thread = daemon(self._run, "mqlite-watcher")
@@ -132,7 +140,7 @@ class Watcher:
                 else:
                     self._try_poll()
         finally:
-            # the store may have closed during a slow poll, which left a connection open
+            # If the store has closed during a slow poll, it could not close that poll's connection.
             self._server.close()
 
     def _next_poll_at(self) -> float:
@@ -162,11 +170,13 @@ class Watcher:
     def _poll(self) -> None:
         """Reads new signals and ready queues in one request, refreshes if that is due, and wakes
         the waiters."""
+        # `Waiters.queues` returns all awaited channels, including those of signals.
         self._awaited = {*self._waiters.queues()}
         queues = sorted(id_ for id_ in self._awaited if id_ < Signal.FIRST)
         queries = [self._signals.query()]
         if queues:
             queries.append(Query(SELECT_READY, (queues[0], queues[-1], json.dumps(queues))))
+        # Both branches pass the current time as the deadline, so a failed request is not retried.
         if monotonic() >= self._refreshed_at + self._refresh_every_s:
             queries += [SELECT_VERSIONS, SELECT_DEADLINES]
             *results, versions, earliest = self._clock.measure(self._server, monotonic(), queries)

@@ -1,8 +1,10 @@
-"""Adapts the PostgreSQL connections that applications pass in, to send in their transactions.
+"""Adapts an application's own PostgreSQL connection, so that mqlite can send in its transaction.
 
-We create our own cursors on the driver's connection, so that our adapters and row factories and the
-caller's do not affect each other. The code that uses these cursors is sync. On an async connection
-it awaits through `wait_for`, which switches greenlets.
+In identifiers, "caller" means that application. We create our own cursors on its connection, so
+that our type adapters and row factories and the application's do not affect each other.
+
+The code that uses these cursors is synchronous. For an async connection, that code runs in a
+greenlet, and `wait_for` suspends the greenlet while the event loop awaits the driver's call.
 """
 
 from __future__ import annotations
@@ -39,12 +41,12 @@ _SUPPORTED_HINT: Final = (
 
 
 class PostgresCaller(NamedTuple):
-    """A caller's connection.
+    """An application's connection, as four functions that hide which driver it uses.
 
     - `cursor` returns a new sync cursor.
     - `check` raises InvalidArgument if there is no transaction, or TransactionClosed if the joined
       one has ended.
-    - `setting` returns a setting that the server reports to its clients.
+    - `setting` returns the value of a named setting, of those that the server reports to clients.
     - `two_phase` returns whether the transaction is known to end with PREPARE TRANSACTION.
     """
 
@@ -62,7 +64,8 @@ def adapt_connection(connection: Any) -> PostgresCaller:
     unwrapped = unwrap(connection, wait)
     if "asyncpg" in packages_of(unwrapped.driver):
         if unwrapped.transaction is not None and not unwrapped.driver.is_in_transaction():
-            # SQLAlchemy sends BEGIN only with the first statement
+            # SQLAlchemy sends BEGIN only with its first statement. Our statements bypass
+            # SQLAlchemy, so run one through it to begin the transaction.
             wait(unwrapped.wrapper.exec_driver_sql("SELECT 1"))
         return _adapt_asyncpg(unwrapped)
     if not isinstance(unwrapped.driver, psycopg.Connection | psycopg.AsyncConnection):
@@ -166,7 +169,8 @@ class _AsyncpgCursor:
 
     def __init__(self, connection: Any) -> None:
         self.rownumber = 0
-        """As in psycopg, a value other than None means that there are rows to fetch."""
+        """In psycopg, this is None if a statement has no result to fetch. Here it is always 0,
+        because `fetchall` works after any statement."""
         self._connection = connection
         self._rows: list[Row] = []
 

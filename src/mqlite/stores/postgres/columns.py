@@ -16,10 +16,10 @@ _VALUES_OF_PLACEHOLDERS: Final = re.compile(r"\bVALUES \((\?(?:, \?)*)\)")
 
 
 class Columns(NamedTuple):
-    """The parameters for some rows.
+    """Rows converted to the parameters of one statement.
 
-    `shape` determines the statement's text. For each column it has the SQL type ("" if all values
-    are NULL), and whether the column is sent as an array.
+    `shape` determines the statement's SQL. It has a pair for each column: the SQL type ("" if all
+    values are NULL), and whether the column is sent as an array.
     """
 
     shape: tuple[tuple[str, bool], ...]
@@ -29,8 +29,8 @@ class Columns(NamedTuple):
     def of(cls, rows: Sequence[Sequence[Any]]) -> Columns:
         """Converts rows to columns. There must be at least one row.
 
-        A column of NULLs gets no parameter. If several rows are all equal, the last parameter is
-        their number.
+        A column of NULLs gets no parameter. If there are several rows and they are all equal, no
+        array shows how many there are, so the number of rows is added as the last parameter.
         """
         shape: list[tuple[str, bool]] = []
         parameters: list[Any] = []
@@ -108,12 +108,15 @@ def insert(
     *,
     single: bool = False,
 ) -> str:
-    """Returns an INSERT ... SELECT for rows of this `shape`.
+    """Returns an INSERT ... SELECT for rows of this `Columns.shape`.
 
-    `into` is the statement up to and including VALUES, and `values` is the template of one row.
-    `source` is an optional subquery: if it returns no row, nothing is inserted. `before` is the
-    number of parameters that precede the columns. If no column is an array, a last parameter gives
-    the number of rows, unless `single` is set.
+    - `into` is the statement up to and including VALUES.
+    - `values` is the template of one row, with a `?` for each column.
+    - `source` is an optional subquery that acts as a guard: if it returns no row, nothing is
+      inserted.
+    - `before` is the number of parameters that precede those of the columns.
+    - `single` means that there is exactly one row. Without it, and if no column is an array, the
+      statement takes the number of rows as its last parameter.
     """
     # These are the parts of the template around its placeholders.
     pieces = values.strip().removeprefix("(").removesuffix(")").split("?")
@@ -128,6 +131,7 @@ def insert(
     into = into.rstrip().removesuffix("VALUES")
     if single:  # with the row count as a parameter, the server would replan every execution
         return f"{into} SELECT {''.join(select_list)} {source and f'FROM {source}'}"
+    # Either form numbers the rows as `n`, so that they are inserted in their original order.
     if arrays:
         names, array_parameters = zip(*arrays, strict=True)
         rows = f"unnest({', '.join(array_parameters)}) WITH ORDINALITY AS v ({', '.join(names)}, n)"
@@ -140,7 +144,9 @@ def insert(
 def for_each(sql: str, shape: tuple[tuple[str, bool], ...]) -> str:
     """Rewrites a SELECT with numbered parameters to run once for each of several parameter sets.
 
-    At least two of the sets must differ. Each result row starts with the number of its set, from 1.
+    `shape` is the `Columns.shape` of the sets. At least two sets must differ, because the statement
+    needs an array to iterate over. Each result row starts with the number of its set, counted from
+    1.
     """
     values, arrays, parameter_number = [], [], 0
     for index, (sql_type, is_array) in enumerate(shape):

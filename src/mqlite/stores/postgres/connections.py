@@ -34,6 +34,7 @@ from mqlite.stores.transactions.orm import unproxied
 CONNECTIONS: Final = 8
 """The default size of a process's connection pool."""
 _OWN_PARAMETERS: Final = ("schema", "connections")
+"""The URL parameters that mqlite handles itself, and does not pass to libpq."""
 _URL: Final = re.compile(r"(\w+://(?:[^/@]*@)?)([^?]*)\??(.*)", re.DOTALL)
 """Splits a URL into the scheme with any credentials, the hosts with the database, and the query."""
 _SCHEMA_NAME: Final = re.compile(r"[a-z_][a-z0-9_]{0,62}")
@@ -43,16 +44,20 @@ _KEEPALIVES: Final = {
     "keepalives_count": 3,
     "tcp_user_timeout": 60_000,
 }
-"""These detect a server that has vanished. By default the system would wait for two hours, or for
-15 minutes if data is unacknowledged, in which case it sends no keepalives."""
+"""TCP settings that detect a vanished server within about a minute. Without the keepalive settings,
+the system would wait for two hours. It sends no keepalives while data is unacknowledged, so
+`tcp_user_timeout` covers that case, which would otherwise take 15 minutes."""
 
 Connection = psycopg.Connection[Row]
 
 
 @dataclass(frozen=True)
 class PostgresLocation:
-    """A database on a server. `parameters` are libpq's; they include credentials, and must never be
-    shown. `prepares` is whether statements may be prepared."""
+    """A database on a server.
+
+    `parameters` are libpq's; they include credentials, and must never be shown. `connections` is
+    the size of the connection pool, and `prepares` is whether statements may be prepared.
+    """
 
     parameters: dict[str, Any] = field(repr=False)
     schema: str
@@ -123,8 +128,11 @@ def parse_location(url: str) -> PostgresLocation:
 
 
 def _unknown_parameter(query: str) -> str:
-    """Returns an error suffix that names the first unknown parameter, unless that may be part of an
-    unescaped password."""
+    """Returns a suffix for the error message that names the first unknown parameter.
+
+    An unescaped password can look like parameters, and must not be quoted. So this returns "" if
+    the query contains "@", and ignores everything after a password parameter.
+    """
     known_names = {
         *_OWN_PARAMETERS,
         "ssl",
@@ -193,7 +201,8 @@ def connect(
     not wait for the server's disk.
     """
     connection = _open(location, timeout, flushed=flushed)
-    # If the connection stops responding, it uses this to check on the server: see `silence.py`.
+    # If a response is overdue, the connection calls this to open a second one, and to check through
+    # that on the server: see `silence.py`.
     connection.connect_again = partial(_open_same_server, location)
     return connection
 
@@ -227,7 +236,8 @@ def _open(location: PostgresLocation, timeout: float | None, *, flushed: bool) -
         context=ADAPTERS,
         prepare_threshold=5 if location.prepares else None,
     )
-    # Tracing tools add a proxy or a cursor class, and would record every poll of an idle queue.
+    # Tracing tools wrap the connection in a proxy, or replace its cursor class. Undo both, or they
+    # would record every poll of an idle queue.
     connection: WatchedConnection = unproxied(opened)
     connection.cursor_factory = RawCursor
     connection.isolation_level = IsolationLevel.READ_COMMITTED
@@ -236,10 +246,11 @@ def _open(location: PostgresLocation, timeout: float | None, *, flushed: bool) -
 
 @cache
 def _wait_cooperatively() -> None:
-    """Makes psycopg choose its wait function again.
+    """Makes psycopg choose again how it waits for the server, now that gevent has patched.
 
-    It chooses on import. If that was before gevent patched, it waits in C and blocks all greenlets,
-    including one that holds the lock that it is waiting for.
+    psycopg chooses when it is imported. If that was before the patch, it waits in C, which blocks
+    all greenlets. A statement could then wait forever for a database lock that a blocked greenlet
+    holds.
     """
     reload(psycopg.waiting)
 
@@ -247,9 +258,10 @@ def _wait_cooperatively() -> None:
 def may_prepare(connection: Connection) -> bool:
     """Whether prepared statements work on this connection.
 
-    A pooler may give each transaction a different session. Newer poolers handle that by preparing
-    the statement in each session under their own name. So if our name reaches the server unchanged,
-    the pooler lacks this support.
+    A pooler may give each transaction a different session, in which our prepared statements do not
+    exist. Newer poolers solve that by preparing each statement in every session, under a name that
+    the pooler chooses. So this prepares a test statement. If the server lists it under our name,
+    the pooler has merely passed it on, and lacks that support.
     """
     if is_direct(connection):
         return True

@@ -32,6 +32,7 @@ _TIMEOUT_S: Final = 2.0
 moment after it was closed."""
 _POLL_S: Final = 0.05
 _LOCK_TIMEOUT_S: Final = 10
+"""How long to wait for the locks on the source's tables."""
 _SELECT_OTHER_PROGRAMS: Final = """
     SELECT DISTINCT application_name FROM pg_stat_activity
      WHERE datname = current_database() AND starts_with(application_name, left($1, 63))
@@ -44,6 +45,8 @@ _SELECT_TABLES: Final = """
      WHERE schemaname <> 'information_schema' AND NOT starts_with(schemaname, 'pg_')
        AND (schemaname = $1 OR NOT starts_with(tablename, 'mqlite_'))
 """
+"""Selects all tables of the schema `$1`, and the tables of other schemas that belong neither to
+PostgreSQL nor to mqlite."""
 _SEQUENCE: Final = "pg_get_serial_sequence($1, $2)::regclass"
 """SQL: the sequence that numbers the column `$2` of the table `$1`."""
 
@@ -57,7 +60,7 @@ class PostgresSide:
         self._connection = connection
 
     def execute(self, sql: str, parameters: Row = ()) -> list[Row]:
-        """Translates a statement from SQLite's dialect, runs it in the queue's schema, and returns
+        """Translates a statement from SQLite's dialect, runs it in this side's schema, and returns
         its rows."""
         cursor = self._connection.execute(self._qualified(statement(sql)), parameters)
         return cursor.fetchall() if cursor.description else []
@@ -93,7 +96,8 @@ class PostgresSide:
             reraise(error)
 
     def table_names(self) -> list[str]:
-        """Returns all tables except those of other queues. Names in other schemas are qualified."""
+        """Returns all tables except for mqlite's tables in other schemas. The name of a table in
+        another schema includes that schema."""
         return [name for (name,) in self._connection.execute(_SELECT_TABLES, (self._schema,))]
 
     def last_assigned_id(self, table: CopiedTable) -> int:
@@ -117,7 +121,8 @@ class PostgresSide:
 
 @contextmanager
 def source(database: str) -> Iterator[PostgresSide]:
-    """Opens a queue that no program has open, and locks its tables against any remaining writer."""
+    """Opens a schema as the source, once no other mqlite program has it open. Its tables are locked
+    too, in case a writer was not recognized as such a program."""
     with _exclusive_connection(database) as (location, connection):
         tables = schema.tables(connection, location)
         if not tables:
@@ -146,8 +151,10 @@ def target(database: str) -> Iterator[PostgresSide]:
 
 @contextmanager
 def _exclusive_connection(database: str) -> Iterator[tuple[PostgresLocation, Connection]]:
-    """Connects once no other program has the same queue open. Raises DatabaseLocked."""
-    location = replace(parse_location(database), prepares=False)  # the URL may lead to a pooler
+    """Connects, and waits until no other mqlite program has the same schema open. Those programs
+    are recognized by their `application_name`. Raises DatabaseLocked if one remains."""
+    # The URL may lead to a pooler that does not support prepared statements.
+    location = replace(parse_location(database), prepares=False)
     try:
         with connect(location) as connection:
             deadline = time.monotonic() + _TIMEOUT_S

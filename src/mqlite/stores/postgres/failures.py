@@ -32,6 +32,8 @@ CONFLICTS: Final = (
     errors.LockNotAvailable,
     errors.UniqueViolation,
 )
+"""The errors that a concurrent transaction causes, so that a retry can succeed. For
+`UniqueViolation`, see `lost_insert_race`."""
 _READ_ONLY_CODE: Final = "25006"
 _IDLE_TIMEOUT_CODES: Final = ("57P05", "25P03")
 """The SQLSTATEs of an idle timeout. The server closed the connection before our command arrived, so
@@ -80,7 +82,8 @@ characters."""
 
 class FenceBusy(errors.LockNotAvailable):
     """An operation timed out waiting for the *fence*, the table lock that excludes all other
-    writers (`fence.py`). It gives up early, because new writers queue behind its request."""
+    writers (`fence.py`). The operation waits only briefly, because its pending request for the lock
+    already blocks new writers."""
 
 
 def with_retries(work: Callable[[], T], deadline: float, retried: Callable[[], None]) -> T:
@@ -109,11 +112,14 @@ def _retry_pause(error: Exception) -> float | None:
         return None
     if isinstance(error, FenceBusy):
         return _LONG_PAUSE_S
+    # A read-only error is retried because the server may have become a standby in a failover.
     if isinstance(error, CONFLICTS) or error.sqlstate in (_READ_ONLY_CODE, *_DISCONNECT_CODES):
         return _SHORT_PAUSE_S
     if error.sqlstate is not None or not isinstance(error, psycopg.OperationalError):
         return None
     text = str(error)
+    # "FATAL:" means that the server itself has refused the connection. Most such refusals, like
+    # that of a wrong password, are permanent.
     if "FATAL:" in text and not _mentions(text, _TRANSIENT_TEXTS):
         return None
     # psycopg's message starts with "connection" if connecting has failed.
@@ -136,6 +142,8 @@ def committing(connection: Connection, *, repeatable: bool) -> Iterator[None]:
     try:
         yield
     except psycopg.Error as error:
+        # Nothing was written if the server had closed the idle connection before the commit
+        # arrived, or if it has reported an error and kept the connection open.
         if error.sqlstate in _IDLE_TIMEOUT_CODES or not (
             connection.closed or error.sqlstate in _DISCONNECT_CODES
         ):

@@ -1,15 +1,17 @@
-"""Keeps claims fast while an old snapshot stops the server from removing finished messages.
+"""Keeps claims fast while a long transaction stops the server from removing finished messages.
 
-A *claim* takes the first ready messages of a queue, by scanning an index. The dead entries of
-finished messages stay at the front of that index, and every claim would visit them all.
+A *claim* takes the first ready messages of a queue, by scanning an index. PostgreSQL keeps the
+index entries of finished messages for as long as any transaction's snapshot may need them. These
+*dead entries* pile up at the front of the index, and every claim would visit them all.
 
-So after a slow claim, a *probe* query counts the dead entries. If there are many, later claims
-start at a *floor* for each priority. The floor is the first ready message that the probe saw, or
-the last one that this process claimed, whichever comes first.
+So after a slow claim, a *probe* query counts the dead entries. If there are many, later claims skip
+them by starting at a *floor*, which is a position in the index. Each priority has its own floor:
+the first ready message that the probe saw, or the last message that this process claimed, whichever
+comes first.
 
-A message can become ready below a floor, through a retry or a late commit. The next probe finds it,
-and probes repeat as long as there are floors. FIFO groups keep their order, because only the first
-message of a group is ever ready.
+A message can become ready at a position before its floor, through a retry or a late commit. Claims
+then miss it until the next probe moves the floor, so probes repeat as long as there are floors.
+This cannot reorder a FIFO group, because only the group's first message is ever ready (`head = 1`).
 """
 
 from __future__ import annotations
@@ -46,11 +48,16 @@ _MIN_PAUSE_S: Final = 0.1
 _PAUSE_FACTOR: Final = 20
 """The pause between probes while there are floors, in multiples of a probe's duration."""
 _PAUSE_FACTOR_IF_EMPTY: Final = 4
-"""The same factor after a claim that found nothing, and so may have missed a message."""
+"""Replaces `_PAUSE_FACTOR` after a claim that found nothing. It is smaller, because that claim may
+have missed a message before a floor."""
 _MAX_PRIORITIES: Final = 32
+"""The most priorities for which a probe finds the first message, or the last claim is
+remembered."""
 _PRIORITY_COLUMN: Final = MessageData.__struct_fields__.index("priority")
 
 _ENTRIES_VISITED: Final = "pg_stat_get_xact_tuples_returned('mqlite_messages_ready'::regclass)"
+"""SQL for the server's count of the entries that this transaction has read from the index of ready
+messages."""
 _SELECT_FIRST_READY: Final = """
     SELECT priority, sort_at, seq FROM mqlite_messages
      WHERE queue_id = $1 AND state = 'active' AND head = 1 {}
@@ -81,8 +88,11 @@ Position = tuple[int, int]
 
 @cache
 def from_floors(sql: str, parameters: int, schema: str) -> str:
-    """Rewrites a claim to scan only `Floors.spans`. The four arrays of those spans become
-    additional parameters, after the statement's own `parameters`."""
+    """Rewrites a claim to scan only the ranges in `Floors.spans`.
+
+    `parameters` is the number of parameters that the statement has. The rewritten statement takes
+    four more after those: the arrays of `Floors.spans`.
+    """
     spans = ", ".join(f"${parameters + number}::bigint[]" for number in range(1, 5))
     return _READY_SCAN.sub(
         rf"""FROM unnest({spans}) AS span (high, low, first_at, first_seq), LATERAL (
@@ -111,7 +121,8 @@ class Floors:
         self._probe_s = 0.0
 
     def is_due(self, *, empty: bool = False) -> bool:
-        """Whether to probe before a claim, or after one that was `empty`."""
+        """Whether a probe should run now. Ask before a claim, and again with `empty=True` after a
+        claim that found nothing."""
         elapsed = monotonic() - self._probed_at
         if not self.spans:
             return self._last_claim_was_slow and elapsed >= _IDLE_PAUSE_S
@@ -120,13 +131,14 @@ class Floors:
         return elapsed >= max(_PAUSE_FACTOR * self._probe_s, _MIN_PAUSE_S)
 
     def probe(self, fetch: Callable[[], list[Row]]) -> None:
-        """Set or drop the floors; `fetch` runs `PROBE`."""
+        """Runs `PROBE` by calling `fetch`. Sets the floors if the probe has passed many dead
+        entries, and drops them otherwise."""
         started = self._probed_at = monotonic()
         self._last_claim_was_slow, self.expected = False, 0
         [(visited_before, first_messages, visited_after)] = fetch()
         if visited_after - visited_before >= _MANY_DEAD_ENTRIES and not self.spans:
-            # During a scan the server marks the entries that no snapshot needs, and later scans
-            # skip them. So measure again.
+            # A scan marks the dead entries that no transaction needs any more, and later scans skip
+            # those. So the first count may be too high; a second probe counts only what remains.
             started = monotonic()
             [(visited_before, first_messages, visited_after)] = fetch()
         floors = self._last_claimed.copy()
@@ -170,7 +182,12 @@ class QueueFloors(dict[int, Floors]):
 
 
 def _spans_from_floors(floors: dict[int, Position]) -> list[str]:
-    """Returns the four arrays of `Floors.spans`. Priorities without a floor are scanned in full."""
+    """Returns the four arrays of `Floors.spans`.
+
+    The spans cover all priorities, from the highest down. Each priority with a floor gets a span of
+    its own. The ranges above, between and below those start at `_LOWEST_POSITION`, so they are
+    scanned in full.
+    """
     spans: list[tuple[Any, ...]] = []
     high = MAX_INT64
     for priority in sorted(floors, reverse=True):
