@@ -1,8 +1,8 @@
 """The base class of the stores: their interface, and the lifecycle that they share.
 
-Terms: an *operation* is one transaction of the engine, written as a generator. A *maintenance pass*
-is recurring background work, such as expiring leases. A *lease* is a receiver's temporary hold on a
-message. The *calling context* is the caller's `contextvars` context.
+A store runs *operations* on one database. An operation is one transaction of the engine, written as
+a generator. A store also runs *maintenance passes*: recurring background work, such as ending the
+leases (receivers' temporary holds on messages) that have expired.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ CLOSE_S: Final = 30.0
 
 
 def parse_synchronous(text: str) -> str:
-    """Returns the setting in its canonical spelling. Raises InvalidArgument."""
+    """Returns a value of the `synchronous` durability setting in its canonical spelling. Raises
+    InvalidArgument."""
     value = text.strip().upper()
     if value not in _SYNCHRONOUS:
         raise InvalidArgument(f"synchronous is {text!r}: use one of {', '.join(_SYNCHRONOUS)}")
@@ -54,8 +55,8 @@ def parse_synchronous(text: str) -> str:
 
 
 class Contended(Unavailable):
-    """An operation that serves several callers needs a lock that another transaction holds. Their
-    requests should be retried separately."""
+    """An operation needs a lock that another transaction holds, and did not wait for it. If the
+    operation combines the requests of several callers, those should be retried separately."""
 
     def __init__(self) -> None:
         super().__init__("another transaction holds a required lock", reason="database_locked")
@@ -64,19 +65,25 @@ class Contended(Unavailable):
 class Store(ABC):
     """Runs engine operations on one database. Safe to share between threads and event loops.
 
-    Its methods raise Closed, WrongProcess after a fork, InTransaction if the calling context has a
-    transaction open, and Unavailable, with nothing written.
+    A method that raises one of these errors has written nothing:
+
+    - Closed, once `close` has been called;
+    - WrongProcess, in a process that was forked after the store was opened;
+    - InTransaction, if the calling context (the caller's `contextvars` context) has a transaction
+      open on this store;
+    - Unavailable.
     """
 
     schema_version: Final = SCHEMA_VERSION
     visitable: ClassVar[bool] = False
     """Whether a short-lived process, such as a CLI command, may open the store without running
-    maintenance, so that it need not write."""
+    maintenance. Such a process then writes nothing unless its own requests do."""
     leaves_leases = False
     """Whether `close` must let this process's leases expire normally, instead of ending them."""
     merges: ClassVar[bool] = False
     """Whether the store combines concurrent operations into one: see `Operation.merge`."""
     names: Names
+    """The cache that looks up queues and topics by name or id."""
     migrated: Sequence[Migration]
     """The migrations that were applied when the store was opened."""
     _maintenance: Maintenance
@@ -88,26 +95,32 @@ class Store(ABC):
         default_clock: Clock,
         logger: logging.Logger | None,
     ) -> None:
-        """With an injected `clock` no background thread runs: see `maintain`."""
+        """`clock` is a clock that the application has injected, or None to use `default_clock`.
+        With an injected clock no background thread runs, and `maintain` runs the maintenance on
+        demand."""
         self.location = location
         self.clock: Clock = clock or default_clock
         self.closing = False
         """Whether new work is refused."""
         self.waiters = Waiters(self.clock)
+        """The receivers in this process that wait for messages."""
         self.deadlines = Deadlines()
+        """When each kind of maintenance is next due."""
         self._logger = Log(logger or logging.getLogger("mqlite"))
         self.recorder = Recorder(self.clock.now, self._name_of, self._logger)
+        """Collects the metrics."""
         self._meter = self.recorder.storage
         self._publisher = Publisher(
             self.waiters, self.deadlines, self.recorder.effects, self._logger
         )
+        """Passes the effects of committed operations, such as wake-ups, to those who need them."""
         self.events = self._publisher.listeners
         """Listeners for committed message events. They run on any thread, must be quick, and must
         run no operation."""
         self._background = clock is None
         """Whether background threads may run."""
-        # `forks.current_pid` returns the current process id.
         self._pid = forks.current_pid()
+        """The process that opened the store. No other process may use it."""
         self._starting = new_lock()
         """Held while the background threads start or stop."""
         self._close_lock = new_lock()
@@ -129,13 +142,13 @@ class Store(ABC):
 
     @property
     def postpones_expiry(self) -> bool:
-        """Whether one transaction can block all lease renewals, so that `postpone_expiry` is
-        needed."""
+        """Whether one long transaction can block all lease renewals on this backend. If so,
+        `postpone_expiry` is needed to keep those leases from expiring meanwhile."""
         return False
 
     def postpone_expiry(self, until: int) -> int:
         """Keeps all processes from reclaiming workers' leases before `until`. Returns the time
-        until which expiry is now postponed."""
+        until which expiry is now postponed, or 0 if the backend does not postpone expiry."""
         return 0
 
     def check_present(self) -> None:  # noqa: B027 - only a file can go missing unnoticed
@@ -148,9 +161,12 @@ class Store(ABC):
         timeout: float = WAIT_S,
         abandoned: Callable[[T], object] | None = None,
     ) -> T:
-        """Run and commit an operation, waiting at most `timeout` seconds for it to start. If the
-        caller is interrupted, a committed result goes to `abandoned`. Raises the operation's
-        errors."""
+        """Runs and commits an operation, waiting at most `timeout` seconds for it to start. Raises
+        the operation's errors.
+
+        If the caller is interrupted, for example by Ctrl-C, but the operation commits anyway,
+        `abandoned` is called with the result.
+        """
 
     @abstractmethod
     async def run_async(
@@ -168,8 +184,8 @@ class Store(ABC):
         """Like `run_async`, without a task: `waiter` gets the outcome on the running event loop.
 
         Contended is delivered as a result, not as an exception. `alone` means that the caller
-        expects no other request in this iteration of the loop; the result may then arrive before
-        this returns.
+        expects no other request in this iteration of the loop. In that case `waiter` may get the
+        outcome before this method returns.
         """
 
     async def seek_async(self, operation: Operation[T]) -> T:
@@ -179,9 +195,9 @@ class Store(ABC):
 
     @abstractmethod
     def post(self, operation: Operation[Any]) -> None:
-        """Runs an operation that finishes work that was accepted earlier, such as undoing a claim.
-        It runs even while the store is closing, and its result is discarded. Does nothing once the
-        store is closed."""
+        """Runs a follow-up operation, which completes earlier work, for example by undoing a claim.
+        The operation runs even while the store is closing, and its result is discarded. Does
+        nothing once the store is closed."""
 
     @abstractmethod
     def begin(self) -> HeldTransaction:
@@ -198,8 +214,8 @@ class Store(ABC):
 
     @abstractmethod
     def maintain_with(self, passes: Sequence[Pass]) -> None:
-        """Installs the engine's maintenance passes; called once. Unless a clock was injected, they
-        run in the background. A store may delay that until `start` is called."""
+        """Installs the engine's maintenance passes; called once. Unless a clock was injected, the
+        passes run in the background. A store may wait for `start` before it runs them."""
 
     def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
         """Creates the scheduler for these passes. A subclass may add passes or change their
@@ -214,8 +230,9 @@ class Store(ABC):
 
     @abstractmethod
     def start(self, *, broker: bool = False) -> None:
-        """Start the threads that a process needs to receive, wait or serve, and run overdue
-        maintenance. A `broker` takes precedence in maintenance."""
+        """Starts the threads that a process needs to receive, wait or serve, and runs overdue
+        maintenance. `broker` says that this process is a broker, which is preferred to other
+        processes for running the maintenance."""
 
     def leave_maintenance(self) -> None:  # noqa: B027
         """Leaves periodic maintenance to another process, which is known to run it."""
@@ -243,8 +260,8 @@ class Store(ABC):
         self.run(doctor.repair())
 
     def status(self, queues: int = 0, subscriptions: int = 0) -> StoreStatus:
-        """Return the store's status with the given counts. `ping_ms` is -1 if the database is
-        down."""
+        """Returns the store's status, in which `ping_ms` is -1 if the database is down. The caller
+        supplies the numbers of `queues` and `subscriptions` to report."""
         self.admit()
         probe = self.probe()
         return StoreStatus(
@@ -271,11 +288,11 @@ class Store(ABC):
         """Return the connection counts, and statistics on waits for a writing connection."""
 
     def close(self, timeout: float = CLOSE_S) -> None:
-        """Refuse new work, wake waiting calls, finish accepted work and release the database.
+        """Refuses new work, wakes waiting calls, finishes accepted work and releases the database.
 
-        Raises InTransaction if the calling context has a transaction open. On SQLite it also does
-        so if another transaction stays open for `timeout` seconds. Nothing is released then, and
-        `close` can be called again.
+        Raises InTransaction if the calling context has a transaction open. On SQLite it also raises
+        that error if another transaction stays open for `timeout` seconds. After the error the
+        database has not been released, and `close` can be called again.
         """
         if forks.pid != self._pid:
             raise WrongProcess
@@ -318,7 +335,7 @@ class Probe(NamedTuple):
     in_place: bool
     """Whether the database is where it was opened."""
     sends_refused: bool
-    """Whether the remaining disk space is reserved for consumers."""
+    """Whether sends are refused, because the remaining disk space is reserved for consumers."""
 
 
 class JoinedTransaction(Protocol):

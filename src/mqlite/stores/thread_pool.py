@@ -1,14 +1,14 @@
 """The thread pool that runs operations on a database server.
 
-Each operation has its own transaction, but concurrent operations of one kind are merged
-(`Operation.merge`) to share round trips and a commit. If a merged operation fails or would wait for
-a lock, its parts are retried separately. Callers' threads run nothing, so an exception from a
-signal handler cannot damage the work of others.
+A caller hands in a *ticket*: its operation, and the future on which it waits. The ticket waits in a
+*lane*, until a pool thread takes it as part of a *batch*, the tickets that run in one transaction.
 
-Terms: a *ticket* is one caller's operation, and the future on which that caller waits. A *batch* is
-the tickets that one thread runs together; often there is only one. A *lane* is a queue of tickets
-with its own concurrency limit. A *settlement* ends the delivery of a message, and has priority.
-Several dictionaries here are keyed by `Ticket.settles`, which is true for settlements.
+A batch often has only one ticket. But concurrent operations of one kind are merged
+(`Operation.merge`), so that they share round trips and a commit. If a merged operation fails or
+would wait for a lock, its tickets are retried separately.
+
+Operations never run on a caller's thread. An exception that a signal handler raises in that thread
+therefore cannot damage the work of other callers.
 """
 
 from __future__ import annotations
@@ -31,21 +31,24 @@ from mqlite.stores.store import Contended
 MAX_MERGED_OPERATIONS: Final = 128
 """The maximum number of operations that are merged into one."""
 MERGED_BYTES: Final = 1024 * 1024
+"""The maximum total size of the operations that are merged into one."""
 _BATCHES_IN_FLIGHT: Final = 2
 """How many batches of one merge key may run concurrently: one commits while the next is built. With
 more, each batch would be smaller."""
 
 RunOperation = Callable[[Operation[Any], float, bool], Any]
-"""Runs an operation with a deadline (monotonic seconds). Unless the third argument is true, it
-raises Contended instead of waiting long for a lock."""
+"""A function `run(operation, deadline, waits_for_locks)` that returns the operation's result. The
+deadline is in monotonic seconds. Unless `waits_for_locks` is true, the function raises Contended
+instead of waiting long for a lock."""
 
 
 class _Lane:
-    """A queue of tickets with its own concurrency limit.
+    """A line of waiting tickets, with its own concurrency limit.
 
-    `free_batches` is how many more batches may start, and `batch_size` is the most tickets in a
-    batch. `key` is the merge key of the lane's operations, or None if they are not merged. If
-    `waits_for_locks` is set, they may wait for locks until their deadline.
+    - `free_batches`: how many more of the lane's batches may start now.
+    - `key`: the merge key that the lane's operations share, or None if they are not merged.
+    - `batch_size`: the maximum number of tickets in a batch.
+    - `waits_for_locks`: whether the operations may wait for locks until their deadline.
     """
 
     def __init__(
@@ -61,17 +64,22 @@ class _Lane:
         self.batch_size = batch_size
         self.waits_for_locks = waits_for_locks
         self.waiting: OrderedDict[Ticket, None] = OrderedDict()
+        """The tickets that have not started, as an ordered set."""
         self.previous_batch_size = 0
         """The number of tickets in the lane's previous batch."""
         self.is_ready = False
-        """Whether the lane is in the pool's queue of ready lanes."""
+        """Whether the lane is in the pool's `_ready_lanes`."""
 
 
 class OperationPool:
     """Runs the operations of tickets on up to `connections` threads.
 
-    Settlements may use `settling` additional threads, so that finished work does not wait behind
-    sends. `pause` returns how many seconds a small batch should wait for more operations.
+    A *settlement* is an operation that ends the delivery of a message. Settlements go first, and
+    may use `settling` additional threads, so that finished work does not wait behind sends. To keep
+    them apart, the dictionaries with boolean keys are indexed by `Ticket.settles`, which is true
+    for a settlement.
+
+    `pause` returns how many seconds a small batch should wait for more operations.
     """
 
     def __init__(
@@ -86,21 +94,28 @@ class OperationPool:
         self._connections = connections
         self._max_threads = connections + settling
         self._admission = Admission()
+        """Refuses new tickets when too many are waiting."""
         self._lock = new_lock()
         self._queued: dict[Ticket, _Lane] = {}
+        """Every ticket that has not started, with its lane."""
         self._bytes = 0
+        """The total size of the tickets in `_queued`."""
         self._unmerged_lanes = {settles: _Lane(self._max_threads) for settles in (False, True)}
-        # An operation that waits for a lock occupies a connection, so limit those to half.
+        """The lanes for operations that run one to a batch."""
+        # An operation occupies a connection while it waits for a lock, so each of these lanes may
+        # use only half of the connections.
         max_lock_waits = max(connections // 2, 1)
         self._lock_wait_lanes = {
             settles: _Lane(max_lock_waits, waits_for_locks=True) for settles in (False, True)
         }
         """The lanes for operations that met a held lock, and run again with a longer timeout."""
         self._merge_lanes: dict[Hashable, _Lane] = {}
+        """The lanes for operations that can be merged, by merge key."""
         self._ready_lanes: dict[bool, deque[_Lane]] = {False: deque(), True: deque()}
         """The lanes that can start a batch, in the order in which they became ready."""
         self._running_batches = {False: 0, True: 0}
         self._wakeup: queue.SimpleQueue[None] = queue.SimpleQueue()
+        """Each item that is put here wakes one idle thread."""
         self._idle = 0
         """The number of threads that wait on `_wakeup`."""
         self._closed = False
@@ -119,9 +134,9 @@ class OperationPool:
             self._append(ticket, self._lane_of(ticket))
 
     def follow_up(self, ticket: Ticket) -> None:
-        """Queues a ticket that finishes work that was accepted earlier, such as undoing a claim. It
-        is accepted even if the pool is full or closing. Raises Closed once the pool has been
-        drained."""
+        """Queues a ticket that completes earlier work, for example by undoing a claim. The ticket
+        is accepted even if the pool is full or closing. Raises Closed once the pool is closed and
+        has no work left."""
         with self._lock:
             if self._closed and not self.busy:
                 raise Closed
@@ -170,8 +185,11 @@ class OperationPool:
         return lane
 
     def _append(self, ticket: Ticket, lane: _Lane) -> None:
-        """Adds the ticket to the lane. An interrupt is harmless here: the caller then drops the
-        ticket, and at worst a thread is woken needlessly."""
+        """Adds the ticket to the lane.
+
+        If a signal handler raises in the middle of this method, no harm is done: the caller then
+        drops the ticket, and at worst a thread is woken needlessly.
+        """
         self._queued[ticket] = lane
         self._bytes += ticket.size
         lane.waiting[ticket] = None
@@ -193,6 +211,7 @@ class OperationPool:
         thread.start()
 
     def _worker_loop(self) -> None:
+        """Runs one batch after another, until the pool is closed and has no work left."""
         while True:
             with self._lock:
                 batch = self._next_batch()
@@ -236,6 +255,7 @@ class OperationPool:
                     self._running_batches[settles] += 1
                     if lane.waiting:
                         self._mark_ready(lane, settles)
+                    # Keep one thread in reserve for the next batch.
                     if not self._idle and len(self._threads) < self._max_threads:
                         self._start_worker()
                     return lane, tickets
@@ -248,8 +268,9 @@ class OperationPool:
             self._merge_lanes.pop(lane.key, None)
 
     def _wait_for_more(self, lane: _Lane, tickets: list[Ticket]) -> None:
-        """Waits briefly if this batch is smaller than the previous one. Callers that got their
-        results together tend to send their next requests at almost the same time."""
+        """Waits briefly for more tickets if this batch is smaller than the previous one, and adds
+        them to `tickets`. Callers that got their results together tend to send their next requests
+        at almost the same time, so the missing ones are probably about to arrive."""
         if len(tickets) < lane.previous_batch_size and (pause := self._pause()) > 0:
             time.sleep(pause)
             with self._lock:
@@ -281,6 +302,7 @@ class OperationPool:
             except Contended:
                 return [(ticket, self._lock_wait_lanes[ticket.settles])]
         elif not self._run_merged(tickets):
+            # Retry only the tickets whose callers still wait for them.
             to_retry = [ticket for ticket in tickets if ticket.wanted]
             tickets = [ticket for ticket in tickets if ticket not in to_retry]
         deliver_outcomes(tickets)
@@ -294,9 +316,11 @@ class OperationPool:
         try:
             ticket.result = self._run(operation, ticket.deadline, waits_for_locks)
         except Contended as error:
-            if operation.several:  # it serves several callers
-                ticket.result = error  # not a failure: the caller retries the members separately
-            elif ticket.wanted:
+            if operation.several:
+                # The submitter has combined several requests in this operation. It gets Contended
+                # as a result, and then retries the requests separately.
+                ticket.result = error
+            elif ticket.wanted:  # its caller still waits for it
                 raise
             else:
                 ticket.error = error
@@ -310,10 +334,11 @@ class OperationPool:
         assert merge is not None
         operation = merge.merged([each.item for each in merges if each])
         try:
+            # False: a merged operation never waits for a lock, which would delay all its tickets.
             results = self._run(operation, max(ticket.deadline for ticket in tickets), False)
         except BaseException as error:
-            # An outage or an unknown outcome concerns all tickets. Any other error may be caused by
-            # only one of them.
+            # An outage or an unknown outcome concerns all tickets, so they all fail. A held lock or
+            # any other error may concern only one of them, so they are retried separately.
             if isinstance(error, Contended) or not isinstance(error, Unavailable | OutcomeUnknown):
                 return False
             for ticket in tickets:

@@ -25,10 +25,11 @@ _DRIVER_OPTIONS: Final = frozenset(
     prepared_statement_name_func statement_cache_size timeout
     """.split()  # noqa: SIM905
 )
-"""Parameters of SQLAlchemy, asyncpg and psycopg, which concern only the application's connections."""
+"""URL parameters of SQLAlchemy, asyncpg and psycopg. They concern only the application's own
+connections, so they are removed from the URL."""
 _ADDRESS_AND_QUERY: Final = re.compile(r"((?:[^/@]*@)?[^?]*)\??(.*)", re.DOTALL)
-"""Splits a URL into the part before the query, and the query. A password may contain a question
-mark."""
+"""Splits a URL, without its scheme, into the address and the query. The credentials are matched
+first, because a question mark in a password does not start the query."""
 
 base_directory: Final = ContextVar("mqlite_directory", default="")
 """The directory for relative database names. Empty means the current directory."""
@@ -86,23 +87,29 @@ def normalized(database: str) -> str:
     if scheme is None:
         return database
     rest = scheme.string[scheme.end() :]
+    # The added slash lets the pattern match a `$NAME` at the very start.
     if re.search(_UNEXPANDED_VARIABLE, f"/{rest}"):
         raise InvalidArgument(
             "the database URL has a variable that was not expanded; a literal $ is written %24"
         )
-    if scheme[1]:
+    if scheme[1]:  # PostgreSQL
         rest = _for_libpq(rest, (scheme[2] or "").lower())
     return f"{(scheme[1] or scheme[3]).lower()}://{rest}"
 
 
 def _for_libpq(rest: str, driver: str) -> str:
-    """Converts the part of a PostgreSQL URL after the scheme from SQLAlchemy's form to libpq's."""
+    """Converts the part of a PostgreSQL URL after the scheme from SQLAlchemy's form to libpq's.
+
+    `driver` is the scheme's suffix, such as `+psycopg`, or empty. A URL that has one was written
+    for SQLAlchemy, so its spaces and plus signs are read by SQLAlchemy's rules.
+    """
     parts = _ADDRESS_AND_QUERY.fullmatch(rest)
     assert parts is not None
     address = parts[1].replace(" ", "%20") if driver else parts[1]
     parameters, hosts = [], []
     for pair in filter(None, parts[2].split("&")):
         name, _, value = pair.partition("=")
+        # asyncpg's `ssl` is libpq's `sslmode`. libpq itself understands only `ssl=true`.
         if name == "ssl" and value != "true":
             pair = f"sslmode={value}"
         elif name in ("options", "application_name") and driver:

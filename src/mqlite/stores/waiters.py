@@ -5,8 +5,11 @@ a message that arrives between an empty claim and the wait still wakes it. A wok
 finds nothing keeps its position. A receiver that leaves with an unused wake-up passes it on to the
 next. If this process has no receiver left to wake, other processes are notified.
 
-A *channel* is a queue's id, or the number of a `Signal` such as the end of a job; a `queue_id` here
-may be either. A *watcher* is a waiter that claims nothing, and only observes channels.
+Waiting is not limited to queues. A waiter waits on a *channel*, which is either a queue's id or the
+number of a `Signal`, such as the end of a job. Parameters named `queue_id` accept both.
+
+There are two kinds of waiter. A *receiver* claims messages, so each message wakes only one
+receiver. A *watcher* claims nothing, so every event on its channels wakes it.
 """
 
 from __future__ import annotations
@@ -44,10 +47,12 @@ class Waiters:
         self._clock = clock
         self._lock = new_lock()
         self._positions = count()
+        """Numbers the receivers in the order in which they register."""
         self._sleeping: dict[int, list[_Registration]] = {}
         """The receivers that have not been woken, by queue, sorted by position."""
         self._watchers: dict[int, set[_Registration]] = {}
-        """The watchers by channel. Every event wakes all of them, without using up a wake-up."""
+        """The watchers, by channel. Waking a watcher does not reduce the number of receivers that
+        are woken."""
 
     def join(self, queue_id: int) -> ThreadWaiter:
         """Registers a thread as the queue's last waiter. Raises Closed."""
@@ -62,7 +67,7 @@ class Waiters:
         return waiter
 
     def waiting(self, queue_id: int) -> int:
-        """Returns how many receivers of the queue have not been woken."""
+        """Returns the number of the queue's sleeping receivers plus the number of its watchers."""
         return len(self._sleeping.get(queue_id, ())) + len(self._watchers.get(queue_id, ()))
 
     def queues(self) -> list[int]:
@@ -70,7 +75,8 @@ class Waiters:
         return [*{*self._sleeping.copy(), *self._watchers.copy()}]
 
     def ready(self, queue_id: int, messages: int) -> None:
-        """Wakes one receiver for each message, the longest-waiting first."""
+        """Wakes one receiver for each of this many new messages, the longest-waiting first.
+        Notifies other processes if there are too few receivers."""
         woken = 0
         if queue_id in self._sleeping or queue_id in self._watchers:
             with self._lock:
@@ -122,7 +128,9 @@ class Waiters:
     def rearm(self, waiter: _Registration) -> None:
         """Returns a woken waiter to its original position."""
         with self._lock:
-            if waiter.channels:  # a watcher stays registered, so only its flag is reset
+            if waiter.channels:
+                # A watcher stays registered, so only its flag is reset. After `close` the flag
+                # stays set, so that the watcher does not sleep again.
                 waiter.woken = self.closed
             elif waiter.woken and not self.closed:
                 self._remove(waiter)
@@ -130,10 +138,11 @@ class Waiters:
                 waiter.woken, waiter.used_wakeup = False, True
 
     def leave(self, waiter: _Registration, *, failed: bool = False) -> None:
-        """Removes the waiter, and passes on a wake-up that it did not use. Idempotent.
+        """Removes the waiter, and passes a wake-up that it did not use to the next receiver.
+        Idempotent.
 
-        If the receiver `failed` or was canceled, its last wake-up is passed on too, because its
-        claim may not have run.
+        `failed` means that the receiver raised an error or was canceled. It may then not have
+        claimed the message for which it was last woken, so that wake-up is passed on too.
         """
         with self._lock:
             for channel in waiter.channels:
@@ -159,8 +168,8 @@ class Waiters:
             self.on_wait(waiter.queue_id)
 
     def _remove(self, waiter: _Registration) -> None:
-        """Removes the waiter from its list. Even a woken one may be there, if `_wake` was
-        interrupted."""
+        """Removes the waiter from `_sleeping`, if it is there. Even a woken waiter may be there, if
+        an exception from a signal handler interrupted `_wake`."""
         waiting = self._sleeping.get(waiter.queue_id, [])
         index = bisect_left(waiting, waiter.position, key=_position_of)
         if waiting[index : index + 1] == [waiter]:
@@ -182,7 +191,8 @@ class Waiters:
         for loop, sleepers in loops.items():
             with suppress(RuntimeError):  # a closed loop has no tasks left to wake
                 loop.call_soon_threadsafe(_set_all, sleepers)
-        # Remove them last, so that after an interrupt a second call wakes them again.
+        # Remove the receivers only now. If a signal handler raises before this point, they are
+        # still listed, so the next call wakes them.
         count_before = len(waiting)
         if waiting:
             del waiting[:number]
@@ -192,19 +202,21 @@ class Waiters:
 
 
 class _Registration:
-    """One waiter's registration. `woken` says whether it has a pending wake-up; the event only ends
-    its sleep, and may be set for other reasons."""
+    """One waiter's registration. The waiter sleeps on `event`. Only `woken` says whether it has a
+    pending wake-up, because `event` may also be set for other reasons."""
 
     event: threading.Event | asyncio.Event
     loop: asyncio.AbstractEventLoop | None
+    """The event loop of a waiting task, or None for a thread."""
     channels: Collection[int] = ()
     """The channels of a watcher. It is empty for a receiver."""
 
     def __init__(self, waiters: Waiters, clock: Clock, queue_id: int) -> None:
         self.queue_id = queue_id
         self.position = 0
+        """The waiter's place in the FIFO order, which `Waiters.enter` assigns."""
         self.woken = self.used_wakeup = False
-        """`used_wakeup` is set once the waiter was woken, and went back to claim."""
+        """`used_wakeup` is set once the waiter has responded to a wake-up by claiming again."""
         self._waiters = waiters
         self._clock = clock
 

@@ -1,9 +1,9 @@
 """The code of a child process, which runs handlers for the messages that the supervisor sends and
 reports each outcome.
 
-A claim is one leased message, and a batch is the claims of one handler call. Both sides identify a
-batch by a number, its ticket, which indexes its record in `slots`, their shared memory. A retired
-child starts no more jobs, and is replaced.
+Each handler call gets a *batch* of *claims* (leased messages). The child and the supervisor both
+identify a batch by its *ticket*, which is the index of the batch's record in `slots`, the memory
+that they share. A claim is identified by its lock token, `claim.lease[1]`.
 """
 
 from __future__ import annotations
@@ -69,14 +69,15 @@ class Link:
             os.register_at_fork(after_in_child=lambda: self._socket.close())
 
     def reopen(self) -> None:
-        """Recreates the socket and lock after the application was imported, because gevent may have
-        patched their classes."""
+        """Recreates the socket and the lock. Call this after importing the application, which may
+        have let gevent replace their classes with cooperative ones."""
         self._socket = socket.socket(fileno=self._socket.detach())
         self._socket.settimeout(None)
         self._send_lock = new_lock()
 
     @property
     def forked(self) -> bool:
+        """Whether this is a process that a job has forked, and not the child itself."""
         return os.getpid() != self._pid
 
     def send(self, message: ToSupervisor) -> None:
@@ -103,19 +104,23 @@ class Link:
 
 
 class _Job(Batch):
-    """A batch with its ticket. `threads` is the process's thread count when the handler started,
-    and `futures` are its unfinished `to_thread` calls."""
+    """A batch, with what the child needs to track it."""
 
     __slots__ = ("futures", "threads", "ticket")
 
     ticket: int
     threads: int
+    """The number of threads in the process when the handler started."""
     futures: set[Future[Any]]
+    """The handler's `to_thread` calls that have not finished."""
 
 
 class _ChildClaim(Claim):
-    """A claim whose lease the supervisor holds. It notifies the supervisor when the handler settles
-    the message itself."""
+    """A claim whose lease the supervisor renews.
+
+    When a handler settles the message itself, `hold` is called first, and then `confirm` on success
+    or `unhold` on failure. Each of them notifies the supervisor.
+    """
 
     child: Child
     ticket: int
@@ -149,6 +154,8 @@ class _ChildClaim(Claim):
 
 
 class _ChildExecutor(LocalExecutor):
+    """Runs the handlers, and checks each result for two cases that concern the whole process."""
+
     listener: Child
 
     def end(self, batch: Batch, decided: Sequence[HandlerResult]) -> bool:
@@ -156,13 +163,16 @@ class _ChildExecutor(LocalExecutor):
         if self.listener.link.forked:
             os._exit(_exit_status(decided[0]))
         if decided and isinstance(decided[0], Unavailable) and is_refusal(decided[0]):
-            self.listener.fail(decided[0])  # a new child will read the current credentials
+            # The database has refused the login. Have this child replaced, because a new one reads
+            # the current credentials.
+            self.listener.fail(decided[0])
         return super().end(batch, decided)
 
 
 def _exit_status(decided: HandlerResult) -> int:
-    """Returns the exit status that a Python program would have with this result. The handler in the
-    parent process may be waiting for it."""
+    """Returns the exit status for a forked process whose handler ended with this result. It is the
+    status that a Python program would have, because the handler in the original process may wait
+    for the fork and check it."""
     if isinstance(decided, Outcome):
         return 0
     if isinstance(decided, SystemExit) and isinstance(decided.code, int | None):
@@ -193,7 +203,7 @@ class _TrackingExecutor(ThreadPoolExecutor):
 class Child:
     """Connects this process's executor to the supervisor, as the executor's `AttemptListener`.
 
-    `store` describes how to open the queue, and is sent to the supervisor.
+    `store` describes how to open the database, and is sent to the supervisor.
     """
 
     def __init__(self, link: Link, workers: Workers, store: Any) -> None:
@@ -207,8 +217,11 @@ class Child:
             queue_handler.lane.queue: queue_handler for queue_handler in workers.prepare()
         }
         self._jobs: dict[int, _Job] = {}
+        """The batches that have not been reported on yet, by ticket."""
         self._retired = False
+        """Whether this child has stopped starting jobs, because it is to be replaced or stopped."""
         self._memory_bytes = 0
+        """The memory that this process used at the latest measurement."""
         self._log_batches: queue.SimpleQueue[protocol.LogRecords] = queue.SimpleQueue()
 
     def serve(self, mq: Any) -> None:
@@ -242,7 +255,7 @@ class Child:
         self._executor = executor
         executor.listener = self
         self._workers.attach(self)
-        reconciler.suspend(False)  # the start is over, so the application may update schedules
+        reconciler.suspend(False)  # startup is over, so the application may update schedules
         self._memory_bytes = processes.memory_of(os.getpid())
         queues = [
             Declared.of(
@@ -257,6 +270,7 @@ class Child:
         daemon(partial(self._listen, request_exit), "mqlite supervisor link").start()
 
     def _listen(self, request_exit: Callable[[], object]) -> None:
+        """Handles the supervisor's messages for as long as the process lives."""
         try:
             for message in self.link.messages:
                 if isinstance(message, protocol.Exit):
@@ -291,6 +305,8 @@ class Child:
             case protocol.TimeOut(ticket) if job := self._jobs.get(ticket):
                 self._time_out(job)
             case protocol.JudgeFrame(queue, ticket, messages, error):
+                # The attempt has failed in another child. End it here with that error, without
+                # calling the handler, so that the application's retry rules decide the outcome.
                 job = self._new_job(queue, ticket, messages)
                 decided = [protocol.error_of(error)] * len(messages)
                 self._run_callback(partial(self._executor.end, job, decided))
@@ -310,6 +326,7 @@ class Child:
                 self._executor.cut_off([*self._jobs.values()])
 
     def _time_out(self, job: _Job) -> None:
+        """Interrupts a handler that has timed out, and tells the supervisor where it hangs."""
         if self._executor.is_starved(job):
             self.slots.note_starved(job.ticket)
         blocker, error = self._blocker(job), self._executor.timeout_error(job)
@@ -319,7 +336,8 @@ class Child:
         self.link.send(protocol.HungAt(job.ticket, hung_at, blocker))
 
     def _blocker(self, job: _Job) -> str:
-        """Describes the other job that occupies the event loop; empty if there is none."""
+        """Describes the other job that keeps `job` from running by occupying the event loop.
+        Returns "" if there is none."""
         other = self._executor.on_loop()
         if other is None or not self.slots.starved(job.ticket):
             return ""
@@ -358,7 +376,9 @@ class Child:
         batch.ended = _clock.elapsed()
         if batch.failure is not None:
             for claim in batch.claims:
-                claim.interrupt(False)  # undo the interruption, so that the timeout is reported
+                # The timeout has forbidden settling this claim. Allow it again, so that the failure
+                # is reported as the claim's outcome.
+                claim.interrupt(False)
         return True
 
     def settle(self, batch: Batch, outcomes: Sequence[tuple[Claim, Outcome]]) -> None:
@@ -374,8 +394,10 @@ class Child:
         for claim, outcome in outcomes:
             job.lane.reporter.add((claim.outcome if claim.settled else outcome).counted_as)
         for claim in job.claims:
+            # Code that outlives the handler must not settle the message any more, because the
+            # ticket will be reused for another batch.
             claim.interrupt(job.failure is not None)
-            claim.hand_over()  # the ticket will be reused for another batch
+            claim.hand_over()
         fits_shared_memory = type(report) is protocol.Completed and report.result is None
         if not (fits_shared_memory and self.slots.finish(job.ticket, job.ended)):
             self.link.send(report)
@@ -404,7 +426,8 @@ class Child:
             )
             for claim, outcome in outcomes
         ]
-        # While other jobs are running, an additional thread may belong to one of them.
+        # Report whether the handler has left threads running. The thread count shows that only if
+        # no other job is here, because an additional thread could belong to that job.
         more_threads = not self._jobs and threading.active_count() > job.threads
         return protocol.DoneFrame(job.ticket, job.ended, results, bool(job.futures or more_threads))
 
@@ -412,6 +435,7 @@ class Child:
         self._retire(f"a handler raised {describe(error)}")
 
     def _retire(self, reason: str) -> None:
+        """Stops starting jobs, and asks the supervisor to replace this child."""
         if not self._retired:
             self._retired = True
             self.link.send(protocol.Retire(reason))

@@ -12,6 +12,7 @@ from typing import Final, Literal
 from mqlite.receiver.backoff import NEVER
 
 UNRESPONSIVE_MS: Final = 10_000
+"""How long a stalled child that runs no handler may stay silent before it is killed."""
 DISCONNECTED_MS: Final = 3000
 """How long a child may live after closing its socket. A dying process closes it shortly before its
 exit status is available."""
@@ -57,13 +58,18 @@ class ChildLife:
         self.state = _STARTING
         self.started = self.last_message_at = now
         self.ready_at: int | None = None
+        """When the child reported that it is ready; None until then."""
         self.connected = True
+        """Whether the child's socket is still open."""
         self.kill_at = NEVER
+        """When the child is to be killed."""
         self.killed_for = ""
+        """The reason for that kill, for the log and for error messages."""
         self.suspicious = False
         """Whether the child is killed for something that any of its running jobs may have
         caused."""
         self.over_memory = False
+        """Whether a kill was scheduled because the running jobs use too much memory."""
         self.has_overdue = False
         """Whether a handler has failed to stop within its grace period."""
         self.had_bystanders = False
@@ -71,6 +77,7 @@ class ChildLife:
 
     @property
     def available(self) -> bool:
+        """Whether the child may be sent new work."""
         return self.state is _READY and self.connected
 
     @property
@@ -87,6 +94,8 @@ class ChildLife:
         return self.state is _KILLED
 
     def _transition(self, event: str) -> bool:
+        """Applies an event of `TRANSITIONS`. Returns False if it has no effect in the current
+        state."""
         state = TRANSITIONS.get((self.state, event))
         self.state = state or self.state
         return state is not None
@@ -102,7 +111,8 @@ class ChildLife:
         self._transition("respond")
 
     def stall(self, now: int) -> None:
-        """Records that the child has failed to start a job in time."""
+        """Records that the child has failed to start a job in time. `UNRESPONSIVE_MS` counts from
+        now."""
         self.last_message_at = now
         self._transition("stall")
 
@@ -119,8 +129,8 @@ class ChildLife:
     def note_overdue(self, overdue: bool, *, may_spare: bool) -> None:
         """Records whether a handler is overdue: still running after its grace period.
 
-        If the handler has stopped after all, and `may_spare` is set, the scheduled kill is canceled
-        to spare the other jobs.
+        An overdue handler causes a kill to be scheduled. If the handler has stopped after all, and
+        `may_spare` is set, that kill is canceled so that the child's other jobs can finish.
         """
         if self.has_overdue and not overdue and may_spare and not self.dismissed:
             self.kill_at = NEVER
@@ -129,7 +139,9 @@ class ChildLife:
     def exceed_memory(self, now: int, used: int, needed: int, cap: int, grace_ms: int) -> None:
         """Schedules a kill if the running jobs would exceed the memory `cap` even in a new child.
 
-        `needed` is the estimated number of bytes that they would use there.
+        `used` is the number of bytes that this child uses, and `needed` is an estimate of what the
+        jobs would use in a new child. The jobs get `grace_ms` to finish, unless they need at least
+        twice the cap.
         """
         if needed > cap:
             self.suspicious = self.over_memory = True
@@ -150,8 +162,10 @@ class ChildLife:
         if not (self.connected or self.dismissed):
             self.suspicious = True
             self.kill_by(now + DISCONNECTED_MS, "it has closed its connection to the supervisor")
+        # The "exit" transition succeeds only for a retired child.
         should_exit = self.connected and not needed and self._transition("exit")
         if should_exit:
+            # A child that is still starting does not read the order to exit, so kill it at once.
             self.kill_by(now + (0 if self.ready_at is None else EXIT_MS), "it did not exit in time")
         if now >= self.kill_at and self._transition("kill"):
             return "kill"

@@ -22,11 +22,13 @@ from mqlite.supervisor.slots import Slots
 
 
 class ChildOptions(NamedTuple):
-    """How to start a child: it calls `main` of the module `entry`, which receives `arguments`. A
-    limit of 0 means no limit.
+    """How to start a child, which calls `main` of the module `entry` and is then sent `arguments`.
 
-    `environment` is the command's original environment, so that each child reads the application's
-    settings afresh.
+    `environment` is the environment with which the worker command was started, before the
+    application could change it. Each child therefore reads the application's settings afresh.
+
+    `max_jobs` and `max_memory` (in bytes) are the limits at which a child is replaced; 0 means no
+    limit.
     """
 
     entry: str
@@ -37,11 +39,7 @@ class ChildOptions(NamedTuple):
 
 
 class Assignment:
-    """A batch that was sent to a child, where its `ticket` identifies it.
-
-    If `verdict` is set, the attempt has already failed with that error in another child. This child
-    does not run the handler, and only decides the outcome.
-    """
+    """A batch that was sent to a child. Messages to and from that child identify it by `ticket`."""
 
     __slots__ = ("batch", "child", "end_by", "report", "respond_by", "sent", "ticket", "verdict")
 
@@ -50,24 +48,28 @@ class Assignment:
         self.child = child
         self.ticket = child.slots.take(lease_deadline(batch))
         self.sent = now
+        """When the batch was sent to the child."""
         self.verdict: Exception | None = None
+        """If set, the attempt has already failed with this error in another child. This child does
+        not run the handler, and only decides the outcome of that failure."""
         self.end_by = NEVER
-        """When the grace period ends, once the handler has been asked to stop."""
+        """When the handler's grace period ends. It is NEVER until the handler is asked to stop."""
         self.respond_by = NEVER
-        """When the child must have responded to the timeout message. If it has not, a job is
-        assumed to hold the GIL."""
+        """When the child must have responded to the timeout message, or NEVER if no response is
+        awaited. If the child misses this time, a job is assumed to hold the GIL."""
         self.report: protocol.DoneFrame | None = None
         """The handler's report, if it left threads or processes running. It is applied only after
         the child has ended."""
 
     def is_overdue(self, now: int) -> bool:
-        """Returns whether the grace period is over. However short that is, the child first gets
-        time to report where the handler is."""
+        """Returns whether the handler's grace period is over. Even if that period is very short,
+        the result is False while the child still has time to report where the handler hangs."""
         awaits_response = now < self.respond_by < NEVER
         return self.end_by <= now and not awaits_response
 
 
 def lease_deadline(batch: Batch) -> int:
+    """Returns when the last of the batch's leases ends."""
     claims = batch.claims
     return claims[0].deadline if len(claims) == 1 else max(claim.deadline for claim in claims)
 
@@ -95,6 +97,7 @@ class ChildHandle(ChildLife):
         self.failure: protocol.Failed | None = None
         """Why the child could not start."""
         self.assignments: dict[int, Assignment] = {}
+        """The batches that the child has not reported on yet, by ticket, oldest first."""
         self.settling: dict[str, Claim] = {}
         """The claims that handlers are settling themselves, by lock token."""
         self.quota = options.max_jobs or NEVER
@@ -104,10 +107,12 @@ class ChildHandle(ChildLife):
         self.last_ended = 0
         """When the child's most recent job ended."""
         self.unsent = bytearray()
+        """The bytes that did not fit into the socket's buffer yet."""
         self._frames: Frames[ToSupervisor] = Frames(ToSupervisor)
         self.send(protocol.Launch(options.arguments, self.slots.name, options.max_memory, joins))
 
     def running(self) -> list[Assignment]:
+        """Returns the assignments whose handlers have started."""
         return [each for each in self.assignments.values() if self.slots.began(each.ticket)]
 
     def send(self, message: ToChild) -> None:
@@ -142,7 +147,7 @@ class ChildHandle(ChildLife):
 
 
 class ChildControl(Protocol):
-    """What a pool needs of the `monitor.Monitor` that manages its children."""
+    """The part of `monitor.Monitor` that a pool uses. `Monitor` documents the members."""
 
     children: list[ChildHandle]
     main: ChildHandle | None

@@ -3,9 +3,8 @@
 A job that caused the child's end fails. The others are released, or are rerun in isolation if the
 cause is unknown.
 
-A claim is one leased message, and a batch is the claims of one handler call. An assignment is a
-batch that was sent to a child; its ticket indexes its record in `slots`, the memory shared with
-that child. `batch.failure` is set if the handler has timed out.
+The code deals with *batches*: the *claims* (leased messages) of one handler call. An *assignment*
+is a batch that was sent to a child.
 """
 
 from __future__ import annotations
@@ -40,10 +39,13 @@ class Interrupted(NamedTuple):
 
 
 class Findings(NamedTuple):
-    """The batches of a dead child, by what happens to them.
+    """The batches of a dead child, grouped by what happens to them.
 
-    The `guilty` ones fail with their error. `suspects` is true if one of the `interrupted` batches
-    may have caused the end. `cause` describes how the process ended.
+    - `guilty`: the batches that fail, each with its error.
+    - `canceled`: the batches whose job was canceled or whose lease has expired.
+    - `interrupted`: all other batches that were running.
+    - `suspects`: whether one of the interrupted batches may have caused the child's end.
+    - `cause`: a description of how the process ended.
     """
 
     guilty: list[tuple[Batch, Exception]]
@@ -58,11 +60,12 @@ def examine(child: ChildHandle, code: int, now: int) -> Findings:
     # An assignment with a `report` has already ended, and its outcome is known.
     running = [each for each in child.running() if each.report is None]
     cause = f"was killed: {child.killed_for}" if child.killed else describe_exit(code)
-    # A task cannot stop while another job blocks the event loop, so its timeout does not prove it
-    # guilty.
+    # A job is starved if another job was blocking the event loop when it timed out. It had no
+    # chance to stop, so its timeout does not prove it guilty.
     starved = [each for each in running if child.slots.starved(each.ticket) and len(running) > 1]
-    # Likewise, no job can stop while one holds the GIL. If only one job has timed out, it is
-    # assumed to be the one that holds it.
+    # Likewise, no job can stop while one holds the GIL, which shows as timeout messages that the
+    # child did not answer. If that concerns only one job, it is assumed to hold the GIL itself. If
+    # it concerns several, the culprit is unknown.
     unresponsive = [each for each in running if each.respond_by <= now]
     gil_blocked = unresponsive if len(unresponsive) > 1 else []
     child.had_bystanders |= bool(starved or gil_blocked)
@@ -75,11 +78,13 @@ def examine(child: ChildHandle, code: int, now: int) -> Findings:
         elif each in gil_blocked:
             timeout = TimeoutError(f"{batch.failure}; {_KEEPS_GIL}")
             findings.interrupted.append(Interrupted(batch, timeout))
-        elif batch.failure is not None and each not in starved:
+        elif batch.failure is not None and each not in starved:  # it timed out by its own fault
             findings.guilty.append((batch, batch.failure))
         elif findings.suspects and len(running) == 1 and not _may_share_blame(child, batch):
+            # A job may have caused the end, and this one was running alone.
             findings.guilty.append((batch, WorkerCrashed(f"the job's process {cause}")))
         else:
+            # This error is used only if the batch may not be started again.
             error = WorkerCrashed(
                 f"the process that ran this job and others {cause}; the job may not"
                 " be the cause, but it has only one attempt"
@@ -109,11 +114,11 @@ def _may_share_blame(child: ChildHandle, batch: Batch) -> bool:
 
 
 def single_attempt(mq: BaseMQ, queues: Collection[str]) -> Collection[str]:
-    """Returns the names of those queues that never deliver a message twice. The response to
-    `WaitForMessages` lists them.
+    """Returns those of the named queues that never deliver a message twice. It sends a
+    `WaitForMessages` request only because the response lists them.
 
-    If the request fails, it returns all the names. The interrupted attempt then counts as a
-    failure, and the queue decides whether to retry.
+    If the request fails, all the names are returned. An interrupted attempt then counts as a
+    failure, and the queue's own settings decide whether it is retried.
     """
     try:
         return mq.do(WaitForMessages(queues=[*queues])).single_attempt
@@ -123,7 +128,7 @@ def single_attempt(mq: BaseMQ, queues: Collection[str]) -> Collection[str]:
 
 def refresh_leases(renewer: Renewer, batches: Sequence[Batch]) -> bool:
     """Renews the leases to detect those that are gone, for example because a handler settled its
-    message in its own transaction. Returns whether the queue responded."""
+    message in its own transaction. Returns whether every renewal got a response."""
     by_queue: dict[str, list[Claim]] = defaultdict(list)
     for batch in batches:
         by_queue[batch.lane.queue] += live(batch)
@@ -138,7 +143,8 @@ def record_interrupted(mq: BaseMQ, batches: Sequence[Batch], reason: str) -> Non
     """Adds the interrupted attempts to the history of their jobs, which will rerun under the same
     lease.
 
-    A renewal carries each report. Errors are ignored, so that they cannot prevent the rerun.
+    Each attempt is reported as part of a lease renewal, because its message is not being settled.
+    Errors are ignored, so that they cannot prevent the rerun.
     """
     with suppress(MqliteError):
         for batch in batches:

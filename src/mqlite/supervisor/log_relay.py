@@ -21,12 +21,16 @@ from mqlite.supervisor import protocol
 from mqlite.supervisor.children import ChildHandle
 
 _RESPONSE_MS: Final = 1000
-"""How long a child has to acknowledge an offer: one batch of records that was sent to it."""
+"""How long a child has to acknowledge an *offer*, which is a list of records that was sent to
+it."""
 _HOLD_MS: Final = 10_000
 """How long a record waits for a child, such as the replacement of one that has crashed."""
 _SHORT_HOLD_MS: Final = 250
+"""How long a record waits at most after a child has failed to start."""
 _MAX_OFFERED: Final = 200
+"""The maximum number of records in one offer."""
 _MAX_HELD: Final = 10_000
+"""If more records than this are waiting, the oldest go to the fallback handler."""
 _COPIED_ATTRIBUTES: Final = ("created", "msecs", "process", "thread", "threadName", *ATTRIBUTES)
 
 _now: Final = SystemClock().elapsed
@@ -41,6 +45,7 @@ class _HeldRecord:
         self.record = record
         self.until = _now() + _HOLD_MS
         self.written = False
+        """Whether a child has acknowledged writing the record."""
         self.fields = _fields_of(record)
 
 
@@ -98,13 +103,14 @@ class LogRelay(logging.Handler):
 
     def needs(self, child: ChildHandle, now: int, *, last: bool) -> bool:
         """Returns whether the child must stay alive to write records. `last` means that no other
-        child will replace it."""
+        child will replace this one."""
         if last and self._held and self._can_take(child):
             return True
         return child is self._awaited_child and now < self._awaited_until
 
     def responded(self, child: ChildHandle, written: int) -> None:
-        """Records how many of the offered records the child has written; 0 if it has ended."""
+        """Notes that the child has written the first `written` records of its offer. The others
+        stay held for another offer. The caller passes 0 for a child that has ended."""
         with self._offers_lock:
             for each in self._offers.pop(child, [])[:written]:
                 each.written = True
@@ -151,6 +157,7 @@ def _fields_of(record: logging.LogRecord) -> protocol.RecordFields:
 
 
 def _serializable(value: Any) -> Any:
+    """Returns None or a number unchanged, and anything else as a string that is valid in UTF-8."""
     if value is None or isinstance(value, int | float):
         return value
     return str(value).encode(errors="backslashreplace").decode()

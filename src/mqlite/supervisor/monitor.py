@@ -1,16 +1,14 @@
 """Monitors a pool's child processes: starts them, reads their reports, and ends them.
 
-The dispatcher's loop thread reads reports as they arrive. Its watchdog thread makes all checks, and
-also reads reports, so that timeouts, kills and crashes are handled while the loop waits for the
-database.
+The dispatcher's loop thread reads reports as they arrive. The dispatcher's watchdog thread makes
+all checks. It also reads reports, so that timeouts, kills and crashes are handled even while the
+loop thread waits for the database.
 
-Terms:
-- The main child gets new work. An isolated child runs one suspect, a job that may crash its
-  process. A retired child only finishes its jobs.
-- A batch is the messages of one handler call, and an assignment is a batch that was sent to a
-  child. Its ticket is the index of its record in `slots`, the memory shared with that child.
-- A handler is overdue if it was asked to stop and its grace period is over.
-- The relay passes the supervisor's log records to a child, which writes them.
+A child has one of three roles. The *main* child gets new work. An *isolated* child runs one
+*suspect*, a job that may crash its process. A *retired* child only finishes its jobs.
+
+A child's work consists of *assignments*. Each holds a batch (the messages of one handler call), and
+is identified by a *ticket*: the index of its record in `slots`, the memory shared with that child.
 """
 
 from __future__ import annotations
@@ -32,17 +30,21 @@ from mqlite.supervisor.start_watch import StartWatch
 _BUSY_MS: Final = 25
 """The interval between checks while a child has work."""
 _RECENT_MS: Final = 100
-"""The interval shortly after a job has ended. While a check is this close, sending a job need not
-wake the watchdog."""
+"""The interval between checks shortly after a job has ended. While the next check is at most this
+far away, sending a job need not wake the watchdog."""
 _IDLE_MS: Final = 1000
+"""The interval between checks at all other times."""
 _STALLED_MS: Final = 1000
 """A batch that a child has not started within this time is released to the queue."""
 _NEW_LOGIN_MS: Final = 3000
 """While the database refuses the login, a child is replaced at this age, so that the new one reads
 the current credentials."""
 _MAX_ISOLATED: Final = 4
+"""The maximum number of isolated children in a pool, not counting retired ones."""
 _MAX_SPARE_ISOLATED: Final = 2
+"""How many isolated children may be starting or waiting for a suspect at one time."""
 _ISOLATED_IDLE_MS: Final = 1000
+"""How long an isolated child stays without work before it is retired."""
 
 
 class Redeclared(Exception):
@@ -64,10 +66,14 @@ class Monitor:
         self.children: list[ChildHandle] = []
         self.main = first
         self.killing_all = self.stopped = False
+        """`killing_all` is set once `kill_busy` has been called. `stopped` is set once the pool has
+        shut down: all children are then retired, and none is started."""
         self._pool = pool
         self._relay = pool.shared.relay
+        """Passes the supervisor's log records to a child, which writes them."""
         self._selector = pool.shared.selector
         self._start_watch = StartWatch(pool.shared.start_ms)
+        """Tracks crashes and failed starts, and says when the next child may be started."""
         self._options = options
         self._now = clock.elapsed
         self._timer = pool.run.watchdog.add(self._on_timer)
@@ -103,7 +109,8 @@ class Monitor:
         self.wake()
 
     def kill_busy(self) -> None:
-        """Kill the children that still have work."""
+        """Has the children that still have work killed at the next check. (A kill time of 0 is
+        always due.)"""
         self.killing_all = True
         for child in self.children:
             if child.assignments:
@@ -124,6 +131,7 @@ class Monitor:
             child.process.close()
 
     def _on_timer(self, now: int) -> int:
+        """Makes all checks, on the watchdog thread. Returns the time of the next check."""
         with self._pool.lock:
             try:
                 self._check_all(now)
@@ -147,16 +155,22 @@ class Monitor:
             self._dispatch_pending()
 
     def _dispatch_pending(self) -> None:
+        """Sends the waiting log records and batches to the children."""
         if self._relay.busy:
+            # Offer the log records to the main child first.
             self._relay.pump(sorted(self.children, key=lambda c: c is not self.main), self._now())
-            self._selector.changed()  # some of the records may be unsent
+            self._selector.changed()  # a child may now have `unsent` data
         self._pool.assign()
         self._update_claim_pause()
         self.poll_if_prefetched()
 
     def poll_if_prefetched(self) -> None:
-        """Polls the main child's shared memory for completions while it has prefetched jobs; see
-        `ChildSelector.polled`."""
+        """Switches the polling of shared memory on for the main child while it has prefetched jobs,
+        and off otherwise.
+
+        Prefetched jobs end in quick succession, and polling for their completions costs less than
+        waking up for each one.
+        """
         polled = self._selector.polled
         for child in self.children:
             if (should_poll := child is self.main and _has_prefetched(child)) != (child in polled):
@@ -178,7 +192,8 @@ class Monitor:
         now, was_connected = self._now(), child.connected
         completed = [protocol.Completed(*each) for each in child.slots.finished()]
         for message in child.read(to_the_end=to_the_end):
-            # Logging has its own thread, so this does not show that the child can start jobs.
+            # The child logs on a separate thread, so `Logged` does not show that it can start jobs.
+            # It therefore skips `respond`, which would end a stall.
             if isinstance(message, protocol.Logged):
                 self._relay.responded(child, message.count)
                 continue
@@ -197,7 +212,7 @@ class Monitor:
                     child.slots.free(ticket)
                 case protocol.SettlingFrame(ticket, token) if each := child.assignments.get(ticket):
                     for claim in each.batch.claims:
-                        if claim.lease[1] == token and claim.hold():
+                        if claim.lease[1] == token and claim.hold():  # `lease[1]` is the lock token
                             child.settling[token] = claim
                 case protocol.SettledFrame(token, outcome, dead) if token in child.settling:
                     claim = child.settling.pop(token)
@@ -225,7 +240,8 @@ class Monitor:
             self.wake()
 
     def _on_hello(self, child: ChildHandle) -> None:
-        """Marks a child as ready. Fails the run if it declares other work than the first child."""
+        """Marks a child as ready. Fails the run if the child declares other queues or options than
+        the first child, or uses another database."""
         assert child.hello is not None
         child.process.pid = child.hello.pid
         child.first_memory = child.process.memory()
@@ -249,8 +265,8 @@ class Monitor:
         if (each := child.assignments.get(report.ticket)) is not None:
             interrupted = each.batch.failure is not None or must_stop(each.batch)
             if interrupted and each.verdict is None and self._left_work_running(each, report):
-                # No grace period: the handler has returned, so only a kill stops what it left
-                # running.
+                # The handler has returned, so only a kill stops what it left running. An `end_by`
+                # of 0 makes it overdue at once. The report is applied when the child has ended.
                 each.report, each.end_by = report, 0
                 self.wake()
                 return
@@ -263,6 +279,7 @@ class Monitor:
         """Returns whether an interrupted handler may have left threads or processes running."""
         child = each.child
         took_s = (self._now() - child.slots.began(each.ticket)) / 1000
+        # A new process can be attributed to this handler only if no other handler is running.
         alone = len(child.running()) == 1
         return report.leftover or (alone and child.process.has_descendants_since(took_s))
 
@@ -291,6 +308,7 @@ class Monitor:
         return _RECENT_MS if recent else _IDLE_MS
 
     def _check_starts(self, now: int) -> None:
+        """Updates the pool's `problem`, which says why it has no ready main child."""
         if self._pool.run.stopping or (self.main is not None and self.main.hello is not None):
             self._start_watch.ready()
             self._pool.group.problem = ""
@@ -316,10 +334,12 @@ class Monitor:
         ]
         for each in aged_assignments:
             self._pool.note_start(each)
+            # Let the child see any renewal of the leases.
             child.slots.extend(each.ticket, lease_deadline(each.batch))
             if each.end_by == NEVER and must_stop(each.batch):
                 each.end_by = now + each.batch.lane.settings.grace_ms
         running = child.running() if aged_assignments or not child.available else []
+        # A handler is overdue if it was asked to stop and its grace period is over.
         if overdue := [each for each in running if each.is_overdue(now)]:
             self._end_overdue(child, overdue, [e for e in running if e not in overdue], now)
         child.note_overdue(bool(overdue), may_spare=not self.killing_all)
@@ -346,19 +366,27 @@ class Monitor:
         """Retires a child in which a handler has not stopped within its grace period, and schedules
         its kill. The other jobs get their drain timeout to finish, as at a shutdown."""
         reason = describe_overdue(child, overdue, now)
-        # Retiring also withdraws the assignments that have not started.
+        # A child that is already retired may still have assignments that have not started. Retiring
+        # it again withdraws them.
         if not child.retired or len(child.assignments) > len(overdue) + len(others):
             self.retire(child, reason)
         child.had_bystanders |= any(_runs_normally(each, now) for each in others)
         if others and not child.has_overdue:
+            # The handler has only now become overdue. Find out once whether the database is locked.
+            # That can take seconds, so it is not done on the watchdog thread.
             self._pool.run.loop.call_soon(partial(self._kill_if_locking, child, reason))
         wait_ms = max((each.batch.lane.settings.drain_ms for each in others), default=0)
+        # If neither condition holds, the child has assignments that could not be withdrawn, such as
+        # a request for a verdict. The kill then waits for a later check.
         if others or len(child.assignments) == len(overdue):
             child.kill_by(now + wait_ms, reason)
 
     def _kill_if_locking(self, child: ChildHandle, reason: str) -> None:
-        """Kills the child immediately if the database is locked. A job that hangs in a transaction
-        blocks every writer of the file, including the other jobs in its process."""
+        """Kills the child immediately if the database is locked.
+
+        The overdue job may hang in a transaction. It then blocks every writer of the file,
+        including the other jobs in its process, so waiting for those jobs would be useless.
+        """
         if self._pool.is_write_locked():
             with self._pool.lock:
                 if child.has_overdue:
@@ -401,7 +429,7 @@ class Monitor:
         self._selector.changed()
         child.process.close()
         self.children.remove(child)
-        self._relay.responded(child, 0)
+        self._relay.responded(child, 0)  # its unacknowledged log records go to another child
         if child is self.main:
             self.main = None
         if not child.dismissed or (child.hello is None and not self.stopped):
@@ -413,12 +441,14 @@ class Monitor:
             failure = child.failure or protocol.Failed(f"it {describe_exit(code)}")
             self._on_start_failure(failure, now)
             return
+        # Whether the child has started any job. Together with its age, that decides the pause.
         worked = bool(child.last_ended or child.running())
         pause_ms = self._start_watch.crashed(now, child.started, worked=worked)
         text = "a process exited with code %d; restarting it in %g s; process %d %s"
         log.warning(text, code, pause_ms / 1000, child.process.pid, describe_exit(code))
 
     def _on_start_failure(self, failure: protocol.Failed, now: int) -> None:
+        """Delays the next start, and releases the batches that have no child to run them."""
         pause_ms = self._start_watch.failed(failure.reason, now, outage=bool(failure.unavailable))
         text = "a process failed to start; retrying in %g s: %s"
         log.error(text, pause_ms / 1000, failure.reason)
@@ -453,6 +483,8 @@ class Monitor:
 
 
 def _has_prefetched(child: ChildHandle) -> bool:
+    """Returns whether the child has batches that wait for a running one to end, judging by its
+    newest assignment."""
     last = next(reversed(child.assignments.values()), None)
     if last is None or child.slots.began(last.ticket):
         return False

@@ -1,16 +1,16 @@
 """The executor that runs handlers in child processes, and decides which batch goes to which child.
 
-A pool normally has one child, the main child. It temporarily has more: a retired child finishes its
-jobs while its replacement starts, and jobs that may crash their process (suspects) run in isolated
-children.
+A *batch* is the *claims* (leased messages) of one handler call. Once it is sent to a child, it is
+an *assignment*, whose *ticket* is the index of its record in `slots`, the memory shared with that
+child.
+
+A pool normally has one child, the *main* child. At times it has more. A retired child finishes its
+jobs while its replacement starts, and *suspects* (jobs that may crash their process) run in
+isolated children.
 
 When a crash or kill fails an attempt, the application's retry rules decide the outcome. Only
-children load the application, so the pool requests that decision (a verdict) from the main child.
-
-A claim is one leased message, a batch is the claims of one handler call, and a lane is the state of
-one queue. An assignment is a batch that was sent to a child; its ticket is the index of its record
-in the memory shared with that child (`slots`). `receiver.state.Executor` documents the public
-methods.
+children load the application, so the pool requests that decision, the *verdict*, from the main
+child.
 """
 
 from __future__ import annotations
@@ -53,15 +53,18 @@ call."""
 _MAX_OFFENDERS: Final = 10_000
 
 Offenders = dict[tuple[str, int], None]
-"""The queue and sequence number of each message that has caused a child's end. Such messages run in
-isolation from then on."""
+"""The messages that have caused a child's end, as an ordered set of (queue name, sequence number).
+Such messages run in isolation from then on."""
 
 
 class SharedByPools(NamedTuple):
     """The objects that all pools of a supervisor share.
 
-    `follow` adopts the credentials in a new child's `Hello.store`, and returns False if that child
-    uses another database. `start_ms` is how long the first child took to start.
+    - `stop_worker`: called when a handler stops the worker; the argument is true for `abandon`.
+    - `login`: tracks since when the database has refused the login.
+    - `follow`: called with a new child's connection settings (`Hello.store`). It makes the
+      supervisor use that child's credentials, and returns False if the child uses another database.
+    - `start_ms`: how long the first child took to start.
     """
 
     offenders: Offenders
@@ -76,7 +79,8 @@ class SharedByPools(NamedTuple):
 class ChildPool:
     """The `Executor` for one of the worker's `--processes`.
 
-    Set `run` and then `monitor` before the dispatcher starts.
+    The dispatcher calls the methods that `receiver.state.Executor` documents. The other public
+    methods are for the monitor. Set `run` and then `monitor` before the dispatcher starts.
     """
 
     dies_with_handlers: Final = False
@@ -85,6 +89,7 @@ class ChildPool:
 
     def __init__(self, mq: BaseMQ, hello: protocol.Hello, shared: SharedByPools) -> None:
         self.hello = hello
+        """The first child's description of the application's queues and options."""
         self.shared = shared
         self.lock = new_rlock()
         self.waiting: deque[Batch] = deque()
@@ -98,8 +103,11 @@ class ChildPool:
         self._offenders = shared.offenders
         self._max_running = hello.pool.max_running or NEVER
         self._assigned: dict[Batch, Assignment] = {}
+        """The assignments of all the pool's children, by batch."""
         self._judged_by_child = {each.queue for each in hello.queues if each.judges}
+        """The queues whose failed attempts need a child's verdict."""
         self.group = LaneGroup([self._new_lane(each) for each in hello.queues], hello.pool, self)
+        """The dispatcher's state for this pool, which has one *lane* for each queue."""
 
     def _new_lane(self, declared: protocol.Declared) -> QueueLane:
         report = partial(self._forward_error, declared.queue) if declared.reports else None
@@ -137,14 +145,11 @@ class ChildPool:
             self.monitor.wake()
 
     def _is_offender(self, batch: Batch) -> bool:
+        # A lease is a sequence number and a lock token.
         return any((c.queue, c.lease[0]) in self._offenders for c in batch.claims)
 
     def assign(self) -> None:
-        """Sends waiting batches to the children. The caller holds the lock.
-
-        While only one child has work, it enforces the concurrency limits itself, so it also gets
-        the prefetched batches. Otherwise the pool enforces them.
-        """
+        """Sends waiting batches to the children. The caller holds the lock."""
         main = self.monitor.main
         if main is not None and not main.available:
             main = None
@@ -153,11 +158,15 @@ class ChildPool:
             self._request_verdicts(main)
         if not (self.waiting or self.suspects):
             return
+        # If only the main child has work, it enforces the concurrency limits itself. So it gets all
+        # the batches that it can hold, including those that must wait for their turn there.
         if not (other_busy_children or self.suspects):
             if main is not None:
                 limit = min(len(self.waiting), main.quota, main.slots.free_count)
                 self._send(main, [self.waiting.popleft() for _ in range(limit)])
             return
+        # The work is spread over several children, so the pool must enforce the limits. `busy`
+        # counts each queue's assigned batches, except verdict requests, which run no handler.
         busy = Counter(batch.lane for batch, each in self._assigned.items() if not each.verdict)
         for child in self.monitor.children:
             if child.isolated and child.available and not child.assignments:
@@ -169,8 +178,9 @@ class ChildPool:
     def _within_limits(
         self, pending: deque[Batch], busy: Counter[QueueLane], limit: int
     ) -> list[Batch]:
-        """Removes and returns up to `limit` batches that fit the concurrency limits, and adds them
-        to `busy`."""
+        """Removes from `pending`, and returns, up to `limit` batches that fit the concurrency
+        limits. `busy` counts each queue's batches that are in progress, and is updated to include
+        them."""
         removed: list[Batch] = []
         limit = min(limit, self._max_running - busy.total())
         for batch in pending:
@@ -194,7 +204,7 @@ class ChildPool:
             if messages:
                 jobs[batch.lane.queue].append((self._assign(batch, child, now).ticket, messages))
                 child.quota -= 1
-            else:
+            else:  # the batch has no held claims left
                 self.finish(batch, {})
         for queue, tickets in jobs.items():
             self.monitor.send(
@@ -211,8 +221,7 @@ class ChildPool:
         return assignment
 
     def _notify_lost(self, claim: Claim) -> None:
-        """Tells the child that runs this message that its lease was lost or its job was
-        canceled."""
+        """Tells the child that runs this claim that the lease was lost or the job was canceled."""
         with self.lock:
             if claim.batch and (each := self._assigned.get(claim.batch)):
                 lost = protocol.LostFrame(each.ticket, claim.lease[1], claim.canceled)
@@ -265,8 +274,8 @@ class ChildPool:
         return removed
 
     def put_back(self, batches: Sequence[Batch], *, isolated: bool) -> None:
-        """Queues batches again for the next child, or releases them during a shutdown. The caller
-        holds the lock."""
+        """Makes batches wait for a child again, ahead of the others, or releases them during a
+        shutdown. With `isolated`, they wait for an isolated child. The caller holds the lock."""
         for batch in batches:
             batch.began = batch.failure = batch.hung_at = None
             batch.ended = 0
@@ -323,6 +332,7 @@ class ChildPool:
             self.verdicts.pop(batch, None)
         else:
             batch.ended = report.ended
+        # The report identifies each claim by its lock token.
         claims = {claim.lease[1]: claim for claim in batch.claims}
         outcomes = {}
         for result in report.results:
@@ -347,7 +357,8 @@ class ChildPool:
 
         The child's descendants must be dead too, and all its messages must have been read.
         """
-        # Settlements that the child had begun itself will never be confirmed.
+        # The child will never confirm the settlements that its handlers had begun, so let the
+        # supervisor settle those claims.
         for claim in child.settling.values():
             claim.unhold()
         for each in child.assignments.values():
@@ -375,8 +386,8 @@ class ChildPool:
             self.run.loop.call_soon(partial(self._rerun_or_release, findings))
 
     def _mark_offender(self, batch: Batch, child: ChildHandle) -> None:
-        """Marks the messages to run in isolation from now on. A job that was killed for its timeout
-        is marked only if that affected other jobs."""
+        """Marks the batch's messages to run in isolation from now on. A job that was killed for its
+        timeout is marked only if the kill affected other jobs."""
         if batch.failure is not None and not child.had_bystanders:
             return
         for claim in batch.claims:
@@ -386,8 +397,12 @@ class ChildPool:
             self._offenders.pop(key, None)
 
     def _rerun_or_release(self, findings: crashes.Findings) -> None:
-        """Reruns suspects in isolation, and releases other interrupted batches. This calls the
-        queue, so it runs on the loop's thread."""
+        """Deals with the interrupted batches of a dead child.
+
+        Those that may not start twice fail. The others are rerun in isolation if one of them may
+        have caused the child's end, and are otherwise released. This method makes database
+        requests, so it runs on the dispatcher's loop thread.
+        """
         single_attempt_queues = crashes.single_attempt(
             self._mq, {e.batch.lane.queue for e in findings.interrupted}
         )
@@ -415,8 +430,8 @@ class ChildPool:
         self.monitor.wake()
 
     def _fail(self, batch: Batch, error: Exception) -> None:
-        """Fails an attempt. If the application's callbacks decide the outcome, it waits for a
-        child's verdict."""
+        """Fails an attempt. If the application's callbacks decide the outcome, the batch waits in
+        `verdicts` until a child has called them."""
         batch.ended = self._now()
         if (
             batch.lane.queue in self._judged_by_child
@@ -428,6 +443,7 @@ class ChildPool:
             self._decide_in_supervisor(batch, error)
 
     def _request_verdicts(self, child: ChildHandle) -> None:
+        """Asks the child for each verdict that has not been requested from a child yet."""
         for batch, (error, _) in self.verdicts.items():
             if batch not in self._assigned:
                 each = self._assign(batch, child, self._now())
@@ -448,6 +464,8 @@ class ChildPool:
                 self._decide_in_supervisor(batch, error)
 
     def _decide_in_supervisor(self, batch: Batch, error: Exception) -> None:
+        """Settles a failed attempt by the queue's plain settings, without the application's
+        callbacks. A job that may start only once is rejected."""
         claims = live(batch)
         outcomes = dict(OutcomeResolver(batch.lane).outcomes(claims, [error] * len(claims)))
         if batch.once:
@@ -455,8 +473,11 @@ class ChildPool:
         self.finish(batch, outcomes)
 
     def is_write_locked(self) -> bool:
-        """Returns whether a transaction blocks other writers of the file. Waits a few seconds for
-        it to end."""
+        """Returns whether a transaction blocks other writers of the database file.
+
+        It finds out by opening a transaction itself, which can wait a few seconds for the lock. A
+        broker's client has no transactions, so with a broker the result is False.
+        """
         try:
             with getattr(self._mq, "transaction", nullcontext)():
                 return False
@@ -487,7 +508,7 @@ class ChildPool:
 
     def kill(self) -> None:
         with self.lock:
-            self.judge_overdue(NEVER)
+            self.judge_overdue(NEVER)  # treat every awaited verdict as overdue
             self.monitor.kill_busy()
 
     def stop(self) -> None:

@@ -33,9 +33,10 @@ _BOOTSTRAP: Final = (
 
 
 _child_pids: Final[set[int]] = set()
-"""The ids of our children. `reap_orphans` must not reap them, because their `Process` needs the
-exit code."""
+"""The ids of the processes that `Process` has started. `reap_orphans` must not reap them, because
+their `Process` needs the exit code."""
 _spawn_lock: Final = new_lock()
+"""Keeps `reap_orphans` from running before a new process is in `_child_pids`."""
 
 
 class Process:
@@ -56,14 +57,16 @@ class Process:
         }
         try:
             with child_socket, _spawn_lock:
+                # Closing `_group_handle` kills the child's group on Linux, where it is the end of a
+                # pipe, and on Windows, where it is a job object.
                 self._popen, self._group_handle = _spawn(command, environment, child_socket, memory)
                 _child_pids.add(self._popen.pid)
         except BaseException:
             self.socket.close()
             raise
         self.pid = self._popen.pid
-        """Replaced by the id that the child reports, because on Windows this may be a launcher's
-        id."""
+        """The process id. The monitor replaces it with the id that the child reports, because on
+        Windows the process that was started may be only a launcher."""
 
     def poll(self) -> int | None:
         """Returns the exit code, or None while the process runs."""
@@ -73,7 +76,7 @@ class Process:
         return memory_of(self.pid)
 
     def has_descendants_since(self, seconds_ago: float) -> bool:
-        since = time.time() - seconds_ago - 1  # start times are coarse
+        since = time.time() - seconds_ago - 1  # a second's margin, as start times are coarse
         with suppress(psutil.Error):
             return any(each.create_time() >= since for each in self._descendants())
         return False
@@ -100,12 +103,13 @@ class Process:
 
 
 def reap_orphans() -> None:
-    """Reaps orphaned processes if this is process 1, which in a container inherits those that jobs
-    leave behind."""
+    """Reaps orphaned processes if the supervisor is process 1, as it can be in a container. Process
+    1 inherits the processes that jobs leave behind, and they stay zombies until it reaps them."""
     if sys.platform == "linux" and os.getpid() == 1:
         with _spawn_lock, suppress(ChildProcessError):
+            # WNOWAIT only looks at an ended process, without reaping it.
             while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-                if ended.si_pid in _child_pids:  # leave it to its `Process`; a later call continues
+                if ended.si_pid in _child_pids:  # its `Process` must reap it first
                     return
                 os.waitpid(ended.si_pid, os.WNOHANG)
 
@@ -177,6 +181,8 @@ if sys.platform == "win32":
             except BaseException:
                 popen.kill()
                 raise
+        # The child was created suspended, so that it is in the job object before it can start
+        # processes of its own.
         job = wintypes.HANDLE(_kernel.CreateJobObjectW(None, None))
         limits = (ctypes.c_uint32 * (_LIMITS_BYTES // 4))()
         limits[_LIMIT_FLAGS_INDEX] = _KILL_ON_CLOSE

@@ -1,7 +1,11 @@
-"""The messages between a supervisor and a child. Each is MessagePack, prefixed with its length.
+"""The *frames* that a supervisor and a child send each other. Each is MessagePack, prefixed with
+its length.
 
-The supervisor never imports the application, so messages hold only plain data. A `ticket` is the
-number that identifies a batch (one handler call), and a `token` is a message's lock token.
+The supervisor never imports the application, so frames hold only plain data. These fields recur:
+
+- `ticket`: the number that identifies a batch, the messages of one handler call.
+- `token`: a message's lock token.
+- `error`: an exception's class name and text.
 """
 
 from __future__ import annotations
@@ -23,18 +27,17 @@ from mqlite.types.messages import OutMessage
 T = TypeVar("T")
 
 FieldValues = tuple[Any, ...]
-"""The fields of a message, without its handle."""
+"""The field values of a queue's message, without the handle through which it was received."""
 
 
 class _Frame(msgspec.Struct, tag=True, array_like=True, gc=False):
-    """The base class of protocol messages. They are called frames, to distinguish them from queue
-    messages."""
+    """The base class of all frames."""
 
     pass
 
 
 class Launch(_Frame):
-    """The first message to a child. `arguments` say what to load, and `memory` names the shared
+    """The first frame to a child. `arguments` say what to load, and `memory` names the shared
     memory.
 
     `joins` is true if the worker is already running; the child then leaves the stored schedules
@@ -48,7 +51,7 @@ class Launch(_Frame):
 
 
 class StartJobs(_Frame):
-    """Run the handler of this queue for each ticket's messages."""
+    """Run the handler of this queue once for each of the `jobs`: a ticket and its messages."""
 
     queue: str
     jobs: list[tuple[int, list[FieldValues]]]
@@ -110,7 +113,7 @@ class RecordFields(msgspec.Struct, array_like=True):
 
 class LogRecords(_Frame):
     """Log these records with the application's logging. Stop at `until`, a time of the monotonic
-    clock, when the supervisor sends them elsewhere."""
+    clock, because the supervisor then sends the remaining records elsewhere."""
 
     records: list[RecordFields]
     until: int
@@ -151,6 +154,8 @@ class Declared(msgspec.Struct):
 
     @classmethod
     def of(cls, name: str, settings: ReceiverSettings, *, routed: bool) -> Declared:
+        """Describes a handler. `routed` says that the handler is chosen for each message, together
+        with its retry rules, so that only a child can decide the outcome of a failure."""
         delay, reports = settings.retry_delay, settings.on_error is not None
         plain_settings = msgspec.structs.asdict(settings) | {"type": None, "on_error": None}
         plain_settings["retry_delay"] = 0 if callable(delay) else to_ms(delay, "retry_delay") / 1000
@@ -162,7 +167,8 @@ class Declared(msgspec.Struct):
 
 
 class Hello(_Frame):
-    """The child is ready. `store` says how to open the queue that it has opened."""
+    """The child is ready. `store` holds the settings with which the supervisor can open the same
+    database as the child."""
 
     pid: int
     queues: list[Declared]
@@ -174,7 +180,8 @@ class Hello(_Frame):
 
 
 class Failed(_Frame):
-    """The child cannot start. If the error was Unavailable, `unavailable` holds its `reason`."""
+    """The child cannot start, for this `reason`. If the error was Unavailable, `unavailable` holds
+    that error's reason code, such as "database_locked"."""
 
     reason: str
     unavailable: str = ""
@@ -280,7 +287,8 @@ ToSupervisor = (
 )
 
 READ_BYTES: Final = 1 << 16
-"""Each read allocates this much, and a larger block would be mapped and unmapped every time."""
+"""The size of one read from the socket. Each read allocates this much, and the allocator would map
+and unmap a larger block every time, which is slow."""
 _HEADER_BYTES: Final = 4
 _MESSAGE_FIELD_COUNT: Final = len(BaseMessage.__struct_fields__)
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -292,14 +300,14 @@ def frame(message: ToChild | ToSupervisor) -> bytes:
 
 
 class Frames(Generic[T]):
-    """Splits a stream of bytes into messages."""
+    """Splits a stream of bytes into frames, and decodes them as the type `kind`."""
 
     def __init__(self, kind: Any) -> None:
         self._decode = msgspec.msgpack.Decoder(kind).decode
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> Iterator[T]:
-        """Adds data, and yields the messages that are now complete. Raises msgspec.DecodeError."""
+        """Adds data, and yields the frames that are now complete. Raises msgspec.DecodeError."""
         buffer = self._buffer
         buffer += data
         while len(buffer) >= (end := _HEADER_BYTES + int.from_bytes(buffer[:_HEADER_BYTES])):

@@ -19,23 +19,34 @@ from typing import Final
 from mqlite.runtime.locks import new_lock
 
 CAPACITY: Final = 32_768
+"""The number of slots, and of entries in the ring buffer."""
 
 # The memory is an array of 64-bit integers: the slots, then a ring buffer, then two flags.
-# These are the offsets of the fields within a slot, which the methods of `Slots` explain.
+# These are the offsets of the fields within a slot.
 _BEGAN: Final = 0
 """When the handler started, on the monotonic clock that all processes share; 0 until then."""
 _TIMEOUT: Final = 1
+"""The handler's timeout in milliseconds."""
 _ONCE: Final = 2
+"""1 if the job must never be started twice."""
 _REVOKED: Final = 3
+"""1 if the supervisor has withdrawn the batch."""
 _DEADLINE: Final = 4
+"""The time until which the lease is known to be valid."""
 _MAX_ATTEMPTS: Final = 5
+"""How many attempts the job is allowed."""
 _MEMORY: Final = 6
+"""The child's memory use in bytes before the handler started."""
 _STARVED: Final = 7
+"""1 if another task occupied the event loop when the handler timed out."""
 _FIELDS_PER_SLOT: Final = 8
 _RING: Final = _FIELDS_PER_SLOT * CAPACITY
-"""The offset of a ring buffer of plain completions: attempts that succeeded without a result. Each
-entry packs the end time and the ticket plus 1 into one integer, so that it is written atomically. 0
-marks an empty entry."""
+"""The offset of a ring buffer of plain completions: attempts that succeeded without a result.
+
+Each entry is one integer, so that it is written atomically. Its low `_TICKET_BITS` bits hold
+`ticket + 1`, and the others hold the end time. Adding 1 keeps every entry distinct from 0, which
+marks an empty entry.
+"""
 _TICKET_BITS: Final = 16
 _POLLED: Final = _RING + CAPACITY
 """The offset of the flag that says that the supervisor is polling the ring buffer."""
@@ -43,6 +54,7 @@ _DRAINING: Final = _POLLED + 1
 """The offset of the flag that says that the worker is shutting down."""
 _SIZE: Final = 8 * (_DRAINING + 1)
 _WRITE_VISIBILITY_S: Final = 0.001
+"""How long to wait until the other process can be assumed to see a write; see `Slots.revoke`."""
 
 
 class Slots:
@@ -59,6 +71,8 @@ class Slots:
         self._free_tickets: list[int] = []
         self._next_unused_ticket = 0
         self._ring_index = 0
+        """The next entry of the ring buffer to write (in the child) or to read (in the
+        supervisor)."""
         self._ring_lock = new_lock()
 
     def close_name(self) -> None:
@@ -95,7 +109,7 @@ class Slots:
         batch was revoked."""
         numbers, offset = self._numbers, ticket * _FIELDS_PER_SLOT
         numbers[offset + _TIMEOUT], numbers[offset + _ONCE] = timeout_ms, once
-        numbers[offset + _MAX_ATTEMPTS] = min(max_attempts, 2**53)
+        numbers[offset + _MAX_ATTEMPTS] = min(max_attempts, 2**53)  # must fit in the field
         numbers[offset + _BEGAN] = now
         if numbers[offset + _REVOKED]:
             numbers[offset + _BEGAN] = 0
@@ -135,8 +149,9 @@ class Slots:
         """Revokes batches, and returns the tickets of those that have not started and now never
         will.
 
-        This method and `begin` each write their own flag and then read the other's, so at least one
-        of them sees both. The sleep substitutes for a memory barrier, which Python lacks.
+        The child may be calling `begin` at the same moment. This method writes `_REVOKED` and then
+        reads `_BEGAN`, while `begin` does the reverse, so at least one side sees the other's write.
+        The sleep substitutes for a memory barrier, which Python lacks.
         """
         for ticket in tickets:
             self._numbers[ticket * _FIELDS_PER_SLOT + _REVOKED] = 1
@@ -145,6 +160,7 @@ class Slots:
         return [ticket for ticket in tickets if not self.began(ticket)]
 
     def began(self, ticket: int) -> int:
+        """Returns when the handler started, or 0 if it has not."""
         return self._numbers[ticket * _FIELDS_PER_SLOT + _BEGAN]
 
     def timeout_ms(self, ticket: int) -> int:
@@ -185,6 +201,8 @@ class Slots:
 
 
 def _create() -> int | str:
+    """Creates the memory and returns its name. On Windows it only chooses the name, and `mmap`
+    creates the memory."""
     if sys.platform == "win32":
         return f"mqlite-{secrets.token_hex(16)}"
     if hasattr(os, "memfd_create"):  # needs no writable directory

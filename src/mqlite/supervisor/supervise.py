@@ -1,5 +1,6 @@
-"""The supervisor's entry points: starts the first child, which reports the application's queues,
-and runs the dispatcher."""
+"""The supervisor's entry points. `start_child` starts the first child, which reports the
+application's queues. `Supervisor.run` then runs the dispatcher, which receives messages for all
+children."""
 
 from __future__ import annotations
 
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 
 _POLL_S: Final = 0.2
 _EXIT_S: Final = 10
+"""How long `dismiss` waits for a child to exit before it kills the child."""
 _GC_THRESHOLD: Final = 50_000
 
 
@@ -73,7 +75,8 @@ def _wait_for_hello(child: ChildHandle, relay: LogRelay) -> None:
         selector.register(child.process.socket, selectors.EVENT_READ)
         while True:
             child.flush()
-            # No child is ready, so this only writes records that have waited too long to stderr.
+            # No child is ready to take log records. This call only writes to stderr those records
+            # that have waited too long.
             relay.pump((), SystemClock().elapsed())
             selector.select(_POLL_S)
             code = child.process.poll()
@@ -88,6 +91,7 @@ def _wait_for_hello(child: ChildHandle, relay: LogRelay) -> None:
                     return
             if code is not None:
                 raise StartFailed(f"the worker's process {describe_exit(code)} as it started")
+            # A closed socket makes `select` return at once, so sleep while the child exits.
             if not child.connected:
                 time.sleep(_POLL_S / 10)
 
@@ -130,18 +134,22 @@ class Supervisor:
         `first` is the child from `start_child`. If a later child declares other handlers, this
         raises Redeclared, and can be called again with a new child.
 
-        `follow` receives each new child's connection settings, adopts its credentials, and returns
-        False if it uses another database. `show` displays the status; it is called periodically,
-        and returns the seconds until its next call.
+        `follow` is called with each new child's connection settings. It makes the supervisor use
+        that child's credentials, and returns False if the child uses another database.
+
+        `show` is called periodically to display the status, and returns the number of seconds
+        until its next call.
         """
         assert first.hello is not None
         assert first.ready_at is not None
-        # The supervisor holds only mqlite's own objects, which form few cycles. With the default
-        # settings, garbage collection would take a sixth of the time to drain a queue.
+        # Collect garbage less often. With the default settings, collections would take a sixth of
+        # the time needed to drain a queue. This is safe, because the supervisor holds only mqlite's
+        # own objects, which form few cycles.
         gc.freeze()
         gc.set_threshold(_GC_THRESHOLD)
         start_ms = first.ready_at - first.started
-        # Only a new child reads new credentials, so allow time for a few to start.
+        # If the database refuses the login, only a new child can read new credentials. So before
+        # giving up, allow enough time for a few children to start.
         login = LoginWatch(LOGIN_RETRY_MS + 3 * start_ms)
         selector = ChildSelector()
         shared = SharedByPools(

@@ -1,4 +1,4 @@
-"""Defines `App`, which holds a program's tasks and the connection to its queue."""
+"""Defines `App`, which holds a program's tasks and the connection to its database or broker."""
 
 from __future__ import annotations
 
@@ -53,7 +53,8 @@ _WORKER_SIDE_OPTIONS: Final = (
     *("retries", "retry_on", "backoff", "max_backoff", "timeout"),
     *("cron", "every", "timezone"),
 )
-"""The options that are not stored in a job. Workers look them up by the task's name."""
+"""The options that are not stored in a job. Workers look them up by the task's name, so a second
+declaration with that name changes them for all the task's jobs."""
 
 
 class DeclareTask(Protocol):
@@ -112,12 +113,15 @@ class App:
         self._defaults = defaults
         self._include = checks.collection(include, "include")
         self._unknown = UnknownTasks(unknown_wait, "unknown_wait")
+        """Decides what happens to a job whose task or parameters this worker does not know."""
         self._queues = dict.fromkeys(
             _validated_name(q, "queue") for q in checks.collection(queues, "queues")
         )
         """The queue names, as an ordered set."""
         self._tasks: dict[str, Task[..., Any, Any]] = {}
         self._declarations: dict[str, tuple[Declaration, Mapping[str, Any]]] = {}
+        """For each task name, the function that was declared and its options. They are compared
+        with a later declaration of the same name."""
         self._routes: dict[str, Route] = {}
         """For each task name, the handler that workers call, with its timeout and retry rules."""
         self._aliases: dict[str, str] = {}
@@ -132,6 +136,7 @@ class App:
         warn_of_unused(defaults)
         self._hooks = Hooks()
         self._running: Workers | None = None
+        """The workers of the latest `run` or `arun`, for `stop`."""
 
     @overload
     def task(
@@ -194,7 +199,7 @@ class App:
 
     @property
     def queues(self) -> Collection[str]:
-        """The names of the queues that its workers run."""
+        """The names of the queues that the app's workers run."""
         return self._queues.keys()
 
     @property
@@ -211,7 +216,7 @@ class App:
     def enqueue_batch(self, calls: _Calls, /, *, on: Any = None) -> list[TaskJob[Any]]:
         """Enqueue up to 10,000 jobs from `task.job` or `mqlite.chain` in one transaction.
 
-        With `on`, that is the caller's own transaction.
+        If `on` is given, the jobs are enqueued in your own open transaction, which `on` names.
         """
         return self._task_jobs(self._connection.enqueue(_validated_jobs(calls), self.queues, on))
 
@@ -270,7 +275,7 @@ class App:
     def prepare(self) -> None:
         """Create the tables, queues and schedules now. Workers do this when they start."""
         self._import_tasks()
-        self._connection.run(self._establish())
+        self._connection.run(self._create_queues_and_schedules())
 
     def close(self) -> None:
         """Close the connection. The next use opens it again."""
@@ -329,7 +334,8 @@ class App:
     def _check_name_available(
         self, name: str, declaration: Declaration, options: Mapping[str, Any]
     ) -> None:
-        """Raises InvalidArgument if a different function is already declared with this name."""
+        """Raises InvalidArgument if a different function is already declared with this name. Warns
+        if the same function is declared again with other worker-side options."""
         if name not in self._declarations:
             return
         earlier, earlier_options = self._declarations[name]
@@ -353,6 +359,7 @@ class App:
         candidates = [option] if isinstance(option, str) else checks.collection(option, "aliases")
         aliases = [_validated_name(alias, "aliases") for alias in candidates]
         for each in (name, *aliases):
+            # The task to which `each` refers so far. An unused name counts as this task's own.
             owner = each if each in self._tasks else self._aliases.get(each, name)
             if owner != name:
                 raise InvalidArgument(f"the name {each!r} already belongs to task {owner!r}")
@@ -360,7 +367,7 @@ class App:
 
     def _workers(self) -> Workers:
         """Builds the workers that run this app's queues."""
-        # imported late: a program that only enqueues does not need it
+        # Imported here, because a program that only enqueues does not need this module.
         from mqlite.tasks.workers import TaskWorkers
 
         self._import_tasks()
@@ -382,14 +389,15 @@ class App:
         return workers
 
     def _worker_setup(self, endpoint: str, token: str) -> tuple[Workers, Callable[[], MQ] | None]:
-        """Returns the workers and the function that opens the queue, for `mqlite worker`. The
-        arguments come from its flags and environment."""
+        """Returns what `mqlite worker` needs: the workers, and the function that opens a handle
+        (None if the command should open one itself). `endpoint` and `token` come from that
+        command's flags and environment."""
         return self._workers(), self._connection.opener(endpoint, token)
 
     def _start(self, mq: MQ | AsyncMQ) -> RequestSteps[None]:
         """Yields the requests that a worker makes when it starts."""
         self._connection.adopt(mq)
-        yield from self._establish()
+        yield from self._create_queues_and_schedules()
         yield from unattended.check_other_queues(self.queues)
 
     def _route(self, message: BaseMessage) -> Route:
@@ -398,6 +406,8 @@ class App:
         return self._routes.get(name) or self._unknown.route(f"task {name[:255]!r} is not declared")
 
     def _decode_result(self, job: Job) -> Any:
+        """Returns the job's result, converted to its task's return type if the task is declared
+        here."""
         task = self._tasks.get(self._aliases.get(job.subject, job.subject))
         return job.result if task is None else task._arguments.decode_result(job.result)
 
@@ -424,7 +434,7 @@ class App:
                     *(task.name, attempts, task.queue, max_deliveries[task.queue]),
                 )
 
-    def _establish(self) -> RequestSteps[None]:
+    def _create_queues_and_schedules(self) -> RequestSteps[None]:
         """Yields the requests that create the app's queues and schedules."""
         yield from create_queues(self.queues)
         yield from self._check_delivery_limits()
@@ -450,4 +460,6 @@ def _validated_name(name: str, field: str) -> str:
 
 
 def _validated_jobs(calls: _Calls) -> list[OutJob]:
+    """Returns the calls as a flat list of validated jobs. The enqueue request is built only because
+    building it does that work."""
     return cast(jobs.Enqueue, jobs.enqueue_batch(calls)).jobs

@@ -32,8 +32,11 @@ Decode = Callable[[bytes], Any]
 _Call = tuple[tuple[Any, ...], dict[str, Any]]
 
 POSITIONAL_COUNT: Final = "mqlite.positional"
-"""The property that says how many arguments of a decorated task were passed by position. The body
-stores them by name, but a wrapper that reads `args` or `kwargs` sees the difference."""
+"""The message property that says how many arguments of a decorated task were passed by position.
+
+The body stores arguments by name. But a decorator's wrapper can tell `args` from `kwargs`, so the
+worker uses this count to pass them as the original call did.
+"""
 
 _UNANNOTATED_HINT: Final = (
     "; without an annotation that resolves at run time, only plain JSON is accepted"
@@ -56,11 +59,14 @@ class UnknownParameter(Exception):
 
 
 class _ParameterCodec(NamedTuple):
+    """How to decode and check the values of one parameter."""
+
     decode: Decode
     exact: bool
     """Whether to refuse an object that the worker would receive as plain JSON or as another
     class."""
     annotated: bool
+    """Whether the parameter has an annotation other than `Any` that could be resolved."""
 
 
 class Arguments:
@@ -70,8 +76,9 @@ class Arguments:
         self._task = task
         self._function = function
         self._wrapped = is_wrapped(function)
+        """Whether a decorator has wrapped the function."""
         self._outer_parameters = _Parameters(task, function, signature_of(function, lenient=True))
-        """The parameters that a caller sees, allowing for the function's decorators."""
+        """The parameters of the function as it is called, with its decorators applied."""
         self._inner_parameters = _Parameters(task, function, declared_signature(function))
         """The parameters of the undecorated function."""
 
@@ -101,8 +108,9 @@ class Arguments:
         if positional_count.isdecimal() and len(positional_count) < 10:
             return self._outer_parameters.decode_as_called(body, int(positional_count))
         if not body.args:
-            # Version 0.2.0 stored arguments under the parameter names of the innermost function,
-            # and passed them by position.
+            # A message without the count may come from version 0.2.0, which stored arguments under
+            # the parameter names of the undecorated function and passed them by position. Try that
+            # reading first.
             with suppress(InvalidPayload, UnknownParameter, InvalidArgument):
                 args, kwargs = self._inner_parameters.decode(body)
                 if self._outer_parameters.accepts(args, kwargs):
@@ -150,13 +158,17 @@ class _Parameters:
         self._codecs: dict[str, _ParameterCodec] = {}
         by_kind = {each.kind: each.name for each in self._parameters.values()}
         self._var_args = by_kind.get(inspect.Parameter.VAR_POSITIONAL, "")
+        """The name of the `*args` parameter, or "" if there is none."""
         self._var_kwargs = by_kind.get(inspect.Parameter.VAR_KEYWORD, "")
+        """The name of the `**kwargs` parameter, or "" if there is none."""
         self._positional = [p.name for p in self._parameters.values() if p.kind in POSITIONAL]
+        """The names of the parameters that can be passed by position, in order."""
         self._keywords = {
             each.name
             for each in self._parameters.values()
             if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)
         }
+        """The names of the parameters that can be passed by keyword."""
         ordinary = by_kind.keys() <= {inspect.Parameter.POSITIONAL_OR_KEYWORD}
         self._ordinary_names = [*self._parameters] if ordinary else None
         """The parameter names if all are positional-or-keyword, and otherwise None. A call that
@@ -180,6 +192,7 @@ class _Parameters:
         """Returns the message body for a call. Arguments are stored by name where Python allows, so
         that a later version of the task can add parameters anywhere."""
         names = self._ordinary_names
+        # Check the call with `bind`, unless it passes exactly the ordinary parameters in order.
         if names is None or names[len(args) :] != [*kwargs] or len(args) > len(names):
             try:
                 self._signature.bind(*args, **kwargs)
@@ -188,8 +201,8 @@ class _Parameters:
         refuse_oversized((*args, *kwargs.values()), limit)
         # If some arguments go to `*args`, those before them must stay positional too.
         uses_var_args = len(args) > len(self._positional)
-        # Each entry has the parameter's name, its key in the body (None if positional) and the
-        # value.
+        # Each entry is (name, key, value). `name` is the parameter that receives the value. `key`
+        # is the value's key in `body.kwargs`, or None if the value goes into `body.args`.
         entries = [
             (name, name if name in self._keywords and not uses_var_args else None, value)
             for name, value in zip(self._positional_names(), args, strict=False)
@@ -208,6 +221,7 @@ class _Parameters:
 
     def decode(self, body: TaskBody) -> _Call:
         """Decodes a call, passing as many arguments by position as possible."""
+        # A fast path for a body that names exactly the ordinary parameters, in order.
         if not body.args and [*body.kwargs] == self._ordinary_names:
             return tuple(map(self._decode_value, body.kwargs, body.kwargs.values())), {}
         args, kwargs = self.decode_as_called(body, 0)
@@ -227,6 +241,7 @@ class _Parameters:
         kwargs = {
             k: self._decode_value(self._parameter_of(k), raw) for k, raw in body.kwargs.items()
         }
+        # Turn arguments that were stored by name back into positional ones.
         for name in self._positional[len(args) : count]:
             if name not in kwargs or name not in self._keywords:
                 break
@@ -238,6 +253,7 @@ class _Parameters:
         return chain(self._positional, repeat(self._var_args))
 
     def _parameter_of(self, keyword: str) -> str:
+        """Returns the name of the parameter that receives this keyword argument."""
         return keyword if keyword in self._keywords else self._var_kwargs
 
     def _encode_value(self, name: str, key: str | None, value: Any) -> bytes:
@@ -284,8 +300,9 @@ class _Parameters:
                 raise InvalidArgument(
                     f"parameter {name!r} of {self._task}: {error}; for a database row, pass its id"
                 ) from None
-            # A parameter of type `str | Path` may receive a path as a string.
+            # A `Path` that is passed for `str | Path` arrives as a string. The annotation allows
+            # that, so such a parameter does not require the exact class.
             members = get_args(kind) if get_origin(kind) in (Union, UnionType) else ()
-            takes_text = str in members and Path in members
-            self._codecs[name] = _ParameterCodec(decode, not takes_text, kind is not Any)
+            is_str_or_path = str in members and Path in members
+            self._codecs[name] = _ParameterCodec(decode, not is_str_or_path, kind is not Any)
         return self._codecs[name]

@@ -1,11 +1,8 @@
 """Connects an `App` to its database or broker, at first use.
 
-Terms:
-- A handle is an object with queue methods: `MQ` or `AsyncMQ`.
-- The location is the app's first argument: a path, a URL, a handle, a function that opens a handle,
-  or None to use the environment.
-- `on` is the caller's own connection or transaction. Joining it returns a handle whose requests run
-  in that transaction.
+The app's *location* says where to connect. It is a path, a URL, a *handle* (an `MQ`, the object
+that `mqlite.open` or `mqlite.connect` returns), a function that opens a handle, or None to use the
+environment.
 """
 
 from __future__ import annotations
@@ -74,8 +71,12 @@ def _create_queues_for_jobs(new_jobs: list[OutJob], names: Collection[str]) -> R
 
 
 class AppConnection:
-    """An app's handles to its queue. Safe to share between threads, event loops and forked
-    processes."""
+    """An app's handles to its database or broker. Safe to share between threads, event loops and
+    forked processes.
+
+    Several methods take `on`, the application's own connection or transaction. They then make their
+    request inside that transaction.
+    """
 
     def __init__(
         self,
@@ -100,11 +101,16 @@ class AppConnection:
         self._directory = current_directory()
         """The directory to which relative paths refer, even after a later `chdir`."""
         self._resolved_databases: dict[object, str | os.PathLike[str]] = {}
+        """The results of `_database`, by the database's configured name."""
         self._mq: MQ | None = location if isinstance(location, MQ) else None
         self._open_locks: dict[object, threading.Lock] = {}
+        """The locks that let only one thread open `_mq`; `mq` explains why there are several."""
         self._async_handles: dict[object, tuple[AsyncMQ, AsyncGenerator[None] | None]] = {}
-        """The async handles, each with the generator that closes it, if any. The key is the event
-        loop for a remote queue, and otherwise None."""
+        """The async handles, each with the generator that closes it, if any.
+
+        A broker's client works on only one event loop, so its key is that loop. A handle on a
+        database serves all loops, and has the key None.
+        """
         checks.text(schema, "schema")
         if max_result_bytes is not None:
             checks.integer(
@@ -118,16 +124,17 @@ class AppConnection:
     def mq(self) -> MQ:
         """The sync handle, which is opened at first use."""
         if self._mq is None:
-            # The locks are keyed by process id and lock type. After a fork, the old lock may be
-            # held forever. After gevent has replaced `threading.Lock`, it would block all greenlets.
+            # Use a separate lock for each process id and each `threading.Lock` class. A lock from
+            # before a fork may stay held forever in the new process. A lock from before gevent
+            # replaced `threading.Lock` would block all greenlets, not only the waiting one.
             with self._open_locks.setdefault((forks.current_pid(), threading.Lock), new_lock()):
                 if self._mq is None:
                     self._mq = self.open()
         return self._mq
 
     def adopt(self, handle: MQ | AsyncMQ) -> None:
-        """Uses a worker's handle as the app's own, unless one is open already. Tasks then enqueue
-        to the queue that the worker's flags have selected."""
+        """Uses a worker's handle as the app's own, unless the app has one open already. Tasks then
+        enqueue to the database or broker that the worker's flags have selected."""
         if self._mq is None:
             self._mq = handle.blocking()
 
@@ -151,8 +158,8 @@ class AppConnection:
         return self._open_database()
 
     def _token_for(self, endpoint: str) -> str:
-        """Returns the app's token. MQLITE_TOKEN is a fallback only for the broker in
-        MQLITE_ENDPOINT."""
+        """Returns the token for this broker. If the app has none, MQLITE_TOKEN is used, but only
+        for the broker in MQLITE_ENDPOINT, so that it is never sent to another one."""
         is_env_endpoint = same_endpoint(endpoint, _env("MQLITE_ENDPOINT"))
         return self._token or (_env("MQLITE_TOKEN") if is_env_endpoint else "")
 
@@ -178,11 +185,11 @@ class AppConnection:
         return _open(self._database(), self._max_result_bytes)
 
     def opener(self, endpoint: str, token: str) -> Callable[[], MQ] | None:
-        """Returns the function with which `mqlite worker` opens the queue. The arguments come from
-        that command's flags and environment.
+        """Returns the function with which `mqlite worker` opens its handle. `endpoint` and `token`
+        come from that command's flags and environment.
 
-        Returns None if the app has no settings to add, so that the command can open the queue
-        itself.
+        Returns None if the app has no settings to add, so that the command can open the handle in
+        its usual way.
         """
         if self.location is not None:
             if endpoint and not same_endpoint(endpoint, self._endpoint()):
@@ -214,7 +221,8 @@ class AppConnection:
         return MAX_REQUEST_BYTES if isinstance(self.mq, mqlite.Client) else body_limit(self.mq)
 
     def _option_warnings(self, mq: MQ | None) -> Iterator[str]:
-        """Yields a warning for each option that has no effect on this location."""
+        """Yields a warning for each option that has no effect on this location. `mq` is the
+        location if that is a handle, and otherwise None."""
         if self._max_result_bytes and (mq or callable(self.location) or self._endpoint()):
             yield (
                 "max_result_bytes has no effect, because the app does not open the database itself; pass"
@@ -263,15 +271,16 @@ class AppConnection:
         return await self.run_async(jobs.get_job(job_id, wait=timeout))
 
     def enqueue(self, new_jobs: list[OutJob], queue_names: Collection[str], on: Any) -> list[Job]:
-        """Enqueue, in the transaction `on` if there is one. Creates the queues if one is
-        missing."""
+        """Enqueues the jobs, in the transaction `on` if there is one. If a job's queue does not
+        exist, creates the missing ones of `queue_names` and tries again."""
         refuse_async_connection(on)
         target = self.mq if on is None else self._join(on)
         try:
             return run(target, jobs.Enqueue(jobs=new_jobs))
         except NotFound:
-            # A queue is missing. On SQLite, create it inside the caller's transaction, because that
-            # may hold the write lock and would block a second connection.
+            # A queue is missing. On PostgreSQL, create it with the app's own handle. On SQLite,
+            # create it inside the application's transaction, which may hold the write lock and
+            # would then block the app's handle.
             run(
                 self.mq if on_postgres(on) else target,
                 _create_queues_for_jobs(new_jobs, queue_names),
@@ -285,10 +294,11 @@ class AppConnection:
             target: Any = await self.async_handle()
         elif is_async_connection(on):
             if self._mq is None and on_postgres(on):
-                await self.async_handle()  # opens the store without blocking the loop
+                await self.async_handle()  # open now, or `_join` would block the loop to do so
             target = self._join(on)
         else:
-            return self.enqueue(new_jobs, queue_names, on)  # the connection belongs to this thread
+            # `on` is a sync connection that belongs to this thread, so use it here, blocking.
+            return self.enqueue(new_jobs, queue_names, on)
         try:
             return await run_async(target, jobs.Enqueue(jobs=new_jobs))
         except NotFound:
@@ -297,11 +307,12 @@ class AppConnection:
         return await run_async(target, jobs.Enqueue(jobs=new_jobs))
 
     def signal(self, request: Request[Job], on: Any) -> Job:
+        """Makes a request that signals a job, inside the transaction `on`."""
         return run(self._join(on), request)
 
     async def signal_async(self, request: Request[Job], on: Any) -> Job:
         if on_postgres(on):
-            await self.async_handle()  # opens the store without blocking the loop
+            await self.async_handle()  # open now, or `_join` would block the loop to do so
         return await run_async(self._join(on), request)
 
     def _join(self, on: Any) -> Any:
@@ -355,12 +366,13 @@ class AppConnection:
         return with_schema(normalized(database), self._schema)
 
     async def async_handle(self) -> AsyncMQ:
-        """Returns an async handle for the running event loop. If the queue is not open yet, a
-        thread opens it."""
+        """Returns an async handle for the running event loop. If the sync handle is not open yet,
+        another thread opens it, so that the loop is not blocked."""
         mq = self._mq or await asyncio.to_thread(lambda: self.mq)
         key = asyncio.get_running_loop() if mq.remote else None
         if key not in self._async_handles:
             if isinstance(mq, mqlite.Client):
+                # Forget the clients of event loops that have been closed.
                 for loop in [each for each in self._async_handles.copy() if each.is_closed()]:  # type: ignore[attr-defined]
                     self._async_handles.pop(loop, None)
                 client = mqlite.AsyncClient.like(mq)

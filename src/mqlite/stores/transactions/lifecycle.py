@@ -44,7 +44,7 @@ def refuse_if_in_transaction(store: object) -> None:
 
 def check_process(owner_pid: int) -> None:
     """Raises WrongProcess for a transaction that another process began."""
-    if forks.current_pid() != owner_pid:  # `forks.current_pid` returns the current process id
+    if forks.current_pid() != owner_pid:
         raise WrongProcess(
             "this transaction was open before a fork, and belongs to the parent: begin another one here"
         )
@@ -58,18 +58,19 @@ class HeldTransaction(ABC):
     give_back: Callable[[], None]
     """Releases the transaction's lock or connection unconditionally.
 
-    It is an attribute, and not a method, because on the main thread it must be a C function. A
-    signal handler can raise on entry to a Python function, but cannot prevent a C call that comes
-    first in a `finally`.
+    This is an attribute instead of a method, so that on the main thread it can be a C function. A
+    signal handler can raise on entry to a Python function, which would skip the release. It cannot
+    prevent a call of a C function that is the first statement of a `finally` block.
     """
 
     @property
     @abstractmethod
     def open(self) -> bool:
-        """Whether it has neither been committed nor rolled back."""
+        """Whether the transaction has been neither committed nor rolled back."""
 
     def attach_to_context(self) -> None:
-        """Attaches the transaction to the calling context, and to contexts copied from that one."""
+        """Attaches the transaction to the calling context, and to contexts that are later copied
+        from it. Also drops the context's transactions that have ended."""
         _context_transactions.set(
             (*(held for held in transactions_of_context() if held.open), self)
         )
@@ -98,8 +99,11 @@ class HeldTransaction(ABC):
 
 
 class BackendTransaction(HeldTransaction):
-    """The base class of each backend's transaction. It defines the order of checks, commit,
-    rollback, metrics and effects, and a backend implements the private methods."""
+    """The base class of each backend's transaction.
+
+    This class decides in which order checks, the commit or rollback, metrics and effects happen. A
+    backend supplies the individual actions by overriding the private methods.
+    """
 
     def __init__(self, store: object, meter: StorageMeter) -> None:
         self.store = store
@@ -135,8 +139,8 @@ class BackendTransaction(HeldTransaction):
         self._abort(MqliteError("the caller rolled it back"))
 
     def _abort(self, cause: BaseException) -> None:
-        """Rolls back and releases an open transaction, and counts it as failed because of
-        `cause`."""
+        """If the transaction is open, rolls it back and releases it. The metrics record it as a
+        failure with the error `cause`."""
         if self.open:
             try:
                 self._rollback()
@@ -161,7 +165,8 @@ class BackendTransaction(HeldTransaction):
         return None
 
     def _commit_failed(self, error: BaseException) -> None:
-        """Roll back. A backend may raise the error in translated form."""
+        """Rolls back after a failed commit. An override may also raise another error in place of
+        `error`."""
         self._abort(error)
 
     def _publish(self, effects: Sequence[Effect]) -> None:
@@ -176,7 +181,10 @@ class BackendTransaction(HeldTransaction):
     @abstractmethod
     def _commit(self, last: Operation[None] | None) -> Sequence[Effect]:
         """Runs the operation `last`, if there is one, and commits. Returns the effects that are
-        still to be published."""
+        still to be published.
+
+        `last` reads back the effects that `_savepoints` has stored in the database.
+        """
 
     @abstractmethod
     def _rollback(self) -> None: ...

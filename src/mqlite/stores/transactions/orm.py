@@ -32,8 +32,8 @@ class Unwrapped(NamedTuple):
     transaction: Any = None
 
     def check(self) -> None:
-        """Raises TransactionClosed once SQLAlchemy's transaction has ended: its pool may have given
-        the driver's connection to another user."""
+        """Raises TransactionClosed once SQLAlchemy's transaction has ended. The driver's connection
+        must not be used after that, because SQLAlchemy's pool may have given it to other code."""
         if self.transaction is not None and not self.transaction.is_active:
             raise TransactionClosed("the SQLAlchemy transaction it was joined in has ended")
 
@@ -67,10 +67,14 @@ def driver_of(connection: Any) -> Any:
 
 
 def unproxied(connection: Any) -> Any:
-    """Returns the object inside any proxies, such as those of OpenTelemetry and Datadog. A proxy
-    passes `isinstance`, but the C code of `sqlite3` refuses it, and its statements would be
-    traced."""
-    # A proxy reports the wrapped object's class as its `__class__`, but `type` reveals it.
+    """Returns the connection inside any tracing proxies, such as those of OpenTelemetry and
+    Datadog.
+
+    A proxy passes `isinstance` checks, but mqlite cannot use it: the C code of `sqlite3` refuses
+    it, and it would trace mqlite's own statements.
+    """
+    # A proxy reports the wrapped object's class as its `__class__`, but `type` returns the
+    # proxy's real class.
     while connection.__class__ is not type(connection) and hasattr(connection, "__wrapped__"):
         connection = connection.__wrapped__
     return connection

@@ -1,6 +1,9 @@
-"""Checks the caller's own SQL in an open transaction, and makes effects follow its savepoints.
+"""Checks the application's own SQL in an open transaction, and handles its savepoints.
 
-Effects are the wake-ups and events that an operation publishes after the commit.
+An operation has *effects*: wake-ups and events that are published after the commit. They are
+normally kept in memory until then. But if the application rolls back to a savepoint, the effects of
+the undone operations must be discarded too, so from the first savepoint on they are kept in a
+table.
 """
 
 from __future__ import annotations
@@ -45,8 +48,13 @@ class Savepoints:
         """The rows of `mqlite_effects` that this transaction has inserted."""
 
     def see(self, sql: str) -> None:
-        """Inspects a statement before the caller runs it. Raises InvalidArgument if it would end
-        the transaction, because the effects of earlier sends would be lost."""
+        """Inspects a statement before the application runs it, and notes whether it mentions a
+        savepoint.
+
+        Raises InvalidArgument for a statement that begins or ends a transaction. If the transaction
+        ended that way, mqlite would never publish the effects of the earlier sends.
+        """
+        # Three words are enough to find the TO of `ROLLBACK [TRANSACTION] TO savepoint`.
         words = sql.upper().replace(";", " ").split(maxsplit=3)
         begins_or_commits = words[:1] in (["BEGIN"], ["COMMIT"], ["END"])
         if begins_or_commits or (words[:1] == ["ROLLBACK"] and "TO" not in words):
@@ -85,11 +93,11 @@ class Savepoints:
         return result
 
     def collect_effects(self) -> Operation[None]:
-        """Returns an operation to run just before the commit. It yields the effects whose rows have
-        survived, and deletes those rows.
+        """Returns an operation to run just before the commit. It yields the effects whose rows were
+        not rolled back, and deletes those rows.
 
-        After a rollback, a later row may have reused an id. That is harmless, because the later row
-        is then the valid one.
+        The id of a row that was rolled back may have been reused for a later row. That is harmless:
+        `_row_ids` is a set, so the later row is read once, as it should be.
         """
         return Operation("tell", self._read_back_effects)
 
