@@ -1,9 +1,9 @@
-"""The handles of a queue: `MQ` for sync callers and `AsyncMQ` for async ones. They add receivers
-and workers to the operations of `mqlite.api`.
+"""The handles through which a program uses mqlite: `MQ` for sync code and `AsyncMQ` for async code.
+They add receivers and workers to the operations of `mqlite.api`.
 
-In-process queues and broker clients both derive from these classes and raise the same errors. They
-differ in how `do` runs a request, so a program can switch between them by changing only how it
-opens the queue.
+A handle on a directly opened database and a client of a broker both derive from these classes, and
+raise the same errors. They differ in how their method `do` runs a request, so a program can switch
+between them by changing only the call that creates the handle.
 """
 
 from __future__ import annotations
@@ -47,10 +47,12 @@ class Handle(BaseHandle):
 
     @abstractmethod
     def blocking(self) -> MQ:
-        """A sync handle on the same queue, for threads. Close it separately."""
+        """A sync handle on the same database or broker, for threads. Close it separately."""
 
     @cached_property
     def _inbox(self) -> Inbox:
+        """Receives the replies to `call`. It is created on first use, and only then appears in
+        `vars(self)`."""
         from mqlite.receiver.frontend.request_reply import Inbox
 
         return Inbox(self)
@@ -80,7 +82,7 @@ class Handle(BaseHandle):
 
 
 class MQ(BaseMQ, Handle):
-    """A queue handle for sync callers. Safe to share between threads.
+    """A handle on a database or broker, for sync code. Safe to share between threads.
 
     Every call can raise InvalidArgument, Unavailable, and Closed after `close()`. Each method lists
     its other errors.
@@ -95,7 +97,7 @@ class MQ(BaseMQ, Handle):
         self, messages: Iterable[Message], *, on_error: OnError | None = None
     ) -> AbstractContextManager[list[Delivery]]:
         """Renew the leases of one queue's received messages in the background, until the `with`
-        block ends. Leaving the block does not wait.
+        block ends. Leaving the block does not wait for a renewal that is in progress.
 
         Yields the messages with a `lost` attribute; once it is true, their methods raise LockLost.
         A failed renewal is retried while the lease lasts, and is logged or passed to
@@ -161,7 +163,8 @@ class MQ(BaseMQ, Handle):
 
 
 class AsyncMQ(AsyncBaseMQ, Handle):
-    """A queue handle for async callers. It has the operations of `MQ`, as coroutines."""
+    """A handle on a database or broker, for async code. It has the operations of `MQ`, as
+    coroutines."""
 
     async def _end_calls(self) -> None:
         """Stops waiting for the replies to `call`, before the handle is closed."""

@@ -1,4 +1,5 @@
-"""The MCP server itself: the tools on the official SDK, over standard input and output."""
+"""The MCP server, which offers the tools through the official SDK. It talks to the host (the
+application that runs the agent) over standard input and output."""
 
 from __future__ import annotations
 
@@ -36,8 +37,8 @@ def server(broker: BrokerClient) -> Server[Any]:
     """Returns a server whose tools forward to `broker`.
 
     It uses the SDK's low-level `Server`, which advertises only tools, keeps their schemas
-    unchanged, and does not alter error texts. `MCPServer` would prefix them with "Error executing
-    tool".
+    unchanged, and does not alter error messages. The high-level `MCPServer` would prefix each error
+    message with "Error executing tool".
     """
 
     async def list_tools(
@@ -71,8 +72,8 @@ def serve(broker: BrokerClient) -> None:
 
 
 class _Requests(io.StringIO):
-    """Reads the host's requests from standard input, one per line, with a size limit. The SDK would
-    load a line of any length."""
+    """Reads the host's requests from standard input, one per line, with a size limit. The SDK's own
+    reader would load a line of any length into memory."""
 
     def readline(self, size: int = -1, /) -> str:  # type: ignore[override]  # as in StringIO
         """Returns the next line. An oversized one is replaced by an invalid request with the same
@@ -81,6 +82,7 @@ class _Requests(io.StringIO):
         if len(line) <= MAX_REQUEST_BYTES:
             return line.decode(errors="replace")
         head, tail = line[:_ID_SEARCH_BYTES], line[-_ID_SEARCH_BYTES:]
+        # Discard the rest of the line, but keep its last bytes.
         while line and not line.endswith(b"\n"):
             line = sys.stdin.buffer.readline(MAX_REQUEST_BYTES)
             tail = (tail + line[-_ID_SEARCH_BYTES:])[-_ID_SEARCH_BYTES:]

@@ -32,8 +32,8 @@ _SINGLE_ITEM_TOOLS: Final = ("get_job", "cancel_job", "retry_job", "signal_job")
 _LOCKING_TOOLS: Final = ("receive", "receive_deferred")
 _LEASE_FIELDS: Final = ("seq_number", "lock_token", "locked_until_ms")
 _MAX_DEFERRED: Final = 256
-"""The same limit as for `receive`. The lock tokens of this many messages always fit into a
-result."""
+"""The most messages that one `receive_deferred` call may lock, which is also the limit of
+`receive`. The lock tokens of this many messages always fit into a result."""
 _FULL_HINT: Final = "call again with full: true"
 _PEEK_HINT: Final = "call peek with the message's seq_number as from_seq, max: 1 and full: true"
 _GET_JOB_HINT: Final = "call get_job with full: true"
@@ -44,6 +44,8 @@ _WHOLE_FIELD_HINTS: Final = {
         _GET_JOB_HINT,
     ),
 }
+"""For each tool, how the agent can get the whole value of a truncated field. Tools that are not
+listed use `_FULL_HINT`."""
 _CURSORS: Final[dict[str, Callable[[JsonObject, JsonObject], tuple[str, Any]]]] = {
     "peek": lambda last, next_item: ("from_seq", next_item["seq_number"]),
     "list_jobs": lambda last, next_item: ("before_seq", last["seq_number"]),
@@ -51,8 +53,8 @@ _CURSORS: Final[dict[str, Callable[[JsonObject, JsonObject], tuple[str, Any]]]] 
     "list_steps": lambda last, next_item: ("after", last["number"]),
     "list_keys": lambda last, next_item: ("after_id", last["id"]),
 }
-"""For tools with a cursor: the argument and value that continue after the last kept item, given
-that item and the next."""
+"""For each tool that pages with a cursor, a function that takes the last kept item and the first
+dropped item. It returns the name and value of the argument that requests the next page."""
 
 
 def narrowed(tool: str, arguments: Mapping[str, Any]) -> tuple[Mapping[str, Any], list[str]]:
@@ -75,11 +77,14 @@ def shortened(
     *,
     reads: bool,
 ) -> str:
-    """Returns the broker's response, shortened if it is too long.
+    """Returns the broker's JSON response `text`, shortened if it is too long.
 
-    `display_arguments` has the arguments `full`, `offset` and `section`, and `omitted` has the notes from
-    `narrowed`. Items are dropped only if the tool is read-only (`reads`), because a received
-    message must keep its lock token.
+    `display_arguments` has the agent's choices: `full` turns shortening off, `offset` skips items
+    of the main list, and `section` selects one part of an `observe` result. `omitted` has the notes
+    that `narrowed` returned.
+
+    `reads` says that the tool is read-only. Only then are items dropped, because the agent needs
+    the lock token of every message that it has received.
     """
     full, offset, section = (
         display_arguments.get("full"),
@@ -131,6 +136,7 @@ def _fits(result: JsonObject) -> bool:
 
 
 def _longest_list(result: JsonObject) -> str:
+    """Returns the name of the field that holds the longest list, or "" if there is no list."""
     lengths = {name: len(value) for name, value in result.items() if isinstance(value, list)}
     return max(lengths, key=lengths.__getitem__, default="")
 
@@ -144,6 +150,7 @@ def _without_zeros(value: Any) -> Any:
 
 
 def _is_zero(row: Any) -> bool:
+    """Returns whether `row` is a counter with a count of zero and no retries."""
     if not isinstance(row, dict):
         return False
     # A row of request durations has its count inside its histogram.
@@ -177,13 +184,15 @@ def _cut_fields(tool: str, result: JsonObject, notes: list[str]) -> JsonObject:
                 continue
             truncated_names.add(name)
             start = text[:length]
-            # An escaped character takes up to six characters.
+            # JSON escapes can make the text up to six times longer, so halve it until its encoded
+            # form fits. The 2 is for the quotes.
             while len(_to_json(start)) > length + 2:
                 start = start[: len(start) // 2]
             item[f"{name}_truncated"] = start
         return item
 
-    # In `observe`, the long fields are lists of counters, which matter more than additional queues.
+    # In `observe`, the long fields are lists of counters. They matter more than listing additional
+    # queues, so they are never cut below 16,000 characters.
     for length in (16_000,) if tool == "observe" else _FIELD_LENGTHS:
         if tool in _SINGLE_ITEM_TOOLS:
             shorter: JsonObject = cut(result, length)
@@ -200,7 +209,7 @@ def _cut_fields(tool: str, result: JsonObject, notes: list[str]) -> JsonObject:
 
 
 def _drop_items(result: JsonObject, list_name: str, minimum: int) -> None:
-    """Shortens the list `result[listed]` until the result fits, but not below `minimum` items."""
+    """Shortens `result[list_name]` until the result fits, but not below `minimum` items."""
     items = result[list_name]
     # Binary search for the smallest number of items that does not fit.
     first_count_too_long = bisect_left(
@@ -228,7 +237,8 @@ def _keep_only_leases(result: JsonObject) -> str:
 
 
 def _drop_page_items(tool: str, result: JsonObject, list_name: str, offset: int) -> list[str]:
-    """Drops the items that do not fit, and returns a note on how to get them."""
+    """Drops the items that do not fit, and returns a note on how to get them. `offset` is the
+    number of items that come before this page."""
     items = result[list_name]
     _drop_items(result, list_name, minimum=1)
     kept_count = len(result[list_name])
@@ -239,7 +249,8 @@ def _drop_page_items(tool: str, result: JsonObject, list_name: str, offset: int)
         argument, result["next_offset"] = "start", value
     elif tool in _CURSORS:
         argument, value = _CURSORS[tool](items[kept_count - 1], items[kept_count])
-        # Replace the broker's cursor, which would skip the items that were dropped here.
+        # Replace the broker's cursor, which would skip the items that were dropped here. The
+        # response of `list_jobs` has no cursor.
         if tool != "list_jobs":
             result[f"next_{argument}"] = value
     return [

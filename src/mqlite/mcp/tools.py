@@ -3,10 +3,15 @@
 Each tool maps to one operation of the broker. There are deliberately few tools with few arguments,
 because every option is another way to misuse a tool.
 
-`tool` takes the request type, the description for the agent, and the required and optional
-arguments with their descriptions. `kinds` overrides an argument's JSON type, `request` converts the
-arguments to the request, `run` replaces the way in which it is sent, and `shown` adds the arguments
-that control how a long result is shortened.
+The positional parameters of `tool` are the request type (which also names the tool), the
+description for the agent, the required arguments and the optional arguments. Its keyword parameters
+are:
+
+- `kinds`: overrides the JSON types of arguments.
+- `request`: converts the agent's arguments to the request.
+- `run`: replaces the function that sends the request to the broker.
+- `hints`: tells the MCP host whether the tool is destructive or idempotent.
+- `shown`: adds the arguments with which the agent controls how a long result is shortened.
 """
 
 from __future__ import annotations

@@ -33,26 +33,26 @@ def decode(text: bytes) -> Observation:
     if len(text) > MAX_BYTES:
         raise ValueError(f"the observation is {len(text)} bytes, the limit is {MAX_BYTES}")
     try:
-        snapshot = _DECODER.decode(text)
+        observed = _DECODER.decode(text)
     except (msgspec.DecodeError, RecursionError) as problem:
         raise ValueError(f"the observation is malformed: {problem}") from None
-    _check_availability(snapshot)
-    _check_labels(snapshot)
-    for field, histogram in _histograms(snapshot):
+    _check_availability(observed)
+    _check_labels(observed)
+    for field, histogram in _histograms(observed):
         _check_histogram(field, histogram)
-    return snapshot
+    return observed
 
 
-def _check_availability(snapshot: Observation) -> None:
-    """Checks that each part's state agrees with the data that it has. `collection` is the outcome
-    of counting the queues' messages."""
-    collection, runtime, http = snapshot.collection, snapshot.runtime, snapshot.http
+def _check_availability(observed: Observation) -> None:
+    """Checks that each part of the observation has data if and only if it claims to be available.
+    The part `collection` says whether counting the queues' messages succeeded."""
+    collection, runtime, http = observed.collection, observed.runtime, observed.http
     if collection.state == "available":
-        _require(snapshot.queues is not None, "the collection is available and queues are null")
+        _require(observed.queues is not None, "the collection is available and queues are null")
         _require(not collection.error_code, "the collection is available and has an error_code")
-        _check_queues(snapshot, snapshot.queues or [])
+        _check_queues(observed, observed.queues or [])
     else:
-        _require(snapshot.queues is None, "the collection is unavailable and there are queues")
+        _require(observed.queues is None, "the collection is unavailable and there are queues")
         _require(bool(collection.error_code), "the collection is unavailable and has no error_code")
     _require(
         runtime.read_available == (runtime.ping_seconds is not None),
@@ -67,12 +67,12 @@ def _check_availability(snapshot: Observation) -> None:
         _require(not has_counts, "http is not applicable but has nonzero counts")
 
 
-def _check_queues(snapshot: Observation, queues: list[QueueGauges]) -> None:
+def _check_queues(observed: Observation, queues: list[QueueGauges]) -> None:
     _require_unique("queues", (queue.queue for queue in queues))
     subscriptions = sum(queue.kind == "subscription" for queue in queues)
     actual_counts = len(queues) - subscriptions, subscriptions
     _require(
-        actual_counts == (snapshot.queue_count, snapshot.subscription_count),
+        actual_counts == (observed.queue_count, observed.subscription_count),
         "queue_count and subscription_count disagree with queues",
     )
     for queue in queues:
@@ -82,35 +82,38 @@ def _check_queues(snapshot: Observation, queues: list[QueueGauges]) -> None:
         )
 
 
-def _check_labels(snapshot: Observation) -> None:
+def _check_labels(observed: Observation) -> None:
+    """Checks that no list repeats a label, and that no required label is missing."""
     operations = [
-        (each.operation, each.outcome, each.error_code) for each in snapshot.storage.operations
+        (each.operation, each.outcome, each.error_code) for each in observed.storage.operations
     ]
     required_operations = (
         (operation, *result) for operation in OPERATIONS for result in STORAGE_RESULTS
     )
     _require_complete("storage.operations", operations, required_operations)
-    _require_complete("maintenance", [each.task for each in snapshot.maintenance], TASKS)
-    _require_complete("filters", [each.stage for each in snapshot.filters], FILTER_STAGES)
-    _require_unique("messages", ((each.queue, each.event) for each in snapshot.messages))
-    _require_unique("http.requests", ((each.rpc, each.code) for each in snapshot.http.requests))
-    _require_unique("http.handlers", (each.rpc for each in snapshot.http.handlers))
-    if snapshot.http.state == "available":
-        outcomes = [each.outcome for each in snapshot.http.authentication]
+    _require_complete("maintenance", [each.task for each in observed.maintenance], TASKS)
+    _require_complete("filters", [each.stage for each in observed.filters], FILTER_STAGES)
+    _require_unique("messages", ((each.queue, each.event) for each in observed.messages))
+    _require_unique("http.requests", ((each.rpc, each.code) for each in observed.http.requests))
+    _require_unique("http.handlers", (each.rpc for each in observed.http.handlers))
+    if observed.http.state == "available":
+        outcomes = [each.outcome for each in observed.http.authentication]
         _require_complete("http.authentication", outcomes, AUTHENTICATION)
 
 
-def _histograms(snapshot: Observation) -> Iterable[tuple[str, Histogram]]:
-    for operation in snapshot.storage.operations:
+def _histograms(observed: Observation) -> Iterable[tuple[str, Histogram]]:
+    """Yields every histogram, with a name for error messages. Also checks that each storage
+    operation's count agrees with its histogram."""
+    for operation in observed.storage.operations:
         name = f"storage.operations[{operation.operation}, {operation.outcome}]"
         _require(
             operation.count == operation.duration_seconds.count,
             f"{name}.count disagrees with its histogram",
         )
         yield name, operation.duration_seconds
-    for task in snapshot.maintenance:
+    for task in observed.maintenance:
         yield f"maintenance[{task.task}]", task.duration_seconds
-    for handler in snapshot.http.handlers:
+    for handler in observed.http.handlers:
         yield f"http.handlers[{handler.rpc}]", handler.duration_seconds
 
 

@@ -46,11 +46,12 @@ class EffectMeter:
         count them twice."""
         self._counts_by_queue: dict[int, _EventCounts] = {}
         self._names: dict[int, str] = {}
+        """The names of the queues in `_counts_by_queue` by id, except those in `_unnamed_ids`."""
         self._unnamed_ids: set[int] = set()
         """The ids of queues that have counts but whose names are not known yet."""
-        self._live_names: Mapping[int, str] = {}
-        """The existing queues, as of the latest snapshot."""
-        self._deleted_by_name: dict[str, _EventCounts] = {}
+        self._existing_queue_names: Mapping[int, str] = {}
+        """The names of all existing queues by id, as passed to the latest call of `snapshot`."""
+        self._deleted_counts_by_name: dict[str, _EventCounts] = {}
         """The counts of deleted queues by name, oldest first. Keeping them prevents a metric from
         dropping when its queue is deleted."""
         self._deleted_total: Counter[str] = Counter()
@@ -58,8 +59,8 @@ class EffectMeter:
         self._evict_above = MAX_DELETED_QUEUES
         """Eviction starts when more deleted queues than this are kept."""
         self._deleted_names: dict[int, str] = {}
-        """The names of deleted queues by id, because another process's commit may be noticed only
-        after the queue's deletion."""
+        """The names of recently deleted queues by id. An event that another process committed may
+        be noticed only after the queue's deletion, and is then counted under this name."""
         self._filter_failures: dict[FilterStage, int] = dict.fromkeys(FILTER_STAGES, 0)
 
     def count(self, effect: EventCount) -> None:
@@ -87,18 +88,18 @@ class EffectMeter:
         their names; each of them gets every event, even with a count of zero."""
         totals: dict[str, _EventCounts] = {}
         with self._lock:
-            self._live_names = live
-            # Store the names, because an older snapshot that knows fewer queues may finish after
-            # this one.
+            self._existing_queue_names = live
+            # Remember the names that `live` reveals. A concurrent call may arrive later with an
+            # older `live` that lacks these queues, and it must still report their counts.
             newly_named = self._unnamed_ids & live.keys()
             self._names |= {queue_id: live[queue_id] for queue_id in newly_named}
             self._unnamed_ids -= newly_named
             # Only copy under the lock. Iterating over thousands of queues here would block the
-            # writer.
+            # thread that counts committed events.
             counts_by_queue, names, deleted_counts = (
                 self._counts_by_queue.copy(),
                 self._names.copy(),
-                self._deleted_by_name.copy(),
+                self._deleted_counts_by_name.copy(),
             )
         for queue_id, name in {**live, **names}.items():
             _add(totals, name, counts_by_queue.get(queue_id, {}))
@@ -111,7 +112,8 @@ class EffectMeter:
         ]
 
     def by_queue(self) -> dict[int, Mapping[str, int]]:
-        """Returns the counts by queue id. Those of all deleted queues are added up under id 0."""
+        """Returns the counts by queue id. The counts of all deleted queues are added up under 0,
+        which is no queue's id."""
         with self._lock:
             return {0: self._deleted_total.copy(), **self._counts_by_queue}
 
@@ -152,25 +154,35 @@ class EffectMeter:
         counts[effect.event] += effect.number
 
     def _add_deleted(self, name: str, counts: _EventCounts) -> None:
-        """Adds a deleted queue's counts to those kept by name, and evicts the oldest if there are
-        too many. A name that a recreated queue uses is never evicted, because its counts
-        continue."""
+        """Adds a deleted queue's counts to those kept by name, and evicts the oldest names if there
+        are too many. An empty `name` means that the name is unknown.
+
+        A name that a recreated queue uses is never evicted, because that queue's metrics include
+        the old counts and must not drop.
+        """
         self._deleted_total.update(counts)
         if not name:
             return
-        previous = self._deleted_by_name.pop(name, dict.fromkeys(EVENTS, 0))
-        self._deleted_by_name[name] = {
+        previous = self._deleted_counts_by_name.pop(name, dict.fromkeys(EVENTS, 0))
+        self._deleted_counts_by_name[name] = {
             event: previous[event] + number for event, number in counts.items()
         }
-        if len(self._deleted_by_name) > self._evict_above:
-            names_in_use = {*self._names.values(), *self._live_names.values()}
-            unused = (name for name in self._deleted_by_name if name not in names_in_use)
+        if len(self._deleted_counts_by_name) > self._evict_above:
+            names_in_use = {
+                *self._names.values(),
+                *self._existing_queue_names.values(),
+            }
+            unused = (name for name in self._deleted_counts_by_name if name not in names_in_use)
             for oldest in list(
-                islice(unused, len(self._deleted_by_name) - MAX_DELETED_QUEUES + _EVICTION_BATCH)
+                islice(
+                    unused, len(self._deleted_counts_by_name) - MAX_DELETED_QUEUES + _EVICTION_BATCH
+                )
             ):
-                del self._deleted_by_name[oldest]
+                del self._deleted_counts_by_name[oldest]
+            # If names in use could not be evicted, raise the threshold, so that the next deletion
+            # does not repeat the scan.
             self._evict_above = max(
-                MAX_DELETED_QUEUES, len(self._deleted_by_name) + _EVICTION_BATCH
+                MAX_DELETED_QUEUES, len(self._deleted_counts_by_name) + _EVICTION_BATCH
             )
 
 

@@ -38,7 +38,8 @@ class ErrorReport(NamedTuple):
 
     @property
     def interrupted(self) -> bool:
-        """Whether the operation was stopped on purpose, by its caller or by closing the queue."""
+        """Whether the operation was stopped on purpose: canceled by the code that requested it, or
+        ended by closing the handle."""
         return self.category == "interrupted"
 
 
@@ -82,6 +83,7 @@ _THROTTLED: Final = ErrorReport("busy", "rate_limit", "the database server limit
 _BY_STATUS: Final[dict[int | None, ErrorReport]] = {401: _DENIED, 403: _DENIED, 429: _THROTTLED}
 
 _CONNECTION_ERRORS: Final = ("OperationalError", "ConnectionTimeout")
+"""The names of psycopg's exception classes for a failed connection."""
 _CONNECTION_STATES: Final = ("08", "57P")
 """The prefixes of PostgreSQL's SQLSTATE codes for a connection failure and a shutdown."""
 
@@ -101,13 +103,17 @@ _BY_SQLITE_NAME: Final = {
     "SCHEMA": _SCHEMA,
     "ERROR": _SCHEMA,
 }
-"""The reports by SQLite's error name, or by its first word. The generic SQLITE_ERROR means that the
-database rejected a statement, so its schema is probably not the expected one."""
+"""The reports by SQLite's error name without `SQLITE_`. An extended name that is not listed, such
+as IOERR_WRITE, is looked up by its first word.
+
+The generic ERROR means that the database rejected a statement, so the schema is probably not the
+expected one.
+"""
 
 _BY_REASON: Final = {
     "overloaded": _BUSY,
     "database_locked": _BUSY,
-    "open_transaction": _REJECTED,  # The caller expects this, and retries.
+    "open_transaction": _REJECTED,  # Not a storage failure: the operation is retried later.
     "disk_full": _FULL,
     "database_gone": _GONE,
     "read_only": _IO,

@@ -1,5 +1,5 @@
-"""Measures a queue's background maintenance. A task is one kind of maintenance, such as expiring
-leases, and a pass is one run of it."""
+"""Measures a database's background maintenance. A task is one kind of maintenance, such as
+expiring leases, and a pass is one run of it."""
 
 from __future__ import annotations
 
@@ -17,17 +17,20 @@ from mqlite.observation.storage import Durations
 from mqlite.observation.vocabulary import STORAGE_BOUNDS, TASKS, TaskOutcome
 
 KEPT_FAILURES: Final = 8
+"""How many of its latest failures each task keeps for diagnostics."""
 
 T = TypeVar("T")
 
 
 class Named(Protocol):
+    """A database operation, of which only the name is needed here."""
+
     @property
     def name(self) -> str: ...
 
 
 class TaskPass:
-    """One pass of a task. `errors` has the name of each step that failed, with its exception."""
+    """One pass of a task. `errors` has the name and the exception of each operation that failed."""
 
     def __init__(self, task: str) -> None:
         self.errors: list[tuple[str, BaseException]] = []
@@ -116,32 +119,32 @@ class MaintenanceMeter:
         An exception in the block is logged, counted and suppressed. One that is not an `Exception`,
         such as KeyboardInterrupt, propagates.
         """
-        run = TaskPass(name)
+        task_pass = TaskPass(name)
         started = perf_counter()
         try:
-            yield run
+            yield task_pass
         except BaseException as error:
-            run.ended_by(error)
+            task_pass.ended_by(error)
             if not isinstance(error, Exception):
                 raise
         finally:
-            self._record_pass(self._tasks[name], run, perf_counter() - started)
+            self._record_pass(self._tasks[name], task_pass, perf_counter() - started)
 
     def snapshot(self, lags: Mapping[str, float]) -> list[MaintenanceTask]:
         """Returns each task's statistics. `lags` says how many seconds a task's earliest due work
         has been waiting."""
         return [task.snapshot(lags.get(name)) for name, task in self._tasks.items()]
 
-    def _record_pass(self, task: _TaskStatistics, run: TaskPass, seconds: float) -> None:
+    def _record_pass(self, task: _TaskStatistics, task_pass: TaskPass, seconds: float) -> None:
         task.durations.add(seconds)
         task.last_run_at = self._now()
-        if not run.errors:
+        if not task_pass.errors:
             self._record_success(task)
             return
         failed = False
-        for step, error in run.errors:
+        for operation_name, error in task_pass.errors:
             fault = fault_of(error)
-            error_detail = detail(error, fault, step, task.last_run_at)
+            error_detail = detail(error, fault, operation_name, task.last_run_at)
             if fault.interrupted:
                 self._log.interrupted("maintenance.interrupted", error_detail, task=task.name)
             else:

@@ -22,8 +22,9 @@ from mqlite.runtime.locks import new_lock
 
 ATTRIBUTE: Final = "diagnostic"
 RATE_LIMIT_S: Final = 1.0
-"""Each kind of failure is logged at most once in this interval. An overloaded queue fails thousands
-of times, and each record in the diagnostic log waits for the disk."""
+"""Each kind of failure is logged at most once in this interval. Under overload, thousands of
+operations fail, and logging them all would be slow, because each record in the diagnostic log waits
+for the disk."""
 
 _MAX_TRACKED_KINDS: Final = 256
 
@@ -62,7 +63,7 @@ strings."""
 
 
 class FailureLog:
-    """Writes to the logger of one queue. Thread-safe.
+    """Writes to the logger of one open database. Thread-safe.
 
     The `subject` arguments become extra fields that say what failed, such as `task="ttl"`.
     """
@@ -107,14 +108,14 @@ class FailureLog:
         rate-limited."""
         if not self._logger.isEnabledFor(level):
             return None
-        omitted = self._apply_rate_limit(event, error_detail.fingerprint)
-        if omitted is None:
+        suppressed_count = self._apply_rate_limit(event, error_detail.fingerprint)
+        if suppressed_count is None:
             return None
         detail_fields = {
             name: value for name, value in asdict(error_detail).items() if value is not None
         }
         fields = {"event": event, "at_ms": error_detail.at_ms, **subject, **detail_fields}
-        return fields | {"omitted": omitted} if omitted else fields
+        return fields | {"omitted": suppressed_count} if suppressed_count else fields
 
     def _apply_rate_limit(self, event: str, fingerprint: str) -> int | None:
         """Applies the rate limit. Returns how many records of this kind were suppressed since the
@@ -122,14 +123,15 @@ class FailureLog:
         kind = event, fingerprint
         now = self._now()
         with self._lock:
-            logged_at, omitted = self._last_logged.pop(kind, (-RATE_LIMIT_S, 0))
+            # The default makes a new kind look as if it was logged long enough ago.
+            logged_at, suppressed_count = self._last_logged.pop(kind, (-RATE_LIMIT_S, 0))
             if now - logged_at < RATE_LIMIT_S:
-                self._last_logged[kind] = logged_at, omitted + 1
+                self._last_logged[kind] = logged_at, suppressed_count + 1
                 return None
             self._last_logged[kind] = now, 0
             if len(self._last_logged) > _MAX_TRACKED_KINDS:
                 self._last_logged.popitem(last=False)
-        return omitted
+        return suppressed_count
 
     def _write(
         self, level: int, fields: dict[str, Any], trace: BaseException | None = None

@@ -2,7 +2,7 @@
 on the command line.
 
 Field names match the JSON. Times are epoch milliseconds, durations are seconds, and sizes are
-bytes. Counters start at zero when the queue is opened. An unavailable value is None, never zero.
+bytes. Counters start at zero when the database is opened. An unavailable value is None, never zero.
 
 `vocabulary` lists the label values. They are typed as `str`, because a newer broker may send
 others. Only the two `state` fields are closed sets, since they determine which other fields must be

@@ -32,7 +32,8 @@ taking a lock."""
 
 
 class Measurable(Protocol):
-    """The attributes of an engine operation that the meter needs."""
+    """The attributes of an engine operation that the meter needs. `reads` is true if the operation
+    is read-only."""
 
     @property
     def name(self) -> str: ...
@@ -71,15 +72,16 @@ class Measured:
         traceback: TracebackType | None,
     ) -> None:
         operation = self._operation
-        name: OperationKind = "read" if operation.reads else "write"
+        operation_kind: OperationKind = "read" if operation.reads else "write"
         if error is None:
-            self._meter.succeeded(name, self._started)
+            self._meter.succeeded(operation_kind, self._started)
         else:
-            self._meter.failed(name, operation.name, self._started, error)
+            self._meter.failed(operation_kind, operation.name, self._started, error)
 
 
 class MeasuredWaiter:
-    """Wraps a waiter, and measures the operation until its result or error arrives."""
+    """Wraps `waiter`, the future-like object that will receive an operation's result, and measures
+    the time until the result or error arrives."""
 
     __slots__ = ("_measured", "_waiter", "done")
 
@@ -124,12 +126,14 @@ class StorageMeter:
 
     def __init__(self, now: Callable[[], int], log: FailureLog) -> None:
         self.mirror: Callable[[int, float], None] = lambda cell_number, seconds: None
-        """Shares a cell's number and a duration with other processes, which pass them to their own
-        `add`. Does nothing by default."""
+        """A hook that is called with the cell number and the duration of every operation. It does
+        nothing by default. A store replaces it to share the measurements with other processes,
+        which pass them to their own `add`."""
         self._now = now
         self._log = log
         self._lock = new_lock()
         self._pending_retries = 0
+        """The retries that are not attributed to a cell yet; see `retried`."""
         self._cells: dict[tuple[OperationKind, StorageOutcome, str], _Cell] = {
             (operation, *result): _Cell(number)
             for number, (operation, result) in enumerate(product(OPERATIONS, STORAGE_RESULTS))
@@ -222,6 +226,7 @@ class Durations:
 
     def __init__(self, bounds: Sequence[float]) -> None:
         self._bounds = bounds
+        # One count for each bound (not cumulative), and a last one for longer durations.
         self._counts = [0] * (len(bounds) + 1)
         self._sum = 0.0
 

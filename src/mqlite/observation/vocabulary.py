@@ -9,7 +9,8 @@ from __future__ import annotations
 from typing import Final, Literal, get_args
 
 Access = Literal["embedded", "manage", "monitor", "anonymous"]
-"""The caller's level of access; `embedded` means the program that opened the queue."""
+"""The access level of whoever requested the observation; `embedded` means the program that opened
+the database."""
 
 CollectionState = Literal["available", "unavailable"]
 HttpState = Literal["available", "not_applicable"]
@@ -86,8 +87,7 @@ EVENTS: Final = (
 )
 """The message events that are counted.
 
-The Go version of mqlite lacks three of them, which are needed so that every delivery has an
-outcome:
+Three of them ensure that every delivery has an outcome. The Go version of mqlite lacks these:
 
 - `snoozed`: postponed on purpose, without a failure.
 - `released`: unlocked without counting the delivery.
@@ -118,8 +118,8 @@ TASKS: Final = ("locks", "scheduled", "ttl", "dedup", "receipts", "retention", "
 """The maintenance tasks that every observation reports; a store may have more."""
 
 REQUEST_BOUNDS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 20)
-"""The upper bounds of a handler's histogram, in seconds. They match the Go version of mqlite,
-because dashboards depend on them."""
+"""The upper bounds of the histogram buckets for HTTP requests, in seconds. They match the Go
+version of mqlite, because dashboards depend on them."""
 
 STORAGE_BOUNDS: Final = (0.0001, 0.00025, 0.0005, *REQUEST_BOUNDS)
 """The upper bounds for storage operations and maintenance passes, in seconds. They start lower,

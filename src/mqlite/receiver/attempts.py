@@ -69,12 +69,18 @@ class QueueHandler:
         self._router: Router | None = handler if routed else None
         self.is_async = not routed and is_async(handler)
         self.may_await = routed or self.is_async
+        """Whether a handler may be a coroutine function. With a router, that is not known in
+        advance."""
         self._handler = handler
         self._around = around
         self._prepare_call = preparing_for(handler, lane.settings.type, lane.settings.batch)
-        """Takes a batch's messages. Returns the handler's arguments, which are empty if no message
-        could be decoded, and a function that turns the handler's result into one `HandlerResult` per
-        message."""
+        """A function that takes a batch's messages and returns a pair:
+
+        - The handler's arguments. They are empty if no message could be decoded, and the handler is
+          then not called.
+        - A function that turns what the handler returned or raised into one `HandlerResult` per
+          message.
+        """
         self._outcome_resolver = OutcomeResolver(lane)
 
     def make_claims(
@@ -82,8 +88,9 @@ class QueueHandler:
     ) -> list[Claim]:
         """Wraps received messages in claims.
 
-        A plain function settles through the handle `mq`, and a coroutine function through
-        `async_mq`. Without `async_mq`, the attempt of a coroutine function fails.
+        A message for a plain handler function is bound to the sync handle `mq`, and one for a
+        coroutine function to `async_mq`. If `async_mq` is None, a coroutine function's attempt will
+        fail. `kind` is the class of the claims.
         """
 
         def claims_of(messages: Sequence[BaseMessage], awaited: bool) -> list[Claim]:
@@ -107,12 +114,15 @@ class QueueHandler:
             return self._router(message)
         except Exception as error:
             failure = error
+            # This route's handler returns the exception, which counts as a failure.
             return Route(lambda _: failure)
 
     def call(self, batch: Batch) -> list[HandlerResult]:
         """Calls a plain function for the batch, and returns its result for each message. Exceptions
         are returned, not raised."""
-        if batch.once:  # the job must not start twice, so first make its claim durable
+        # The job must never start twice, so first ensure that a database crash cannot undo its
+        # lease. If that fails, `secure_claim` returns the outcome that releases the job.
+        if batch.once:
             message: Any = batch.claims[0].message
             if release := run(message._runner, secure_claim(message)):
                 return [release]
@@ -126,7 +136,8 @@ class QueueHandler:
                 try:
                     with self._enter_hooks(batch, messages):
                         result = handler(*args) if args else None
-                except Parked as stop:  # from a hook; a task's handler returns its `Parking`
+                # Only a hook raises `Parked` here. A task's handler returns its `Parking` instead.
+                except Parked as stop:
                     result = stop.parking
             if type(result) is Parking:
                 message = messages[0]
@@ -199,7 +210,8 @@ class QueueHandler:
     def outcomes(
         self, batch: Batch, decided: Sequence[HandlerResult]
     ) -> list[tuple[Claim, Outcome]]:
-        """Returns the outcome of each message, and reports failures."""
+        """Returns the outcome of each message, and reports failures. `decided` is what `call` or
+        `call_async` returned for the batch."""
         outcomes = self._outcome_resolver.outcomes(batch.claims, decided)
         if batch.began is not None and outcomes and _is_logged(batch):
             duration = batch.claims[0].now() - batch.began
@@ -224,7 +236,7 @@ def _park(claim: Claim, parking: Parking) -> RequestSteps[Outcome]:
     try:
         yield request
     except (Unavailable, OutcomeUnknown, LockLost) as error:
-        return released(f"not parked: {error}", 1)
+        return released(f"not parked: {error}", 1)  # deliver it again after one second
     return RELEASE  # parking has ended the lease, so settling this outcome changes nothing
 
 
@@ -234,57 +246,63 @@ class OutcomeResolver:
     def __init__(self, lane: QueueLane) -> None:
         self._retry_delay = lane.settings.retry_delay
         self._reporter = lane.reporter
-        self._stores_tracebacks = lane.settings.tracebacks
-        self._keeps_tracebacks = lane.settings.on_error is not None
+        self._records_traceback_text = lane.settings.tracebacks
+        self._keeps_traceback_objects = lane.settings.on_error is not None
+        """Whether exceptions keep their `__traceback__`, because `on_error` may want to inspect
+        it."""
 
     def outcomes(
         self, claims: Sequence[Claim], results: Sequence[HandlerResult]
     ) -> list[tuple[Claim, Outcome]]:
         """Returns the outcome of each message. An error that fails the whole batch is reported only
         once."""
+        # An error that fails the whole batch is the same object for every message, so comparing
+        # each result with the previous one detects the repeats.
         previous_results = [None, *results]
         error_details = None
         for claim, result, previous in zip(claims, results, previous_results, strict=False):
             if not isinstance(result, Complete):
                 if result is not previous:
-                    error_details = describe_failure(result, with_traceback=self._stores_tracebacks)
+                    error_details = describe_failure(
+                        result, with_traceback=self._records_traceback_text
+                    )
                 claim.raised = error_details
         outcomes = [
             (claim, self._outcome(claim, result, already_reported=result is previous))
             for claim, result, previous in zip(claims, results, previous_results, strict=False)
         ]
         for result in results:
-            if result.__traceback__ is not None and not self._keeps_tracebacks:
+            if result.__traceback__ is not None and not self._keeps_traceback_objects:
                 _drop_tracebacks(result)
         return outcomes
 
-    def _outcome(self, claim: Claim, decided: HandlerResult, *, already_reported: bool) -> Outcome:
+    def _outcome(self, claim: Claim, result: HandlerResult, *, already_reported: bool) -> Outcome:
         """Returns the outcome of one message.
 
         A failure is not reported if that was done for the previous message, or if the lease was
         lost, which is reported separately.
         """
-        # If the handler failed only because a locked database refused its own settlement, its work
-        # is done, so use the outcome that it had requested.
-        if claim.blocked is not None and decided is claim.blocked.error:
-            decided = claim.blocked.outcome
-        if claim.message.job_id and isinstance(decided, Complete):
+        # The handler may have tried to settle the message itself, and failed only because the
+        # database was locked. Its work is then done, so use the outcome that it had requested.
+        if claim.blocked is not None and result is claim.blocked.error:
+            result = claim.blocked.outcome
+        if claim.message.job_id and isinstance(result, Complete):
             try:
-                claim.result = encode_result(claim.message, decided.answer)
+                claim.result = encode_result(claim.message, result.answer)
             except Unavailable as error:  # the result may be fine, so the job is retried
-                decided = error
+                result = error
             except Exception as error:  # of any kind: encoding runs the result's own code
-                decided = Reject("InvalidResult", str(error))  # a retry would fail the same way
-        if claim.message.reply_to and isinstance(decided, Complete) and claim.completes:
-            claim.reply = reply_of(claim.message, decided)
-        if isinstance(decided, InvalidPayload):
+                result = Reject("InvalidResult", str(error))  # a retry would fail the same way
+        if claim.message.reply_to and isinstance(result, Complete) and claim.completes:
+            claim.reply = reply_of(claim.message, result)
+        if isinstance(result, InvalidPayload):
             # Only `on_error` is called; the log reports the dead letter later.
-            self._reporter.call_on_error(decided, claim.message)
-        if isinstance(decided, Outcome):
-            return decided
+            self._reporter.call_on_error(result, claim.message)
+        if isinstance(result, Outcome):
+            return result
         if not (already_reported or claim.lost):
-            self._reporter.report_message_error(HANDLER_FAILED, decided, claim.message)
-        return self._failure_outcome(claim, decided)
+            self._reporter.report_message_error(HANDLER_FAILED, result, claim.message)
+        return self._failure_outcome(claim, result)
 
     def _failure_outcome(self, claim: Claim, error: BaseException) -> Outcome:
         """Returns the outcome for an exception: the route's choice, or a retry after

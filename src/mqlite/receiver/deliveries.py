@@ -36,7 +36,7 @@ class Delivery(Message):
     """A `Message` that tracks its lease. Handlers receive one, and `MQ.keeping` yields them.
 
     If the handler settles it, the receiver does not settle it again. After the lease is lost, every
-    method raises LockLost. `mq` is the queue's handle, which a handler can use to send.
+    method raises LockLost. `mq` is the mqlite handle, through which a handler can send messages.
     """
 
     claim: Claim | None = None
@@ -88,7 +88,8 @@ def _require_claim(claim: Claim | None) -> Claim:
 
 
 class _GuardedRunner:
-    """Sends a handler's requests about its message, after checking that it still has the lease."""
+    """Sends a handler's requests about its message, after checking that the lease is still held.
+    `mq` is the message's ordinary runner, which does the sending."""
 
     def __init__(self, claim: Claim, mq: RequestRunner) -> None:
         self.clock = mq.clock
@@ -133,9 +134,11 @@ class _AsyncGuardedRunner:
 
 @contextmanager
 def _guarding(claim: Claim, request: Request[T]) -> Generator[Callable[[T], T]]:
-    """Keeps the claim's state in step with a handler's request. Raises LockLost.
+    """Wraps a handler's request about its message, and updates the claim with the result. Raises
+    LockLost if the lease is lost.
 
-    Yields a function that the caller must pass the response through.
+    Yields a function that the `with` block must call with the response, and which returns that
+    response unchanged.
     """
     if isinstance(request, Settlement) and not isinstance(request, Renew):
         outcome = outcome_of(request)
@@ -171,7 +174,8 @@ def _guarding(claim: Claim, request: Request[T]) -> Generator[Callable[[T], T]]:
     try:
         yield on_response
     except Unavailable as error:
-        # Progress is advisory: another job's long transaction must not fail this one.
+        # A progress report is not essential, so drop it if the database is locked. Otherwise
+        # another job's long transaction would make this job fail.
         if not isinstance(request, ReportProgress) or error.reason != "database_locked":
             raise
 

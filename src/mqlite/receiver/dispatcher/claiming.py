@@ -3,7 +3,7 @@
 A receive request is sent whenever a queue has a free slot and may have messages.
 
 Terms:
-- A `Claim` object is one leased message, and a `Batch` is the messages of one handler call.
+- A `Claim` is one leased message, and a `Batch` is the messages of one handler call.
 - A slot is the capacity for one handler call, and a lane is the dispatcher's state for one queue.
 - A hint is a notification that a queue may have messages.
 - A message is on its final delivery if one more failure would make it a dead letter.
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 _POLL_HEAD_START_S: Final = 0.2
 """How long a long poll is given to reach the broker before a shutdown interrupts it."""
 _MAX_LISTED_QUEUES: Final = 100
-"""A claim over HTTP lists the worker's queues only if there are at most this many."""
+"""A receive request to a broker lists the worker's queues only if there are at most this many."""
 
 
 class _PendingReceive:
@@ -53,22 +53,22 @@ class _PendingReceive:
         """The partial batch that this request adds to, if any."""
         self.id = secrets.token_hex(16) if remote else ""
         self.failures = self.retry_at = 0
-        batch_size, idle = (
-            lane.settings.batch,
-            reservation.idle,
-        )  # batch_size is 0 for single messages
-        # A message on its final delivery is claimed only for an idle handler. If it were prefetched
-        # and this process were killed, it would become a dead letter without ever having been
-        # started.
+        # `batch_size` is 0 if the handler takes single messages. `idle` is the number of handlers
+        # that could start immediately.
+        batch_size, idle = lane.settings.batch, reservation.idle
         self.singly = lane.group.executor.dies_with_handlers and not batch_size
-        """Whether to claim at most one final delivery, because a handler that crashes would take
-        the other held messages with it."""
+        """Whether to claim at most one message that is on its final delivery. That is needed if
+        handlers run in the dispatcher's process: one that crashes the process would also use up the
+        final delivery of the other messages."""
         if self.filling is None:
             self.max_messages = min(batch_size or reservation.slots, MAX_BATCH)
             self.wait_ms = lane.settings.wait_ms if idle else 0
         else:
             self.max_messages = min(batch_size - len(self.filling.claims), MAX_BATCH)
             self.wait_ms = min(max(fill_deadline(lane) - now, 0), lane.settings.wait_ms)
+        # A message on its final delivery is claimed only for an idle handler. If it were prefetched
+        # and this process were killed, it would become a dead letter without ever having been
+        # started. This limit does not apply to a handler that takes batches.
         if batch_size:
             self.max_final = self.max_messages
         else:
@@ -76,10 +76,10 @@ class _PendingReceive:
 
 
 class Claimer:
-    """Makes one claim each time that `timer` is due.
+    """Sends one receive request each time that `timer` is due.
 
-    It passes the new claims to `track_claims`, and each batch that is ready for a handler to
-    `begin`.
+    It passes the new claims to `track_claims`, each batch that is ready for a handler to `begin`,
+    and a permanent error to `fail`. With `wait_for_queues`, a missing queue is not an error.
     """
 
     def __init__(
@@ -94,7 +94,7 @@ class Claimer:
         *,
         wait_for_queues: bool,
     ) -> None:
-        self.timer = scheduler.add(self._step)
+        self.timer = scheduler.add(self._receive_once)
         self._mq = mq
         self._remote = mq.remote
         self._now = mq.clock.elapsed
@@ -106,13 +106,19 @@ class Claimer:
         self._wait_for_queues = wait_for_queues
         queues = [*inflight.groups[0].lanes]
         self._long_polls = mq.remote and len(queues) == 1
+        """Whether the receive requests themselves wait for messages. With several queues they
+        cannot, because waiting on one queue would delay the others."""
         lists_queues = len(queues) > 1 and not (mq.remote and len(queues) > _MAX_LISTED_QUEUES)
         self._served_queues = queues if lists_queues else []
-        """The worker's queues, which each claim lists if there are several."""
+        """The worker's queues if there are several, which each request lists. If their jobs share a
+        concurrency limit, the store uses the list to decide which queue's job runs next."""
         self._pending: _PendingReceive | None = None
-        self._old_broker = self._failing = self._stopped = False
+        # `_old_broker` is set once the broker has rejected the newer fields of `Receive`.
+        # `_in_outage` is set from a reported failure until the next successful request.
+        self._old_broker = self._in_outage = self._stopped = False
         self._request_began_s = 0.0
         self._responded = threading.Event()
+        """Cleared while a request to a broker is in progress, which began at `_request_began_s`."""
 
     @property
     def waits_for_response(self) -> bool:
@@ -138,8 +144,8 @@ class Claimer:
         self._responded.wait(max(self._request_began_s + _POLL_HEAD_START_S - time.monotonic(), 0))
         self._hints.claims.close()
 
-    def _step(self, now: int) -> int:
-        """Makes or retries one claim. Returns when to run again; 0 means immediately."""
+    def _receive_once(self, now: int) -> int:
+        """Sends or retries one receive request. Returns when to run again; 0 means immediately."""
         if self._pending is None and (reservation := self._inflight.reserve()):
             self._pending = _PendingReceive(reservation, now, remote=self._remote)
         claimed = False
@@ -153,7 +159,8 @@ class Claimer:
         return 0 if claimed and self._inflight.has_ready else self._inflight.fill_deadline()
 
     def _claim(self, pending: _PendingReceive) -> bool:
-        """Receives messages for the reserved slots. Returns False if the claim must be retried."""
+        """Receives messages for the reserved slots. Returns False if the request must be
+        retried."""
         lane, claims = pending.lane, []
         try:
             if (messages := self._receive(pending)) is None:
@@ -173,7 +180,8 @@ class Claimer:
         its `batch_wait` has passed."""
         lane, batch, now = pending.lane, pending.filling, self._now()
         batch_size, batches = lane.settings.batch, []
-        # A shutdown may have released the batch that was being filled.
+        # Add the claims to the partial batch. Create new batches if there is none, or if a shutdown
+        # has released it.
         if batch is None or not self._inflight.add(batch, claims):
             parts = [claims] if batch_size and claims else [[claim] for claim in claims]
             batches = [Batch(lane, part, now) for part in parts]
@@ -182,6 +190,8 @@ class Claimer:
         self._track_claims(claims)
         if batch_size:
             if batch is not None and len(batch.claims) < batch_size:
+                # The batch is not full. Keep filling it if the queue returned all that was
+                # requested, or if there is still time to wait.
                 may_have_more = len(claims) == pending.max_messages
                 if may_have_more or now < batch.claimed + lane.settings.batch_wait_ms:
                     self._inflight.fill(lane, batch)
@@ -195,6 +205,7 @@ class Claimer:
         lane = pending.lane
         self._request_began_s = time.monotonic()
         if self._stopped:
+            # A request to a broker may have leased messages even though it failed.
             return self._recover_claimed(pending) if pending.failures and self._remote else []
         if self._remote:
             self._responded.clear()
@@ -209,13 +220,15 @@ class Claimer:
         finally:
             if self._remote:
                 self._responded.set()
-        if self._failing:
-            self._failing = False
+        if self._in_outage:
+            self._in_outage = False
             lane.reporter.log(logging.WARNING, "receiving from %r again", lane.queue)
         self._hints.found(lane)
-        # Decide whether to claim again without waiting for a hint. A local store sends a hint
-        # whenever a claim leaves messages behind, so claiming a single job need not be followed by
-        # an empty claim.
+        # Send another request without waiting for a hint in three cases:
+        # - The requests are long polls, which take the place of hints.
+        # - The response was full, so more messages are likely. A local request for one message is
+        #   an exception: it is often the only one, and the store sends a hint if any are left.
+        # - The request excluded final deliveries, so such messages may have been left behind.
         got_full_response = len(messages) == pending.max_messages and (
             self._remote or pending.max_messages > 1
         )
@@ -233,7 +246,7 @@ class Claimer:
         request = Receive(
             queue=pending.lane.queue,
             max_messages=pending.max_messages,
-            wait_time_ms=pending.wait_ms if self._long_polls and not self._failing else 0,
+            wait_time_ms=pending.wait_ms if self._long_polls and not self._in_outage else 0,
             receive_attempt_id=pending.id,
         )
         if not self._old_broker:
@@ -245,7 +258,7 @@ class Claimer:
                 pending.max_final if pending.max_final < pending.max_messages else None
             )
         try:
-            # `hints.claims` is the queue handle that is reserved for these requests.
+            # `hints.claims` is the handle that is reserved for these requests.
             return self._hints.claims._receive(request)
         except Unsupported:
             if self._old_broker:
@@ -266,7 +279,7 @@ class Claimer:
             raise error
         if pending.failures > 1 or self._remote:
             pending.retry_at = self._now() + backoff_ms(pending.failures, error)
-            self._failing = True
+            self._in_outage = True
             pending.lane.reporter.report_queue_error("cannot receive from", error)
 
     def _recover_claimed(self, pending: _PendingReceive) -> list[Message]:

@@ -73,7 +73,8 @@ class ReportedRun(Protocol):
 
 
 class Heartbeats:
-    """Sends the heartbeats of `run`, and stops it if a response requests a drain.
+    """Sends the heartbeats of the dispatcher `run`, and stops that dispatcher if a response
+    requests a drain (a graceful shutdown).
 
     A failed heartbeat ends the worker only if `login` finds that the credentials have been refused
     for too long.
@@ -96,17 +97,20 @@ class Heartbeats:
         self._process_mark = ""
         """Lets other processes on this machine detect that this one has ended."""
         self._new_attempts: deque[tuple[str, str, bool, int | None, int | None]] = deque()
-        """The attempts that are not aggregated yet: queue, task, whether it failed, and its waiting
-        and running time."""
+        """The attempts that are not aggregated yet. Each is a tuple of the queue, the task, whether
+        it failed, the milliseconds that it waited, and the milliseconds that it ran."""
         self._samples: dict[tuple[str, str], TaskSample] = {}
+        """The statistics that have not been sent yet, by queue and task."""
         self._unconfirmed: list[TaskSample] = []
         """The samples that were sent, but not confirmed by a response."""
         self._samples_number = 0
         """The serial number of `_unconfirmed`, by which the store recognizes a resend."""
         self._last_sent_status: object = None
-        self._due_s = self._samples_due_s = 0.0
+        """The running jobs, draining flag and problem of the last successful heartbeat. None makes
+        the next check send a heartbeat."""
+        self._heartbeat_due_s = self._samples_due_s = 0.0
         self._failing = False
-        self._timer = scheduler.add(self._step)
+        self._timer = scheduler.add(self._check)
         self._timer.wake()
 
     def _new_id(self) -> str:
@@ -125,7 +129,9 @@ class Heartbeats:
         if batch.began is None or not self._enabled:
             return
         message, ended = claim.message, batch.ended or self._clock.elapsed()
-        if failed is None:  # recorded in a job's history, but not in the statistics
+        # An outcome such as a release is neither a success nor a failure. It is recorded in a job's
+        # history, but not in the statistics.
+        if failed is None:
             if message.job_id:
                 claim.attempt = report_of(batch, message, ended, None)
             return
@@ -136,7 +142,7 @@ class Heartbeats:
             waited, ran = waited_ms(batch, message), max(ended - batch.began, 0)
         self._new_attempts.append((claim.queue, message.subject, failed, waited, ran))
 
-    def _step(self, now: int) -> None:
+    def _check(self, now: int) -> None:
         if self._enabled:
             self._report(last=False)
             self._timer.due_in(_CHECK_INTERVAL_S)
@@ -152,14 +158,21 @@ class Heartbeats:
             self._problem(),
         )
         now_s, period_s = time.monotonic(), HEARTBEAT_MS / 1000 - _CHECK_INTERVAL_S
-        # Writing samples takes a dozen statements and the rest only one, so samples are sent less
-        # often.
+        # Storing samples takes a dozen SQL statements, and a heartbeat without them only one. So
+        # samples are sent once per period, and not with every change of the status.
         if sends_samples := bool(self._samples) and (last or now_s >= self._samples_due_s):
             self._samples_due_s = now_s + period_s
-        if not (last or sends_samples or status != self._last_sent_status or now_s >= self._due_s):
+        if not (
+            last
+            or sends_samples
+            or status != self._last_sent_status
+            or now_s >= self._heartbeat_due_s
+        ):
             return
         try:
-            if last and self._unconfirmed:  # resend these first, to make way for the final samples
+            # A heartbeat carries only one set of samples, so the unconfirmed ones need a heartbeat
+            # of their own before the last one.
+            if last and self._unconfirmed:
                 self._send(running, draining=True, stopped=False)
             # Unconfirmed samples are resent under the same number, so that they count only once.
             if sends_samples and not self._unconfirmed:
@@ -172,7 +185,7 @@ class Heartbeats:
             self._on_failure(error)
         else:
             self._last_sent_status, self._failing = status, False
-            self._due_s = time.monotonic() + period_s
+            self._heartbeat_due_s = time.monotonic() + period_s
             if self._login is not None:
                 self._login.accepted()
 
@@ -180,7 +193,8 @@ class Heartbeats:
         if not self._failing:  # debug level, because failed claims already report an outage
             log.debug("cannot send a heartbeat: %s", error)
         if isinstance(error, PermissionDenied):
-            # After a key rotation, the old id belongs to another credential.
+            # A worker id belongs to the access key that first used it. If that key was replaced,
+            # heartbeats with the old id are refused, so continue under a new id.
             self._worker.id = self._new_id()
         self._last_sent_status, self._failing = None, True
         if self._login and self._login.gives_up(error, self._clock.elapsed()):
@@ -257,6 +271,7 @@ class Heartbeats:
                 job_id=message.job_id,
                 task=message.subject[:MAX_TASK_CHARS],
                 delivery_count=message.delivery_count,
+                # The attempt's number, or 0 if the task has no attempt limit of its own.
                 number=message.failure_count + 1 if batch.max_attempts else 0,
                 max_attempts=batch.max_attempts,
                 pid=pid,

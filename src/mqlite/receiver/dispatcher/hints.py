@@ -4,8 +4,8 @@ A store in this process sends them through a callback, so no extra thread is nee
 long-polled from background threads.
 
 To claim is to receive and lease messages; a `Claim` object is one leased message, and `InFlight`
-tracks those that are held. A lane is the dispatcher's state for one queue. A handle is an open
-queue object such as `mq`.
+tracks those that are held. A lane is the dispatcher's state for one queue. A handle, such as
+`mq`, is an open connection to the database or the broker.
 """
 
 from __future__ import annotations
@@ -35,20 +35,24 @@ _RECHECK_MS: Final = 1000
 """The polling interval for two changes that wake no receiver: a missing queue is created, or a
 released message is ready again in a queue that was already reported as ready."""
 _POLL_MS: Final = 50
+"""The polling interval if the store cannot send notifications, or if a broker's ready queues have
+no free handler."""
 _OLD_BROKER_POLL_MS: Final = 250
 _MAX_UNCHECKED: Final = 2
-"""If more queues than this were woken, one query first finds those that have messages."""
+"""If the store notifies about more queues than this, one query first finds those that have
+messages, which saves a receive request for each empty queue."""
 
 
 class QueueHints(ABC):
-    """The base class of both sources of hints. `claims` is the handle to claim messages with.
+    """The base class of `StoreHints` and `BrokerHints`.
 
     Detecting a cancellation only saves work, because a canceled job can be neither renewed nor
-    settled. Errors in reading cancellations are therefore ignored; claims and renewals report an
-    outage.
+    settled. Errors in reading cancellations are therefore ignored. If there is an outage, the
+    failing receive requests and renewals report it.
     """
 
     claims: BaseMQ
+    """The handle through which the dispatcher sends its receive requests."""
 
     def __init__(self, mq: BaseMQ, inflight: InFlight) -> None:
         self._mq = mq
@@ -58,10 +62,11 @@ class QueueHints(ABC):
         self._missing_queues: set[str] = set()
         self._canceled_job_ids: frozenset[str] = frozenset()
         self._has_jobs = False
+        """Whether any received message was a job. Until then, cancellations are not watched."""
         self._stopped = False
 
     def missing(self, lane: QueueLane) -> None:
-        """Records that a claim failed because the lane's queue does not exist."""
+        """Records that a receive request failed because the lane's queue does not exist."""
         if lane.queue not in self._missing_queues:
             self._missing_queues.add(lane.queue)
             text = "waiting for queue %r, which does not exist; 'mqlite create-queue' creates it"
@@ -104,11 +109,11 @@ class QueueHints(ABC):
 
     @abstractmethod
     def emptied(self) -> None:
-        """Called after a claim has left its queue empty."""
+        """Called after a receive request has left its queue empty, or found it missing."""
 
     def pass_on(self) -> None:  # noqa: B027
-        """Passes unused wake-ups on to other receivers, which may have capacity for the
-        messages."""
+        """Passes the store's notifications that this receiver has not acted on to other receivers,
+        which may have capacity for the messages."""
 
     @abstractmethod
     def stop_claiming(self) -> None: ...
@@ -142,8 +147,9 @@ class StoreHints(QueueHints):
             with suppress(MqliteError):
                 self._must_read_cancellations |= self._subscription.take_cancellations(self._lanes)
                 if self._must_read_cancellations:
-                    # Claims are made on this thread too, so a cancellation can only concern a job
-                    # that is already held. Earlier results need not be kept.
+                    # Messages are received on this thread too, so no job can arrive between
+                    # reading the canceled ids and applying them to the held claims. The ids from
+                    # earlier reads are therefore no longer needed.
                     self._canceled_job_ids = frozenset()
                     if held := self._inflight.held():
                         self._read_cancellations(self._mq, 0)
@@ -153,10 +159,11 @@ class StoreHints(QueueHints):
     def _mark_ready(self, queues: Collection[str], max_unchecked: int = _MAX_UNCHECKED) -> None:
         """Tells `InFlight` which of these queues may have messages."""
         if len(queues) > max_unchecked:
-            with suppress(MqliteError):  # the claims will report the error
+            with suppress(MqliteError):  # the receive requests will report the error
                 # Maps each queue that exists to whether it has messages.
                 states = self._subscription.states(queues)
-                # Also claim from queues that were deleted or created, so that the change is logged.
+                # A queue was created if it exists but is recorded as missing, and deleted if
+                # neither is true. Receive from those queues too, so that the change is logged.
                 existence_changed = {
                     q for q in queues if (q in states) == (q in self._missing_queues)
                 }
@@ -233,8 +240,8 @@ class _LongPolls:
 class BrokerHints(QueueHints):
     """Hints from a broker.
 
-    With a single queue, the claims themselves are long polls, so the queue is watched only while it
-    does not exist.
+    With a single queue, the receive requests themselves are long polls, so this class watches the
+    queue only while it does not exist.
     """
 
     def __init__(
@@ -245,7 +252,7 @@ class BrokerHints(QueueHints):
         self._fail = fail
         self._last_readiness = Readiness()
         self._emptied = threading.Event()
-        """Set when a claim has emptied a queue, so that the poller continues."""
+        """Set when a receive request has emptied a queue, so that the poller continues."""
         self._queue_poller = _LongPolls("queue watch", mq, self._poll_queues)
         self._cancellation_poller = _LongPolls("cancellations", mq, self._poll_cancellations)
 
@@ -258,7 +265,7 @@ class BrokerHints(QueueHints):
         try:
             self._wait_for_messages(poll_mq, self._last_readiness)
             self._queue_poller.failures = 0
-        except Unsupported:  # an older broker cannot report readiness, so poll with claims
+        except Unsupported:  # an older broker cannot report readiness, so just try to receive
             threading.Event().wait(_OLD_BROKER_POLL_MS / 1000)
             self._inflight.may_have_messages(self._lanes)
         except MqliteError as error:
@@ -267,6 +274,7 @@ class BrokerHints(QueueHints):
 
     def _wait_for_messages(self, poll_mq: BaseMQ, previous: Readiness) -> None:
         """Long-polls until the ready or missing queues differ from `previous`."""
+        # The receive requests already long-poll the only queue, so there is nothing to watch.
         if len(self._lanes) == 1 and not self._missing_queues:
             self._emptied.wait(_RECHECK_MS / 1000)
             self._last_readiness = Readiness()
@@ -305,7 +313,7 @@ class BrokerHints(QueueHints):
             self._cancellation_poller.failures = 0
         except MqliteError as error:
             if is_permanent(error) and not isinstance(error, NotFound):
-                raise
+                raise  # silently ends the poller's thread
             self._cancellation_poller.failures += 1
             self._cancellation_poller.pause(backoff_ms(self._cancellation_poller.failures))
         self._cancel(self._inflight.held())

@@ -32,10 +32,10 @@ _BY_SLOTS_TAKEN: Final = attrgetter("taken")
 
 
 class SlotReservation(NamedTuple):
-    """The slots reserved for one claim, of which `idle` have a handler that could start
-    immediately.
+    """The slots reserved for one receive request. `idle` says how many of them have a handler that
+    could start immediately.
 
-    A claim that adds to a partial batch needs no new slot.
+    A request that adds to a partial batch has `slots=0`, because that batch already has a slot.
     """
 
     lane: QueueLane
@@ -44,15 +44,18 @@ class SlotReservation(NamedTuple):
 
 
 class InFlight:
-    """Allocates slots. A batch occupies one from the claim until its handler ends; its messages
-    then wait to be settled.
+    """Allocates slots. A batch occupies one from its receive request until its handler ends; its
+    messages then wait to be settled.
 
     A lane has one slot for each concurrent handler. While its handlers are fast and the queue has a
     backlog, it gets extra slots for prefetching, which are refilled when half of them are free.
 
-    A redelivered message may have crashed the process last time, and would take all other held
-    messages with it again. So after a redelivery a lane holds no more messages than it has
-    handlers, including finished messages that are not settled yet.
+    A redelivered message may have crashed the process last time. If it does so again, every other
+    held message loses a delivery too. So after a redelivery, a lane holds no more messages than it
+    has handlers, including finished messages that are not settled yet.
+
+    A lane's `rank` decides which queue is served next, lowest first. With `strict_order` it is the
+    queue's fixed position. Otherwise it grows with each batch, more slowly for a higher `weight`.
     """
 
     may_claim: Callable[[], object]
@@ -78,10 +81,12 @@ class InFlight:
         self._filling_lanes: dict[QueueLane, None] = {}
         """The lanes with a partial batch that waits for more messages."""
         self._unsettled: dict[Claim, None] = {}
+        """The claims whose handlers have ended, but which are not settled yet. Like the two dicts
+        above, this is used as an ordered set."""
 
     def reserve(self) -> SlotReservation | None:
-        """Reserves slots for the next claim, or returns None if no lane may claim. The least busy
-        process is preferred."""
+        """Reserves slots for the next receive request, or returns None if no lane may send one.
+        Partial batches are served first; after that, the least busy process is preferred."""
         with self._lock:
             if self.stopped:
                 return None
@@ -110,14 +115,15 @@ class InFlight:
         for lane in sorted([group.lanes[queue] for queue in self._ready_queues], key=_BY_RANK):
             if slots := min(self._free_slots(lane), 1 if lane.settings.batch else MAX_BATCH):
                 idle = min(self._idle_handlers(lane), slots)
-                # Cleared before the claim, so that a notification during it is not lost.
+                # Unmark the queue before the request rather than after it, so that a notification
+                # that arrives during the request is not lost.
                 del self._ready_queues[lane.queue]
                 group.rank = lane.rank
                 self._add_taken_slots(lane, slots)
                 return SlotReservation(lane, slots, idle)
             if lane.taken < lane.concurrency and group.taken >= group.max_running:
-                # This lane waits for `max_running`, so later lanes must not prefetch and keep the
-                # pool full.
+                # Only the process's `max_running` limit holds this lane back. Skip the lanes after
+                # it, which could otherwise keep the process at that limit by prefetching.
                 break
         return None
 
@@ -129,18 +135,22 @@ class InFlight:
         """Returns how many slots the lane may reserve now, including those for prefetching. Also
         updates its `refill_at`."""
         slots, idle = lane.concurrency, self._idle_handlers(lane)
-        # If prefetching is allowed, add slots according to how many handlers ended recently.
+        # Prefetch only if there is a backlog, the last request returned no redelivery, and no queue
+        # has priority over another. The lane then gets a slot for each handler that ended recently.
         if not (lane.redelivered or lane.group.ordered) and not lane.no_backlog:
             window_start = self._clock.elapsed() - PREFETCH_WINDOW_MS
             while lane.recent_ends and lane.recent_ends[0] <= window_start:
                 lane.recent_ends.popleft()
             slots = max(slots, len(lane.recent_ends))
+        # Receive again once half of the slots are free, or as soon as a handler would be idle.
         lane.refill_at = max(slots // 2, lane.concurrency - 1)
         must_start = lane.must_start
         if lane.taken > lane.refill_at or (must_start and must_start.began is None):
             return 0
+        # Finished messages that are not settled yet also limit how many more may be claimed.
         max_held = lane.concurrency + (0 if lane.redelivered else MAX_UNSETTLED)
         free = max(min(slots, max_held - lane.unsettled) - lane.taken, 0)
+        # Without prefetch slots, claim only for handlers that can start immediately.
         return free if slots > lane.concurrency else min(free, idle)
 
     def _add_taken_slots(self, lane: QueueLane, slots: int) -> None:
@@ -153,18 +163,21 @@ class InFlight:
         """Assigns the reserved slots to these batches, and frees the remaining slots.
 
         Set `singly` if a crashing handler would kill the dispatcher too. A message that may be on
-        its final delivery must then start before the next claim, so that another message's crash
-        cannot use up that delivery.
+        its final delivery must then start before the next receive request, so that a crash caused
+        by another message cannot use up that delivery.
         """
         lane, slots, idle = reservation
         with self._lock:
             lane.group.batches.update(dict.fromkeys(batches))
             self._add_taken_slots(lane, len(batches) - slots)
-            # Only a claim that fills more slots than there are idle handlers shows a backlog.
+            # A backlog is proven only if the request filled all its slots, and those were more than
+            # the idle handlers.
             lane.no_backlog = len(batches) < slots or slots <= idle
             delivery_counts = [c.message.delivery_count for b in batches for c in b.claims]
             lane.redelivered = max(delivery_counts, default=0) > 1
-            # A claim returns at most one final delivery, and stops before a second one.
+            # With `singly`, a response has at most one final delivery. It may have one if it has a
+            # redelivered message, or just one message (the store stops before a second final
+            # delivery). Handlers start in order, so waiting for the last batch covers them all.
             may_be_final_delivery = singly and (len(batches) == 1 or lane.redelivered)
             lane.must_start = batches[-1] if may_be_final_delivery else None
             if not self.strict_order:
@@ -201,14 +214,15 @@ class InFlight:
             return held
 
     def may_have_messages(self, queues: Iterable[str]) -> bool:
-        """Marks the queues as worth a claim. Returns whether any was not marked before."""
+        """Marks the queues as worth a receive request. Returns whether any was newly marked."""
         with self._lock:
             new = [queue for queue in queues if queue not in self._ready_queues]
             for queue in new:
                 self._ready_queues[queue] = None
                 for group in () if self.strict_order else self.groups:
                     lane = group.lanes[queue]
-                    # A queue must not accumulate priority while it is empty.
+                    # An empty queue's rank falls behind the others. Let it catch up, or the queue
+                    # would now be preferred for a long time.
                     lane.rank = max(lane.rank, group.rank)
             if self._ready_queues:
                 self.may_claim()
@@ -237,7 +251,9 @@ class InFlight:
                     lane.recent_ends.clear()
                 else:
                     lane.recent_ends.append(now)
+                    # If the queue has been marked as ready again, allow prefetching again.
                     lane.no_backlog &= lane.queue not in self._ready_queues
+                # The lane needs a refill, or the process has just dropped below `max_running`.
                 if lane.taken <= lane.refill_at or group.taken == group.max_running - 1:
                     can_claim_again = True
             if can_claim_again or self.stopped:

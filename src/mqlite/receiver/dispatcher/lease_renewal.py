@@ -35,20 +35,24 @@ _BATCH_FRACTION: Final = 0.1
 request."""
 _RETRY_MS: Final = 100
 _POSTPONED_RETRY_MS: Final = 500
-"""The longest pause before a renewal is retried that a locked database has postponed."""
+"""While the database is locked, a renewal may extend a lease only briefly; the full renewal is
+postponed. This is the longest pause before such a renewal is retried."""
 _SUSPEND_CHECK_MS: Final = 1000
 """The interval between checks of whether the machine was suspended."""
 _ASSUMED_LEASE_MS: Final = 3000
 """The assumed duration of a lease if the broker reports neither its length nor its end."""
 
 Held = Callable[[], Sequence[Claim]]
-"""Returns the messages that are held now."""
+"""Returns the claims that are currently held."""
 ReportLost = Callable[[Sequence[Claim], str], None]
 """Receives the claims whose leases are gone, and a phrase for the log, such as "expired"."""
 
 
 class Renewer:
-    """Renews leases in batches, well before they end. The caller must start `scheduler`."""
+    """Renews leases in batches, well before they end. Its owner must start `scheduler`.
+
+    `reporter` returns the reporter for a queue name, and `fail` is called with a permanent error.
+    """
 
     def __init__(
         self,
@@ -67,7 +71,7 @@ class Renewer:
         self._reporter = reporter
         self._lost = lost
         self._fail = fail
-        self._reported_permanence: set[bool] = set()
+        self._reported_error_kinds: set[bool] = set()
         """The kinds of error reported in the current outage: True for permanent, False for
         transient."""
         self._postponed: list[Claim] = []
@@ -89,7 +93,8 @@ class Renewer:
         """Renews the leases that are due, and those of the same queues that are due soon. Returns
         the next due time."""
         renewable = [claim for claim in self._held() if claim.wants_renewal]
-        # After a system suspend, the leases may have expired by the queue's clock.
+        # `clock.elapsed()` may stand still while the machine is suspended, but the leases keep
+        # running out. So renew them all after a suspend.
         if self._suspend_watch.has_slept():
             for claim in renewable:
                 claim.renew_at = min(claim.renew_at, now)
@@ -114,7 +119,7 @@ class Renewer:
     def _retry_postponed(self, now: int) -> None:
         """Retries the renewals that a locked database has postponed.
 
-        This timer uses real time, because the lock is released even if the queue's clock stands
+        This timer uses real time, because the lock is released even if the handle's clock stands
         still, as in a test.
         """
         while self._postponed:
@@ -123,8 +128,8 @@ class Renewer:
         self._timer.wake()
 
     def renew(self, claims: Sequence[Claim]) -> bool:
-        """Renews claims of one queue immediately, on the calling thread. Returns whether the queue
-        responded."""
+        """Renews claims of one queue immediately, on the calling thread. Returns False if the
+        request failed."""
         requested_at = self._clock.elapsed()
         try:
             results = self._request_renewals(claims[0].queue, [claim.lease for claim in claims])
@@ -132,11 +137,12 @@ class Renewer:
             if not self.scheduler.stopped:  # otherwise the shutdown caused the error
                 self._on_failure(claims, error)
             return False
-        self._reported_permanence.clear()
+        self._reported_error_kinds.clear()
         renewed, refused = [], []
         for claim, result in zip(claims, results, strict=True):
             if not result.ok:
-                # Only a canceled job uses this retry time; see `Claim.wants_renewal`.
+                # A refused renewal is repeated only for a canceled job that is still running, which
+                # keeps that job counting toward its concurrency limit.
                 claim.refuse(requested_at + max(claim.lease_ms // 3, _RETRY_MS))
                 refused.append(claim)
                 continue
@@ -179,14 +185,17 @@ class Renewer:
         permanent error also stops the receiver.
         """
         permanent = is_permanent(error)
-        if permanent not in self._reported_permanence:
+        if permanent not in self._reported_error_kinds:
             self._reporter(claims[0].queue).report_queue_error("cannot renew leases of", error)
-        self._reported_permanence.add(permanent)
+        self._reported_error_kinds.add(permanent)
         if permanent:
             self._fail(error)
         now = self._clock.elapsed()
         for claim in claims:
             remaining_ms = claim.deadline - now
+            # Wait a quarter of the remaining lease, or `_RETRY_MS` if that is longer, but never
+            # more than half of it. A canceled job is renewed even after its deadline, so it always
+            # waits at least `_RETRY_MS`, to avoid a busy loop.
             pause = min(max(remaining_ms // 4, _RETRY_MS), remaining_ms // 2)
             claim.renew_at = now + (max(pause, _RETRY_MS) if claim.canceled else pause)
             self._timer.due(claim.renew_at)

@@ -4,12 +4,12 @@ A dispatcher has three threads, however many queues and child processes there ar
 
 - The *loop* reads hints about ready queues, claims messages, passes them to the executors, reads
   the reports of child processes, settles, and sends heartbeats.
-- The *watchdog* enforces deadlines, checks the children and drives the shutdown. It never calls the
-  queue, so a slow database cannot delay it.
+- The *watchdog* enforces deadlines, checks the children and drives the shutdown. It sends no
+  requests, so a slow database cannot delay it.
 - The *renewer* renews leases, even while the loop waits for a database lock.
 
-With a database server or a broker, each request costs a round trip and requests can overlap. Claims
-and heartbeats then get threads of their own, as do a broker's long polls.
+With a database server or a broker, each request costs a round trip and requests can overlap.
+Claiming and heartbeats then get threads of their own, as do a broker's long polls.
 
 Terms: a `Claim` is one leased message, and a `Batch` is the claims of one handler call. A lane is the
 state of one queue in one process, and a `LaneGroup` has a process's lanes and the executor that runs
@@ -57,8 +57,8 @@ class Run:
     Call `start`, and then `watch` on the thread that will be the watchdog. The other methods are
     thread-safe. `stop` begins a graceful shutdown (the drain), and `abandon` cuts it short.
 
-    A missing queue ends the run with NotFound, unless `wait_for_queues` is set. `bell` is the event
-    on which the loop sleeps.
+    A missing queue ends the run with NotFound, unless `wait_for_queues` is set. `login` decides
+    when refused credentials end the run. `bell` is the event on which the loop sleeps.
     """
 
     def __init__(
@@ -85,6 +85,8 @@ class Run:
         self._wake_timer = self.watchdog.add(lambda now: None)
         """A timer that does nothing but wake the watchdog at a deadline of the shutdown."""
         self._inflight = inflight = InFlight(groups, clock, self.watchdog.bell.set)
+        # With a local file, the loop also claims and sends heartbeats. With a database server or a
+        # broker, each of the two gets its own scheduler, and so its own thread.
         self._claim_scheduler = self._heartbeat_scheduler = loop
         if mq._on_server:
             self._claim_scheduler, self._heartbeat_scheduler = (
@@ -185,7 +187,7 @@ class Run:
         self.fail(error)
 
     def closed(self) -> None:
-        """Fails the run because its queue handle is being closed."""
+        """Fails the run because its handle (`mq`) is being closed."""
         if not self.stopping:
             error = Closed()
             for lane in self.lanes.values():
@@ -217,15 +219,15 @@ class Run:
     def completed(self, batches: Sequence[Batch]) -> None:
         """A fast path for `ended` and `settle`, for single-message batches whose handlers
         succeeded."""
-        held = []
+        to_settle = []
         for batch in self._inflight.ended(batches):
             claim = batch.claims[0]
             if claim.hold():
                 self._heartbeats.record(batch, claim)
-                held.append(claim)
+                to_settle.append(claim)
             else:
                 self.settle(batch, [(claim, COMPLETE)])
-        self._settler.put(held)
+        self._settler.put(to_settle)
 
     def settle(self, batch: Batch, outcomes: Iterable[tuple[Claim, Outcome]]) -> None:
         """Passes the messages to the settler, except those that their handler has settled itself.
@@ -244,7 +246,7 @@ class Run:
             elif claim.settled and claim.reply is not None:
                 to_settle.append(claim)  # to send the reply; completing it again has no effect
             elif claim.settled and claim.dead and claim.message.reply_to:
-                to_settle.append(claim)  # so that the caller is notified
+                to_settle.append(claim)  # so that the sender is told of the failure
             elif claim.settled:
                 batch.lane.reporter.add(claim.outcome.counted_as)
                 self._inflight.settled([claim])
@@ -256,12 +258,14 @@ class Run:
         self._settler.put(to_settle)
 
     def hand_back(self, batches: Sequence[Batch], release: Outcome = CUT_OFF) -> None:
-        """Releases the messages of handlers that have not started, or will not end in time.
+        """Takes the messages away from handlers that have not started, or will not end in time, and
+        settles them with the outcome `release`.
 
         A job that has started and must never start twice is rejected instead.
         """
         for batch in self._inflight.ended(batches):
             outcome = _INTERRUPTED if batch.once and batch.began is not None else release
+            # `forfeit` fails for a message that is already lost, settled or being settled.
             forfeited = [claim for claim in batch.claims if claim.forfeit(outcome)]
             for claim in batch.claims:
                 if claim in forfeited:
@@ -293,8 +297,8 @@ class Run:
         if expiring_soon := [
             claim for claim in claims if claim.deadline - now < claim.lease_ms // 4
         ]:
-            # The lease is counted from the start of the request, so a long poll may have used up
-            # most of it.
+            # The lease is counted from the start of the request, so a long poll may appear to have
+            # used up most of it. Renew such leases now, even without `auto_renew`.
             self.renewer.renew(expiring_soon)
         if claims[0].lane.settings.auto_renew:
             self.renewer.keep(claims)
@@ -325,8 +329,8 @@ class Run:
             self.hand_back(group.executor.take_back([b for b in batches if b.lane.group is group]))
 
     def _drain(self) -> None:
-        """Waits for running handlers. After the drain timeout it cancels them, then kills them, and
-        finally releases their messages."""
+        """Waits for running handlers. After the drain timeout, it interrupts those that remain,
+        then kills them if the executor can, and finally releases their messages."""
         for group in self.groups:
             group.executor.drain()
         self._take_back(self._inflight.batches())
@@ -343,8 +347,8 @@ class Run:
         self._wait_briefly()
 
     def _drain_deadline(self) -> int:
-        """Returns when the drain ends, by the longest `drain_timeout` of the queues that still hold
-        messages."""
+        """Returns when the drain ends, according to the longest `drain_timeout` of the queues whose
+        messages are still held. After `abandon` it returns 0, which means immediately."""
         if self._abandoned:
             return 0
         queues = {claim.queue for claim in self._inflight.held()} or self.lanes
@@ -382,8 +386,8 @@ class Run:
         self._hints.stop(wait_s)
 
     def _report_unconfirmed(self) -> None:
-        """Reports the claims and settlements that the queue has not confirmed by the end of the
-        shutdown."""
+        """Reports the receive request and the settlements that are still unanswered at the end of
+        the shutdown."""
         self._settler.given_up = True
         if self._claimer.waits_for_response:
             unknown = OutcomeUnknown("the receiver stopped before its last receive returned")

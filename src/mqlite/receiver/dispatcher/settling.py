@@ -1,5 +1,5 @@
-"""Settles messages: sends the outcomes of handlers to the queue. Completions and releases go in
-batches.
+"""Settles messages: sends the outcomes of handlers to the database or broker. Completions and
+releases are sent in batches.
 
 A `Claim` is one leased message, and `InFlight` tracks all claims until they are settled.
 """
@@ -41,8 +41,8 @@ if TYPE_CHECKING:
 _BATCH_WINDOW_S: Final = 0.005
 """How long a finished message waits to be batched with others, if more are prefetched."""
 _FLUSH_SIZE: Final = 3 * MAX_BATCH // 4
-"""This many finished messages are settled without waiting, because unsettled messages hold up
-claims."""
+"""Once this many messages have finished, they are settled without further waiting, because too many
+unsettled messages stop the dispatcher from receiving."""
 _TIME_SLICE_S: Final = 0.005
 """After settling for this long, the loop runs its other duties before it continues."""
 
@@ -51,7 +51,7 @@ class Settler:
     """Settles messages on the dispatcher's `loop` thread.
 
     After a transient error or an unknown outcome, it retries the request until the lease ends. A
-    message counts as settled only when the queue has confirmed it.
+    message counts as settled only when the database or broker has confirmed it.
     """
 
     def __init__(
@@ -61,9 +61,10 @@ class Settler:
         self._inflight = inflight
         self._clock = mq.clock
         self._fail = fail
-        self._timer = loop.add(self._step)
+        self._timer = loop.add(self._settle_some)
         self._new_claims: deque[Claim] = deque()
-        self._pending_sends: deque[Callable[[], object]] = deque()
+        self._pending_requests: deque[Callable[[], object]] = deque()
+        """Functions that each send one prepared request and handle its result."""
         self._claims_to_retry: list[Claim] = []
         self._batch_until_s = 0.0
         """The `monotonic` time until which new claims are collected for a batch; 0 if none is being
@@ -78,8 +79,8 @@ class Settler:
         self._timer.wake()
 
     def put(self, claims: Sequence[Claim]) -> None:
-        """Queues claims to be settled with their `outcome`. The caller must have acquired the right
-        to settle each, with `Claim.hold`."""
+        """Schedules claims to be settled with their `outcome`. The calling code must have acquired
+        the right to settle each, with `Claim.hold`."""
         self._new_claims.extend(claims)
         if claims and (not self._batch_until_s or len(self._new_claims) >= _FLUSH_SIZE):
             self._timer.wake()
@@ -87,7 +88,7 @@ class Settler:
     def forget(self, claim: Claim) -> None:
         """Drops a claim whose attempt has ended with nothing to settle."""
         if claim.canceled:
-            self._pending_sends.append(partial(self._release_canceled_job, claim))
+            self._pending_requests.append(partial(self._release_canceled_job, claim))
             self._timer.wake()
         else:
             self._inflight.settled([claim])
@@ -99,16 +100,17 @@ class Settler:
             self._release([claim])
         self._inflight.settled([claim])
 
-    def _step(self, now: int) -> int:
+    def _settle_some(self, now: int) -> int:
         """Sends settlements for one time slice. Returns when to run again; 0 means immediately."""
         began_s = monotonic()
-        if not self._pending_sends and not self._waits_for_batch(began_s):
-            self._queue_sends(self._take_due(NEVER if self._stopped else now))
-        while self._pending_sends:
-            self._pending_sends.popleft()()
+        if not self._pending_requests and not self._waits_for_batch(began_s):
+            # `NEVER` is later than any retry time, so after `stop` all retries are due.
+            self._prepare_requests(self._take_due(NEVER if self._stopped else now))
+        while self._pending_requests:
+            self._pending_requests.popleft()()
             if monotonic() - began_s >= _TIME_SLICE_S:
                 break
-        if self._pending_sends or (self._new_claims and not self._batch_until_s):
+        if self._pending_requests or (self._new_claims and not self._batch_until_s):
             return 0
         if self._batch_until_s:
             self._timer.due_in(self._batch_until_s - monotonic())
@@ -136,9 +138,9 @@ class Settler:
             ]
         return claims
 
-    def _queue_sends(self, claims: Sequence[Claim]) -> None:
-        """Queues the requests for these claims. Completions and immediate releases are batched by
-        queue."""
+    def _prepare_requests(self, claims: Sequence[Claim]) -> None:
+        """Adds the requests for these claims to `_pending_requests`. Completions and immediate
+        releases are batched by queue."""
         batchable: dict[tuple[str, bool], list[Claim]] = defaultdict(list)
         individual = []
         for claim in claims:
@@ -152,8 +154,8 @@ class Settler:
             settle_all = self._complete if completes else self._release
             for start in range(0, len(group), MAX_BATCH):
                 part = group[start : start + MAX_BATCH]
-                self._pending_sends.append(partial(self._settle_batch, part, settle_all))
-        self._pending_sends += [partial(self._settle_one, claim) for claim in individual]
+                self._pending_requests.append(partial(self._settle_batch, part, settle_all))
+        self._pending_requests += [partial(self._settle_one, claim) for claim in individual]
 
     def _complete(self, claims: Sequence[Claim]) -> list[SettleResult]:
         leases, results = [each.lease for each in claims], [each.result for each in claims]
@@ -190,7 +192,7 @@ class Settler:
         except Exception as error:
             is_locked = isinstance(error, Unavailable) and error.reason == "open_transaction"
             # An application's open transaction has locked one of the messages, for example to
-            # cancel its job. Settle them individually, so that it does not block the others.
+            # cancel its job. Settle them singly, so that it does not block the other messages.
             if is_locked and len(claims) > 1:
                 for claim in claims:
                     self._settle_batch([claim], settle_all)
@@ -224,7 +226,8 @@ class Settler:
             self._on_settled([claim])
 
     def _report_dead_letter(self, claim: Claim) -> None:
-        """Logs a new dead letter, and notifies a caller that waits for its reply."""
+        """Logs a new dead letter. If the message's sender waits for a reply, sends it the
+        failure."""
         why = claim.outcome.why
         claim.lane.reporter.dead_lettered(claim.message, why)
         claim.reply = failure_of(claim.message, why[:MAX_TEXT_BYTES])
@@ -246,7 +249,8 @@ class Settler:
         claim.give_up()
         claim.lane.reporter.add("lost")
         claim.lane.reporter.report_message_error("lease lost", error, claim.message)
-        if claim.message.job_id:  # the job may just have been canceled
+        # A job also loses its lease by being canceled, and must then be released.
+        if claim.message.job_id:
             self._release_canceled_job(claim)
         else:
             self._inflight.settled([claim])

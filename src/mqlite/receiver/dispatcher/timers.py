@@ -1,7 +1,7 @@
 """Runs several recurring functions (duties) on one thread, each when its timer is due.
 
-There are two kinds of time. `at` and `now` are milliseconds of the queue's `Clock.elapsed`, which a
-test may control. Names that end in `_s` are real seconds of `monotonic`.
+There are two kinds of time. `at` and `now` are milliseconds of the handle's `Clock.elapsed`, which
+a test may control. Names that end in `_s` are real seconds of `monotonic`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Duty = Callable[[int], int | None]
 class ThreadBell(InterruptibleEvent):
     """The event on which a scheduler's thread sleeps.
 
-    Every wait ends by `until_s`, a time of `monotonic`, even if the queue uses a manual clock.
+    Every wait ends by `until_s`, a time of `monotonic`, even if a test controls the clock.
     """
 
     until_s = inf
@@ -45,7 +45,11 @@ class ThreadBell(InterruptibleEvent):
 
 class Timer:
     """Holds the time at which a duty is due. Any thread may set it, and each run of the duty resets
-    it."""
+    it.
+
+    The duty is due as soon as `woken` is set, the handle's clock reaches `at`, or real time reaches
+    `at_s`.
+    """
 
     def __init__(self, duty: Duty, bell: ThreadBell) -> None:
         self.duty = duty
@@ -72,7 +76,7 @@ class Timer:
             self._bell.set()
 
     def due_in(self, seconds: float) -> None:
-        """Like `due`, but in real time, for duties that do not depend on the queue's clock."""
+        """Like `due`, but in real time, for duties that do not depend on the handle's clock."""
         with self._lock:
             self.at_s = min(self.at_s, monotonic() + seconds)
         self._bell.set()
@@ -115,6 +119,7 @@ class Scheduler:
         self._thread.start()
 
     def stop(self, timeout: float) -> None:
+        """Tells the thread to stop, and waits up to `timeout` seconds for it; 0 does not wait."""
         self.stopped = True
         self.bell.set()
         if self._thread is not None and timeout:

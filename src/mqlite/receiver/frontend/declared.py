@@ -58,6 +58,8 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     """A declared handler. It can still be called directly, and has methods that send to its
     `queue`.
 
+    It is a `partial` that wraps the handler function, which is its `func`.
+
     Values are sent as JSON. A value that the handler's `type` would reject or change raises
     InvalidArgument. `mq` is any handle, including a transaction or an outbox; with an async one,
     await the result.

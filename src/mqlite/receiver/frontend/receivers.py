@@ -1,8 +1,8 @@
 """The managed consumer of one queue: `mq.receiver(queue).run(handler)`.
 
-A `Run` is a running dispatcher: the threads that claim, renew and settle messages. Its executor
-calls the handlers, and a lane holds its state for one queue. A handle is an open queue object such
-as `mq`; only async handles have `__aenter__`.
+A receiver starts a `Run`, which is a running dispatcher: the threads that claim, renew and settle
+messages. The dispatcher's executor calls the handlers, and a `QueueLane` holds the dispatcher's
+state for one queue.
 """
 
 from __future__ import annotations
@@ -29,13 +29,15 @@ if TYPE_CHECKING:
 
 
 def check_sync(mq: object, *, instead: str) -> None:
-    """Raises InvalidArgument for an async handle. The message suggests the function `instead`."""
+    """Raises InvalidArgument for an async handle, which is recognized by its `__aenter__`.
+    `instead` names the function that the error message recommends."""
     if hasattr(mq, "__aenter__"):
         raise InvalidArgument(f"mq is async: await {instead}")
 
 
 def check_async(mq: object, *, instead: str) -> None:
-    """Raises InvalidArgument for a sync handle. The message suggests the function `instead`."""
+    """Raises InvalidArgument for a sync handle. `instead` names the function that the error message
+    recommends."""
     if not hasattr(mq, "__aenter__"):
         raise InvalidArgument(f"mq is not async: call {instead}, or pass an async handle")
 
