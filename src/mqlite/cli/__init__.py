@@ -23,8 +23,9 @@ TERMINATED: Final = 143
 
 
 class Entry(NamedTuple):
-    """A command in the usage text. `target` is its `module.name`, which is imported only when the
-    command runs."""
+    """A command in the usage text. `target` is the command's `module.name` within `mqlite.cli`; the
+    module is imported only when the command runs. `target` is empty for `version` and `help`, which
+    this module handles itself."""
 
     name: str
     target: str
@@ -192,7 +193,8 @@ class Sigterm:
             os.kill(os.getpid(), number)
             return
         self._signal_count += 1
-        # `timeout` sends the signal twice, and the second must not interrupt the cleanup.
+        # The `timeout` program sends SIGTERM twice. The second signal is ignored, so that it does
+        # not interrupt the cleanup that the first one started. A third signal interrupts again.
         if self._signal_count != 2:
             raise KeyboardInterrupt
 
@@ -203,6 +205,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     streams.prepare()
     for name in [each for each in os.environ if each.startswith("\ufeffMQLITE_")]:
         # An env file that was saved with a byte order mark leaves it in the first variable's name.
+        # Set that variable under its intended name too.
         os.environ.setdefault(name[1:], os.environ[name])
     failure: streams.CommandError | None = None
     code = OK
@@ -220,8 +223,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     if failure is not None:
         code = _report_failure(str(failure), failure.detail)
     if argv is None and sys.argv[1:2] != ["worker"]:
-        # Skip the garbage collections at exit, which take a tenth of a short command's time. A
-        # worker keeps them, because the application's objects may need finalizing.
+        # Without `argv`, this function runs as the program, so the process is about to exit. Skip
+        # the garbage collections at exit, which take a tenth of a short command's time. A worker
+        # does not skip them, because the application's objects may need finalizing.
         gc.freeze()
     return TERMINATED if sigterm.received else code
 

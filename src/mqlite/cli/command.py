@@ -1,13 +1,11 @@
 """What all commands share: command-line parsing, common flags and error handling.
 
-A command is *located* if `--app` or `--db` selects its queue, instead of the environment.
-
 Command lines follow Go's conventions, and are normalized before click parses them:
 
 - Long flags take one dash or two, as `--flag value` or `--flag=value`.
 - A boolean flag takes a value only after `=`.
 - Flags and positional arguments can be mixed, until a bare `--`.
-- The word after any other flag is its value, even if it starts with a dash.
+- The word after a non-boolean flag without `=` is its value, even if it starts with a dash.
 """
 
 from __future__ import annotations
@@ -45,8 +43,8 @@ class Command(click.Command):
         return super().parse_args(ctx, line.words())
 
     def get_help_option(self, ctx: click.Context) -> None:
-        """Disables click's help option. `parse` handles it, because Go also accepts `-h` and
-        `-help`."""
+        """Disables click's help option. `parse` recognizes a request for help instead, because Go's
+        conventions also allow `-h` and `-help`."""
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
         """Adds the required flags to click's usage line."""
@@ -73,13 +71,17 @@ class Command(click.Command):
         maximum = word_count if any(param.nargs < 0 for param in arguments) else len(arguments)
         if not minimum <= word_count <= maximum:
             count = "1 argument" if word_count == 1 else f"{word_count} arguments"
-            hint = "; a boolean flag takes its value after '='" if words[-1:] in _BOOLEANS else ""
+            hint = (
+                "; a boolean flag takes its value after '='"
+                if words[-1:] in _BOOLEAN_ENDINGS
+                else ""
+            )
             raise self.misused(ctx, f"got {count}{hint}")
 
 
 class Integer(click.ParamType[int]):
-    """An integer within a range. A non-number is a usage error, while a number out of range is a
-    command error that names the range."""
+    """An integer within a range. A non-number is a usage error (exit code 2), while a number out of
+    range is a CommandError (exit code 1) that names the range."""
 
     name = "n"
 
@@ -162,17 +164,20 @@ class ValueOption(click.Option):
 
 
 SEQ: Final = Integer(1)
+"""The type of a sequence number, or of another positive integer."""
 DURATION: Final = DurationText()
 _OUTPUT_FORMAT: Final = OneOf(*FORMS)
-_BOOLEANS: Final = (["true"], ["false"])
-"""One-word lists, for comparison with the last positional argument."""
+_BOOLEAN_ENDINGS: Final = (["true"], ["false"])
+"""The endings of a list of positional arguments which suggest that the user wrote `--flag true`
+instead of `--flag=true`."""
 _CREATING_COMMANDS: Final = ("create-queue", "subscribe", "topics create", "key create", "demo")
 """The commands that create the database if it does not exist."""
 _LISTING_COMMANDS: Final = (
     *("list", "list-subscriptions", "topics list", "jobs list", "schedules list", "key list"),
     *("status", "observe"),
 )
-"""The commands that succeed on an empty database. Scripts rely on their output and exit code."""
+"""The commands that report an empty database, instead of failing, if the default database file does
+not exist. Scripts rely on their output and exit code."""
 
 
 def option(*names: str, **settings: Any) -> Callable[[CommandFunction], CommandFunction]:
@@ -210,8 +215,9 @@ def command(name: str, *, help: str) -> Callable[[CommandFunction], Command]:
 
 
 def with_location_options(body: CommandFunction) -> CommandFunction:
-    """Adds `--app` and `--db` to a command. While it runs, they override the environment variables
-    that select the queue, so they also take precedence over a configuration file."""
+    """Adds `--app` and `--db` to a command. While the command runs, these flags override the
+    environment variables that select the database or broker. A configuration file only fills in
+    unset variables, so the flags also take precedence over that file."""
 
     @wraps(body)
     def call(*, app: str | None, db: str | None, **params: Any) -> None:
@@ -226,7 +232,8 @@ def with_location_options(body: CommandFunction) -> CommandFunction:
         with overridden(variables):
             body(**params)
 
-    # Click reverses this list, so these are the last flags in the help.
+    # Click collects a function's parameters in `__click_params__`, and then reverses that list. So
+    # the help shows these two flags after those of `body`.
     existing_parameters = body.__dict__.get("__click_params__", [])
     call.__dict__["__click_params__"] = [
         ValueOption(["--db"], metavar="url", help="use this file or database URL (or MQLITE_DB)"),
@@ -277,10 +284,11 @@ def store_command(
 
 
 def _if_missing(name: str) -> IfMissing:
-    """Returns what a command does if the database file does not exist.
+    """Returns what the command `name` does if the database file does not exist.
 
-    Creating an empty file would hide a wrong path, so most commands do not. The exception is a file
-    that MQLITE_DB names, because scripts rely on any command creating it.
+    Creating an empty file would hide a wrong path, so most commands do not create one. However, if
+    the user has set MQLITE_DB and gives neither `--app` nor `--db`, they do create the file,
+    because scripts rely on that.
     """
     if name in _CREATING_COMMANDS:
         return "create"
@@ -297,7 +305,7 @@ def method_command(
     parameters: Callable[[CommandFunction], CommandFunction],
     help: str,
 ) -> Command:
-    """Builds a command that calls one method of the queue's handle and prints a confirmation.
+    """Builds a command that calls one method of the handle (`MQ`) and prints a confirmation.
 
     `method` gets the handle and the positional arguments that `parameters` declares.
     """
@@ -307,6 +315,7 @@ def method_command(
     def act(session: Session, **argument_values: Any) -> None:
         with session.connect() as mq:
             method(mq, *argument_values.values())
+        # The confirmation repeats the arguments, except for the lock token.
         argument_values.pop("lock_token", None)
         session.out.done(action=name.replace(" ", "-"), **argument_values)
 
@@ -326,6 +335,9 @@ def _connection_options(piped: str) -> list[click.Parameter]:
 
 
 def _declare(make: Callable[[], click.Parameter]) -> Callable[[CommandFunction], CommandFunction]:
+    """Returns a decorator that adds the parameter from `make` to a function, as click's own
+    decorators do."""
+
     def decorate(body: CommandFunction) -> CommandFunction:
         declared: list[click.Parameter] = body.__dict__.setdefault("__click_params__", [])
         declared.append(make())
@@ -354,7 +366,7 @@ def run(chosen_command: Command, name: str, args: list[str]) -> int:
             raise CommandError(error.format_message()) from None
         streams.error(_usage_error_text(error, chosen_command))
         streams.note(f"'{ctx.info_name} -h' lists the flags")
-        return 2
+        return 2  # The exit code for a usage error.
     except InvalidArgument as error:
         raise refusal(str(error)) from None
     except MqliteError as error:

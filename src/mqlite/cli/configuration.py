@@ -1,8 +1,8 @@
-"""Parses and validates the configuration file. It has BlockQueue's keys, defaults and rules, plus
-`http.tokens`.
+"""Parses and validates the configuration file. The file has the keys, defaults and rules of
+BlockQueue, a Go queue server that mqlite can replace, plus the key `http.tokens`.
 
-Values are parsed from their text, ignoring YAML's implicit types: a password may look like a
-number, and `off` may be a word rather than a boolean.
+Each value is parsed from the string in the file, ignoring YAML's implicit types: a password may
+look like a number, and `off` may be a word rather than a boolean.
 """
 
 from __future__ import annotations
@@ -77,8 +77,8 @@ _METRICS_RULE: Final = Rule(
 
 
 def _tokens(text: str) -> str:
-    """Rejects boolean words other than `off`. A value such as `true` would otherwise become a token
-    that anyone can guess."""
+    """Parses `http.tokens`. It rejects boolean words other than `off`, because a value such as
+    `true` would otherwise become a token that anyone can guess."""
     word = unwrapped(text).lower()
     if word not in _BOOLEAN_WORDS:
         return text
@@ -87,6 +87,7 @@ def _tokens(text: str) -> str:
     return "off"
 
 
+# Each of these types carries the `Rule` that parses its values. Durations are in seconds.
 NonNegative = Annotated[int, _integer(0)]
 Size = Annotated[int, _integer(-MAX_INT64)]
 Port = Annotated[int, _integer(1, 65535)]
@@ -185,7 +186,8 @@ class Configuration(Section, frozen=True):
 
     @property
     def database(self) -> str:
-        """The name of the section that `http.driver` selects."""
+        """The name of the section that `http.driver` selects. All three spellings of the PostgreSQL
+        driver select `pgsql`."""
         return self.http.driver if self.http.driver in _DATABASES else "pgsql"
 
 
@@ -193,7 +195,7 @@ def rules(section: type[Section]) -> dict[str, Rule]:
     """Returns the rule for each key of a section."""
     hints = get_type_hints(section, include_extras=True)
     return {
-        # A key that is not plain text or a boolean has its rule in its `Annotated` type.
+        # A key whose type is not a plain `str` or `bool` has its rule in its `Annotated` type.
         key: _RULE_BY_TYPE.get(hint) or hint.__metadata__[0]
         for key, hint in hints.items()
         if key in section.__struct_fields__
@@ -208,14 +210,17 @@ SECTIONS: Final[Mapping[str, type[Section]]] = {
 
 _DATABASES: Final = ("sqlite", "turso", "pgsql")
 _CREDENTIALS: Final = ("http.tokens", "pgsql.password", "turso.url")
+"""The keys whose values are or contain secrets."""
 _REFERENCE: Final = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)(?:(:?)([-?])([^{}]*))?\}")
-"""Matches `${NAME}`, optionally with a default or `?`. Its groups are the name, the colon, the
-operator and the word after it."""
+"""Matches a reference to an environment variable: `${NAME}`, `${NAME-default}` or `${NAME?}`, the
+last two also with a colon after the name. The groups are (1) the name, (2) the colon, (3) the
+operator `-` or `?`, and (4) the word after the operator."""
 _BARE_REFERENCE: Final = re.compile(r"\$([A-Z_][A-Z0-9_]*)")
-_UNEXPANDED: Final = (
+_UNSUPPORTED_REFERENCE: Final = (
     r"\$\{.*\}|^\$\{|^(?:\$[A-Z_][A-Z0-9_]*|\$\(\w+\)|\{\{.*\}\}|%[A-Z_][A-Z0-9_]*%)$"
 )
-"""Matches text that looks like a variable in a syntax that is not supported here."""
+"""Matches what looks like a reference to a variable, but is not expanded here: a leftover `${...}`,
+a leading `${`, or a whole value of the form `$NAME`, `$(NAME)`, `{{NAME}}` or `%NAME%`."""
 MAX_FILE_BYTES: Final = 256 * 1024
 _YAML_TAG_PREFIX: Final = "tag:yaml.org,2002:"
 
@@ -235,9 +240,10 @@ class _ConfigurationFile(NamedTuple):
             name: [*self._pairs(node, name, rules(SECTIONS[name]))]
             for name, node in sections.items()
         }
+        # Parse `http` first, because `http.driver` selects the database section.
         config = self._with_section(Configuration(), "http", given.get("http", []))
         for name, pairs in given.items():
-            # The sections of unused databases are not validated.
+            # For an unused database, only record which keys were given; do not parse the values.
             if name in _DATABASES and name != config.database:
                 config = replace(
                     config, given=(*config.given, *(f"{name}.{key}" for key, _ in pairs))
@@ -316,11 +322,13 @@ class _ConfigurationFile(NamedTuple):
         if bare_reference := _BARE_REFERENCE.fullmatch(text.strip()):
             # A value that is only `$NAME` counts as the required variable `${NAME?}`.
             text = f"${{{bare_reference[1]}?}}"
-        # The value of a variable is never expanded again, so a variable can hold any password.
+        # Reject a credential with an unsupported reference, which would otherwise be used literally
+        # as the secret. The check sees each supported reference as its default (group 4) or as
+        # nothing. It never sees a variable's value, so a variable can hold any password.
         without_variables = _REFERENCE.sub(
             lambda reference_match: reference_match[4] if reference_match[3] == "-" else "", text
         )
-        if key in _CREDENTIALS and re.search(_UNEXPANDED, without_variables):
+        if key in _CREDENTIALS and re.search(_UNSUPPORTED_REFERENCE, without_variables):
             raise self._error_at(
                 node,
                 f"{key} has a variable that cannot be expanded; write ${{NAME}},"
@@ -338,8 +346,8 @@ class _ConfigurationFile(NamedTuple):
         if value or (value is not None and not colon):
             return value.rstrip("\r\n")  # An env file from Windows leaves a line ending.
         if operator == "?":
-            # Do not print the name of a bare `$NAME`, which may really be a password that starts
-            # with $.
+            # If the reference is not in the file, `_text` made it from a bare `$NAME`. Do not print
+            # that name, because it may really be a password that starts with $.
             variable_label = name if reference[0] in node.value else "that it names"
             raise self._error_at(
                 node, f"{key} needs the environment variable {variable_label}, which is not set"

@@ -29,8 +29,8 @@ T = TypeVar("T")
 U = TypeVar("U")
 
 IfMissing = Literal["create", "empty", "refuse"]
-"""What a command does if its database file is missing. "empty" uses an empty in-memory queue and
-prints a warning."""
+"""What a command does if its database file is missing. "empty" uses an empty in-memory database
+and prints a warning."""
 
 
 class Address(NamedTuple):
@@ -45,7 +45,8 @@ class Address(NamedTuple):
 
 
 class Session(NamedTuple):
-    """A command's context: its database or broker, and its output."""
+    """The context of a running command. `target` is its broker; if the endpoint is empty, the
+    command opens the database itself. `out` prints the command's result."""
 
     target: Address
     out: Output
@@ -53,12 +54,13 @@ class Session(NamedTuple):
 
     @contextmanager
     def connect(self) -> Iterator[MQ]:
-        """Opens the queue for the duration of a `with` block."""
+        """Opens a handle on the broker or the database, for the duration of a `with` block."""
         opened = closing(self.open_client()) if self.target.endpoint else embedded(self._database())
         with opened as mq:
             yield mq
 
     def _database(self) -> str:
+        """Returns the path or URL to open, and applies `if_missing` if the file does not exist."""
         if self.if_missing == "create" or not (problem := _missing_file_error(database())):
             return database()
         if self.if_missing == "refuse":
@@ -72,12 +74,12 @@ class Session(NamedTuple):
         return self.connect() if self.target.endpoint else open_existing()
 
     def connect_stateless(self) -> AbstractContextManager[MQ]:
-        """Connects to the broker, or else opens an in-memory queue. For commands that need no
-        stored data."""
+        """Connects to the broker, or else opens an in-memory database. This is for commands that
+        need no stored data."""
         return self.connect() if self.target.endpoint else mqlite.open(":memory:")
 
     async def connect_async(self) -> AsyncEmbedded | mqlite.AsyncClient:
-        """Opens the queue for async callers. The caller must close it."""
+        """Opens an async handle on the broker or the database. The calling code must close it."""
         if not self.target.endpoint:
             from mqlite.embedded import AsyncEmbedded
 
@@ -101,6 +103,7 @@ def choose_target(endpoint: str | None, token: str | None) -> Address:
         return Address("", "")
     if token is not None:
         return Address(
+            # An empty `--token` means no token at all, so also drop one that is in the URL.
             chosen_endpoint if token else without_credentials(chosen_endpoint),
             sendable(token, "--token"),
         )
@@ -134,6 +137,7 @@ _FILE_ERROR_REASONS: Final = (
     "read_only",
     "storage",
 )
+"""The values of `Unavailable.reason` that concern the database file."""
 
 
 def variable(name: str) -> str | None:
@@ -177,7 +181,8 @@ def embedded(name: str | None = None, /, **options: Unpack[OpenOptions]) -> Iter
     """Like `open_embedded`, as a context manager. Errors that concern the database file are
     reported with its location."""
     with closing(open_embedded(name, **options)) as mq:
-        # Keep the leases at exit, because a later command settles the received messages.
+        # Closing the database must not end this process's leases, because a later command settles
+        # the messages that this command has received.
         mq.core.store.leaves_leases = True
         try:
             yield mq
@@ -193,6 +198,7 @@ def open_existing(name: str | None = None) -> AbstractContextManager[Embedded]:
     name = name or database()
     if problem := _missing_file_error(name):
         raise CommandError(problem)
+    # With `visit`, this process runs no maintenance on libSQL, so a read-only token suffices.
     return embedded(name, visit=True)
 
 
@@ -212,6 +218,7 @@ def _missing_file_error(name: str) -> str:
 
 
 def database() -> str:
+    """Returns the database's path or URL, from MQLITE_DB or else the default."""
     return os.environ.get("MQLITE_DB") or DEFAULT_DATABASE
 
 

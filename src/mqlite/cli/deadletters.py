@@ -57,6 +57,7 @@ def redrive(
 ) -> None:
     _check_age(older_than)
     seq_numbers = None if numbers is None else read_numbers(numbers)
+    # The dependents of redriven jobs that stay canceled. The dict serves as an ordered set.
     still_canceled_ids: dict[str, None] = {}
     with session.connect() as mq, _hint_if_job_id(mq, queue):
 
@@ -170,10 +171,11 @@ def _failure_line(failure: Failure) -> str:
 
 
 def in_chunks(verb: str, move: Callable[[int], MoveResult], *, limit: int) -> int:
-    """Calls `move` until `limit` messages are done or none are left, and returns their number.
+    """Calls `move` with the size of each chunk, until `limit` messages are done or none are left.
+    Returns the number of messages done. `verb` labels the progress line.
 
-    The limit guarantees an end, because a redriven message may become a dead letter again
-    meanwhile.
+    Without the limit the loop might never end, because a redriven message can become a dead letter
+    again while the loop runs.
     """
     total = 0
     with Progress() as progress:
@@ -182,6 +184,8 @@ def in_chunks(verb: str, move: Callable[[int], MoveResult], *, limit: int) -> in
             result = move(requested)
             total += result.count
             progress.show(f"{verb} {total:,} of {limit:,}")
+            # A short chunk means that none are left, unless the call stopped early (not
+            # `complete`).
             if result.count == 0 or (result.complete and result.count < requested):
                 break
     return total

@@ -56,7 +56,8 @@ _CUSTOMERS: Final = ("ada", "ben", "chiara", "dmitri", "elif", "fatou", "goran",
 )
 @flag("--live", help="keep generating traffic until Ctrl-C")
 def demo(session: Session, live: bool | None) -> None:
-    # Without a manual clock, fill the queues at the current time, without history.
+    # Simulating history needs a manual clock, which is impossible through a broker or while another
+    # process has the file open. In those cases, run 12 rounds at the current time instead.
     if session.target.endpoint or not _fill_with_history():
         with session.connect() as mq:
             if _is_empty(mq):
@@ -188,7 +189,7 @@ class _Shop:
     def __init__(self, mq: MQ) -> None:
         self._mq = mq
         self._random = Random(7)
-        # "analytics" receives every order, so its count lets the order numbers continue.
+        # "analytics" receives every order, so start the order numbers above its message count.
         self._orders = count(1001 + mq.stats("analytics").total)
 
     def sell(self, orders: int) -> None:
@@ -214,6 +215,8 @@ class _Shop:
             )
 
     def work(self, limit: int) -> None:
+        """Receives up to `limit` messages from each of several queues, and completes or fails
+        them."""
         for queue in ("emails", "payments", "billing", "warehouse", "analytics", "reports"):
             for message in self._mq.receive(queue, max_messages=limit):
                 problem = self._simulated_error(queue, message.body)

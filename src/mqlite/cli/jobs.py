@@ -1,9 +1,8 @@
 """The `mqlite jobs` commands.
 
 A *workflow* is a set of jobs that depend on each other, and a job's `step` is its stage in that
-workflow. *Saved steps* are different: the results and waits that one resumable job has stored. For
-text output, `format_fields` formats the non-empty values of a dict as ` key=value`, and `format_value` quotes a
-value if needed.
+workflow. *Saved steps* are unrelated to those stages: they are the results and waits that one
+resumable job has stored.
 """
 
 from __future__ import annotations
@@ -44,8 +43,8 @@ _LIMIT_VALUE: Final = Integer(1, MAX_LIMIT)
 _MAX_ARGUMENT_CHARS: Final = 80
 _MAX_JOBS_PER_STEP: Final = 10
 _DISPLAY_RANKS: Final = {"failed": -3, "running": -2, "canceled": -1, "completed": 1}
-"""The order, by state, in which the jobs of a large workflow step are shown: lowest first. Other
-states rank 0."""
+"""Decides which jobs are shown when a list of jobs must be cut: those whose state has the lowest
+rank. States that are not listed have rank 0."""
 
 
 @store_command(
@@ -129,6 +128,8 @@ def list_jobs(
     with session.connect() as mq:
         filters: Any = {"state": state, "workflow": workflow, "before_seq": before or 0}
         search: Any = {"task": task, "error": error, "arguments": arguments}
+        # Only `find_jobs` can search by task, error or arguments. One of its pages may have fewer
+        # matches than requested, so it is called until there are enough or no jobs are left.
         searching = any(search.values())
         jobs = [] if searching else mq.list_jobs(queue, **filters, limit=limit)
         while searching and len(jobs) < limit:
@@ -277,6 +278,7 @@ def signal(session: Session, job_id: str, name: str, value: str | None) -> None:
     decoded = None if value is None else json_or_text(value, "the value")
     with session.connect() as mq:
         job = mq.signal_job(job_id, name, decoded)
+    # `duplicate` means that the job already had a signal with this name.
     if job.state == "completed" and not job.duplicate:
         raise CommandError(f"job {job.id} is already completed, so the signal has no effect")
     _print_outcome(session, "jobs-signal", job)

@@ -61,6 +61,7 @@ def create(
         created = mq.create_key(id_, name=name, permissions=permission_names, expires_at=expiry)
     try:
         _show_created(session.out, created)
+        # Flush now, so that a write error is raised here, where the key's id can be added to it.
         streams.flush()
     except streams.OutputLost as lost:
         raise streams.OutputLost(f"{lost}: the token is lost, so revoke the key {id_}") from None
@@ -76,8 +77,8 @@ def _expiry(expires: str | None, expires_at_ms: int | None) -> datetime | None:
 
 @contextmanager
 def _naming_key_id(id_: str) -> Iterator[None]:
-    """Adds the key's id to an error that leaves it unknown whether the key was created, so that the
-    user can look it up.
+    """After some errors, it is unknown whether the key was created. This reports the key's id with
+    such an error, so that the user can look the key up.
 
     Those errors are an interrupt, OutcomeUnknown, and a plain MqliteError, which means an
     unrecognized response. A definite refusal has its own subclass.

@@ -1,9 +1,4 @@
-"""Commands for the whole database: status, vacuum, migrate, backup, copy and doctor.
-
-`store_command` passes a `Session`, which connects to the database or broker and has the output,
-`out`. `database()` is the database's path or URL, and `embedded()` opens it in this process.
-`has_location_option()` says whether `--app` or `--db` was given.
-"""
+"""Commands for the whole database: status, vacuum, migrate, backup, copy and doctor."""
 
 from __future__ import annotations
 
@@ -70,9 +65,8 @@ def vacuum(session: Session, full: bool | None) -> None:
         progress.show(f"vacuuming {_mib(store_status.db_size_bytes)}")
         mq.vacuum(full=bool(full))
         after = mq.status().db_size_bytes
-    if (
-        not store_status.remote
-    ):  # Measure after closing, which merges the write-ahead log into the file.
+    if not store_status.remote:
+        # Measure a local file again after closing, which merges the write-ahead log into it.
         after = _size_on_disk(store_status.location)
     before = store_status.db_size_bytes
     freed, grew = max(before - after, 0), max(after - before, 0)
@@ -103,8 +97,9 @@ def migrate(session: Session, config: str | None) -> None:
         raise CommandError(_LOCAL_ONLY_ERROR.format("migrate"))
     from mqlite.stores.factory import open_store
 
-    # With `--app` or `--db` the file is shared: importing the application may have opened it, and
-    # it may be running during a deployment.
+    # With `--app` or `--db`, open the file in shared mode, because it may already be open.
+    # Importing the application may have opened it, or the application may be running, as during a
+    # deployment.
     with (
         read_settings(config).in_environment(),
         closing(open_store(database(), share=has_location_option())) as store,
@@ -172,6 +167,8 @@ def copy(source: str | None, target: str | None, output: str) -> None:
     from mqlite.stores.factory import copy as copy_queue
 
     if has_location_option():
+        # `--app` or `--db` names the source. So the only argument, which click has put in `source`,
+        # is really the target.
         if source is None or target is not None:
             raise CommandError("with --app or --db, give only <to>")
         if variable("MQLITE_ENDPOINT"):
@@ -222,7 +219,7 @@ def doctor(session: Session, repair: bool | None) -> None:
         progress.show("examining the database")
         problems = examine(database())
         if repair and problems:
-            # Open only the store, because a full queue would start maintenance.
+            # Open only the store, because opening a handle would start maintenance.
             with closing(open_store(database())) as store:
                 store.repair()
             before, problems = problems, examine(database())
@@ -240,6 +237,7 @@ def doctor(session: Session, repair: bool | None) -> None:
 
 
 def _read_status(session: Session) -> BrokerStatus:
+    """Returns the broker's status, or the database's status converted to the same type."""
     if session.target.endpoint:
         with closing(session.open_client()) as client:
             report = client.status()
@@ -254,6 +252,7 @@ def _read_status(session: Session) -> BrokerStatus:
 
 
 def _responds(report: BrokerStatus) -> bool:
+    """Whether the database responded to a read. If it did not, `ping_ms` is -1."""
     return report.ping_ms >= 0
 
 

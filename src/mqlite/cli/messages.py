@@ -1,7 +1,6 @@
 """The message commands that need no lock token: send, schedule, cancel, deliver-now and peek.
 
-`flags` holds the values of the options that a command does not name as parameters. `several`
-combines option decorators, so that commands can share them.
+Throughout, `flags` holds the values of the options that a command does not name as parameters.
 """
 
 from __future__ import annotations
@@ -100,6 +99,8 @@ def send(
 
 
 def _warn_if_dropped(queue: str, seq: int) -> None:
+    """Warns if `seq` is 0, which `send` returns when no subscription of a topic accepts the
+    message."""
     if not seq:
         streams.warn(f"not stored: no subscription of {queue!r} takes this message")
 
@@ -227,7 +228,8 @@ def peek(session: Session, queue: str, newest: bool | None, **flags: Any) -> Non
 def _peek_pages(
     mq: MQ, queue: str, next_seq: int, limit: int, filters: dict[str, Any]
 ) -> Iterator[PeekedMessage]:
-    """Yields up to `limit` matching messages, and fetches as many pages as that takes."""
+    """Yields up to `limit` matching messages, starting at the sequence number `next_seq`, and
+    fetches as many pages as that takes."""
     examined = 0
     with Progress() as progress:
         while limit:
@@ -237,7 +239,7 @@ def _peek_pages(
             yield from page
             limit -= len(page)
             next_seq = page.next_from_seq
-            if not next_seq:
+            if not next_seq:  # This was the last page.
                 return
             progress.show(f"examined {examined:,} messages")
     streams.note(f"there may be more: --from {next_seq}")
@@ -257,8 +259,8 @@ def read_fields(flags: dict[str, Any]) -> dict[str, Any]:
 
 
 def _ttl(flags: dict[str, Any]) -> str | None:
-    """Returns the `--ttl` value, or None if it is zero or negative. Existing scripts use those to
-    mean that the message has no TTL of its own."""
+    """Returns the `--ttl` value, or None if it is zero or negative. Existing scripts use such
+    values to mean that the message has no TTL of its own."""
     ttl: str | None = flags["ttl"]
     return ttl if ttl and parse_duration(ttl) > 0 else None
 

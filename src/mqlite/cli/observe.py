@@ -1,4 +1,5 @@
-"""`mqlite observe`: prints the queue's metrics, as a summary for people or in full as JSON."""
+"""`mqlite observe`: prints the metrics of a database or broker, as a summary for people or in full
+as JSON."""
 
 from __future__ import annotations
 
@@ -25,30 +26,30 @@ _TOP_QUEUES: Final = 5
 )
 def observe(session: Session) -> None:
     with session.connect() as mq:
-        snapshot = mq.observe()
+        observation = mq.observe()
     if session.out.json:
-        session.out.document(snapshot)
+        session.out.document(observation)
         return
-    for label, value in _summary(snapshot):
+    for label, value in _summary(observation):
         session.out.line(f"{label + ':':<15}{value}")
 
 
-def _summary(snapshot: Observation) -> Iterator[tuple[str, str]]:
+def _summary(observation: Observation) -> Iterator[tuple[str, str]]:
     """Yields the label and the text of each line of the summary."""
-    since = age(snapshot.sampled_at_ms - snapshot.started_at_ms)
-    yield "observed", f"{rfc3339(snapshot.sampled_at_ms)}, {since} after the start"
-    if snapshot.queues is None:
-        yield "queues", f"unknown: they cannot be read ({snapshot.collection.error_code})"
+    since = age(observation.sampled_at_ms - observation.started_at_ms)
+    yield "observed", f"{rfc3339(observation.sampled_at_ms)}, {since} after the start"
+    if observation.queues is None:
+        yield "queues", f"unknown: they cannot be read ({observation.collection.error_code})"
     else:
-        yield from _queue_summary(snapshot.queues)
+        yield from _queue_summary(observation.queues)
     event_counts: Counter[str] = Counter()
-    for each in snapshot.messages:
+    for each in observation.messages:
         event_counts[each.event] += each.count
     yield "messages", _counts_text(event_counts) or "nothing was done"
-    for operation in snapshot.storage.operations:
+    for operation in observation.storage.operations:
         if operation.count:
             yield f"{operation.operation}s", _operation_text(operation)
-    for task in snapshot.maintenance:
+    for task in observation.maintenance:
         if task.diagnostics and task.diagnostics.consecutive_failures:
             failure_count = task.diagnostics.consecutive_failures
             explanation_text = task.diagnostics.failures[-1].explanation
@@ -56,14 +57,14 @@ def _summary(snapshot: Observation) -> Iterator[tuple[str, str]]:
                 "maintenance",
                 f"{task.task} has failed {failure_count} times in a row: {explanation_text}",
             )
-    if failed := sum(each.count for each in snapshot.filters):
+    if failed := sum(each.count for each in observation.filters):
         yield (
             "filters",
             f"{failed:,} messages missed a subscription because its filter failed",
         )
-    if snapshot.http.requests:
+    if observation.http.requests:
         by_code: Counter[str] = Counter()
-        for request in snapshot.http.requests:
+        for request in observation.http.requests:
             by_code[request.code] += request.count
         yield "requests", _counts_text(by_code)
 

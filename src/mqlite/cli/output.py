@@ -18,8 +18,8 @@ T = TypeVar("T")
 FORMS: Final = ("text", "json")
 
 _COMPARED_CHARS: Final = 1000
-"""A dead letter's description counts as the same text as its last error if this many leading
-characters match."""
+"""`peeked_line` treats a message's dead-letter description and its last error as the same if this
+many leading characters match."""
 
 _PEEK_ONLY: Final = ("state", "visible_at_ms", "expires_at_ms")
 
@@ -90,8 +90,8 @@ class Progress:
 
 
 def received(message: MessageData, *, lock_token: bool) -> MessageData:
-    """Returns a copy of a received message without the fields that only `peek` shows, and
-    optionally without its lock token."""
+    """Returns a copy of a received message without the fields that only `peek` shows. The copy
+    includes the lock token only if `lock_token` is true."""
     hidden = _PEEK_ONLY if lock_token else (*_PEEK_ONLY, "lock_token")
     fields = (name for name in MessageData.__struct_fields__ if name not in hidden)
     return MessageData(**{name: getattr(message, name) for name in fields})
@@ -133,9 +133,9 @@ def _hold_text(hold: Hold | None, state: str) -> str:
     that."""
     if hold is None or hold.reason == "ready":
         return ""
-    if hold.seq_number:
+    if hold.seq_number:  # That message must be delivered first.
         return f" behind={hold.seq_number}"
-    if hold.until_ms:
+    if hold.until_ms:  # A scheduled message is due, or a lease expires, at that time.
         return f" until={rfc3339(hold.until_ms)}"
     return "" if hold.reason == state else f" held={hold.reason}"
 

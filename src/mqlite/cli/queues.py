@@ -1,9 +1,4 @@
-"""Commands for queues, their settings and subscriptions.
-
-`store_command` passes a `Session`, which connects to the database or broker and has the output,
-`out`. `method_command` builds a command that only calls one method of the queue. For text output,
-`format_value` quotes a value if needed.
-"""
+"""Commands for queues, their settings and subscriptions."""
 
 from __future__ import annotations
 
@@ -75,17 +70,19 @@ def _setting_options(body: CommandFunction) -> CommandFunction:
     """Declares an option for each setting of `QueueConfig`."""
     for field in reversed(fields(QueueConfig)):  # Decorators apply from last to first.
         # Each field is annotated with its type and its help text.
-        kind, help = get_args(field.type)
+        value_type, help = get_args(field.type)
         setting = field.name.removesuffix("_ms")
         name = _FLAG_NAMES.get(setting, "--" + setting.replace("_", "-"))
-        if kind is bool:
+        if value_type is bool:
             flag(name, help=help)(body)
         else:
-            option(name, setting, type=_option_type(field.name, kind), help=help)(body)
+            option(name, setting, type=_option_type(field.name, value_type), help=help)(body)
     return body
 
 
 def _option_type(name: str, kind: Any) -> Any:
+    """Returns the click type for the field `name` of `QueueConfig`, whose Python type is `kind`.
+    The dead-letter limits (`dlq_*`) also accept -1, which means no limit."""
     is_dlq_limit = name.startswith("dlq_")
     if name.endswith("_ms"):
         return _DeadLetterAge() if is_dlq_limit else DURATION
@@ -108,7 +105,7 @@ def create_queue(session: Session, name: str, kind: QueueKind | None, **flags: A
         if str(settings.get(setting)).startswith("-"):
             settings[setting] = None
     for setting in ("lock_duration", "default_ttl", "dedup_window"):
-        # The Go version of mqlite treats a negative duration as 0.
+        # Treat a negative duration as 0, as the Go version of mqlite does.
         if settings.get(setting, "").startswith("-"):
             settings[setting] = "0s"
     reset_settings = [each for each in _ZERO_MEANS_DEFAULT if _is_zero(settings.get(each))]
@@ -116,7 +113,7 @@ def create_queue(session: Session, name: str, kind: QueueKind | None, **flags: A
         existing = next((queue for queue in mq.list_queues() if queue.name == name), None)
         if existing is not None:
             settings = _current_settings(existing.config) | settings
-        # An omitted setting is reset to its default.
+        # `mq.create_queue` resets an omitted setting to its default, so omit those given as 0.
         for setting in reset_settings:
             del settings[setting]
         mq.create_queue(name, kind=kind or "queue", **settings)
@@ -131,14 +128,15 @@ def _is_zero(value: str | int | None) -> bool:
 
 
 def _current_settings(config: QueueConfig) -> dict[str, Any]:
-    """Converts a queue's current settings to arguments of `create_queue`, which would reset them if
-    they were omitted. It preserves `EXTENSION_SETTINGS` anyway, so those are left out."""
+    """Converts a queue's current settings to arguments of `mq.create_queue`, which resets omitted
+    settings to their defaults. That method keeps the values of omitted `EXTENSION_SETTINGS`, so
+    those are left out here."""
     settings: dict[str, Any] = {}
     for name, value in asdict(config).items():
         if name in EXTENSION_SETTINGS:
             continue
         setting = name.removesuffix("_ms")
-        if name.startswith("dlq_") and value == -1:
+        if name.startswith("dlq_") and value == -1:  # No limit.
             settings[setting] = None
         else:
             settings[setting] = f"{value}ms" if name.endswith("_ms") else value
@@ -178,6 +176,7 @@ def list_queues(session: Session, watch: bool | None) -> None:
             except PermissionDenied:  # A monitor token may read counts, but not settings.
                 rows = [{"name": name} | each for name, each in counts.items()]
                 streams.note("settings are shown only with the permission manage")
+            # The counts repeat the queue's name as "queue", but each row already has it as "name".
             for each in rows:
                 each.pop("queue", None)
             session.out.rows(rows, str, none="")

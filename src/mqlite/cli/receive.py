@@ -1,5 +1,6 @@
 """Commands that receive messages, and that settle (complete, abandon and so on) or renew a message
-received earlier. The lease outlives the command that took it."""
+received earlier. A lease outlives the command that took it, so a later command can settle the
+message."""
 
 from __future__ import annotations
 
@@ -53,8 +54,8 @@ def receive(
     if no_ack and delete:
         raise CommandError("--no-ack and --delete are mutually exclusive")
     wait_ms = min(max(int(parse_duration(wait)), 0), MAX_WAIT_MS)  # Clamped, like `--max`.
-    acknowledge = not (no_ack or delete)
-    if acknowledge and not streams.deliverable():
+    complete_after_printing = not (no_ack or delete)
+    if complete_after_printing and not streams.deliverable():
         raise CommandError(
             "standard output is closed or the null device, so the messages would be lost: "
             "nothing was received. Use --delete to drain the queue, or --no-ack to only lock "
@@ -68,7 +69,7 @@ def receive(
             mode="receive_and_delete" if delete else "peek_lock",
             attempt_id=attempt_id,
         )
-        if acknowledge and messages:
+        if complete_after_printing and messages:
             _print_and_complete(mq, queue, messages, session.out)
         else:
             _print(messages, session.out, lock_token=bool(no_ack))

@@ -1,9 +1,4 @@
-"""The `mqlite schedules` commands.
-
-`store_command` passes a `Session`, which connects to the database or broker and has the output,
-`out`. For text output, `format_value` quotes a value if needed, and `moment` formats a time in epoch
-milliseconds.
-"""
+"""The `mqlite schedules` commands."""
 
 from __future__ import annotations
 
@@ -202,6 +197,7 @@ def resume(session: Session, name: str, queue: str) -> None:
 def run(session: Session, name: str, queue: str, force: bool | None) -> None:
     with session.connect() as mq:
         schedule_run = mq.run_schedule(name, queue=queue, force=bool(force))
+        # Text output labels the id as "job" if it is one. JSON output always uses "message-id".
         is_job = (
             not session.out.json
             and schedule_run.message_id

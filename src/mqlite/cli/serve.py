@@ -70,7 +70,7 @@ def serve(
     metrics: bool | None,
     diagnostic_log: str | None,
 ) -> None:
-    # `has_location_option` means that `--app` or `--db` was given; `--app` may have set the endpoint.
+    # `--app` sets MQLITE_ENDPOINT if the application uses a broker. `serve` needs a database.
     if has_location_option() and connect.variable("MQLITE_ENDPOINT"):
         raise CommandError("the application of --app uses a broker; give its database as --db")
     settings = read_settings(config)
@@ -153,8 +153,8 @@ def _program() -> str:
 
 
 def listen_address(flag: str | None, setting: str | None) -> str:
-    """Returns the address from the flag, the variable or the default, in that order. A blank value
-    is an error."""
+    """Returns the address from `--addr` (`flag`), MQLITE_ADDR (`setting`) or the default, in that
+    order. A blank value is an error."""
     for name, value in (("--addr", flag), ("MQLITE_ADDR", setting)):
         if value is not None:
             if not value.strip():
@@ -203,7 +203,8 @@ def _split_tokens(text: str) -> list[str]:
 
 
 def host_names(flag: str | None, setting: str | None) -> list[str]:
-    """Returns the comma-separated host names from the flag, or else from the variable."""
+    """Returns the comma-separated host names from `--allowed-hosts` (`flag`), or else from
+    MQLITE_ALLOWED_HOSTS (`setting`)."""
     from mqlite.broker.crossorigin import host_name
 
     text = (setting if flag is None else flag) or ""
@@ -223,13 +224,14 @@ def is_loopback(address: str) -> bool:
 
 
 def _port(address: str) -> str:
+    """Returns the port of `address`, or the default port if it has none."""
     port = address.rpartition(":")[2]
     return port if port.isdigit() else DEFAULT_ADDR.removeprefix(":")
 
 
 def metrics_setting(flag: bool | None, auth: Auth) -> MetricsSetting:
-    """Returns whether to serve /metrics, from the flag or else MQLITE_METRICS. Without
-    authentication, the variable must be `anonymous`."""
+    """Returns whether to serve /metrics, from `--metrics` or else MQLITE_METRICS. A broker without
+    authentication serves metrics only if MQLITE_METRICS is `anonymous`."""
     if flag is not False and (connect.variable("MQLITE_METRICS") or "").lower() == "anonymous":
         if auth.tokens != "off":
             raise CommandError(
@@ -266,10 +268,10 @@ def _stop_on_hang_up(stack: ExitStack) -> None:
         stack.callback(signal.signal, number, signal.SIG_DFL)
 
 
-def _open_diagnostic_log(stack: ExitStack, flag: str | None) -> None:
-    """Opens the diagnostic log that the flag, or else the variable, names, until `stack` is closed.
-    A blank value or `off` disables it."""
-    path = connect.variable("MQLITE_DIAGNOSTIC_LOG") if flag is None else flag
+def _open_diagnostic_log(stack: ExitStack, flag_value: str | None) -> None:
+    """Opens the log file that `--diagnostic-log` or else MQLITE_DIAGNOSTIC_LOG names, and keeps it
+    open until `stack` is closed. A blank value or `off` disables the log."""
+    path = connect.variable("MQLITE_DIAGNOSTIC_LOG") if flag_value is None else flag_value
     if not _is_set(path):
         return
     from mqlite.diagnostics import diagnostic_log
@@ -281,15 +283,17 @@ def _open_diagnostic_log(stack: ExitStack, flag: str | None) -> None:
     try:
         stack.enter_context(log_context)
     except InvalidArgument as problem:
-        name = "MQLITE_DIAGNOSTIC_LOG" if flag is None else "--diagnostic-log"
+        name = "MQLITE_DIAGNOSTIC_LOG" if flag_value is None else "--diagnostic-log"
         raise CommandError(f"{name}: {problem}") from None
 
 
 def _is_set(value: str | None) -> bool:
+    """Whether a value is given, and is neither blank nor `off`."""
     return (value or "").strip().lower() not in ("", "off")
 
 
 def cannot_listen(address: str, problem: OSError) -> str:
+    """Returns the error message for a failure to listen on `address`."""
     if problem.errno == errno.EADDRINUSE:
         return f"{address} is in use; is another broker running? Choose another with --addr"
     return problem.strerror or str(problem)

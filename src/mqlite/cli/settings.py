@@ -48,8 +48,8 @@ _REQUIRED_KEYS: Final = {
 }
 _MAX_CONNECTIONS: Final = 1000
 _NEVER_OVERRIDDEN: Final = ("MQLITE_ADDR", "MQLITE_TOKENS")
-"""The file does not override these variables even if they are blank. Otherwise a secret that was
-left empty could let the file turn authentication off."""
+"""The file replaces other variables that are set but blank, but not these. Otherwise, if
+MQLITE_TOKENS were left blank by mistake, the file could turn authentication off."""
 
 
 class LoadedConfiguration(NamedTuple):
@@ -85,7 +85,8 @@ class LoadedConfiguration(NamedTuple):
                 del os.environ[name]
 
     def _variables(self) -> dict[str, tuple[str, str]]:
-        """Maps each environment variable to the file's corresponding key and value."""
+        """Maps the name of each environment variable to a pair: the file's key, for error messages,
+        and the value that the variable gets."""
         if self.parsed is None:
             return {}
         http, retention = self.parsed.http, self.parsed.maintenance
@@ -94,6 +95,8 @@ class LoadedConfiguration(NamedTuple):
         if section == "sqlite":
             database, durability = self.parsed.sqlite.db_name, self.parsed.sqlite.durability
         elif section == "turso":
+            # The `turso` section has no durability key. Any value but "strict" selects NORMAL
+            # below.
             (database, credential), durability = _split_token(self.parsed.turso.url), "relaxed"
         else:
             database, durability = _postgres_url(self.parsed.pgsql), self.parsed.pgsql.durability
@@ -121,7 +124,7 @@ class LoadedConfiguration(NamedTuple):
 
     @property
     def options(self) -> OpenOptions:
-        """The options for opening the queue. A limit of 0 selects the default."""
+        """The options for opening the database. A `writer` limit of 0 selects the default."""
         if self.parsed is None:
             return {}
         writer = self.parsed.writer

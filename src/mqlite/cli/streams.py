@@ -33,8 +33,8 @@ class CommandError(Exception):
 
 
 def refusal(reason: str) -> CommandError:
-    """Converts the queue's error message to a CommandError. A filter's excerpt, which marks the
-    error's position, becomes the detail."""
+    """Converts the message of a refused request to a CommandError. If the message ends with an
+    excerpt of a filter that marks the error's position, that excerpt becomes the `detail`."""
     excerpt = _EXCERPT.search(reason)
     return CommandError(reason[: excerpt.start()], excerpt[1]) if excerpt else CommandError(reason)
 
@@ -66,7 +66,7 @@ def deliverable() -> bool:
     also substitutes for a closed stream."""
     try:
         out = os.fstat(sys.stdout.fileno())
-    except io.UnsupportedOperation:
+    except io.UnsupportedOperation:  # The stream has no descriptor, like an `io.StringIO`.
         return True
     if sys.platform == "win32":
         if not stat.S_ISCHR(out.st_mode):
@@ -135,7 +135,7 @@ def nearest(word: str, known: Iterable[str], dashes: str = "") -> str:
     from difflib import get_close_matches
 
     word, known = word.lower(), list(known)
-    # This suggests 'lock' for 'lock-duration'.
+    # If no known word is similar, suggest one that is part of `word`: 'lock' for 'lock-duration'.
     contained_words = [each for each in known if f"-{each}-" in f"-{word}-"]
     suggestions = get_close_matches(word, known, n=1, cutoff=0.7) or contained_words
     return f", did you mean '{dashes}{suggestions[0]}'?" if suggestions else ""

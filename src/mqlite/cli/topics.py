@@ -1,9 +1,4 @@
-"""Commands for topics and published messages.
-
-`store_command` passes a `Session`, which connects to the database or broker and has the output,
-`out`. `method_command` builds a command that only calls one method of the queue. For text output,
-`format_value` quotes a value if needed.
-"""
+"""Commands for topics and published messages."""
 
 from __future__ import annotations
 

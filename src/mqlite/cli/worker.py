@@ -2,7 +2,7 @@
 
 This process is the *supervisor*. It normally does not import the application. Instead it starts a
 first child, whose `hello` message describes the application's queues and how to open its database
-(a `StoreAddress`). If no other process can share that database, the handlers run in this process.
+(a `StoreAddress`). If only one process can use that database, the handlers run in this process.
 """
 
 from __future__ import annotations
@@ -118,6 +118,8 @@ def worker(session: Session, module: str | None, app: str | None, **flags: Any) 
         _parse_size(flags["max_memory_per_child"]),
     )
     processes = flags["processes"]
+    # The object that ran the handlers, and whether they all finished in time. It stays None if
+    # child processes cannot or must not be used; the handlers then run in this process.
     outcome: tuple[Workers | Supervisor, bool] | None = None
     # An application in `__main__` runs in this process, because a child could not import it.
     if not (flags["in_process"] or app.startswith("__main__:")):
@@ -133,8 +135,8 @@ def worker(session: Session, module: str | None, app: str | None, **flags: Any) 
     runner, finished_in_time = outcome
     _print_counts(session, runner)
     if not finished_in_time:
-        # The error does not promise a retry: a job with a single attempt fails, and during a
-        # database outage nothing is requeued.
+        # The error does not promise a retry, because there may be none: a job with a single
+        # attempt fails, and during a database outage nothing is requeued.
         raise CommandError("some handlers did not finish in time")
 
 
@@ -225,15 +227,15 @@ def _supervise(
     options: ChildOptions, processes: int | None, relay: LogRelay
 ) -> tuple[Supervisor, bool] | None:
     """Runs the supervisor, and returns it together with whether all handlers finished in time.
-    Returns None if the application's queue cannot be shared with child processes."""
+    Returns None if the application's database cannot be shared with child processes."""
     arguments, supervisor = options.arguments, Supervisor(options, processes, relay)
     # The address and error of the last refused login. If a new child has the same address, the
     # credentials have not changed, so the error is final.
     last_refusal: tuple[StoreAddress, MqliteError] | None = None
     while True:
-        # After a restart for new credentials, the child leaves the stored schedules alone, because
-        # a newer release may have written them. A restart for changed declarations is itself a new
-        # release.
+        # With `joins`, the child leaves the stored schedules unchanged. That is right after a
+        # refused login, because a newer release of the application may have written them meanwhile.
+        # After `Redeclared`, the child is itself the new release, so it does write its schedules.
         child = start_child(options, relay, joins=last_refusal is not None)
         assert child.hello is not None
         store = msgspec.convert(child.hello.store, StoreAddress)
@@ -243,19 +245,21 @@ def _supervise(
         if last_refusal is not None and last_refusal[0] == store:
             dismiss(child)
             raise last_refusal[1]
-        # This process will import the application, and then has its logging configuration.
+        # Without a location, this process must import the application to open the database. It then
+        # has the application's logging configuration, and no longer needs the relay.
         if not store.location:
             logging.root.removeHandler(relay)
         try:
             with (
-                _supervisor_queue(store, arguments, child) as mq,
+                _supervisor_handle(store, arguments, child) as mq,
                 _live_counters(supervisor, arguments) as show,
             ):
                 queues = child.hello.queues
                 handlers = [(q.queue, q.name, q.settings["concurrency"]) for q in queues]
                 _log_start(mq, handlers, child.hello.pool.max_running)
                 return supervisor, supervisor.run(mq, child, partial(store.follow, mq), show)
-        # A replacement child has other handlers, options or database, as after a deployment.
+        # A later child declared different handlers, options or a different database than the first
+        # child, as happens after a deployment.
         except Redeclared as change:
             last_refusal = None
             _log.warning("the application now %s; starting again", change)
@@ -267,10 +271,11 @@ def _supervise(
 
 
 @contextmanager
-def _supervisor_queue(
+def _supervisor_handle(
     store: StoreAddress, arguments: WorkerArguments, child: ChildHandle
 ) -> Iterator[MQ]:
-    """Opens the supervisor's own handle on the queue that the child has opened."""
+    """Opens the supervisor's own handle on the database or broker that `child` uses. At the end of
+    the block, or if opening fails, it ends `child` if that is still running."""
     try:
         opening: AbstractContextManager[MQ]
         if store.location:
@@ -290,6 +295,8 @@ def _supervisor_queue(
 
 
 def _run_in_process(arguments: WorkerArguments) -> tuple[Workers, bool]:
+    """Runs the handlers in this process. Returns the `Workers`, and whether all handlers finished
+    in time."""
     application = load(arguments)
     set_up_logging(arguments)
     workers, mq = application.workers, open_queue(application, arguments)
@@ -316,7 +323,8 @@ def _run_with_reload() -> None:
     except ImportError:
         raise CommandError("--reload needs the reload extra: pip install watchfiles") from None
     words = sys.argv[1:]
-    # The last occurrence of a flag wins.
+    # The subprocess must not reload too. The last occurrence of a flag wins, so add
+    # `--reload=false` after all other flags: before a bare `--`, or else at the end.
     words.insert([*words, "--"].index("--"), "--reload=false")
     run_process(
         ".",
@@ -334,6 +342,8 @@ def _run_again(words: list[str]) -> None:
 
 
 def _log_start(mq: MQ | AsyncMQ, handlers: list[tuple[str, str, int]], max_running: int) -> None:
+    """Logs what the worker will run. Each item of `handlers` is a queue, the name of its handler,
+    and its concurrency. `max_running` is the limit over all queues, or 0 for none."""
     shared = f" ({max_running} in total, over all queues)" if max_running and handlers[1:] else ""
     for position, handler in enumerate(handlers):
         level = logging.INFO if position < _MAX_LOGGED_HANDLERS else logging.DEBUG
@@ -349,7 +359,7 @@ def _live_counters(
     runner: Workers | Supervisor, arguments: WorkerArguments
 ) -> Iterator[Callable[[], float] | None]:
     """Yields a function that draws a line of counters below the log and returns the seconds until
-    the next redraw. Yields None unless the output is a terminal."""
+    the next redraw. Yields None if standard error is not a terminal, or the log is JSON."""
 
     def show() -> float:
         line = _counters_line(runner)[: shutil.get_terminal_size().columns - 1]
@@ -365,6 +375,9 @@ def _live_counters(
 
 @contextmanager
 def _redrawing_in_background(show: Callable[[], float] | None) -> Iterator[None]:
+    """Calls `show` repeatedly in a thread during the block. `show` returns the seconds to wait
+    before the next call."""
+
     def repeat() -> None:
         while show is not None and not ended.wait(show()):
             pass

@@ -1,9 +1,9 @@
-"""Loads the application of `mqlite worker` or of `--app`, and opens its queue.
+"""Loads the application of `mqlite worker` or of `--app`, and opens its database or broker.
 
-An *application* is a `mqlite.Workers`, a queue handle with handlers, or an object with a
-`_worker_setup` method, such as `mqlite.App`. That method returns the handlers and a function that
-opens the queue. The *supervisor* is the main process of `mqlite worker`; its child processes import
-the application.
+An *application* is a `mqlite.Workers`, a handle (`MQ` or `AsyncMQ`) with handlers, or an object
+with a `_worker_setup` method, such as `mqlite.App`. That method returns the handlers and a function
+that opens a handle. The *supervisor* is the main process of `mqlite worker`; its child processes
+import the application.
 """
 
 from __future__ import annotations
@@ -35,18 +35,22 @@ _PACKAGE_DIR: Final = os.path.dirname(mqlite.__file__)
 CLEAR_LINE: Final = "\r\x1b[K"
 _DURATION_OPTIONS: Final = ("dlq_max_age", "retain_runs", "timeout", "connect_timeout", "retry_for")
 _CANARY: Final = logging.getLogger(__name__)
-"""A logger that reveals whether the application's `dictConfig` or `fileConfig` has disabled all
-existing loggers, as they do by default. That affects mqlite's loggers only because the command is
-imported first, so they are enabled again."""
+"""A logger that reveals whether the application has called `dictConfig` or `fileConfig`, which by
+default disable all loggers that already exist. mqlite's loggers exist at that point only because
+this command imports mqlite before the application, so `set_up_logging` enables them again."""
 _DRIVER_VARIABLE: Final = re.compile(r"(MQLITE_|PG|SSL_|KRB5).*|\w+_PROXY", re.IGNORECASE)
 
 
 class WorkerArguments(msgspec.Struct):
     """The parsed command line, which the supervisor passes to its children.
 
+    - `timeouts`: `grace` and `drain_timeout` in seconds, if they were given.
+    - `level`: the log level.
     - `live`: the supervisor shows a line of counters on the terminal.
     - `spawn`: `--processes` was given, so `multiprocessing` defaults to the spawn method.
-    - `endpoint`, `token`: the broker that `target_flags` and `target_variables` selected.
+    - `target_flags`: the values of `--endpoint` and `--token`.
+    - `target_variables`: the values of MQLITE_ENDPOINT and MQLITE_TOKEN when the command started.
+    - `endpoint`, `token`: the broker that those flags and variables selected; empty if none.
     - `database`: the value of `--db`.
     """
 
@@ -82,8 +86,8 @@ def target_variables() -> list[str | None]:
 
 
 class Application(NamedTuple):
-    """An application's handlers, and a function that opens its queue. `open` is None if the flags
-    and the environment select the queue."""
+    """An application's handlers, and a function that opens a handle for them. `open` is None if the
+    flags and the environment select the database or broker."""
 
     workers: Workers
     open: Callable[[], MQ | AsyncMQ] | None
@@ -111,8 +115,8 @@ def load(arguments: WorkerArguments) -> Application:
         application = Application(declared_app.workers, lambda: declared_app)
     else:
         application = Application(*declared_app._worker_setup(*arguments.target()))
-    # For an App, `--concurrency` counts tasks per process, so it also sets the limit over all
-    # queues.
+    # For an App, `--concurrency` counts tasks per process rather than per queue. So `--concurrency`
+    # and `--max-running`, the limit over all queues, each default to the other.
     if hasattr(type(declared_app), "_worker_setup"):
         max_running = max_running or concurrency
         concurrency = concurrency or max_running
@@ -179,8 +183,8 @@ def _is_application(value: object) -> bool:
 def _only_application(module: ModuleType) -> Any:
     """Returns a module's only application. Raises CommandError if it has none or several.
 
-    Applications and queues with handlers are preferred, then the app of an imported task, and last
-    a queue without handlers.
+    The first choice is any application other than a handle without handlers. The second is the
+    `App` of a task in the module, and the last is a handle without handlers.
     """
     values = vars(module)
     applications = {name: value for name, value in values.items() if _is_application(value)}
@@ -202,12 +206,13 @@ def _only_application(module: ModuleType) -> Any:
 
 
 def variables_of(app: str) -> dict[str, str | None]:
-    """Returns the environment variables that make a command use this application's queue. Raises
-    CommandError, and the errors of opening the queue."""
+    """Returns the environment variables that make a command use this application's database or
+    broker. A value of None means that the variable must be unset. Raises CommandError, and the
+    errors of opening a handle."""
     with redirect_stdout(sys.stderr):  # The module's own output must not mix with JSON output.
         declared_app = _import_application(app)
         if isinstance(declared_app, Workers):
-            return {}
+            return {}  # A `Workers` has no database of its own, so the environment applies.
         if isinstance(declared_app, MQ | AsyncMQ):
             return _variables_of_handle(declared_app, app)
         if not isinstance(declared_app, mqlite.App):
@@ -252,14 +257,15 @@ def reason(error: BaseException) -> str:
 
 
 def open_queue(application: Application, arguments: WorkerArguments) -> MQ | AsyncMQ:
-    """Opens the handle that the handlers use, which is async if they need an event loop. The caller
-    must close it."""
+    """Opens the handle that the handlers use, which is async if they need an event loop. The
+    calling code must close it."""
     if application.open is not None:
         mq = application.open()
     elif (broker := arguments.target()).endpoint:
         mq = mqlite.connect(broker.endpoint, token=broker.token)
     else:
         mq = open_embedded()
+    # If the handlers were declared on this very handle, it is not replaced by an async one.
     has_own_workers = mq.__dict__.get("workers") is application.workers
     if has_own_workers or isinstance(mq, AsyncMQ) or not application.workers.needs_loop:
         return mq
@@ -271,14 +277,16 @@ def open_queue(application: Application, arguments: WorkerArguments) -> MQ | Asy
 
 
 class StoreAddress(msgspec.Struct):
-    """Describes the application's queue, so that the supervisor can open it without importing the
-    application.
+    """Describes the application's database or broker, so that the supervisor can open it without
+    importing the application.
 
-    - `location`: the path or URL; empty if only the application can open the queue.
-    - `shared`: false if no other process can use the queue at all.
-    - `place`: identifies the database, without credentials.
+    - `location`: the path or URL; empty if only the application can open it.
+    - `token`: the broker's token, or None if `location` is a database.
+    - `options`: the keyword arguments for `mqlite.open` or `mqlite.connect`.
+    - `shared`: false if no other process can use the database at all.
+    - `place`: identifies the database without credentials, so it stays the same when they change.
     - `variables`: the environment variables that drivers read, such as PGPASSWORD.
-    - `ambient`: true if the flags and the environment chose the queue, not the application.
+    - `ambient`: true if the flags and the environment chose the location, not the application.
     """
 
     location: str = ""
@@ -291,6 +299,8 @@ class StoreAddress(msgspec.Struct):
 
     @classmethod
     def of(cls, mq: MQ | AsyncMQ, *, ambient: bool) -> StoreAddress:
+        """Returns the address of an open handle."""
+        # A broker's client has `_target`, and an embedded handle has `opened`.
         target, opened = getattr(mq, "_target", None), getattr(mq, "opened", None)
         if target is None and (opened is None or opened.database is None):
             return cls(shared=False)
@@ -298,8 +308,8 @@ class StoreAddress(msgspec.Struct):
         options = {name: value for name, value in source.options.items() if value is not None}
         if "clock" in options or options.get("share") is False:
             return cls(shared=False)
-        # An SSL context cannot be sent to another process, so only the application can open the
-        # queue.
+        # An SSL context cannot be sent to another process, so return an address without a
+        # location: the supervisor must then import the application to connect.
         if "ssl_context" in options:
             return cls()
         options.pop("logger", None)
@@ -315,8 +325,8 @@ class StoreAddress(msgspec.Struct):
 
     @contextmanager
     def opened(self) -> Iterator[MQ]:
-        """Opens the queue for a `with` block, during which this process has the child's
-        `variables`."""
+        """Opens a handle for a `with` block. During the block, this process's environment has the
+        `variables` of the child that reported this address."""
         before = _driver_variables()
         _set_driver_variables(self.variables)
         try:
@@ -333,8 +343,9 @@ class StoreAddress(msgspec.Struct):
             _set_driver_variables(before)
 
     def follow(self, mq: Any, store: Any) -> bool:
-        """Updates the credentials of `mq`, which was opened from this address, from a newer child's
-        address. Returns False if that address names a different database."""
+        """Gives `mq`, which was opened from this address, the credentials of a newer child. `store`
+        is that child's `StoreAddress`, as it arrived in a message. Returns False if it names a
+        different database."""
         newer_address = msgspec.convert(store, StoreAddress)
         if newer_address.place != self.place:
             return False
@@ -345,7 +356,7 @@ class StoreAddress(msgspec.Struct):
 
 
 def _can_change_credentials(mq: Any) -> bool:
-    """Whether the queue can change its credentials while it is open, as on PostgreSQL."""
+    """Whether the handle can change its credentials while it is open, as on PostgreSQL."""
     return hasattr(mq, "opened") and hasattr(mq.opened.location, "use_login")
 
 
@@ -393,5 +404,6 @@ def set_up_logging(arguments: WorkerArguments) -> None:
 
 
 def own_loggers() -> list[logging.Logger]:
+    """Returns all existing loggers of mqlite."""
     names = [name for name in [*logging.root.manager.loggerDict] if name.split(".")[0] == "mqlite"]
     return [*map(logging.getLogger, names)]

@@ -1,8 +1,8 @@
 """The entry point of a child process of `mqlite worker`.
 
 The `Link` is the connection to the supervisor, and `link.launch` holds the settings that the
-supervisor sent. The child loads the application, opens its queue, and runs the jobs that it is
-given.
+supervisor sent. The child loads the application, opens a handle on its database or broker, and
+runs the jobs that the supervisor assigns.
 """
 
 from __future__ import annotations
@@ -71,8 +71,8 @@ def _prepare_process(arguments: WorkerArguments) -> None:
 
 
 def _serve(link: Link, arguments: WorkerArguments) -> None:
-    # A child that joins a running worker leaves the stored schedules alone, because a newer release
-    # may have written them.
+    # A child that joins a running worker must not overwrite the stored schedules, because a newer
+    # release of the application may have written them.
     reconciler.suspend(link.launch.joins)
     application = load(arguments)
     set_up_logging(arguments)
@@ -84,6 +84,7 @@ def _serve(link: Link, arguments: WorkerArguments) -> None:
             f"--max-memory-per-child is {memory_limit >> 20} MiB, but a process needs {memory_used >> 20} MiB before"
             " its first job"
         )
+    # Only an embedded handle has a `core`; a broker's client runs no maintenance anyway.
     if core := getattr(mq, "core", None):
         core.store.leave_maintenance()  # The supervisor runs the maintenance.
     child = Child(link, workers, StoreAddress.of(mq, ambient=application.open is None))
@@ -91,7 +92,8 @@ def _serve(link: Link, arguments: WorkerArguments) -> None:
         asyncio.run(_serve_async(child, workers, mq))
         return
     with mq:
-        # Create the queues and schedules that the application declares.
+        # `establish` yields the requests that create the application's queues and schedules, and
+        # `base.run` executes them.
         base.run(mq, workers.establish(mq))
         child.serve(mq)
 

@@ -1,8 +1,4 @@
-"""Commands on attempts and failure groups, and bulk actions on what matches a filter.
-
-`session.connect_existing()` opens the queue of a running application. For text output, `format_fields` formats the
-non-empty values of a dict as ` key=value`, and `format_value` quotes a value if needed.
-"""
+"""Commands on attempts and failure groups, and bulk actions on what matches a filter."""
 
 from __future__ import annotations
 
@@ -29,6 +25,7 @@ _MAX_ERROR_CHARS: Final = 200
 @positional("seq", "[<seq>]", type=SEQ, required=False)
 def attempts(session: Session, name: str, seq: int | None) -> None:
     with session.connect_existing() as mq:
+        # With `seq`, `name` is the name of a queue. Without it, `name` is the id of a job.
         job_attempts = mq.attempts(queue=name, seq_number=seq) if seq else mq.attempts(name)
     if session.out.json or not job_attempts:
         session.out.rows(job_attempts, str, none="(no attempts)")
@@ -59,6 +56,7 @@ def _attempt_line(attempt: JobAttempt) -> str:
 @option("--task", default="", help="only this task")
 def failure_groups(session: Session, queue: str, task: str) -> None:
     with session.connect_existing() as mq:
+        # Without `fresh`, large counts may be up to a minute old.
         groups = mq.failure_groups(queue, task=task, fresh=True)
     session.out.rows(groups, _group_line, none="(no failures)")
 
@@ -73,6 +71,7 @@ def _group_line(group: FailureGroup) -> str:
         "last": moment(group.last_at_ms),
         "error": group.error.partition("\n")[0][:_MAX_ERROR_CHARS],
     }
+    # The group without an id sums up the groups that are too small to be listed.
     return f"{format_value(group.id or '-')} failed={group.dead} retrying={group.retrying}{format_fields(facts)}"
 
 
@@ -103,23 +102,26 @@ def _bulk_command(action: str, count_label: str, help: str, *extra_options: Any)
     @store_command(f"bulk {action}", help=f"{help} Needs a filter; all given ones must match.")
     @several(_FILTERS, *extra_options)
     def act(session: Session, prop: tuple[str, ...], **flags: Any) -> None:
+        # Pass on only the flags that were given.
         options: Any = {name: value for name, value in flags.items() if value}
-        total = BulkProgress()
+        latest_progress = BulkProgress()
         with session.connect_existing() as mq, Progress() as progress:
 
             def show(running_total: BulkProgress) -> None:
-                nonlocal total
-                total = running_total
+                nonlocal latest_progress
+                latest_progress = running_total
                 progress.show(f"{running_total.count:,} of {running_total.examined:,} examined")
 
             options |= {"properties": read_properties(prop), "progress": show}
             count = getattr(mq, f"{action}_matching")(**options)
         count_name = f"would_{action}" if flags["dry_run"] else count_label
         dependent_fields = dependents(
-            session, restored=total.restored, still_canceled=total.still_canceled
+            session,
+            restored=latest_progress.restored,
+            still_canceled=latest_progress.still_canceled,
         )
         session.out.done(action=f"bulk-{action}", **{count_name: count}, **dependent_fields)
-        note_still_canceled(total.still_canceled)
+        note_still_canceled(latest_progress.still_canceled)
 
     return act
 

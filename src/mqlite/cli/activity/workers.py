@@ -1,8 +1,4 @@
-"""Commands that list workers, drain them and check their health.
-
-`session.connect_existing()` opens the queue of a running application. For text output, `format_value` quotes a value
-if needed, and `format_fields` formats the non-empty values of a dict as ` key=value`.
-"""
+"""Commands that list workers, drain them and check their health."""
 
 from __future__ import annotations
 
@@ -36,12 +32,13 @@ def list_workers(session: Session) -> None:
 
 
 def _checked_workers(mq: MQ) -> list[WorkerInfo]:
-    """Lists the workers, and marks those as dead whose process on this machine has ended."""
+    """Lists the workers. A worker is marked as dead if it ran on this machine and its process has
+    ended."""
     workers = mq.list_workers()
     if len(workers) >= MAX_WORKERS:
         streams.note(f"there may be more: these are the {MAX_WORKERS:,} workers seen last")
-    # The queue detects a killed worker only by missed heartbeats. On the worker's own machine, its
-    # process can be checked directly.
+    # `list_workers` reports a killed worker as dead only after it has missed heartbeats. On the
+    # worker's own machine, this command can tell sooner by checking the process.
     for worker in workers:
         if worker.process_mark and has_ended(worker.pid, worker.process_mark):
             worker.state, worker.problem = "dead", "its process has ended"
@@ -93,7 +90,8 @@ def drain(session: Session, ids: tuple[str, ...], host: str, everyone: bool | No
         worker_ids = [*dict.fromkeys(ids)] or [
             worker.id
             for worker in workers
-            # A worker that is listed as dead because of a problem may still be running.
+            # A worker that is listed as dead because of a problem may still be running, so it is
+            # drained too. With `--all`, `host` is empty and matches every worker.
             if (worker.state != "dead" or worker.problem) and host in ("", worker.host)
         ]
         if host and not worker_ids:
@@ -117,6 +115,7 @@ def health(session: Session, host: str, pid: int | None, queue: str) -> None:
         workers = [
             worker
             for worker in _checked_workers(mq)
+            # An omitted `--pid` (None) or `--queue` (empty) matches every worker.
             if worker.host == host and pid in (None, worker.pid) and queue in ("", *worker.queues)
         ]
     if not workers:
