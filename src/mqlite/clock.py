@@ -76,6 +76,7 @@ class ManualClock:
 
     def set(self, now: int) -> int:
         with self._lock:
+            # `elapsed` is monotonic, so setting the clock back leaves it unchanged.
             self._elapsed += max(0, now - self._now)
             self._now = now
             due = [wait for wait, until in self._waits.items() if until <= self._elapsed]
@@ -105,7 +106,8 @@ class ManualClock:
                 self._unregister(wait)
 
     def _register(self, wait: _Wait, until: int) -> bool:
-        """Registers a wait, and returns True unless its deadline has already passed."""
+        """Registers a wait and returns True. If the deadline has already arrived, only returns
+        False."""
         with self._lock:
             if until <= self._now:
                 return False

@@ -4,9 +4,8 @@ A schedule is due at each instant at which the local time in its zone is a minut
 expression matches. So a time that daylight saving skips in spring does not run, a time that is
 repeated in autumn runs twice, and `30 * * * *` runs every hour.
 
-With the `once` option of `Cron.after`, an
-expression that restricts the hours runs exactly once for each matching time. A
-skipped time runs when the clocks jump over it, and a repeated time at its first occurrence.
+The `once` option of `Cron.after` changes that for expressions that do not match every hour. A
+skipped time then runs when the clocks jump over it, and a repeated time runs only the first time.
 
 `@every 90m` is due at the multiples of its interval since the epoch, regardless of local time.
 
@@ -32,12 +31,14 @@ from mqlite.types.times import from_epoch_ms
 
 _MAX_TEXT_LENGTH: Final = 1000
 _HORIZON_YEARS: Final = 5
+"""The search for the next due time ends this many calendar years after the current one."""
 _EVERY: Final = "@every "
 _LONGEST_INTERVAL_MS: Final = 366 * 86_400_000
 _LAST_MS: Final = 253_402_300_799_000
 """The end of the year 9999."""
 
 _LEAP_YEAR: Final = 2000
+"""Any leap year. It gives each month its greatest length, so that February 29 counts as a date."""
 
 
 class Cron(msgspec.Struct, frozen=True):
@@ -111,7 +112,11 @@ class Cron(msgspec.Struct, frozen=True):
     def after(self, instant: int, *, once: bool = False) -> int | None:
         """Returns the first due time after `instant`; both are epoch milliseconds.
 
-        Returns None if there is none before the end of the fifth calendar year after `instant`.
+        With `once`, a local time that daylight saving skips or repeats is due exactly once, unless
+        the expression matches all 24 hours.
+
+        Returns None if there is no due time before the end of the fifth calendar year after
+        `instant`.
         """
         if self.every_ms:
             next_ms = (instant // self.every_ms + 1) * self.every_ms
@@ -123,28 +128,35 @@ class Cron(msgspec.Struct, frozen=True):
         return None if due is None else int(due.timestamp()) * 1000
 
     def _after(self, now: datetime, once: bool) -> datetime | None:
-        """Returns the first due time after `now`. `first` and `second` are the two instants of a
-        local time; see `_instants`."""
+        """Returns the first due time after `now`.
+
+        `first` and `second` are the two instants of a local time. Normally they are equal. If the
+        clocks go back and repeat the local time, `first < second`. If the clocks go forward and
+        skip it, `first > second`.
+        """
         local_now = now.astimezone(self.zone).replace(tzinfo=None)
         first, second = self._instants(local_now)
-        second_occurrence: datetime | None = None
+        # The earliest second instant after `now`, among the matches whose first instant has passed.
+        next_repetition: datetime | None = None
         # During the first pass through a repeated hour, earlier local times are still to come
         # again. So start the search earlier, by the length of the repetition.
         for local_time in self._matching_local_times(local_now - (second - first)):
             first, second = self._instants(local_time)
             if once:
+                # Give the local time a single instant: the jump of the clocks if the time is
+                # skipped, and otherwise its first instant.
                 first = second = (
                     self._clock_jump_between(second, first) if first > second else first
                 )
             if first > second:
                 continue  # daylight saving skips this local time (see PEP 495)
-            # First occurrences increase from match to match, and so do second ones. So the result
-            # is the earlier of the next first and the next second occurrence.
+            # Later matches have only later instants than this `first`, so the search can end once
+            # it is in the future. The repetition of an earlier match may still come before it.
             if first > now:
-                return min(first, second_occurrence or first)
+                return min(first, next_repetition or first)
             if second > now:
-                second_occurrence = second_occurrence or second
-        return second_occurrence
+                next_repetition = next_repetition or second
+        return next_repetition
 
     def _clock_jump_between(self, before: datetime, after: datetime) -> datetime:
         """Finds, by binary search, the instant between these two at which the clocks jump
@@ -203,6 +215,9 @@ class _Values(NamedTuple):
 
 
 class _Field(NamedTuple):
+    """One of the five fields of an expression. Its values range from `low` to `high`, inclusive.
+    `names` are the words for those values, in order, if the field has any."""
+
     name: str
     low: int
     high: int
@@ -224,6 +239,7 @@ class _Field(NamedTuple):
                 first = last = self._number(match["first"], item, strict)
                 if match["last"] is not None:
                     last = self._number(match["last"], item, strict)
+                    # Extend a range that wraps around beyond `high`: `FRI-MON` becomes 5 to 8.
                     if first > last and self.names and not strict and self._wraps(match):
                         last += len(self.names)
                 # A start with a step, such as `5/15`, continues to the end of the field.
@@ -248,6 +264,11 @@ class _Field(NamedTuple):
         return match["first"].isalpha() or match["last"] == "0" or match["first"] == "7"
 
     def _number(self, text: str, item: str, strict: bool) -> int:
+        """Converts a name or digits to a value of this field. `item` is for the error message.
+
+        A name may be abbreviated. Without `strict`, it may have more than three letters, and the
+        day of the week may be one more than `high`, because 7 also means Sunday.
+        """
         if text.isalpha():
             for number, name in enumerate(self.names, self.low):
                 if name.startswith(text.upper()) and not (strict and len(text) > 3):
@@ -269,6 +290,8 @@ _ITEM: Final = re.compile(
     r"(?:[*?]|(?P<first>[0-9]{1,9}|[A-Za-z]{3,9})(?:-(?P<last>[0-9]{1,9}|[A-Za-z]{3,9}))?)"
     r"(?:/(?P<step>[0-9]{1,9}))?"
 )
+"""One item of a field: a star, a value (`first`) or a range (`first-last`), with an optional
+`/step`."""
 _MONTHS: Final = (
     "JANUARY FEBRUARY MARCH APRIL MAY JUNE JULY AUGUST SEPTEMBER OCTOBER NOVEMBER DECEMBER"
 )
@@ -352,6 +375,7 @@ def _zone(name: str) -> tzinfo:
 
 
 def _check_zone_data(name: str) -> None:
+    """Raises InvalidArgument if this machine has no time zone data at all."""
     try:
         zoneinfo.ZoneInfo("Etc/UTC")
     except zoneinfo.ZoneInfoNotFoundError:

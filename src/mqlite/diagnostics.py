@@ -1,7 +1,7 @@
 """The diagnostic log: failures and recoveries as JSON lines in a separate file.
 
 The file is readable only by its owner, is appended to across restarts, and is synced after each
-record. A separate thread writes it, because the disk may be the cause of the failure.
+record. A separate thread writes it, so that a failing disk does not block the code that logs.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _DATABASE_SUFFIXES: Final = (
     ".owner",
     "-state",
 )
-"""The suffixes of a database's files."""
+"""Appended to a SQLite database's path, these give the paths of the files that belong to it."""
 
 _LOGGER: Final = logging.getLogger("mqlite.diagnostics")
 
@@ -58,58 +58,59 @@ class RotatingFile:
         """Opens or creates the file. Raises OSError."""
         self.path = path
         self._last_line_incomplete = False
-        self._file = self._open()
+        self._descriptor = self._open()
+        """The descriptor of the open log file, or -1 while the file is closed."""
 
     def write(self, line: bytes) -> None:
         """Appends the line, and syncs it to the disk. Raises OSError; a later call can still
         succeed, and starts a new line if this one was written only in part."""
         self._reopen_if_moved()
-        size = os.fstat(self._file).st_size
+        size = os.fstat(self._descriptor).st_size
         if size and size + len(line) > MAX_BYTES:
             self._rotate()
         if self._last_line_incomplete:
             line = b"\n" + line
-        written = os.write(self._file, line)
+        written = os.write(self._descriptor, line)
         self._last_line_incomplete = written < len(line)
         if self._last_line_incomplete:
             raise OSError(f"only {written} of {len(line)} bytes could be written")
-        os.fsync(self._file)
+        os.fsync(self._descriptor)
 
     def close(self) -> None:
-        if self._file >= 0:
-            os.close(self._file)
-            self._file = -1
+        if self._descriptor >= 0:
+            os.close(self._descriptor)
+            self._descriptor = -1
 
     def _reopen_if_moved(self) -> None:
         """Reopens the path if it no longer refers to our open file. A log rotation tool, or another
         process that writes the same log, may have moved the file."""
-        if self._file >= 0 and not self._is_at_path():
+        if self._descriptor >= 0 and not self._is_at_path():
             self.close()
-        if self._file < 0:
-            self._file = self._open()
+        if self._descriptor < 0:
+            self._descriptor = self._open()
 
     def _is_at_path(self) -> bool:
         try:
             path_status = os.stat(self.path)
         except FileNotFoundError:
             return False
-        return os.path.samestat(path_status, os.fstat(self._file))
+        return os.path.samestat(path_status, os.fstat(self._descriptor))
 
     def _open(self) -> int:
-        file = os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, _MODE)
+        descriptor = os.open(self.path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, _MODE)
         try:
             os.chmod(self.path, _MODE)  # an existing file may have had another mode
         except OSError:
-            os.close(file)
+            os.close(descriptor)
             raise
-        return file
+        return descriptor
 
     def _rotate(self) -> None:
         self.close()
         for newer, older in reversed(list(pairwise(_files(self.path)))):
             with suppress(FileNotFoundError):
                 newer.replace(older)
-        self._file = self._open()
+        self._descriptor = self._open()
 
 
 class DiagnosticHandler(logging.Handler):
@@ -142,9 +143,9 @@ def diagnostic_log(
 ) -> Iterator[None]:
     """A context manager that writes a logger's diagnostic records to the file at `path`.
 
-    `database` names the queue's database, whose files are refused as `path`. Raises InvalidArgument
-    if the directory is missing, the file cannot be written, or the file or one of its archives
-    holds anything else.
+    `database` is mqlite's database, which the log must not overwrite. Raises InvalidArgument if the
+    directory is missing or the file cannot be written, and if the file or one of its archives
+    belongs to the database or holds anything other than diagnostic records.
     """
     database_path = (
         None if database is None or on_server(database) else parse_location(database).path
@@ -193,27 +194,27 @@ def _files(path: Path) -> list[Path]:
 def _is_database_file(file: Path, database: Path) -> bool:
     """Whether the file is one of the database's files, or has a name that the database may use
     later."""
-    parts = [Path(f"{database}{part}") for part in _DATABASE_SUFFIXES]
-    names = {os.path.normcase(part) for part in parts}
+    database_files = [Path(f"{database}{each}") for each in _DATABASE_SUFFIXES]
+    names = {os.path.normcase(each) for each in database_files}
     name = os.path.normcase(os.path.realpath(file))
     # Each process that opens the database has a numbered lock file and socket.
     is_process_file = re.fullmatch(rf"{re.escape(os.path.normcase(database))}-p\d+(\.sock)?", name)
     return (
         name in names
         or bool(is_process_file)
-        or any(file.exists() and part.exists() and file.samefile(part) for part in parts)
+        or any(file.exists() and each.exists() and file.samefile(each) for each in database_files)
     )
 
 
 def _holds_records(file: Path) -> bool:
     """Whether an existing file is empty or begins with a record, possibly one that a full disk cut
     short."""
-    handle = os.open(file, os.O_RDONLY)
-    if not _RECORD_PREFIX.startswith(os.read(handle, len(_RECORD_PREFIX))):
+    descriptor = os.open(file, os.O_RDONLY)
+    if not _RECORD_PREFIX.startswith(os.read(descriptor, len(_RECORD_PREFIX))):
         # The descriptor is deliberately left open. The file may be a SQLite database that this
         # process uses, and closing any descriptor of it would drop SQLite's POSIX locks.
         return False
-    os.close(handle)
+    os.close(descriptor)
     return True
 
 

@@ -27,8 +27,8 @@ _RFC3339: Final = re.compile(
 _UNITS_MS: Final = {
     "ns": Decimal("0.000001"),
     "us": Decimal("0.001"),
-    "µs": Decimal("0.001"),
-    "μs": Decimal("0.001"),
+    "µs": Decimal("0.001"),  # the micro sign
+    "μs": Decimal("0.001"),  # the Greek letter mu
     "ms": Decimal(1),
     "s": Decimal(1000),
     "m": Decimal(60_000),
@@ -54,10 +54,18 @@ _SPELLINGS_MS: Final = _UNITS_MS | {
 }
 _NUMBER: Final = r"[0-9]+(?:\.[0-9]*)?|\.[0-9]+"
 _NUMBER_AND_UNIT: Final = re.compile(rf"({_NUMBER})\s*([A-Za-zµμ]+)(?:,?\s+(?:and\s+)?)?")
+"""One part of a duration, such as `1.5h` or `2 days`, with any separator that follows it."""
 _CLOCK_DURATION: Final = r"([0-9]+):([0-5][0-9]):([0-5][0-9](?:\.[0-9]+)?)"
+"""Hours, minutes and seconds, as in `1:30:00`."""
 _ISO_DURATION: Final = r"P(?:(#)W)?(?:(#)D)?(?:T(?:(#)H)?(?:(#)M)?(?:(#)S)?)?".replace("#", _NUMBER)
+"""An ISO 8601 duration without years and months, such as `P1DT12H`."""
 _ZONE_SUFFIX: Final = r" ?(?:UTC|GMT)$| (Z|[+-]\d\d(?::?\d\d)?)(?: [A-Z]{2,5})?$"
+"""The endings of a time that `parse_time` rewrites for `fromisoformat`. `UTC` or `GMT` becomes `Z`.
+An ending such as ` +0100 CET` is reduced to its offset, which is group 1."""
 _EMAIL_TIME: Final = r"(?=.*\b\d{4}\b)[\w ,]+ \d\d?:\d\d(?::\d\d)? (?:UTC|GMT|[+-]\d{4})(?: \d{4})?"
+"""A time in the format of e-mail (`31 Jan 2030 08:00 +0100`) or of the `date` command
+(`Thu Jan 31 08:00:00 UTC 2030`). The lookahead requires four digits somewhere, for the year.
+"""
 _MAX_TIME_LENGTH: Final = 150
 _UNIX_FROM, _UNIX_UNTIL = 1.6e9, 3e9
 """The range of Unix times from 2020 to 2065. As delays these numbers would be 51 to 95 years, so
@@ -78,8 +86,8 @@ def parse_duration(text: str) -> Decimal:
     Forms such as `1 hour, 30 min`, `1:30:00` and `PT1H30M` are accepted too.
     """
     signed = text.strip()
-    digits = signed[1:] if signed.startswith(("-", "+")) else signed
-    total = Decimal(0) if digits == "0" else _sum_of_units(digits)
+    unsigned = signed[1:] if signed.startswith(("-", "+")) else signed
+    total = Decimal(0) if unsigned == "0" else _sum_of_units(unsigned)
     if total is None:
         raise ValueError(f"invalid duration {text!r}")
     return -total if signed.startswith("-") else total
@@ -90,7 +98,8 @@ def _sum_of_units(text: str) -> Decimal | None:
     total, position = Decimal(0), 0
     while match := _NUMBER_AND_UNIT.match(text, position):
         unit = _SPELLINGS_MS.get(match[2].lower())
-        if unit is None or (match[2] == "M" and "H" not in text):  # a lone M may mean months
+        # A capital M may mean months, so it counts as minutes only together with H, as in `1H30M`.
+        if unit is None or (match[2] == "M" and "H" not in text):
             return None
         total += Decimal(match[1]) * unit
         position = match.end()
@@ -130,6 +139,7 @@ def normalize_time(value: When, field: str) -> When:
             return parse_time(value) or value.removeprefix("in ")
         except ValueError as error:
             raise InvalidArgument(f"{field} {error}") from None
+    # Recognize Unix times both in seconds and in milliseconds.
     if isinstance(value, int | float) and any(
         _UNIX_FROM * per_second <= value < _UNIX_UNTIL * per_second for per_second in (1, 1000)
     ):
@@ -194,6 +204,7 @@ def rfc3339(ms: int) -> str:
 
 @lru_cache(maxsize=1024)
 def _format_seconds(seconds: int) -> str:
+    # On some platforms `%Y` does not pad a year before 1000 to four digits, so `zfill` does.
     return (EPOCH + timedelta(seconds=seconds)).strftime("%Y-%m-%dT%H:%M:%S").zfill(19)
 
 
@@ -209,6 +220,7 @@ def read_rfc3339(text: str) -> datetime | None:
 
 
 def _whole_ms(value: Duration, field: str, error_template: str) -> int:
+    """Implements `to_ms`. `error_template` is the error message for a value that is no duration."""
     try:
         exact_ms = _exact_ms(value)
     except ValueError:

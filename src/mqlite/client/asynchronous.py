@@ -2,10 +2,10 @@
 
 Terms:
 
-- A call is one request of the user. `retries.exchange` runs it as one or more attempts.
+- A call is one request of the application. `retries.exchange` runs it as one or more attempts.
 - An attempt is one HTTP request. It ends with a `Response`, with `Unreached` (the broker cannot
   have received it) or with `Lost` (it may have, but no response arrived).
-- A breakable attempt is a long poll or a lease renewal. Closing the client aborts it.
+- An interruptible attempt is a long poll or a lease renewal. Closing the client aborts it.
 - A cleanup is a background call that undoes a canceled receive, so that the messages that it may
   have leased are released.
 """
@@ -98,11 +98,12 @@ class AsyncClient(BrokerHandle, AsyncMQ):
         self._connections.enter()
         try:
             if isinstance(request, Send) and len(request.messages) == 1:
-                # Validate the name now, because the batcher uses it as a dictionary key.
+                # The batcher hashes the queue name, so check first that the name is a string.
                 checks.text(request.queue, "queue")
                 return await self._batcher.send(request)  # type: ignore[return-value]
             if isinstance(request, Receive) and request.receive_attempt_id:
-                # A background task may still be undoing a receive with the same attempt id.
+                # A cleanup may still be undoing an earlier receive with the same
+                # `receive_attempt_id`. Wait, or that cleanup could undo this receive too.
                 await self._connections.wait_for_cleanups()
             return await self._exchange(request)
         finally:
@@ -154,11 +155,12 @@ async def connect_async(
 
 
 _MAX_CONCURRENT: Final = 64
-"""The limit on concurrent requests. Long polls are exempt because they would block other requests,
-and renewals because they must not wait."""
+"""The limit on concurrent attempts. Long polls are exempt because they would occupy the slots for a
+long time, and lease renewals are exempt because they must not wait for a slot."""
 _IDLE_CHECK_SECONDS: Final = 0.05
 """After this long without a request, check for closed connections before reusing one."""
 _CLEANUP_SECONDS: Final = 5.0
+"""How long a cleanup may take, including its retries."""
 
 
 class AsyncConnections:
@@ -176,19 +178,21 @@ class AsyncConnections:
         """Creates the state that belongs to an event loop, at the first call."""
         self._loop = loop
         self._closing = asyncio.Event()
+        """Set by `drain`, to end the pauses between retries."""
         self._concurrency_limit = asyncio.Semaphore(_MAX_CONCURRENT)
-        self._breakable_tasks: set[asyncio.Task[AttemptResult]] = set()
+        self._interruptible_tasks: set[asyncio.Task[AttemptResult]] = set()
         self._cleanups: set[asyncio.Task[None]] = set()
         self._active_calls = 0
         self._all_calls_done = asyncio.Event()
+        """Set when the last active call ends after `drain` has begun."""
         self._last_attempt_ended_at = 0.0
         """The loop time at which the last attempt ended."""
 
     def enter(self) -> None:
-        """Registers a call, which `drain` waits for until `leave` is called.
+        """Registers a call. `drain` waits until each registered call has called `leave`.
 
-        Raises Closed after `drain`, and MqliteError on a different event loop than the first
-        call's.
+        Raises Closed once `drain` has begun, and MqliteError if the running event loop is not the
+        one that made the first call.
         """
         if self._closed:
             raise closed()
@@ -220,15 +224,15 @@ class AsyncConnections:
             await asyncio.sleep(0)
         try:
             if attempt.interruptible:
-                return await self._post_breakable(attempt)
+                return await self._post_interruptible(attempt)
             async with self._concurrency_limit:
                 return await self._post(attempt)
         finally:
             self._last_attempt_ended_at = self._loop.time()
 
     async def pause(self, seconds: float) -> Closed | None:
-        """Sleeps before a retry, and returns None. If the client is closed meanwhile, it
-        immediately returns a Closed error; `exchange` decides whether to raise that or a more
+        """Sleeps before a retry, and returns None. If the client is closed meanwhile, this method
+        immediately returns a Closed error; `exchange` decides whether to raise that error or a more
         specific one."""
         try:
             async with asyncio.timeout(seconds):
@@ -266,13 +270,14 @@ class AsyncConnections:
             return
         self._check_loop()
         self._closing.set()
-        for post_task in self._breakable_tasks:
+        for post_task in self._interruptible_tasks:
             post_task.cancel()
         if self._active_calls:
             await self._all_calls_done.wait()
         await self.wait_for_cleanups()
 
     async def close(self) -> None:
+        """Closes the idle connections. Call `drain` first, so that no connection is in use."""
         for connection in self._idle:
             connection.abort()
         await asyncio.sleep(0)  # The sockets are closed in the loop's next iteration.
@@ -299,12 +304,12 @@ class AsyncConnections:
             else:
                 connection.abort()
 
-    async def _post_breakable(self, attempt: Attempt) -> AttemptResult:
+    async def _post_interruptible(self, attempt: Attempt) -> AttemptResult:
         """Runs `_post` in a task of its own, which `drain` can cancel."""
         if self._closed:
             raise closed()
         post_task = asyncio.ensure_future(self._post(attempt))
-        self._breakable_tasks.add(post_task)
+        self._interruptible_tasks.add(post_task)
         try:
             return await post_task
         except asyncio.CancelledError:
@@ -314,7 +319,7 @@ class AsyncConnections:
                 raise AbortedByClose("this client is closed") from None
             raise
         finally:
-            self._breakable_tasks.discard(post_task)
+            self._interruptible_tasks.discard(post_task)
 
 
 class HttpAsyncConnection(asyncio.Protocol):
@@ -323,6 +328,7 @@ class HttpAsyncConnection(asyncio.Protocol):
     _transport: asyncio.Transport
     _timer: asyncio.TimerHandle
     _timeout = 0.0
+    """How many seconds the current request may wait without receiving any data."""
     _silence_deadline = 0.0
     """The loop time at which the request times out, unless more data arrives."""
     _outcome: asyncio.Future[AttemptResult] | None = None
@@ -340,7 +346,8 @@ class HttpAsyncConnection(asyncio.Protocol):
     async def connect(self) -> None:
         """Opens the connection. Raises OSError."""
         origin, loop = self._origin, self._loop
-        # uvloop has no Happy Eyeballs option; it tries the addresses in sequence.
+        # Happy Eyeballs tries a host's addresses concurrently. uvloop lacks that option, so pass
+        # it only to asyncio's own event loops.
         supports_happy_eyeballs = isinstance(loop, asyncio.BaseEventLoop)
         connect_options: Any = {"happy_eyeballs_delay": 0.25} if supports_happy_eyeballs else {}
         await loop.create_connection(
@@ -377,8 +384,8 @@ class HttpAsyncConnection(asyncio.Protocol):
             self._last_used_at = time.monotonic()
 
     def _check_timeout(self, total_deadline: float) -> None:
-        """Ends the request if a deadline has passed. Otherwise data has arrived since the timer was
-        set, so it sets a new timer."""
+        """Ends the request if a deadline has passed. Otherwise arriving data has moved
+        `_silence_deadline` since the timer was set, and this method sets a new timer."""
         next_deadline = min(self._silence_deadline, total_deadline)
         if self._loop.time() < next_deadline:
             self._timer = self._loop.call_at(next_deadline, self._check_timeout, total_deadline)
@@ -394,7 +401,8 @@ class HttpAsyncConnection(asyncio.Protocol):
         self._transport.abort()
 
     def connection_made(self, transport: Any) -> None:
-        # With a limit of 0, `_has_unsent_data` stays true until the last byte is sent.
+        # With a limit of 0, asyncio calls `resume_writing` only when its write buffer is empty.
+        # So `_has_unsent_data` stays true until the last byte is sent.
         transport.set_write_buffer_limits(0)
         self._transport = transport
 

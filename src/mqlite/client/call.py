@@ -33,8 +33,8 @@ from mqlite.wire.responses import NO_SUCH_PATH, ResponseBody
 T = TypeVar("T")
 
 _OPTIONAL_FIELDS: Final[dict[str, Any]] = {"call_id": 0, "served_queues": [], "strict_order": False}
-"""Request fields that can be dropped for an older broker. Setting a field to its default, given
-here, omits it from the JSON."""
+"""The request fields that the client may drop if an older broker does not know them, with their
+default values. A field that has its default value is left out of the JSON."""
 
 
 class ClientCall(Generic[T]):
@@ -65,6 +65,9 @@ class ClientCall(Generic[T]):
             attempt_id = request.receive_attempt_id = (
                 request.receive_attempt_id or os.urandom(16).hex()
             )
+            # `repeated` asks the broker to undo the receive even if a retry has returned the same
+            # messages again. That is safe only if no other client uses the attempt id, which is
+            # certain only for an id that was generated here.
             self.undo = ClientCall(
                 CancelReceive(
                     queue=request.queue, receive_attempt_id=attempt_id, repeated=id_is_generated
@@ -73,12 +76,13 @@ class ClientCall(Generic[T]):
 
     @property
     def interruptible(self) -> bool:
-        """Whether closing the client aborts this call. Long polls and renewals are of no use after
-        that."""
+        """Whether closing the client aborts this call. That applies to long polls and lease
+        renewals, whose results a closed client has no use for."""
         return self.wait_ms > 0 or type(self.request) in (Renew, RenewBatch)
 
     @property
     def method(self) -> str:
+        """The operation's name without its service prefix, for error messages."""
         return self.rpc.name.rpartition("/")[2]
 
     def omit(self, field: str) -> bool:
@@ -90,7 +94,8 @@ class ClientCall(Generic[T]):
         return True
 
     def encoded(self, waited_ms: int) -> bytes:
-        """Returns the request body. A retried long poll waits only for the rest of its time.
+        """Returns the request body. `waited_ms` is the time since the call began; a retried long
+        poll subtracts it from the time that it asks the broker to wait.
 
         Raises InvalidArgument for a string that is not valid Unicode, and MessageTooLarge.
         """
@@ -136,7 +141,7 @@ def _observation(body: bytes) -> Observation:
         raise MqliteError(f"the broker returned an invalid metrics snapshot: {problem}") from None
 
 
-_SECONDS: Final = re.compile(r"[0-9]{1,9}")
+_RETRY_AFTER_SECONDS: Final = re.compile(r"[0-9]{1,9}")
 _UNKNOWN_FIELD: Final = re.compile(r"[\w :]*unknown field [`'\"](\w+)[`'\"]")
 
 
@@ -170,12 +175,14 @@ def envelope_of(response: Response) -> Envelope | None:
 
 
 def failure(method: str, response: Response) -> MqliteError:
-    """Converts an error response to an exception. `method` names the operation in its message."""
+    """Converts an error response to an exception. `method` is the name of the operation, for use in
+    the exception's message."""
     status = response.status
     envelope = envelope_of(response)
     if envelope is None:
         return not_a_broker(status)
     code, message = envelope.code, envelope.message
+    # A broker's errors have a code, so a 404 without one comes from some other server.
     if status == 404 and not code:
         return Unsupported(
             f"the endpoint does not know the operation {method}, and its response is not an "
@@ -188,7 +195,7 @@ def failure(method: str, response: Response) -> MqliteError:
         return Unavailable(
             message,
             reason=envelope.reason or "unspecified",
-            retry_after=int(delay) if _SECONDS.fullmatch(delay) else None,
+            retry_after=int(delay) if _RETRY_AFTER_SECONDS.fullmatch(delay) else None,
         )
     # Match only at the start, because the rest of a message may quote the caller's input. This
     # client chooses the field names, so an unknown field means that the broker is older.

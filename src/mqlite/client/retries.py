@@ -1,13 +1,14 @@
 """Retry rules for failed calls, without I/O.
 
-An attempt is one HTTP request for a call. Its result is a `Response`, `Unreached` (it provably did
-not reach the broker) or `Lost` (it may have, but no response arrived).
+A call is one request of the application, and an attempt is one HTTP request for that call. An
+attempt's outcome is a `Response`, `Unreached` (it provably did not reach the broker) or `Lost` (it
+may have, but no response arrived).
 
 - A call is retried only if it did not reach the broker or is safe to repeat (see `Safety`). The
   number and the duration of retries are limited.
-- An error response is raised to the caller, who can judge whether to wait. The exception is an
-  "unavailable" response after a lost attempt, because that attempt may have succeeded.
-- If a response was lost and the call cannot be retried, the error is OutcomeUnknown.
+- An error response is normally raised without a retry. `_as_lost` picks out the error responses
+  that are instead treated like a lost response.
+- If the response to a write was lost and the call cannot be retried, the error is OutcomeUnknown.
 """
 
 from __future__ import annotations
@@ -35,8 +36,12 @@ from mqlite.wire.lease_deadlines import Arrival
 T = TypeVar("T")
 
 CONNECT_ATTEMPTS: Final = 3
+"""The most attempts of a call that has not reached the broker at all."""
 ATTEMPTS: Final = 10
+"""The most attempts of a call, counted from the first one whose response was lost."""
 FIRST_PAUSE: Final = 0.1
+"""The seconds before the first retry. The pause doubles with each failure, up to
+`LONGEST_PAUSE`."""
 LONGEST_PAUSE: Final = 2.0
 CLEANUP_TIMEOUT_SECONDS: Final = 2.0
 
@@ -78,15 +83,18 @@ Exchange = Generator[Attempt | Sleep, Any, T]
 def exchange(
     call: ClientCall[T], timeouts: ClientTimeouts, clock: Clock, peer: str, unknown_fields: set[str]
 ) -> Exchange[T]:
-    """Yields the attempts and pauses of one call, and returns its result.
+    """Yields the attempts and pauses of one call, and returns the call's result.
 
-    `peer` names the broker in errors. `unknown_fields` collects the fields that this broker does not know,
-    so that later calls omit them.
+    `peer` names the broker in errors. This function adds the request fields that the broker does
+    not know to `unknown_fields`, so that later calls omit them.
 
     Raises the broker's error, OutcomeUnknown or Closed. Raises Unavailable if the broker was not
     reached or a read got no response.
     """
     began = clock.elapsed()
+    # Retrying has two phases. While `last_lost` is None, no attempt can have taken effect, and
+    # `deadline` and `failures` limit the tries to connect. The first lost response resets both, and
+    # from then on they limit the retries of a call that may already have taken effect.
     deadline = began + timeouts.connect_ms
     last_lost: Lost | None = None
     failures = 0
@@ -95,6 +103,7 @@ def exchange(
     while True:
         sent_at = clock.elapsed()
         body = call.encoded(sent_at - began)
+        # `work_ms` is how long the broker may work on this kind of operation before it responds.
         timeout = (call.wait_ms + call.rpc.work_ms + timeouts.response_ms) / 1000
         outcome: AttemptResult = yield Attempt(call.rpc.path, body, timeout, call.interruptible)
         if isinstance(outcome, Response):
@@ -107,7 +116,7 @@ def exchange(
                 return _result(call, outcome, sent_at, repeated=last_lost is not None)
             outcome = as_lost
         if isinstance(outcome, Lost):
-            if last_lost is None:  # The first lost response starts a new time and attempt limit.
+            if last_lost is None:  # The second phase begins.
                 deadline, failures = clock.elapsed() + timeouts.retry_ms, 0
             last_lost = outcome
         failures += 1
@@ -126,15 +135,20 @@ def _as_lost(call: ClientCall[Any], response: Response, earlier_lost: Lost | Non
     if not isinstance(error, Unavailable):
         return None
     if isinstance(call.request, GetJob) and call.wait_ms and error.reason == "closing":
-        # Keep waiting for a job across a restart, as across a crash.
+        # A broker that shuts down may be restarting. Retry the wait for the job, just as if the
+        # broker had crashed without responding.
         return Lost("the broker has stopped")
-    # Unavailable means that this attempt did nothing, but an earlier lost one may have succeeded.
+    # Unavailable means that this attempt did nothing, so the error is normally final. But if an
+    # earlier attempt of a write was lost, that attempt may have succeeded, and the call still
+    # counts as lost.
     return None if call.rpc.safety is Safety.READ else earlier_lost
 
 
 def _should_retry(
     call: ClientCall[Any], lost: Lost | None, failures: int, remaining_ms: int
 ) -> bool:
+    """Whether to make another attempt. `lost` is the call's latest lost response, if it has had
+    one. After that, an operation that could take effect twice (`Safety.ONCE`) is not retried."""
     if remaining_ms <= 0:
         return False
     if lost is None:
@@ -157,8 +171,8 @@ def _result(call: ClientCall[T], response: Response, sent_at: int, *, repeated: 
         error = failure(call.method, response)
         if not (repeated and isinstance(error, call.rpc.done_if)):
             raise error
-        # This error proves that the lost attempt succeeded, such as NotFound after a deletion.
-        # Treat it as an empty success.
+        # An error in `done_if` shows that the lost attempt succeeded: for example, a repeated
+        # deletion raises NotFound. Treat the error as a successful response without fields.
         body = b"{}"
     try:
         return call.result(body, Arrival(sent_at, response.headers.get("date", "")))

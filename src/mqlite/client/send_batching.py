@@ -4,7 +4,8 @@ The overhead of a request is then paid once. Each send still succeeds or fails a
 reports a result for each message, and if it refuses the whole request, each message is sent again
 separately.
 
-A lane holds the waiting sends that have the same queue and options, and so can share a request.
+Sends can share a request if they have the same destination (`LaneKey`): the same queue and options.
+A lane holds the sends that are waiting for one destination.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ them."""
 
 
 class LaneKey(msgspec.Struct, frozen=True):
-    """Sends can share a request if their keys are equal."""
+    """The destination of a send. Sends with equal destinations can share a request."""
 
     kind: type[Send]
     queue: str
@@ -71,9 +72,10 @@ class Lane:
     def __init__(self) -> None:
         self.waiting: deque[QueuedSend] = deque()
         self.requests = 0
+        """The number of this lane's requests that are in progress."""
         self.scheduled = False
-        """Whether a request is about to start in this loop iteration, so that no other is
-        scheduled."""
+        """Whether this lane is about to start a request. `RequestBatcher._schedule` schedules no
+        other request meanwhile."""
 
     async def wait_one_iteration(self) -> None:
         """Lets the event loop run for one iteration, during which this lane starts no request."""
@@ -106,8 +108,8 @@ class RequestBatcher:
     async def send(self, request: Send) -> list[int]:
         """Sends a request's only message, and returns a list with its sequence number.
 
-        A send that is canceled before its batch starts is not sent; after that it may be. Canceling
-        it does not affect the others.
+        If the send is canceled before its batch starts, the message is not sent. If it is canceled
+        later, the message may be sent. The other sends of the batch are not affected.
         """
         loop = asyncio.get_running_loop()
         [message] = request.messages
@@ -120,16 +122,17 @@ class RequestBatcher:
             lane.waiting.append(queued)
             self._schedule(loop, destination, lane)
             return [await queued.future]
-        # The first send waits one loop iteration for others. If none come, it runs without an extra
-        # task.
+        # This is the lane's first send. It waits one loop iteration for other sends. If none come,
+        # the calling task sends the request itself, which saves creating a task.
         lane = self._lanes[destination] = Lane()
         try:
             await lane.wait_one_iteration()
             if not lane.waiting:
                 return await lane.track(self._send_request(request))
             queued = _new_queued_send(message, loop)
-            lane.waiting.appendleft(queued)
+            lane.waiting.appendleft(queued)  # This send came before those that are waiting.
         finally:
+            # Start the waiting sends or remove the idle lane, even if this send was canceled.
             self._schedule(loop, destination, lane)
         return [await queued.future]
 
@@ -194,11 +197,14 @@ class RequestBatcher:
         old to report per-message results.
 
         Such a broker returns 0 both for an id conflict and for a message that no subscription
-        accepted.
+        accepted, so within a batch the client could not tell the two apart.
         """
         return self._broker_lacks_results and queued.message.message_id != ""
 
     async def _send(self, destination: LaneKey, batch: list[QueuedSend]) -> None:
+        """Sends a batch, and resolves the future of each send. If the broker refuses the request
+        for an unknown field, or with an error that a single message may have caused, the messages
+        are sent again one by one."""
         try:
             if len(batch) == 1:
                 await self._send_alone(destination, batch[0])

@@ -1,9 +1,13 @@
 """`Client`, the sync HTTP client of a broker. It keeps connections alive, and uses each for one
 request at a time.
 
-Terms: a call is one request of the user, which `retries.exchange` runs as one or more attempts
-(HTTP requests). A breakable attempt is a long poll or a lease renewal, which closing the client
-aborts. An interrupt is an exception from a signal handler, such as KeyboardInterrupt.
+Terms:
+
+- A call is one request of the application. `retries.exchange` runs it as one or more attempts (HTTP
+  requests).
+- An attempt is `interruptible` if closing the client aborts it, as it does long polls and lease
+  renewals.
+- An interrupt is something else: an exception from a signal handler, such as KeyboardInterrupt.
 """
 
 from __future__ import annotations
@@ -89,8 +93,8 @@ class Client(BrokerHandle, MQ):
         return self._exchange(ClientCall(request))
 
     def _claim(self, request: Request[T], deliver: Callable[[T], R]) -> R:
-        """Runs a receive and passes its result to `deliver`. If that is interrupted, tells the
-        broker to release the messages that it may have leased."""
+        """Runs a receive and passes its result to `deliver`. If an interrupt or `close` stops
+        either of the two, tells the broker to release the messages that it may have leased."""
         call = ClientCall(request)
         if call.undo is None:
             return deliver(self._exchange(call))
@@ -98,8 +102,8 @@ class Client(BrokerHandle, MQ):
         cleanup = cleanup_attempt(call.undo)
 
         def undo() -> None:
-            # `failure` is None again if the caller has stopped waiting for this thread. The cause
-            # is then unknown, so the receive is undone to be safe.
+            # `failure` is None here only if `_claim` has stopped waiting for this thread and has
+            # cleared it. The error is then unknown, so undo the receive to be safe.
             if failure is None or is_result_lost(failure):
                 self._connections.send_cleanup(cleanup)
 
@@ -107,8 +111,8 @@ class Client(BrokerHandle, MQ):
         try:
             return deliver(self._exchange(call))
         except BaseException as error:
-            # `undo` inspects the error on another thread, because a second interrupt could stop
-            # that check here.
+            # Run `undo` in another thread, where a second interrupt cannot stop it. For the same
+            # reason, `undo` rather than this block decides whether the error needs a cleanup.
             failure = error
             _thread.start_new_thread(detach, (undo_call,))
             undo_call.wait()
@@ -156,7 +160,7 @@ def connect(endpoint: str, *, token: str = "", **options: Unpack[ClientOptions])
     return Client(endpoint, token=token, **options)
 
 
-_TOO_LARGE: Final = 413
+_HTTP_CONTENT_TOO_LARGE: Final = 413
 
 
 class Connections:
@@ -167,7 +171,9 @@ class Connections:
     """
 
     def __init__(self, target: Target) -> None:
-        forks.current_pid()  # After a fork, this runs the reset functions at the end of this module.
+        # After a fork or gevent's monkey patching, `current_pid` runs the reset functions at the
+        # end of this module. `attempt` and `close` call it for the same purpose.
+        forks.current_pid()
         self._target = target
         self._origin = target.origin()
         self._reset(closed=False)
@@ -189,10 +195,10 @@ class Connections:
         outcome: AttemptResult | None = None
         try:
             connection = self._take_connection(running)
+            # `_send` returns None if the request was sent, and only then is the response read here.
             outcome = self._send(connection, attempt) or connection.read_response()
         finally:
-            # `close` waits for this lock, so release it first, in a single call that an interrupt
-            # cannot split.
+            # `close` waits for this lock, so release it before an interrupt can end this block.
             running.ended.release()
             self._running.discard(running)
             self._return_connection(running.connection, usable=isinstance(outcome, Response))
@@ -232,8 +238,8 @@ class Connections:
                 _shut_down_socket(each.connection)
         this_thread = threading.get_ident()
         for each in running:
-            # A signal handler may call `close` in the middle of this thread's own attempt. Waiting
-            # for that attempt would deadlock.
+            # Skip an unfinished attempt of this very thread, because waiting for it would deadlock.
+            # There is one if a signal handler has called `close` in the middle of an attempt.
             if each.thread != this_thread or not each.ended.locked():
                 with each.ended:
                     pass
@@ -265,8 +271,9 @@ class Connections:
             return running.connection
 
     def _send(self, connection: HttpClientConnection, attempt: Attempt) -> AttemptResult | None:
-        """Sends the request. Returns None on success, or the attempt's outcome if sending failed.
-        The broker cannot act on an incomplete request."""
+        """Sends the request, and returns None if that worked. Otherwise returns the attempt's
+        outcome. That is normally `Unreached`, because the broker cannot act on an incomplete
+        request."""
         try:
             self._connect_and_send(connection, attempt)
         except OSError as error:
@@ -281,8 +288,8 @@ class Connections:
             connection.connect()
         assert connection.sock is not None
         if attempt.interruptible and self._closed.is_set():
-            raise closed()  # `close` ran before this connection existed, so it could not abort it.
-        # Setting the timeout costs a system call.
+            raise closed()  # `close` may have run before there was a socket to shut down.
+        # Setting the timeout costs a system call, so set it only if it has changed.
         if connection.sock.gettimeout() != attempt.timeout:
             connection.sock.settimeout(attempt.timeout)
         connection.send_request(attempt.path, attempt.body)
@@ -296,7 +303,9 @@ class Connections:
             return None
         response = connection.read_response()
         return (
-            response if isinstance(response, Response) and response.status == _TOO_LARGE else None
+            response
+            if isinstance(response, Response) and response.status == _HTTP_CONTENT_TOO_LARGE
+            else None
         )
 
     def _return_connection(self, connection: HttpClientConnection | None, *, usable: bool) -> None:

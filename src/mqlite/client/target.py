@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class ClientOptions(TypedDict, total=False):
-    """Options of `connect` and `connect_async`, where they are described."""
+    """Options of `connect` and `connect_async`. `connect` describes them."""
 
     timeout: Duration
     connect_timeout: Duration
@@ -34,8 +34,8 @@ _DEFAULTS: Final = ClientOptions(timeout=30, connect_timeout=5, retry_for=10)
 
 
 class Target:
-    """A validated endpoint with its options. Raises InvalidArgument or Unauthenticated. Neither
-    errors nor the repr contain the token."""
+    """A validated endpoint with its options. The constructor raises InvalidArgument or
+    Unauthenticated. Neither those errors nor the repr contain the token."""
 
     def __init__(self, endpoint: str, token: str, options: ClientOptions) -> None:
         checks.check_known(options, ClientOptions, "option")
@@ -84,7 +84,7 @@ class Target:
 
 
 class BrokerHandle:
-    """The broker details that sync and async clients share."""
+    """The base class of the sync and the async client, which shows the broker's address."""
 
     _target: Target
 

@@ -1,10 +1,12 @@
 """Plans for the statistics and bulk actions that the console and the CLI request.
 
-A plan is a generator that yields several operations, each of which is one transaction. Counts that
-scan many rows are cached: `core.recent.get(count)` returns the result of the plan `count` and the
-time when it ran. Such a plan returns its result and the number of rows that it scanned.
+A plan is a generator that yields several operations, each of which is one transaction.
 
-An empty `queue` or `task` in a request matches all.
+Counts that scan many rows are cached in `core.recent`. A counting plan, such as `_count_queues`,
+returns `(result, rows_scanned)`. `core.recent.get` runs that plan unless it has a recent result,
+and returns `(result, counted_at_ms)`.
+
+In the requests for statistics, an empty `queue` or `task` matches every queue or task.
 """
 
 from __future__ import annotations

@@ -1,8 +1,12 @@
-"""`Core`, the open queue that the sync handle, the async handle and the broker share.
+"""`Core`, the open database that the sync handle, the async handle and the broker share.
 
-Terms: the store runs operations (one transaction each) on the database. A plan is a generator of
-operations. A `Waiter` receives a result through `set_result` or `set_exception`, like a future.
-Routes say which of a topic's subscriptions accept each message.
+Terms:
+
+- The store runs operations (one transaction each) on the database. `store.names` is its cache of
+  queues and topics by name.
+- A plan is a generator of operations.
+- A `Waiter` receives a result through `set_result` or `set_exception`, like a future.
+- Routes say which of a topic's subscriptions accept each message.
 """
 
 from __future__ import annotations
@@ -68,7 +72,7 @@ class OpenOptions(TypedDict, total=False):
 
 
 class Core:
-    """An open queue. Owns its store; safe to share between threads and event loops."""
+    """An open database. It owns its store, and is safe to share between threads and event loops."""
 
     def __init__(
         self,
@@ -80,22 +84,25 @@ class Core:
         visit: bool = False,
         max_result_bytes: int = MAX_RESULT_BYTES,
     ) -> None:
-        """`buffer_limits` is the capacity for `publish(wait=False)`. With `visit`, this process
-        only inspects the database and runs no maintenance, if the store supports that."""
+        """`buffer_limits` is the capacity for `publish(wait=False)`. `visit` is for a short-lived
+        process, such as a CLI command: it then runs no maintenance, if the store allows that (only
+        the libSQL store does)."""
         self.store = store
         self.clock = store.clock
         self.max_message_bytes = max_message_bytes
         self.sender = Sender(self.clock, max_message_bytes, max_result_bytes)
         self.batcher = SendBatcher(store, self.sender)
         self.background = BackgroundPublisher(store, max_message_bytes, buffer_limits)
+        """The buffer for `publish(wait=False)`."""
         self.receiving = Receiving(store)
         self.observer = Observer(store)
         self.recent = RecentCounts(self.clock, self.drive)
+        """The cache for counts that scan many rows."""
         self._history_started = False
         self._stop_callbacks: set[Callable[[], object]] = set()
         """One function for each running plan, which `close` calls to stop that plan."""
         visiting = visit and store.visitable
-        # A visitor's leases expire normally; closing the store does not end them.
+        # With `visit`, closing the store does not end this process's leases; they expire normally.
         store.leaves_leases = visiting
         store.maintain_with(() if visiting else sweeps.passes(dead_letter_bounds, retain_runs_ms))
 
@@ -152,17 +159,17 @@ class Core:
 
     @property
     def closing(self) -> bool:
-        """Whether the queue is closing or closed, and so refuses new work."""
+        """Whether the database is closing or closed, and so refuses new work."""
         return self.store.closing
 
     def check_open(self) -> None:
-        """Raises Closed if the queue is closed. Only calls that bypass the store need this, because
-        the store makes the same check."""
+        """Raises Closed if the database is closed. Only calls that bypass the store need this,
+        because the store makes the same check."""
         if self.closing:
             raise Closed
 
     def check_ready(self) -> None:
-        """Raises Closed if the queue is closed, and Unavailable if the database has a fault that an
+        """Raises Closed if the database is closed, and Unavailable if it has a fault that an
         operator must fix."""
         self.check_open()
         self.store.check_present()
@@ -172,8 +179,9 @@ class Core:
         that the caller expects no other request in this iteration of the event loop, so the send is
         not batched.
 
-        Returns False, without side effects, unless the request sends one message to a queue in the
-        store's name cache, and does not ask for detailed results.
+        Returns whether the send was started. That requires a single message, a queue that is in the
+        store's cache, and a request that does not ask for per-message `results`. Otherwise this
+        method does nothing.
         """
         store = self.store
         if (
@@ -207,6 +215,7 @@ class Core:
         name = target_of(request)
         target = self.store.names.known(name) or self.store.run(catalog.look_up(name))
         routes = self.sender.routes(request, target) if isinstance(target, catalog.Topic) else None
+        # Once the program is exiting, nothing would flush the buffer, so write directly then.
         if isinstance(request, Publish) and not (request.wait or self.background.exiting):
             return self._publish_buffered(request, target, routes)
         operation = self.sender.operation(request, request.messages, routes)
@@ -232,7 +241,8 @@ class Core:
         target = self.store.names.known(name) or await self.store.run_async(catalog.look_up(name))
         if isinstance(target, catalog.Topic):
             # `admit` raises if the store is closed or was inherited through a fork. Check that now,
-            # because a forked child would wait for filter threads that it does not have.
+            # because `routes_async` may wait for the threads that run the topic's filters, and a
+            # forked child does not have those threads.
             self.store.admit()
         routes = await self.sender.routes_async(request, target)
         if isinstance(request, Publish) and not (request.wait or self.background.exiting):
@@ -246,8 +256,8 @@ class Core:
             raise with_message_ids(error, request.messages) from error.__cause__
 
     def drive(self, plan: Plan[T]) -> T:
-        """Runs a plan, which is a generator of operations, to its end. Closing the queue makes the
-        plan stop early with a partial result."""
+        """Runs a plan, which is a generator of operations, to its end. Closing the database makes
+        the plan stop early with a partial result."""
         stop = Stop(InterruptibleEvent())
         with self._stopped_by_close(stop.request):
             return drive(plan, self.store.run, self.clock, stop)
@@ -266,8 +276,8 @@ class Core:
                     timer.cancel()
 
     def start_history(self) -> None:
-        """Starts a thread that samples the statistics every minute until the queue is closed. Does
-        nothing with a test's manual clock."""
+        """Starts a thread that samples the statistics every minute until the database is closed.
+        Does nothing with a test's manual clock."""
         if self._history_started or isinstance(self.clock, ManualClock):
             return
         self._history_started = True
@@ -285,7 +295,7 @@ class Core:
 
     @contextmanager
     def _stopped_by_close(self, stop: Callable[[], object]) -> Generator[None]:
-        """Makes `close` call `stop` if the queue is closed during the `with` block."""
+        """Makes `close` call `stop` if the database is closed during the `with` block."""
         self._stop_callbacks.add(stop)
         try:
             yield

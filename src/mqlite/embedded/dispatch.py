@@ -1,9 +1,13 @@
-"""Runs each request on a queue in this process, for the sync and async handles and the broker.
+"""Runs each request on a database that this process has opened, for the handles and the broker.
 
-A request maps to an operation (one transaction, see `_OPERATIONS`) or a plan (a generator of
-operations and blocking `Work` items, see `_SINGLE_STEP_PLANS` and `_PLANS`). Sends, enqueues,
-receives and watches (long polls for something other than a claim) have code paths of their own. To
-claim messages is to lease them to a receiver.
+Most requests are looked up in a table:
+
+- `_OPERATIONS` maps a request to an operation, which is one transaction.
+- `_SINGLE_STEP_PLANS` and `_PLANS` map a request to a plan, which is a generator of operations and
+  of `Work` items (blocking functions that run outside any transaction).
+
+Sends, enqueues, receives and watches have code paths of their own. A receive claims messages, that
+is, leases them to a receiver. A watch is any other long poll, such as waiting for a job's result.
 
 Out-of-range values are clamped here because existing broker clients rely on it. Callers of the
 Python API get an error earlier, from the checks in `mqlite.requests`.
@@ -101,11 +105,12 @@ class CallContext(Protocol):
 
     @property
     def reserve(self) -> ReserveMemory | None:
-        """Reserves memory for the messages of the response; None without a budget."""
+        """The function that charges the response's messages to the broker's memory budget, or None
+        if there is no budget."""
 
     @property
     def remote(self) -> bool:
-        """Whether the caller's leases outlive this process."""
+        """Whether the call came over the network, so that its leases must outlive this process."""
 
     def claimed(self, messages: receive.ClaimedMessages) -> None:
         """Records a committed claim, so that it can be undone if the response is not delivered."""
@@ -147,7 +152,8 @@ def dispatch(
         return core.receiving.receive(request, context.waits, deliver)
     if isinstance(request, WatchRequest):
         return deliver(watch(store, request, context.waits))
-    # A worker's leases must survive even if another transaction keeps the database locked.
+    # A renewal cannot be written while another transaction holds SQLite's write lock. A worker's
+    # leases must survive that, so `renew_or_postpone` then postpones their expiry in shared memory.
     if kind is settling.RenewBatch and can_postpone(store, renewal := cast(Any, request)):
         return deliver(renew_or_postpone(store, renewal.queue, settlements.leases_of(renewal)))
     if kind in _NEEDS_BACKGROUND_THREADS:
@@ -158,7 +164,8 @@ def dispatch(
     if (
         operation := _all_operations(store.merges, core.sender.max_result_bytes).get(kind)
     ) is not None:
-        # The store calls `abandoned` with the result if the caller is no longer there to take it.
+        # `ReceiveDeferred` claims messages. If this thread is interrupted before it gets them, the
+        # store passes them to the `abandoned` callback, which undoes the claim.
         undo = core.receiving.give_back if kind is receiving.ReceiveDeferred else None
         return deliver(store.run(operation(request), abandoned=undo))
     if isinstance(request, Outgoing):
@@ -351,8 +358,9 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
 def _all_operations(
     merges: bool, max_result_bytes: int
 ) -> dict[type[Request[Any]], Callable[[Any], Operation[Any]]]:
-    """Returns `_OPERATIONS` plus the two completion requests, whose operations depend on the open
-    queue. `merges` is whether its store can combine concurrent operations into one transaction."""
+    """Returns `_OPERATIONS` plus the two completion requests, whose operations depend on the
+    arguments. `merges` is whether the store can combine concurrent operations into one
+    transaction."""
 
     def complete(request: settling.Complete) -> Operation[Any]:
         if merges and request.result is None and request.attempt is None:
@@ -393,8 +401,8 @@ _SINGLE_STEP_PLANS: Final[
     maintenance.Repair: lambda core, r: Work(core.store.repair),
     maintenance.Maintain: lambda core, r: Work(core.store.maintain),
 }
-"""Requests that take a single step, which either needs the open queue's settings or is blocking
-work outside of a transaction."""
+"""Requests whose plan is a single operation or `Work` item. The operations are here rather than in
+`_OPERATIONS` because they need a size limit from the `Core`."""
 
 _PLANS: Final[dict[type[Request[Any]], Callable[[Core, Any], Plan[Any]]]] = {
     topics.Subscribe: plans.subscribe,
@@ -415,9 +423,9 @@ _PLANS: Final[dict[type[Request[Any]], Callable[[Core, Any], Plan[Any]]]] = {
 def in_transaction(request: Request[T], sender: Sender, names: Names | None = None) -> Operation[T]:
     """Returns the operation that runs a request inside an open transaction.
 
-    No other transaction may run first to look up a send's target. So a topic's filters run in
-    advance only if `names`, the store's cache of queues and topics, knows the topic. Otherwise the
-    operation runs them.
+    A send normally looks up its queue or topic in a separate transaction, which is not possible
+    here. So a topic's filters run in advance only if the topic is in `names`, the store's cache of
+    queues and topics. Otherwise the operation runs the filters.
     """
     if isinstance(request, Outgoing):
         target = names.known(target_of(request)) if names else None

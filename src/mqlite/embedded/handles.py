@@ -1,7 +1,7 @@
 """The handles that `mqlite.open` and `mqlite.open_async` return.
 
 A handle is the object on which users call `send`, `receive` and so on. Those inherited methods
-build a request and pass it to `do`, which here runs it on a queue in this process.
+build a request and pass it to `do`, which here runs it on a database that this process has opened.
 """
 
 from __future__ import annotations
@@ -67,12 +67,12 @@ class _Handle:
 
     def __init__(self, opened: SharedCore) -> None:
         self.opened = opened
-        """Holds the open queue, and reopens it after a fork. Several handles may share it."""
+        """Holds the open database, and reopens it after a fork. Several handles may share it."""
         self._context = LocalContext()
 
     @property
     def core(self) -> Core:
-        """The queue in this process."""
+        """The open database for this process."""
         return self.opened.core
 
     @property
@@ -92,10 +92,11 @@ class _Handle:
 
     def _with_deadlines(self, result: Any) -> Any:
         """Returns the engine's result with its lease deadlines converted to the monotonic clock."""
-        # Only the results of claims and renewals have leases, and only they have this method.
+        # Only the results of claims and renewals contain leases. They are also the only results
+        # with a `recheck` method, so that method identifies them.
         if not hasattr(result, "recheck"):
             return result
-        if isinstance(result, RenewResult):  # a single Renew returns nothing, as over HTTP
+        if isinstance(result, RenewResult):  # A single renewal returns None, as it does over HTTP.
             return None
         clock = self.opened.clock
         monotonic_offset_ms = clock.elapsed() - clock.now()
@@ -104,6 +105,7 @@ class _Handle:
                 result,
                 [_monotonic_deadline(each.locked_until_ms, monotonic_offset_ms) for each in result],
             )
+        # What remains is the result of a batch renewal, with one item for each lease.
         return [
             msgspec.structs.replace(
                 each, lease_deadline=_monotonic_deadline(each.locked_until_ms, monotonic_offset_ms)
@@ -128,8 +130,8 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
         return dispatch(self.opened.core, request, self._context, self._with_deadlines)  # type: ignore[no-any-return]
 
     def _claim(self, request: Request[T], deliver: Callable[[T], R]) -> R:
-        """Runs a receive and passes its result to `deliver`. If that is interrupted, for example by
-        Ctrl-C, the messages are returned to the queue."""
+        """Runs a receive and passes its result to `deliver`. If either is interrupted, for example
+        by Ctrl-C, the messages are returned to their queue."""
         return dispatch(
             self.opened.core,
             request,
@@ -139,12 +141,13 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
 
     @property
     def _on_server(self) -> bool:
-        """Whether the database is a server. Exactly those stores batch operations (`merges`)."""
+        """Whether the database is on a server. The stores for servers are the only ones that
+        combine concurrent operations, so their flag `merges` identifies them."""
         return self.core.store.merges
 
     def _subscribe(self, wake: Callable[[], object]) -> tuple[Embedded, StoreSubscription]:
-        """Returns a handle for a worker's claims, and an object that calls `wake` when a queue that
-        the worker has claimed from may have new messages."""
+        """Returns a handle for a worker's claims, and a `StoreSubscription`. The subscription calls
+        `wake` whenever there may be new messages in a queue from which the worker has claimed."""
         from mqlite.embedded.subscriptions import StoreSubscription  # only workers need it
 
         subscription = StoreSubscription(self.core.store, wake)
@@ -159,7 +162,8 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
                 self.close()
             except MqliteError:
                 raise
-            # An interrupt may have come before `close` began, so close in another thread.
+            # An interrupt such as Ctrl-C may have come before `close` began. Close in another
+            # thread, where a second interrupt cannot stop it.
             except BaseException:
                 _thread.start_new_thread(detach, (self._background_close,))
                 self._background_close.wait()
@@ -212,12 +216,11 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
         return serving(self, addr, tokens=tokens, **options)
 
     def close(self) -> None:
-        self._end_calls()
+        self._end_calls()  # Stop waiting for replies to `call`, the request-reply helper.
         self._end()
 
     def _end(self) -> None:
-        """Releases what the handle owns. `close` first calls the inherited `_end_calls`, which
-        stops waiting for replies to `call`."""
+        """Releases what the handle owns, which here is the open database."""
         self.opened.close()
 
     def __repr__(self) -> str:
@@ -225,7 +228,8 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
 
 
 class BorrowedHandle(Embedded):
-    """A handle on a queue that another handle owns. Closing it leaves the queue open."""
+    """A handle on a database that another handle owns. Closing it only ends its own long polls, and
+    leaves the database open."""
 
     def _end(self) -> None:
         self._context.waits.end()
@@ -246,8 +250,8 @@ class _WorkerHandle(BorrowedHandle):
         return super()._claim(request, deliver)
 
     def _with_deadlines(self, result: Any) -> Any:
-        """Also reports the claim's result. This handle runs only claims, so `result` is always
-        one."""
+        """Also tells the subscription the id of the queue that was claimed from. This handle runs
+        only claims, so `result` is always a claim's result."""
         self._subscription.after_claim(self._queue, result.queue_id)
         return super()._with_deadlines(result)
 

@@ -1,8 +1,8 @@
-"""`mq.join` and `mqlite.outbox`: sends and settlements in a transaction on the caller's connection.
+"""`mq.join` and `mqlite.outbox`: sends and settlements in the application's own transaction.
 
-`join` belongs to an open queue, and can also settle (complete, abandon and so on). `outbox` needs
-no open queue, and can only send. The inherited methods, such as `send`, build a request and pass it
-to `do`.
+`join` needs a handle from `mqlite.open`, and can both send and settle (complete, abandon and so
+on). `outbox` needs only the application's connection, and can only send. The classes here inherit
+methods such as `send`, which build a request and pass it to `do`.
 """
 
 from __future__ import annotations
@@ -105,8 +105,12 @@ def first_outbox(
     open_file: Callable[[], object],
     max_message_bytes: int,
 ) -> Outbox | AsyncOutbox:
-    """Like `outbox`, for the SQLite file `database`, which may not hold a queue yet.
-    `first_use.join` describes how the queue is then created, and when `open_file` is called."""
+    """Like `outbox`, for the SQLite file `database`, which may not have mqlite's tables yet.
+
+    If the application's transaction has not begun, `open_file` is called to create the tables.
+    Otherwise `open_file` could wait for that transaction's write lock, so missing tables are
+    created inside the transaction.
+    """
     from mqlite.stores.sqlite.transactions import first_use
 
     forks.current_pid()

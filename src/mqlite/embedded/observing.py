@@ -1,4 +1,4 @@
-"""Reports on an open queue: its status, a snapshot of its metrics (an `Observation`), and its
+"""Reports on an open database: its status, a snapshot of its metrics (an `Observation`), and its
 per-minute history."""
 
 from __future__ import annotations
@@ -40,13 +40,15 @@ _NOT_COUNTED_WARNING: Final = "queues and subscriptions could not be counted, an
 class Observer:
     """Reports on one store. Thread-safe.
 
-    The reports combine message counts from the database with the in-memory counters of
-    `store.recorder`, whose `effects` counts message events by queue.
+    The reports combine two sources. "Counts" are the numbers of messages in each state, which are
+    read from the database. "Counters" are running totals that `store.recorder` keeps in memory;
+    `recorder.effects` has those for each queue's message events, such as deliveries.
     """
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._last_success_ms = 0
+        """When the messages were last counted successfully, or 0 if they never were."""
         self._queue_names: dict[int, str] = {}
         """The names of the existing queues by id, as of the last successful count."""
         self._history = StatsHistory()
@@ -120,7 +122,7 @@ class Observer:
         rows in the database. Returns None if that fails or is not needed.
 
         With a SQLite file the counters already cover all processes, so only the first sample reads
-        the database, to fill in the time before the queue was opened.
+        the database, to fill in the time before the database was opened.
         """
         if self._throughput.has_begun and self._store.location.backend in _SQLITE_BACKENDS:
             return None
@@ -151,9 +153,10 @@ class Observer:
         error_code = ""
         effects = self._store.recorder.effects
         self._store.recorder.merge_others()  # Add the counters of other processes.
-        # A queue that has counters but is missing from the counts was deleted. List the queues with
-        # counters first, or a queue created in between would look deleted. Cached counts may miss
-        # new queues too, so they are not used to detect deletions.
+        # A queue that has in-memory counters but is not in the database has been deleted. List the
+        # queues with counters before reading the database, or a queue that is created in between
+        # would look deleted. A new queue would also look deleted if the counts are cached, so in
+        # that case the empty set turns the detection off.
         queues_with_counters = set() if cached_counts else effects.queues()
         try:
             counts = (

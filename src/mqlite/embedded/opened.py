@@ -1,11 +1,11 @@
-"""An open queue that reopens itself in a forked child, and after gevent's monkey patching.
+"""An open database that reopens itself in a forked child, and after gevent's monkey patching.
 
 A child must not use its parent's connections and threads. After gevent has patched, locks that were
 created earlier would block all greenlets. gevent replaces `threading.Lock`, so a change of that
-attribute shows that it has patched.
+attribute reveals the patching.
 
-`forks.current_pid()` resets mqlite's global state after a fork or patch, and returns the process id.
-`forks.pid` is the id as of the last such check.
+`forks.current_pid()` resets mqlite's global state after a fork or patch, and returns the process
+id. `forks.pid` is the id as of the last such call.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from mqlite.runtime.interrupts import run_uninterrupted
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.urls import url_text
 
-_open_queues: Final[set[SharedCore]] = set()
-"""All queues that are not closed. The references are strong, because messages and brokers may
+_open_databases: Final[set[SharedCore]] = set()
+"""All databases that are not closed. The references are strong, because messages and brokers may
 outlive a handle."""
 _inherited_cores: Final[list[Core]] = []
-"""Queues inherited from the parent process. They are never freed, because a child must not close
-its parent's resources."""
+"""The cores inherited from the parent process. This list keeps them from being garbage collected,
+because a child must not close its parent's resources."""
 
 
 class SharedCore:
@@ -42,17 +42,17 @@ class SharedCore:
         self.options = options
         self._closed = False
         self._reopen_locks: dict[object, threading.Lock] = {}
-        """One lock for each pair of process id and lock factory, so that only one thread reopens
-        the queue. A single lock could be inherited in a locked state, or predate gevent's patch."""
+        """The locks that let only one thread reopen the database, one for each pair of process id
+        and `threading.Lock`. A single lock would not do: a child could inherit it in a locked
+        state, or it could predate gevent's patching."""
         self._lock_factory: object = None
-        """`threading.Lock` as it was when the queue was opened, or None while the queue is
-        suspended."""
+        """`threading.Lock` as it was when the database was opened, or None after `suspend`."""
         self._open(database)
         self.location = self._core.store.location
         # What to reopen: a server's URL, or a file's resolved path, because the working directory
-        # may change. It is None for an in-memory queue, which cannot be reopened.
+        # may change. It is None for an in-memory database, which cannot be reopened.
         self.database: str | os.PathLike[str] | None = getattr(self.location, "path", database)
-        _open_queues.add(self)
+        _open_databases.add(self)
 
     def _open(self, database: str | os.PathLike[str]) -> None:
         pid = forks.current_pid()
@@ -62,7 +62,7 @@ class SharedCore:
 
     @property
     def core(self) -> Core:
-        """The queue for this process, reopened if necessary."""
+        """The open database for this process, reopened if necessary."""
         if os.getpid() != self._pid or threading.Lock is not self._lock_factory:
             self._reopen()
         return self._core
@@ -74,7 +74,7 @@ class SharedCore:
         if self._closed:
             raise Closed
         with self._reopen_locks.setdefault(environment, new_lock()):
-            # Another thread may have reopened the queue while this one waited for the lock.
+            # Another thread may have reopened the database while this one waited for the lock.
             if environment != (self._pid, self._lock_factory):
                 run_uninterrupted(self._replace_core)
 
@@ -89,27 +89,27 @@ class SharedCore:
         self._open(self.database)
 
     def suspend(self) -> None:
-        """Closes the queue to end its threads before gevent patches. The next use of `core` reopens
-        it."""
+        """Closes the database, so that its threads end before gevent patches. The next use of
+        `core` reopens the database."""
         if self.database is not None and self._pid == forks.pid:
             with suppress(MqliteError):
                 self._core.close()
                 self._lock_factory = None  # This never matches, so `core` will reopen.
 
     def close(self) -> None:
-        """Closes the queue for good; see `Core.close`. A child that has not reopened the queue
-        leaves its parent's `Core` untouched."""
-        # An in-memory queue is never replaced, so its `Core` handles a call from a child itself.
+        """Closes the database for good; see `Core.close`. A child that has not reopened the
+        database leaves its parent's `Core` untouched."""
+        # An in-memory database is never reopened, so even a child calls the original `Core`.
         if self._pid == forks.current_pid() or self.database is None:
             self._core.close()
         else:
             _inherited_cores.append(self._core)
         self._closed = True
-        _open_queues.discard(self)
+        _open_databases.discard(self)
 
 
 def _suspend_all() -> None:
-    for opened in list(_open_queues):
+    for opened in list(_open_databases):
         opened.suspend()
 
 

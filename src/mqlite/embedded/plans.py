@@ -1,7 +1,7 @@
 """Plans for the queue and topic requests that take more than a single transaction.
 
 A plan is a generator. It yields operations, each of which is one transaction, and `Work` items,
-which are slow functions that run outside any transaction. It receives the result of each.
+which are slow functions that run outside any transaction. The result of each is sent back in.
 `dispatch.py` chooses the plan for a request.
 """
 
@@ -97,6 +97,7 @@ def next_runs(core: Core, request: schedules.NextRuns) -> Plan[list[int]]:
 
 
 def redrive(core: Core, request: deadletters.Redrive) -> Plan[Any]:
+    """Returns the plan that moves dead letters back to their queue, or to `request.target`."""
     if request.dry_run:
         return _preview(request, request.target)
     return engine_deadletters.redrive(
@@ -110,6 +111,7 @@ def redrive(core: Core, request: deadletters.Redrive) -> Plan[Any]:
 
 
 def purge(core: Core, request: deadletters.Purge) -> Plan[Any]:
+    """Returns the plan that deletes dead letters."""
     if request.dry_run:
         return _preview(request)
     return engine_deadletters.purge(

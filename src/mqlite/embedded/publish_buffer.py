@@ -45,8 +45,8 @@ _BATCH_PAUSE_S: Final = 0.05
 than many small ones."""
 _FIRST_RETRY_DELAY_S: Final = 0.1
 _MAX_RETRY_DELAY_S: Final = 1.0
-_CLOSE_S: Final = 10.0
-"""How long `close` retries writing buffered messages."""
+_FINISH_TIMEOUT_S: Final = 10.0
+"""How long `finish` keeps retrying without a successful write."""
 _started_publishers: Final[WeakSet[BackgroundPublisher]] = WeakSet()
 """The publishers that have started a thread. The thread keeps its publisher alive even if the
 program drops the handle."""
@@ -62,9 +62,9 @@ class BufferLimits(NamedTuple):
 class BufferEntry(msgspec.Struct, eq=False):
     """Messages that were accepted but are not written yet.
 
-    `topic` is the topic as it was then; by the time of the write, another with the same name may
-    have replaced it. `size` is in bytes, and `accepted_at` is monotonic time. `separate_requests`
-    means that each message came from a request of its own.
+    `topic` is the topic at the time of acceptance; by the time of the write, another with the same
+    name may have replaced it. `size` is in bytes, and `accepted_at` is monotonic time.
+    `separate_requests` means that each message came from a request of its own.
     """
 
     topic: Topic
@@ -91,8 +91,9 @@ class BufferEntry(msgspec.Struct, eq=False):
 
 
 def _combine_key(entry: BufferEntry) -> tuple[str, int]:
-    """Returns a key that is equal for entries that one publish can combine. An entry that filters
-    have routed is never combined with another."""
+    """Returns a value that is equal for entries that one publish can combine: those for the same
+    topic whose `routes` is None. An entry with routes has a `Routes` object of its own, so `id`
+    keeps it apart from all others."""
     return entry.topic.uuid, id(entry.routes)
 
 
@@ -100,7 +101,7 @@ class BackgroundPublisher:
     """Writes buffered messages in order, each exactly once, on a thread that starts with the first
     message.
 
-    While the database is unavailable, writes are retried until the queue is closed. Thread-safe.
+    While the database is unavailable, writes are retried until `finish` gives up. Thread-safe.
     """
 
     exiting: ClassVar[bool] = False
@@ -117,6 +118,8 @@ class BackgroundPublisher:
         """The entries to write. None tells the thread to stop."""
         self._closing = False
         self._give_up_at = math.inf
+        """The monotonic time at which the thread stops retrying. It is infinite until `finish` is
+        called."""
         self._thread: threading.Thread | None = None
         self._iteration_requests: dict[
             tuple[asyncio.AbstractEventLoop, str], list[tuple[Publication, Waiter]]
@@ -194,7 +197,7 @@ class BackgroundPublisher:
                 run_uninterrupted(self._start)
             entry = BufferEntry(topic, messages, routes, size, separate_requests)
             # CPython runs no signal handler between this assignment and `put`, so the counts stay
-            # consistent with the queue.
+            # consistent with `_entries`.
             self.messages, self.bytes = new_count, new_bytes
             if not write_inline:
                 self._entries.put(entry)
@@ -206,11 +209,11 @@ class BackgroundPublisher:
     def finish(self) -> None:
         """Stops accepting messages and waits until all are written.
 
-        If no write succeeds for `_CLOSE_S` seconds, the remaining messages are lost and an error is
-        logged.
+        If no write succeeds for `_FINISH_TIMEOUT_S` seconds, the remaining messages are lost and an
+        error is logged.
         """
         with self._lock:
-            self._give_up_at = monotonic() + _CLOSE_S
+            self._give_up_at = monotonic() + _FINISH_TIMEOUT_S
             self._closing = True
         if self._thread is not None:
             self._entries.put(None)
@@ -220,7 +223,7 @@ class BackgroundPublisher:
 
     @staticmethod
     def finish_all() -> None:
-        """Flushes the buffers of all queues that are still open when the program exits."""
+        """Flushes the buffers of all databases that are still open when the program exits."""
         BackgroundPublisher.exiting = True
         for publisher in list(_started_publishers):
             if publisher._pid == forks.pid and not publisher._store.closing:
@@ -246,14 +249,19 @@ class BackgroundPublisher:
                     batch.append(entry)
                     message_count += len(entry.messages)
             self._write(batch)
-            if entry is not None:
+            if (
+                entry is not None
+            ):  # None means that the stop signal arrived while filling the batch.
                 if self.messages < _MAX_BATCH_MESSAGES and not self._closing:
                     time.sleep(_BATCH_PAUSE_S)
                 entry = self._entries.get()
 
     def _write(self, batch: Sequence[BufferEntry]) -> None:
-        """Writes a batch, retrying transient errors. After a permanent error, writes each request's
-        messages separately."""
+        """Writes a batch, and retries transient errors until `_give_up_at`.
+
+        A permanent error may concern only one request, so each request's messages are then written
+        separately, and only those that fail again are dropped.
+        """
         retry_delay = _FIRST_RETRY_DELAY_S
         outcome_unknown = False
         message_count = sum(len(each.messages) for each in batch)
@@ -261,19 +269,20 @@ class BackgroundPublisher:
         while True:
             began = monotonic()
             try:
+                # An earlier try may have committed, and the batch must not be written twice.
                 if outcome_unknown and self._is_written(batch):
                     self._remove(batch, persisted=message_count)
                 else:
                     self._record_outcomes(batch, self._store.run(self._operation(batch)))
                 self._record_flush("success", message_count, began)
                 if self._closing:  # Each successful write extends the deadline of `finish`.
-                    self._give_up_at = monotonic() + _CLOSE_S
+                    self._give_up_at = monotonic() + _FINISH_TIMEOUT_S
                 return
             except (Unavailable, OutcomeUnknown) as error:
                 self._record_flush("retry", message_count, began)
                 outcome_unknown = outcome_unknown or isinstance(error, OutcomeUnknown)
                 if monotonic() >= self._give_up_at:
-                    return
+                    return  # The batch stays in `self.messages`, so `finish` reports it as lost.
                 time.sleep(retry_delay)
                 retry_delay = min(2 * retry_delay, _MAX_RETRY_DELAY_S)
             except Exception as error:

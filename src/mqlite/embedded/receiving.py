@@ -1,11 +1,12 @@
-"""Receives messages from a queue in this process.
+"""Receives messages from a database that this process has opened.
 
 To claim messages is to lease them to a receiver. A receive can wait for messages (a long poll): it
-registers a waiter with `store.waiters`, which a commit of new messages wakes. If the caller is
-interrupted before it gets the claimed messages, for example by Ctrl-C, the claim is undone.
+adds a registration to `store.waiters`, and a commit of new messages wakes that registration. If the
+receiver is interrupted before it gets the claimed messages, for example by Ctrl-C, the claim is
+undone.
 
-`reserve` charges a response's size to the broker's memory budget. `remote` means that the receiver
-is an HTTP client, whose leases outlive this process.
+Several methods share two parameters. `reserve` charges a response's size to the broker's memory
+budget. `remote` means that the receiver is an HTTP client, whose leases outlive this process.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ _MAX_BRIEF_CLAIM: Final = 16
 
 
 class LongPolls:
-    """The long polls of one handle, which `end` can stop without closing the queue.
+    """The long polls of one handle, which `end` can stop without closing the database.
 
     Each poll registers the event that it waits on, and checks `ended` when it wakes. If there are
     asyncio events, call `end` on their loop's thread.
@@ -133,14 +134,17 @@ class Receiving:
         try:
             deadline = self._deadline(min(request.wait_time_ms, MAX_WAIT_MS))
             drained_queue_id = self._last_drained.pop(request.queue, 0) if deadline else 0
-            # The queue was empty last time, so skip the first claim and register as a waiter right
-            # away.
+            # `deadline` is 0 if this receive does not wait. `drained_queue_id` is 0 unless the
+            # previous long poll left this queue empty. If it did, a first claim would probably find
+            # nothing, so assume an empty result and go straight to registering as a waiter.
             if drained_queue_id:
                 claimed = receive.ClaimedMessages(queue_id=drained_queue_id)
             else:
                 claimed = self.store.run(operation, abandoned=cleanup.give_back)
-            # `queue_id` changes if the queue is deleted and created again. The inner loop then
-            # ends, and the outer loop registers a waiter for the new id.
+            # The outer loop registers a waiter for the queue's id, and the inner loop alternates
+            # between waiting and claiming. The outer loop repeats only if the id has changed,
+            # because the queue was deleted and created again. If the first claim was skipped, the
+            # outer loop must run at least once, so that a claim is made at all.
             while drained_queue_id or (
                 deadline and self._remaining_ms(claimed, deadline) > 0 and not waits.ended
             ):
@@ -185,6 +189,7 @@ class Receiving:
         """The async version of `receive`. Canceling the task undoes the claim."""
         wait_ms = min(request.wait_time_ms, MAX_WAIT_MS)
         operation = self._claim_operation(request, reserve, remote=remote)
+        # `operation.merge` is set if the store may batch this claim with other claims.
         claimed = await self.claim_async(operation, wait_ms, waits)
         if reserve is not None and operation.merge is not None and claimed:
             # A batched claim does not know which caller gets which message, so memory is reserved
@@ -212,6 +217,7 @@ class Receiving:
         run = partial(self.store.run_async, operation, abandoned=self.give_back)
         deadline = self._deadline(wait_ms)
         claimed = await run()
+        # The two loops work as in `receive`: register, claim again, then wait and claim in turn.
         while deadline and self._remaining_ms(claimed, deadline) > 0 and not waits.ended:
             with (
                 self.store.waiters.join_async(claimed.queue_id) as registration,
@@ -227,7 +233,7 @@ class Receiving:
 
     def give_back(self, claimed: ClaimedMessages) -> None:
         """Undoes a committed claim whose messages will not reach the receiver. Call it once per
-        claim, from any thread. It also works while the queue is closing."""
+        claim, from any thread. It also works while the database is closing."""
         undo_operation = undo_claims.undo(claimed)
         if undo_operation is not None:
             self.store.post(undo_operation)
@@ -288,15 +294,15 @@ class _ReceiveCleanup:
     def give_back(self, claimed: ClaimedMessages) -> None:
         """Undoes the claim, at most once. After an interrupt, both the store and `undo` may call
         this."""
-        # The receiver's own thread leaves this to `undo`, because a second interrupt could come
-        # right after the `pop`.
+        # On the receiver's own thread, do nothing and leave the work to `undo`. A second interrupt
+        # could arrive there between the `pop` and the call, and the claim would never be undone.
         if claimed and threading.get_ident() != self._receiver_thread:
             with suppress(IndexError):
                 self._give_back_once.pop()(claimed)
 
     def undo(self) -> None:
-        """Leaves the waiters and undoes the claim. Runs on another thread, which interrupts cannot
-        reach."""
+        """Removes the registration from `store.waiters`, and undoes the claim. Runs on another
+        thread than the receiver's, where interrupts cannot reach it."""
         try:
             if self.registration is not None:
                 self._receiving.store.waiters.leave(self.registration, failed=True)

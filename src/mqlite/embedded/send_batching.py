@@ -4,8 +4,8 @@ The overhead of an operation, which is a third of an HTTP request's cost with 64
 then paid only once. Each send still succeeds or fails independently.
 
 Terms: a `Waiter` receives a result like a future. Routes say which of a topic's subscriptions
-accept a message. A conflict is the error of a message whose deduplication id or key belongs to a
-different message; it fails only that send.
+accept a message. A conflict is the error of a message whose deduplication id or idempotency key
+belongs to a different message; it fails only that send.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ MAX_BATCH_BYTES: Final = 1024 * 1024
 
 
 class BatchKey(msgspec.Struct, frozen=True):
-    """Sends can share a batch if their keys are equal. `name` is their queue or topic.
+    """What sends must have in common to share a batch. `name` is their queue or topic.
     `topic_identity` is the `id()` of the cached topic whose filters routed them, or 0 for a
     queue."""
 
@@ -73,12 +73,14 @@ class PendingSend(msgspec.Struct):
 
 
 class SendBatch:
-    """The sends of one loop iteration, and the `Waiter` for their shared operation. If the
-    operation is rejected, each send is retried on its own."""
+    """The sends of one loop iteration. The batch is itself the `Waiter` for their shared operation:
+    the store calls its `done`, `set_result` and `set_exception`, and it passes each outcome on to
+    the waiter of the corresponding send."""
 
     def __init__(self, batcher: SendBatcher, request: Outgoing, sends: list[PendingSend]) -> None:
         self.sends = sends
         self.free_messages = MAX_BATCH_MESSAGES
+        """How many more messages the batch can take. `free_bytes` is the same for their size."""
         self.free_bytes = MAX_BATCH_BYTES
         self._started_sends: list[PendingSend] = []
         """The sends that were not canceled when the operation started, in the order of its
@@ -91,10 +93,12 @@ class SendBatch:
         return self.free_messages > 0 and self.free_bytes >= len(message.body)
 
     def begin(self, *, alone: bool = False) -> None:
-        """Submits the batch to the store. Sends that are canceled before the writer starts are left
-        out. `alone` means that no other batch is expected in this loop iteration."""
+        """Submits the batch to the store. Sends that are canceled before the operation starts are
+        left out. `alone` means that no other batch is expected in this loop iteration."""
         messages = [pending.message for pending in self.sends]
         size = weight(messages)
+        # With `several`, the store may report Contended rather than make all the sends wait for a
+        # lock that only one of them needs.
         several = len(self.sends) > 1
         # An optimistic operation is a single insert, which SQLite can run without an explicit
         # transaction.
@@ -114,10 +118,11 @@ class SendBatch:
         return self._batcher.operation(self._request, sends).start()
 
     def done(self) -> bool:
+        """Whether no sender is waiting for a result any more."""
         return all(pending.waiter.done() for pending in self.sends)
 
     def set_result(self, results: Any, /) -> None:
-        # The store reports as a result that the batch would have to wait for a lock.
+        # `Store.submit` delivers Contended as a result, not as an exception.
         if isinstance(results, Contended):
             self.set_exception(results)
             return

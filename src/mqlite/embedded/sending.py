@@ -1,7 +1,7 @@
 """Builds the engine operations for sends and publishes.
 
-A topic's filters run first, so that they do not hold up the writer. Their result, the subscriptions
-that accept each message, is called the routes.
+A topic's filters run before the write transaction begins, so that they do not hold up other writes.
+Their result is called the routes: it says which subscriptions accept each message.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ Outgoing = Send | Publish
 _FILTER_THREADS: Final = 2
 
 _Evaluation: TypeAlias = tuple["Future[Routes]", Callable[[], Routes]]
-"""A function that runs a topic's filters, preceded by the future for its result."""
+"""A pair: the future for the routes, and the function that computes them by running the filters."""
 
 
 def target_of(request: Outgoing) -> str:
@@ -43,10 +43,11 @@ def target_of(request: Outgoing) -> str:
 
 
 def with_message_ids(error: BaseException, messages: Sequence[OutMessage]) -> BaseException:
-    """Returns the error to raise for these messages, given one that a whole batch may share.
+    """Returns the error to raise for these messages. `error` may be shared by a whole batch, so it
+    is not modified.
 
-    If the outcome of a publish is unknown, the message ids are added, so that the caller can check
-    whether they were written.
+    If the outcome of a publish is unknown, the result is a new error that lists the message ids, so
+    that the application can check whether the messages were written.
     """
     ids = [each.message_id for each in messages if isinstance(each, Publication)]
     if not isinstance(error, OutcomeUnknown) or not ids:
@@ -57,8 +58,8 @@ def with_message_ids(error: BaseException, messages: Sequence[OutMessage]) -> Ba
 
 
 class Sender:
-    """Routes messages and builds their operations. In its methods, `target` is the cached queue or
-    topic for the request's name."""
+    """Routes messages and builds their operations. In its methods, `target` is the queue or topic
+    that the request names, or None if it is not known."""
 
     def __init__(
         self, clock: Clock, max_message_bytes: int, max_result_bytes: int = MAX_RESULT_BYTES

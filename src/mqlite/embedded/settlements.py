@@ -1,9 +1,9 @@
 """Maps requests that settle a message (complete, abandon, reject and so on) or renew its lease to
 engine operations.
 
-A worker may attach an attempt report to a request: the record of one run of a job. A run that ends
-without success or failure, such as a snoozed one, is an uncounted start: it appears in the job's
-timeline, but does not use up an attempt.
+A worker may attach a report on one run of a job to a request, in the field `attempt` or `attempts`.
+A run that ends without success or failure, such as a snoozed one, is an uncounted start: it appears
+in the job's timeline, but does not count towards the job's limit on attempts.
 """
 
 from __future__ import annotations
@@ -54,8 +54,8 @@ def _no_wait_for_workers(operation: Operation[T], items: Sequence[Any]) -> Opera
     """Makes a worker's settlement fail rather than wait if a transaction has locked the message,
     because the worker has other messages to settle.
 
-    `items` are the settled messages' requests or batch items. `is_marked` recognizes a worker's
-    lock token.
+    `items` has one object with a `lock_token` for each message to settle. `is_marked` tells whether
+    such a token belongs to a worker.
     """
     operation.no_wait = bool(items) and is_marked(items[0].lock_token)
     return operation
@@ -150,5 +150,5 @@ OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
     settling.RenewBatch: lambda r: renew.renew_batch(r.queue, leases_of(r)),
 }
 """For each request, the function that builds its operation. `Park` suspends a job that sleeps or
-waits for a signal. Completions and `Gather` are missing, because they need the open queue's size
-limits."""
+waits for a signal. Completions and `Gather` need the database's size limits, so `dispatch.py` calls
+`complete`, `complete_batch` and `gather` directly."""

@@ -17,7 +17,7 @@ from mqlite.observation.schema import Samples
 
 INTERVAL_MS: Final = 60_000
 MAX_SAMPLES: Final = 24 * 60
-"""How many samples are kept for all queues combined."""
+"""How many samples the series for the total over all queues keeps."""
 _SAMPLES_PER_QUEUE: Final = 6 * 60
 _QUEUES: Final = 100
 """At most this many queues get a history of their own, which takes 4 MB in total."""
@@ -52,11 +52,13 @@ class StatsHistory:
 
     def __init__(self) -> None:
         self._total = _Series(MAX_SAMPLES)
-        self._queues: dict[int, _Series] = {}
+        self._series_by_queue_id: dict[int, _Series] = {}
         self._ids_by_name: dict[str, int] = {}
         self._active_ids: set[int] = set()
         """The existing queues that have ever had an event. Only these get a series of their own."""
         self._previous_writes: Writes = 0, 0.0
+        """The write totals at the previous sample. The growth since then gives the mean write
+        duration."""
 
     def due(self, now: int) -> bool:
         """Whether a sample is due: a new minute has begun, or the clock was set back by more than a
@@ -85,18 +87,23 @@ class StatsHistory:
         self._previous_writes = writes
         write_us = round(1e6 * write_seconds / write_count) if write_count else _UNKNOWN
         for sample_time, events in events_by_time.items():
-            gauges = message_counts.queues if message_counts and sample_time == now else None
+            queue_counts = message_counts.queues if message_counts and sample_time == now else None
             self._total.add(
-                sample_time, gauges, events.values(), write_us if sample_time == now else _UNKNOWN
+                sample_time,
+                queue_counts,
+                events.values(),
+                write_us if sample_time == now else _UNKNOWN,
             )
         if message_counts is None:
-            for id_, series in self._queues.items():
+            for id_, series in self._series_by_queue_id.items():
                 series.add(now, None, [events_by_time[now].get(id_, {})])
             return
         # Drop the series of deleted queues, and start one for each newly active queue, up to the
         # limit.
         existing = {queue.id: queue for queue in message_counts.queues}
-        series_by_id = {id_: series for id_, series in self._queues.items() if id_ in existing}
+        series_by_id = {
+            id_: series for id_, series in self._series_by_queue_id.items() if id_ in existing
+        }
         self._active_ids = existing.keys() & self._active_ids.union(*events_by_time.values())
         new_ids = (id_ for id_ in existing if id_ in self._active_ids and id_ not in series_by_id)
         series_by_id |= {
@@ -109,15 +116,18 @@ class StatsHistory:
                     [existing[id_]] if sample_time == now else None,
                     [events.get(id_, {})],
                 )
-        self._queues = series_by_id
+        self._series_by_queue_id = series_by_id
         self._ids_by_name = {existing[id_].name: id_ for id_ in series_by_id}
 
     def since(self, after: int, queue: str) -> Samples:
-        """Returns the samples after a time for one queue, or for all queues if `queue` is empty. A
-        queue without its own history has none."""
+        """Returns the samples later than `after` for one queue, or the totals over all queues if
+        `queue` is empty. The result is empty for a queue that has no series of its own."""
         if not queue:
             return self._total.since(after)
-        return self._queues.get(self._ids_by_name.get(queue, 0), _Series(0)).since(after)
+        # The id 0 stands for a name without a series, and `_Series(0)` is an empty series.
+        return self._series_by_queue_id.get(self._ids_by_name.get(queue, 0), _Series(0)).since(
+            after
+        )
 
 
 class _Series:
