@@ -3,8 +3,9 @@
 A job that waits is parked: it gives up its worker, and later runs its task again from the top.
 Steps and checkpoints are stored values that let such a run, or a retry, skip finished work.
 
-Private methods that return `RequestSteps` are generators of requests. `_run` and `_run_async`
-execute them, so that the sync and async methods share their logic.
+`RequestSteps` has nothing to do with a task's steps: it is the type of a generator that yields
+database requests. `_run` and `_run_async` execute such generators, so that the sync and async
+methods share their logic.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ T = TypeVar("T")
 D = TypeVar("D")
 
 DecodeResult = Callable[[Job], Any]
+"""A function that decodes the result of a completed job."""
 
 
 class TaskContext:
@@ -110,12 +112,14 @@ class TaskContext:
         step_calls.check_function(name, fn)
         if self.message is None:
             return step_calls.require_sync_result(name, fn(*args, **kwargs))
-        steps = self._steps
-        if stored := self._run(steps.begin_step(name)):
+        job_run = self._steps
+        if stored := self._run(job_run.begin_step(name)):
             return step_calls.result_of(name, fn, stored.value)
         transactions.check_transaction(self.message.mq, self._on, awaited=False)
-        with steps.inside(name):
-            request = steps.result(name, step_calls.require_sync_result(name, fn(*args, **kwargs)))
+        with job_run.inside(name):
+            request = job_run.result(
+                name, step_calls.require_sync_result(name, fn(*args, **kwargs))
+            )
             self._save(request, self._on)
         return step_calls.result_of(name, fn, request.value)
 
@@ -133,15 +137,15 @@ class TaskContext:
         if self.message is None:
             result = fn(*args, **kwargs)
             return await result if isawaitable(result) else result
-        steps = self._steps
-        async with steps.finish_steps_before_parking():
-            with steps.async_step_in_progress():
-                if stored := await self._run_async(steps.begin_step(name)):
+        job_run = self._steps
+        async with job_run.finish_steps_before_parking():
+            with job_run.async_step_in_progress():
+                if stored := await self._run_async(job_run.begin_step(name)):
                     return step_calls.result_of(name, fn, stored.value)
                 transactions.check_transaction(self.message.mq, self._on, awaited=True)
-                with steps.inside(name):
+                with job_run.inside(name):
                     result = fn(*args, **kwargs)
-                    request = steps.result(name, await result if isawaitable(result) else result)
+                    request = job_run.result(name, await result if isawaitable(result) else result)
                     await self._save_async(request, self._on)
         return step_calls.result_of(name, fn, request.value)
 
@@ -274,15 +278,17 @@ class TaskContext:
 
     @property
     def _steps(self) -> JobRun:
-        """The state of this run's steps and waits.
+        """The `JobRun`, which holds the state of this run's steps and waits.
 
-        It is created at first use, because most tasks have no steps. `setdefault` makes that safe
-        between threads. Other methods test for `_job_run` to avoid creating it.
+        It is created at first use, because most tasks have no steps, and is kept in the instance
+        attribute `_job_run`. If two threads create it at once, `setdefault` gives both the same
+        object. Other methods test `"_job_run" in vars(self)` to find out whether it exists without
+        creating it.
         """
-        steps: JobRun = vars(self).get("_job_run") or vars(self).setdefault(
+        job_run: JobRun = vars(self).get("_job_run") or vars(self).setdefault(
             "_job_run", JobRun(self.message)
         )
-        return steps
+        return job_run
 
     @property
     def _parking(self) -> Parking | None:
@@ -291,7 +297,7 @@ class TaskContext:
 
     def _blame(self, error: BaseException) -> None:
         """Records which stored timeouts, signals or child jobs caused the attempt's error, so that
-        retrying the job can reset them."""
+        retrying the job can reset those records."""
         if "_job_run" in vars(self):
             self._run(self._steps.blame(error))
 
@@ -300,8 +306,9 @@ class TaskContext:
             await self._run_async(self._steps.blame(error))
 
     def _rejection(self, error: BaseException) -> Reject | None:
-        """Returns a `Reject` if the error means that a step's result cannot be stored. A retry
-        would only repeat the step's effects."""
+        """Returns a `Reject` if the error means that a step's result cannot be stored, and
+        otherwise None. Such a job must not be retried: it would call the step's function again,
+        repeat its side effects, and fail in the same way."""
         if "_job_run" in vars(self) and error is self._steps.unstorable:
             return Reject("InvalidResult", str(error))
         return None
@@ -316,20 +323,25 @@ class TaskContext:
             )
         return self._steps
 
-    async def _wait_async(self, request_steps: RequestSteps[T]) -> T:
-        """Runs a wait. If the wait parks the job, concurrent async steps finish first."""
+    async def _wait_async(self, requests: RequestSteps[T]) -> T:
+        """Executes the requests of a sleep, signal wait or gather. If they park the job, the async
+        steps that are in progress finish first."""
         if self.message is None:
-            return self._run(request_steps)
+            return self._run(requests)
         await asyncio.sleep(0)  # let steps that were scheduled together with this wait begin
         async with self._steps.finish_steps_before_parking():
-            return await self._run_async(request_steps)
+            return await self._run_async(requests)
 
-    def _restore_checkpoint(self, name: str, default: Any, kind: Any) -> RequestSteps[Any]:
+    def _restore_checkpoint(self, name: str, default: Any, value_type: Any) -> RequestSteps[Any]:
         stored = None if self.message is None else (yield from self._steps.restore(name))
-        return default if stored is None else decoded(stored.value, kind, f"checkpoint {name!r}")
+        return (
+            default if stored is None else decoded(stored.value, value_type, f"checkpoint {name!r}")
+        )
 
-    def _receive_signal(self, name: str, timeout: Duration | None, kind: Any) -> RequestSteps[Any]:
-        decoded_as = step_calls.checked_type(kind)
+    def _receive_signal(
+        self, name: str, timeout: Duration | None, value_type: Any
+    ) -> RequestSteps[Any]:
+        decoded_as = step_calls.checked_type(value_type)
         signal = yield from self._job_run_for_wait("wait_signal").wait_signal(name, timeout)
         return (yield from self._steps.decode_signal(signal, decoded_as))
 
@@ -352,7 +364,8 @@ class TaskContext:
             await transactions.save_step_async(message.mq, on, request)
             self._steps.note_transaction(on)
         else:
-            self._save(request, on)  # the connection belongs to this thread
+            # A sync connection belongs to this thread, so use it here although that blocks.
+            self._save(request, on)
 
     def _report_progress(self, progress: float, note: str) -> RequestSteps[None]:
         if self.message is not None:
@@ -366,9 +379,12 @@ class TaskContext:
         return results
 
     def _result_of(self, job: Job) -> Any:
+        """Returns another job's decoded result, or None if that job has not completed."""
         return self._decode(job) if job.state == "completed" else None
 
     def _failed_jobs(self) -> RequestSteps[list[Job]]:
+        """Reads all failed jobs of this job's workflow, page by page, and returns those that this
+        job directly depends on, oldest first."""
         if not self.id:
             return []
         predecessor_ids = set((yield from jobs.get_job(self.id)).after)
@@ -381,20 +397,21 @@ class TaskContext:
             )
         return [job for job in reversed(failed + page) if job.id in predecessor_ids]
 
-    def _run(self, request_steps: RequestOrSteps[T]) -> T:
-        """Executes requests synchronously, on the queue from which the message came."""
+    def _run(self, requests: RequestOrSteps[T]) -> T:
+        """Executes requests synchronously, on the database or broker that delivered the message."""
         message = self.message
         if message is None:
-            return run(None, request_steps)  # type: ignore[arg-type]  # outside of a job, none is made
+            # Outside of a job, the generators yield no request, so they need no runner.
+            return run(None, requests)  # type: ignore[arg-type]
         if not isinstance(message, AsyncMessage):
-            return run(message._runner, request_steps)
+            return run(message._runner, requests)
         with message.mq.blocking() as mq:
-            return run(mq, request_steps)
+            return run(mq, requests)
 
-    async def _run_async(self, request_steps: RequestOrSteps[T]) -> T:
+    async def _run_async(self, requests: RequestOrSteps[T]) -> T:
         if isinstance(self.message, AsyncMessage):
-            return await run_async(self.message._runner, request_steps)
-        return await asyncio.to_thread(self._run, request_steps)
+            return await run_async(self.message._runner, requests)
+        return await asyncio.to_thread(self._run, requests)
 
     def __repr__(self) -> str:
         return f"<TaskContext {self.name} job {self.id} attempt {self.attempt}>"

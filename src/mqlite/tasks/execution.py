@@ -34,9 +34,10 @@ QUEUE_SETTINGS: Final[QueueSettings] = {
     "max_counts": "failures",
     "claim_order": "due_time",
 }
-"""The settings of task queues. Each task counts its own attempts, so the queue's limit is set too
-high to interfere."""
+"""The settings of task queues. Each task enforces its own limit on attempts, so the queue's limit
+is set so high that the task's limit always applies first."""
 DEFAULT_UNKNOWN_WAIT: Final = "1h"
+"""How long a job whose task is unknown waits for a worker that knows the task."""
 
 _SHORTEST_PAUSE_MS: Final = 1000
 _LONGEST_PAUSE_MS: Final = 30_000
@@ -67,13 +68,15 @@ def route_of(
         """Raises a replacement for an exception that must not reach the retry policy as it is.
         Returns for an ordinary exception."""
         if isinstance(error, Abandon):
+            # The task asked for a retry, so apply its attempt limit and backoff.
             assert task.message is not None
             raise retry.requested(task.message, error) from error.__cause__
-        if rejection := task._rejection(error):
+        if rejection := task._rejection(error):  # a step's result cannot be stored
             raise rejection from error
         if isinstance(error, BaseExceptionGroup):
             parked, others = error.split(Parked)
             # `Parked` is not an `Exception`, so a group that contains it would end the worker.
+            # Raise only the group's real errors instead.
             if parked and others:
                 raise others
 
@@ -90,6 +93,7 @@ def route_of(
                     # async.
                     result = asyncio.run(result)
             except BaseException as error:
+                # `Parked` alone is no failure: it is swallowed, and `_parking` is returned below.
                 if not (task._parking and only_parked(error)):
                     # Record which stored timeout, signal or child job caused the failure.
                     task._blame(error)
@@ -97,9 +101,11 @@ def route_of(
                     raise
             if not task._parking and isinstance(result, Reject):
                 task._blame(result)
+            # A task that has reached a wait is parked even if it caught `Parked` and returned.
             return task._parking or apply_retry_rules(message, result)
 
     async def async_handler(message: Any) -> Any:
+        """The same as `handler`, for an async task."""
         retry.admit(message)
         with scope(message) as task:
             try:
@@ -116,7 +122,7 @@ def route_of(
             return task._parking or apply_retry_rules(message, result)
 
     def on_failure(message: BaseMessage, error: BaseException) -> Outcome:
-        with scope(message):  # for the functions given as `retry_on` and `backoff`
+        with scope(message):  # lets the `retry_on` and `backoff` functions use `current_task`
             return (failed or retry.failed)(message, error)
 
     return Route(
@@ -134,15 +140,17 @@ class UnknownTasks:
     enqueues for old workers."""
 
     def __init__(self, wait: Duration, option: str) -> None:
+        """`wait` is how long such a job may wait for a newer worker. `option` is the name of that
+        setting, for the error if the value is invalid."""
         self._wait_ms = to_ms(wait, option)
         self._logged_problems: set[str] = set()
 
     def outcome(self, message: Any, problem: str) -> Release | Reject:
-        """Releases the message without counting an attempt, with a growing delay. Rejects it once
-        it has waited too long."""
+        """Releases the message without counting an attempt, with a growing delay. Rejects the
+        message once it has waited too long. `problem` says why this worker cannot run it."""
         now = message.mq.clock.now()
-        age = max(now - _waiting_since(message, now), 0)
-        if age >= self._wait_ms:
+        waited_ms = max(now - _waiting_since(message, now), 0)
+        if waited_ms >= self._wait_ms:
             return Reject(UNKNOWN_TASK, problem)
         if (
             problem not in self._logged_problems
@@ -152,8 +160,12 @@ class UnknownTasks:
             log.warning(
                 "%s; its jobs wait up to %g s for a newer worker", problem, self._wait_ms / 1000
             )
-        pause = min(max(age // 10, _SHORTEST_PAUSE_MS), _LONGEST_PAUSE_MS, self._wait_ms - age)
-        return released(f"{UNKNOWN_TASK}: {problem}; waiting for a newer worker", pause / 1000)
+        # Pause for a tenth of the time waited so far, within the bounds, but not beyond the end of
+        # the wait.
+        pause_ms = min(
+            max(waited_ms // 10, _SHORTEST_PAUSE_MS), _LONGEST_PAUSE_MS, self._wait_ms - waited_ms
+        )
+        return released(f"{UNKNOWN_TASK}: {problem}; waiting for a newer worker", pause_ms / 1000)
 
     def route(self, problem: str) -> Route:
         """Returns a route whose handler only postpones or rejects the message."""
@@ -161,9 +173,11 @@ class UnknownTasks:
 
 
 def _waiting_since(message: Any, now: int) -> int:
-    """Returns when a worker first received the job without knowing its task.
+    """Returns when the job began to wait for a worker that knows its task, in epoch milliseconds.
 
-    Plain messages and older brokers do not record that, so their wait is counted from the enqueue.
+    If the job's latest ended attempt was released for an unknown task, the result is the recorded
+    end of that attempt; otherwise it is `now`. For plain messages and older brokers, that record is
+    not available, so the wait is counted from the enqueue.
     """
     if not message.job_id:
         return int(message.enqueued_at_ms)
@@ -176,6 +190,8 @@ def _waiting_since(message: Any, now: int) -> int:
         return now
     except MqliteError:
         return int(message.enqueued_at_ms)
+    # Of several such releases in a row, the store records only the first, so the latest record
+    # marks the start of the wait.
     was_postponed = (
         ended_attempts
         and ended_attempts[-1].outcome == "released"

@@ -1,4 +1,8 @@
-"""Derives the unique key and the limit of a job from its arguments."""
+"""Derives two keys of a job from the arguments of its call.
+
+The unique key identifies duplicate jobs. The limit key names the concurrency or rate limit that the
+job shares with other jobs.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +38,10 @@ class TaskKeys:
     """The `unique` and `limit` options of one task."""
 
     def __init__(self, task: str, function: Callable[..., Any], options: TaskBehavior) -> None:
-        """Raises InvalidArgument."""
+        """`task` is the task's name. Raises InvalidArgument for an invalid option."""
         self._task = task
         self._signature = signature_of(function, lenient=True)
+        # Debouncing merges calls by their unique key, so it implies `unique=True`.
         self._unique = unique = options.get("unique", False) or bool(options.get("debounce"))
         limit = options.get("limit")
         self._limit = jobs.limit(task, concurrency=limit) if isinstance(limit, int) else limit
@@ -47,6 +52,8 @@ class TaskKeys:
                 f"unique must be True, a template such as '{{user_id}}' or a function, got {unique!r}"
             )
         if isinstance(self._limit, Limit):
+            # Check the key only if the user wrote it. A limit that was built from a number above
+            # has the task's name as its key.
             if self._limit is limit:
                 self._check_template(self._limit.key, "limit")
         elif not (self._limit is None or callable(self._limit)):
@@ -67,16 +74,21 @@ class TaskKeys:
                 )
 
     def _named_parameter(self, key: str) -> str:
-        """Returns the parameter that a constant key was probably meant to refer to, or ""."""
+        """Returns the parameter that a constant key was probably meant to refer to, or "".
+
+        That is the case if the key consists only of parameter names, as in "user_id" or "user.id",
+        or if it has a placeholder with such a name, as in "user-$user_id".
+        """
         parameters = self._signature.parameters
+        # Find the key's words, and strip attribute and index suffixes from them.
         words = [re.sub(r"[.\[].*", "", word) for word in re.findall(r"\w[\w.\[\]]*", key)]
         if words and all(word in parameters for word in words):
             return words[0]
         return next((name for name in _PLACEHOLDER.findall(key) if name in parameters), "")
 
     def scoped(self, key: str) -> str:
-        """Prefixes a key with the task's name, because keys are unique per queue and tasks share
-        queues."""
+        """Prefixes a unique key with the task's name. Unique keys are compared across a whole
+        queue, so the keys of two tasks in one queue could otherwise collide."""
         return storable(f"{self._task}:{key}")
 
     def unique(self, args: Sequence[Any], kwargs: Mapping[str, Any], *, always: bool) -> str:
@@ -101,6 +113,7 @@ class TaskKeys:
         return self.scoped(hashlib.sha256(canonical_json(arguments)).hexdigest()[:32])
 
     def limit(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Limit | None:
+        """Returns the limit of a call, with its key filled in, or None if it has no limit."""
         limit = self._limit
         if limit is None:
             return None
@@ -120,8 +133,11 @@ class TaskKeys:
     def _filled(
         self, template: str, option: str, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> str:
+        """Fills a key template with the arguments of a call. `option` names the option in
+        errors."""
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
+        # `SUPPLIED` is not a real value: it stands for an argument that a decorator may supply.
         values = {name: value for name, value in bound.arguments.items() if value is not SUPPLIED}
         try:
             return template.format_map(values)
@@ -152,4 +168,5 @@ class TaskKeys:
 
 
 def _is_default(value: Any, default: Any) -> bool:
+    # `is True` is needed because `==` may return something other than a bool, as for arrays.
     return type(value) is type(default) and (value == default) is True

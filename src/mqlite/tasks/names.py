@@ -56,9 +56,11 @@ class _ModuleRun(NamedTuple):
         a script and an import."""
         if self.namespace is earlier.namespace:
             return self.spec is not earlier.spec
+        # Both must come from the same origin, and that origin must be known.
         return self._origin() == earlier._origin() != ""
 
     def _origin(self) -> str:
+        """Returns the module's file, or else its name, or "" if it has neither."""
         file = self.namespace.get("__file__")
         return os.path.realpath(file) if file else str(self.namespace.get("__name__", ""))
 
@@ -71,11 +73,14 @@ class Declaration:
         inner = inspect.unwrap(function)
         self._code = getattr(inner, "__code__", None)
         self._defined = _ModuleRun.of(getattr(inner, "__globals__", {}))
+        """The execution of the module that contains the function's `def`."""
         frame: FrameType | None = sys._getframe()
         while frame is not None and frame.f_code.co_name != "<module>":
             frame = frame.f_back
         self._declared = _ModuleRun.of(frame.f_globals if frame else {})
+        """The execution of the module whose top-level code is now declaring the task."""
         self._statement = frame and frame.f_code
+        """The code object of that top-level code, or None if there is none on the call stack."""
 
     def is_same(self, earlier: Declaration) -> bool:
         """Returns whether both have the same callable. Bound methods are compared with `==`,
@@ -86,11 +91,15 @@ class Declaration:
     def replaces(self, earlier: Declaration) -> bool:
         """Returns whether this is a newer version of the earlier task's code, as opposed to a
         different task."""
+        # The declaring module is being executed again, so it declares all its tasks again.
         if self._declared.repeats(earlier._declared):
             return True
+        # A newer version has new code under the same name. Two functions with the very same code,
+        # such as two closures from one factory, are different tasks.
         if self._code is earlier._code or _name_of(self._code) != _name_of(earlier._code):
             return False
-        # An interactive session compiles each input separately, and runs it in one namespace.
+        # Detect a definition that was typed again in an interactive session. Such a session runs
+        # all inputs in one namespace, but compiles each to its own code object.
         entered_again = (
             self._defined.namespace is earlier._defined.namespace is self._declared.namespace
             and self._statement is not earlier._statement

@@ -2,6 +2,7 @@
 
 A resumable job runs its task from the top each time, and stores its progress as named `JobStep`
 records: the results of steps, checkpoints, waits (sleep, signal, gather) and received signals.
+Despite its name, a `JobStep` can be any of these. The record of a signal wait has the kind "wait".
 
 Terms:
 - A job is parked when it gives up its worker until a wait is over.
@@ -12,8 +13,8 @@ Terms:
 A wait only raises `Parked`. The job is parked after the task's function and hooks have returned, so
 their `finally` blocks and transactions end while the lease is still held.
 
-Functions that return `RequestSteps` are generators: they yield requests and receive the responses,
-so that sync and async tasks share them.
+`RequestSteps` has nothing to do with a job's steps. It is the type of a generator that yields
+requests and receives their responses, so that sync and async tasks can share the same code.
 """
 
 from __future__ import annotations
@@ -65,15 +66,16 @@ def only_parked(error: BaseException) -> bool:
 def timeout_count(wait: JobStep) -> int:
     """Returns how often a signal wait has timed out.
 
-    A run stores that count as the wait's value. A wait that has timed out without a count counts as
-    one.
+    The count is stored as the record's value. If the record has no value, the count is 1 in the
+    state "timed_out", and otherwise 0.
     """
     return int(wait.value or wait.state == "timed_out")
 
 
 def saved(request: SaveCheckpoint) -> RequestSteps[None]:
     """Sends a save request, and retries it after a transient error, so that the job need not repeat
-    finished work. There is no pause, because each request already waits for the database."""
+    finished work. It does not sleep between tries, because each request already waits for the
+    database."""
     for _ in range(_SAVE_RETRIES):
         with suppress(Unavailable, OutcomeUnknown):
             yield request
@@ -82,15 +84,17 @@ def saved(request: SaveCheckpoint) -> RequestSteps[None]:
 
 
 class JobRun:
-    """The stored steps of a job as one run sees them. Threads and coroutines may share it."""
+    """The stored records of a job as one run sees them. Threads and coroutines may share this
+    object."""
 
     def __init__(self, message: Any) -> None:
         self.parking: Parking | None = None
         """The wait at which the job stops. Once it is set, the job stops even if the task catches
         `Parked`."""
         self.unstorable: BaseException | None = None
-        """The error raised because a step's result cannot be stored. It rejects the job, because
-        another attempt would only repeat the step's effects."""
+        """The error that was raised because a step's result cannot be stored. If this error ends
+        the attempt, the job is rejected, because another attempt would only repeat the step's side
+        effects."""
         self.has_warned = False
         """Whether this run has warned that a directly called task's step is not stored."""
         self._message = message
@@ -99,24 +103,33 @@ class JobRun:
             "seq_number": message.seq_number,
             "lock_token": message.lock_token,
         }
+        """The fields with which a request identifies the leased message."""
         self._async_steps: set[Any] = set()
         """One future for each async step in progress, which resolves when the step ends."""
         self._lock = new_lock()
-        self._stored_steps: dict[tuple[str, str], JobStep] | None = None
+        self._records: dict[tuple[str, str], JobStep] | None = None
         """The job's records by (kind, name); None until they are first read."""
-        self._keys_toward_limit: set[tuple[str, str]] = set()
+        self._counted_records: set[tuple[str, str]] = set()
         """The (kind, name) of each record that counts toward `MAX_STEPS`. Signals do not count."""
         self._used_names: set[str] = set()
+        """The names of the steps, sleeps and gathers that this run has begun."""
         self._written_checkpoints: set[str] = set()
+        """The names of the checkpoints that this run has written; their cached records are out of
+        date."""
         self._timeouts_raised: Counter[str] = Counter()
         """How many timeouts this run has raised, by signal name."""
         self._transactions: list[StepTransaction] = []
-        self._raised_errors: list[tuple[BaseException, JobStep]] = []
-        """The errors that stored records have raised in this run, each with its record."""
-        self._last_raised: BaseException | None = None
-        """The latest of `_raised_errors`, until the task begins another step or wait."""
-        self._step_errors: list[BaseException] = []
-        """Errors that steps' functions raised after a stored record had raised one."""
+        """The task's own transactions in which this run has stored steps or checkpoints. They are
+        rolled back if they are still open when the job is parked."""
+        self._record_errors: list[tuple[BaseException, JobStep]] = []
+        """The errors that this run has raised because of a record (a timeout, a failed gather, or a
+        signal of the wrong type), each with that record. `blame` reads this list."""
+        self._last_record_error: BaseException | None = None
+        """The latest of `_record_errors`. It is reset to None when the task begins another step or
+        wait, because the task has then handled the error."""
+        self._step_function_errors: list[BaseException] = []
+        """The errors that came out of steps after the first of `_record_errors` was raised. `blame`
+        does not look for causes behind these errors."""
 
     def begin_step(self, name: str) -> RequestSteps[JobStep | None]:
         """Returns the stored step, or None if its function must run now. Raises Parked and
@@ -133,8 +146,8 @@ class JobRun:
         try:
             yield
         except Exception as error:
-            if self._raised_errors:
-                self._step_errors.append(error)
+            if self._record_errors:
+                self._step_function_errors.append(error)
             raise
         finally:
             _current_step.reset(token)
@@ -178,19 +191,22 @@ class JobRun:
         looks for the signal.
         """
         timeout_ms = None if timeout is None else to_ms(timeout, "timeout")
-        records_are_fresh = self._stored_steps is None  # `_begin` is about to read them
+        records_are_fresh = self._records is None  # `_begin` is about to read them
         wait = yield from self._begin("wait", name)
         if wait is None or self._timeouts_raised[name] >= timeout_count(wait):
+            # This call is not the replay of a stored timeout, so look for the signal. `now` is
+            # used only if a wait is stored and no signal is known, and `_refresh` then sets it.
             now, signal = 0, (yield from self._find("signal", name))
-            # The signal may have arrived since the records were read, and a stored wait's deadline
-            # must be compared with the store's time.
+            # Read the records again, because the signal may have arrived since they were read, and
+            # because a stored wait's deadline must be compared with the store's time. Neither
+            # applies if `_begin` has just read them and found no wait.
             if signal is None and not (records_are_fresh and wait is None):
                 now = yield from self._refresh(name)
                 wait = yield from self._find("wait", name)
                 signal = yield from self._find("signal", name)
             if signal is not None:
                 return signal
-            if wait and wait.state != "timed_out":
+            if wait and wait.state != "timed_out":  # an earlier run began this wait
                 has_timed_out = 0 < wait.due_at_ms <= now  # 0 means no deadline
             else:  # a new wait begins
                 has_timed_out = timeout_ms == 0
@@ -199,11 +215,12 @@ class JobRun:
                 self._park(request, f"signal {name!r}")
             wait = yield from self._store_failure("wait", name, self._timeouts_raised[name] + 1)
         self._timeouts_raised[name] += 1
-        self._raise_for_step(TimeoutError(f"signal {name!r} did not arrive in time"), wait)
+        self._raise_for_record(TimeoutError(f"signal {name!r} did not arrive in time"), wait)
 
     def decode_signal(self, signal: JobStep, kind: Any) -> RequestSteps[Any]:
-        """Returns the signal's value as this type. If a mismatch fails the attempt, `blame` marks the
-        signal as fatal, so that a corrected one can replace it."""
+        """Returns the signal's value as the type `kind`. If the value has another type and the
+        attempt fails because of that, `blame` marks the signal as fatal, so that a corrected signal
+        can replace it."""
         if signal.fatal:
             # Saving the signal clears its fatal mark. This run may act on the value, so no sender
             # may replace it from now on.
@@ -213,7 +230,7 @@ class JobRun:
         try:
             return decoded(signal.value, kind, f"signal {signal.name!r}")
         except InvalidArgument as error:
-            self._raise_for_step(error, signal)
+            self._raise_for_record(error, signal)
 
     def gather(self, name: str, calls: Iterable[OutJob]) -> RequestSteps[list[Job]]:
         """Parks the job until its child jobs have finished, and then returns them. The first run
@@ -243,10 +260,11 @@ class JobRun:
                 ]
             ):
                 return children
-            # Prefer a failed child to a canceled one: in a chain, a failure causes cancellations.
+            # Report the first failed child, or a canceled one if none has failed. In a chain, the
+            # failure is what caused the cancellations.
             cause = min(unsuccessful, key=lambda child: child.state != "failed")
             stored = yield from self._store_failure("gather", name, msgspec.to_builtins(cause))
-        self._raise_for_step(JobFailed(msgspec.convert(stored.value, Job)), stored)
+        self._raise_for_record(JobFailed(msgspec.convert(stored.value, Job)), stored)
 
     def note_transaction(self, on: Any) -> None:
         """Remember a transaction with a step in it, which must end before the job is parked."""
@@ -255,6 +273,8 @@ class JobRun:
             self._transactions.append(StepTransaction(on))
 
     def stop_if_draining(self) -> None:
+        """Raises `Parked` if the worker is shutting down. The `Park` request names no wait, so
+        another worker can continue the job immediately."""
         if self._message.claim.draining:
             self._stop(Parking(Park(**self._lease), "the worker is draining"))
 
@@ -266,23 +286,26 @@ class JobRun:
         """
         causes: dict[int, BaseException] = {}
         pending = [error]
-        if isinstance(error, Reject) and self._last_raised is not None:
-            pending.append(self._last_raised)  # a rejection is often returned, or raised later
+        if isinstance(error, Reject) and self._last_record_error is not None:
+            # A task often returns its `Reject`, or raises it after the `except` block. The chain
+            # then lacks the error that led to it, so assume that this was the latest record error.
+            pending.append(self._last_record_error)
         while pending:
             cause = pending.pop()
             causes[id(cause)] = cause
             chained = [*cause.exceptions] if isinstance(cause, BaseExceptionGroup) else []
             # Do not follow the chain of a step's own error. If the step ran in an `except` block for
             # a timeout, the timeout is its context but not its cause.
-            if not any(cause is other for other in self._step_errors):
+            if not any(cause is other for other in self._step_function_errors):
                 chained += filter(None, [cause.__cause__, cause.__context__])
             pending += [other for other in chained if id(other) not in causes]
-        for raised, step in self._raised_errors:
-            # Not by identity: asyncio copies a TimeoutError that comes from another thread.
+        for raised, record in self._record_errors:
+            # Compare by type and arguments rather than by identity, because asyncio copies a
+            # TimeoutError that comes from another thread.
             fatal = any(type(e) is type(raised) and e.args == raised.args for e in causes.values())
-            if step.fatal != fatal:
-                request = self._save_request(step.kind, step.name, step.value)
-                step.fatal = request.fatal = fatal
+            if record.fatal != fatal:
+                request = self._save_request(record.kind, record.name, record.value)
+                record.fatal = request.fatal = fatal
                 with suppress(MqliteError):  # the attempt's own error is the one to report
                     yield request
 
@@ -308,7 +331,8 @@ class JobRun:
             raise
 
     def outer_step(self) -> str:
-        """Returns the name of this run's step that the caller is inside, or ""."""
+        """Returns the name of this run's step whose function the calling code is running in, or ""
+        outside of a step."""
         step = _current_step.get()
         return step[1] if step is not None and step[0] is self else ""
 
@@ -322,7 +346,7 @@ class JobRun:
             self._stop(self.parking)
         stored = yield from self._find(kind, name)
         self._count_toward_limit(kind, name)
-        self._last_raised = None
+        self._last_record_error = None
         if kind != "wait":  # only a signal wait may repeat its name
             with self._lock:
                 if name in self._used_names:
@@ -337,37 +361,34 @@ class JobRun:
         """Returns a stored record, or None. The first call of a run reads all of the job's
         records."""
         check_name(name)
-        if self._stored_steps is None:
+        if self._records is None:
             if not self._message.job_id:
                 raise InvalidArgument(
                     "this message is no job, so it has no steps; enqueue it instead"
                 )
-            steps = yield from resumable.list_steps(self._message.job_id)
+            records = yield from resumable.list_steps(self._message.job_id)
             with self._lock:
-                if self._stored_steps is None:
-                    self._keys_toward_limit = {
-                        (s.kind, s.name) for s in steps if s.kind != "signal"
+                if self._records is None:
+                    self._counted_records = {
+                        (s.kind, s.name) for s in records if s.kind != "signal"
                     }
-                    self._stored_steps = {(step.kind, step.name): step for step in steps}
-        return self._stored_steps.get((kind, name))
+                    self._records = {(record.kind, record.name): record for record in records}
+        return self._records.get((kind, name))
 
     def _refresh(self, name: str) -> RequestSteps[int]:
         """Reads the records of this name again, and returns the store's time in milliseconds."""
-        assert self._stored_steps is not None
+        assert self._records is not None
         page: StepPage = yield ListSteps(id=self._message.job_id, name=name)
-        self._stored_steps.update({(step.kind, step.name): step for step in page.steps})
+        self._records.update({(step.kind, step.name): step for step in page.steps})
         return page.now_ms
 
     def _count_toward_limit(self, kind: StepKind, name: str) -> None:
-        if (
-            len(self._keys_toward_limit) >= MAX_STEPS
-            and (kind, name) not in self._keys_toward_limit
-        ):
+        if len(self._counted_records) >= MAX_STEPS and (kind, name) not in self._counted_records:
             raise MessageTooLarge(
                 f"the job already has {MAX_STEPS} steps, which is the limit; in a long loop, overwrite"
                 " one checkpoint instead"
             )
-        self._keys_toward_limit.add((kind, name))
+        self._counted_records.add((kind, name))
 
     def _save_request(
         self, kind: str, name: str, value: Any, what: str = "the value"
@@ -385,14 +406,15 @@ class JobRun:
         assert stored is not None
         return stored
 
-    def _raise_for_step(self, error: Exception, step: JobStep) -> NoReturn:
+    def _raise_for_record(self, error: Exception, record: JobStep) -> NoReturn:
         """Raises the error, and remembers for `blame` which stored record it came from."""
-        # Of several timeouts of one wait, only the latest can fail the job.
-        self._raised_errors = [
-            each for each in self._raised_errors if each[1].number != step.number
+        # Drop any earlier error of the same record (`number` identifies a record): of several
+        # timeouts of one wait, only the latest can fail the job.
+        self._record_errors = [
+            each for each in self._record_errors if each[1].number != record.number
         ]
-        self._raised_errors.append((error, step))
-        self._last_raised = error
+        self._record_errors.append((error, record))
+        self._last_record_error = error
         raise error
 
     def _park(self, request: Park | Gather, what: str) -> NoReturn:

@@ -54,6 +54,7 @@ class RetryPolicy:
         """Raises InvalidArgument."""
         retries = options.get("retries", DEFAULT_RETRIES)
         self.attempts = 1 + checks.integer(retries, "retries", 0, MAX_ATTEMPTS - 1)
+        """The limit on attempts, without the extra ones after crashes."""
         self.max_starts = self.attempts + spare_crashes
         """The limit on attempts, including the extra ones after crashes."""
         self._retry_on = retry_on = options.get("retry_on", BaseException)
@@ -75,8 +76,9 @@ class RetryPolicy:
         )
 
     def admit(self, message: BaseMessage) -> None:
-        """Raises Reject if the job has no attempt left. That happens if its last attempt ended with
-        an expired lease, so that no worker could reject the job."""
+        """Raises Reject if the job has no attempt left. Such a job is still delivered if the lease
+        of its last attempt expired, because no worker was there to reject it, or if `retries` has
+        been lowered since."""
         if attempt_of(message) > self.max_starts:
             raise Reject(
                 "MaxDeliveryCountExceeded",
@@ -89,12 +91,14 @@ class RetryPolicy:
         """Returns the outcome of an attempt that raised, timed out or crashed. With `lost`, the
         attempt counts as a crash whatever the error is."""
         attempt, crashed = attempt_of(message), lost or isinstance(error, WorkerCrashed)
-        kind, text = describe(error)
+        error_type, text = describe(error)
         if attempt < (self.max_starts if crashed else self.attempts) and (
             crashed or self._is_retryable(error)
         ):
-            return Abandon(self._delay_ms(attempt) / 1000, f"{kind}: {text}" if text else kind)
-        return Reject(kind, text)
+            return Abandon(
+                self._delay_ms(attempt) / 1000, f"{error_type}: {text}" if text else error_type
+            )
+        return Reject(error_type, text)
 
     def requested(self, message: BaseMessage, retry: Abandon) -> Abandon | Reject:
         """Returns the outcome of an attempt that requested a retry with `Abandon`."""
@@ -118,6 +122,8 @@ class RetryPolicy:
                 return to_ms(self._backoff(attempt), "backoff")
             except Exception:
                 log.exception("backoff failed; the default is used")
+        # Double the delay for each earlier attempt. The exponent is capped so that the intermediate
+        # number stays small.
         doubled = min(self._first_delay_ms << min(attempt - 1, 60), self._max_delay_ms)
         shortest, longest = (
             doubled * (1 - _JITTER),

@@ -27,8 +27,8 @@ _OPTIONS_STORED_IN_JOB: Final = ("ttl", "retain", "keep_arguments", "debounce", 
 class JobTemplate(NamedTuple):
     """A validated job that still lacks its body, id, unique key and concurrency limit.
 
-    A `has_` flag is true if the caller has set that field with `using`, so that `fill` must keep
-    it.
+    A `has_` flag is true if the application has set that field with `Task.using`. `fill` then
+    keeps the field instead of computing it.
     """
 
     job: OutJob
@@ -70,7 +70,8 @@ class TaskRules:
         self._timezone = options.get("timezone", "UTC")
         self.cron = _cron_expression(options)
         if self.cron:
-            # Validate the expression, and that the task can be called without arguments.
+            # Validate the expression, and check that the task can be called without arguments.
+            # `short_steps` refuses an interval that exceeds its field, such as `*/90` for minutes.
             Cron.parse(self.cron, self._timezone, short_steps=True)
             try:
                 signature_of(function, lenient=True).bind()
@@ -84,7 +85,8 @@ class TaskRules:
         which override the task's options. Raises InvalidArgument."""
         options: dict[str, Any] = {**self._job_options, **fields}
         if "debounce" not in fields and any(options.get(key) for key in ("at", "delay", "after")):
-            options.pop("debounce", None)  # the caller has chosen the time
+            # `using` has set when the job runs, which overrides the task's own debouncing.
+            options.pop("debounce", None)
         if "max_debounce" not in fields and not options.get("debounce"):
             options.pop("max_debounce", None)
         if options.get("unique"):
@@ -95,7 +97,8 @@ class TaskRules:
                 getattr(each, "id", each) for each in (after if is_collection else [after])
             ]
         if options.get("ttl") is not None:
-            # A task's `ttl` limits only when an attempt may start.
+            # A task's `ttl` limits only when an attempt may start, so a running job must not
+            # expire.
             options["expire_running"] = False
         job = jobs.job(options.pop("queue"), subject=self.name, content_type=_JSON, **options)
         return JobTemplate(
@@ -103,8 +106,8 @@ class TaskRules:
         )
 
     def schedule(self, priority: int, body: bytes = b"{}") -> ScheduleConfig:
-        """Returns the schedule of a periodic task. With a `ttl`, missed runs that are older than it
-        are skipped."""
+        """Returns the schedule of a periodic task. If the task has a `ttl`, a run that was missed
+        by more than the `ttl` is skipped."""
         job = self.template({"queue": "", "priority": priority, "debounce": None}).fill(
             body, (), {}
         )
@@ -130,4 +133,5 @@ def _cron_expression(options: TaskBehavior) -> str:
         raise InvalidArgument("give either cron or every, not both")
     ms = to_ms(options["every"], "every")
     units = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1000, "ms": 1}
+    # Use the largest unit that divides the interval.
     return next(f"@every {ms // size}{unit}" for unit, size in units.items() if ms % size == 0)

@@ -1,7 +1,6 @@
 """Checks the function that a task passes to `step`, and decodes the values that a job has stored.
 
 A step is a function call whose result is stored as JSON, so that later runs of the job can skip it.
-`kind` is always a type annotation.
 """
 
 from __future__ import annotations
@@ -47,14 +46,16 @@ def result_of(name: str, fn: Callable[..., T], value: Any) -> T:
 
     The run that stores the result decodes it too, so that all runs get the same value.
     """
-    if isinstance(value, msgspec.Raw):
+    if isinstance(value, msgspec.Raw):  # the result is still encoded as JSON
         value = msgspec.json.decode(value)
     try:
         return cast(T, decoded(value, _result_type(fn), f"the result of step {name!r}"))
     except InvalidArgument:
-        # A `Task` keeps its function in `function`.
+        # A decorator may return another type than the function that it wraps, whose annotation
+        # was used. In that case, return the plain JSON value. If `fn` is a `Task`, its `function`
+        # is the one to examine.
         if is_wrapped(getattr(fn, "function", fn)):
-            return cast(T, value)  # the annotation is the inner function's, not the wrapper's
+            return cast(T, value)
         raise
 
 
@@ -62,19 +63,20 @@ def _result_type(fn: Callable[..., Any]) -> Any:
     """Returns the cached type of what `fn` returns; `Any` if JSON cannot be decoded to that
     type."""
     key = getattr(fn, "__func__", fn)  # a bound method is a new object at each access
-    with suppress(KeyError, TypeError):  # a builtin has no weak references
+    with suppress(KeyError, TypeError):  # TypeError: `fn` cannot be a weak dictionary's key
         return _result_types[key]
     try:
-        kind = checked_type(fn if isinstance(fn, type) else returned(fn))
+        annotation = checked_type(fn if isinstance(fn, type) else returned(fn))
     except InvalidArgument:
-        kind = Any
+        annotation = Any
     with suppress(TypeError):
-        _result_types[key] = kind
-    return kind
+        _result_types[key] = annotation
+    return annotation
 
 
 def checked_type(kind: Any) -> Any:
-    """Returns the type unchanged. Raises InvalidArgument if JSON cannot be decoded to it."""
+    """Returns the type annotation `kind` unchanged. Raises InvalidArgument if JSON cannot be
+    decoded to that type."""
     try:
         _decoder(kind)
     except (NameError, TypeError) as error:
@@ -83,8 +85,8 @@ def checked_type(kind: Any) -> Any:
 
 
 def decoded(value: Any, kind: Any, what: str) -> Any:
-    """Converts a stored value to the type `kind`. Raises InvalidArgument, which names the value as
-    `what`."""
+    """Converts a stored value to the type annotation `kind`. Raises InvalidArgument, whose message
+    calls the value `what`."""
     if kind is Any or kind is None:
         return value
     decode = _decoder(kind)
@@ -96,8 +98,8 @@ def decoded(value: Any, kind: Any, what: str) -> Any:
         ) from None
 
 
-def _decoder(kind: Any) -> Callable[[bytes], Any]:
+def _decoder(annotation: Any) -> Callable[[bytes], Any]:
     try:
-        return _cached_decoder(kind)
+        return _cached_decoder(annotation)
     except TypeError:  # an annotation need not be hashable
-        return annotation_decoder(kind)
+        return annotation_decoder(annotation)

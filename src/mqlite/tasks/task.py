@@ -1,8 +1,8 @@
 """Defines `Task`, a function that can be enqueued, and `TaskJob`, which refers to one enqueued
 call.
 
-An `on` argument is the caller's own database connection, session or transaction, in which mqlite
-then writes.
+An `on` argument is the application's own database connection, session or transaction. mqlite then
+writes in that transaction, so that its writes commit together with the application's.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ _METHOD_HINTS = {
     **dict.fromkeys(("apply_async", "send_with_options", "schedule"), "using(...).enqueue(...)"),
     **dict.fromkeys(("s", "si", "signature", "message"), "job(...)"),
 }
-"""Maps method names of other task libraries to ours, for the hint in AttributeError."""
+"""Maps the method names of other task libraries to mqlite's equivalents. The AttributeError for
+such a name suggests the equivalent."""
 
 
 class TaskOwner(Protocol):
@@ -71,7 +72,8 @@ class TaskJob(Generic[V_co]):
         Inside a task, use `gather` instead, which frees the worker while it waits.
         """
         connection = self._app._connection
-        # Inside a task, an unlimited wait could deadlock the workers, so it is guarded.
+        # Inside a task, a wait without a timeout could deadlock the workers. In that case `guarded`
+        # returns a wait that detects the deadlock; otherwise it returns None.
         if guarded_wait := result_waits.guarded(
             self.id, forever=_validated_timeout(timeout) is None
         ):
@@ -107,7 +109,8 @@ class TaskJob(Generic[V_co]):
     async def asignal(self, name: str, value: Any = None, *, on: Any = None) -> Job:
         """`signal` for async callers."""
         if on is not None and not transactions.is_async_connection(on):
-            return self.signal(name, value, on=on)  # the connection belongs to this thread
+            # A sync connection belongs to this thread, so use it here although that blocks.
+            return self.signal(name, value, on=on)
         request, connection = resumable.signal_job(self.id, name, value), self._app._connection
         if on is None:
             return await connection.run_async(request)
@@ -220,7 +223,7 @@ class TaskCaller(Generic[P, V_co]):
             options["after"] = [*after]  # a later `using` call iterates over it again
         return TaskCaller(self._app, self._rules, self._arguments, {**self._fields, **options}, on)
 
-    if not TYPE_CHECKING:  # type checkers must still report unknown attributes
+    if not TYPE_CHECKING:  # a visible `__getattr__` would make type checkers accept any name
 
         def __getattr__(self, name: str) -> Any:
             hint = f"; use task.{_METHOD_HINTS[name]}" if name in _METHOD_HINTS else ""

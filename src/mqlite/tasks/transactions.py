@@ -1,8 +1,10 @@
-"""Inspects the transaction that a caller passes as `on=`, and stores a task's steps in it.
+"""Inspects the transaction that a task passes as `on=`, and stores the task's steps in it.
 
-`on` is a driver's connection, an ORM's session, or a handle: one of mqlite's own objects with queue
-methods, such as `mq`. Joining `on` returns a handle whose requests run inside the caller's
-transaction. A step is a function's result that a job stores, so that later runs can skip the call.
+A step is a function call whose result the job stores, so that later runs can skip the call.
+
+`on` is a driver's connection, an ORM's session, or one of mqlite's own handles or transactions.
+`mq` is the worker's handle to its database or broker. To join `on` means to get a handle whose
+requests run inside that transaction.
 """
 
 from __future__ import annotations
@@ -20,8 +22,8 @@ from mqlite.stores.transactions import orm
 
 
 class RequestHolder(Protocol):
-    """A test double for transactions that a test's queue cannot join. It holds their requests until
-    they commit."""
+    """A stand-in, in tests, for joining a transaction that the test's database cannot join. It
+    holds back the requests for such a transaction until the transaction commits."""
 
     def takes(self, on: Any) -> bool:
         """Returns whether the requests for `on` must be held."""
@@ -48,7 +50,7 @@ def is_handle(on: Any) -> bool:
 
 def check_transaction(mq: Any, on: Any, *, awaited: bool) -> None:
     """Raises if the transaction cannot be joined, so that the step fails before it has any effects.
-    `awaited` is true if the caller is async, and so can use an async connection."""
+    `awaited` is true for `astep`, which can also use an async connection."""
     if on is None:
         return
     if not awaited:
@@ -94,7 +96,7 @@ def _refuse_async(on: Any) -> None:
 
 
 def _join(mq: Any, on: Any) -> Any:
-    """Returns a handle to the worker's queue inside the transaction `on`. Raises the errors of
+    """Returns a handle whose requests run inside the transaction `on`. Raises the errors of
     `mq.join`."""
     if is_handle(on):
         return on
@@ -167,10 +169,11 @@ class StepTransaction:
 
 
 def _check_stored(name: str, stored: bool) -> None:
-    """Raises TransactionConflict if an earlier run stored the step first.
+    """Raises TransactionConflict if `stored` is false, which means that an earlier run stored the
+    step first.
 
-    That happens when a worker died with a commit in progress, which this run did not see at its
-    start.
+    That happens when the earlier run's worker died during a commit, and the commit took effect only
+    after this run had read the job's stored steps.
     """
     if not stored:
         raise TransactionConflict(

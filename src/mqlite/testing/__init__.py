@@ -43,13 +43,14 @@ __all__ = [
 
 
 def open_memory() -> Embedded:
-    """A queue in memory. Its `clock` is a `ManualClock`, stopped at the current time."""
+    """Open a database in memory. Its `clock` is a `ManualClock`, stopped at the current time."""
     return open_queue(":memory:", clock=ManualClock(SystemClock().now()))
 
 
 def open_file(path: str | os.PathLike[str]) -> Embedded:
-    """A queue in a file or at a PostgreSQL URL, for code that uses `mqlite.outbox`. The outbox uses
-    the system's time, so this clock keeps running; `later` moves it ahead."""
+    """Open a database in a file or at a PostgreSQL URL, for code that uses `mqlite.outbox`. The
+    outbox uses the system's time, so the returned handle's clock keeps running; `later` moves it
+    ahead."""
     return open_queue(path, clock=_OffsetClock())
 
 
@@ -62,7 +63,7 @@ def open_app(
     hooks: bool = False,
     empty: bool = False,
 ) -> Generator[Embedded]:
-    """Connect the app to a test queue for the duration of the block: a new one in memory, or `mq`.
+    """Connect the app to a test database during the block: a new one in memory, or that of `mq`.
 
     No worker is needed. `work` runs the jobs that are due. So does `job.result()`, which also skips
     over delays and retry pauses.
@@ -75,10 +76,11 @@ def open_app(
     """
     with ExitStack() as stack:
         test_mq = mq or stack.enter_context(open_memory())
-        if isinstance(test_mq.clock, _OffsetClock):
-            # Release the file for the next test. This handle reopens it if it is used again.
+        if isinstance(test_mq.clock, _OffsetClock):  # the handle comes from `open_file`
+            # When the block ends, release the file for the next test. The handle reopens the file
+            # if the handle is used again.
             stack.callback(test_mq.opened.suspend)
-        # Allow the app's own result size in this queue, until the block ends.
+        # Raise the handle's limit on result sizes to the app's, and restore it when the block ends.
         sender = test_mq.core.sender
         stack.callback(setattr, sender, "max_result_bytes", sender.max_result_bytes)
         sender.max_result_bytes = max(sender.max_result_bytes, app._connection.result_limit())
@@ -193,6 +195,8 @@ async def work_async(mq: AsyncEmbedded | App, workers: Workers | None = None) ->
 
 
 async def _run_one(inlines: list[Inline]) -> bool:
+    """Handles one message or batch from the first queue that has one. Returns whether any queue had
+    one."""
     for inline in inlines:
         if await inline.run_async():
             return True

@@ -1,7 +1,7 @@
 """Runs the tasks of an app in the test's own thread.
 
-An `Inline` runs the due messages of one queue. `HeldJobs` keeps the jobs that were enqueued in a
-SQLAlchemy transaction until it commits.
+`connected` gives the app an `InlineConnection`, which runs jobs when the test waits for them. That
+connection has one `Inline` runner for each queue, which runs the queue's due messages.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ limit."""
 _MAX_CLOCK_ADVANCES: Final = 100_000
 _WAITING_STATES: Final[tuple[JobState, ...]] = ("scheduled", "limited", "blocked")
 _in_hooks: Final = ContextVar("mqlite_in_hooks", default=False)
+"""True between the app's async start hooks and its stop hooks."""
 
 
 @contextmanager
@@ -106,13 +107,16 @@ class InlineConnection(AppConnection):
         super().__init__(mq)
         self.embedded = mq
         self.held = HeldJobs(mq)
+        """Holds back the jobs that were enqueued in a SQLAlchemy transaction, until it commits."""
         self._app = app
         self._raise_errors = raise_errors
         self._hooks = hooks
-        self._started_messages: dict[int, tuple[str, bytes, dict[str, str]]] = {}
+        self._started_by_seq: dict[int, tuple[str, bytes, dict[str, str]]] = {}
         """The task, body and properties of the messages that have run, by sequence number."""
         self._errors: list[BaseException] = []
+        """The exceptions of the current attempt. They are collected only with `raise_errors`."""
         self._last_job_id = ""
+        """The id of the job that ran last, or "" if that was a plain message or none has run."""
 
     def enqueue(self, wanted: list[OutJob], queue_names: Collection[str], on: Any) -> list[Job]:
         if not self.held.takes(on):
@@ -145,7 +149,7 @@ class InlineConnection(AppConnection):
         """Returns the arguments of the task's jobs, both those that have run and those still in a
         queue."""
         self._warn_of_uncommitted()
-        messages = dict(self._started_messages)
+        messages = dict(self._started_by_seq)
         for queue in self._app.queues:
             start = 0
             with suppress(NotFound):
@@ -156,23 +160,24 @@ class InlineConnection(AppConnection):
                     messages |= {m.seq_number: (m.subject, m.body, m.properties) for m in page}
                     if not (start := page.next_from_seq):
                         break
+        # Take the body and properties of this task's messages, oldest first.
         calls = [messages[seq][1:] for seq in sorted(messages) if messages[seq][0] == task.name]
         return [task._arguments.by_name(body, {**properties}) for body, properties in calls]
 
     def work(self) -> dict[str, Counts]:
         if self._needs_loop():
             return asyncio.run(self.work_async())
-        queues = self._queue_runners()
-        while any(self._run_next(queue) for queue in queues):
+        runners = self._queue_runners()
+        while any(self._run_next(runner) for runner in runners):
             pass
-        return {queue.queue: queue.counts for queue in queues}
+        return {runner.queue: runner.counts for runner in runners}
 
     async def work_async(self) -> dict[str, Counts]:
         async with self._async_hooks():
-            queues = self._queue_runners()
-            while any([await self._run_next_async(queue) for queue in queues]):
+            runners = self._queue_runners()
+            while any([await self._run_next_async(runner) for runner in runners]):
                 pass
-        return {queue.queue: queue.counts for queue in queues}
+        return {runner.queue: runner.counts for runner in runners}
 
     def wait(self, job_id: str, timeout: Duration | None) -> Job:
         if self._needs_loop():
@@ -201,12 +206,12 @@ class InlineConnection(AppConnection):
 
         The attempt has been settled by then, so a test that expects the error can continue.
         """
-        rejected = queue.counts.rejected
+        rejected_before = queue.counts.rejected
         yield
         errors, self._errors = self._errors, []
         if errors and not isinstance(errors[0], Outcome):
             raise errors[0]
-        if self._raise_errors and queue.counts.rejected > rejected and self._last_job_id:
+        if self._raise_errors and queue.counts.rejected > rejected_before and self._last_job_id:
             raise JobFailed(self.embedded.get_job(self._last_job_id))
 
     def _must_start_async_hooks(self) -> bool:
@@ -241,10 +246,11 @@ class InlineConnection(AppConnection):
             log.warning("%d jobs are not enqueued until their session commits", len(held))
 
     def _advance_until_finished(self, job_id: str, timeout: Duration | None) -> Generator[None]:
-        """Yields whenever the caller should run the due jobs. In between, it advances a manual
-        clock to the next time that matters for this job.
+        """Yields whenever the calling loop should run the due jobs. In between, it advances a
+        manual clock to the next time that matters for this job.
 
-        It stops when the job has finished, when time cannot help it, or at the timeout.
+        It stops when the job has finished, when nothing that the job depends on is waiting for a
+        time, or when the next such time is beyond the timeout.
         """
         if job_id in self.held.uncommitted():
             raise NotFound(f"job {job_id} does not exist until its session commits")
@@ -267,6 +273,8 @@ class InlineConnection(AppConnection):
         mq, workers = self.embedded, self._app._workers()
         self.run(create_queues(self._app.queues))  # tasks may have been declared since the start
         self._warn_of_uncommitted()
+        # Give these workers only the `around_job` hooks. `connected` and `_async_hooks` run the
+        # start and stop hooks.
         workers.hooks = Hooks()
         workers.hooks.around = [self._record_job, *self._app._hooks.around]
         if self._raise_errors:
@@ -277,7 +285,7 @@ class InlineConnection(AppConnection):
     @contextmanager
     def _record_job(self, message: Any) -> Iterator[None]:
         """An `around_job` hook that records the job, and lets its steps use held transactions."""
-        self._started_messages[message.seq_number] = (
+        self._started_by_seq[message.seq_number] = (
             message.subject,
             message.body,
             {**message.properties},

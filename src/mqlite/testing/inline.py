@@ -68,23 +68,26 @@ class Inline:
         messages = self._mq.receive(self.queue, max_messages=batch_size)
         return Batch(lane, self._handler.make_claims(messages, self._mq, self._async_mq), 0)
 
-    def _settle_batch(self, batch: Batch, decided: list[HandlerResult]) -> Literal[True]:
-        """Settles the batch. An exception that would stop a worker, such as SystemExit, is raised
-        again here."""
-        for claim, outcome in self._handler.outcomes(batch, decided):
+    def _settle_batch(self, batch: Batch, results: list[HandlerResult]) -> Literal[True]:
+        """Settles the batch, given the handler's result for each message: an outcome or an
+        exception. An exception that would stop a worker, such as SystemExit, is then raised again.
+
+        It always returns True, which `run` passes on to say that it has handled a batch.
+        """
+        for claim, outcome in self._handler.outcomes(batch, results):
             self._settle(claim, outcome, report_of(batch, claim.message, 0, claim.raised))
-        for each in decided:
+        for each in results:
             if not isinstance(each, Exception):
                 raise each
         return True
 
     def _settle(self, claim: Claim, outcome: Outcome, report: AttemptReport) -> None:
         send_replies(self._mq, [claim])
-        if claim.settled:
+        if claim.settled:  # the message was settled before the handler returned
             self._report_settled(claim, claim.outcome, dead=claim.dead)
             return
         try:
-            if not claim.hold():
+            if not claim.hold():  # acquires the right to settle the message
                 raise LockLost(f"the lease on {claim} expired")
             dead = settle(self._mq, claim.queue, claim.lease, outcome, claim.result, report)
         except LockLost as error:
@@ -103,4 +106,6 @@ class Inline:
 
 
 def _has_async_handler(batch: Batch) -> bool:
+    """Returns whether the batch has messages, and they are for an async handler. Such a handler
+    gets its messages as `AsyncDelivery` objects."""
     return bool(batch.claims) and isinstance(batch.claims[0].message, AsyncDelivery)

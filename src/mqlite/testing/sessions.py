@@ -1,13 +1,21 @@
-"""Ties the jobs of a test's queue to SQLAlchemy transactions that the queue cannot join.
+"""Makes a test's jobs follow the commit or rollback of a SQLAlchemy transaction that mqlite cannot
+write them in.
 
-There are two such cases. An in-memory queue is not in the application's database. And in the usual
-rollback fixture, a session commits only a savepoint, so no other connection would ever see its
-jobs.
+There are two such cases:
 
-In both cases this module holds the jobs, enqueues them when the session commits, and drops them
-when it rolls back. A test that shares the transaction sees its rows before the commit, so it is
-shown the jobs too. The signals that are sent to jobs, and the steps that tasks store, are held in
-the same way. `on` is always the session or connection that the application passed as `on=`.
+- mqlite's database is in memory, so it is not the application's database.
+- The test uses a rollback fixture, which binds the session to a connection whose transaction is
+  rolled back after the test. The session's commit does not commit that transaction, so no other
+  connection would ever see the jobs.
+
+In both cases this module holds the jobs back, enqueues them when the session commits, and drops
+them when it rolls back. Signals and steps are held in the same way.
+
+A test that shares the transaction can read the application's rows before the commit, and expects to
+see the jobs too. `HeldJobs.uncommitted` therefore enqueues such jobs early, and a rollback deletes
+them again.
+
+`on` is always the session or connection that the application passed as `on=`.
 """
 
 from __future__ import annotations
@@ -51,8 +59,11 @@ class _Undo(Exception):
 
 
 class _OpenTransaction:
-    """The held batches of one session or connection. `levels` has a list for its transaction, and
-    one for each open savepoint. `outer` is the connection of a rollback fixture."""
+    """The held batches of one session or connection.
+
+    `levels` has one list of batches for the transaction itself, followed by one for each open
+    savepoint. `outer` is the rollback fixture's connection to which the session is bound, or None.
+    """
 
     def __init__(self, savepoints: int, outer: Any = None) -> None:
         self.levels: list[list[_HeldBatch]] = [[] for _ in range(savepoints + 1)]
@@ -65,8 +76,9 @@ class _OpenTransaction:
         self.levels.append([])
 
     def end(self, *, keep: bool) -> list[_HeldBatch]:
-        """Ends the innermost level, and returns its batches. A released savepoint instead passes
-        them to the enclosing level, and returns none."""
+        """Ends the innermost level, and returns its batches. `keep` is true for a commit and false
+        for a rollback. A savepoint that is committed instead passes its batches to the enclosing
+        level, and the result is empty."""
         batches = self.levels.pop()
         if not self.levels:
             self.levels.append([])
@@ -84,12 +96,16 @@ class HeldJobs:
         self._sessions: dict[Any, _OpenTransaction] = {}
         self._connections: dict[Any, _OpenTransaction] = {}
         self._listeners: list[tuple[Any, str, Callable[..., None]]] = []
+        """The (target, event name, function) of each SQLAlchemy listener, for `close` to remove."""
         self._ids_by_fixture_connection: dict[Any, list[str]] = {}
+        """For each rollback fixture's connection, the ids of the jobs to delete when it rolls
+        back."""
 
     def takes(self, on: Any) -> bool:
         """Returns whether jobs for the transaction `on` must be held here. Raises InvalidArgument
-        if the queue can neither hold them nor join it."""
-        if on is None or hasattr(on, "enqueue_batch"):  # or one of mqlite's own transactions
+        if mqlite can neither hold the jobs nor write them in that transaction."""
+        # An object with `enqueue_batch` is one of mqlite's own handles or transactions.
+        if on is None or hasattr(on, "enqueue_batch"):
             return False
         in_memory = self._mq.opened.database is None
         if "sqlalchemy" in packages_of(on):
@@ -175,6 +191,8 @@ class HeldJobs:
         while transaction is not None:
             savepoints, transaction = savepoints + transaction.nested, transaction.parent
         held = self._sessions[session] = _OpenTransaction(savepoints, _outer_connection(session))
+        # SQLAlchemy reports the end of a transaction in the same way for a commit and a rollback.
+        # A commit is also reported just before, so this flag tells `ended` which of them it was.
         committed = False
 
         def begun(_: Any, transaction: Any) -> None:
@@ -187,7 +205,7 @@ class HeldJobs:
 
         def ended(_: Any, transaction: Any) -> None:
             nonlocal committed
-            # ignore the internal transaction of a flush
+            # Handle only savepoints and the top-level transaction, not the internal one of a flush.
             if transaction.nested or transaction.parent is None:
                 keep, committed = committed, False
                 self._finish(held, held.end(keep=keep), keep=keep)

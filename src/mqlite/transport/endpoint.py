@@ -19,6 +19,7 @@ _SECRETS: Final = re.compile(r"(?<=://)(?:[^?#]*[?#].*@.*|.*@)|[?#].*", re.DOTAL
 """Matches the parts of a URL that may be secret: the credentials, query and fragment. It also
 covers credentials with an unescaped "?" or "#", and a query with an "@"."""
 _HARMLESS_NAME: Final = re.compile(r"(?!mqk_)[A-Za-z_]{1,16}")
+"""Matches an option name that an error may quote: a short word that does not start like a token."""
 _EXAMPLES: Final = "http://127.0.0.1:6754, https://mq.example.com or mqlite://token@host"
 
 
@@ -82,7 +83,8 @@ def holds_token(text: str) -> bool:
 
 
 def _split(text: str) -> SplitResult:
-    """Splits and validates the URL. Errors quote it only without anything that may be secret."""
+    """Splits and validates the URL. Before an error quotes the URL, everything that may be secret
+    is removed from it."""
     safe_text = _TOKEN.sub("(a token)", _SECRETS.sub("", without_credentials(text)))
     if not (text.isascii() and text.isprintable()) or " " in text:
         raise InvalidArgument(f"invalid endpoint {safe_text!r}: expected a URL such as {_EXAMPLES}")
@@ -103,8 +105,8 @@ def _split(text: str) -> SplitResult:
 
 
 def _options(parts: SplitResult) -> list[str]:
-    """Returns the options in the query. Raises InvalidArgument for an unknown one, and names it
-    only if the name cannot be part of a secret."""
+    """Returns the options in the query. Raises InvalidArgument for an unknown option. The error
+    quotes the option's name only if that name cannot be part of a secret."""
     options = parts.query.split("&") if parts.query else []
     is_mqlite = parts.scheme in _MQLITE_SCHEMES
     hint = "expected tls=true or tls=false" if is_mqlite else f"an {parts.scheme} URL takes none"
@@ -112,6 +114,7 @@ def _options(parts: SplitResult) -> list[str]:
         if not (is_mqlite and option in _TLS_OPTIONS):
             name, _, value = option.partition("=")
             # If the value is empty or only "=", the name may really be a secret in padded base64.
+            # If an "@" follows, the query may really be part of the credentials.
             may_show_name = value.strip("=") and "@" not in f"{parts.query}{parts.fragment}"
             shown_name = f" {name!r}" if may_show_name and _HARMLESS_NAME.fullmatch(name) else ""
             raise InvalidArgument(f"unknown option{shown_name} in the endpoint; {hint}")

@@ -88,8 +88,9 @@ class ResponseReader:
         self._parser = httptools.HttpResponseParser(self)
         self._headers: dict[str, str] = {}
         self._body: list[bytes] = []
-        self._header_bytes = 0
-        """The bytes received since the last piece of a body or the end of the last response."""
+        self._non_body_bytes = 0
+        """The bytes received since the last piece of a body or the end of the last response.
+        `feed` uses this count to limit the size of the headers."""
         self._response: Response | None = None
         self.reusable = False
         """Whether the connection can take another request after the latest response."""
@@ -97,7 +98,7 @@ class ResponseReader:
     def feed(self, data: bytes) -> Response | None:
         """Parses more data, and returns the response once it is complete. Raises ValueError for
         invalid HTTP."""
-        self._header_bytes += len(data)
+        self._non_body_bytes += len(data)
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserCallbackError as error:
@@ -105,9 +106,10 @@ class ResponseReader:
             raise error.__context__ or error from None
         except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
             self.reusable = False
+            # Invalid data after a complete response spoils only the connection, not the response.
             if self._response is None:
                 raise ValueError(f"no HTTP: {error}") from None
-        if self._header_bytes > _MAX_HEADER_BYTES:
+        if self._non_body_bytes > _MAX_HEADER_BYTES:
             raise ValueError("the response headers are too large")
         response, self._response = self._response, None
         return response
@@ -124,13 +126,13 @@ class ResponseReader:
 
     def on_body(self, data: bytes) -> None:
         self._body.append(data)
-        self._header_bytes = 0
+        self._non_body_bytes = 0
 
     def on_message_complete(self) -> None:
         status = self._parser.get_status_code()
         if self._response is None and status >= 200:  # ignore interim 1xx responses
             self._response = Response(status, self._headers, b"".join(self._body))
-        self._headers, self._body, self._header_bytes = {}, [], 0
+        self._headers, self._body, self._non_body_bytes = {}, [], 0
 
 
 class HttpClientConnection:
@@ -184,8 +186,9 @@ class HttpClientConnection:
 
 
 def is_signal_timeout(error: Exception) -> bool:
-    """Whether this is a TimeoutError from the caller's own signal handler, such as an alarm, rather
-    than from a socket. It must then propagate."""
+    """Whether this is a TimeoutError from the application's signal handler, such as an alarm, which
+    must propagate. A socket's own timeout is recognized by its `errno`, or by "timed out" in its
+    message."""
     return isinstance(error, TimeoutError) and error.errno is None and "timed out" not in str(error)
 
 
@@ -200,6 +203,7 @@ class IdleConnections:
 
     def __init__(self) -> None:
         self._idle: list[tuple[HttpClientConnection, float]] = []
+        """Each connection with the monotonic time at which it became idle, oldest first."""
 
     def __len__(self) -> int:
         return len(self._idle)

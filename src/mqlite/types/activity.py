@@ -14,6 +14,7 @@ DEAD_AFTER_MS: Final = 30_000
 REMOVED_AFTER_MS: Final = 5 * 60_000
 """A worker that has sent no heartbeat for this long is no longer listed."""
 MAX_WORKERS: Final = 10_000
+"""The most workers that are listed."""
 MAX_RUNNING: Final = 1_000
 """The most running jobs that one heartbeat lists."""
 MAX_TRACEBACK_BYTES: Final = 16 * 1024
@@ -23,6 +24,7 @@ MAX_TASKS_OF_QUEUE: Final = 200
 OTHER: Final = "(other)"
 """The name under which tasks beyond `MAX_TASKS` or `MAX_TASKS_OF_QUEUE` are counted."""
 MAX_WINDOW_MS: Final = 7 * 24 * 3600 * 1000
+"""The longest period that task statistics can cover."""
 DEFAULT_WINDOW_MS: Final = 3600 * 1000
 
 BOUNDS_MS: Final[tuple[int, ...]] = tuple(
@@ -60,9 +62,10 @@ know."""
 class AttemptReport(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
     """The details that a worker adds to a settlement, which `attempts` and `failure_groups` show.
 
-    `waited_ms` is the time from when the message was due until its handler started. `number` and
-    `max_attempts` default to those of the queue. `location` is where the exception was raised. For
-    a start that does not count as an attempt, `reason` says why it ended.
+    `waited_ms` is the time from when the message was due until its handler started. This is attempt
+    `number` of `max_attempts`; if they are 0, the queue's own count and limit are used. `location`
+    is where the exception was raised. For a start that does not count as an attempt, `reason` says
+    why it ended.
     """
 
     worker: str = ""
@@ -95,7 +98,8 @@ class JobAttempt(msgspec.Struct, kw_only=True, omit_defaults=True):
 
 
 class RunningJob(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """A message whose handler runs in process `pid`. `job_id` is empty for a plain message."""
+    """A message whose handler runs in process `pid`, as attempt `number` of `max_attempts`.
+    `job_id` is empty for a plain message."""
 
     queue: str
     seq_number: Amount
@@ -173,7 +177,8 @@ class Percentiles(msgspec.Struct, frozen=True):
 
 
 class TaskSample(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """The attempts of one task that ended in some period."""
+    """The attempts of one task that ended in some period. `waiting` has the times that they waited
+    to start, and `running` has the times that they ran."""
 
     queue: str = ""
     task: str = ""

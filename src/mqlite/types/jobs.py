@@ -43,12 +43,16 @@ MAX_RESULT_BYTES: Final = 64 * 1024
 LARGEST_RESULT_BYTES: Final = 30 * 1024 * 1024
 """The upper limit of `max_result_bytes`, because a result must fit into one HTTP request."""
 MAX_RESULT_DEPTH: Final = 100
+"""The limit on the nesting of a result's JSON."""
 MAX_ARGUMENT_BYTES: Final = 4096
 """How many bytes of its body a job shows as `arguments`, and keeps after it has finished."""
 MAX_NOTE_CHARS: Final = 1000
+"""The longest note of a progress report."""
 MAX_LISTED: Final = 1000
+"""The most jobs or job ids that one listing returns."""
 DEFAULT_LISTED: Final = 100
 DEFAULT_RETAIN_MS: Final = 24 * 3600 * 1000
+"""How long a finished job is kept if its `retain_ms` is 0."""
 
 
 def new_call_id() -> int:
@@ -99,7 +103,9 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     A job ends as `completed`, with a `result`, or as `failed` or `canceled`. `error` holds the
     reason, or the last attempt's error.
 
-    Its handler reports `progress`, from 0 to 1, and `note`. `step` is its depth in the workflow.
+    The job's handler reports `progress`, from 0 to 1, and `note`. `step` is the job's depth in its
+    workflow, and is unrelated to the steps that a task stores.
+
     `duplicate` means that an enqueue returned this earlier job with the same `id` or `unique` key.
     Only `get_job`, `cancel_job` and `retry_job` return `result` and `after`.
 

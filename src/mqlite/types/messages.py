@@ -102,9 +102,9 @@ class DeliveryStatus(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=Tr
 
 
 class MessageStatus(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
-    """A published message and its deliveries, sorted by subscription. `conflicts` counts the
-    different messages that were published with its key and `wait=False`, and were therefore
-    dropped."""
+    """A published message and its deliveries, sorted by subscription. `conflicts` counts the other
+    messages that were dropped because they were published with the same `idempotency_key` and
+    `wait=False`, but with different content."""
 
     message: OutMessage
     idempotency_key: str = ""
@@ -253,9 +253,9 @@ class PeekedMessages(list[PeekedMessage]):
 
 
 class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A failed delivery, with the message's counts after it. `error` is the receiver's error text,
-    if any. Later failures have higher ids. Workers also report the exception's type, location and
-    traceback."""
+    """A failed delivery. `failure_count` and `delivery_count` are the message's counts after this
+    failure. `error` is the receiver's error text, if any. Later failures have higher ids. Workers
+    also report the exception's type, location and traceback."""
 
     id: int
     failure_count: int

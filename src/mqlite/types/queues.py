@@ -146,7 +146,7 @@ class StoreStatus(msgspec.Struct, kw_only=True, frozen=True):
     """A snapshot of the store for an operator; never holds a credential.
 
     `pragmas` are the settings read from the open database, and `warnings` lists problems. Sizes are
-    file sizes, so 0 for a queue in memory.
+    file sizes, so they are 0 for a database in memory.
     """
 
     backend: str

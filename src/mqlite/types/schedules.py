@@ -13,6 +13,7 @@ from mqlite.types.jobs import Limit
 from mqlite.types.messages import Body, OutMessage, SendFields
 from mqlite.types.times import Duration, from_epoch_ms
 
+# The largest and the default `limit` when listing past runs, and when listing upcoming run times.
 MAX_RUNS: Final = 1000
 DEFAULT_RUNS: Final = 100
 MAX_NEXT_RUNS: Final = 100

@@ -84,8 +84,10 @@ def _as_utf8(body: bytes, problem: Exception) -> bytes:
 
 
 def _decode_leniently(target_type: Any, body: bytes | bytearray, problem: Exception) -> Any:
+    """Decodes a body that the strict pass has refused with the error `problem`. Raises
+    InvalidArgument."""
     try:
-        return msgspec.convert(_relaxed(msgspec.json.decode(body), target_type), target_type)
+        return msgspec.convert(_to_strict_form(msgspec.json.decode(body), target_type), target_type)
     except msgspec.ValidationError as lenient_error:
         raise InvalidArgument(_with_known_fields(str(lenient_error), target_type)) from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
@@ -93,26 +95,26 @@ def _decode_leniently(target_type: Any, body: bytes | bytearray, problem: Except
         raise InvalidArgument(_with_known_fields(str(problem), target_type)) from None
 
 
-def _relaxed(data: Any, target_type: Any) -> Any:
-    """Rewrites the lenient forms in decoded JSON to the strict ones that the type `target_type`
-    accepts."""
+def _to_strict_form(data: Any, target_type: Any) -> Any:
+    """Rewrites the lenient forms in decoded JSON to the strict ones that `target_type` accepts. A
+    null is dropped only from a known field, so that an unknown field is still refused."""
     if isinstance(data, list):
-        return [_relaxed(each, target_type) for each in data]
+        return [_to_strict_form(each, target_type) for each in data]
     struct = _struct_in(target_type)
     if not isinstance(data, dict) or struct is None:
         return data
     types = _field_types(struct)
     normalized = {
-        name: _relaxed(value, types.get(name))
+        name: _to_strict_form(value, types.get(name))
         for name, value in data.items()
         if value is not None or name not in types
     }
     if issubclass(struct, OutMessage):
-        _relax_message(normalized, types)
+        _message_to_strict_form(normalized, types)
     return normalized
 
 
-def _relax_message(normalized: dict[str, Any], types: dict[str, Any]) -> None:
+def _message_to_strict_form(normalized: dict[str, Any], types: dict[str, Any]) -> None:
     """Applies the lenient rules to one message in place: drops the fields that only a broker sets,
     removes line breaks from the base64 body, and replaces null properties with empty strings."""
     ignored = {
@@ -134,6 +136,8 @@ def _relax_message(normalized: dict[str, Any], types: dict[str, Any]) -> None:
 _BROKER_FIELDS: Final = frozenset(PeekedMessage.__struct_fields__) - set(
     OutMessage.__struct_fields__
 )
+"""The fields that only a broker sets: those that a peeked message has, and a message to send has
+not."""
 
 
 def _with_known_fields(problem: str, target_type: Any) -> str:

@@ -51,7 +51,8 @@ PREFIX: Final = "/mqlite.v1."
 RequiredPermission = Literal[
     "send", "listen", "send or listen", "manage", "observe", "listen or observe", "keys"
 ]
-"""The permission that a caller needs."""
+"""The permission that a client needs for an operation. "keys" is the permission to manage access
+keys."""
 
 
 class Safety(Enum):
@@ -74,7 +75,8 @@ class Rpc(msgspec.Struct, frozen=True, dict=True):
 
     - `settles`: it may use the part of a broker's budget that is reserved for settlements.
     - `work_ms`: how long the broker may work on it before responding.
-    - `done_if`: if a retry fails with one of these errors, the first try has succeeded.
+    - `done_if`: errors that a client takes as success when it gets them on a retry, because they
+      show that the first try has already done the work.
     """
 
     name: str
@@ -91,7 +93,7 @@ class Rpc(msgspec.Struct, frozen=True, dict=True):
         return PREFIX + self.name
 
     def build_response(self, result: Any) -> msgspec.Struct:
-        """Builds the response body from the queue's result."""
+        """Builds the response body from the result of executing the request."""
         body: msgspec.Struct = (
             self.response_type.of(result)
             if issubclass(self.response_type, responses.ResponseBody)
@@ -146,10 +148,10 @@ _ALREADY_DELETED: Final = (NotFound, QueueChanged)
 
 # The reasons for the retry rules in the table:
 #
-# - A send is never retried, because it might be stored twice. A caller that wants to retry gives
-#   the message a `message_id`, and the queue a dedup window.
-# - A publish is not retried either, even with an idempotency key. The key lasts only while a
-#   delivery is stored, and the first one may already be gone.
+# - A send is never retried, because it might be stored twice. An application that wants to retry
+#   must set a `message_id` on the message, and a dedup window on the queue.
+# - A publish is not retried either, even with an idempotency key. The broker remembers the key only
+#   while a delivery of the message is stored, and the first try's deliveries may already be gone.
 # - Creating, pausing and subscribing set a state, and deleting a queue checks its generation, so
 #   these can be retried.
 # - A broker remembers a settlement for 30 minutes, and gives a retry the same response. A renewal
@@ -260,7 +262,7 @@ TABLE: Final = (
     _queue(resumable.SignalJob, Job, REPEATABLE, permission="send"),
     _queue(resumable.ListSteps, StepPage, READ),
     _queue(resumable.ListChildren, ChildPage, READ),
-    # A retried creation would fail with a conflict, and the token would be lost.
+    # CreateKey is not retried: the retry would fail with a conflict instead of returning the token.
     _keys(keys.CreateKey, CreatedKey, ONCE),
     _keys(keys.ListKeys, KeyPage, READ),
     _keys(keys.RevokeKey, responses.Settled, REPEATABLE),

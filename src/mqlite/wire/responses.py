@@ -1,8 +1,8 @@
 """The broker's response bodies.
 
-The broker builds a body from the queue's result with `of`, and the client converts it back with
-`result`. That gets an `Arrival`, the timing of the response, from which it computes when leases end
-on the client's own clock.
+The broker calls a class's `of` method to build the body from the result of a request. The client
+calls the body's `result` method to convert it back. That method takes an `Arrival`, which holds the
+timing of the response, and uses it to compute when leases end on the client's own clock.
 """
 
 from __future__ import annotations
@@ -143,8 +143,8 @@ class Claimed(ResponseBody[Received]):
 
 
 class Undeferred(ResponseBody[Received]):
-    """The response of ReceiveDeferred. `truncated` means that it reached the size limit before the
-    last requested number."""
+    """The response of ReceiveDeferred. `truncated` means that the response reached its size limit
+    before it included all the requested messages."""
 
     messages: list[MessageData]
     truncated: bool = False

@@ -274,10 +274,12 @@ def read(decoder: msgspec.json.Decoder[T], body: bytes | bytearray) -> T:
 def _estimate_value_count(body: bytes | bytearray) -> int:
     """Estimates the number of values in a JSON text without decoding it. Commas and brackets inside
     strings are not counted."""
+    # Remove escaped backslashes and quotes, so that each remaining quote starts or ends a string.
     without_escapes = body.replace(b"\\\\", b"").replace(b'\\"', b"")
     string_count = without_escapes.count(b'"') // 2
     if string_count > _MAX_VALUES:
         return string_count
+    # Splitting at the quotes gives pieces that are alternately outside and inside of strings.
     outside_strings = b"".join(without_escapes.split(b'"')[::2])
     return sum(map(outside_strings.count, (b",", b"[", b"{")))
 

@@ -27,7 +27,8 @@ def milliseconds(text: str, field: str, *, above: str = "", at_most: str = "") -
     """Parses a duration in Go's syntax to whole milliseconds. A positive duration below one
     millisecond becomes 1.
 
-    Raises InvalidArgument if it is negative, not greater than `above`, or greater than `at_most`.
+    `above` and `at_most` are optional bounds, also written as durations. Raises InvalidArgument,
+    which names `field`, if the duration is malformed, negative or outside these bounds.
     """
     exact_ms = _parse_exact_ms(text) if len(text) <= _MAX_TEXT_LENGTH else None
     if exact_ms is None or exact_ms < 0 or exact_ms >= _MAX_DURATION_MS:
@@ -70,7 +71,7 @@ def instant(text: str, field: str) -> int:
         raise InvalidArgument(
             f"{field} must be a time of the years 1 to 9999 such as 2030-01-31T08:00:00Z"
         )
-    return to_epoch_ms(time, field, 0)
+    return to_epoch_ms(time, field, 0)  # 0 stands for "now", which is unused for a datetime
 
 
 def optional_time(ms: int) -> str:
