@@ -1,11 +1,8 @@
 """Runs handlers in this process: plain functions in threads, coroutine functions as tasks.
 
-Terms:
-- A claim is one leased message, and a batch is the claims of one handler call.
-- A lane holds the settings and state of one queue.
-- `HandlerResult` is a handler's result for one message: an outcome, or an exception.
-
-`state.Executor` documents the methods that the dispatcher calls.
+The dispatcher receives messages, and passes them to a `LocalExecutor` in batches. A `Batch` has the
+leased messages (claims) for one handler call, and belongs to a `QueueLane`, which holds the
+settings and state of one queue. `state.Executor` documents the methods that the dispatcher calls.
 """
 
 from __future__ import annotations
@@ -37,9 +34,9 @@ MAX_HANGING: Final = 20
 """The worker stops when this many threads are stuck in handlers that have timed out. Only a restart
 frees them."""
 _MAX_QUEUES_WITH_OWN_THREADS: Final = 16
-"""Up to this many queues, each queue has its own threads, because a handler may keep an object that
-works only in the thread that created it, such as a `sqlite3` connection. With more queues, or with
-`max_running`, all share their threads."""
+"""A worker with up to this many queues gives each queue its own threads, because a handler may keep
+an object that works only in the thread that created it, such as a `sqlite3` connection. If the
+worker has more queues, or sets `max_running`, all queues share one pool of threads."""
 
 current_batch: Final[ContextVar[Batch | None]] = ContextVar("mqlite batch", default=None)
 """The batch that the current asyncio task is handling."""
@@ -52,7 +49,8 @@ class AttemptListener(Protocol):
         """Called before a handler starts. Returns False if the handler must not be called."""
 
     def ended(self, batch: Batch) -> bool:
-        """Called when an attempt ends. If this returns True, the executor calls `settle` next."""
+        """Called when an attempt ends. Returns False if the end of the attempt was already
+        reported; otherwise the executor calls `settle` next."""
 
     def settle(self, batch: Batch, outcomes: Sequence[tuple[Claim, Outcome]]) -> None: ...
 
@@ -63,7 +61,9 @@ class AttemptListener(Protocol):
 class _QueueState:
     """The executor's state for one queue.
 
-    A batch is admitted once it is within the concurrency limits; until then it is `waiting`.
+    A batch stays in `waiting` until the concurrency limits have room for it. It is then *admitted*:
+    it is passed to a thread or the event loop, and counts toward the limits until `free_capacity`.
+    `admitted` is the number of such batches.
     """
 
     def __init__(self, queue_handler: QueueHandler, threads: _Threads) -> None:
@@ -98,8 +98,9 @@ class LocalExecutor:
             )
         self.lock = new_lock()
         self.context = copy_context()
+        """The context variables at the executor's creation. Each handler call gets a copy."""
         self._mq, self._async_mq, self._claim_type = mq, async_mq, claim_type
-        self._max_running = pool.max_running or NEVER
+        self._max_running = pool.max_running or NEVER  # NEVER is a huge number: no limit
         needs_loop = async_mq is not None and any(
             queue_handler.may_await for queue_handler in queue_handlers
         )
@@ -115,7 +116,8 @@ class LocalExecutor:
         }
         self._admitted: set[Batch] = set()
         self._blocked_queues: dict[_QueueState, None] = {}
-        """The queues whose next batch is held up only by `max_running`."""
+        """The queues whose next batch is held up only by `max_running`. The dict is an ordered set,
+        so the queue that was blocked first gets the next free capacity."""
         self._hanging: set[Batch] = set()
         """The batches that have timed out, and whose threads are still stuck in the handler."""
 
@@ -157,6 +159,7 @@ class LocalExecutor:
         self._admitted.remove(batch)
         state = self._queues[batch.lane]
         state.admitted -= 1
+        # Queues that were already waiting for capacity go before this batch's own queue.
         while self._blocked_queues and len(self._admitted) < self._max_running:
             first = next(iter(self._blocked_queues))
             del self._blocked_queues[first]
@@ -170,16 +173,20 @@ class LocalExecutor:
         selected = set(batches)
         states = {self._queues[batch.lane] for batch in batches}
         with self.lock:
+            # A batch that has not started is either still waiting, or admitted and in a `ready`
+            # deque. Only an admitted batch has capacity to free.
             withdrawn = [batch for state in states for batch in _extract(state.waiting, selected)]
-            ready_queues = [state.threads.ready for state in states]
-            ready_queues += [self._tasks.ready] if self._tasks else []
-            for batch in [batch for ready in ready_queues for batch in _extract(ready, selected)]:
+            ready_deques = [state.threads.ready for state in states]
+            ready_deques += [self._tasks.ready] if self._tasks else []
+            for batch in [batch for ready in ready_deques for batch in _extract(ready, selected)]:
                 self.free_capacity(batch)
                 withdrawn.append(batch)
         return withdrawn
 
     def end(self, batch: Batch, decided: Sequence[HandlerResult]) -> bool:
-        """Reports the end of an attempt. Returns False if it was already reported."""
+        """Reports the end of an attempt, and passes its outcomes to the listener to be settled.
+        `decided` has the handler's outcome or exception for each message, and is empty if the
+        handler was not called. Returns False if the end was already reported."""
         if not self.listener.ended(batch):
             return False
         if batch.failure is not None:
@@ -220,19 +227,21 @@ class LocalExecutor:
     def time_out(self, batch: Batch) -> None:
         """Fails the attempt immediately. A thread cannot be stopped, so a new thread replaces the
         stuck one."""
-        runs_in_thread = isinstance(batch.claims[0].message, Delivery)
+        # Plain functions, which run in threads, get a `Delivery`. Tasks get an `AsyncDelivery`.
+        thread_is_stuck = isinstance(batch.claims[0].message, Delivery)
         if not self.end(batch, [self.timeout_error(batch)] * len(batch.claims)):
             return
         self.interrupt(batch)
         with self.lock:
-            runs_in_thread &= batch in self._admitted
+            # If the batch is no longer admitted, its handler has returned in the meantime.
+            thread_is_stuck &= batch in self._admitted
             self.free_capacity(batch)
-            if not runs_in_thread:
+            if not thread_is_stuck:
                 return
             self._hanging.add(batch)
             hanging, queue = len(self._hanging), batch.lane.queue
-        text = "%d of at most %d threads are busy with handlers of %r that have timed out"
-        batch.lane.reporter.log(logging.WARNING, text, hanging, MAX_HANGING, queue)
+        template = "%d of at most %d threads are busy with handlers of %r that have timed out"
+        batch.lane.reporter.log(logging.WARNING, template, hanging, MAX_HANGING, queue)
         if hanging >= MAX_HANGING:
             why = f"{hanging} handlers of {queue!r} are hung; restart the process"
             self.listener.fail(TimeoutError(why))
@@ -273,9 +282,9 @@ def _extract(batches: deque[Batch], selected: Collection[Batch]) -> list[Batch]:
 class _Threads:
     """A pool of threads for plain functions, which grows on demand.
 
-    At most one thread is woken at a time, and it wakes the next only if it leaves batches behind.
-    Short handlers therefore run in sequence on one thread, which is several times faster than
-    waking a thread for each.
+    At most one thread is woken at a time. That thread takes a batch, and wakes another thread only
+    if more batches are ready. Short handlers therefore run in sequence on one thread, which is
+    several times faster than waking a thread for each.
     """
 
     def __init__(self, executor: LocalExecutor) -> None:
@@ -284,9 +293,12 @@ class _Threads:
         self._executor = executor
         self._has_work = threading.Condition(executor.lock)
         self._threads = 0
+        """The number of threads that have been started."""
         self._idle = 0
+        """The number of threads that wait for work and have not been notified."""
         self._wake_pending = 0
-        """The number of threads that will check `ready` without another wake-up."""
+        """The number of threads that are about to check `ready`, because they were just started or
+        woken, or have just finished a batch. While it is above 0, no other thread is woken."""
         self._stopped = False
 
     def put(self, batch: Batch) -> None:
@@ -333,9 +345,12 @@ class _Threads:
         `stop`."""
         with self._executor.lock:
             if finished_batch is not None:
-                self._wake_pending += 1  # this thread checks `ready` next, so wake no other
+                # `free_capacity` may add a batch to `ready`. This thread checks `ready` next, so
+                # it counts itself as pending to keep `put` from waking another thread.
+                self._wake_pending += 1
                 self._executor.free_capacity(finished_batch)
             while True:
+                # This thread now makes the check for which it was counted, above or by `_wake`.
                 self._wake_pending -= 1
                 if self.ready:
                     batch = self.ready.popleft()
@@ -363,6 +378,7 @@ class _Tasks:
         self._wake_pending = False
         """Whether the event loop will check `ready` without another wake-up."""
         self._is_starting = False
+        """Whether `_start_ready` is running."""
 
     def put(self, batch: Batch) -> None:
         """Queues a batch for the event loop. The caller holds the executor's lock."""
@@ -397,7 +413,9 @@ class _Tasks:
 
     def _start_ready(self) -> None:
         """Creates a task for each ready batch. Runs in the event loop."""
-        if self._is_starting:  # re-entered by a task that ran eagerly
+        # With an eager task factory, a task can end inside `create_task` and call this method
+        # again. The loop of the outer call then starts the remaining batches.
+        if self._is_starting:
             return
         self._is_starting = True
         try:
@@ -424,8 +442,8 @@ class _Tasks:
             task.cancel()
 
     async def _call(self, batch: Batch) -> None:
-        # The result is not stored in a variable: a failure's traceback refers to this frame, so
-        # that would create a reference cycle.
+        # The handler's results are not stored in a variable. An exception among them refers to this
+        # frame through its traceback, so a variable would create a reference cycle.
         if self._executor.listener.began(batch):
             current_batch.set(batch)
             map_error = partial(self._map_error, batch)
@@ -434,8 +452,9 @@ class _Tasks:
             self._end(batch, [])
 
     def _map_error(self, batch: Batch, error: BaseException) -> HandlerResult:
-        """Maps a cancellation by the shutdown to a release, if the job may run again. Any other
-        exception remains a failure."""
+        """Returns the result for an exception that the handler raised. If the shutdown canceled the
+        task and the job may be started again, that is `CUT_OFF`, which releases the message. Any
+        other exception remains a failure."""
         interrupted = self.shutting_down and isinstance(error, asyncio.CancelledError)
         return CUT_OFF if interrupted and not batch.once else error
 
@@ -448,8 +467,8 @@ class _Tasks:
         self._start_ready()
 
     def _release_if_never_ran(self, batch: Batch, task: asyncio.Task[None]) -> None:
-        """Releases the batch of a task that was canceled before its first step, and so never ran
-        `_call`."""
+        """Releases the batch of a task that was canceled before it started. Such a task never runs
+        `_call`, so its batch is still in `_tasks`."""
         if batch in self._tasks:
             self._end(batch, [RELEASE] * len(batch.claims))
 

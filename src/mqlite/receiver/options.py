@@ -22,10 +22,11 @@ _ON: Final = ("on", "true", "1", "yes")
 _OFF: Final = ("off", "false", "0", "no")
 MAX_CONCURRENCY: Final = 1000
 LARGEST_BATCH: Final = 10_000
-"""The limit for the `batch` option. `MAX_BATCH` is the limit for one receive request."""
+"""The upper limit of the `batch` option, which is the number of messages in one handler call. The
+similarly named `MAX_BATCH` limits one receive request."""
 MAX_PREFETCH: Final = 2 * MAX_BATCH
-"""Two full receive requests, so that the next one can run while the messages of the previous one
-are handled."""
+"""The default and upper limit of `prefetch`. It is the size of two full receive requests, so that
+the next request can run while the messages of the previous one are handled."""
 # These three defaults are in seconds.
 DEFAULT_WAIT: Final = 20
 DEFAULT_DRAIN: Final = 30
@@ -60,8 +61,8 @@ class ReceiverOptions(RunOptions, total=False):
 
 
 class ReceiverSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """Validated `ReceiverOptions`, with durations in milliseconds. `batch` is 0 for single
-    messages."""
+    """Validated `ReceiverOptions`, with durations in milliseconds. `batch` is 0 if the handler
+    takes single messages, and `timeout_ms` is 0 if it has no timeout."""
 
     queue: str
     type: Any

@@ -39,8 +39,9 @@ class Outcome(Exception):
 
 
 class Complete(Outcome):
-    """Complete the message, which removes it. Any other return value does the same, and is used as
-    the `answer`: it is sent to the message's `reply_to`, if set, and stored as its job's result."""
+    """Complete the message, which removes it. A handler that returns a value other than an outcome
+    also completes the message, with that value as the `answer`. The answer is sent to the message's
+    `reply_to`, if that is set, and is stored as the result of the message's job."""
 
     answer: Any = None
 
@@ -144,8 +145,9 @@ class Parking(Release):
     """The outcome of a task that stops partway, to be resumed by a later run.
 
     That happens when the task waits for a time, a signal or child jobs, or when its worker shuts
-    down. The process that ran the task first calls `rollbacks`, to end the transactions that the
-    task left open. It then sends `request`, which suspends (parks) the job.
+    down. The process that ran the task first calls the functions in `rollbacks`, to end the
+    transactions that the task left open. The process then sends `request`, which suspends (parks)
+    the job.
     """
 
     def __init__(self, request: settling.Release, reason: str) -> None:
@@ -166,6 +168,7 @@ class Parked(BaseException):
 COMPLETE: Final = Complete()
 RELEASE: Final = Release()
 CUT_OFF: Final = released("the worker stopped before the job had finished")
+"""The outcome for a message whose handler was interrupted by the worker's shutdown."""
 
 
 HandlerResult = Outcome | BaseException
@@ -225,7 +228,9 @@ def settle(
     """
     target = queue, *lease
     if attempt is not None and (request := _uncounted_settlement(queue, lease, outcome, attempt)):
-        with suppress(Unsupported):  # an older broker does not record uncounted attempts
+        # An older broker does not record uncounted attempts. It raises Unsupported, and the message
+        # is then settled below, without the report.
+        with suppress(Unsupported):
             return bool(run(mq, request))
     match outcome:
         case Abandon(delay=delay, error=error):
@@ -250,7 +255,7 @@ def _uncounted_settlement(
     """Returns the request for a snooze, deferral or release, which count as neither a success nor a
     failure; None for other outcomes.
 
-    The request is built here so that it can carry the attempt report.
+    The request is built directly, because `mq.defer` and `mq.release` take no attempt report.
     """
     target: Any = {
         "queue": queue,
@@ -272,14 +277,17 @@ def _uncounted_settlement(
 def _snooze(mq: BaseMQ, target: tuple[str, int, str], delay: Duration) -> bool:
     try:
         return mq.abandon(*target, delay=delay, snooze=True)
-    except Unsupported:  # an older broker only counts deliveries, so abandoning is equivalent
+    # An older broker has no snooze. It counts deliveries and not failures, so a plain abandon has
+    # the same effect there.
+    except Unsupported:
         return mq.abandon(*target, delay=delay)
 
 
 def _release(mq: BaseMQ, target: tuple[str, int, str], delay: Duration) -> bool:
     try:
         mq.release(*target, delay)
-    # On an older broker, abandon the message, so that it need not wait for its lease to end.
+    # An older broker may not support this release. Abandon the message instead, so that its
+    # redelivery need not wait for the lease to end.
     except Unsupported:
         return _snooze(mq, target, delay) if delay else mq.abandon(*target)
     return False

@@ -1,8 +1,8 @@
 """Builds a handler's arguments from messages, and maps its return value to a result for each
 message.
 
-Such a result, `HandlerResult`, is an outcome such as `Complete`, or an exception. `judge` converts one
-returned or raised value to a result.
+Such a result is a `HandlerResult`: an outcome such as `Complete`, or an exception. `judge` converts
+one returned or raised value to a `HandlerResult`.
 """
 
 from __future__ import annotations
@@ -31,8 +31,9 @@ from mqlite.serialization.decoders import decoder, describe_mismatch
 from mqlite.types.limits import MAX_SEND_BYTES
 
 Prepared = tuple[tuple[Any, ...], Callable[[Any], list[HandlerResult]]]
-"""The handler's arguments, which are empty if it must not be called, and a function that maps its
-return value or exception to a result for each message."""
+"""A pair that describes one handler call. The first item is the handler's arguments; it is empty if
+no message could be decoded, and the handler must then not be called. The second is a function that
+maps the handler's return value or exception to a result for each message."""
 Prepare = Callable[[Sequence[BaseMessage]], Prepared]
 
 
@@ -45,11 +46,12 @@ def body_limit(mq: Any) -> int:
 
 
 def preparing_for(handler: Handler, value_type: Any = None, batch: int = 0) -> Prepare:
-    """Returns a function that prepares calls of this handler.
+    """Returns a function that takes the messages for one call of this handler, and returns the
+    `Prepared` call.
 
-    Without `value_type`, the handler receives the message. With it, the handler receives the body
+    Without `value_type`, the handler receives the message. With `value_type`, it receives the body
     decoded to that type, followed by the message if it takes two arguments. `batch` is the batch
-    size; unless it is 0, the handler receives lists of these.
+    size; unless it is 0, each argument is a list with one item for each message.
 
     Raises InvalidArgument if JSON cannot be decoded to `value_type`, or if the handler cannot be
     called in this way.
@@ -90,21 +92,22 @@ def _build_prepare(handler: Handler, value_type: Any, batch: int) -> Prepare:
 
     def prepare(messages: Sequence[BaseMessage]) -> Prepared:
         values: list[Any] = []
-        valid: list[BaseMessage] = []
+        decoded_messages: list[BaseMessage] = []
         decode_errors: dict[int, HandlerResult] = {}
         for index, message in enumerate(messages):
             try:
                 values.append(decoded(decode, message))
-                valid.append(message)
+                decoded_messages.append(message)
             except BaseException as error:
                 decode_errors[index] = error
         if not values:
             return (), lambda _: [*decode_errors.values()]
+        # The slices leave out the messages if the handler takes only the decoded values.
         if batch:
-            return (values, valid)[:argument_count], partial(
+            return (values, decoded_messages)[:argument_count], partial(
                 _batch_results, len(values), decode_errors
             )
-        return (values[0], valid[0])[:argument_count], _single_result
+        return (values[0], decoded_messages[0])[:argument_count], _single_result
 
     return prepare
 
@@ -116,11 +119,11 @@ def _single_result(result: Any) -> list[HandlerResult]:
 def _batch_results(
     message_count: int, decode_errors: Mapping[int, HandlerResult], result: Any
 ) -> list[HandlerResult]:
-    """Maps a batch handler's return value to a result for each message.
+    """Maps what a batch handler returned or raised to a result for each message.
 
-    A list has one entry for each of the `message_count` messages that the handler received; any other
-    value applies to all of them. `decode_errors` has the results of the messages that could not be
-    decoded, by their index in the batch.
+    A returned list must have one entry for each of the `message_count` messages that the handler
+    received; any other value applies to all of them. The handler did not receive the messages that
+    could not be decoded. Their results are in `decode_errors`, by their index in the whole batch.
     """
     if isinstance(result, list) and len(result) != message_count:
         result = InvalidArgument(
@@ -128,8 +131,8 @@ def _batch_results(
             " result per message, in order, or None"
         )
     results = [*map(judge, result)] if isinstance(result, list) else [judge(result)] * message_count
-    for index, why in decode_errors.items():
-        results.insert(index, why)
+    for index, decode_error in decode_errors.items():
+        results.insert(index, decode_error)
     return results
 
 
@@ -165,8 +168,9 @@ def check_takes_message(
 
 
 def _argument_count(handler: Handler, available: int) -> int:
-    """Returns how many arguments to pass to the handler. Raises InvalidArgument if it accepts none,
-    or requires more than `available`."""
+    """Returns how many arguments to pass to the handler: the number of its required positional
+    parameters, but at least one. Raises InvalidArgument if the handler accepts no argument, or
+    requires more than `available`."""
     try:
         signature = signature_of(handler)
     except (TypeError, ValueError):  # a callable that is implemented in C may have no signature

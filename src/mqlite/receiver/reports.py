@@ -19,7 +19,9 @@ OnError = Callable[[BaseException, BaseMessage | None], object]
 HANDLER_FAILED: Final = "handler failed"
 
 log: Final = get_logger("mqlite.receiver")
-log.addFilter(expand)  # turns the `extra` from `about` into the job's attributes
+# A record about a message is logged with `extra=about(message)`. The filter `expand` turns that
+# into attributes of the record that describe the job.
+log.addFilter(expand)
 _PARENT_LOGGER: Final = logging.getLogger("mqlite")
 _OWN_FILTERS: Final = [sanitize, expand]
 
@@ -37,7 +39,8 @@ def _only_handler() -> LineHandler | None:
         and log.filters == _OWN_FILTERS
         and handler.formatter is handler.own_formatter
         and logging.getLogRecordFactory() is logging.LogRecord
-        # Error trackers replace this method to collect breadcrumbs.
+        # Error trackers replace `callHandlers` to see every record. A replacement is defined
+        # outside the `logging` module, so it has other globals.
         and getattr(logging.Logger.callHandlers, "__globals__", None) is vars(logging)
     )
     return handler if is_default_setup else None
@@ -46,9 +49,10 @@ def _only_handler() -> LineHandler | None:
 class Counts(msgspec.Struct, frozen=True):
     """The number of messages so far, by outcome.
 
-    `released`: returned to the queue unhandled, without counting the delivery. `lost`: the lease
-    ended before they were settled. `unsettled`: settling failed, so they are redelivered when their
-    lease ends. `canceled`: their job was canceled while the receiver held them.
+    - `released`: they were returned to the queue unhandled, without counting the delivery.
+    - `lost`: their lease ended before they were settled.
+    - `unsettled`: settling failed, so they are redelivered when their lease ends.
+    - `canceled`: their job was canceled while the receiver held them.
     """
 
     completed: int = 0
@@ -79,6 +83,7 @@ class Reporter:
     def report_message_error(self, what: str, error: BaseException, message: BaseMessage) -> None:
         """Reports a failure that concerns one message. `what` describes it, such as "lease
         lost"."""
+        # Only a handler's failure is logged with its traceback.
         exc_info_error = error if what == HANDLER_FAILED else None
         self._report(f"{what}: {self._describe(message)}", error, message, exc_info_error)
 
@@ -89,14 +94,19 @@ class Reporter:
 
     def _report(
         self,
-        text: str,
+        description: str,
         error: BaseException,
         message: BaseMessage | None,
         exc_info_error: BaseException | None,
     ) -> None:
         if not self.call_on_error(error, message):
             self.log(
-                logging.WARNING, "%s: %s", text, error, exc_info=exc_info_error, message=message
+                logging.WARNING,
+                "%s: %s",
+                description,
+                error,
+                exc_info=exc_info_error,
+                message=message,
             )
 
     def call_on_error(self, error: BaseException, message: BaseMessage | None) -> bool:
@@ -119,8 +129,8 @@ class Reporter:
         exc_info: Any = None,
         message: BaseMessage | None = None,
     ) -> None:
-        """Logs a message. Errors in logging are suppressed, so that they cannot end a dispatcher
-        thread."""
+        """Writes a log record, which may concern the queue message `message`. Errors in logging are
+        suppressed, so that they cannot end a dispatcher thread."""
         with suppress(Exception):
             extra = None if message is None else about(message)
             log.log(level, text, *values, exc_info=exc_info, extra=extra)
@@ -135,8 +145,8 @@ class Reporter:
     def _log_info(self, message: BaseMessage, line: str) -> None:
         """Logs a job's start or end.
 
-        Creating a log record costs more than a quick job, so the line goes directly to mqlite's own
-        handler where possible.
+        Creating a log record takes longer than running a quick job. If only mqlite's own log
+        handler would see the record, the line is therefore written directly to that log handler.
         """
         if handler := _only_handler():
             handler.write_info(line)

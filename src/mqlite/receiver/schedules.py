@@ -36,13 +36,15 @@ _MODULE_PROPERTY: Final = "mqlite.module"
 PERIODIC: Final = "mqlite.periodic"
 """The property that distinguishes a periodic task's schedule from one that an operator created."""
 _MARGIN_MS: Final = 10_000
-"""A schedule's next run must be at least this far away for an optional update."""
+"""If only the recorded module of a schedule is outdated, the schedule is updated only if its next
+run is more than this far away; see `_needs_update`."""
 
 _log: Final = logging.getLogger("mqlite.receiver")
 
 
 class CronFunction(NamedTuple):
-    """A declared schedule. `named` is true if it has an explicit name instead of the function's."""
+    """The schedule of a cron function, and the module that declares it. `named` is true if the
+    schedule was given an explicit name, and false if it takes the function's name."""
 
     config: ScheduleConfig
     module: str
@@ -87,6 +89,8 @@ def cron_handler(function: Handler) -> Handler:
 def _takes_message(function: Handler) -> bool:
     """Returns whether to pass the message. An optional parameter with another purpose, as in `def
     cleanup(dry_run=False)`, does not receive it."""
+    # For a generator or a callable that is not a plain function, `preparing_for` decides whether it
+    # is a valid handler.
     if is_generator(function) or not inspect.isfunction(function):
         return True
     declared = parameters(function)
@@ -95,8 +99,10 @@ def _takes_message(function: Handler) -> bool:
         return True
     if any(p.kind is p.KEYWORD_ONLY and p.default is p.empty for p in declared):
         return True  # so that `preparing_for` rejects the function
+    # Without a named positional parameter, only `*args` can take the message.
     if not declared or declared[0].kind not in POSITIONAL:
         return bool(declared) and declared[0].kind is declared[0].VAR_POSITIONAL
+    # The first parameter is optional. It gets the message only if it looks like `message=None`.
     first = declared[0]
     return first.default is None and may_be_message(resolved(function, first.annotation))
 
@@ -104,9 +110,9 @@ def _takes_message(function: Handler) -> bool:
 def establish(declared: Sequence[CronFunction]) -> RequestSteps[None]:
     """Creates or updates these schedules and their queues.
 
-    A stored schedule that is not declared here is only logged, because another program on the same
-    database may declare it. Raises InvalidArgument, before changing anything, if a function would
-    overwrite the schedule of another module.
+    A stored schedule that is not declared here causes a warning but is not deleted, because another
+    program on the same database may declare it. Raises InvalidArgument, before changing anything,
+    if a function would overwrite the schedule of another module.
     """
     return reconcile(_CronFunctions(declared))
 
@@ -154,7 +160,8 @@ def _owner(schedule: Schedule) -> str:
 def _check_owner(existing: Schedule, function: CronFunction) -> None:
     """Raises InvalidArgument if the stored schedule belongs to a function in another module.
 
-    If the settings are equal or the name is explicit, the function is assumed to have moved.
+    There is no error if the settings are equal, or if the schedule's name was given explicitly. The
+    function is then assumed to have moved from the other module.
     """
     if (
         function.named
@@ -174,8 +181,8 @@ def _needs_update(existing: Schedule, function: CronFunction) -> RequestSteps[bo
         return True
     if _owner(existing) == function.module:
         return False
-    # Only the recorded module differs. An update would skip a run that is due, so if one is near,
-    # leave the update to a later start.
+    # Only the recorded module differs. An update computes the next run from now, so it would skip a
+    # run that is due. If a run is near, leave the update to a later start of the worker.
     now: int = yield READ_CLOCK
     return existing.next_run_at_ms > now + _MARGIN_MS
 

@@ -77,11 +77,11 @@ def is_generator(handler: Handler) -> bool:
 
 
 def signature_of(handler: Any, *, lenient: bool = False) -> Signature:
-    """Returns the signature that a caller sees, allowing for arguments that decorators supply or
-    consume.
+    """Returns the signature with which the handler must be called, allowing for arguments that its
+    decorators supply or consume.
 
-    With `lenient`, all parameters become optional if it is unclear which ones a decorator supplies.
-    Raises TypeError and ValueError, as `inspect.signature` does.
+    With `lenient`, if it is unclear which arguments a decorator supplies, the parameters that it
+    passes through become optional. Raises TypeError and ValueError, as `inspect.signature` does.
     """
     declared = declared_signature(handler)
     if not is_wrapped(handler):
@@ -94,8 +94,8 @@ def signature_of(handler: Any, *, lenient: bool = False) -> Signature:
     ):
         return declared
 
-    # Let `inspect` apply a partial's or method's bound arguments to a dummy function that has the
-    # inner signature.
+    # A partial or a method binds some arguments of the inner callable. To find the parameters that
+    # remain, bind the same arguments to a dummy function that has the inner signature.
     def stand_in() -> None: ...
 
     vars(stand_in)["__signature__"] = signature = signature_of(inner, lenient=lenient)
@@ -125,10 +125,12 @@ def _wrapper_signature(wrapper: Any, inner: Signature, lenient: bool) -> Signatu
         each for each in wrapper_parameters if each.kind in (*POSITIONAL, Parameter.KEYWORD_ONLY)
     ]
     wrapper_positional = tuple(each.name for each in named_parameters if each.kind in POSITIONAL)
+    # If the wrapper's source cannot be analyzed, assume that it passes on its own positional
+    # parameters in order.
     forwarded = forwarding(wrapper) or Forwarding(wrapper_positional)
     inner_positional = [each.name for each in inner.parameters.values() if each.kind in POSITIONAL]
-    # The inner parameters that the wrapper passes explicitly, each with the wrapper's variable that
-    # it passes.
+    # Maps each inner parameter that the wrapper passes explicitly to the name of the wrapper's
+    # variable that provides the value, or to "" if the value is another kind of expression.
     source_by_inner_name = dict(zip(inner_positional, forwarded.positional, strict=False)) | dict(
         forwarded.keywords
     )
@@ -145,7 +147,8 @@ def _wrapper_signature(wrapper: Any, inner: Signature, lenient: bool) -> Signatu
     takes_args, takes_kwargs = Parameter.VAR_POSITIONAL in kinds, Parameter.VAR_KEYWORD in kinds
     for each in inner.parameters.values():
         if each.name in source_by_inner_name or each.name in effective:
-            # Once a parameter is passed by keyword, all later ones must be passed by keyword too.
+            # This parameter is already accounted for. If it is a positional one that the wrapper
+            # does not pass by position, `*args` cannot skip it to reach the later parameters.
             takes_args &= (
                 each.name in inner_positional[: len(forwarded.positional)]
                 or each.name not in inner_positional
@@ -154,6 +157,7 @@ def _wrapper_signature(wrapper: Any, inner: Signature, lenient: bool) -> Signatu
         kind = each.kind
         if kind is Parameter.POSITIONAL_OR_KEYWORD and not takes_args:
             kind = Parameter.KEYWORD_ONLY
+        # Kinds are ordered as in a signature, so `>=` means keyword-only or `**kwargs`.
         is_reachable = takes_kwargs if kind >= Parameter.KEYWORD_ONLY else takes_args
         if is_reachable:
             supplied = each.name in forwarded.optional or (lenient and not forwarded.certain)
@@ -200,12 +204,12 @@ def resolved(handler: Handler, annotation: Any, *, extras: bool = False) -> Any:
         return Any
     while (inner := _inner(handler)) is not None:
         handler = inner
-    names = getattr(handler, "__globals__", {})
+    module_globals = getattr(handler, "__globals__", {})
     try:
-        # `get_type_hints` resolves all annotations of an object, so give it one that has only this
-        # one.
+        # `get_type_hints` fails if any annotation of an object cannot be resolved, so give it an
+        # object that has only this annotation.
         holder = SimpleNamespace(__annotations__={"it": annotation})
-        return get_type_hints(holder, names, include_extras=extras)["it"]
+        return get_type_hints(holder, module_globals, include_extras=extras)["it"]
     except Exception:  # an annotation can be any expression
         return Any
 
@@ -219,8 +223,9 @@ def returned(handler: Handler) -> Any:
 
 
 def may_be_message(kind: Any, *, batch: bool = False) -> bool:
-    """Returns whether a parameter of this type accepts a message or, with `batch`, a list of
-    messages."""
+    """Returns whether a parameter that is annotated with the type `kind` accepts a message or, with
+    `batch`, a list of messages. If that cannot be determined, as for a protocol, it returns
+    True."""
     origin, arguments = get_origin(kind) or kind, get_args(kind)
     if origin in (Union, UnionType):
         return any(may_be_message(each, batch=batch) for each in arguments)
@@ -233,6 +238,7 @@ def may_be_message(kind: Any, *, batch: bool = False) -> bool:
     if getattr(origin, "_is_protocol", False):
         return True
     if batch:
+        # Accept subclasses of `Sequence`, and also its base classes, such as `Iterable`.
         holds_list = issubclass(origin, Sequence) or origin in Sequence.__mro__
         return holds_list and origin not in (str, bytes) and all(map(may_be_message, arguments))
     return issubclass(origin, BaseMessage) or origin in BaseMessage.__mro__

@@ -1,13 +1,13 @@
 """The state of a receiver: the messages that it holds, and the queues and processes they belong to.
 
-- A `Claim` is one leased message. To settle it is to send the queue its outcome, such as complete
-  or abandon.
+- A `Claim` is one leased message. To settle it is to send its outcome, such as complete or abandon,
+  to the database.
 - A `Batch` has the claims for one handler call.
 - A `QueueLane` is one queue in one process. Its capacity is counted in slots, one for each batch.
 - A `LaneGroup` has the lanes of one process, and the `Executor` that runs their handlers.
 
-The dispatcher is the code that receives, renews and settles messages. These classes all refer to
-each other, which is why they share a module.
+These classes all refer to each other, which is why they share a module. They are used by the
+dispatcher, which is the code that receives messages, renews their leases and settles them.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from mqlite.types.activity import AttemptReport
 
 _NO_MESSAGE: Final = BaseMessage()
+"""Replaces the message of a finished claim; see `Claim.clear_references`."""
 
 
 class ClaimState(StrEnum):
@@ -65,8 +66,8 @@ TRANSITIONS: Final = {
 class Blocked(NamedTuple):
     """A settlement that the handler requested, and that failed because the database was locked.
 
-    If the handler then fails with this `error`, its work is nevertheless done, so the dispatcher
-    settles the message with `outcome`.
+    If the handler then fails with this same `error`, only the settlement has failed, and not the
+    handler's work. The dispatcher therefore settles the message with the requested `outcome`.
     """
 
     error: Unavailable
@@ -76,36 +77,42 @@ class Blocked(NamedTuple):
 class Claim:
     """One leased message. Deadlines are milliseconds of `clock.elapsed()`.
 
-    A thread must call `hold` before it settles the message. That ensures that the message is
-    settled only once, and never after its lease was lost. Only this class's methods change the
-    state and the flags.
+    A thread must call `hold` before it settles the message. `hold` acquires the exclusive right to
+    settle, and moves the claim from `HELD` (only the lease is held) to `SETTLING`. That ensures
+    that the message is settled only once, and never after its lease was lost. Only this class's
+    methods change the state and the flags.
     """
 
     lane: QueueLane
     state = ClaimState.HELD
     forfeited = False
-    """The handler may no longer settle the message, though the dispatcher may."""
+    """Whether the handler has lost the right to settle the message, by `forfeit` or `interrupt`.
+    The dispatcher may still settle it."""
     canceled = False
+    """Whether the message's job was canceled."""
     refused = False
-    """Whether the queue has refused to renew the lease."""
+    """Whether the database has refused to renew the lease."""
     dead = False
-    """The handler settled the message itself, and it became a dead letter."""
+    """Whether the handler settled the message itself, and the message became a dead letter."""
     outcome: Outcome = COMPLETE
     reply: OutMessage | None = None
     """The reply to send to the message's `reply_to` queue."""
     result: msgspec.Raw | None = None
     """The job's encoded result."""
     route: Route | None = None
+    """The handler and rules for this message, if its queue has several handlers."""
     batch: Batch | None = None
     """Set when the handler is called."""
     raised: ExceptionDetails | None = None
     """The details of the handler's exception."""
     attempt: AttemptReport | None = None
+    """The report on this attempt, which is sent with the settlement."""
     blocked: Blocked | None = None
     retries = 0
     """How often the settlement has failed. `retry_at` is when it is tried next."""
     retry_at = 0
     on_lost: Callable[[Claim], object] | None = None
+    """Called when `lose` marks the claim as lost."""
     _on_settling_ended: Callable[[], object] | None = None
 
     def __init__(self, message: BaseMessage, clock: Clock) -> None:
@@ -139,8 +146,8 @@ class Claim:
     def wants_renewal(self) -> bool:
         """Whether the lease should still be renewed.
 
-        That includes a canceled job that is still running. The queue refuses its renewal, but the
-        request keeps the job counting toward its concurrency limit.
+        That includes a canceled job that is still running. The database refuses to renew its lease,
+        but the renewal request keeps the job counting toward its concurrency limit.
         """
         if self.canceled:
             return True
@@ -151,6 +158,7 @@ class Claim:
         """Applies an event of `TRANSITIONS`, and returns whether the state changed."""
         with self._lock:
             state = TRANSITIONS.get((self.state, event))
+            # `hold` must also fail if the claim is forfeited or its deadline has passed.
             if state is None or (state is _SETTLING and self.lost_at(self._clock.elapsed())):
                 return False
             self.state = state
@@ -165,7 +173,7 @@ class Claim:
         return self._transition("hold")
 
     def confirm(self) -> None:
-        """Records that the queue has confirmed the settlement."""
+        """Records that the database has confirmed the settlement."""
         self._transition("confirm")
 
     def unhold(self) -> None:
@@ -185,7 +193,8 @@ class Claim:
         self.confirm()
 
     def interrupt(self, interrupted: bool = True) -> None:
-        """Forbids the handler to settle the message after a timeout; False allows it again."""
+        """Forbids the handler to settle the message, as after a timeout. `interrupt(False)` allows
+        it again."""
         self.forfeited = interrupted
 
     def cancel(self) -> bool:
@@ -194,12 +203,13 @@ class Claim:
         return self.lose()
 
     def refuse(self, retry_at: int) -> None:
-        """Records that the queue has refused the renewal."""
+        """Records that the database has refused the renewal. `retry_at` is the time of the next
+        renewal request, which is sent only for a canceled job; see `wants_renewal`."""
         self.refused, self.renew_at = True, retry_at
 
     def forfeit(self, outcome: Outcome) -> bool:
-        """Takes the message away from its handler. Returns whether the caller may now settle it
-        with `outcome`."""
+        """Takes the message away from its handler. Returns whether the calling code may now settle
+        it with `outcome`."""
         if not self.hold():
             return False
         self.forfeited = True
@@ -225,10 +235,10 @@ class Claim:
             return True
 
     def lose(self) -> bool:
-        """Records that the lease is lost.
+        """Records that the lease is lost, and returns whether that changed the state.
 
-        Returns False if the message is already lost or settled. Also returns False during a
-        settlement, which will detect the loss itself.
+        The state does not change if the message is already lost or settled. Nor does it change
+        during a settlement, because the settlement will detect the loss itself.
         """
         if not self._transition("lose"):
             return False
@@ -257,6 +267,7 @@ class Claim:
         try:
             yield
         except LockLost:
+            # Move the deadline to now, so that the claim counts as lost from here on.
             self.deadline = min(self.deadline, self.now())
             self.unhold()
             raise
@@ -272,7 +283,8 @@ class Claim:
             raise LockLost(f"{self} {self._loss_reason()}")
 
     def renewed(self, requested_at: int, result: RenewResult) -> None:
-        """Extends the deadline after a renewal that was requested at the time `requested_at`."""
+        """Extends the deadline after a renewal that was requested at the time `requested_at`. If
+        the result reports no deadline (0), the lease is counted from that time."""
         reported_deadline = int(result.lease_deadline * 1000)
         self.deadline = max(self.deadline, reported_deadline or requested_at + self.lease_ms)
 
@@ -289,7 +301,8 @@ class Claim:
 class Batch:
     """The messages for one handler call; a single message unless the handler takes batches.
 
-    `claimed` is when the batch was received, and `began` is when its handler started.
+    `claimed` is when the batch was received. `began` is when its handler started, and is None until
+    then.
     """
 
     __slots__ = (
@@ -345,7 +358,8 @@ class WorkerStamp(msgspec.Struct, array_like=True):
 
 
 class QueueLane:
-    """The state of one queue in one process. `InFlight` changes the counters, under its lock."""
+    """The state of one queue in one process. The dispatcher's `InFlight` object changes the
+    counters, while it holds its own lock."""
 
     group: LaneGroup
 
@@ -358,27 +372,31 @@ class QueueLane:
         self.concurrency = min(settings.concurrency, pool.max_running or settings.concurrency)
         self.worker = WorkerStamp()
         self.draining = False
+        """Whether the worker is shutting down."""
         self.taken = 0
         """The number of slots in use: reserved for a receive request, or holding a batch."""
         self.unsettled = 0
         """The number of messages whose handlers have ended, but which are not settled yet."""
         self.recent_ends: deque[int] = deque(maxlen=self.concurrency + settings.prefetch)
-        """The times at which the most recent handlers ended, which determine how much is
-        prefetched."""
+        """The times at which the most recent handlers ended. The more handlers have ended recently,
+        the more messages the lane prefetches."""
         self.refill_at = 0
         """The lane claims more messages when `taken` has fallen to this number."""
         self.no_backlog = False
-        """No backlog is known, so nothing is prefetched."""
+        """True if the last receive gave no sign that more messages are waiting. The lane then does
+        not prefetch."""
         self.redelivered = False
-        """Whether the last receive returned a message that had been delivered before."""
+        """Whether the last receive returned a message that had been delivered before. The lane then
+        does not prefetch."""
         self.rank = 0.0
         """Among the lanes that have messages and free slots, the one with the lowest rank claims
-        next."""
+        next. With `strict_order`, the rank is the lane's position. Otherwise it grows by `1 /
+        weight` for each batch received, so a lane with a higher weight is chosen more often."""
         self.filling: Batch | None = None
         """A partial batch that waits for more messages."""
         self.must_start: Batch | None = None
-        """A batch that must start before the lane receives more, because its message may have no
-        deliveries left."""
+        """A batch whose message may be on its last allowed delivery. The lane receives no more
+        messages until this batch has started."""
 
 
 class LaneGroup:
@@ -396,12 +414,15 @@ class LaneGroup:
         """Whether some queues have priority. If so, nothing is prefetched, because prefetched
         messages would overtake those of a preferred queue."""
         self.batches: dict[Batch, None] = {}
-        """The batches that are running or waiting for a handler."""
+        """The batches that are running or waiting for a handler. The dict is an ordered set."""
         self.taken = 0
         """The sum of the lanes' `taken`."""
         self.rank = 0.0
-        """The rank of the lane that was last chosen to receive."""
+        """The rank of the lane that was last chosen to receive. When an empty queue gets messages,
+        its lane's rank is raised to at least this, so that it gains no priority from having been
+        empty."""
         self.paused = False
+        """Whether receiving is paused, because the executor cannot start handlers."""
         self.problem = ""
         """Why the executor cannot run jobs; empty if it can."""
         for index, lane in enumerate(lanes):
@@ -433,7 +454,7 @@ class Executor(Protocol):
         """Interrupts a handler that has exceeded its timeout."""
 
     def drain(self) -> None:
-        """Let handlers see that the worker is shutting down."""
+        """Lets handlers see that the worker is shutting down."""
 
     def cut_off(self, batches: Sequence[Batch]) -> bool:
         """Asks running handlers to end at a shutdown. Returns False if none can be interrupted."""
@@ -446,7 +467,7 @@ class Executor(Protocol):
         """Whether `kill` or `stop` is still waiting for a process to exit."""
 
     def kill(self) -> None:
-        """End the handlers that still run, if that is possible."""
+        """Ends the handlers that still run, if that is possible."""
 
     def stop(self) -> None:
         """Shuts the executor down. No further batch will be started."""

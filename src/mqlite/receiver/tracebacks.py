@@ -15,6 +15,7 @@ from mqlite.types.activity import MAX_TRACEBACK_BYTES
 _HEAD_BYTES: Final = MAX_TRACEBACK_BYTES // 4
 """How much of the start of a truncated traceback is kept. The rest comes from its end."""
 _KEPT_CHARS_PER_LINE_END: Final = 500
+"""How many characters are kept at each end of an overlong line in a traceback."""
 _REEXPORTED_MODULES: Final = ("mqlite.errors", "mqlite.receiver.outcomes")
 """The modules whose exceptions users know as `mqlite.Name`."""
 _TRUNCATION_MARK: Final = "\n[... truncated ...]\n"
@@ -42,12 +43,14 @@ def describe_failure(result: HandlerResult, *, with_traceback: bool) -> Exceptio
     if isinstance(result, Outcome):
         if not isinstance(result, Abandon | Reject) or isinstance(result, InvalidPayload):
             return None
-        # Twice, because the task layer wraps a task's `Abandon` in another one.
+        # Follow two causes, because `mqlite.tasks` replaces an `Abandon` that a task raised with a
+        # new one. The original exception is then the cause of the cause.
         error = _cause_of(_cause_of(result))
         if not location_of(error):  # the application's code did not raise it
             return None
     outer_error = error
-    # Take the type and location from the only member of a group, but show the whole traceback.
+    # For an exception group with one member, take the type and location from that member, but show
+    # the traceback of the whole group.
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     text = _format_traceback(outer_error) if with_traceback and outer_error.__traceback__ else ""
@@ -97,7 +100,8 @@ def location_of(error: BaseException) -> str:
         (frame, line) for frame, line in frames if not _is_library(frame.f_code.co_filename)
     ]
     if not app_frames:
-        # The application is itself installed as a package, so use the handler's package.
+        # Every frame looks like library code, as when the application is installed as a package.
+        # The outermost frame is the handler's, so treat its package as the application.
         handler_package = _top_level_package(frames[0][0])
         app_frames = [
             (frame, line) for frame, line in frames if _top_level_package(frame) == handler_package
@@ -110,7 +114,8 @@ def location_of(error: BaseException) -> str:
 
 
 def _format_traceback(error: BaseException) -> str:
-    """Formats the traceback from the handler's frame on. A long text is cut in the middle."""
+    """Formats the traceback, without mqlite's own frames that lead up to the handler. An overlong
+    line or traceback is shortened by removing its middle."""
     start = error.__traceback__
     while start is not None and start.tb_next and _top_level_package(start.tb_frame) == "mqlite":
         start = start.tb_next

@@ -1,8 +1,8 @@
 """Analyzes how a decorator's wrapper calls the function that it wraps.
 
 `functools.wraps` makes a wrapper report the signature of the wrapped function, even if the wrapper
-supplies or consumes arguments. The only way to find out without calling the wrapper is to parse its
-source.
+supplies or consumes arguments. The only way to find those arguments without calling the wrapper is
+to parse its source.
 """
 
 from __future__ import annotations
@@ -24,10 +24,11 @@ class Forwarding(NamedTuple):
     """What a wrapper passes to the wrapped function."""
 
     positional: tuple[str, ...] = ()
-    """The arguments before `*args`: a variable's name, or empty for any other expression."""
-    keywords: tuple[tuple[str, str], ...] = ()
-    """The keyword arguments: each keyword with a variable's name, or with "" for any other
+    """The positional arguments before `*args`. Each is the name of a variable, or "" for any other
     expression."""
+    keywords: tuple[tuple[str, str], ...] = ()
+    """The keyword arguments, as pairs of the keyword and its value. The value is the name of a
+    variable, or "" for any other expression."""
     consumed: tuple[str, ...] = ()
     """The keywords that the wrapper removes from `**kwargs`."""
     optional: tuple[str, ...] = ()
@@ -63,8 +64,8 @@ def forwarding(wrapper: Any) -> Forwarding | None:
     ]
     if not calls:
         return None
-    # If there are several calls, as under `if "session" in kwargs`, the one with the most arguments
-    # shows what callers may omit.
+    # A wrapper may call the function in several places, as in the branches of `if "session" in
+    # kwargs`. Use the call with the most arguments: it shows which ones the wrapper can supply.
     call, arguments = max(calls, key=lambda each: len(each[1]) + len(each[0].keywords))
     keywords_of_every_call = set.intersection(
         *({each.arg for each in node.keywords} for node, _ in calls)
@@ -90,9 +91,9 @@ def forwarding(wrapper: Any) -> Forwarding | None:
             *optional,
             *(k.arg for k in call.keywords if k.arg and k.arg not in keywords_of_every_call),
         ),
-        # The result is certain if the call unpacks exactly the wrapper's own `*args` and
-        # `**kwargs`, passes no positional argument after `*args`, and has changed neither in an
-        # unknown way.
+        # The analysis is certain if all of these hold: the wrapper sets no unknown key in `kwargs`;
+        # the call unpacks exactly the wrapper's own `*args` and `**kwargs`; no positional argument
+        # follows `*args`; and the wrapper never reassigns `args`.
         certain=sets_no_other_keys
         and unpacked_names == [each.arg for each in (parameters.vararg, parameters.kwarg) if each]
         and star_indexes in ([], [len(arguments) - 1])
@@ -109,7 +110,7 @@ def _parse_definition(code: CodeType, file: str) -> _Definition | None:
     """Returns the syntax tree of a function; None if its source is missing or ambiguous."""
     try:
         lines, first_line = inspect.getsourcelines(code)
-        # The `if` makes an indented definition valid.
+        # An indented definition does not parse on its own, so put it in an `if 1:` block.
         indented = lines[0][0].isspace()
         tree = ast.parse("if 1:\n" * indented + "".join(lines))
     except Exception:  # the file may be missing, or may have changed since the import
@@ -135,6 +136,7 @@ def _names_of_wrapped(wrapper: Any, function: Any) -> set[str]:
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # a variable that is not assigned yet
             visible[name] = cell.cell_contents
+    # If the wrapper is a callable object, its `__call__` may use an attribute such as `self.func`.
     if isinstance(function, MethodType) and code.co_argcount:
         attributes = getattr(wrapper, "__dict__", {})
         visible |= {f"{code.co_varnames[0]}.{name}": value for name, value in attributes.items()}
@@ -219,6 +221,7 @@ def _kwargs_usage(
         elif not isinstance(parent, ast.Compare | ast.FormattedValue):
             # Any other use may change the dict, except unpacking it as `**kwargs`.
             may_write = not (isinstance(parent, ast.keyword) and parent.arg is None)
+        # Unless the key is a string literal, a write may set any key.
         if not (isinstance(key, ast.Constant) and isinstance(key.value, str)):
             sets_no_other_keys &= not may_write
         elif may_write:

@@ -1,8 +1,8 @@
 """Requests for operators: workers, attempts, failure groups and statistics by task.
 
-Each struct is a request and its JSON form. Each function validates its arguments and returns a
-request, or yields requests and receives their results. `base` turns the functions into methods of
-the queue's handle.
+Each `Request` subclass defines a request and its JSON form. A request function validates its
+arguments and returns a request, or yields requests and receives their results. `base` turns these
+functions into methods of the handle that `mqlite.open` or `mqlite.connect` returns.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ from mqlite.types.times import Duration
 class Heartbeat(Request[HeartbeatReply]):
     """A worker's periodic report.
 
-    `samples` are its task statistics since the last report, and `batch` numbers them. The samples
-    of one number are added only once, so a retry is safe. Times use the worker's clock, whose
-    current time is `sent_at_ms`.
+    `samples` are the worker's task statistics since its last report, and `batch` is the serial
+    number of that set of samples. The samples with a given number are added only once, so a retry
+    is safe. Times are on the worker's clock, which read `sent_at_ms` when the report was sent.
     """
 
     worker: WorkerReport | None = None
@@ -68,12 +68,16 @@ class ListAttempts(Request[list[JobAttempt]]):
 
 
 class ListFailureGroups(Request[list[FailureGroup]]):
+    """The request of `failure_groups`. With `fresh`, recently cached counts are not used."""
+
     queue: str = ""
     task: str = ""
     fresh: bool = False
 
 
 class ListTaskStats(Request[list[TaskStats]]):
+    """The request of `task_stats`. With `fresh`, recently cached counts are not used."""
+
     queue: str = ""
     window_ms: Int64 = 0
     fresh: bool = False
@@ -114,8 +118,8 @@ def failure_groups(
     queue: str = "", *, task: str = "", fresh: bool = False
 ) -> Request[list[FailureGroup]]:
     """List failed and retrying jobs and messages, grouped by task, exception type and location.
-    Returns the 1,000 largest groups, and one without an `id` that sums up the rest. Counts above
-    20,000 may be up to a minute old, unless `fresh` is true. Raises NotFound."""
+    Returns the 1,000 largest groups, and a last group without an `id` that sums up the rest. Counts
+    above 20,000 may be up to a minute old, unless `fresh` is true. Raises NotFound."""
     return ListFailureGroups(
         queue=checks.text(queue, "queue"),
         task=checks.text(task, "task"),

@@ -1,10 +1,11 @@
 """The base class of requests, and the helpers that turn a request function into a method of a
 handle.
 
-A *handle* is the object that `mqlite.open` or `mqlite.connect` returns. A *request function*
-validates its arguments and returns a `Request`. If it needs several requests, it is a generator
-that yields them. Handles differ only in `do`, which runs one request. *Hooks* are the optional
-tracers around requests.
+A *handle* is the object that `mqlite.open` or `mqlite.connect` returns. Each kind of handle has its
+own `do` method, which runs one request; the methods that are built here are the same for all.
+
+A *request function* validates its arguments and returns a `Request`. If it needs several requests,
+it is instead a generator that yields them.
 """
 
 from __future__ import annotations
@@ -30,7 +31,8 @@ class Fields(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defa
 
 
 class Request(Fields, Generic[T]):
-    """A request to a queue, whose result is a `T`. The struct is also its JSON form."""
+    """A request to a database or broker, whose result is a `T`. The struct also defines the
+    request's JSON form."""
 
 
 class WatchRequest(Request[T]):
@@ -46,8 +48,8 @@ class ReadClock:
 READ_CLOCK: Final = ReadClock()
 
 RequestSteps = Generator[Request[Any] | ReadClock, Any, T]
-"""A generator for an operation that needs several requests, or the time. It yields each request,
-and is sent its result."""
+"""A generator for an operation that needs several requests, or the current time. The generator
+yields each request, is sent that request's result, and finally returns a `T`."""
 
 RequestOrSteps = Request[T] | RequestSteps[T]
 
@@ -62,7 +64,7 @@ class RequestRunner(Protocol):
 
 
 class AsyncRequestRunner(Protocol):
-    """`RequestRunner` for async callers."""
+    """The part of an async handle that runs requests."""
 
     @property
     def clock(self) -> Clock: ...
@@ -71,7 +73,7 @@ class AsyncRequestRunner(Protocol):
 
 
 class _Hooked:
-    """Wraps a handle, so that its requests pass through the hooks."""
+    """Wraps a handle, so that its requests pass through the installed tracing hooks."""
 
     def __init__(self, mq: RequestRunner) -> None:
         self.clock = mq.clock
@@ -85,7 +87,7 @@ class _Hooked:
 
 
 class _AsyncHooked:
-    """`_Hooked` for async callers."""
+    """`_Hooked` for an async handle."""
 
     def __init__(self, mq: AsyncRequestRunner) -> None:
         self.clock = mq.clock
@@ -196,7 +198,7 @@ def _signature(function: Callable[..., Any], given: int) -> inspect.Signature:
 
 def _result_type(annotation: Any) -> Any:
     """Returns the `T` of an annotation `Request[T]` or `RequestSteps[T]`, and any other annotation
-    unchanged."""
+    unchanged. The annotations are unevaluated strings, so `T` is cut out of the string."""
     text = str(annotation)
     kind, bracket, rest = text.partition("[")
     return rest[:-1] if bracket and kind in ("Request", "RequestSteps") else annotation

@@ -1,5 +1,8 @@
-"""Requests that retry, cancel or delete all jobs and messages that match a filter, in bounded
-steps."""
+"""Requests that retry, cancel or delete all jobs and messages that match a filter.
+
+Such an action is split into *steps*. Each step is one `BulkStep` request, which processes a bounded
+number of messages.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +18,9 @@ from mqlite.types.jobs import MAX_LISTED
 
 
 class BulkStep(Request[BulkProgress]):
-    """One step of an `action`: retry, cancel or delete. Send it again with the `cursor` of the
-    response until that is empty."""
+    """One step of an `action`: "retry", "cancel" or "delete". The client repeats the request with
+    the `cursor` of each response, until a response has an empty cursor. `retry_matching` describes
+    the filters and options."""
 
     action: str = ""
     queue: str = ""
@@ -111,8 +115,9 @@ def _run_steps(action: str, options: BulkOptions) -> RequestSteps[int]:
 def _add_progress(total: BulkProgress, step: BulkProgress) -> BulkProgress:
     """Adds a step's progress to the total.
 
-    A dependent of several failed jobs is restored only by the step that retries the last of them,
-    so that step also removes it from `still_canceled`.
+    A job that depends on several failed jobs is restored only by the step that retries the last of
+    them. Earlier steps have listed that job in `still_canceled`, so it is removed from the list
+    here.
     """
     restored = {*step.restored}
     unrestored = (id_ for id_ in total.still_canceled + step.still_canceled if id_ not in restored)

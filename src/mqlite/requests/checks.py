@@ -41,6 +41,7 @@ M = TypeVar("M", bound=OutMessage)
 _VALID_TOKEN: Final = re.compile(r"[!-~]+")
 _PAIR: Final = tuple | list
 _JSON_HINT_FOR_BATCH: Final = "mqlite.message(json=...)"
+"""What an error suggests for sending JSON in a batch, where there is no `json=` argument."""
 
 
 def check_known(given: Mapping[str, object], known: type, what: str) -> None:
@@ -82,13 +83,16 @@ def out_messages(messages: Iterable[OutMessage | Body]) -> list[OutMessage]:
 
 
 def copied(message: M) -> M:
-    """Returns a validated copy, so that the caller's later changes do not affect the request."""
+    """Returns a validated copy of the message, so that the request is not affected if the
+    application changes the message later."""
     return _validate_fields(
         msgspec.structs.replace(message, body=_body_bytes(message.body, _JSON_HINT_FOR_BATCH))
     )
 
 
 def leases(items: Iterable[Lease | Leased]) -> list[Lease]:
+    """Returns a (seq_number, lock_token) pair for each item, which is such a pair or a received
+    message."""
     checked_leases: list[Lease] = []
     for item in collection(items, "leases"):
         pair = getattr(item, "lease", item)
@@ -132,8 +136,8 @@ def batch_size(value: int) -> int:
 
 
 def is_uuid(value: object) -> bool:
-    """Whether the value is a `UUID`. This avoids importing `uuid`: a program that has a UUID has
-    already imported it."""
+    """Whether the value is a `UUID`. This does not import `uuid`: if that module has not been
+    imported yet, the value cannot be a `UUID`."""
     uuid = sys.modules.get("uuid")
     return type(value) is not str and isinstance(value, getattr(uuid, "UUID", ()))
 
@@ -148,12 +152,14 @@ def peek_size(value: int) -> int:
 
 
 def bound(value: int, field: str) -> int:
-    """Validates a non-negative integer, such as a limit for which 0 means unlimited."""
+    """Validates a non-negative 64-bit integer, such as a size limit or the sequence number at which
+    a page starts."""
     return integer(value, field, 0, MAX_INT64)
 
 
 def visible(at: When | None, delay: Duration | None) -> When | None:
-    """Returns when a message becomes visible, from `at` or `delay`; None if neither is given."""
+    """Validates `at` and `delay`, which both say when a message becomes visible. Returns the one
+    that is given, or None if neither is."""
     if delay is None:
         return None if at is None else normalize_time(at, "at")
     if at is not None:
@@ -249,9 +255,10 @@ def result(
         values_at_depth = [msgspec.json.decode(encoded)]
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise InvalidArgument(f"{what} cannot be read back: {error}") from None
-    # each level takes two brackets, so this cannot be too deep
+    # Each level of nesting takes two brackets, so JSON this short cannot be nested too deeply.
     if len(encoded) < 2 * MAX_RESULT_DEPTH:
         return msgspec.Raw(encoded)
+    # Descend one level of nesting at a time, until no values are left.
     for _ in range(MAX_RESULT_DEPTH):
         containers = [each for each in values_at_depth if isinstance(each, dict | list)]
         values_at_depth = [

@@ -1,7 +1,8 @@
 """Tracing hooks around requests and handler calls.
 
-Hooks are process-wide, like tracers. If none is installed, a request only checks `installed`, and a
-handler call costs nothing extra. This module treats requests as opaque values; `base` defines them.
+An installed hook applies to the whole process. If none is installed, the only cost for a request is
+a check of `installed`, and a handler call costs nothing extra. This module treats requests as
+opaque values; `base` defines them.
 """
 
 from __future__ import annotations
@@ -38,8 +39,9 @@ class Handling:
 class Hook(Protocol):
     """Provides context managers that wrap each request and each handler call.
 
-    They run in the thread or task that does the work. Exceptions of that work are not raised into
-    them, and their own exceptions are only logged.
+    The context managers run in the thread or task that makes the request or calls the handler. They
+    are not passed an exception of the request or handler; it is recorded in `call` instead. An
+    exception that a context manager raises is only logged.
     """
 
     def requesting(self, call: Requesting, /) -> AbstractContextManager[None]: ...
@@ -51,8 +53,8 @@ installed: tuple[Hook, ...] = ()
 
 
 def install(hook: Hook) -> None:
-    """Installs a hook, replacing any other of its class. It does not see the handlers of receivers
-    that are already running."""
+    """Installs a hook, replacing any installed hook of the same class. A receiver that was started
+    while no hook was installed does not call hooks for its handlers."""
     global installed
     uninstall(type(hook))
     installed += (hook,)
@@ -80,8 +82,9 @@ def _enter_all(hook_contexts: Iterable[AbstractContextManager[None]]) -> ExitSta
     entering or exiting one is only logged."""
     with ExitStack() as stack:
         for hook_context in hook_contexts:
-            stack.enter_context(_log_exceptions())  # logs an exception from the block's exit
-            with _log_exceptions():
+            # This is entered before the hook's context, so it logs an exception from exiting that.
+            stack.enter_context(_log_exceptions())
+            with _log_exceptions():  # logs an exception from entering it
                 stack.enter_context(hook_context)
         return stack.pop_all()
 

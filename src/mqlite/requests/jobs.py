@@ -3,7 +3,7 @@ limits.
 
 A *job* is a message that also has a state and a result; an `OutJob` is one that has not been
 enqueued yet. A function that returns a `Request`, or yields requests and receives their results,
-becomes a method of the queue's handle (see `base`).
+becomes a method of the handle that `mqlite.open` or `mqlite.connect` returns (see `base`).
 """
 
 from __future__ import annotations
@@ -63,6 +63,7 @@ class JobFields(JobOptions, SendFields, total=False):
 
 
 _OPTIONS: Final = frozenset(JobFields.__annotations__.keys() - SendFields.__annotations__.keys())
+"""The keyword arguments that are options of the job, as opposed to fields of its message."""
 _NO_MESSAGE: Final = OutMessage()
 """A placeholder until `job` has separated the message's fields from the job's options."""
 
@@ -110,9 +111,9 @@ class RetryJob(Request[Job]):
 
 
 class CanceledJobs(WatchRequest[list[str]]):
-    """For workers: returns the ids of a queue's jobs that were canceled while running, until their
-    leases would have expired. It waits for an id that is not in `known`. To watch several queues,
-    give `queues` instead of `queue`."""
+    """For workers: returns the ids of a queue's jobs that were canceled while running. A job is
+    listed until its lease would have expired. The request waits until there is an id that is not in
+    `known`. To watch several queues, give `queues` instead of `queue`."""
 
     queue: str = ""
     queues: list[str] = []
@@ -182,7 +183,7 @@ def _take_options(new_job: OutJob, fields: JobFields) -> None:
     remain."""
     when = checks.visible(fields.pop("at", None), fields.pop("delay", None))
     if isinstance(when, datetime):
-        new_job.scheduled_at_ms = to_epoch_ms(when, "at", 0)
+        new_job.scheduled_at_ms = to_epoch_ms(when, "at", 0)  # a datetime needs no `now`
     elif when is not None:
         new_job.delay_ms = to_ms(when, "at")
     after, limit = fields.pop("after", ()), fields.pop("limit", None)
@@ -209,7 +210,8 @@ def _take_options(new_job: OutJob, fields: JobFields) -> None:
 
 
 class _Chain(list[OutJob]):
-    """The list that `chain` returns. It explains the mistake if a caller treats it as a job."""
+    """The list that `chain` returns. If the application mistakes it for a single job, the
+    AttributeError explains that."""
 
     if not TYPE_CHECKING:  # type checkers must still report unknown attributes
 
@@ -232,6 +234,7 @@ def chain(*steps: OutJob | Iterable[OutJob], on_failure: OutJob | None = None) -
         if group := _out_jobs(
             [step] if isinstance(step, OutJob) or callable(step) else step, "steps"
         ):
+            # Every job of this step depends on every job in `previous_step_ids`.
             dependencies += len(previous_step_ids) * len(group)
             if dependencies > MAX_ITEMS:
                 raise MessageTooLarge(
@@ -242,6 +245,8 @@ def chain(*steps: OutJob | Iterable[OutJob], on_failure: OutJob | None = None) -
                 msgspec.structs.replace(each, after=previous_step_ids + each.after)
                 for each in group
             ]
+            # An `if_failed` job is canceled if nothing fails, and would cancel its dependents too,
+            # so the next step must not depend on it.
             previous_step_ids = [each.id for each in group if not each.if_failed]
     if on_failure is not None and chained:
         [handler] = _out_jobs([on_failure], "on_failure")
@@ -268,6 +273,7 @@ def get_job(job: JobRef, *, wait: Duration | None = 0) -> RequestSteps[Job]:
     id_ = id_of(job, "job")
     remaining_ms = MAX_MS if wait is None else to_ms(wait, "wait")
     while True:
+        # One request waits for at most `MAX_WAIT_MS`, so a longer wait takes several.
         current_job: Job = yield GetJob(id=id_, wait_time_ms=min(remaining_ms, MAX_WAIT_MS))
         remaining_ms -= MAX_WAIT_MS
         if current_job.finished or remaining_ms <= 0:
@@ -382,6 +388,8 @@ def report_progress(
 
 
 def id_of(job: JobRef, field: str) -> str:
+    """Returns the id of a job that is given as a job object, a string or a `UUID`. `field` names
+    the argument in errors."""
     if checks.is_uuid(job):
         return str(job)
     if not isinstance(job, JobRef):

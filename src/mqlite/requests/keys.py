@@ -1,8 +1,9 @@
-"""Requests that create, list and revoke access keys.
+"""Requests that create, list and revoke the access keys with which clients authenticate.
 
-Each struct is a request and its JSON form. Each function validates its arguments and returns a
-request, or yields requests and receives their results. `base` turns the functions into methods of
-the queue's handle. Yielding `READ_CLOCK` gives the time on the handle's clock.
+Each `Request` subclass defines a request and its JSON form. A request function validates its
+arguments and returns a request, or yields requests and receives their results. `base` turns these
+functions into methods of the handle that `mqlite.open` or `mqlite.connect` returns.
+A function that yields `READ_CLOCK` receives the time on the handle's clock.
 """
 
 from __future__ import annotations

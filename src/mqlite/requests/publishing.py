@@ -1,9 +1,9 @@
 """Requests that publish messages to topics, and that query or cancel a published message by its id.
 A *delivery* is the copy of a published message in one subscription.
 
-Each struct is a request and its JSON form. Each function validates its arguments and returns a
-request, or yields requests and receives their results. `base` turns the functions into methods of
-the queue's handle.
+Each `Request` subclass defines a request and its JSON form. A request function validates its
+arguments and returns a request, or yields requests and receives their results. `base` turns these
+functions into methods of the handle that `mqlite.open` or `mqlite.connect` returns.
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ def publication(
     )
     at = checks.visible(at, delay)
     if isinstance(at, datetime):
-        new_publication.scheduled_at_ms = to_epoch_ms(at, "at", 0)
+        new_publication.scheduled_at_ms = to_epoch_ms(at, "at", 0)  # a datetime needs no `now`
     elif at is not None:
         new_publication.delay_ms = to_ms(at, "at")
     return new_publication

@@ -1,8 +1,8 @@
 """Requests that receive messages, and that inspect them without a lease.
 
-Each struct is a request and its JSON form. Each function validates its arguments and returns a
-request, or yields requests and receives their results. `base` turns the functions into methods of
-the queue's handle.
+Each `Request` subclass defines a request and its JSON form. A request function validates its
+arguments and returns a request, or yields requests and receives their results. `base` turns these
+functions into methods of the handle that `mqlite.open` or `mqlite.connect` returns.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from mqlite.types.queues import QueueStats
 from mqlite.types.times import Duration
 
 RECEIVE_AND_DELETE = 1
+"""The value of `Receive.receive_mode` that deletes messages as they are received."""
 
 
 class Receive(Request[Received]):
@@ -28,12 +29,12 @@ class Receive(Request[Received]):
     - `receive_mode`: 1 is receive-and-delete, and any other number is peek-lock.
     - `report_due`: each message includes `visible_at_ms`, from which workers measure how long it
       waited.
-    - `worker`: the caller renews the leases for as long as it works on the messages.
+    - `worker`: true if the client will renew the leases for as long as it works on the messages.
     - `max_last_deliveries`: the batch may contain at most this many messages that are on their
       last allowed delivery.
-    - `served_queues`: all queues of the worker, which it tries in that order if `strict_order` is
-      set. When jobs in several queues share a concurrency limit, these two fields decide which
-      queue's job runs next.
+    - `served_queues`: all queues that the worker receives from.
+    - `strict_order`: the worker tries the `served_queues` in their order. When jobs in several
+      queues share a concurrency limit, these last two fields decide which queue's job runs next.
     """
 
     queue: str = ""
@@ -62,10 +63,11 @@ class Readiness(msgspec.Struct, omit_defaults=True):
 
 
 class WaitForMessages(WatchRequest[Readiness]):
-    """Waits until the result would differ from the caller's previous `Readiness`.
+    """Waits until the result would differ from the `Readiness` that the client received last.
 
-    `known` is the previous `ready`, and `missing` the previous `missing`. The request returns when
-    a queue's next delivery is not the known one, or when another queue turns out not to exist.
+    `known` is the `ready` of that result, and `missing` is its `missing`. The request returns when
+    a queue's next delivery is not the one in `known`, or when a queue that is not in `missing`
+    turns out not to exist.
     """
 
     queues: list[str] = []
@@ -76,8 +78,9 @@ class WaitForMessages(WatchRequest[Readiness]):
 class CancelReceive(Request[None]):
     """Undoes a receive whose response the client will not read.
 
-    With `repeated`, it is undone even if a retry has returned the same batch. A client may set that
-    only if no other client uses the attempt id.
+    Normally the receive is not undone if a retry with the same attempt id has returned the batch
+    again. With `repeated`, it is undone even then. A client may set `repeated` only if no other
+    client uses that attempt id.
     """
 
     queue: str = ""
@@ -211,7 +214,8 @@ def peek(
     try:
         messages: PeekedMessages = yield request
     except Unsupported:
-        request.explain = False  # an older broker may still support the other fields
+        # An older broker may lack only `explain`, so try again without it.
+        request.explain = False
         messages = yield request
     return messages
 

@@ -4,9 +4,9 @@ jobs.
 A job's saved results and waits are its *steps*. To wait, a job *parks*: it releases its lease, and
 is run again when the wait is over. To *gather* is to enqueue child jobs and wait for them.
 
-Each struct is a request and its JSON form. Each function validates its arguments and returns a
-request, or yields requests and receives their results. `base` turns the functions into methods of
-the queue's handle.
+Each `Request` subclass defines a request and its JSON form. A request function validates its
+arguments and returns a request, or yields requests and receives their results. `base` turns these
+functions into methods of the handle that `mqlite.open` or `mqlite.connect` returns.
 """
 
 from __future__ import annotations
@@ -23,10 +23,16 @@ from mqlite.types.jobs import Job, OutJob, new_call_id
 
 
 class SaveCheckpoint(Request[bool]):
-    """Stores a value for the job of a leased message, and returns whether it was stored.
+    """Stores a value under a `name` for the job of a leased message, and returns whether it was
+    stored. `kind` is one of:
 
-    The `kind` "step" keeps its first value, and "checkpoint" its latest. "wait" records that a wait
-    has timed out, and "gather" that a child job did not complete.
+    - "step": the first value that is saved under the name is kept.
+    - "checkpoint": the latest value is kept.
+    - "wait": records that a wait has timed out.
+    - "gather": records that a child job did not complete.
+    - "signal": updates a signal's `fatal` mark, and keeps its value.
+
+    `fatal` marks an entry whose error caused the attempt to fail.
     """
 
     queue: str = ""
@@ -39,10 +45,11 @@ class SaveCheckpoint(Request[bool]):
 
 
 class Park(Release):
-    """Releases a job until its wait called `name` is over. The `kind` is "sleep", or "wait" for a
-    signal; if it is empty, the job can continue immediately.
+    """Releases a job until the wait with this `name` is over. The `kind` is "sleep" to wait for a
+    time, or "wait" to wait for a signal. If `kind` is empty, the job can continue immediately.
 
-    `after_ms` sets the deadline when the wait first starts. For a signal, 0 means no deadline.
+    The inherited `after_ms` sets the deadline when the wait first starts. For a signal, 0 means no
+    deadline.
     """
 
     kind: str = ""
@@ -50,8 +57,8 @@ class Park(Release):
 
 
 class Gather(Release):
-    """Releases a job until its group of child jobs called `name` has ended. The first such request
-    enqueues the children."""
+    """Releases a job until the group of child jobs with this `name` has ended. The first request
+    for that name enqueues the children, which are `jobs`."""
 
     name: str = ""
     jobs: list[OutJob] = []
@@ -88,9 +95,10 @@ def signal_job(job: JobRef, name: str, value: Any = None) -> Request[Job]:
     """Send a signal to a job, before or during its `wait_signal(name)`, which then returns the
     `value`. The value is up to 64 KiB of JSON.
 
-    Returns the job. Its `duplicate` is true if it already has a signal with this name, which is
-    kept unless it failed the task by not fitting its `type`. Its `finished` is true if the job had
-    already ended; a failed job keeps the signal for `retry_job`. Raises NotFound, MessageTooLarge.
+    Returns the job. The job's `duplicate` is true if it already has a signal with this name. The
+    earlier signal is kept, unless it made the task fail because its value did not fit the expected
+    `type`. The job's `finished` is true if it had already ended; a failed job keeps the signal for
+    `retry_job`. Raises NotFound, MessageTooLarge.
     """
     return SignalJob(
         id=id_of(job, "job"),

@@ -1,9 +1,9 @@
 """Requests that manage schedules, which send a message to a queue or topic at the times of a cron
 expression.
 
-Each struct is a request and its JSON form. Each function validates its arguments and returns a
-request, or yields requests and receives their results. `base` turns the functions into methods of
-the queue's handle.
+Each `Request` subclass defines a request and its JSON form. A request function validates its
+arguments and returns a request, or yields requests and receives their results. `base` turns these
+functions into methods of the handle that `mqlite.open` or `mqlite.connect` returns.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from mqlite.types.times import from_epoch_ms
 T = TypeVar("T")
 
 PAGE: Final = 1000
-"""The most schedules in one page."""
+"""The largest number of schedules in one page of `list_schedules`."""
 
 
 class CreateSchedule(Request[Schedule]):
@@ -90,7 +90,8 @@ class ListSchedules(Request[list[Schedule]]):
 
 
 class PageSchedules(Request[list[Schedule]]):
-    """Lists the page of schedules that follows the named one."""
+    """Lists the page of schedules that follows the schedule `after_name` of `after_queue`. If both
+    are empty, it lists the first page."""
 
     after_queue: str = ""
     after_name: str = ""
@@ -189,7 +190,7 @@ def list_schedules(
             page: list[Schedule] = yield PageSchedules(
                 after_queue=queue, after_name=name, limit=page_size
             )
-        except Unsupported:  # an older broker has no pages
+        except Unsupported:  # an older broker can only list all schedules, so filter them here
             page = yield ListSchedules()
             remaining = [each for each in page if (each.queue, each.name) > (queue, name)]
             return remaining[: limit or None]
@@ -200,7 +201,8 @@ def list_schedules(
 
 
 def schedule_config(name: str, cron: str, settings: ScheduleSettings) -> ScheduleConfig:
-    """Builds a schedule's configuration from a caller's arguments. Raises InvalidArgument."""
+    """Builds a schedule's configuration from the application's arguments. Raises
+    InvalidArgument."""
     checks.check_known(settings, ScheduleSettings, "setting")
     fields: SendFields = {  # type: ignore[assignment]
         field: value for field, value in settings.items() if field in SendFields.__annotations__

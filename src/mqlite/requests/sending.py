@@ -1,8 +1,9 @@
 """Requests that send messages, now or later, and that cancel or advance scheduled ones.
 
-Each struct is a request and its JSON form. Each function validates its arguments and returns a
-request, or yields requests and receives their results. `base` turns the functions into methods of
-the queue's handle. Yielding `READ_CLOCK` gives the time on the handle's clock.
+Each `Request` subclass defines a request and its JSON form. A request function validates its
+arguments and returns a request, or yields requests and receives their results. `base` turns these
+functions into methods of the handle that `mqlite.open` or `mqlite.connect` returns.
+A function that yields `READ_CLOCK` receives the time on the handle's clock.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ from mqlite.types.messages import Body, OutMessage, SendFields
 from mqlite.types.times import Duration, When
 
 _MAX_CLOCK_SKEW_MS: Final = 5000
-"""How far a broker's clock may be ahead of ours without a short delay causing an error."""
+"""How far a broker's clock may be ahead of the client's. A broker refuses a scheduled time that has
+passed on its own clock, so `_send_with_timing` allows for this much difference."""
 
 
 class Send(Request[list[int]]):
@@ -108,8 +110,8 @@ def send_batch(
 def _send_with_timing(
     request: Send, at: When | None, delay: Duration | None, ttl: Duration | None
 ) -> RequestSteps[Any]:
-    """Sends the request with its time to live, and scheduled if `at` or a non-zero `delay` is
-    given."""
+    """Sets the request's time to live, and sends it. The messages are scheduled if `at` or a
+    non-zero `delay` is given."""
     request.ttl_ms = checks.positive_ms(ttl, "ttl")
     when = checks.visible(at, delay)
     if when is None or (delay is not None and not to_ms(delay, "delay")):
@@ -118,6 +120,8 @@ def _send_with_timing(
     try:
         return (yield scheduled)
     except InvalidArgument:
+        # Raise the error, unless the time comes from a `delay` that may already have passed on the
+        # broker's clock.
         if (
             delay is None
             or (yield READ_CLOCK) + _MAX_CLOCK_SKEW_MS < scheduled.scheduled_enqueue_time_ms

@@ -1,7 +1,8 @@
-"""Converts queue settings from the form in which callers give them to the form of a request.
+"""Converts queue settings from the form in which the application gives them to the form of a
+request.
 
-`QueueConfig` defines each setting once, in its stored unit. The request's struct is derived from
-it.
+`QueueConfig` defines each setting once, with its stored name and unit, and `SETTING_TYPES` maps
+those names to their types. `ConfigFields`, the struct in a request, is built from `SETTING_TYPES`.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from mqlite.types.queues import SETTING_TYPES, QueueSettings
 
 _MUST_BE_POSITIVE: Final = ("lock_duration", "max_delivery_count")
 _UNBOUNDED: Final = -1
+"""The stored value of a limit that is switched off."""
 
 
 def _request_type(kind: Any) -> Any:
@@ -60,7 +62,7 @@ def explicit_settings(config: ConfigFields | None) -> dict[str, Any]:
 
 
 def stored(settings: QueueSettings) -> dict[str, Any]:
-    """Converts a caller's settings to the names and units of `QueueConfig`, without adding
+    """Converts the application's settings to the names and units of `QueueConfig`, without adding
     defaults. Raises InvalidArgument."""
     checks.check_known(settings, QueueSettings, "setting")
     fields: dict[str, Any] = {}
@@ -79,7 +81,7 @@ def _convert_setting(name: str, value: Any, stored_name: str) -> Any:
         return _UNBOUNDED
     kind = SETTING_TYPES[stored_name]
     converted: Any
-    # Only durations are renamed, by their suffix `_ms`.
+    # The names differ only for a duration, whose stored name has the suffix `_ms`.
     if stored_name != name:
         converted = to_ms(value, name)
     elif kind is int:

@@ -52,8 +52,8 @@ class Abandon(Settlement[bool]):
 
 class Release(Settlement[None]):
     after_ms: Int64 = 0
-    """This is separate from `delay_ms`, which older brokers would accept here and silently
-    ignore."""
+    """The delay before the message can be received again. The inherited `delay_ms` is not used for
+    this, because older brokers would accept that field in a release and silently ignore it."""
     attempt: AttemptReport | None = None
 
 
@@ -68,9 +68,9 @@ class Defer(Settlement[None]):
 class Renew(Settlement[None]):
     """Renews one lease. Unlike `RenewBatch`, it does not return the new deadline.
 
-    `attempt` reports an interrupted run of a job that restarts under the same lease. With
-    `durable`, the lease survives a crash of PostgreSQL; otherwise claims and renewals do not wait
-    for the disk.
+    `attempt` reports an interrupted run of a job that restarts under the same lease. On PostgreSQL,
+    claims and renewals normally do not wait for the disk, so a crash of the server can lose them.
+    With `durable`, this renewal waits, so that the lease survives such a crash.
     """
 
     attempt: AttemptReport | None = None
@@ -209,7 +209,8 @@ def complete_batch(
     reports = _checked_reports(checks.collection(attempts, "attempts"))
     items = _lease_items(leases)
     settled: list[SettleResult] = []
-    # Without one result for each message, send the batch whole; the queue validates the lengths.
+    # The batch can be split only if there is one result for each message. Otherwise send it whole,
+    # and leave it to the engine or broker to validate the lengths.
     for part in (
         _request_slices(encoded_results) if len(encoded_results) == len(items) else [slice(None)]
     ):
@@ -220,13 +221,15 @@ def complete_batch(
 
 
 def _encoded_result(value: Any) -> msgspec.Raw | None:
-    """Encodes a result. This checks only the absolute maximum size; the queue checks its configured
-    limit."""
+    """Encodes a result. This checks only the absolute maximum size; the engine or broker checks the
+    configured `max_result_bytes`."""
     return checks.result(value, max_bytes=LARGEST_RESULT_BYTES)
 
 
 def _request_slices(results: Sequence[msgspec.Raw | None]) -> list[slice]:
-    """Splits a batch with large results, so that each part fits into a request."""
+    """Returns the slices into which a batch is split, so that the results of each slice fit into
+    one request. A batch is not split if no result exceeds the default size limit,
+    `MAX_RESULT_BYTES`."""
     sizes = [0 if each is None else len(each) for each in results]
     if max(sizes, default=0) <= MAX_RESULT_BYTES:
         return [slice(None)]

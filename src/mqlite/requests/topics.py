@@ -1,11 +1,10 @@
 """Requests that manage topics and subscriptions, and that test filters.
 
-Each struct is a request and its JSON form. Each function validates its arguments and returns a
-request, or yields requests and receives their results. `base` turns the functions into methods of
-the queue's handle.
+Each `Request` subclass defines a request and its JSON form. A request function validates its
+arguments and returns a request, or yields requests and receives their results. `base` turns these
+functions into methods of the handle that `mqlite.open` or `mqlite.connect` returns.
 
-A subscription's messages are in its *backing queue*, which has the same name. That queue's
-*generation* changes when it is deleted and created again.
+A subscription's messages are in its *backing queue*, which has the subscription's name.
 """
 
 from __future__ import annotations
@@ -33,6 +32,9 @@ class Subscribe(Request[None]):
 
 
 class Unsubscribe(Request[None]):
+    """Removes a subscription and its backing queue. `generation` identifies that queue: a queue
+    that is deleted and created again under the same name has a new generation."""
+
     topic: str = ""
     name: str = ""
     generation: str = ""

@@ -36,10 +36,11 @@ if TYPE_CHECKING:
 _REPLY_QUEUE_NAME: Final = re.compile(re.escape(PREFIX) + "[0-9a-f]{16}")
 """Matches the names of reply queues. Any other queue belongs to the application."""
 _TICK_S: Final = 60
-"""The interval of the message that shows that a reply queue's owner is alive."""
+"""The interval between ticks. A tick is a scheduled message that a process keeps in its reply queue
+to show that it is still alive; see `Inbox`."""
 _MESSAGE_TTL: Final = "1h"
-"""The TTL of messages in a reply queue. If its owner is suspended or disconnected for longer, the
-queue becomes empty and counts as orphaned."""
+"""The TTL of messages in a reply queue. If the process that owns the queue is suspended or
+disconnected for longer, its tick expires. The queue is then empty, and counts as orphaned."""
 _CONCURRENCY: Final = 100
 _MAX_ORPHAN_CHECKS: Final = 20
 """How many other reply queues are checked for being orphaned, before a new one is created."""
@@ -60,6 +61,7 @@ class PendingCall:
         self.timeout_ms = max(to_ms(timeout, "timeout"), 1)
         self.deadline = clock.elapsed() + self.timeout_ms
         self.reply: BaseMessage | BaseException | None = None
+        """None until the call is resolved; then the reply, or the error that ended the wait."""
         self._queue = queue
         self._decode = None if reply_type is None else decoder(reply_type)
         self._on_reply = on_reply
@@ -69,8 +71,8 @@ class PendingCall:
         self._on_reply()
 
     def fields(self, caller_fields: SendFields) -> dict[str, Any]:
-        """Returns the options for sending the request. Its TTL is the timeout, so that no worker
-        starts on it after the caller has given up."""
+        """Returns the options for sending the request. The request's TTL is the call's timeout, so
+        that no worker starts on the request after the call has timed out."""
         if reserved := caller_fields.keys() & {"reply_to", "correlation_id", "ttl"}:
             raise InvalidArgument(f"{min(reserved)} cannot be passed to call(), which sets it")
         return {**caller_fields, "correlation_id": self.id, "ttl": f"{self.timeout_ms}ms"}
@@ -113,7 +115,8 @@ def call(
         mq.send(queue, body, reply_to=reply_queue or run_uninterrupted(inbox.open), **options)
         while pending.reply is None and mq.clock.elapsed() < pending.deadline:
             wait_until(mq.clock, pending.deadline, replied)
-    # The master process of a preforking server must not keep the receiver's threads.
+    # No background thread may run in the master process of a preforking server (see `in_master`),
+    # so stop the inbox's receiver after each call there.
     if forks.in_master():
         inbox.close()
     return pending.result()
@@ -158,20 +161,25 @@ class Inbox:
         _inboxes.add(self)
 
     def reset(self) -> None:
-        """Forgets the queue. A forked child must do so, or its parent would receive its replies."""
+        """Forgets the reply queue and the pending calls. A forked child must do so, because the
+        parent would otherwise receive the replies to the child's calls."""
         self._receiver: Receiver | AsyncReceiver | None = None
         self._calls: dict[str, PendingCall] = {}
+        """The calls that wait for a reply, by their correlation id."""
         self._queue = ""
+        """The name of the reply queue; empty while there is none."""
         self._called_since_tick = False
         self._lock = new_lock()
         self._open_lock = new_lock()
+        """Held while the reply queue is created, so that concurrent calls create only one."""
         self._deleted = InterruptibleEvent()
+        """Set when the receiver has ended and has tried to delete the reply queue."""
 
     @contextmanager
     def expecting(self, call: PendingCall) -> Generator[str]:
         """Registers a call for its reply. Yields the name of the reply queue, or "" if there is
         none yet."""
-        forks.current_pid()
+        forks.current_pid()  # after a fork, this runs `_reset_all`
         with self._lock:
             self._calls[call.id] = call
             self._called_since_tick = True
@@ -196,7 +204,7 @@ class Inbox:
 
     def close(self) -> None:
         """Stops receiving, and waits briefly for the reply queue to be deleted."""
-        forks.current_pid()
+        forks.current_pid()  # after a fork, this runs `_reset_all`
         if self._queue and self._receiver is not None:
             self._receiver.abandon()
             self._deleted.wait(1)
@@ -217,7 +225,7 @@ class Inbox:
         return queue
 
     def _on_message(self, mq: BaseMQ, queue: str, message: BaseMessage) -> None:
-        if not message.correlation_id:  # only a tick has none
+        if not message.correlation_id:  # only a tick has no correlation id
             self._tick(mq, queue)
             return
         with self._lock:
@@ -229,7 +237,7 @@ class Inbox:
         """Schedules the next tick, or stops the receiver if no call was made since the last one."""
         now = mq.clock.elapsed()
         with self._lock:
-            # Drop expired calls: an interrupted caller may not have unregistered its own.
+            # Drop expired calls: a call that was interrupted may not have unregistered itself.
             self._calls = {id: each for id, each in self._calls.items() if each.deadline > now}
             if not self._called_since_tick and not self._calls and self._receiver is not None:
                 self._receiver.stop()
@@ -244,6 +252,8 @@ class Inbox:
         """Cleans up after the receiver has stopped, whether because it was idle or has failed."""
         calls: list[PendingCall] = []
         with self._lock:
+            # If `_tick` stopped the receiver, it has already cleared `_queue`. Any pending calls
+            # then belong to a newer reply queue, and must not fail.
             if self._queue == queue:
                 self._queue = ""
                 calls, self._calls = list(self._calls.values()), {}
@@ -260,7 +270,8 @@ def _create_reply_queue(mq: BaseMQ) -> str:
     while True:
         queue = PREFIX + secrets.token_hex(8)
         mq.create_queue(queue, default_ttl=_MESSAGE_TTL, dead_letter_on_expire=False)
-        # Another process may delete the queue as orphaned while it is still empty.
+        # Until the tick is sent, the queue is empty, so another process may delete it as orphaned.
+        # In that case, try again with a new queue.
         with suppress(NotFound):
             mq.send(queue, delay=_TICK_S)
             return queue

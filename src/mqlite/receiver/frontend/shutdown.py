@@ -1,7 +1,8 @@
-"""Waits for a `Run`, the threads that claim and settle messages, to end.
+"""Waits for a `Run` to end. A `Run` consists of the threads that claim and settle messages.
 
-A first SIGINT or SIGTERM stops the run, which lets running handlers finish. A second one, or an
-exception in the waiting thread, abandons it: the handlers' messages are requeued immediately.
+The first SIGINT or SIGTERM stops the run, which lets running handlers finish. A second signal, or
+an exception in the waiting thread, abandons the run: the messages of the running handlers are
+requeued immediately.
 """
 
 from __future__ import annotations
@@ -25,8 +26,9 @@ from mqlite.runtime.interrupts import run_uninterrupted
 Begin = Callable[[Callable[[], object]], Run]
 """Starts a run. Its argument is a callback that the run calls when it has ended."""
 
-# Waits must time out regularly, because a waiting main thread can miss a signal: if it arrives just
-# before the wait, if the system delivers it to another thread, and always on Windows.
+# Waits must time out regularly, because a signal does not always wake a waiting main thread. The
+# thread stays asleep if the signal arrives just before the wait, if the system delivers the signal
+# to another thread, and always on Windows.
 SIGNAL_POLL_S: Final = 0.2 if sys.platform == "win32" else 1.0
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
@@ -59,6 +61,8 @@ class _Waiter:
         self._notify()
 
     def process_signals(self) -> None:
+        """Acts on the signals that have been counted: the first stops the run, the second abandons
+        it, and later ones are ignored."""
         while self.run is not None and self._signals_processed < self._signals_received:
             self._signals_processed += 1
             running = self.run.running.total()
@@ -101,7 +105,7 @@ def run_until_stopped(begin: Begin, *, handle_signals: bool) -> bool:
             wait()
         except BaseException:
             run_uninterrupted(waiter.abandon)
-            wait()
+            wait()  # `abandon` only asks the run to end
             raise
     return waiter.result()
 
@@ -135,8 +139,9 @@ async def run_until_stopped_async(begin: Begin, *, handle_signals: bool) -> bool
 
 
 def watch_here(run: Run) -> bool:
-    """Like `run_until_stopped`, but this thread also runs the run's watchdog, which enforces its
-    deadlines. That saves the supervisor process a thread."""
+    """Starts `run` and waits for its end, like `run_until_stopped`. While it waits, this thread
+    runs the watchdog that enforces the run's deadlines, so the supervisor process needs no separate
+    thread for the watchdog."""
 
     def check(now: int) -> None:
         waiter.process_signals()
@@ -153,7 +158,8 @@ def watch_here(run: Run) -> bool:
 
 
 _replaced_handlers: Final[dict[object, dict[int, Any]]] = {}
-"""The signal handlers that each active `caught` has replaced, oldest first."""
+"""The signal handlers that each active `caught` block has replaced, oldest block first. A key is
+the block's own signal handler, and a value maps signal numbers to the previous handlers."""
 
 
 def _restore(handlers: dict[int, Any]) -> None:
@@ -165,7 +171,9 @@ def _restore(handlers: dict[int, Any]) -> None:
 def _restore_in_child() -> None:
     """Restores the original signal handlers in a forked child.
 
-    After a fork from a thread, Python 3.15 can miss a signal that has a Python handler.
+    The `on_signal` handler of `caught` also restores them, but only if it is called. After a fork
+    from a thread, Python 3.15 can miss a signal that has a Python handler, so the child does not
+    rely on `on_signal`.
     """
     while _replaced_handlers:
         _restore(_replaced_handlers.popitem()[1])

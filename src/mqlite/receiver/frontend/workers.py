@@ -41,8 +41,8 @@ T = TypeVar("T")
 
 
 class Running(Protocol):
-    """Controls the current run: the dispatcher itself, or in a child process the link to its
-    supervisor."""
+    """The object through which `Workers` controls the current run. It is the dispatcher's `Run` or,
+    in a child process, an object that stands in for the run of the supervisor process."""
 
     @property
     def running(self) -> Mapping[str, int]: ...
@@ -53,18 +53,20 @@ class Running(Protocol):
 
 
 class Workers:
-    """A registry of handlers. It needs no open queue, so a module that declares handlers can be
-    imported anywhere; `mqlite worker module:name` opens the queue and runs them.
+    """A registry of handlers. It needs no open database, so a module that declares handlers can be
+    imported anywhere; `mqlite worker module:name` opens the database and runs them.
 
-    `max_running` limits the concurrent handlers in a process, across all queues. The queues share
-    the slots in proportion to their `weight`; with `strict_order`, a free slot goes to the first
-    declared queue that has a message. Raises InvalidArgument.
+    `max_running` limits the number of concurrent handlers in a process, across all queues. The
+    queues share that capacity in proportion to their `weight`. With `strict_order`, free capacity
+    instead goes to the first declared queue that has a message. Raises InvalidArgument.
     """
 
     def __init__(self, *, max_running: int | None = None, strict_order: bool = False) -> None:
         self.pool = read_pool(max_running, strict_order)
+        """The settings that apply across all queues."""
         self.hooks = Hooks()
         self._workers: dict[str, Worker[Any, ..., Any]] = {}
+        """The declared handlers, by the name of their queue."""
         self._schedules: list[CronFunction] = []
         self._lanes: list[QueueLane] = []
         """The state of each queue in the current run, which includes its counts."""
@@ -188,7 +190,7 @@ class Workers:
 
     @property
     def needs_loop(self) -> bool:
-        """Whether one of the handlers is a coroutine function."""
+        """Whether a handler or a hook needs an event loop."""
         return self.hooks.use_loop or any(worker.uses_loop for worker in self)
 
     @property
@@ -236,7 +238,8 @@ class Workers:
 
     def establish(self, mq: BaseMQ | AsyncBaseMQ) -> base.RequestSteps[None]:
         """Create or update the declared schedules."""
-        # On a broker this needs an extra permission, so skip it if no schedule is declared.
+        # Even if no schedule is declared, this warns of stored schedules that have no function. On
+        # a broker that needs an extra permission, so there it runs only if a schedule is declared.
         if self._schedules or not mq.remote:
             yield from establish(self._schedules)
 
@@ -260,7 +263,8 @@ class Workers:
         queue_handlers = [
             QueueHandler(
                 QueueLane(read_options(worker.queue, worker.options), self.pool),
-                # A `Worker` is a `partial`. Call its function directly unless it binds arguments.
+                # A `Worker` is a `partial` of the handler. If it binds no arguments, the handler
+                # can be called directly.
                 worker if worker.args or worker.keywords else worker.func,
                 routed=worker.routed,
                 around=self.hooks.around,
