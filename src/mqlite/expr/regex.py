@@ -27,8 +27,9 @@ _GO_MESSAGE_BY_RE2_MESSAGE = {
 }
 
 
-# The worst-case time of RE2 per byte of text is estimated as (instructions + `_BASE_INSTRUCTIONS`)
-# times this cost. Typical searches take about a nanosecond per byte, whatever the pattern.
+# RE2 compiles a pattern to instructions. We estimate its worst-case time per byte of text as
+# (number of instructions + `_BASE_INSTRUCTIONS`) * `_SECONDS_PER_INSTRUCTION`. Typical searches
+# are much faster: they take about a nanosecond per byte, whatever the pattern.
 _SECONDS_PER_INSTRUCTION = 10e-9
 _BASE_INSTRUCTIONS = 10
 
@@ -41,11 +42,13 @@ _UNCHECKED_S = 0.001
 _MAX_SEARCH_FRACTION = 0.5
 _STEP_FRACTION = 0.2
 
-# The work charged for a search, and the additional work for a search in steps.
+# The work that is charged to the budget, in its unit of "visits": for every search, and
+# additionally for a search in steps.
 _SEARCH_COST = 4
 _STEPS_COST = 2000
 
-_SET_MEMORY = 32 * 1024 * 1024
+_STEPS_MAX_MEMORY_BYTES = 32 * 1024 * 1024
+"""The memory that RE2 may use for a search in steps."""
 
 
 class Pattern:
@@ -81,21 +84,22 @@ class Pattern:
     def _search_in_steps(self, budget: Budget, data: bytes) -> bool:
         """Searches growing prefixes of the text, and checks the budget between them.
 
-        This uses an RE2 set, which keeps its DFA states, so rescanning the previous prefix is
-        nearly free. A single pattern would fall back to a slower engine when its DFA cache seems
-        ineffective.
+        This uses an `re2.Set` with a single pattern. A set keeps the states of its automaton (DFA)
+        between searches, so rescanning the previous prefix is nearly free, and each step pays only
+        for its new bytes. An ordinary compiled pattern would not do: RE2 falls back to a slower
+        engine for it when the cache of states seems ineffective.
         """
         budget.visit(_STEPS_COST + self._instructions)
-        patterns = re2.Set.SearchSet(_options(_SET_MEMORY))
-        patterns.Add(self._source)
-        patterns.Compile()
-        step = int(_STEP_FRACTION * budget.seconds / self._seconds_per_byte) + 1
+        pattern_set = re2.Set.SearchSet(_options(_STEPS_MAX_MEMORY_BYTES))
+        pattern_set.Add(self._source)
+        pattern_set.Compile()
+        step_bytes = int(_STEP_FRACTION * budget.seconds / self._seconds_per_byte) + 1
         found = None
-        for end in range(step, len(data) + step, step):
+        for end in range(step_bytes, len(data) + step_bytes, step_bytes):
             prefix = memoryview(data)[:end]
             budget.read(prefix)
             budget.check_clock()
-            found = patterns.Match(prefix)
+            found = pattern_set.Match(prefix)
         # Only the last search counts, because `$` can match at the end of a prefix.
         return found is not None
 
@@ -125,8 +129,8 @@ def compile(pattern: str) -> Pattern:
     return _compile(pattern)
 
 
-# The cache is small, because a compiled pattern can take megabytes. Literal patterns are kept by
-# their programs anyway.
+# The cache is small, because a compiled pattern can take megabytes. A pattern that is a literal in
+# an expression does not need the cache, because the compiled expression keeps it.
 @lru_cache(maxsize=16)
 def _compile(pattern: str) -> Pattern:
     try:
@@ -149,6 +153,7 @@ def _refuse_non_go_syntax(pattern: str) -> None:
             position += 2
         elif in_brackets:
             # Skip a class such as `[:alpha:]`, whose bracket does not end the enclosing set.
+            # Such classes are short, so 16 characters are enough to find the end.
             end = (
                 pattern.find(":]", position, position + 16)
                 if pattern.startswith("[:", position)
@@ -158,7 +163,8 @@ def _refuse_non_go_syntax(pattern: str) -> None:
             position = position + 1 if end < 0 else end + 2
         elif pattern[position] == "[":
             in_brackets = True
-            # Skip the bracket and a negation. A `]` directly after them is a literal character.
+            # Skip the bracket and a negation. A `]` directly after them is a literal character,
+            # so skip that too. Each `startswith` adds 1 if it is true.
             position += 1 + pattern.startswith("^", position + 1)
             position += pattern.startswith("]", position)
         else:
@@ -167,6 +173,7 @@ def _refuse_non_go_syntax(pattern: str) -> None:
 
 
 def _check_group_name(pattern: str, position: int) -> None:
+    """Raises PatternError if a named group starts at `position` and its name is not ASCII."""
     if not pattern.startswith(("(?P<", "(?<"), position):
         return
     end = pattern.find(">", position, position + _MAX_GROUP_NAME_LENGTH)
@@ -176,6 +183,7 @@ def _check_group_name(pattern: str, position: int) -> None:
 
 
 def _go_message(text: str) -> str:
+    """Converts RE2's error message, "problem: fragment of the pattern", to Go's wording."""
     problem, _, fragment = text.partition(": ")
     message = f"error parsing regexp: {_GO_MESSAGE_BY_RE2_MESSAGE.get(problem, problem)}"
     return f"{message}: `{fragment}`" if fragment else f"{message}: ``"

@@ -1,9 +1,7 @@
 """Formats the values of filter expressions as Go does: as plain text for `string()` and error
 messages, and as JSON.
 
-Both formats use `_format`, which does not recurse. To *open* a container is to describe its output
-as a `_ContainerParts`. Each member's *prefix* is the text before it: the opening bracket for the
-first member, and otherwise a separator. The `budget` limits the cost of the evaluation.
+Both formats use `_format`, which charges its work to the evaluation's `Budget`.
 """
 
 from __future__ import annotations
@@ -24,8 +22,12 @@ from .values import AnyMap, Environment, FunctionValue, Value, go_name, is_array
 
 
 class _ContainerParts(NamedTuple):
-    """A container that is being written: its members, each with the text that precedes it, and the
-    closing text."""
+    """The output for an array, map or struct. The `_open_*` functions build it.
+
+    `members` yields each member with its *prefix*, the text before it: the opening bracket for the
+    first member and a separator for the others, followed by the key if there is one. `closing` is
+    the text after the last member.
+    """
 
     members: Iterator[tuple[str, Value]]
     closing: str
@@ -39,8 +41,8 @@ def _format(
 ) -> str:
     """Formats a value of any depth, without recursion.
 
-    `open_container` receives a value and its depth, and returns a `_ContainerParts` if it is a container. `format_scalar`
-    formats all other values.
+    `open_container` receives a value and its depth. It returns a `_ContainerParts` for a container,
+    and None for any other value, which `format_scalar` then formats.
     """
     parts: list[str] = []
     open_containers: list[_ContainerParts] = []
@@ -62,7 +64,7 @@ def _format(
                 parts.append(prefix)
                 break
             parts.append(open_containers.pop().closing)
-        else:
+        else:  # no container is open any more, so the whole value has been written
             return "".join(parts)
 
 
@@ -206,6 +208,7 @@ def _open_json(item: Value, depth: int) -> _ContainerParts | None:
 def _object_members(item: dict[str, Value], depth: int) -> Iterator[tuple[str, Value]]:
     indent = _indent(depth + 1)
     prefix = "{"
+    # Go sorts the keys by their bytes.
     for key in sorted(item, key=to_bytes):
         yield f"{prefix}{indent}{_quoted(key)}: ", item[key]
         prefix = ","
@@ -241,7 +244,7 @@ def _json_scalar(value: Value) -> str:
             return str(int(value))
         case Time():
             return _json_time(value)
-        case TimeZone():
+        case TimeZone():  # Go's `time.Location` is a struct without exported fields
             return "{}"
     raise EvaluationError(f"json: unsupported type: {go_name(value)}")
 
@@ -268,6 +271,7 @@ def _quoted(text: str) -> str:
 
 def _escape(found: re.Match[str]) -> str:
     char = found.group()
+    # A surrogate stands for a byte that is not valid UTF-8, which Go replaces with U+FFFD.
     if "\ud800" <= char <= "\udfff":
         return "\\ufffd"
     return _SHORT_ESCAPES.get(char) or f"\\u{ord(char):04x}"

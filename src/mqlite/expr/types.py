@@ -1,11 +1,11 @@
 """Static types of filter expressions, and the type rules for operators, members and arguments.
 
-A type is identified by its Go name, which error messages show. Arrays and maps also record their
-element type, which is not part of their identity: an array literal of integers is a `[]interface
-{}` whose elements are known to be integers.
+The rules compare types by their Go names, which error messages also show. Arrays and maps record
+their element type separately, and it may be more precise than the name: an array literal of
+integers is named `[]interface {}`, but its elements are known to be integers.
 
-An unknown type is accepted everywhere, because values from a message's body reveal their types only
-at run time.
+Operators, member accesses and calls accept a value of unknown type, because values from a message's
+body reveal their types only at run time.
 """
 
 from __future__ import annotations
@@ -24,12 +24,13 @@ TypeKind = Literal[
 
 @dataclass(frozen=True, slots=True)
 class Signature:
-    """A function's parameter types and result type. `results` is the number of values that the Go
-    method returns."""
+    """A function's parameter types and result type."""
 
     parameters: tuple[Type, ...]
     result: Type
     results: int = 1
+    """How many values the Go function returns. The checker refuses a call if there are more than
+    two."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +101,9 @@ BYTES = Type("[]uint8", "array", element=UINT8)
 MAP = Type("map[string]interface {}", "map", element=ANY, key=STRING)
 STRING_MAP = Type("map[string]string", "map", element=STRING, key=STRING)
 GROUPS = Type("map[interface {}][]interface {}", "map", element=ARRAY, key=ANY)
+"""The result type of `groupBy`."""
 PAIRS_MAP = Type("map[interface {}]interface {}", "map", element=ANY, key=ANY)
+"""The result type of `fromPairs`."""
 
 
 def array_of(element: Type) -> Type:
@@ -117,7 +120,11 @@ def function_type(signature: Signature, receiver: Type | None = None) -> Type:
 
 
 def assignable(value: Type, target: Type) -> bool:
-    """Returns whether Go can assign a value of one type to the other."""
+    """Returns whether Go can assign a value of type `value` to a variable of type `target`.
+
+    The answer is False if either type is UNKNOWN, so a rule that accepts unknown types must test
+    for them itself.
+    """
     if value.is_nil:
         return target is ANY or target.kind in ("array", "map", "function", "location")
     if value is UNKNOWN or target is UNKNOWN:
@@ -129,7 +136,7 @@ def assignable(value: Type, target: Type) -> bool:
 
 
 class CheckFailed(Exception):
-    """A static check has failed. The text is the message for the user."""
+    """A static check has failed. The exception's message is shown to the user."""
 
 
 # -- operators ----------------------------------------------------------------------------
@@ -171,6 +178,7 @@ def conditional_type(then: Type, otherwise: Type) -> Type:
     if not assignable(then, otherwise):
         return UNKNOWN
     if then.is_array and otherwise.is_array:
+        # Two array types with the same name may still differ in their element types.
         then_fits_otherwise = assignable(then.item, otherwise.item)
         if not (then_fits_otherwise and assignable(otherwise.item, then.item)):
             return array_of(UNKNOWN)
@@ -194,8 +202,9 @@ def _rule_for_kind_pairs(
 ) -> _OperatorRule:
     """Builds the rule of an operator that accepts two numbers, or one of these pairs of kinds.
 
-    With an unknown operand the result is unknown, unless `result_type` is set because all results have
-    the same type.
+    `pairs` maps the kinds of the left and right operand to the result type. It is not consulted
+    for two numbers: they give FLOAT if either is a float, and otherwise INT. An unknown operand
+    gives UNKNOWN. If `result_type` is set, it is the result in these two cases instead.
     """
     kinds = ("integer", "float", *(kind for pair in pairs for kind in pair))
 
@@ -211,18 +220,22 @@ def _rule_for_kind_pairs(
 
 
 def _matches_rule(left: Type, right: Type) -> Type | None:
+    """The rule of `matches`, which takes two strings, or bytes and a string pattern."""
     if left == BYTES and right.kind == "string":
         return BOOL
     return _rule_for_kinds("string", result_type=BOOL)(left, right)
 
 
 def _coalesce_rule(left: Type, right: Type) -> Type | None:
+    """The rule of `??`, which gives its right operand if the left one is nil."""
     if left.is_nil or right.is_nil:
         return right if left.is_nil else left
     return left if assignable(right, left) else UNKNOWN
 
 
 def _in_rule(left: Type, right: Type) -> Type | None:
+    """The rule of `in`, which looks for a struct's field, a map's key or an array's element. A time
+    is a struct in Go."""
     if right.kind in ("struct", "time") and left.kind in ("string", "unknown"):
         return BOOL
     if right.kind == "map" and right.key is not None:
@@ -269,6 +282,8 @@ _DIFFERENCE_TYPES = {
     ("duration", "duration"): DURATION,
 }
 _FACTOR_KINDS = ("integer", "float", "duration")
+"""The kinds that `*` accepts. The product is a duration unless both factors are numbers, a case
+that `_rule_for_kind_pairs` handles first."""
 
 _OPERATORS: dict[str, _OperatorRule] = {
     **dict.fromkeys(["==", "!="], _equality_rule),
@@ -293,12 +308,13 @@ _OPERATORS: dict[str, _OperatorRule] = {
 
 
 class KeyRefused(Exception):
-    """The static check has failed because of the key, so the error is reported at the key's
-    position."""
+    """The static check of `base[key]` or `get(base, key)` has failed because of `key`, so the error
+    is reported at the position of `key` in the expression."""
 
 
 def member_type(base: Type, key: Type, name: object, *, method: bool) -> Type:
-    """The type of base[key], where `name` is the key if it is a literal string.
+    """The type of base[key], where `name` is the key if it is a literal string. `method` only
+    selects whether an error message says "method" or "field".
 
     Raises CheckFailed or KeyRefused.
     """
@@ -340,7 +356,7 @@ def _map_value_type(base: Type, wanted: Type, key: Type) -> Type:
 
 class ArgumentMismatch(NamedTuple):
     """A mismatch between a call and a signature. `argument` is the index of the wrong argument, or
-    None if their number is wrong."""
+    None if the number of arguments is wrong."""
 
     message: str
     argument: int | None = None

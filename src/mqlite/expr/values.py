@@ -50,8 +50,10 @@ class Uint8(int):
 
 
 class NilArray(list[Any]):
-    """A nil slice, which is empty but equal to nil. Its only instances are the two constants below,
-    which must not be modified."""
+    """A nil slice, which is empty but equal to nil. `name` is its Go type name.
+
+    Its only instances are `NIL_ANYS` and `NIL_STRINGS`, which must not be modified.
+    """
 
     __slots__ = ("name",)
 
@@ -90,7 +92,10 @@ class StringMap(dict[str, str]):
 
 
 class AnyMap:
-    """A map with keys of any kind, from `groupBy` or `fromPairs`; absent keys read as `missing`."""
+    """A map with keys of any type, from `groupBy` or `fromPairs`.
+
+    `name` is its Go type name, and `missing` is the value that reading an absent key returns.
+    """
 
     __slots__ = ("entries", "missing", "name")
 
@@ -143,9 +148,11 @@ class Environment:
         return id(self.values)
 
     def has(self, name: Value) -> bool:
+        """Whether `name` is the name of a variable or of a Go field."""
         return isinstance(name, str) and (name in self.values or name in self.fields)
 
     def read(self, name: str) -> Value:
+        """Returns a variable's value, given the variable's name or its Go field name."""
         return self.values[self.fields.get(name, name)]
 
 
@@ -186,7 +193,7 @@ _GO_KIND_NAMES: dict[type, str] = {
 
 
 def register_names(names: Mapping[type, str]) -> None:
-    """Registers further types with `go_name`."""
+    """Adds the Go names of classes from other modules to the table that `go_name` reads."""
     _GO_TYPE_NAMES.update(names)
 
 
@@ -198,7 +205,8 @@ def go_name(value: Value) -> str:
 
 
 def kind_name(value: Value) -> str:
-    """Returns the name of a value's Go kind, such as "slice" or "map"."""
+    """Returns the name of a value's Go kind, which is the category of its type, such as "slice" or
+    "map"."""
     return _GO_KIND_NAMES.get(type(value)) or go_name(value)
 
 
@@ -252,10 +260,11 @@ _MAX_KEY_DEPTH = 100
 
 
 def key_of(value: Value, depth: int = 0) -> tuple[object, ...]:
-    """Returns the dict key for a value in an `AnyMap`. It includes the type, because Go's map keys
-    of different types are never equal.
+    """Returns the dict key under which an `AnyMap` stores this Go map key. It includes the type,
+    because Go's map keys of different types are never equal.
 
-    Raises EvaluationError for values that cannot be keys.
+    Raises EvaluationError for maps and arrays. A `Pair` is the only array that can be a key, unless
+    it is nested too deeply.
     """
     if type(value) is Pair and depth < _MAX_KEY_DEPTH:
         return ("pair", key_of(value[0], depth + 1), key_of(value[1], depth + 1))

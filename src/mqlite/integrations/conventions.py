@@ -60,8 +60,8 @@ class Activity(NamedTuple):
 
     @property
     def span_name(self) -> str:
-        """The operation and its destination. A reply queue is omitted, because its name is
-        random."""
+        """The operation and its destination. A reply queue, whose name starts with `REPLIES`, is
+        omitted because the rest of its name is random."""
         shows_destination = self.destination and not self.destination.startswith(REPLIES)
         return f"{self.name} {self.destination}" if shows_destination else self.name
 
@@ -84,7 +84,7 @@ class Activity(NamedTuple):
 
 def of_request(request: Request[Any]) -> Activity | None:
     """Describes a request; returns None unless it sends, receives or settles messages."""
-    name = _SETTLEMENTS.get(type(request))
+    settlement_name = _SETTLEMENTS.get(type(request))
     match request:
         case Send(queue=str(queue)):
             return Activity("send", "send", queue, request.messages)
@@ -95,10 +95,10 @@ def of_request(request: Request[Any]) -> Activity | None:
             return Activity("send", "enqueue", queue, [job.message for job in jobs])
         case Receive(queue=str(queue)) | ReceiveDeferred(queue=str(queue)):
             return Activity("receive", "receive", queue)
-        case settling.Settlement(queue=str(queue)) if name:
-            return Activity("settle", name, queue, [request])
-        case settling.CompleteBatch() | settling.ReleaseBatch() if name:
-            return Activity("settle", name, request.queue, request.messages)
+        case settling.Settlement(queue=str(queue)) if settlement_name:
+            return Activity("settle", settlement_name, queue, [request])
+        case settling.CompleteBatch() | settling.ReleaseBatch() if settlement_name:
+            return Activity("settle", settlement_name, request.queue, request.messages)
     return None
 
 
@@ -116,7 +116,7 @@ def identify(message: OutMessage | MessageData | settling.LeaseItem) -> SpanAttr
 
 
 def identify_sent(request: Request[Any], response: Any) -> SpanAttributes:
-    """Returns the ids that the queue assigned, if the request sent a single message."""
+    """Returns the ids that mqlite assigned, if the request sent a single message."""
     match request, response:
         case Send(), [seq_number]:
             return {_ATTRIBUTE_BY_FIELD["seq_number"]: seq_number}
@@ -133,7 +133,7 @@ def identify_sent(request: Request[Any], response: Any) -> SpanAttributes:
 def carrying(request: Request[Any], context: Mapping[str, str]) -> Request[Any]:
     """Returns the request with the trace context added to its messages' properties.
 
-    The messages are copied, because the caller may send the originals again.
+    The messages are copied, because the application may send the originals again.
     """
     match request:
         case Send() | Publish() if context:
@@ -151,12 +151,12 @@ def carrying(request: Request[Any], context: Mapping[str, str]) -> Request[Any]:
 
 def _with_trace_context(message: M, context: Mapping[str, str]) -> M:
     if (message.properties.keys() & context.keys()) - {"baggage"}:
-        # Keep the sender's own trace context. Baggage alone does not count, since another tracer
-        # may have set it.
+        # The message already has one of the context's properties, so the sender has set its own
+        # trace context. Keep it. "baggage" alone does not count: another tracer may have set it.
         return message
     if isinstance(message, Publication) and message.idempotency_key:
-        # A retry has a different context, and only the standard trace properties may differ without
-        # causing an idempotency conflict.
+        # A repeated publish has a different trace context. The idempotency check tolerates a
+        # difference only in the standard trace properties, so add no others.
         context = {name: value for name, value in context.items() if name in TRACE_PROPERTIES}
     return replace(message, properties={**context, **message.properties})
 
@@ -164,8 +164,9 @@ def _with_trace_context(message: M, context: Mapping[str, str]) -> M:
 def failures(call: Handling) -> list[BaseException]:
     """Returns the distinct exceptions with which a handler failed.
 
-    For an `Abandon` or `Reject` that was raised `from` an exception, it returns that exception. The
-    interruption of a canceled job is not a failure.
+    An `Abandon` or `Reject` counts as a failure; if it was raised `from` another exception, that
+    cause is returned in its place. Other outcomes, and the interruption of a canceled job, are not
+    failures.
     """
     errors_by_id: dict[int, BaseException] = {}
     # `decided` has each message's outcome, such as `Abandon`, or the handler's exception.

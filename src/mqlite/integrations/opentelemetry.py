@@ -51,19 +51,20 @@ class _Spans:
     def __init__(self, tracer: trace.Tracer) -> None:
         self._tracer = tracer
         self._unsettled: OrderedDict[str, SpanContext] = OrderedDict()
-        """The span of each unsettled message, by lock token. A receiver settles on another thread,
-        so the token is the only link to the span."""
+        """By lock token, the span to which each unsettled message's settlement will link: the
+        handler's span, or the sender's if no handler has run. A receiver settles on another thread,
+        so the token is the only way to find that span."""
 
     def requesting(self, call: Requesting) -> AbstractContextManager[None]:
         activity = conventions.of_request(call.request)
         if activity is None:
             return nullcontext()
-        tracers_by_type = {
+        methods_by_type = {
             "send": self._sending,
             "receive": self._receiving,
             "settle": self._settling,
         }
-        return tracers_by_type[activity.type](activity, call)
+        return methods_by_type[activity.type](activity, call)
 
     @contextmanager
     def _sending(self, activity: Activity, call: Requesting) -> Generator[None]:
@@ -95,6 +96,7 @@ class _Spans:
         parent = _sender_context(messages[0]) if len(messages) == 1 else Context()
         with self._span(conventions.of_handling(call), self._link(messages), parent) as span:
             for message in messages:
+                # This replaces the sender's span, which `_link` has just remembered.
                 self._remember(message, span.get_span_context())
             yield
             _mark_error(span, next(iter(conventions.failures(call)), None))
@@ -113,6 +115,7 @@ class _Spans:
             parent = trace.set_span_in_context(NonRecordingSpan(links[0].context))
         with self._span(activity, links, parent) as span:
             yield
+            # A batch settlement reports a lost lease in its list of results instead of raising.
             lease_lost = isinstance(call.result, list) and not all(each.ok for each in call.result)
             _mark_error(span, LockLost() if lease_lost else call.error)
 
@@ -158,6 +161,7 @@ class _Spans:
 
 
 def _sender_context(message: MessageData) -> Context:
+    """Returns the trace context that the sender stored in the message's properties."""
     return propagate.extract(message.properties, Context())
 
 

@@ -37,7 +37,7 @@ class MqliteIntegration(Integration):
     """Pass this to `sentry_sdk.init(integrations=[...])` before receivers start.
 
     Events from handlers omit local variables, because those hold the message's body. With
-    `local_variables`, they include those of your own functions.
+    `local_variables=True`, events include local variables, except in mqlite's own frames.
     """
 
     identifier = "mqlite"
@@ -52,7 +52,8 @@ class MqliteIntegration(Integration):
 
 
 class _SentryHook:
-    """The tracing hook. It does nothing unless the current Sentry client has the integration."""
+    """The hook that mqlite calls around each request and each handler call. It does nothing unless
+    the current Sentry client has the integration."""
 
     def requesting(self, call: Requesting) -> AbstractContextManager[None]:
         activity = conventions.of_request(call.request)
@@ -89,6 +90,8 @@ def _sending(activity: Activity, call: Requesting) -> Generator[None]:
 
 @contextmanager
 def _handling(call: Handling, integration: MqliteIntegration) -> Generator[None]:
+    """Gives a handler call its own scope and span, and reports its failures. The handler runs at
+    the `yield`."""
     activity = conventions.of_handling(call)
     with sentry_sdk.isolation_scope() as scope:
         scope.clear_breadcrumbs()
@@ -100,6 +103,7 @@ def _handling(call: Handling, integration: MqliteIntegration) -> Generator[None]
         # Drop the span that was current when the receiver started.
         sentry_sdk.get_current_scope().span = None
         sentry_sdk.new_trace()
+        # A batch may have several senders, so only a single message continues its sender's trace.
         if len(call.messages) == 1:
             sentry_sdk.continue_trace(call.messages[0].properties)
         with _span(activity, "queue.process") as span:
@@ -135,8 +139,8 @@ def _without_variables(module_prefix: str, event: Event, hint: Hint) -> Event:
     """Removes local variables from the frames of modules with this name prefix. mqlite's own frames
     hold bodies and tokens."""
     for part in (event.get("exception", {}), event.get("threads", {})):
-        for each in part.get("values", ()):
-            for frame in (each.get("stacktrace") or {}).get("frames", ()):
+        for exception_or_thread in part.get("values", ()):
+            for frame in (exception_or_thread.get("stacktrace") or {}).get("frames", ()):
                 if (frame.get("module") or "").startswith(module_prefix):
                     frame.pop("vars", None)
     return event

@@ -1,5 +1,5 @@
-"""Sends the tools' requests to the broker, and converts its responses and errors to text for the
-agent."""
+"""Sends the requests of the MCP tools to the broker, and converts the broker's responses and errors
+to text for the agent."""
 
 from __future__ import annotations
 
@@ -109,6 +109,8 @@ def _error_for_outcome(outcome: AttemptResult, base_url: str, is_read_only: bool
     if isinstance(outcome, Response) and not from_a_gateway(outcome):
         return _error_for_response(outcome)
     if isinstance(outcome, Response):
+        # A gateway, such as a proxy, has answered in the broker's place. The broker may still have
+        # received the request, so treat its response as lost.
         outcome = Lost(f"a gateway returned {_excerpt(outcome)}")
     description = f"no response from the broker at {base_url}: {outcome.reason[:MAX_SHOWN]}"
     if is_read_only or isinstance(outcome, Unreached):
@@ -119,8 +121,8 @@ def _error_for_outcome(outcome: AttemptResult, base_url: str, is_read_only: bool
 def _error_for_response(response: Response) -> ToolError:
     """Converts the broker's error response.
 
-    A broker that lacks the operation responds with not_found. That becomes `unsupported`, because
-    an agent would assume a missing queue.
+    A broker that lacks the operation responds with the code `not_found`. We report `unsupported`
+    instead, because an agent would take `not_found` to mean that a queue is missing.
     """
     envelope = envelope_of(response)
     if envelope is None or not _ERROR_CODE.fullmatch(envelope.code):

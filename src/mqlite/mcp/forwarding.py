@@ -1,8 +1,8 @@
 """Runs a tool call: validates the arguments, sends the request to the broker and returns its
 response.
 
-The SDK advertises the arguments' schema but does not enforce it. So this module does, and an agent
-that misspells an argument or quotes a number gets an error.
+The MCP SDK advertises the arguments' schema but does not enforce it. This module enforces it, so
+that an agent that misspells an argument or quotes a number gets an error.
 """
 
 from __future__ import annotations
@@ -33,10 +33,11 @@ _KEY_ID: Final = re.compile(r"[0-9a-f]{32}")
 
 
 class Hints(NamedTuple):
-    """The effects of a tool that changes something, by which an MCP host decides whether to allow a
-    call.
+    """The effects of a tool that changes something. An MCP host, the program that runs the agent,
+    uses them to decide whether to allow a call.
 
-    `destructive`: no other tool can undo it. `idempotent`: repeating the call changes nothing more.
+    `destructive` means that no other tool can undo the change. `idempotent` means that repeating
+    the call changes nothing more.
     """
 
     destructive: bool = False
@@ -48,10 +49,12 @@ async def forward(broker: BrokerClient, tool: Tool, request: JsonObject) -> str:
 
 
 class Tool(NamedTuple):
-    """An MCP tool.
+    """An MCP tool. `rpc` is the broker operation that it calls, and `about` is its description for
+    the agent.
 
-    `request` builds the request body from validated arguments, and may raise InvalidArgument. `run`
-    sends it to the broker, for most tools in a single request.
+    `request` builds the request body from validated arguments, and may raise InvalidArgument; by
+    default the arguments are the body. `run` sends the body to the broker, for most tools in a
+    single request. This module defines the functions that tools use in place of these defaults.
     """
 
     name: str
@@ -75,8 +78,9 @@ def tool(
     """Defines the tool for a request type, and names it after that type.
 
     `required` and `optional` map argument names to descriptions. An argument's JSON type comes from
-    `kinds`, or else from the request's field, and defaults to a string. `shown` lists the tool's
-    arguments from `_DISPLAY_ARGUMENTS`.
+    `kinds`, or else from the request's field, and defaults to a string. `shown` names the
+    arguments that the tool takes to control how much of the response is shown: "section", "offset"
+    or "full". `tool_fields` are further fields of the `Tool`.
     """
     info: Any = type_info(request_type)
     kind_by_name = {field.name: kind_of(field.type) for field in info.fields} | {**kinds}
@@ -102,6 +106,8 @@ async def call(broker: BrokerClient, tool: Tool, tool_arguments: ToolArguments) 
     tool_arguments = _normalized(tool.arguments, tool_arguments)
     try:
         check(tool.arguments, tool_arguments)
+        # `narrowed` reduces a request whose response would be too long. `omitted` holds notes that
+        # tell the agent what was left out.
         tool_arguments, omitted = narrowed(tool.name, tool_arguments)
         request = tool.request(
             {
@@ -117,9 +123,12 @@ async def call(broker: BrokerClient, tool: Tool, tool_arguments: ToolArguments) 
 
 
 def _normalized(expected: Sequence[Argument], tool_arguments: ToolArguments) -> ToolArguments:
-    """Drops optional arguments that are null or an empty choice, and converts whole floats to
-    integers. Many hosts send those for omitted arguments, and some write every number as a
-    float."""
+    """Undoes two habits of MCP hosts.
+
+    Many hosts send null for an omitted argument, or "" if it is an enum, so such optional arguments
+    are dropped. Some hosts write every number as a float, so a whole float becomes an int where an
+    integer is expected, if it is small enough to be exact.
+    """
     normalized = dict(tool_arguments)
     for name, kind, _, required in expected:
         value = tool_arguments.get(name)
@@ -140,8 +149,9 @@ class _QueueListing(msgspec.Struct):
 
 
 async def create_missing(broker: BrokerClient, tool: Tool, request: JsonObject) -> str:
-    """Sends CreateQueue only if the queue does not exist, because it would reset an existing
-    queue's settings. If a topic or subscription has the name, the broker reports the conflict."""
+    """Sends CreateQueue only if the queue does not exist, because that request would reset an
+    existing queue's settings. If a topic or subscription has the name, the broker reports the
+    conflict."""
     response_text = await broker.post(BY_REQUEST[ListQueues], {})
     try:
         queues = msgspec.json.decode(response_text, type=_QueueListing).queues or []
@@ -155,19 +165,20 @@ async def create_missing(broker: BrokerClient, tool: Tool, request: JsonObject) 
 
 
 async def create_named_key(broker: BrokerClient, tool: Tool, request: JsonObject) -> str:
-    """Sends CreateKey. An error includes the key's id, so that the agent can find and revoke a key
-    that was created after all."""
+    """Sends CreateKey, which creates an access key. An error includes the key's id, so that the
+    agent can find and revoke a key that was created despite the error."""
     try:
         return await forward(broker, tool, request)
     except ToolError as failure:
+        # The error quotes the id only if it is well-formed.
         if not _KEY_ID.fullmatch(request["id"]):
             raise
         raise ToolError(f"{failure}; key id {request['id']}") from None
 
 
 async def with_uncounted(broker: BrokerClient, tool: Tool, request: JsonObject) -> str:
-    """Sends ListAttempts, including starts that did not count as attempts. Retries without them if
-    the broker is too old for that."""
+    """Sends ListAttempts, and asks it to include the starts that did not count as attempts. If the
+    broker does not know the `uncounted` field, the request is repeated without it."""
     try:
         return await forward(broker, tool, request | {"uncounted": True})
     except ToolError as failure:
@@ -198,8 +209,8 @@ def _message(tool_arguments: ToolArguments) -> JsonObject:
 
 
 def with_result(tool_arguments: ToolArguments) -> JsonObject:
-    """Decodes the `result` argument, which is JSON in a string so that every argument has a single
-    type."""
+    """Decodes the `result` argument. A result may be any JSON value, but each argument must have a
+    single type, so the agent passes the JSON in a string."""
     request = dict(tool_arguments)
     if "result" in request:
         request["result"] = json_text(request["result"], "result")
@@ -229,8 +240,8 @@ def with_reason(tool_arguments: ToolArguments) -> JsonObject:
 
 
 def bounded(tool_arguments: ToolArguments) -> JsonObject:
-    """Requires a purge to have either a positive `max` or `all`. The broker treats a missing or
-    zero `max` as everything, and that must not happen by accident."""
+    """Builds the request of a purge, which must have either a positive `max` or `all`. The broker
+    deletes every dead letter if `max` is missing or zero, and that must not happen by accident."""
     everything, maximum = tool_arguments.get("all", False), tool_arguments.get("max")
     if everything and maximum is not None:
         raise InvalidArgument("max and all are mutually exclusive")

@@ -37,7 +37,7 @@ T = TypeVar("T")
 ResultMeta = dict[str, Any]
 
 _MAX_POLLED_KEYS: Final = 100
-"""A wait for many results long-polls only this many keys, and reads all keys every
+"""`get_many` long-polls at most this many keys. To notice the others, it reads all keys every
 `_READ_ALL_INTERVAL_S` seconds."""
 _READ_ALL_INTERVAL_S: Final = 1.0
 
@@ -62,6 +62,8 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
             broker.startswith("mqlite") and settings.parse_url(broker) == self._address
         )
         if self._shares_broker_database:
+            # Inherit the broker's options for opening the database. With equal options,
+            # `shared_database` gives the broker and the backend the same handle.
             inherited = settings.handle_options(self._address, conf.broker_transport_options)
             self.options = inherited | self.options
         self.retry_policy: dict[str, Any] = self.retry_policy | self.options.get("retry_policy", {})
@@ -84,15 +86,17 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         return shared_database(self._address, self.options)
 
     def retrying(self, call: Callable[[MQ | Outbox], T]) -> T:
-        """Calls `call` with the queue handle, and retries transient errors according to the retry
+        """Calls `call` with the mqlite handle, and retries transient errors according to the retry
         policy.
 
-        Inside an application's transaction, it passes that transaction instead and does not retry.
+        Inside an application's transaction, `call` instead gets an `Outbox` that writes in that
+        transaction, and is not retried.
         """
         database = self._database
-        # `mqlite.integrations.celery.transaction` applies only to the broker's database. In another
-        # database, join only a Django transaction that holds the file's write lock, because a
-        # separate connection would wait for that lock.
+        # The connection that an application passes to `mqlite.integrations.celery.transaction`
+        # belongs to the broker's database, so we use it only if the results are stored there too.
+        # Otherwise we join only a Django transaction that holds the write lock of the results'
+        # SQLite file, because a separate connection would wait for that lock.
         connection = (
             database.app_connection() if self._shares_broker_database else database.lock_holder()
         )
@@ -119,8 +123,10 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         return DIGEST_PREFIX + sha256(text.encode(errors="backslashreplace")).hexdigest()
 
     def ttl(self, setting: str = "result_expires") -> float | None:
-        """Returns an expiry setting in seconds, or None for no expiry. It defaults to
-        `result_expires`."""
+        """Returns the Celery expiry setting with this name in seconds, or None for no expiry.
+
+        If the setting is not set, `result_expires` applies, which Celery keeps in `self.expires`.
+        """
         value = None if setting == "result_expires" else self.app.conf.get(setting)
         seconds = self.expires if value is None else self.prepare_expires(value, float)
         return max(seconds, 0.001) if seconds and seconds > 0 else None
@@ -159,6 +165,8 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
             stored = mq.get_values([key]).get(key)
             if stored and self.decode(stored.data)["status"] == states.SUCCESS:
                 return
+            # Write only if the value is unchanged since the read, and otherwise start again.
+            # Version 0 requires that the key does not exist.
             with suppress(VersionConflict):
                 mq.set_value(key, value, ttl=ttl, if_version=stored.version if stored else 0)
                 return
@@ -174,6 +182,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         except EncodeError as error:
             if state not in states.EXCEPTION_STATES:
                 raise  # Celery then stores the task as failed
+            # The task's exception cannot be stored, so store the EncodeError in its place.
             return super()._store_result(task_id, self.prepare_exception(error), state)
 
     # Waiting
@@ -227,8 +236,13 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         max_iterations: int | None = None,
         READY_STATES: Collection[str] = states.READY_STATES,
     ) -> Iterator[tuple[str, ResultMeta]]:
-        """Yields each result when it is ready. `on_message` is called for every state that is
-        read."""
+        """Yields each result when it is ready. `on_message` is called for every state that is read.
+
+        Each round makes one of two kinds of read. If `_READ_ALL_INTERVAL_S` has passed since the
+        last full read, it reads all pending keys without waiting. Otherwise it long-polls the first
+        `_MAX_POLLED_KEYS` of them. `interval` and `no_ack` belong to Celery's signature and are
+        ignored.
+        """
         pending = {self.get_key_for_task(task_id): task_id for task_id in task_ids}
         seen_versions: dict[str, int] = {}
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
@@ -239,6 +253,8 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
                 keys, read_all_at = [*pending], now + _READ_ALL_INTERVAL_S
             else:
                 keys = [*islice(pending, _MAX_POLLED_KEYS)]
+                # Keep the poll short if some keys are not polled, or if `on_interval` must be
+                # called regularly.
                 needs_periodic_wakeup = len(pending) > _MAX_POLLED_KEYS or _has_callback(
                     on_interval
                 )
@@ -269,9 +285,11 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def _changed_values(
         self, keys: list[str], known: dict[str, int], wait: float
     ) -> dict[str, Any]:
-        """Returns the values that differ from the `known` versions.
+        """Returns the stored values whose versions differ from the `known` ones, waiting up to
+        `wait` seconds for a change.
 
-        During an outage it returns none, so that the caller keeps waiting until its timeout.
+        During an outage it returns what it has read so far instead of raising, so that `get_many`
+        keeps waiting until its timeout.
         """
         stored_values: dict[str, Any] = {}
         try:

@@ -4,10 +4,8 @@ A `Fetcher` thread receives messages into the channel's `PrefetchWindow`, and ri
 to wake Celery's thread, which calls `deliver_next`. The `LeaseKeeper` renews and settles the
 messages' leases.
 
-Terms:
-- A message's `subject` is its task's name; it is empty for events, replies and commands.
-- A *command* is a remote-control message such as `revoke`. It arrives on a ".pidbox" queue.
-- A temporary queue exists as long as its *mark*, a stored value that consumers refresh.
+Besides tasks, Celery sends events, replies and *commands*, which are remote-control messages such
+as `revoke`. Only a task has a `subject`, which is the task's name.
 """
 
 from __future__ import annotations
@@ -51,6 +49,8 @@ class ChannelOwner(Protocol):
     doorbell: Doorbell
     channels: list[KombuChannel]
     declarations: dict[str, QueueDeclaration]
+    """The declared queues, by the name that kombu uses. A declaration's `name` is the name in the
+    database, which differs for a command queue."""
     exchange_types: dict[str, str]
 
     @property
@@ -71,16 +71,25 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
 
     def __init__(self, transport: ChannelOwner) -> None:
         self.connection: ChannelOwner | None = transport
+        """The attribute that kombu reads. It is None once the channel is closed, whereas
+        `_transport` stays set."""
         self.channel_id = next(_id_counter)
         self._transport = transport
         self._consumers: dict[str, _Consumer] = {}
+        """The consumers by consumer tag."""
         self._consumers_by_queue: dict[str, _Consumer] = {}
+        """The same consumers, by their queue's name in the database."""
         self._window = PrefetchWindow()
         self._fetcher: Fetcher | None = None
         self._command_queue: str | None = None
+        """The name of the queue from which this channel consumes commands, if it does."""
         self._fetch_error: Exception | None = None
+        """The error that ended the fetcher's thread, for `deliver_next` to raise."""
         self._declared_in_transaction = False
+        """Whether a queue was declared in an application's transaction since the last publish."""
         self._pid = os.getpid()
+        """The process that created the channel. A forked child must not release the messages or
+        delete the queues of that process."""
 
     @property
     def _admin(self) -> QueueAdmin:
@@ -137,8 +146,9 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             return queue_declare_ok_t(queue, self._backlog(queue), 0)
         name, lease_ms = queue, self._transport.options.lease_ms
         if auto_delete and queue.endswith(".pidbox"):
-            # Give each process its own command queue, so that workers with the same node name all
-            # get every command, and none gets commands from before its start.
+            # Commands arrive on ".pidbox" queues. Give each process its own, so that workers with
+            # the same node name all get every command, and none gets commands from before its
+            # start.
             name, exclusive = f"{queue}.{self._transport.database.process_id}", True
         declaration = QueueDeclaration.of(
             name, lease_ms, arguments or {}, exclusive=exclusive, auto_delete=auto_delete
@@ -148,17 +158,22 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         if declaration.expiring:
             self._mark(declaration)
         backlog = 0
-        # The send will create the queue inside the transaction.
+        # In an application's transaction, do not create the queue now. If it is missing, `_send`
+        # will create it inside that transaction.
         if self._transport.database.in_app_transaction():
             self._declared_in_transaction = True
         else:
-            with suppress(PermissionDenied):  # the token may be allowed only to send
+            with suppress(PermissionDenied):  # the access token may only allow sending
                 backlog = self._admin.ensure(declaration)
         return queue_declare_ok_t(queue, backlog, 0)
 
     def _mark(self, queue: QueueDeclaration) -> None:
-        """Marks a queue as temporary. If the broker's access token may only send, the queue's
-        worker does that instead."""
+        """Marks a queue as temporary: the queue is deleted when its *mark*, a stored value that
+        consumers refresh, expires.
+
+        If our access token only allows sending, the worker that consumes the queue marks it
+        instead.
+        """
         with suppress(PermissionDenied):
             self._admin.mark(queue)
 
@@ -189,6 +204,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         self._routing.remove(lambda binding: binding == unwanted)
 
     def _binding(self, queue: str, exchange: str, routing_key: str | None) -> ExchangeBinding:
+        """Builds a binding. The exchange's type comes from this connection's declaration, or else
+        from a stored binding of the exchange, and defaults to "direct"."""
         kind = self._transport.exchange_types.get(exchange) or next(
             (each.exchange_type for each in self._routing.bindings() if each.exchange == exchange),
             "direct",
@@ -226,7 +243,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         self, message: dict[str, Any], exchange: str = "", routing_key: str = "", **_: Any
     ) -> None:
         message["properties"]["delivery_info"] = {"exchange": exchange, "routing_key": routing_key}
-        # The transaction may roll back, so make kombu declare the queue again next time.
+        # kombu declares each queue only once. A rollback of the application's transaction would
+        # undo the queue's creation, so make kombu forget what it has declared.
         if self._declared_in_transaction:
             self._declared_in_transaction = False
             self._transport.client.declared_entities.clear()
@@ -249,15 +267,18 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
                 raise MessageTooLarge(f"{description} is too large: {error}") from None
 
     def _send(self, queue: str, arguments: dict[str, Any], *, routed: bool) -> None:
+        """Sends a message to one queue. `routed` is true if an exchange selected the queue, and
+        false if the publisher named it."""
         sender = self._transport.database.sender()
         try:
             sender.send(queue, **arguments)
         except NotFound:
-            # Recreate a missing queue, unless it was temporary: replies and events for those are
-            # dropped.
+            # Create the missing queue if the message is a task, or if this connection declared the
+            # queue as permanent, but never if an exchange routed the message to a temporary queue.
+            # In all other cases the message is dropped.
             declaration = self._transport.declarations.get(queue)
-            durable = arguments["subject"] or (declaration and not declaration.temporary)
-            if durable and not (routed and queue in self._routing.temporary_queues()):
+            worth_creating = arguments["subject"] or (declaration and not declaration.temporary)
+            if worth_creating and not (routed and queue in self._routing.temporary_queues()):
                 self._admin.create(self._declaration_of(queue))
                 sender.send(queue, **arguments)
 
@@ -318,7 +339,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             self._fetcher.stop()
             self._fetcher = None
         self._consumers_by_queue = {each.queue.name: each for each in self._consumers.values()}
-        # The next drain starts a new fetcher, so that several changes share one.
+        # Wake Celery's thread, which calls `start_fetching`. Starting the new fetcher only then
+        # avoids a restart for each of several consecutive changes.
         self._transport.doorbell.ring()
 
     def start_fetching(self) -> None:
@@ -335,14 +357,14 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
     def _on_fetched(self, messages: list[Message]) -> None:
         """Takes newly received messages. Runs in the fetcher's thread."""
         self._leases.hold(messages)
-        # Let earlier commands, such as a revoke, take effect first. A busy worker skips this extra
-        # read.
+        # Before delivering tasks, let earlier commands such as a revoke take effect. That costs an
+        # extra database read, so a worker that is busy enough to claim messages ahead skips it.
         if messages[0].subject and not self._window.ahead:
             self._commands.wait_for_commands()
         if messages[0].queue in self._consumers_by_queue:
             self._window.undelivered.extend(messages)
             self._transport.doorbell.ring()
-        else:
+        else:  # the consumer was canceled during the receive
             self._leases.settle_now("release", messages)
 
     def _on_fetch_error(self, error: Exception) -> None:
@@ -369,7 +391,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         window.unsettled[tag] = message
         if consumer.no_ack:
             self._settle("complete", [tag], now=False)
-        # Without a small prefetch limit, the delivery itself frees capacity for the fetcher.
+        # With no prefetch limit, or one above `MAX_BATCH`, the fetcher may be limited by the
+        # undelivered messages rather than the unsettled ones. So this delivery may free capacity.
         elif not 0 < window.limit <= MAX_BATCH:
             window.notify()
         consumer.callback(envelope.to_kombu(message, self, tag))
@@ -401,8 +424,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             if multiple
             else [delivery_tag]
         )
-        # Without an event loop, settle immediately: the next task may keep the background thread
-        # from running.
+        # Without an event loop, settle immediately, because the next task may keep the
+        # `LeaseKeeper` thread from running.
         self._settle("complete", tags, now=not self._transport.has_event_loop)
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:

@@ -1,10 +1,12 @@
 """Counts the finished parts of a chord, and sends its callback after the last one.
 
 A Celery chord is a group of tasks (the *header*; each task is a *part*) and a callback that gets
-their results. In mqlite's key-value store, a key has both a value and a list. A chord's key has the
-number of parts as its value, and their results in its list. A part that runs twice is appended only
-once. So the callback is not sent early, and is still sent if the last part is rerun after its
-worker died.
+their results. In mqlite's key-value store, a key has both a value and a list. The value of a
+chord's key is the number of parts, and its list holds the results of the finished parts.
+
+A part that runs twice is appended only once, and gets the same position in the list both times. So
+a rerun does not send the callback early, and the callback is still sent if the last part is rerun
+after its worker died.
 """
 
 from __future__ import annotations
@@ -54,7 +56,8 @@ class ChordCounter:
         self._backend = backend
 
     def _keys(self, group_id: str) -> tuple[str, str]:
-        """Returns the key for the chord's parts, and the key that counts members added later."""
+        """Returns two keys: the chord's own key, and the key whose list has one item for each part
+        that `add_member` has added later."""
         key_for = self._backend.get_key_for_chord
         return key_for(group_id), key_for(group_id, ".added")
 
@@ -91,6 +94,8 @@ class ChordCounter:
         values = backend.retrying(lambda mq: mq.get_values(keys))
         if parts_key not in values or not values[parts_key].data:
             return  # the header is still being sent, or the chord has finished
+        # This part is the last if its position equals the header's size plus the number of parts
+        # that were added later.
         if position == int(values[parts_key].data) + (
             values[added_key].item_count if added_key in values else 0
         ):
@@ -109,9 +114,13 @@ class ChordCounter:
         except MessageTooLarge as error:
             if state not in states.EXCEPTION_STATES:
                 raise too_large(error) from None
+            # The part has failed and its exception is too large, so record this short error
+            # instead.
             return self._append(key, request, state, too_large(error))
 
     def _send_callback(self, group_id: str, callback: Any) -> None:
+        """Sends the callback with the parts' results, or fails the chord. `stage` tells the error
+        message whether collecting the results ("Join") or sending the callback failed."""
         stage = "Join"
         try:
             results = self._results(group_id)
@@ -126,12 +135,14 @@ class ChordCounter:
     def _results(self, group_id: str) -> Any:
         """Returns the results of all parts. Raises ChordError if a part has failed."""
         backend = self._backend
+        # `begin` has saved the header only if it has nested groups.
         if (header := backend.restore_group(group_id, cache=False)) is not None:
             with allow_join_result():
                 return header.get(timeout=backend.app.conf.result_chord_join_timeout)
         key = self._keys(group_id)[0]
         parts = [backend.decode(item) for item in backend.retrying(lambda mq: mq.list_items(key))]
         if backend.options.get("result_chord_ordered", True):
+            # Each part is `[index, task id, state, result]`. Parts without an index go last.
             parts.sort(key=lambda part: float("inf") if part[0] is None else part[0])
         return [self._value(*part[1:]) for part in parts]
 

@@ -39,6 +39,8 @@ _databases: Final[dict[object, SharedDatabase]] = {}
 
 
 class _Service(Protocol):
+    """A helper of which each `SharedDatabase` has one instance, such as the `LeaseKeeper`."""
+
     def close(self) -> None: ...
 
 
@@ -68,10 +70,13 @@ class SharedDatabase:
     def __init__(self, address: DatabaseAddress, options: Mapping[str, Any]) -> None:
         self.address = address
         self.process_id = secrets.token_hex(4)
+        """A random id, not the operating system's, that makes the name of this process's
+        remote-control queue unique."""
         self._options = options
         self._mq: MQ | None = None
         self._open_lock = new_lock()
         self._services: dict[Callable[..., Any], Any] = {}
+        """The helper objects that `service` has created, by class."""
         if address.kind == "sqlite":
             celery_plugin.watch_django()
             django_site.adopt(address.location)
@@ -89,8 +94,8 @@ class SharedDatabase:
         return mqlite.open(self.address.location, **self._options)
 
     def lock_holder(self) -> Any:
-        """Returns this thread's Django connection if its transaction holds the file's write lock;
-        otherwise None."""
+        """Returns this thread's Django connection if the database is a SQLite file and the
+        connection's transaction holds its write lock; otherwise None."""
         on_file = self.address.kind == "sqlite"
         return django_site.lock_holder(self.address.location) if on_file else None
 
@@ -103,8 +108,8 @@ class SharedDatabase:
         return self.app_connection() is not None
 
     def sender(self, connection: Any = None) -> MQ | Outbox:
-        """Returns what to send with: the application's transaction if there is one, otherwise the
-        handle."""
+        """Returns what to send with: an `Outbox` in the application's transaction if there is one,
+        otherwise the handle. `connection` defaults to `app_connection()`."""
         connection = self.app_connection() if connection is None else connection
         if connection is None:
             return self.mq
@@ -112,7 +117,8 @@ class SharedDatabase:
             raise InvalidArgument("a transaction needs a mqlite+sqlite or mqlite+postgresql broker")
         if isinstance(self._mq, mqlite.Embedded):
             return cast("Outbox", self._mq.join(connection))
-        # Use an outbox, because opening the file now would wait for the caller's own write lock.
+        # The handle is not open yet, and opening a SQLite file now would wait for the write lock of
+        # the application's own transaction. `mqlite.outbox` needs no handle.
         limit = self._options.get("max_message_bytes", MAX_MESSAGE_BYTES)
         outbox = mqlite.outbox(connection, schema=self.address.schema, max_message_bytes=limit)
         return cast("Outbox", outbox)
@@ -135,13 +141,14 @@ def shared_database(
 ) -> SharedDatabase:
     forks.current_pid()  # clears `_databases` if this process is a new fork
     options = handle_options(address, transport_options)
+    # Connections share a database object only if their handle options are equal too.
     key = (address, *sorted(options.items()))
     return _databases.get(key) or _databases.setdefault(key, SharedDatabase(address, options))
 
 
 @atexit.register
 def close_databases() -> None:
-    forks.current_pid()
+    forks.current_pid()  # clears `_databases` in a new fork, which must not close its parent's
     while _databases:
         _databases.popitem()[1].close()
 
@@ -150,4 +157,5 @@ def close_databases() -> None:
 forks.on_fork(_databases.clear)
 # Close the databases before gevent patches the standard library.
 forks.before_patch(close_databases)
+# Make Celery resolve a relative SQLite path against the directory in which its app was created.
 anchor_paths()

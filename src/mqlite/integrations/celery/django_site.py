@@ -1,11 +1,12 @@
 """Lets a Django site share its SQLite file with Celery's queues and results.
 
-Workers commit constantly, and SQLite fails a transaction that writes after another connection has
-committed since its first read. So the site's connections get the same locking as with mqlite's
-Django app.
+SQLite fails a transaction that writes after another connection has committed since the
+transaction's first read. Workers commit constantly, so the site's transactions would often fail. To
+prevent that, this module *prepares* the site's connections: it gives them the same locking as
+mqlite's Django app does, which takes the write lock early.
 
-An `atomic` block that holds the write lock would deadlock if it sent a task on another connection,
-so the send joins its transaction.
+An `atomic` block that holds the write lock would deadlock if it sent a task on another connection.
+So `lock_holder` finds the block's connection, and the task is sent in its transaction.
 """
 
 from __future__ import annotations
@@ -87,9 +88,12 @@ def _prepare(connection: Any, file: str) -> None:
     from mqlite.stores.sqlite.transactions import connection_setup, django_setup
 
     connections = sys.modules["django.db"].connections
+    # Record that this process prepares its connections, even while none of them is open.
     remember_engine(connections)
     setattr(connection, _FILE_ATTRIBUTE, file)
-    # `Aliases` relates this connection to the project's other connections to the file.
+    # `Aliases` relates this connection to the project's other connections to the file. False means
+    # that mqlite does not store tasks through this alias. If mqlite's Django app has already set a
+    # lock mode and aliases, `current_or` keeps them.
     aliases = django_setup.Aliases(
         Path(file), False, partial(connections.all, initialized_only=True)
     )
@@ -114,6 +118,7 @@ def _open_connections() -> list[Any]:
     It avoids loading Django's settings, because a program may import Django without using it.
     """
     connections = getattr(sys.modules.get("django.db"), "connections", None)
+    # `settings` is a cached property, so it appears in `vars` only after Django has loaded it.
     if connections is None or "settings" not in vars(connections):
         return []
     return [

@@ -29,6 +29,7 @@ _SAMPLE_S: Final = 0.05
 _MIN_BUSY_RATE: Final = 10
 """A channel claims ahead only if it settles at least this many messages per sample period."""
 _MAX_AHEAD: Final = 128
+"""The upper limit of `PrefetchWindow.ahead`."""
 _RETRY_S: Final = (0.1, 2.0)
 """The first and the longest pause between retries."""
 _JOIN_TIMEOUT_S: Final = 2.0
@@ -36,18 +37,21 @@ _JOIN_TIMEOUT_S: Final = 2.0
 
 class PrefetchWindow:
     """The messages that a channel holds. At most `limit` may be delivered but unsettled; 0 means no
-    limit.
+    limit. `settled` counts all messages that the channel has settled.
 
     Claiming many messages costs little more than claiming one. So while tasks are short, the
-    channel claims `ahead` additional messages: as many as it expects to need in the next 50 ms.
+    channel *claims ahead*: it claims `ahead` messages beyond the limit, as many as it expects to
+    need in the next sample period.
     """
 
     def __init__(self) -> None:
         self.limit = self.ahead = self.settled = 0
         self.undelivered: deque[Message] = deque()
+        """The claimed messages that Celery has not been given yet, oldest first."""
         self.unsettled: dict[int, Message] = {}
         """The delivered messages, by delivery tag."""
         self.changed = threading.Event()
+        """Wakes the fetcher while it waits for capacity."""
         self.exhausted = False
         """Whether the fetcher has no capacity, and must be woken by the next settlement."""
         self._sample_start = (monotonic(), 0)
@@ -79,6 +83,8 @@ class PrefetchWindow:
         now, (began, settled) = monotonic(), self._sample_start
         if now - began >= _SAMPLE_S:
             settled_per_period = int((self.settled - settled) * _SAMPLE_S / (now - began))
+            # Claim ahead only if there is a limit, and the channel settles more messages than that
+            # in one period.
             busy = 0 < self.limit < settled_per_period and settled_per_period >= _MIN_BUSY_RATE
             self.ahead = min(settled_per_period, _MAX_AHEAD) if busy else 0
             self._sample_start = (now, self.settled)
@@ -120,6 +126,7 @@ class Fetcher:
         self._fail = fail
         self._strict_order = strict_order
         self._ready_queues: deque[str] = deque()
+        """The queues that had messages at the last check, and have not had their turn since."""
         self._stopped = threading.Event()
         self._thread = daemon(self._run, "mqlite celery fetcher")
         self._thread.start()
@@ -132,6 +139,8 @@ class Fetcher:
             self._thread.join(_JOIN_TIMEOUT_S)
 
     def _run(self) -> None:
+        """Receives until stopped. `pause` is the current backoff, and 0 unless the last round
+        failed with a transient error."""
         pause, queue_missing = 0.0, False
         while count := self._wait_for_capacity():
             try:
@@ -141,7 +150,7 @@ class Fetcher:
                 if messages := self._receive(count):
                     self._deliver(messages)
                 pause = 0.0
-            except NotFound:
+            except NotFound:  # a queue was deleted; the next round recreates it
                 queue_missing = True
                 self._stopped.wait(_RETRY_S[0])
             except Exception as error:
@@ -157,25 +166,37 @@ class Fetcher:
                 self._stopped.wait(pause)
 
     def _wait_for_capacity(self) -> int:
-        """Waits for free capacity, and returns how many messages to claim; 0 after `stop`."""
+        """Waits for free capacity, and returns how many messages to claim; 0 after `stop`.
+
+        With room for a whole `window.batch`, it returns at once. With less room, it waits once for
+        more, and then returns what there is. While the channel claims ahead, a wait lasts at most
+        one sample period, so that the settlement rate is measured again.
+        """
         window, waited_for_batch = self._window, False
         while True:
             window.changed.clear()
             window.measure()
-            window.exhausted = True  # set before reading `free`, so that no settlement is missed
+            # Set `exhausted` before reading `free`. A settlement that happens just after the read
+            # then sets `changed`, so the wait below does not miss it.
+            window.exhausted = True
             free = window.free
             window.exhausted = free <= 0 and not window.ahead
             if self._stopped.is_set():
                 return 0
             if free > 0 and (waited_for_batch or free >= window.batch):
                 return min(free, MAX_BATCH)
-            if free < 0 and not window.ahead:  # the tasks have become slow
+            # The channel holds too many messages, typically because it claimed ahead and the tasks
+            # have since become slow. Release the surplus for other workers.
+            if free < 0 and not window.ahead:
                 self._leases.settle_soon("release", window.take_back(-free))
             waited_for_batch = free > 0
             timeout = _BATCH_WINDOW_S if waited_for_batch else None
             window.changed.wait(_SAMPLE_S if window.ahead else timeout)
 
     def _receive(self, count: int) -> list[Message]:
+        """Claims up to `count` messages from one queue. The ready queues take turns; with
+        `strict_order`, the first ready queue is always chosen."""
+        # While claiming ahead, poll briefly, so that the settlement rate keeps being measured.
         wait = _SAMPLE_S if self._window.ahead else _LONG_POLL_S
         if len(self._queues) == 1:
             [name] = self._queues

@@ -17,13 +17,15 @@ from mqlite.integrations.celery import settings
 
 _MAX_SCHEDULED_TASKS: Final = 500
 _MAX_SCHEDULED_BYTES: Final = 512 * 1024
-"""The reply to `inspect scheduled` must fit in a message."""
+"""The reply to `inspect scheduled` must fit in a message. So it lists at most
+`_MAX_SCHEDULED_TASKS` stored tasks per queue, and at most this many bytes of them in total."""
 _COMMON_MODULES: Final = ("integrations.celery.transport", "integrations.celery.backend")
 _STORE_MODULES: Final = {
     "sqlite": ("embedded", "stores.sqlite.store"),
     "postgresql": ("embedded", "stores.postgres.store"),
     "http": ("client.sync",),
 }
+"""The modules that `_import_stores` imports besides `_COMMON_MODULES`, by the kind of URL."""
 
 
 def prepare_new_apps() -> None:
@@ -43,8 +45,8 @@ def prepare_new_apps() -> None:
 
 
 def _import_stores(source: Any, **_: Any) -> None:
-    """Imports the modules for the first send in advance, because callers such as Airflow put a
-    timeout on the send."""
+    """Imports in advance the modules that the first send needs, because applications such as
+    Airflow put a timeout on the send. `source` is the Celery app's configuration."""
     for url in (source.broker_write_url, source.result_backend):
         if isinstance(url, str) and url.startswith("mqlite"):
             with suppress(ImproperlyConfigured, ImportError):  # the first use will report the error
@@ -53,12 +55,15 @@ def _import_stores(source: Any, **_: Any) -> None:
 
 
 def prepare_worker(**_: Any) -> None:
-    """Enables mingle and gossip, which Celery allows only for listed transports. Also adds the
-    tasks that wait in the database to `inspect scheduled`."""
+    """Enables mingle and gossip, the features by which Celery's workers synchronize at startup and
+    follow each other's events. Celery allows them only for the transports that it lists.
+
+    Also adds the tasks that wait in the database to the reply of `inspect scheduled`.
+    """
     from celery.worker.consumer import Gossip, Mingle
     from celery.worker.control import Panel
 
-    if "mqlite" not in Mingle.compatible_transports:
+    if "mqlite" not in Mingle.compatible_transports:  # patch only once per process
         Mingle.compatible_transports.add("mqlite")
         Gossip.compatible_transports.add("mqlite")
         scheduled_in_memory = Panel.data["scheduled"]
@@ -92,6 +97,7 @@ def _scheduled_in_database(consumer: Any) -> Iterator[dict[str, Any]]:
             if size > _MAX_SCHEDULED_BYTES:
                 _warn_incomplete(queue.name)
                 return
+            # The message is only displayed, so it needs no channel and no delivery tag.
             message = to_kombu(stored_message, None, 0)
             message.accept = consumer.task_consumer.accept
             with suppress(Exception):  # the worker reports an invalid task when it is due
@@ -110,8 +116,8 @@ def _warn_incomplete(queue: str) -> None:
 
 
 def running_tasks(channel: Any) -> dict[int, Callable[[], bool]]:
-    """Returns the channel's running tasks by delivery tag, each as a function that says whether the
-    task is still running."""
+    """Returns a dict from the delivery tag of each of the channel's running tasks to a function
+    that says whether that task is still running."""
     active = getattr(sys.modules.get("celery.worker.state"), "active_requests", ())
     return {
         request.message.delivery_tag: partial(active.__contains__, request)

@@ -19,13 +19,14 @@ from mqlite.types.limits import MAX_RENEW_BATCH
 from mqlite.types.messages import Lease
 
 Verdict = Literal["complete", "release", "requeue", "reject"]
-"""How to settle a message. "release" returns it without counting the delivery, "requeue" returns it
-without counting a failure, and "reject" makes it a dead letter."""
+"""How to settle a message. "complete" removes it, and "reject" makes it a dead letter. The other
+two return it to its queue: "release" does not count the delivery, whereas "requeue" counts the
+delivery, but not as a failure."""
 
 _BATCH_WINDOW_S: Final = 0.02
 """After a batch of settlements, the thread waits this long to collect the next batch."""
 _RENEW_WINDOW_S: Final = 0.2
-"""Renewals that are due this soon join the batch."""
+"""When one renewal is due, those that are due within this time are made along with it."""
 _RETRY_S: Final = 0.25
 _CLOSE_TIMEOUT_S: Final = 5.0
 _NEVER: Final = float("inf")
@@ -35,7 +36,9 @@ _NEVER: Final = float("inf")
 class _HeldMessage:
     message: Message
     renew_at: float
+    """When to renew the lease, on the clock of `LeaseKeeper._now`."""
     still_needed: Callable[[], bool] | None = None
+    """Set by `hold_while`. None means that the lease is renewed until the message is settled."""
 
 
 class LeaseKeeper:
@@ -46,10 +49,14 @@ class LeaseKeeper:
         self._database = database
         self._held: dict[Lease, _HeldMessage] = {}
         self._settlements: deque[tuple[Verdict, Message]] = deque()
+        """The pending settlements, which `_flush` has yet to send to the database."""
         self._flush_lock = new_rlock()
+        """Lets only one thread at a time run `_flush`."""
         self._schedule_lock = new_lock()
+        """Guards changes to `_renew_at` and `_thread`."""
         self._wake = threading.Event()
         self._renew_at = _NEVER
+        """When the earliest renewal is due."""
         self._closed = False
         self._thread: threading.Thread | None = None
 
@@ -73,13 +80,13 @@ class LeaseKeeper:
             held.still_needed = still_needed
 
     def settle_soon(self, verdict: Verdict, messages: Iterable[Message]) -> None:
-        """Queues the settlements for the background thread."""
+        """Leaves the settlements pending, for the background thread to send."""
         self._settlements.extend((verdict, message) for message in messages)
         if not self._wake.is_set():
             self._wake.set()
 
     def settle_now(self, verdict: Verdict, messages: Iterable[Message]) -> None:
-        """Settles these messages and all queued ones on the calling thread. After a transient
+        """Settles these messages and all pending ones on the calling thread. After a transient
         error, the background thread retries."""
         self._settlements.extend((verdict, message) for message in messages)
         if self._settlements or self._held:
@@ -93,7 +100,8 @@ class LeaseKeeper:
         self._wake.set()
         if self._thread is not None:
             self._thread.join(_CLOSE_TIMEOUT_S)
-        # First send the queued settlements. Only if that succeeds, release the remaining messages.
+        # The first call adds no messages, and only sends the pending settlements. If some remain
+        # unsent, release nothing, because their messages are still in `_held`.
         self.settle_now("release", ())
         if not self._settlements:
             self.settle_now("release", [held.message for held in list(self._held.values())])
@@ -119,7 +127,7 @@ class LeaseKeeper:
                 self._wake.wait(min(self._renew_at - self._now(), 60))
 
     def _flush(self) -> None:
-        """Sends the queued settlements. On a transient error, it keeps the unsent ones and
+        """Sends the pending settlements. On a transient error, it keeps the unsent ones and
         raises."""
         with self._flush_lock:
             batches: dict[tuple[Verdict, str], list[Message]] = defaultdict(list)
@@ -132,6 +140,7 @@ class LeaseKeeper:
                     for message in batches.pop((verdict, queue)):
                         self._held.pop(message.lease, None)
             finally:
+                # Each sent batch was removed from `batches`. Keep the rest for the next call.
                 for (verdict, _), messages in batches.items():
                     self._settlements.extend((verdict, message) for message in messages)
 
@@ -202,6 +211,7 @@ class LeaseKeeper:
         return now + max((deadline - now) / 4, 0.01)
 
     def _now(self) -> float:
+        """Returns the handle's monotonic time in seconds, to which lease deadlines refer."""
         return self._database.mq.clock.elapsed() / 1000
 
 

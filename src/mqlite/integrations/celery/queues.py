@@ -46,7 +46,9 @@ class QueueDeclaration:
     name: str
     lease_ms: int
     ttl_ms: int = 0
+    """How long a message may wait in the queue (`x-message-ttl`); 0 means no limit."""
     expires_ms: int = 0
+    """How long the queue may be unused before it is deleted (`x-expires`); 0 if not given."""
     exclusive: bool = False
     auto_delete: bool = False
     bindings: set[ExchangeBinding] = field(default_factory=set)
@@ -93,6 +95,7 @@ class QueueAdmin:
         self._database = database
         self._routing = database.service(RoutingTable)
         self._in_use: list[QueueDeclaration] = []
+        """The temporary queues that this process consumes, and whose marks it refreshes."""
         self._closed = threading.Event()
         self._thread_lock = new_lock()
         self._thread: threading.Thread | None = None
@@ -136,6 +139,8 @@ class QueueAdmin:
         """Deletes the ready and scheduled messages, and returns their number."""
         mq, count = self._database.mq, 0
         with suppress(NotFound):
+            # Stop once the current backlog is deleted, so that new messages cannot prolong the
+            # purge.
             backlog = mq.stats(name).active
             while count < backlog and (
                 deleted := mq.receive(name, max_messages=MAX_BATCH, mode="receive_and_delete")
@@ -155,14 +160,15 @@ class QueueAdmin:
         return count
 
     def delete(self, name: str) -> None:
-        # Delete the queue before its routing entry. If this process dies in between, another one
-        # still finds the entry and finishes.
+        # Delete the queue before removing it from the routing table. If this process dies in
+        # between, the table still lists a temporary queue, so another process finishes the job.
         with suppress(NotFound, QueueChanged):
             self._database.mq.delete_queue(name, discard_messages=True)
         self._routing.remove(lambda binding: binding.queue == name, temporary=name)
 
     def mark(self, queue: QueueDeclaration) -> None:
-        """Lists the queue as temporary, and refreshes its mark."""
+        """Creates or refreshes the queue's mark, and lists the queue as temporary in the routing
+        table."""
         ttl_ms = max(queue.expires_ms, queue.lease_ms)
         self._database.sender().set_value(_mark_key(queue.name), b"", ttl=f"{ttl_ms}ms")
         self._routing.add(queue.bindings, [queue.name])
@@ -195,7 +201,8 @@ class QueueAdmin:
                 for queue in self._in_use.copy():
                     self.mark(queue)
                 healthy_rounds += 1
-                # After an outage, give the other processes time to refresh their marks.
+                # Marks also expire during an outage. So delete queues only from the third
+                # successful round in a row, when other processes have had time to refresh theirs.
                 if self._in_use and healthy_rounds > 2:
                     self._delete_unmarked()
             except Exception as error:
@@ -206,14 +213,14 @@ class QueueAdmin:
     def _delete_unmarked(self) -> None:
         names = sorted(self._routing.temporary_queues())
         for start in range(0, len(names), MAX_KEYS):
-            keys = {_mark_key(name): name for name in names[start : start + MAX_KEYS]}
-            for key in keys.keys() - self._database.mq.get_values(keys).keys():
-                if not self._has_direct_tasks(keys[key]):
-                    self.delete(keys[key])
+            names_by_key = {_mark_key(name): name for name in names[start : start + MAX_KEYS]}
+            for key in names_by_key.keys() - self._database.mq.get_values(names_by_key).keys():
+                if not self._has_direct_tasks(names_by_key[key]):
+                    self.delete(names_by_key[key])
 
     def _has_direct_tasks(self, name: str) -> bool:
-        """Returns whether the queue has tasks that were sent to one worker, which must wait until
-        it returns. Broadcast tasks do not count."""
+        """Returns whether the queue has tasks that were sent to one particular worker. Such a queue
+        must be kept until that worker comes back. Broadcast tasks do not count."""
         for binding in self._routing.bindings():
             if binding.queue == name and binding.exchange_type == "fanout":
                 return False

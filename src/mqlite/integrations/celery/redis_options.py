@@ -52,8 +52,11 @@ _warned: Final[dict[DatabaseAddress, set[str]]] = {}
 
 
 def _ignored_by_broker(options: Mapping[str, Any]) -> set[str]:
-    """Returns the names of the broker options to ignore. A key prefix separates applications, so it
-    is ignored only if empty."""
+    """Returns the names of the broker options to ignore.
+
+    `global_keyprefix` is ignored only if it is empty. A real prefix keeps applications apart, so
+    ignoring it would mix their tasks. It stays in the options, where validation refuses it.
+    """
     unused = {"result_chord_ordered", "retry_policy"}  # only Redis's result backend reads these
     if not options.get("global_keyprefix"):
         unused.add("global_keyprefix")
@@ -106,6 +109,8 @@ def _warn_once(address: DatabaseAddress, names: set[str]) -> None:
 
 
 def _ignored_by_address(app: Any) -> dict[DatabaseAddress, set[str]]:
+    """Returns the names of an app's ignored options, for the addresses of its broker and of its
+    result backend."""
     conf = app.conf
     names_by_address: dict[DatabaseAddress, set[str]] = {}
     for url, ignored in (

@@ -26,11 +26,15 @@ _EXAMPLES: Final = (
 _POSTGRES_SCHEME: Final = re.compile(r"postgres(ql)?(\+\w+)?")
 _SQLITE_FILE_URL: Final = re.compile(r"(mqlite\+sqlite:///)(?!:memory:)([^?;]+)", re.IGNORECASE)
 _SECRET_PARAMETER: Final = re.compile(r"([?&][^=&]*(?:pass|token|secret|%)[^=&]*=).*", re.I | re.S)
+"""Matches from a query parameter that may hold a secret to the end of the URL. A name with `%`
+counts too, because percent-encoding could hide one of the other words."""
 _HANDLE_OPTIONS: Final = {
     "sqlite": ("max_message_bytes", "synchronous"),
     "postgresql": ("max_message_bytes", "synchronous"),
     "http": ("ssl_context",),
 }
+"""The options that are passed on to `mqlite.open` or `mqlite.connect`, by
+`DatabaseAddress.kind`."""
 _BROKER_OPTIONS: Final = ("lease", "priority_order", "queue_order_strategy")
 _BACKEND_OPTIONS: Final = ("global_keyprefix", "result_chord_ordered", "retry_policy")
 _KOMBU_OPTIONS: Final = frozenset(
@@ -52,6 +56,7 @@ policy."""
 _ADVICE: Final = {
     "global_keyprefix": "give each application its own file, PostgreSQL schema or broker",
 }
+"""What the error for an unsupported option recommends instead, by option name."""
 
 
 @dataclass(frozen=True)
@@ -71,12 +76,14 @@ class DatabaseAddress:
 
 @dataclass(frozen=True)
 class TransportOptions:
-    """The validated broker options. If `lease_ms` is None, existing queues keep their lease
-    duration."""
+    """The validated `broker_transport_options`."""
 
     lease_ms: int | None
+    """The option `lease`. If it is None, existing queues keep their lease duration."""
     low_priority_first: bool
+    """Whether tasks with a lower priority number run first, as they do with Redis."""
     strict_queue_order: bool
+    """Whether a worker always prefers its earlier queues, instead of serving them in turn."""
 
 
 def parse_url(url: str | None) -> DatabaseAddress:
@@ -85,7 +92,7 @@ def parse_url(url: str | None) -> DatabaseAddress:
     kind, (scheme, _, rest) = kind_of(url), _split(url)
     if kind == "postgresql":
         return DatabaseAddress(kind, f"{scheme}://{rest}")
-    return _file_address(rest) if kind == "sqlite" else _broker_address(scheme, rest)
+    return _file_address(rest) if kind == "sqlite" else _http_address(scheme, rest)
 
 
 def _split(url: str | None) -> tuple[str, str, str]:
@@ -120,7 +127,8 @@ def _file_address(rest: str) -> DatabaseAddress:
     return DatabaseAddress("sqlite", _absolute(path, base_directory.get() or current_directory()))
 
 
-# Cached, so that all connections of a process get the same path even if files are created later.
+# The result of `anchored` depends on which files exist. It is cached, so that all connections of a
+# process get the same path even if files are created later.
 @cache
 def _absolute(path: str, directory: str) -> str:
     from mqlite.stores.sqlite.location import anchored
@@ -139,7 +147,7 @@ def absolute_url(url: str, directory: str) -> str:
     return url_match[1] + quote(_absolute(path, directory), safe="/:\\")
 
 
-def _broker_address(scheme: str, rest: str) -> DatabaseAddress:
+def _http_address(scheme: str, rest: str) -> DatabaseAddress:
     credentials, _, host = rest.rpartition("@")
     user, _, password = credentials.partition(":")
     try:
@@ -163,7 +171,7 @@ def masked(url: str, mask: str = "**") -> str:
         return f"{scheme}://{mask}"
     if at:
         user, colon, _ = credentials.partition(":")
-        # In a broker's URL the user name may be the token, so omit the credentials entirely.
+        # In the URL of an mqlite server the user name may be the token, so omit the credentials.
         if "postgres" not in scheme.lower():
             credentials = at = ""
         elif colon:

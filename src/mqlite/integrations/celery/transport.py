@@ -1,8 +1,7 @@
 """The kombu transport: a connection, whose channels pass their messages to the consumer's thread.
 
-Each channel receives in a background thread, and rings the connection's `Doorbell` when it has
-messages. `forks.current_pid()` returns the current process id, by which a forked child notices that it
-needs a database handle of its own.
+Each channel receives in a background thread. When it has messages, it rings the connection's
+`Doorbell`, which wakes the consumer's thread or event loop.
 """
 
 from __future__ import annotations
@@ -30,8 +29,8 @@ from mqlite.runtime import forks
 from mqlite.stores.urls import relative_to
 
 _TIME_SLICE_S: Final = 0.005
-"""How long deliveries may occupy the event loop at a time. The solo pool runs its tasks inside the
-delivery callback."""
+"""After delivering for this long, the transport returns control to the event loop. Deliveries can
+be slow, because Celery's solo pool runs its tasks inside the delivery callback."""
 
 
 class _Bindings(base.Management):  # type: ignore[misc]
@@ -56,8 +55,8 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
     def __init__(self, client: Any, **_: Any) -> None:
         super().__init__(client)
         self._url = _take_url(client)
-        # The URL is still relative if this connection caused Celery to load mqlite; see
-        # `directories`.
+        # mqlite patches Celery to make a relative SQLite path absolute. If this very connection
+        # made Celery load mqlite, the patch came too late for it, so resolve the path here.
         with relative_to(default_directory()):
             self._address = settings.parse_url(self._url)
         self._transport_options = redis_options.for_broker(self._address, client.transport_options)
@@ -67,11 +66,15 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
         self.declarations: dict[str, QueueDeclaration] = {}
         self.exchange_types: dict[str, str] = {}
         self._database: SharedDatabase | None = None
+        # `_pid` is the process that obtained `_database`, or 0 before the first use.
+        # `_next_channel` is the round-robin counter of `_deliver_next`.
         self._pid = self._next_channel = 0
         self._loop: Any = None
 
     @property
     def database(self) -> SharedDatabase:
+        """This process's database object. A forked child gets a new one, because it must not use
+        its parent's handle."""
         if self._database is None or self._pid != forks.current_pid():
             self._database, self._pid = (
                 shared_database(self._address, self._transport_options),
@@ -127,7 +130,8 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         self._loop = loop
         loop.add_reader(self.doorbell.readable(), self._on_readable)
-        # `ring` does nothing if the doorbell has already rung, so clear it to reach the new socket.
+        # Make the loop call `_on_readable` once. `ring` does nothing if the doorbell has already
+        # rung, perhaps before it had the socket that the loop watches, so clear it first.
         self.doorbell.clear()
         self.doorbell.ring()
 
@@ -171,6 +175,7 @@ def _take_url(client: Any) -> str:
     A URL that contains a secret is moved to `password`, the only field that Celery omits from
     `inspect stats`. Clones of the connection read it from there.
     """
+    # kombu splits a URL at ";" into failover URLs, which it keeps in `alt`.
     if client.alt and len(client.alt) > 1:
         raise ImproperlyConfigured("mqlite takes one broker URL; write a ';' in it as %3B")
     if client.password and "://" in str(client.password):

@@ -35,13 +35,13 @@ class MqliteConfig(AppConfig):  # type: ignore[misc]  # Django has no types
         # Record that this process configures all of Django's connections. Otherwise an idle worker
         # would treat the commits of web requests as coming from unconfigured connections.
         remember_engine(self)
-        # Use both signals: migrations and other apps' `post_migrate` receivers may enqueue, and
-        # `flush` sends only `post_migrate`.
+        # `pre_migrate` is needed because migrations and other apps' `post_migrate` receivers may
+        # enqueue tasks. `post_migrate` is needed because Django's `flush` sends only that signal.
         pre_migrate.connect(_migrate, sender=self)
         post_migrate.connect(_migrate, sender=self)
         checks.register(check_settings)
-        # Django prefers the command of an app that is listed earlier. Ours extends that command, so
-        # it must take precedence.
+        # If an app that is listed earlier also has a `migrate` command, Django would use that one.
+        # Our `migrate` extends that command, so make Django use ours.
         get_commands()["migrate"] = self.name
         with suppress(ImproperlyConfigured):  # the system checks and the first use will report it
             _adopt_databases()
@@ -87,12 +87,15 @@ def _configure_connection(connection: Any, **_: Any) -> None:
             make_absolute(connection.settings_dict)
             thread_connections = partial(connections.all, initialized_only=True)
             # `Aliases` relates this connection to the project's other connections to the file.
+            # Its second argument says whether a backend stores its tasks through this alias.
             aliases = Aliases(file, bool(backends_in(connection)), thread_connections)
             configure_for_app(connection, backend.config.sqlite_lock, aliases)
             return
 
 
 def _migrate(using: str, **_: Any) -> None:
+    """Creates or updates mqlite's tables and queues in the database with the alias `using`. For a
+    SQLite test database, it also arranges to remove the lock files at exit."""
     for backend in backends_in(connections[using]):
         # Opening creates or updates the tables and queues.
         backend.open().close()
@@ -108,5 +111,5 @@ def _remove_lock_files(database: Path) -> None:
     stem, suffix = glob.escape(database.stem), glob.escape(database.suffix)
     for pattern in (f"{stem}{suffix}.lock", f"{stem}_[0-9]*{suffix}.lock"):
         for lock in database.parent.glob(pattern):
-            if not lock.with_suffix("").exists():
+            if not lock.with_suffix("").exists():  # the database itself is gone
                 lock.unlink(missing_ok=True)

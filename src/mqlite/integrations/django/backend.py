@@ -1,8 +1,6 @@
 """A backend for Django's Tasks framework, which stores each task as a job in Django's own database.
 
-Terms: a job's *subject* is its task's import path. `TaskRules` holds a task's validated mqlite
-options, such as retries and timeouts. A `Route` is the handler that a worker uses for one subject.
-An `Outbox` enqueues jobs in a transaction of Django's connection.
+The job's `subject` is the task's import path, by which a worker finds the task.
 """
 
 from __future__ import annotations
@@ -57,16 +55,22 @@ _log: Final = get_logger("mqlite.receiver")
 
 
 class BackendOptions(msgspec.Struct, rename="upper", forbid_unknown_fields=True):
-    """The OPTIONS of the backend."""
+    """The OPTIONS of the backend, whose keys are these names in upper case."""
 
     database: str = "default"
+    """The alias in Django's DATABASES."""
     schema: str = "public"
     attempts: Annotated[int, msgspec.Meta(ge=1, le=MAX_ATTEMPTS)] = 1
     retain: Any = "1d"
+    """How long a finished task's result is kept."""
     unknown_wait: Any = DEFAULT_UNKNOWN_WAIT
+    """How long a task that this worker cannot import may wait for a worker that can."""
     queue: dict[str, Any] = {}
+    """The settings of each queue, as for `create_queue`."""
     worker: dict[str, Any] = {}
+    """The `ReceiverOptions` of each queue's worker."""
     sqlite_lock: AtomicLock = "first_query"
+    """When an `atomic` block takes the write lock of a SQLite file."""
 
 
 class MqliteBackend(BaseTaskBackend):
@@ -81,7 +85,9 @@ class MqliteBackend(BaseTaskBackend):
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
         self._rules: dict[Any, TaskRules] = {}
+        """Each task's validated mqlite options, such as retries and timeouts, by its function."""
         self._routes: dict[str, Route] = {}
+        """The handler that a worker uses for each task, by the task's import path."""
         setting_name = f"TASKS[{alias!r}]"
         try:
             self.config = msgspec.convert(self.options, BackendOptions)
@@ -93,7 +99,7 @@ class MqliteBackend(BaseTaskBackend):
         try:
             positive_ms(self.config.retain, "RETAIN")
             self._unknown_tasks = UnknownTasks(self.config.unknown_wait, "UNKNOWN_WAIT")
-            # only builds the request, which validates the settings
+            # These two calls only validate the options: the request is built but never sent.
             create_queue(alias, **self.config.queue)
             read_options(alias, cast(ReceiverOptions, self.config.worker))
         except mqlite.InvalidArgument as error:
@@ -115,9 +121,9 @@ class MqliteBackend(BaseTaskBackend):
             yield checks.Error(f"add {_APP!r} to INSTALLED_APPS", id="mqlite.E001")
 
     def enqueue(self, task: base.Task[..., Any], args: Any, kwargs: Any) -> base.TaskResult[Any]:
-        """Enqueues the task in the caller's transaction, if there is one: workers see the task
-        after the commit, and never after a rollback. Raises TypeError or ValueError for arguments
-        that are not JSON."""
+        """Enqueues the task in Django's current transaction, if there is one: workers see the
+        task after the commit, and never after a rollback. Raises TypeError or ValueError for
+        arguments that are not JSON."""
         new_job, call = self._prepare(task, args, kwargs)
         with self._outbox() as outbox:
             [job] = outbox.enqueue_batch([new_job])
@@ -147,6 +153,7 @@ class MqliteBackend(BaseTaskBackend):
 
     @contextmanager
     def _outbox(self) -> Iterator[mqlite.Outbox]:
+        """Yields an `Outbox`, which enqueues jobs in a transaction of Django's connection."""
         with (
             database.advising_migrate(self.config.database, mqlite.NotFound, mqlite.SchemaMismatch),
             database.in_transaction(self.config.database) as connection,
@@ -164,21 +171,23 @@ class MqliteBackend(BaseTaskBackend):
             raise exceptions.TaskResultDoesNotExist(result_id) from error
 
     def open(self) -> mqlite.Embedded:
-        """Opens the queue, with a worker declared for each of QUEUES. The caller must close it.
+        """Opens the database and returns a handle, with a worker declared for each of QUEUES. The
+        caller must close the handle.
 
-        It creates or updates the tables and queues, so call it outside of transactions.
+        This creates or updates the tables and queues, so call it outside of transactions.
         """
         from mqlite.tasks.workers import TaskWorkers
 
         config = self.config
-        # no prefetching, because short and long tasks share a queue
+        # Do not prefetch by default: short and long tasks share a queue, so a prefetched task could
+        # wait behind a long one.
         run_options: Any = {"prefetch": 0} | config.worker
         with database.advising_commit(config.database), ExitStack() as on_failure:
             mq = mqlite.open(database.location(config.database, config.schema), **size_limits())
             on_failure.callback(mq.close)
             mq.workers = TaskWorkers(self._set_up_periodic_tasks)
-            # Write only if something has changed, because a task may hold a SQLite file's write
-            # lock for a long time.
+            # Write only if something has changed. A running task may hold a SQLite file's write
+            # lock for a long time, and a write would have to wait for it.
             for queue in self._outdated_queues(mq.list_queues()):
                 mq.create_queue(queue, **self._queue_settings)
             for queue in sorted(self.queues):
@@ -217,6 +226,8 @@ class MqliteBackend(BaseTaskBackend):
             merged: Any = {"retries": config.attempts - 1, "retain": config.retain, **task_options}
             if "retries" not in task_options or "retry_initial_delay" in config.queue:
                 merged.setdefault("backoff", 0)  # the queue's retry policy decides
+            # Deliveries beyond ATTEMPTS are reserved for reruns after a worker crash
+            # (`spare_crashes`). A task that sets its own `retries` gets none of these.
             max_deliveries = config.queue.get(
                 "max_delivery_count", config.attempts + _SPARE_DELIVERIES
             )
@@ -243,13 +254,16 @@ class MqliteBackend(BaseTaskBackend):
                 rules,
                 partial(execution.run_task, self, retry),
                 decode=lambda job: msgspec.convert(job.result, TaskRecord).return_value,
-                # Only timeouts and crashes reach this callback; `run_task` handles the task's own
-                # exceptions.
+                # Only timeouts and crashes reach this callback; `execution.run_task` handles the
+                # task's own exceptions. If the task has spare starts for crashes, `lost` makes a
+                # timeout count as a crash too.
                 failed=partial(retry.failed, lost=retry.max_starts > retry.attempts),
             )
         return self._routes[path]
 
     def _set_up_periodic_tasks(self, _: object) -> RequestSteps[None]:
+        """Yields the requests that make the stored schedules match this backend's periodic
+        tasks."""
         _import_task_modules()
         tasks = [results.find_task(path) for path in [*options.periodic_paths]]
         schedules = {
@@ -283,10 +297,11 @@ def backends_in(connection: Any) -> list[MqliteBackend]:
 
 
 def _refuse_oversized(args: Any, kwargs: Any) -> None:
-    """Rejects huge arguments early, because normalizing them takes many times the memory of their
-    JSON.
+    """Rejects huge arguments before Django normalizes them, which takes many times the memory of
+    their JSON.
 
-    The exact limit is checked later, because Django encodes some types differently.
+    The size is only an estimate, because Django encodes some types differently. So it may be up to
+    twice the limit here; the exact limit is checked later.
     """
     refuse_oversized((args, kwargs), lambda: MAX_MESSAGE_BYTES)
     try:
@@ -299,7 +314,8 @@ def _refuse_oversized(args: Any, kwargs: Any) -> None:
 
 def _is_same_function(imported: Any, enqueued: Any) -> bool:
     """Returns whether two functions are the same, allowing for a module reload, which creates new
-    functions with equal code."""
+    functions with equal code. Equal code is not enough for a closure, which may have captured
+    different values."""
     imported_code, code = (getattr(each, "__code__", each) for each in (imported, enqueued))
     return imported is enqueued or (imported_code == code and not enqueued.__closure__)
 

@@ -1,8 +1,6 @@
-"""Accesses the queue through Django's database connections.
+"""Accesses mqlite's tables through Django's database connections.
 
-The `@operation` functions are generators that yield SQL statements and receive their rows. `_read`
-runs one on a Django connection, and `.start()` runs one inside another. `mqlite_ledger` has a row
-for each applied migration.
+An `alias` is a key of Django's DATABASES setting.
 """
 
 from __future__ import annotations
@@ -44,9 +42,11 @@ from mqlite.types.queues import QueueInfo
 T = TypeVar("T")
 
 _COUNT_MIGRATIONS: Final = Sql.no_lock("SELECT count(*) FROM mqlite_ledger")
+"""`mqlite_ledger` has a row for each of mqlite's migrations that has been applied."""
 
 StoredJob = tuple[Job, MessageData | None, list[JobAttempt]]
-"""A job, its message if that still exists, and its attempts if any may have failed."""
+"""A job, its message if that still exists, and its attempts. The list of attempts is empty if none
+can have failed."""
 
 
 def is_supported(connection: Any) -> bool:
@@ -81,7 +81,7 @@ def make_absolute(settings: dict[str, Any]) -> None:
     """Makes the NAME of a SQLite database absolute.
 
     Django reconnects after each request and task, so after a `chdir` a relative NAME would no
-    longer refer to the file that holds the queue.
+    longer refer to the file that holds the tasks.
     """
     name, file = str(settings["NAME"]), file_of(settings)
     if name and not file.is_absolute():
@@ -113,10 +113,11 @@ def location(alias: str, schema: str) -> str:
 
 @contextmanager
 def in_transaction(alias: str) -> Generator[Any]:
-    """Yields the connection, in the caller's transaction or else in a new one for the block."""
+    """Yields the connection, in its open transaction or else in a new one for the block."""
     connection = _connection(alias)
     connection.validate_no_broken_transaction()
     autocommit = connection.get_autocommit()
+    # On SQLite, this thread's other connections give up the write lock if they have only read.
     django_setup.before_write(connection)
     if autocommit:
         with _read_committed(connection), transaction.atomic(alias):
@@ -149,7 +150,7 @@ def _read_committed(connection: Any) -> Generator[None]:
 
 @contextmanager
 def _for_reading(alias: str) -> Generator[Any]:
-    """Yields a connection that sees both the caller's uncommitted tasks and the workers'
+    """Yields a connection that sees both this thread's uncommitted tasks and the workers'
     commits."""
     connection = _connection(alias)
     if connection.vendor != "sqlite":
@@ -159,8 +160,9 @@ def _for_reading(alias: str) -> Generator[Any]:
     connection.validate_no_broken_transaction()
     connection.ensure_connection()
     if django_setup.is_unwritten_transaction(connection):
-        # Use a separate connection: a read in the caller's transaction would take the write lock,
-        # and block the workers.
+        # The open transaction has written nothing, so it has no uncommitted tasks to show. Use a
+        # separate connection: a read in that transaction would take the write lock, and block the
+        # workers.
         file = SqliteLocation(main_file(unproxied(connection.connection)))
         with no_fork(), closing(open_reader(file)) as reader:
             yield reader
@@ -193,8 +195,8 @@ def advising_migrate(alias: str, *kinds: type[MqliteError]) -> Generator[None]:
 
 @contextmanager
 def advising_commit(alias: str) -> Generator[None]:
-    """Adds a hint to Unavailable inside `atomic`. On SQLite, the queue's own connection times out
-    waiting for the caller's transaction."""
+    """Adds a hint to an Unavailable error that is raised inside `atomic`. On SQLite, mqlite's own
+    connection times out waiting for the write lock that the `atomic` block holds."""
     try:
         yield
     except Unavailable as error:
@@ -206,8 +208,8 @@ def advising_commit(alias: str) -> Generator[None]:
 def read_job(alias: str, schema: str, job_id: str) -> StoredJob:
     """Reads a job. Raises NotFound, also for an invalid id.
 
-    It uses Django's connection, so the caller sees its own uncommitted tasks, and a web process
-    need not open the queue.
+    It uses Django's connection, so the application sees its own uncommitted tasks, and a web
+    process need not open an mqlite handle.
     """
     try:
         check_name(job_id, "id")
@@ -224,6 +226,11 @@ def read_queues(alias: str, schema: str) -> list[QueueInfo]:
 
 
 def _read(alias: str, schema: str, read: Operation[T]) -> T:
+    """Runs an operation on Django's connection, and returns its result.
+
+    The `@operation` functions are generators that yield SQL statements and receive their rows. One
+    operation runs another with `yield from other().start()`.
+    """
     with _for_reading(alias) as connection:
         joined_transaction = factory.join(connection, SystemClock(), schema)
         assert not isinstance(joined_transaction, AsyncJoinedTransaction)
@@ -242,10 +249,12 @@ def _read_queues() -> Steps[list[QueueInfo]]:
 def _read_job(job_id: str) -> Steps[StoredJob]:
     job = yield from job_tracking.get_job(job_id).start()
     may_have_failed = job.attempts > 1 or job.error
+    # The job is identified by its id, so the queue name ("") and sequence number (0) are unset.
     attempts = (yield from timeline.attempts(job_id, "", 0).start()) if may_have_failed else []
     if job.state in ("completed", "canceled"):
         return job, None, attempts
-    # Read the first message from the job's sequence number on, without a filter.
+    # Read one message, starting at the job's sequence number; an empty `Wanted` matches any. If the
+    # job's message is gone, this may be a later one, so compare the job id.
     for message in (yield from browse.look(job.queue, browse.Wanted(), job.seq_number, 1).start()):
         if message.job_id == job_id:
             return job, message, attempts

@@ -1,9 +1,4 @@
-"""Runs one attempt of a Django task, and sends Django's task signals.
-
-A task *parks* when it gives up its worker to wait for a time, a signal or child jobs. It does so by
-raising an internal exception, and is run again later. The job's `note` stores the worker and start
-time of the attempt, for Django's `TaskResult`.
-"""
+"""Runs one attempt of a Django task, and sends Django's task signals."""
 
 from __future__ import annotations
 
@@ -53,6 +48,7 @@ class _ProgressAfterCommit:
         self._message = message
 
     def install(self, context: mqlite.TaskContext) -> None:
+        """Replaces the `report_progress` method of this one task context."""
         vars(context)["report_progress"] = self._report
 
     def _report(self, progress: float, note: str = "") -> None:
@@ -60,16 +56,18 @@ class _ProgressAfterCommit:
         if not database.blocks_writers(self._alias):
             message.report_progress(progress, note)
             return
-        report_progress(message.queue, *message.lease, progress, note)  # checks the arguments
+        # This function only builds a request, which checks the arguments. Nothing is sent.
+        report_progress(message.queue, *message.lease, progress, note)
         if message.lost:
             raise mqlite.LockLost("the task was canceled, has timed out, or has lost its lease")
         self._latest_report = progress, note
         connection = connections[self._alias]
+        # Register `_store` only once per transaction.
         if all(callback != self._store for _, callback, _ in connection.run_on_commit):
             connection.on_commit(self._store)
 
     def _store(self) -> None:
-        # the transaction has committed, so do not fail the task
+        # The task's transaction has committed, so a failed report must not fail the task.
         with suppress(mqlite.LockLost, mqlite.Unavailable):
             self._message.report_progress(*self._latest_report)
 
@@ -92,33 +90,47 @@ class _Execution:
             subject=message.subject,
             attempts=message.delivery_count,
             enqueued_at_ms=message.enqueued_at_ms,
+            # The note holds the attempt's worker and start time, for Django's `TaskResult`.
             note=msgspec.json.encode(self._attempt).decode(),
         )
         self._record = TaskRecord()
 
     def run(self) -> None:
-        result, pid, task = self._start(), os.getpid(), mqlite.current_task()
-        context = [base.TaskContext(task_result=result)] if result.task.takes_context else []
+        """Calls the task, and settles its message unless the task snoozes or parks.
+
+        A task *parks* when it gives up its worker to wait for a time, a signal or child jobs. It
+        does so by raising an internal exception, and is run again later.
+        """
+        result, pid, mqlite_context = self._start(), os.getpid(), mqlite.current_task()
+        context_args = [base.TaskContext(task_result=result)] if result.task.takes_context else []
         try:
-            task_return_value = _call_as_job(result.task)(*context, *result.args, **result.kwargs)
-            if task._parking:  # the task caught the exception that parks it
+            task_return_value = _call_as_job(result.task)(
+                *context_args, *result.args, **result.kwargs
+            )
+            if mqlite_context._parking:  # the task caught the exception that parks it
                 return
             self._record.return_value = results.as_json(task_return_value)
             encoded_result = encode_result(self._message, self._record.for_storage())
         except mqlite.Snooze:
             raise
         except BaseException as error:  # a task that calls sys.exit must not end the worker
-            if os.getpid() != pid or (task._parking and only_parked(error)):
+            # Record no failure in a process that the task has forked, or if the task is only
+            # parking.
+            if os.getpid() != pid or (mqlite_context._parking and only_parked(error)):
                 raise
-            # `_blame` marks the timed-out waits and failed child jobs that caused the error, for
-            # `retry_job` to clear. `_rejection` prevents a retry if a step's result is unstorable.
-            task._blame(error)
-            raise self._fail(task._rejection(error) or error) from error
+            # Record which timed-out waits or failed child jobs caused the error, so that
+            # `retry_job` can reset them.
+            mqlite_context._blame(error)
+            # `_rejection` returns a `Reject`, which prevents a retry, if the error means that the
+            # result of one of the task's recorded steps cannot be stored.
+            raise self._fail(mqlite_context._rejection(error) or error) from error
         if os.getpid() == pid:  # if the task forked, only the original process settles
             self._message.complete(result=encoded_result)
             self._finish("completed")
 
     def _start(self) -> base.TaskResult[Any]:
+        """Reads the call and the errors of earlier attempts, sends `task_started`, and returns
+        Django's result object for the running task."""
         message = self._message
         if message.delivery_count > 1:
             earlier_attempts = message.mq.attempts(

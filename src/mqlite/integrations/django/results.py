@@ -31,6 +31,8 @@ _UNKNOWN_WORKER: Final = "unknown"
 
 
 class TaskCall(msgspec.Struct, omit_defaults=True):
+    """The arguments and options with which a task was enqueued."""
+
     args: list[Any] = []
     kwargs: dict[str, Any] = {}
     priority: int = 0
@@ -38,13 +40,19 @@ class TaskCall(msgspec.Struct, omit_defaults=True):
 
 
 class TaskAttempt(msgspec.Struct):
+    """Which worker started an attempt, and when."""
+
     worker: str
     started_at_ms: int
 
 
 class TaskRecord(msgspec.Struct, omit_defaults=True):
-    """The stored result of a job. Only earlier versions stored `errors`; they are now read from the
-    job's attempts."""
+    """What Django's `TaskResult` shows of a job besides its state. A completed job stores it as its
+    result.
+
+    `for_storage` omits `errors`, so `record_of` reads them from the job's attempts unless the
+    stored record has some.
+    """
 
     call: TaskCall = msgspec.field(default_factory=TaskCall)
     errors: list[str] = []
@@ -60,8 +68,8 @@ class TaskRecord(msgspec.Struct, omit_defaults=True):
 
 
 class NotATask(ImportError):
-    """The path is invalid or names something other than a task, so waiting for a newer worker
-    cannot help."""
+    """The path is invalid or names something other than a task. After other import errors, a job
+    waits for a worker with newer code; after this one, it is rejected at once."""
 
 
 def as_json(value: Any) -> Any:
@@ -85,6 +93,7 @@ def record_of(job: Job, message: MessageData | None, attempts: list[JobAttempt])
     if job.state == "canceled":
         errors = [str(JobFailed(job))]
     elif job.finished and (not errors or job.error == TTL_EXPIRED):
+        # The job has failed for a reason that no attempt records, such as its expiry.
         errors.append(job.error)
     return TaskRecord(call_of(message) if message else TaskCall(), errors)
 
@@ -106,6 +115,7 @@ def errors_of(attempts: list[JobAttempt]) -> list[str]:
 
 
 def error_text(kind: str, traceback: str) -> str:
+    """Returns "module.ExceptionClass: traceback", the format that `_task_error` parses."""
     return f"{kind if '.' in kind else f'builtins.{kind}'}: {traceback}"
 
 
@@ -175,6 +185,7 @@ def _task_error(text: str) -> base.TaskError:
 
 
 def _time(ms: int) -> datetime | None:
+    """Converts epoch milliseconds according to Django's USE_TZ. 0 means that there is no time."""
     if not ms:
         return None
     return from_epoch_ms(ms) if settings.USE_TZ else timezone.make_naive(from_epoch_ms(ms))
