@@ -24,8 +24,8 @@ T = TypeVar("T")
 M = TypeVar("M", bound="BaseMessage")
 
 _LEASE_ARGUMENTS = 3
-"""The number of leading arguments of a settlement that the message supplies itself: queue, sequence
-number and lock token."""
+"""The number of leading arguments that a message passes to a request function on the application's
+behalf: the queue name, the sequence number and the lock token."""
 
 
 class BaseMessage(MessageData):
@@ -53,12 +53,12 @@ class BaseMessage(MessageData):
 def _sync_method(
     function: Callable[Concatenate[str, int, str, P], RequestOrSteps[T]],
 ) -> Callable[Concatenate[Message, P], T]:
-    """Turns a function that builds a request into a method of `Message`, which supplies the lease.
-    `described` copies the function's docstring and signature."""
+    """Turns a function that builds a request into a method of `Message`. The method passes the
+    message's queue and lease as the first arguments, and has the function's docstring."""
 
     def method(message: Message, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        requests = function(message.queue, message.seq_number, message.lock_token, *args, **kwargs)
-        return run(message._runner, requests)
+        request = function(message.queue, message.seq_number, message.lock_token, *args, **kwargs)
+        return run(message._runner, request)
 
     return described(method, function, _LEASE_ARGUMENTS)
 
@@ -69,8 +69,8 @@ def _async_method(
     """Like `_sync_method`, for `AsyncMessage`."""
 
     async def method(message: AsyncMessage, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        requests = function(message.queue, message.seq_number, message.lock_token, *args, **kwargs)
-        return await run_async(message._runner, requests)
+        request = function(message.queue, message.seq_number, message.lock_token, *args, **kwargs)
+        return await run_async(message._runner, request)
 
     return described(method, function, _LEASE_ARGUMENTS)
 
@@ -79,6 +79,7 @@ class Message(BaseMessage):
     """A received message, with methods that settle it on the queue it came from."""
 
     mq: RequestRunner | None = None
+    """The handle that received the message, or None if the message was built directly."""
 
     complete = _sync_method(settling.complete)
     abandon = _sync_method(settling.abandon)
@@ -104,6 +105,7 @@ class AsyncMessage(BaseMessage):
     """A received message, with methods that settle it on the queue it came from."""
 
     mq: AsyncRequestRunner | None = None
+    """The handle that received the message, or None if the message was built directly."""
 
     complete = _async_method(settling.complete)
     abandon = _async_method(settling.abandon)
@@ -125,6 +127,8 @@ class AsyncMessage(BaseMessage):
 
 
 def _inputs(job_id: str, type: Any) -> RequestSteps[list[Any]]:
+    """Fetches the results of the jobs that this job comes after, without waiting for them. `job_id`
+    is empty for a message that is not a job, which has no inputs."""
     results = []
     for predecessor_id in (yield from jobs.get_job(job_id)).after if job_id else ():
         results.append((yield from jobs.wait_job(predecessor_id, timeout=0, type=type)))
@@ -139,6 +143,7 @@ def wrap_messages(
     message_class: Callable[..., M], queue: str, received: Received, mq: Any
 ) -> list[M]:
     """Wraps claimed messages in the class `message_class`, whose methods settle them through `mq`."""
+    # The constructor takes the fields of `MessageData`, then `queue`, `lease_deadline` and `mq`.
     astuple = msgspec.structs.astuple
     return [
         message_class(*astuple(message), queue, deadline, mq)

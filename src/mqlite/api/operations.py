@@ -1,8 +1,9 @@
-"""The base classes of handles, with a sync and an async method for each operation. A handle is an
-open queue: the `mq` that `mqlite.open` or `mqlite.connect` returns.
+"""The base classes of handles, with a sync and an async method for each operation. A handle is the
+`mq` object that `mqlite.open` or `mqlite.connect` returns.
 
-`blocking` and `awaited` generate these methods from the functions in `mqlite.requests`.
-`mqlite.receiver` needs only these classes; `mqlite.queue` adds receivers and workers to them.
+The helper functions `blocking` and `awaited` generate these methods from the functions in
+`mqlite.requests`. The subclasses in `mqlite.queue` add the methods that create receivers and
+workers; `mqlite.receiver` itself depends only on the classes here.
 """
 
 from __future__ import annotations
@@ -64,10 +65,13 @@ def _receive_method(
 def _async_receive_method(
     function: Callable[P, Request[Received]],
 ) -> Callable[Concatenate[AsyncBaseMQ, P], Awaitable[list[AsyncMessage]]]:
+    """Like `_receive_method`, for async handles."""
+
     async def method(mq: AsyncBaseMQ, /, *args: P.args, **kwargs: P.kwargs) -> list[AsyncMessage]:
         request: Any = function(*args, **kwargs)
         if not hooks.installed:
             return wrap_messages(AsyncMessage, request.queue, await mq.do(request), mq)
+        # The tracing hooks see the request as `call.request`, and the messages as `call.result`.
         with hooks.requesting(request) as call:
             received = await mq.do(call.request)
             call.result = messages = wrap_messages(AsyncMessage, request.queue, received, mq)
@@ -94,7 +98,8 @@ class Sending:
 
 
 class Settling(Sending):
-    """The operations that are also available inside a transaction."""
+    """All operations that are available inside a transaction: those of `Sending`, and also
+    publishing, canceling and settling."""
 
     publish = blocking(publishing.publish)
     publish_batch = blocking(publishing.publish_batch)
@@ -150,16 +155,36 @@ class _Run(Protocol):
 
 
 class QueueSubscription(Protocol):
-    """Notifies a worker's loop of new messages, in place of long polls; see
-    `embedded/subscriptions.py`."""
+    """Notifies a worker's loop of new messages, so that the worker needs no long polls. It is
+    unrelated to a topic's subscriptions. `embedded/subscriptions.py` implements it."""
 
-    def is_notified(self) -> bool: ...
-    def take_woken(self) -> list[str]: ...
-    def pass_on(self) -> None: ...
-    def states(self, queues: Collection[str]) -> dict[str, bool]: ...
-    def take_cancellations(self, queues: Collection[str]) -> bool: ...
-    def leave_queues(self) -> None: ...
-    def close(self) -> None: ...
+    def is_notified(self) -> bool:
+        """Whether the store is notified of other processes' commits, instead of polling."""
+        ...
+
+    def take_woken(self) -> list[str]:
+        """Returns the queues that may have new messages. Claim from each, or call `pass_on`."""
+        ...
+
+    def pass_on(self) -> None:
+        """Passes the wake-ups that no claim has used to other receivers."""
+        ...
+
+    def states(self, queues: Collection[str]) -> dict[str, bool]:
+        """Returns whether each queue has a claimable message."""
+        ...
+
+    def take_cancellations(self, queues: Collection[str]) -> bool:
+        """Whether a running job of these queues may have been canceled since the last call."""
+        ...
+
+    def leave_queues(self) -> None:
+        """Stops waiting for new messages."""
+        ...
+
+    def close(self) -> None:
+        """Stops waiting for new messages and for cancellations."""
+        ...
 
 
 class BaseHandle(ABC):
@@ -177,10 +202,11 @@ class BaseHandle(ABC):
 
     @abstractmethod
     def blocking(self) -> BaseMQ:
-        """A sync handle on the same queue, for threads. Close it separately."""
+        """Return a sync handle on the same database, for use in threads. Close it separately."""
 
     @cached_property
     def _runs(self) -> WeakSet[_Run]:
+        """The receivers that are running on this handle."""
         return WeakSet()
 
     def _end_runs(self) -> None:
@@ -276,7 +302,7 @@ class BaseMQ(Settling, BaseHandle):
 
     def _claim(self, request: Request[T], deliver: Callable[[T], R]) -> R:
         """Runs a request that claims messages, and converts its result with `deliver`. Subclasses
-        override this to undo the claim if either step is interrupted."""
+        override this to undo the claim if the request or the conversion is interrupted."""
         return deliver(self.do(request))
 
     @property
@@ -285,8 +311,8 @@ class BaseMQ(Settling, BaseHandle):
         return True
 
     def _subscribe(self, wake: Callable[[], object]) -> tuple[BaseMQ, QueueSubscription]:
-        """Returns a handle to claim with, and a subscription that calls `wake`. Only handles that
-        are not `remote` support this."""
+        """Returns a handle to claim messages with, and a subscription that calls `wake` when new
+        messages may have arrived. Only handles that are not `remote` support this."""
         raise NotImplementedError
 
     @abstractmethod

@@ -58,15 +58,16 @@ LOGGER: Final = get_logger("mqlite.broker")
 _LARGE_RESPONSE_BYTES: Final = 256 * 1024
 _AUTH_ERROR_STATUSES: Final = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)
 _FIRST_ERROR_STATUS: Final = int(HTTPStatus.BAD_REQUEST)
-_INTERNAL: Final = MqliteError("internal server error")
+_INTERNAL_ERROR: Final = MqliteError("internal server error")
 
 
 class Broker:
-    """Serves HTTP contracts from one queue, on one event loop.
+    """Serves HTTP contracts from one database, on one event loop.
 
     `cors` is the allowed origin, or None to allow none. The first of the `contracts` is the
-    default, which gets every path that has no other contract's prefix. `current` returns the queue
-    of the calling process, which after a fork is no longer `core`.
+    default: it gets every path that does not start with another contract's prefix. `core` is the
+    open database. A forked process has a different `Core`, so the broker calls `current` to get the
+    one that belongs to the running process.
     """
 
     def __init__(
@@ -107,12 +108,11 @@ class Broker:
         self._attach(core)
         self._draining = False
         self.last_caller = 0
-        """The `id` of the connection that most recently sent a request on the fast path (see
-        `server/fast_path.py`)."""
+        """The `id()` of the connection that most recently sent a request on the fast path. A
+        connection that finds its own id here assumes that it is the only client."""
 
     def _attach(self, core: Core) -> None:
-        """Creates the parts of the broker that are bound to one open queue. `self.call` is a
-        factory for the `ServerCall` of each request."""
+        """Creates the parts of the broker that are bound to one open database."""
         other_labels = [label for contract in self._other_contracts for label in contract.labels]
         self.monitoring = Monitoring(
             core,
@@ -122,6 +122,7 @@ class Broker:
             metrics=self._metrics,
         )
         self.keys = ManagedKeys(core)
+        # `self.call(route, path, scope, receive, started)` creates the `ServerCall` of a request.
         self.call = partial(
             ServerCall,
             core,
@@ -135,8 +136,8 @@ class Broker:
         self.core = core
 
     def _follow_fork(self) -> None:
-        """Switches to this process's queue after a fork. If the queue cannot be reopened, the
-        current request fails and the next one retries."""
+        """After a fork, switches to this process's own `Core`. If the database cannot be reopened,
+        the current request fails, and the next request tries to open it again."""
         try:
             if (core := self._current()) is not self.core:
                 self._attach(core)
@@ -145,7 +146,7 @@ class Broker:
 
     @property
     def closed(self) -> bool:
-        """Whether the queue is closing or closed."""
+        """Whether the database is closing or closed."""
         return self.core.closing
 
     @property
@@ -186,6 +187,7 @@ class Broker:
         return self._default_contract
 
     async def _handle(self, call: ServerCall) -> HttpResponse:
+        # A path without a route may be a console file, or a path that `discovery` serves.
         if call.route is None and self._ui and (page := console.page_for(call.path, call.scope)):
             call.quiet = True
             return page
@@ -195,8 +197,8 @@ class Broker:
                 NotFound(f"{NO_SUCH_PATH}: {call.path}"), call.path
             )
         rights = self.auth.identify(call.path, call.scope["headers"])
-        # Bytes are the digest of a token that may be an access key, which only the database can
-        # tell.
+        # If the token looks like an access key, `identify` returns its digest instead of rights,
+        # because only the database can tell whether that access key is valid.
         if isinstance(rights, bytes):
             rights, call.key_id = await self.keys.look_up(rights)
         call.rights, call.admitted = rights, time.perf_counter()
@@ -225,6 +227,8 @@ class Broker:
         return share
 
     async def _perform(self, call: ServerCall, route: HttpRoute, request: Any) -> HttpResponse:
+        """Runs the route's handler, and runs it again if the budget had no room for its
+        response."""
         return await self.budget.retry_when_full(partial(route.handle, call, request))
 
     async def resume(
@@ -237,7 +241,8 @@ class Broker:
     async def _finish(
         self, pending_response: Awaitable[HttpResponse], call: ServerCall, send: Send
     ) -> None:
-        """Awaits a response, sends it or the error, and releases and records the request."""
+        """Awaits a response and sends it, or sends an error response instead. Then removes the
+        request from the budget, and records it in the log and the metrics."""
         delivered = False
         try:
             try:
@@ -251,10 +256,15 @@ class Broker:
         self.record(response, call)
 
     def hold(self, response: HttpResponse, call: ServerCall) -> None:
-        """Releases the request's share of the budget, and counts a large response until the client
-        has received it. Raises Unavailable if the budget is full."""
+        """Removes the request from the budget, and counts its response instead until the client has
+        received it. A small response is counted only if its handler has made a reservation.
+
+        Raises Unavailable if the budget is full.
+        """
         call.leave()
         if len(response.body) > _LARGE_RESPONSE_BYTES or call.reserved is not None:
+            # The `undo` operation stays in memory until the response is delivered, so it counts
+            # too.
             call.reservation.hold(len(response.body) + (call.undo.size if call.undo else 0))
 
     def error_response(self, error: BaseException, call: ServerCall) -> HttpResponse:
@@ -263,13 +273,14 @@ class Broker:
         if not call.admitted:  # `admitted` is the time when authentication succeeded, or 0.
             self.monitoring.count_auth_failure(error)
         call.end(delivered=False)
-        if not isinstance(error, MqliteError) or error.status == _INTERNAL.status:
-            # Any other BaseException means that all tasks of the loop are being canceled.
+        if not isinstance(error, MqliteError) or error.status == _INTERNAL_ERROR.status:
+            # An error that is not an Exception means that the loop's tasks are being canceled, so
+            # it is not logged.
             if isinstance(error, Exception):
                 LOGGER.error("unexpected failure of %r", call.path, exc_info=error)
-            error = _INTERNAL
+            error = _INTERNAL_ERROR
         elif error.status in _AUTH_ERROR_STATUSES:
-            call.notes += _caller_notes(error, call)
+            call.notes += _client_notes(error, call)
         call.notes += ("code", error.code)
         return self.contract_of(call.path).error_response(error, call.path)
 
@@ -288,7 +299,8 @@ class Broker:
         self.log.add(label, response.status, call.notes, seconds, call.quiet)
 
     def respond(self, response: HttpResponse, scope: Scope) -> bool | asyncio.Future[bool]:
-        """Sends a response through the built-in server. `Respond` describes the result."""
+        """Sends a response through the built-in server. Returns whether it was delivered, or a
+        future of that result if the client has yet to read part of it."""
         respond: Respond = scope[RESPOND]
         return respond(response.status, self._headers(response), response.body)
 
@@ -302,7 +314,8 @@ class Broker:
             await send({**start, "headers": self._headers(response)})
             if len(response.body) > _LARGE_RESPONSE_BYTES:
                 await send({"type": "http.response.body", "body": response.body, "more_body": True})
-                # The server blocks this empty event until the client has read most of the body.
+                # The server blocks this empty event until the client has read most of the body, so
+                # the response stays in the budget until then.
                 await send({"type": "http.response.body", "body": b""})
             else:
                 await send({"type": "http.response.body", "body": response.body})
@@ -312,17 +325,17 @@ class Broker:
         return True
 
     def _headers(self, response: HttpResponse) -> list[Header]:
-        """Returns a new list each time, because a middleware may append to it."""
+        """Returns the response's headers in a new list, because a middleware may append to it."""
         headers: list[Header] = [] if response.content_type is None else [response.content_type]
         if response.status != NO_CONTENT:
             headers.append((b"content-length", b"%d" % len(response.body)))
         return [*headers, *self.cors.headers, *response.headers]
 
 
-def _caller_notes(problem: MqliteError, call: ServerCall) -> Notes:
+def _client_notes(error: MqliteError, call: ServerCall) -> Notes:
     """Returns the client's address and key id for the request log, as far as they are known."""
     address = peer(call.scope)
-    key_id = problem.key_id if isinstance(problem, CredentialRefused) else call.key_id
+    key_id = error.key_id if isinstance(error, CredentialRefused) else call.key_id
     details: Notes = ("peer", address) if address else ()
     return (*details, "key", key_id) if key_id else details
 

@@ -1,6 +1,7 @@
 """Authentication and permissions: configured bearer tokens, and access keys from the database.
 
-Each operation requires one `RequiredPermission`, such as "send or listen". A credential grants a set of them.
+Each operation requires one `RequiredPermission`, such as "send or listen". A credential's rights
+are the set of those requirements that it satisfies.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ _GRANTED: Final[dict[Permission, Rights]] = {
     "listen": frozenset({"listen", "send or listen", "listen or observe"}),
     "manage": ADMINISTRATOR,
 }
+"""The requirements that each permission of an access key satisfies."""
 
 PUBLIC_PATHS: Final = frozenset({"/", "/healthz", "/livez", "/readyz", "/openapi.json"})
 _DEFAULT_ORIGIN_CHECK: Final = CrossOriginProtection(Cors(None))
@@ -63,8 +65,8 @@ class CredentialRefused(Unauthenticated):
 class Authenticator:
     """Checks the Authorization header against the tokens of administrators and monitors.
 
-    If authentication is off, `origin_check` rejects requests from the web pages of other sites
-    instead.
+    If authentication is off, the only check is `origin_check`, which rejects requests from the web
+    pages of other sites.
 
     Only digests are kept, so that no token can reach a log, an error or a repr. Digests have a
     fixed length, so the time of a comparison does not reveal a token's length either.
@@ -114,6 +116,7 @@ class Authenticator:
             if name == b"authorization":
                 if given:
                     raise CredentialRefused("only one Authorization header is allowed", "invalid")
+                # An empty value becomes a space, so that the header still counts as present.
                 given = value.rstrip(b" \t") or b" "
         if not given.startswith(_SCHEME):
             raise CredentialRefused(
@@ -133,6 +136,8 @@ class Authenticator:
 
 
 def _is_among(digests: tuple[bytes, ...], digest: bytes) -> bool:
+    """Whether `digest` is one of `digests`. It compares all of them, so that the time taken does
+    not reveal which one matched."""
     known = False
     for candidate in digests:
         known |= hmac.compare_digest(candidate, digest)
@@ -151,6 +156,8 @@ def _digests(tokens: Sequence[str], field: str) -> tuple[bytes, ...]:
 
 
 class KeyLookup(NamedTuple):
+    """One request's pending lookup: the digest of its token, and the future for the result."""
+
     digest: bytes
     future: asyncio.Future[TokenLookup]
 
@@ -158,16 +165,17 @@ class KeyLookup(NamedTuple):
 class ManagedKeys:
     """Looks up access keys in the database, for one event loop.
 
-    Nothing is cached: each request reads the database after it arrived, so a revoked key is refused
-    from the next request on. Requests that arrive during a lookup are batched into the next one,
-    and share its thread switch. With 64 concurrent requests that takes 12 us of processor time
-    each, instead of 49 us.
+    Nothing is cached: the database is read after each request arrives, so a revoked key is refused
+    from the next request on. Requests that arrive during a lookup are batched into the next one, so
+    that they share the cost of handing it to another thread. With 64 concurrent requests, a
+    lookup then takes 12 us of processor time per request instead of 49 us.
     """
 
     def __init__(self, core: Core) -> None:
         self._core = core
         self._queued: list[KeyLookup] = []
         self._serving: asyncio.Task[None] | None = None
+        """The task that runs the batches, for as long as there are queued lookups."""
 
     async def look_up(self, digest: bytes) -> tuple[Rights, str]:
         """Returns the rights and the id of the key with this digest.
@@ -197,29 +205,29 @@ class ManagedKeys:
             self._serving = None
 
     async def _run_batch(self, lookups: list[KeyLookup]) -> None:
-        waiting = [one for one in lookups if not one.future.done()]
+        waiting = [lookup for lookup in lookups if not lookup.future.done()]
         try:
-            lookup = keys.look_up([one.digest for one in waiting])
-            found = await self._core.store.seek_async(lookup)
+            operation = keys.look_up([lookup.digest for lookup in waiting])
+            results = await self._core.store.seek_async(operation)
         except BaseException as error:
-            for one in waiting:
-                if not one.future.done():
-                    one.future.set_exception(error)
+            for lookup in waiting:
+                if not lookup.future.done():
+                    lookup.future.set_exception(error)
             if not isinstance(error, Exception):
                 raise
             return
-        for one, presented in zip(waiting, found, strict=True):
-            if not one.future.done():
-                one.future.set_result(presented)
+        for lookup, result in zip(waiting, results, strict=True):
+            if not lookup.future.done():
+                lookup.future.set_result(result)
 
 
 def verify_key(presented: TokenLookup) -> tuple[Rights, str]:
     """Returns the rights and the id of a key that was looked up. Raises CredentialRefused if the
     key is not valid."""
-    key_id, found = presented
-    if isinstance(found, str):
-        raise CredentialRefused("the bearer token is not valid", found, key_id)
-    return rights_of(found), key_id
+    key_id, permissions_or_refusal = presented
+    if isinstance(permissions_or_refusal, str):
+        raise CredentialRefused("the bearer token is not valid", permissions_or_refusal, key_id)
+    return rights_of(permissions_or_refusal), key_id
 
 
 def rights_of(permissions: Iterable[Permission]) -> Rights:

@@ -36,27 +36,35 @@ class Share(NamedTuple):
 class RequestBudget:
     """Counts pending requests, their bytes, and the bytes of responses.
 
-    Sends and receives cannot use the whole budget. The reserve lets workers settle (complete or
-    abandon) the messages that they hold during an overload, which is what ends the overload.
+    Sends and receives cannot use the whole budget. The rest is kept for settlements, so that
+    workers can still complete or abandon their messages during an overload, and thereby end it.
 
-    Use it from one event loop only. The exception is `response_bytes`, which other threads change too.
+    Use it from one event loop only. The exception is `response_bytes`, which other threads change
+    too.
     """
 
     def __init__(self, limits: Limits) -> None:
         self.requests = 0
+        """The number of pending requests."""
         self.bytes = 0
+        """The total size of the bodies of pending requests."""
         self.response_bytes = 0
         """The bytes of all responses that are being built or that clients have not read yet. Hold
         `lock` to change it."""
         self.lock = new_lock()
         self._waiting = 0
+        """The number of requests that wait in `retry_when_full`."""
         self._release_count = 0
+        """How many large responses have been released so far. Each release also sets
+        `_release_event`."""
         self._release_event = asyncio.Event()
         self._full_share = Share(limits.requests, limits.pending_bytes)
+        """The limits for settlements and small responses."""
         self._unreserved_share = Share(
             limits.requests - limits.requests // _RESERVE_DIVISOR,
             limits.pending_bytes - limits.pending_bytes // _RESERVE_DIVISOR,
         )
+        """The lower limits for all other requests and responses."""
 
     def enter(self, *, settles: bool) -> Share:
         """Counts one more request, and returns the share that applies to it. Raises Unavailable if
@@ -115,19 +123,22 @@ class RequestBudget:
         return asyncio.get_running_loop().time() < deadline
 
     def response_released(self) -> None:
+        """Wakes the requests that wait in `retry_when_full`, after a large response has been
+        released."""
         self._release_count += 1
         self._release_event.set()
 
 
 class Reservation:
-    """One response's share of the budget, from before its messages are read from the database until
-    the client has received it. Thread-safe."""
+    """The bytes that one response occupies in the budget, from before its messages are read from
+    the database until the client has received it. Thread-safe."""
 
     __slots__ = ("_budget", "_held", "_left")
 
     def __init__(self, budget: RequestBudget) -> None:
         self._budget = budget
         self._held = 0
+        """The reserved bytes, which are included in the budget's `response_bytes`."""
         self._left = False
         """Whether `leave` has been called."""
 
@@ -146,8 +157,8 @@ class Reservation:
     def hold(self, size: int) -> None:
         """Changes the reservation to `size` bytes.
 
-        If it grows beyond the budget, releases it entirely and raises Unavailable. A response
-        always fits if no other is pending. Raises Canceled after `leave`.
+        If the reservation would grow beyond the budget, this releases all of it and raises
+        Unavailable. A response always fits if no other is pending. Raises Canceled after `leave`.
         """
         budget = self._budget
         with budget.lock:

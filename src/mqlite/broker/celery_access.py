@@ -1,8 +1,12 @@
 """Restricts writes to Celery's results, routes and command queues.
 
-Workers have `manage`, and may write all of these. A `send` key may write what a producer writes, and
-a `listen` key nothing. The data is recognized by its name alone, so that it is also protected before
-it exists, and whichever release of the integration writes it.
+Workers have the permission `manage`, and may write all of these. A producer, which is a client that
+submits tasks, has the permission `send`, and may write only what it needs for that. The permission
+`listen` allows none of these writes.
+
+In this module, a key is the name of a stored value, not an access key. Celery's data is recognized
+by its key or queue name alone, so that it is also protected before it exists, and whichever release
+of the integration writes it.
 """
 
 from __future__ import annotations
@@ -37,16 +41,20 @@ from mqlite.wire.celery import (
 _Kind = Literal["result", "group", "chord", "routing"]
 
 _BACKEND_KEYS: Final[dict[_Kind, re.Pattern[str]]] = {
-    # Celery ends a `global_keyprefix` with one of these four characters.
+    # Each pattern matches at the start of the key, or after one of the characters `:_.-`, because
+    # Celery ends a `global_keyprefix` with one of those.
     "result": re.compile(r"(?<![^:_.-])celery-task-meta-"),
     "group": re.compile(r"(?<![^:_.-])celery-taskset-meta-"),
     "chord": re.compile(r"(?<![^:_.-])chord-unlock-"),
 }
 _DIGEST_KEY: Final = re.compile(DIGEST_PREFIX + "[0-9a-f]{64}")
-"""The integration replaces a key that it cannot store as is with a digest, which hides its kind."""
-_ROUTING_KEY: Final = re.compile(f"{ROUTES_KEY}|{IN_USE_PREFIX}[0-9a-f]{{32}}")
-"""The key of the table of bindings, or of the expiring marker that a temporary queue is in use."""
+"""Matches the digest that the integration stores in place of a key that it cannot store as is. Such
+a key does not show which kind of data it holds."""
+_ROUTING_DATA_KEY: Final = re.compile(f"{ROUTES_KEY}|{IN_USE_PREFIX}[0-9a-f]{{32}}")
+"""Matches the key of the routing table, and the keys of the expiring markers that show that a
+temporary queue is still in use."""
 _COMMAND_QUEUE: Final = re.compile(r"\.pidbox\.[0-9a-f]{8}\Z")
+"""Matches the name of a queue from which a worker reads remote-control commands."""
 _PRODUCER_COMMANDS: Final = ("revoke", "revoke_by_stamped_headers")
 _DECODERS: Final[dict[tuple[str, str], Callable[[bytes], Any]]] = {
     ("application/json", "utf-8"): msgspec.json.decode,
@@ -89,7 +97,7 @@ def _kinds(key: str) -> set[_Kind]:
     There are several kinds if the key is a digest, or if it contains more than one of Celery's
     prefixes.
     """
-    if _ROUTING_KEY.fullmatch(key):
+    if _ROUTING_DATA_KEY.fullmatch(key):
         return {"routing"}
     if _DIGEST_KEY.fullmatch(key):
         return {*_BACKEND_KEYS}
@@ -97,11 +105,11 @@ def _kinds(key: str) -> set[_Kind]:
 
 
 def _producer_may_store(kinds: set[_Kind], data: bytes) -> bool:
-    """Whether a producer may store this data. A producer stores groups, routes and the sizes of
-    chords.
+    """Whether a producer may store this data under a key of these `kinds`. A producer stores
+    groups, routes and the sizes of chords.
 
-    If the key could also be a result's, the data must look like a group or a size, so that Celery
-    cannot read it as a forged result.
+    If the key might also hold a task's result, the data must look like a group or a size, so that a
+    producer cannot forge a result.
     """
     if kinds in ({"group"}, {"routing"}):
         return True
@@ -118,6 +126,7 @@ def _is_group(data: bytes) -> bool:
 
 
 def _check_write(key: str, rights: Rights, *, allowed_for_producer: bool) -> None:
+    """Raises PermissionDenied unless producers may make this write and the client is a producer."""
     if not allowed_for_producer:
         raise _reserved_key_error(key, "manage")
     if "send" not in rights:
@@ -148,7 +157,8 @@ def _check_command(queue: str, message: OutMessage) -> None:
 
 
 def is_shared_with_workers(request: SetValue, rights: Rights) -> bool:
-    """Whether the caller's permission for this write depends on the value that is stored now."""
+    """Whether a producer is writing to a key that workers may write too. Such a write must go
+    through `set_for_producer`, because its permission depends on the value that is stored now."""
     return "manage" not in rights and (
         "routing" in (kinds := _kinds(request.key)) or len(kinds) > 1
     )
@@ -162,6 +172,7 @@ async def set_for_producer(core: Core, request: SetValue) -> int:
     key = request.key
     while True:
         values: list[StoredValue] = await dispatch_async(core, GetValues(keys=[key]))
+        # A missing value is treated as an empty one with version 0.
         stored = values[0] if values else StoredValue(key, 0, b"", 0, 0)
         if request.if_version not in (None, stored.version):
             raise VersionConflict(
@@ -169,13 +180,15 @@ async def set_for_producer(core: Core, request: SetValue) -> int:
             )
         if key == ROUTES_KEY:
             _check_routes(request, stored.data or b"{}", core.max_message_bytes)
-        elif _ROUTING_KEY.fullmatch(key):
+        elif _ROUTING_DATA_KEY.fullmatch(key):
+            # This is the in-use marker of a temporary queue, which must be empty and must expire.
             if request.data or request.ttl_ms <= 0:
                 raise _reserved_key_error(key, "manage")
             if stored.expires_at_ms > core.clock.now() + request.ttl_ms:
-                # An earlier expiry could delete a queue that is still in use.
+                # Skip the write: an earlier expiry could delete a queue that is still in use.
                 return stored.version
         elif stored.data and not _producer_may_store(_kinds(key), stored.data):
+            # A producer could not have stored this value, so it may not replace it either.
             raise _reserved_key_error(key, "manage")
         # Write only if the value is still the one that was checked. Otherwise check again.
         with suppress(VersionConflict):
@@ -193,6 +206,7 @@ def _check_routes(request: SetValue, stored: bytes, max_bytes: int) -> None:
         with suppress(*_UNREADABLE):
             old = msgspec.json.decode(stored, type=CeleryRoutes)
             new = msgspec.json.decode(request.data, type=CeleryRoutes)
+            # The unpacking raises ValueError unless exactly one binding is new.
             [added] = new.bindings - old.bindings
             if new == CeleryRoutes(old.bindings | {added}, old.temporary):
                 _check_binding(added, old)
@@ -203,11 +217,11 @@ def _check_routes(request: SetValue, stored: bytes, max_bytes: int) -> None:
 
 
 def _check_binding(added: ExchangeBinding, routes: CeleryRoutes) -> None:
-    """Raises PermissionDenied if the binding would copy another queue's messages. Like a
-    subscription, that needs `manage`.
+    """Raises PermissionDenied if the binding would copy another queue's messages. Copying them
+    needs `manage`, as creating a subscription does.
 
-    Direct bindings may overlap: Celery gives all queues the same one by default, and sends to them
-    by name.
+    Direct bindings may overlap, because by default Celery gives all queues the same direct binding,
+    and sends to each queue by its name.
     """
     for other in routes.bindings:
         if (

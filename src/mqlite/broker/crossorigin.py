@@ -1,9 +1,9 @@
 """Requests from web pages: CORS headers, and protection for a broker without authentication.
 
-A browser lets any page send requests to this machine, and only hides the response from it. With DNS
-rebinding, where a site points its own name at this machine's address, the page can read the
-response too. But a page cannot forge the Origin, Sec-Fetch-Site and Host headers, so this module
-checks those.
+A browser lets any page send requests to this machine, and only hides the response from the page.
+With DNS rebinding, where a site points its own name at this machine's address, the page can read
+the response too. But a page cannot forge the Origin, Sec-Fetch-Site and Host headers, so this
+module checks those.
 """
 
 from __future__ import annotations
@@ -31,6 +31,8 @@ _HOST_NAME: Final = re.compile(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*")
 _PRIVATE_NAME: Final = re.compile(r"[a-z0-9_-]+|.+\.(localhost|local|internal)")
 """Matches the names of local machines, services and containers, which no public site can have."""
 _ALLOWED_FETCH_SITES: Final = (b"", b"same-origin", b"none")
+"""The accepted values of Sec-Fetch-Site. It is empty if the header is missing, and `none` if the
+user opened the URL directly."""
 _MAX_QUOTED_BYTES: Final = 100
 
 
@@ -46,6 +48,7 @@ class Cors:
     def __init__(self, origin: str | None) -> None:
         """Raises InvalidArgument if the origin is not a valid header value."""
         self.on = origin is not None
+        """Whether an origin is allowed."""
         self._origin: bytes | None = None
         self.headers: tuple[Header, ...] = ()
         if origin is not None:
@@ -57,8 +60,8 @@ class Cors:
                 self.headers += ((b"vary", b"Origin"),)
 
     def allows(self, origin: bytes, *, has_cookie: bool = False) -> bool:
-        """Whether pages of this origin may call. As in browsers, `*` does not cover a request with a
-        cookie, which may be the user's login to an application."""
+        """Whether pages of this origin may send requests. As in browsers, `*` does not cover a
+        request with a cookie, because the cookie may be the user's login to an application."""
         return self._origin == origin or (self._origin == b"*" and not has_cookie)
 
     async def preflight(self, send: Send) -> None:
@@ -101,7 +104,7 @@ class CrossOriginProtection:
         """Raises PermissionDenied for a request that is not allowed. The message names the header
         at fault and the setting that would allow it."""
         host = origin = fetch_site = b""
-        has_accept_language = page_would_send_origin = has_cookie = False
+        has_accept_language = has_body_or_fetch_mode = has_cookie = False
         for name, value in headers:
             if name == b"host":
                 host = value
@@ -114,18 +117,21 @@ class CrossOriginProtection:
             elif name == b"accept-language":
                 has_accept_language = True
             elif name in (b"content-length", b"transfer-encoding", b"sec-fetch-mode"):
-                page_would_send_origin = True
+                has_body_or_fetch_mode = True
         if host:
-            # Decide whether a browser page sent the request. Without TLS, a page's GET to its own
-            # origin has neither Origin nor Sec-Fetch-Site, only Accept-Language. Programs such as
-            # Node.js send Accept-Language too, but with Sec-Fetch-Mode or a body. A browser would
-            # add Origin or Sec-Fetch-Site to such a request.
+            # Decide whether a browser page sent the request. Origin or Sec-Fetch-Site shows that.
+            # Without TLS, however, a page's GET to its own origin has neither, so Accept-Language
+            # counts as a sign too. Programs such as Node.js also send Accept-Language, but along
+            # with a body or Sec-Fetch-Mode. A browser would have added Origin or Sec-Fetch-Site to
+            # such a request, so it is taken to come from a program.
             from_page = bool(origin or fetch_site) or (
-                has_accept_language and not page_would_send_origin
+                has_accept_language and not has_body_or_fetch_mode
             )
             _check_host(host, self._hosts, from_page)
         if self._cors.allows(origin, has_cookie=has_cookie):
             return
+        # The page must have the broker's own origin. Either its origin matches the Host header, or
+        # the browser reports `same-origin` and the origin is one of the allowed hosts.
         authority = origin.partition(b"://")[2]
         if (
             origin
@@ -145,8 +151,8 @@ class CrossOriginProtection:
 
 @lru_cache(maxsize=256)
 def _check_host(host: bytes, allowed: frozenset[str], from_page: bool) -> None:
-    """Raises PermissionDenied for an unknown host. Only accepted hosts are cached, and their length
-    is limited, so the cache stays small."""
+    """Raises PermissionDenied for an unknown host. The cache stays small, because it does not keep
+    calls that raise, and `_AUTHORITY` limits the length of an accepted host."""
     match = _AUTHORITY.fullmatch(host.decode("latin-1").lower())
     if not match or not _is_acceptable_host(match[1].removesuffix("."), allowed, from_page):
         raise PermissionDenied(

@@ -1,6 +1,6 @@
-"""`GET /metrics`: converts an `Observation`, a snapshot of the queue's metrics, for Prometheus.
+"""`GET /metrics`: converts an `Observation`, a snapshot of all metrics, to Prometheus's format.
 
-Nothing is counted here. A value that the snapshot lacks is omitted, not reported as zero.
+Nothing is counted here. A value that the observation lacks is omitted, not reported as zero.
 """
 
 from __future__ import annotations
@@ -31,43 +31,44 @@ def exposition(
     tasks: task_metrics.TaskReadings | None = None,
     extra_families: Iterable[list[str]] = (),
 ) -> bytes:
-    """Returns the response body in the text format 0.0.4, with the `extra_families` families at the end."""
+    """Returns the response body in version 0.0.4 of Prometheus's text format. `extra_families` are
+    appended at the end."""
     return written(
         [*_families(observation), *(task_metrics.families(tasks) if tasks else ()), *extra_families]
     )
 
 
-def _families(snapshot: Observation) -> Families:
-    yield from _identity(snapshot)
-    yield from _collection(snapshot.collection)
-    if snapshot.queues is not None:
-        yield from _entities(snapshot)
-        yield from _queues(snapshot.queues)
-    yield from _messages(snapshot.messages)
-    yield from _requests(snapshot.http)
-    yield from _operations(snapshot.storage.operations)
-    yield from _pool(snapshot.storage.pool)
-    yield from _database(snapshot.runtime)
-    yield from _maintenance(snapshot.maintenance)
-    yield from _filters(snapshot)
+def _families(observed: Observation) -> Families:
+    yield from _identity(observed)
+    yield from _collection(observed.collection)
+    if observed.queues is not None:  # It is None if the queues could not be counted.
+        yield from _entities(observed)
+        yield from _queues(observed.queues)
+    yield from _messages(observed.messages)
+    yield from _requests(observed.http)
+    yield from _operations(observed.storage.operations)
+    yield from _pool(observed.storage.pool)
+    yield from _database(observed.runtime)
+    yield from _maintenance(observed.maintenance)
+    yield from _filters(observed)
 
 
-def _identity(snapshot: Observation) -> Families:
+def _identity(observed: Observation) -> Families:
     yield gauge(
         "mqlite_info",
         "Version, backend and schema version; always 1.",
         ("version", "backend", "schema_version"),
-        [((snapshot.version, snapshot.backend, snapshot.runtime.schema_version), 1)],
+        [((observed.version, observed.backend, observed.runtime.schema_version), 1)],
     )
     yield _unlabeled_gauge(
         "mqlite_start_time_seconds",
         "When the queue was opened, in Unix time.",
-        snapshot.started_at_ms / 1000,
+        observed.started_at_ms / 1000,
     )
     yield _unlabeled_gauge(
         "mqlite_sample_timestamp_seconds",
         "When this was sampled, in Unix time.",
-        snapshot.sampled_at_ms / 1000,
+        observed.sampled_at_ms / 1000,
     )
 
 
@@ -95,12 +96,12 @@ def _collection(collection: CollectionStatus) -> Families:
     )
 
 
-def _entities(snapshot: Observation) -> Families:
+def _entities(observed: Observation) -> Families:
     yield gauge(
         "mqlite_entities",
         "Queues and subscriptions that exist.",
         ("kind",),
-        [(("queue",), snapshot.queue_count), (("subscription",), snapshot.subscription_count)],
+        [(("queue",), observed.queue_count), (("subscription",), observed.subscription_count)],
     )
 
 
@@ -319,12 +320,12 @@ def _maintenance(tasks: list[MaintenanceTask]) -> Families:
         )
 
 
-def _filters(snapshot: Observation) -> Families:
+def _filters(observed: Observation) -> Families:
     yield counter(
         "mqlite_filter_failures_total",
         "Messages a subscription did not get because its filter failed.",
         ("stage",),
-        [((each.stage,), each.count) for each in snapshot.filters],
+        [((each.stage,), each.count) for each in observed.filters],
     )
 
 

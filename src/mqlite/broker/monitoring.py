@@ -1,4 +1,4 @@
-"""The broker's reports on itself and its queue: `Status`, `Observe` and `/metrics`."""
+"""The broker's reports on itself and its database: `Status`, `Observe` and `/metrics`."""
 
 from __future__ import annotations
 
@@ -30,13 +30,16 @@ if TYPE_CHECKING:
 METRICS_PATH: Final = "/metrics"
 METRICS_TYPE: Final[Header] = (b"content-type", CONTENT_TYPE)
 OK: Final = "ok"
+"""The code under which a successful request is counted. A failed one has its error's code."""
 
 MetricsSetting = bool | Literal["anonymous"]
+"""Whether to serve `/metrics`. True requires authentication; "anonymous" is for a broker without
+it."""
 
 
 class Monitoring:
-    """Counts one broker's requests, and takes snapshots of its queue's metrics. Use it only on the
-    event loop."""
+    """Counts one broker's requests, and reports them together with the database's metrics. Use it
+    only on the event loop."""
 
     def __init__(
         self,
@@ -96,23 +99,23 @@ class Monitoring:
         )
 
     async def observe(self, rights: Rights, request: Observe | None = None) -> Observation:
-        """Returns a snapshot of the queue's and the broker's metrics, for a caller with these
-        rights."""
-        report: Observation = await dispatch_async(self._core, request or Observe())
-        report.access = self._access(rights)
-        report.http = self._meter.snapshot()
-        return report
+        """Returns the current metrics of the database and the broker. `rights` are the client's,
+        and determine the `access` field of the result."""
+        observation: Observation = await dispatch_async(self._core, request or Observe())
+        observation.access = self._access(rights)
+        observation.http = self._meter.snapshot()
+        return observation
 
     async def exposition(self, rights: Rights) -> bytes:
         """Returns the metrics in Prometheus format. Formatting runs in a thread, so that it does
         not block the event loop."""
-        report, tasks = await self.observe(rights), None
-        if report.queues is not None:
+        observation, tasks = await self.observe(rights), None
+        if observation.queues is not None:  # It is None if the queues could not be counted.
             # The in-memory counters must be served even if the database fails.
             with suppress(MqliteError):
                 tasks = await self._core.drive_async(task_metrics.read(self._core))
         return await asyncio.to_thread(
-            prometheus.exposition, report, tasks, publish_metrics.families(self._core)
+            prometheus.exposition, observation, tasks, publish_metrics.families(self._core)
         )
 
     def _access(self, rights: Rights) -> Access:

@@ -26,6 +26,7 @@ from mqlite.runtime.safe_logging import SafeFormatter
 LOGGER: Final = logging.getLogger("mqlite.requests")
 _DELAY_SECONDS: Final = 0.1
 _MAX_PENDING: Final = 20_000
+"""While this many records are waiting to be written, further ones are dropped."""
 _MAX_VALUE_LENGTH: Final = 256
 _NEEDS_NO_QUOTES: Final = re.compile(r"[\w./:@*+~-]+", re.ASCII)
 
@@ -55,7 +56,7 @@ class LogBatch(list[RequestRecord]):
 
     def lines(self) -> list[str]:
         """Returns one line per record. A busy broker's lines mostly differ only in the duration, so
-        the rest is cached."""
+        the part before the duration is formatted once and reused."""
         describe = cache(_describe)
         return [
             f"{describe(entry.path, entry.status, entry.notes)} dur={duration_text(entry.seconds)}"
@@ -128,6 +129,7 @@ class LineFormatter(SafeFormatter):
         self._color = color
 
     def format(self, record: logging.LogRecord) -> str:
+        # `_write` attaches its batch to the `logging` record as the attribute `requests`.
         requests: LogBatch | None = getattr(record, "requests", None)
         if requests is None:
             times, texts = [record.created], [super().format(record)]
@@ -190,6 +192,8 @@ def _seconds_text(seconds: int) -> str:
 
 
 def _write(pending: deque[RequestRecord]) -> None:
+    """Empties `pending`, and logs each run of records with the same level as one `LogBatch`."""
+    # Pop the records one at a time, because other threads may be adding or popping them too.
     drained: list[RequestRecord] = []
     try:
         while True:

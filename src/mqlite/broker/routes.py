@@ -2,9 +2,6 @@
 
 A contract is an HTTP API: mqlite's own (`rpc.py`) or BlockQueue's (`rest/`). It provides routes,
 whose handlers get a `ServerCall` and return an `HttpResponse`.
-
-The budget (`budget.py`) limits the number and bytes of pending requests and responses. A `Share`
-is the part of it that one kind of request may use.
 """
 
 from __future__ import annotations
@@ -47,6 +44,7 @@ class HttpRoute(msgspec.Struct, frozen=True):
     - `right`: the permission that it requires, if any.
     - `read`: decodes the body, which is empty unless `takes_body` is set.
     - `handle`: runs the decoded request and returns the response.
+    - `method`: the HTTP method that it accepts, or an empty string to accept any.
     - `settles`: whether it may use the part of the budget that is reserved for settlements.
     """
 
@@ -62,10 +60,11 @@ class HttpRoute(msgspec.Struct, frozen=True):
 class DirectRoute(HttpRoute, frozen=True, kw_only=True):
     """A route that can serve most requests on the fast path, without an asyncio task.
 
-    `begin` submits a request to the queue, which passes the result to the waiter. It returns False,
-    without side effects, if the request needs a task.
+    `begin` submits a request to the store, which passes the result to the `Waiter`. If the request
+    needs a task, `begin` returns False and has no side effects.
 
-    `to_response` converts that result to a response. It returns None if a task is needed after all.
+    `to_response` takes the call, the request and that result, and builds the response. It returns
+    None if a task is needed after all.
     """
 
     begin: Callable[[ServerCall, Any, Waiter], bool]
@@ -96,14 +95,17 @@ class HttpResponse(msgspec.Struct, frozen=True, gc=False):
 class ServerCall(msgspec.Struct):
     """The state of one HTTP request, and the services that its handler may use.
 
-    - `route`: None if the path is not a queue operation.
-    - `started`, `admitted`: `perf_counter` times; `admitted` is 0 until authentication succeeds.
+    - `budget`: limits the number and bytes of all pending requests and responses.
+    - `route`: None if the contract has no route for the path, as for the console's files.
+    - `started`: the `perf_counter` time at which the broker began to handle the request.
+    - `admitted`: the `perf_counter` time at which authentication succeeded, or 0 until then.
     - `undo`: an operation to run if the client does not get the response.
     - `notes`, `quiet`: details for the request log, and whether to log a success at DEBUG level.
-    - `alone`: no other request is expected to share its commit, so it need not wait for one.
+    - `alone`: no concurrent request is expected, so the store need not wait to commit several
+      requests together.
     - `pending`, `held`: whether the budget counts the request, and how many of its bytes.
     - `rights`, `key_id`: what the credential allows, and the id of its access key, if any.
-    - `retain_completed_ms`: the value of that setting for subscribers created over `/v1`.
+    - `retain_completed_ms`: how long subscribers created over `/v1` keep finished deliveries.
     """
 
     core: Core
@@ -130,8 +132,8 @@ class ServerCall(msgspec.Struct):
 
     @property
     def reservation(self) -> Reservation:
-        """The response's share of the budget. It is created on first use, because sends need
-        none."""
+        """The bytes that the response occupies in the budget. The reservation is created on first
+        use, because sends need none."""
         if self.reserved is None:
             self.reserved = Reservation(self.budget)
         return self.reserved
@@ -164,8 +166,8 @@ class ServerCall(msgspec.Struct):
             self.budget.leave(self.held)
 
     def end(self, *, delivered: bool) -> None:
-        """Releases the request's and the response's budget, and runs `undo` if the response was not
-        delivered."""
+        """Removes the request and its response from the budget, and runs `undo` if the response was
+        not delivered."""
         self.leave()
         if self.reserved is not None:
             self.reserved.leave()
@@ -174,11 +176,13 @@ class ServerCall(msgspec.Struct):
         self.undo = None
 
     async def body(self, share: Share, limit: int) -> bytes | bytearray:
-        """Reads the whole request body, and counts it against the budget as it arrives.
+        """Reads the whole request body, and counts it against the budget as it arrives. `share`
+        is the part of the budget that this kind of request may use.
 
         Raises MessageTooLarge above `limit` bytes, Unavailable if the budget is full, and Canceled
         if the client disconnects.
         """
+        # The built-in server can hand over a small, complete body without an await.
         buffered_body = self.scope.get(BODY)
         body = buffered_body() if buffered_body is not None else None
         if body is not None:

@@ -1,12 +1,9 @@
-"""The handlers of mqlite's own HTTP API, `/mqlite.v1.<Service>/<Method>`.
+"""The handlers of mqlite's own HTTP API, `/mqlite.v1.<Service>/<Method>`. An `Rpc` describes one of
+its methods.
 
-Most requests are passed to the queue, and its result becomes the response. The engine validates
-requests, whether they are local or remote. This module checks only what depends on the caller's
+Most requests are passed to the engine, whose result becomes the response. The engine validates
+requests, whether they are local or remote. This module checks only what depends on the client's
 credential.
-
-An `Rpc` describes one method. `call.notes` holds alternating names and values for the request log,
-and `call.quiet` logs a success only at DEBUG level. The fast path serves sends, receives and
-settlements with callbacks instead of an asyncio task.
 """
 
 from __future__ import annotations
@@ -56,7 +53,11 @@ from mqlite.wire.contract import PREFIX, TABLE, Rpc
 
 
 async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec.Struct:
-    """Runs a request and returns its response struct. Raises the queue's errors, and `BudgetFull`."""
+    """Runs a request and returns its response struct. Raises the engine's errors, and `BudgetFull`.
+
+    It also adds details for the request log to `call.notes`, as alternating names and values. For a
+    poll that found nothing it sets `call.quiet`, so that the request is logged only at DEBUG level.
+    """
     call.notes = notes(request)
     celery_access.check(request, call.rights)
     match request:
@@ -68,7 +69,7 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
             if isinstance(watch_result, Job):
                 _hide_arguments(watch_result, call)
             return rpc.build_response(watch_result)
-        case Send(results=True):
+        case Send(results=True):  # The client asks for a separate result for each message.
             return await _send_each(call.core, request)
         case Heartbeat():
             return await _heartbeat(call, request)
@@ -85,7 +86,7 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
         call.notes += ("msgs", len(result))
     elif isinstance(result, MoveResult):
         call.notes += ("n", result.count)
-    # Log the id only after it was validated, because an invalid one might be a token.
+    # Log an access key's id only now that it is validated, because an invalid id might be a token.
     elif isinstance(request, CreateKey | RevokeKey):
         call.notes = ("key", request.id)
     elif isinstance(result, Job):
@@ -96,8 +97,8 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
 
 
 def _hide_arguments(job: Job, call: ServerCall) -> None:
-    """Removes a job's arguments unless the caller may listen. A send-only key can look up other
-    producers' jobs, but must not read their messages."""
+    """Removes a job's arguments unless the client has the permission `listen`. A client that can
+    only send may look up other producers' jobs, but must not read their messages."""
     if "listen" not in call.rights:
         job.arguments, job.arguments_cut = "", False
 
@@ -109,8 +110,8 @@ def _poll(call: ServerCall, request: Receive | WatchRequest[Any]) -> Awaitable[A
 
 
 async def _heartbeat(call: ServerCall, request: Heartbeat) -> HeartbeatReply:
-    """Records a worker's heartbeat. The key id comes from the credential, so a request cannot claim
-    to have another key."""
+    """Records a worker's heartbeat. The id of the worker's access key comes from the credential,
+    not from the request, so that a worker cannot report another one."""
     report = workers.heartbeat(
         request.worker,
         request.sent_at_ms,
@@ -129,6 +130,8 @@ async def _send_each(core: Core, request: Send) -> responses.Sent:
     try:
         sent: SequenceNumbers = await dispatch_async(core, request)
     except DedupConflict as dedup_error:
+        # A send of a single message raises its conflict. Report it the way a batch does: with the
+        # sequence number 0, and the error under the message's index.
         sent = SequenceNumbers([0])
         sent.conflicts = {0: dedup_error}
     results = [responses.SlotResult(seq) for seq in sent]
@@ -151,8 +154,8 @@ async def _receive(call: ServerCall, request: Receive) -> responses.Claimed:
     if claimed and is_long_poll:
         waited_ms = clock.elapsed() - began
         # The client computes a lease's end as the start of its request, plus `waited_ms`, plus the
-        # remaining lease time. `recheck` updates the remaining time. It runs last, so that the
-        # client's estimate can only be too early.
+        # remaining lease time. `recheck` updates the remaining time. It runs after `waited_ms` is
+        # measured, so that the client's estimate can only be too early.
         claimed.recheck(clock.now())
     call.notes += ("msgs", len(claimed))
     call.quiet = not claimed
@@ -193,7 +196,8 @@ def notes(request: Any) -> Notes:
 
 
 def _begin(call: ServerCall, request: Request[Any], waiter: Waiter) -> bool:
-    """Submits a request on the fast path; see `DirectRoute`."""
+    """Submits a request on the fast path, which uses callbacks instead of an asyncio task. The
+    result goes to `waiter`. Returns False if the request needs a task."""
     call.notes = notes(request)
     celery_access.check(request, call.rights)
     return submit(call.core, request, call, waiter, call.alone)
@@ -206,12 +210,15 @@ def _to_response(rpc: Rpc, call: ServerCall, request: Request[Any], result: Any)
 def _receive_response(
     call: ServerCall, request: Receive, claimed: ClaimedMessages
 ) -> HttpResponse | None:
-    """Builds a receive's response on the fast path. Returns None if it must wait for messages."""
+    """Builds a receive's response on the fast path. Returns None if the request is a long poll that
+    has to wait for messages."""
+    # A replayed result repeats the response to an earlier try, so it is final even if it is empty.
     if request.wait_time_ms > 0 and not (claimed or claimed.replayed):
         return None
     call.claimed(claimed)
     call.notes += ("msgs", len(claimed))
     call.quiet = not claimed
+    # The request has not waited, so `waited_ms` is 0.
     return HttpResponse(200, encode(responses.Claimed(with_due_times(request, claimed), 0)))
 
 
@@ -229,6 +236,7 @@ def _error_response(problem: MqliteError, path: str) -> HttpResponse:
 
 
 def _route(rpc: Rpc) -> HttpRoute:
+    """Returns the route of a method. Sends, receives and settlements can take the fast path."""
     options: dict[str, Any] = {"takes_body": rpc.takes_fields, "settles": rpc.settles}
     read, handle = partial(_read, rpc), partial(_handle, rpc)
     if rpc.request is Receive:

@@ -1,4 +1,4 @@
-"""The ways to serve a queue over HTTP.
+"""The ways to serve a database over HTTP: `asgi`, `serve` and `serving`.
 
 `tokens` is required: a list of administrators' bearer tokens, or "off". Access keys are accepted in
 addition to them. The options are:
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 
 class BrokerOptions(TypedDict, total=False):
-    """Options of `asgi`, `serve` and `serving`; described above."""
+    """Options of `asgi`, `serve` and `serving`; the module's docstring describes them."""
 
     monitor_tokens: Sequence[str]
     cors: str | None
@@ -59,7 +59,7 @@ class ServeOptions(BrokerOptions, total=False):
 
 
 class Open(Protocol):
-    """An open in-process queue, sync or async."""
+    """A sync or async handle from `mqlite.open` or `mqlite.open_async`."""
 
     @property
     def core(self) -> Core: ...
@@ -88,8 +88,8 @@ def serve(
     ready: Callable[[str], None] | None = None,
     **options: Unpack[BrokerOptions],
 ) -> None:
-    """Serve on `addr` until SIGTERM or SIGINT arrives or the queue is closed. Then finish the
-    requests in progress and return, without closing the queue.
+    """Serve on `addr` until SIGTERM or SIGINT arrives or `mq` is closed. Then finish the requests
+    in progress and return, without closing `mq`.
 
     `ready` is called with the URL once connections are accepted. Raises OSError if the address
     cannot be bound, and InvalidArgument for invalid options. With tokens "off", an address that
@@ -148,6 +148,7 @@ def serving(
 def _listening(
     broker: Broker, addr: str, allow_remote: bool
 ) -> Iterator[tuple[socket.socket, str]]:
+    """Binds the address, and yields the listening socket and its URL."""
     _require_extra()
     from mqlite.broker.server.lifecycle import bind, is_loopback, url_of
 

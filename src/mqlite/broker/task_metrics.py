@@ -46,8 +46,13 @@ _EXPORTED_BOUNDS_MS: Final = (
 
 
 class TaskReadings(NamedTuple):
-    """What the database holds: the workers' totals and the job counts for each queue and task, the
-    workers, and the number of recent schedule runs by status."""
+    """The data that the metrics are made from.
+
+    - `totals`: the attempts and durations that workers have reported, for each queue and task.
+    - `counts`: the number of jobs and messages in each state, for each queue and task.
+    - `workers`: the known workers.
+    - `runs`: the number of recent schedule runs, by status.
+    """
 
     totals: list[TaskSample]
     counts: task_counts.StateCounts
@@ -57,6 +62,7 @@ class TaskReadings(NamedTuple):
 
 def read(core: Core) -> Plan[TaskReadings]:
     """Reads the data. This is a plan: it yields database operations, and receives their results."""
+    # `core.recent` reuses a recent count. It also returns the time of that count.
     counts, _ = yield from core.recent.get(task_counts.count)
     totals, worker_list = (yield task_history.totals()), (yield workers.list_workers())
     return TaskReadings(totals, counts, worker_list, (yield run_counts.count_recent()))
@@ -74,6 +80,7 @@ def families(readings: TaskReadings) -> Iterator[list[str]]:
     )
     totals: dict[TaskKey, TaskSample] = {}
     counts: dict[TaskKey, Counter[str]] = {}
+    # Each key is a pair of queue and task name. `dict.fromkeys` drops duplicates in order.
     for number, key in enumerate(dict.fromkeys([*totals_by_task, *tasks_with_jobs])):
         label = key if number < MAX_LABELED else (OTHER, OTHER)
         counts.setdefault(label, Counter()).update(readings.counts.get(key, ()))
@@ -122,6 +129,8 @@ def families(readings: TaskReadings) -> Iterator[list[str]]:
 
 
 def _histogram(times: TimeHistogram) -> Histogram:
+    """Converts a stored histogram, which has a separate count for each index of `BOUNDS_MS`, to
+    Prometheus's cumulative buckets in seconds."""
     cumulative = [*accumulate(times.buckets.get(index, 0) for index in range(len(BOUNDS_MS)))]
     buckets = [
         Bucket(le=ms / 1000, count=cumulative[BOUNDS_MS.index(ms)]) for ms in _EXPORTED_BOUNDS_MS

@@ -25,7 +25,7 @@ _CONTENT_TYPES: Final = {
 }
 # `connect-src` allows any host, because the console can connect to a broker other than the one that
 # serves it.
-_POLICY: Final = (
+_CONTENT_SECURITY_POLICY: Final = (
     b"default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self';"
     b" connect-src 'self' http: https:; base-uri 'none'; form-action 'none';"
     b" frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
@@ -33,11 +33,14 @@ _POLICY: Final = (
 _INDENTS_AND_COMMENTS: Final = re.compile(
     rb"^ *(?://.*\n|/\*(?:[^*]|\*(?!/))*\*/\n|\n)?", re.MULTILINE
 )
+"""Matches a line's indentation, and also the rest of the line if that is empty or a comment."""
 _CSS_SPACES: Final = re.compile(rb"(?<=[{;:,]) | (?=[{}])")
+"""Matches a space after one of `{;:,` or before a brace."""
 _JS_LINE_BREAKS: Final = re.compile(rb"^(?!.*//)(.*[,{(\[])\n", re.MULTILINE)
-"""A line that ends with a comma or an opening bracket and has no `//`, and so can join the next."""
+"""Matches a line that can be joined to the next: it ends with a comma or an opening bracket, and
+contains no `//`."""
 _SECURITY_HEADERS: Final[tuple[Header, ...]] = (
-    (b"content-security-policy", _POLICY),
+    (b"content-security-policy", _CONTENT_SECURITY_POLICY),
     (b"x-content-type-options", b"nosniff"),
     (b"x-frame-options", b"DENY"),
     (b"referrer-policy", b"no-referrer"),
@@ -56,8 +59,8 @@ def page_for(path: str, scope: Scope) -> HttpResponse | None:
     redirected to the console."""
     if scope["method"] not in ("GET", "HEAD"):
         return None
-    # Java's HTTP clients accept text/html by default, so only XHTML identifies a browser. Programs
-    # get the JSON description of the broker.
+    # Only browsers are redirected; programs get the JSON description of the broker. Java's HTTP
+    # clients also accept text/html by default, so a browser is recognized by accepting XHTML.
     if path == "/" and b"application/xhtml+xml" in (header(scope, b"accept") or b""):
         return HttpResponse(302, b"", None, _REDIRECT_HEADERS)
     return pages().get(path)
@@ -71,12 +74,12 @@ def is_page_request(path: str, scope: Scope) -> bool:
 
 @cache
 def pages() -> dict[str, HttpResponse]:
-    """Returns the response for every console path.
+    """Returns the responses for the console's page and its assets, by path.
 
     Asset paths contain a hash of all assets, so a browser can cache them indefinitely and never
     mixes two versions.
     """
-    contents = _read()
+    contents = _read_static_files()
     page = contents.pop("index.html")
     digest = hashlib.sha256(b"\0".join(name.encode() + contents[name] for name in sorted(contents)))
     version = digest.hexdigest()[:16]
@@ -101,7 +104,7 @@ def pages() -> dict[str, HttpResponse]:
     }
 
 
-def _read() -> dict[str, bytes]:
+def _read_static_files() -> dict[str, bytes]:
     """Returns the minified files by relative path, with `/` as the separator."""
     contents: dict[str, bytes] = {}
     folders = [("", files(__name__) / "static")]

@@ -74,8 +74,9 @@ def _find_route(method: str, target: str) -> HttpRoute:
     raw_path, _, query = target.partition("?")
     endpoints_by_method, segments = TABLE.find(raw_path[len(PREFIX) - 1 :])
     endpoint = endpoints_by_method.get("GET" if method == "HEAD" else method)
-    # The route that reports this needs no permission, ignores the body and accepts any method.
     if endpoint is None:
+        # Return a route whose handler raises the error. The route needs no permission (None), does
+        # not decode the body (`bytes`), and accepts any method ("").
         return HttpRoute(
             _NO_ENDPOINT,
             None,
@@ -92,8 +93,8 @@ def _find_route(method: str, target: str) -> HttpRoute:
 
 
 _find_route_cached: Final = lru_cache(maxsize=1024)(_find_route)
-"""Routing would take a tenth of a publish's time. Programs publish to few topics, so a cache
-helps."""
+"""`_find_route` with a cache. Uncached routing takes a tenth of a publish's time, and programs
+publish to few topics, so the same targets recur."""
 
 _PUBLISH: Final = next(each for each in TABLE.endpoints if each.name == "publish_message")
 
@@ -115,7 +116,9 @@ async def _no_endpoint(
     raise NotFound("there is nothing at this path")
 
 
-def _with_fast_path(route: HttpRoute, path: dict[str, str], query: str, target: str) -> HttpRoute:
+def _with_fast_path(
+    route: HttpRoute, path_parameters: dict[str, str], query: str, raw_path: str
+) -> HttpRoute:
     """Returns the publish route with support for the fast path, which needs no asyncio task."""
     return DirectRoute(
         route.label,
@@ -123,9 +126,9 @@ def _with_fast_path(route: HttpRoute, path: dict[str, str], query: str, target: 
         route.read,
         route.handle,
         route.method,
-        begin=partial(_begin_publish, path["topic"], query),
+        begin=partial(_begin_publish, path_parameters["topic"], query),
         to_response=lambda call, request, published: messages.publish_reply(
-            published[0], target
+            published[0], raw_path
         ).to_response(),
     )
 
@@ -133,8 +136,8 @@ def _with_fast_path(route: HttpRoute, path: dict[str, str], query: str, target: 
 def _begin_publish(
     name: str, query: str, call: ServerCall, body: bytes | bytearray, waiter: Waiter
 ) -> bool:
-    """Submits a publish on the fast path. Returns False unless the topic is cached and has no
-    filters."""
+    """Submits a publish to the topic `name` on the fast path. Returns False, so that the request
+    runs in a task, unless the topic is in the store's cache and has no filters."""
     core = call.core
     topic = core.store.names.known(name)
     if not isinstance(topic, Topic) or topic.filtered:
@@ -153,6 +156,7 @@ def _error_response(problem: MqliteError, path: str) -> HttpResponse:
     extra_headers = retry_after_header(problem)
     if isinstance(problem, MethodNotAllowed):
         extra_headers = ((b"allow", problem.allow.encode()),)
+    # Only these two errors report the request's path, in the field `instance`.
     has_instance = isinstance(problem, TopicNotFound | Unauthenticated)
     body = outputs.Problem(
         type=_PROBLEM_TYPE_PREFIX + code,
@@ -172,6 +176,8 @@ def _shortened(text: str) -> str:
 
 
 def _reason(problem: MqliteError, code: outputs.Code) -> str:
+    """Returns the `reason` field of an error response, which is more specific than its `/v1` code.
+    It is empty for most errors."""
     if isinstance(problem, Unavailable):
         return problem.reason
     return problem.code if code in ("conflict", "service_unavailable") else ""

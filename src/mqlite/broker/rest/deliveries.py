@@ -33,6 +33,7 @@ _DEFAULT_TIMEOUT: Final = "30s"
 _DEFAULT_CLAIM_LIMIT: Final = 10
 _NOT_FOUND: Final = "delivery not found"
 _settlement: Final = partial(endpoint, "POST", right="listen", statuses=(200, 409), settles=True)
+"""Like `endpoint`, with the options that the settlements of a single delivery share."""
 
 
 def _delivery_fields(
@@ -50,7 +51,7 @@ def _delivery_fields(
         "priority": message.priority,
         "receipt_token": token,
         "lease_expires_at": optional_time(message.locked_until_ms),
-        # `visible_at` is 0 for a redriven message.
+        # `visible_at` is 0 for a redriven message, so its creation time is shown instead.
         "visible_at": rfc3339(visible_at or message.enqueued_at_ms),
         "created_at": rfc3339(message.enqueued_at_ms),
     }
@@ -75,6 +76,7 @@ async def claim_deliveries(request: RestRequest) -> Reply:
         request.parameter("timeout") or _DEFAULT_TIMEOUT, "timeout", above="0", at_most=LONGEST_POLL
     )
     lease_text = request.parameter("lease")
+    # 0 means the subscriber's own lease duration.
     lease_ms = (
         milliseconds(lease_text, "lease", above="0", at_most=LONGEST_LEASE) if lease_text else 0
     )
@@ -122,8 +124,8 @@ async def nack_delivery(request: RestRequest, payload: inputs.Nack) -> Reply:
     It is redelivered or dead-lettered.
     """
     token, delay = payload.receipt_token, _retry_delay(payload.retry_delay, "retry_delay")
-    due = await request.run(deliveries.fail(*request.delivery, token, delay, payload.error))
-    return Reply(outputs.Outcome(status="pending", dead_letter=due is None))
+    retry_at = await request.run(deliveries.fail(*request.delivery, token, delay, payload.error))
+    return Reply(outputs.Outcome(status="pending", dead_letter=retry_at is None))
 
 
 def _retry_delay(text: str, field: str) -> int | None:
@@ -136,7 +138,7 @@ def _retry_delay(text: str, field: str) -> int | None:
 async def extend_lease(request: RestRequest, payload: inputs.Extension) -> Reply:
     """Extend a lease."""
     token = payload.receipt_token
-    extension_ms = 0
+    extension_ms = 0  # 0 means the subscriber's own lease duration.
     if payload.extension:
         extension_ms = milliseconds(
             payload.extension, "extension", above="0", at_most=LONGEST_LEASE
@@ -229,6 +231,7 @@ def _after_failure(result: int | MqliteError | None) -> DeliveryState | MqliteEr
 
 
 def _outcome(item: Item, result: DeliveryState | MqliteError) -> outputs.ItemOutcome:
+    """Returns the entry for one item of a batch, from the delivery's new state or the error."""
     if not isinstance(result, MqliteError):
         return outputs.ItemOutcome(message_id=item.message_id, status=result)
     if not item.token:
@@ -261,7 +264,8 @@ async def _list(request: RestRequest, *, dead: bool) -> Reply:
             *request.subscriber, dead=dead, before=before, limit=limit, reserve=reserve
         )
     )
-    # Only `manage` sees receipt tokens, because they can settle another consumer's work.
+    # Only a client with `manage` sees receipt tokens, because anyone who has a token can settle
+    # another consumer's delivery.
     show_tokens = "manage" in request.call.rights
     cursor = ""
     if has_more:

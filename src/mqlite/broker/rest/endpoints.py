@@ -57,7 +57,7 @@ def page(
     items: Sequence[T], limit: int, cursor_after: Callable[[T], str]
 ) -> tuple[Sequence[T], str]:
     """Returns the first `limit` items and the cursor of the next page, which is empty if there are
-    no more."""
+    no more. Fetch `limit + 1` items for this: the extra item shows that there is a next page."""
     page_items = items[:limit]
     return page_items, cursor_after(page_items[-1]) if len(items) > limit else ""
 
@@ -81,8 +81,10 @@ class Reply(msgspec.Struct, frozen=True):
 class RestRequest(msgspec.Struct):
     """A request to an endpoint.
 
-    `path` has the decoded path parameters by name, `query` is the raw query string, and `target` is
-    the raw path.
+    - `path`: the decoded path parameters, by name.
+    - `query`: the raw query string.
+    - `target`: the percent-encoded path, without the query.
+    - `topic`: the topic that the path names, if any. It is looked up before the handler runs.
     """
 
     call: ServerCall
@@ -123,8 +125,8 @@ class RestRequest(msgspec.Struct):
 
     def before(self, kind: IdentityKind) -> int:
         """For a list sorted newest first, returns the row number at which the previous page ended,
-        or the largest integer for the first page. The cursor holds it as a UUID of this `kind`.
-        Raises InvalidArgument."""
+        or the largest integer for the first page. The cursor encodes that row number as a UUID of
+        this `kind`. Raises InvalidArgument."""
         cursor = self.parameter("cursor")
         if not cursor:
             return MAX_INT64
@@ -143,10 +145,12 @@ class RestRequest(msgspec.Struct):
 class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
     """One endpoint.
 
-    `body` is the type of the request body, and `data` is the type of the response's payload. If
-    `optional` is set, the body may be empty or null. `right` is the required permission, `query` names
-    the query parameters, and `statuses` lists the statuses to document. `settles` lets the endpoint
-    use the capacity that the broker reserves for settling messages.
+    - `right`: the required permission.
+    - `body`: the type of the request body, or None if the endpoint takes none.
+    - `data`: the type of the response's payload.
+    - `statuses`, `query`: the statuses and query parameters to list in the OpenAPI document.
+    - `optional`: whether the body may be empty or null.
+    - `settles`: whether the endpoint may use the capacity that is reserved for settling messages.
     """
 
     name: str
@@ -174,7 +178,8 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
         return inputs.read(self.decoder, body)
 
     def route(self, method: str, path: dict[str, str], query: str, target: str) -> HttpRoute:
-        """Returns the route for one request. `method` is the endpoint's own method, or HEAD."""
+        """Returns the route for one request. `method` is the endpoint's own method, or HEAD. The
+        other arguments become the fields of the `RestRequest`."""
         return HttpRoute(
             self.name,
             self.right,
@@ -203,7 +208,8 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
         except MqliteError as problem:
             call.notes = call.notes or _path_notes(path)
             if isinstance(problem, NotFound) and request.topic is not None:
-                # The topic came from the cache, and another broker may have deleted it since.
+                # The topic came from the cache, and another broker may have deleted it since. In
+                # that case this lookup raises TopicNotFound, which replaces the error.
                 await topic_of(call, path["topic"], cached=False)
             raise
 
@@ -215,6 +221,8 @@ def _path_notes(path: dict[str, str]) -> Notes:
 
 
 def _raw_body(body: bytes | bytearray) -> bytes | bytearray:
+    """Leaves the body undecoded, because `RestEndpoint._handle` decodes it only after it has looked
+    up the topic."""
     return body
 
 
@@ -287,6 +295,7 @@ def parameters(endpoint: RestEndpoint, segments: list[str]) -> dict[str, str]:
         if part.startswith("{")
     }
     id_ = values.get("id")
+    # A canonical UUID has 36 lower-case characters, so such an id needs no conversion.
     if id_ and (len(id_) != 36 or id_ != id_.lower()):
         with suppress(ValueError):
             values["id"] = str(UUID(id_))

@@ -21,7 +21,8 @@ from mqlite.wire.blockqueue.fields import STATES
 from mqlite.wire.blockqueue.notation import instant, milliseconds, optional_time
 
 # `endpoint` registers a handler with its method, path and required permission. `body` and `data`
-# are the types of the request and the response, and `optional` allows an empty body.
+# are the types of the request and the response, and `optional` allows an empty body. The docstrings
+# of this module and its handlers are published in the OpenAPI document.
 TABLE: Final[Table] = Table()
 endpoint = TABLE.endpoint
 
@@ -74,7 +75,7 @@ def _check_text(text: str, field: str, max_bytes: int) -> None:
 
 
 def waits(query: str) -> bool:
-    """Whether the caller wants to wait for the commit. Raises InvalidArgument."""
+    """Whether the query string asks to wait for the commit. Raises InvalidArgument."""
     if query in ("", _WAIT_FOR_COMMIT_QUERY):  # The two usual queries need no parsing.
         return bool(query)
     wait_for = first(query, "wait_for")
@@ -84,7 +85,8 @@ def waits(query: str) -> bool:
 
 
 def receipt(published: Published) -> outputs.PublishReceipt:
-    # `duplicate` is None while the message is only buffered, because only the write can tell.
+    # `duplicate` is None while the message is only buffered, because a duplicate is detected only
+    # when the message is written to the database.
     return outputs.PublishReceipt(
         message_id=published.message_id,
         state="admitted" if published.duplicate is None else "persisted",
@@ -95,7 +97,7 @@ def receipt(published: Published) -> outputs.PublishReceipt:
 
 def publish_reply(published: Published, target: str) -> Reply:
     """Returns the reply for a single published message: 200 if it is committed, or 202 with its
-    location if it is only buffered."""
+    location if it is only buffered. `target` is the path that it was posted to."""
     if published.duplicate is not None:
         return Reply(receipt(published))
     location = f"{target}/{published.message_id}".encode("latin-1")
@@ -168,6 +170,7 @@ async def get_message(request: RestRequest) -> Reply:
 
 
 def _status(delivery: DeliveryStatus, published_at: int) -> outputs.MessageDelivery:
+    """Converts the status of one delivery to its `/v1` form."""
     finished_at = optional_time(delivery.finished_at_ms)
     return outputs.MessageDelivery(
         subscriber_id=subscriber_id(delivery),
@@ -175,7 +178,7 @@ def _status(delivery: DeliveryStatus, published_at: int) -> outputs.MessageDeliv
         status=STATES[delivery.state],
         delivery_count=delivery.delivery_count,
         failure_count=delivery.failure_count,
-        # `visible_at_ms` is 0 for a redriven message.
+        # `visible_at_ms` is 0 for a redriven message, so its publication time is shown instead.
         visible_at=rfc3339(delivery.visible_at_ms or published_at),
         processed_at=finished_at,
         cancelled_at=finished_at if delivery.state == "canceled" else "",

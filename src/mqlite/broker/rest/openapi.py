@@ -17,8 +17,8 @@ from mqlite.broker.rest.endpoints import RestEndpoint
 from mqlite.wire.blockqueue import fields, outputs
 
 _ENDPOINTS: Final = [each for each in TABLE.endpoints if not each.path.endswith("/")]
-"""Paths with a trailing slash are aliases. Listing them would duplicate methods in generated
-clients."""
+"""The endpoints to document. Paths with a trailing slash are left out, because they are aliases,
+which would become duplicate methods in generated clients."""
 _REF: Final = "#/components/schemas/{name}"
 PROBLEMS: Final = {
     400: "The request is invalid; `detail` says why.",
@@ -53,12 +53,14 @@ _QUERY_PARAMETERS: Final[dict[str, tuple[dict[str, Any], str]]] = {
     ),
     "force": ({"type": "boolean"}, "Run even if the previous run is unfinished."),
 }
+"""The JSON schema and the description of each query parameter."""
 _NAME: Final = {"type": "string", "format": "name"}
 _PATH_PARAMETERS: Final[dict[str, tuple[dict[str, Any], str]]] = {
     "topic": (_NAME, "The name of a topic."),
     "subscriber": (_NAME, "The name of a subscriber of the topic."),
     "id": ({"type": "string", "format": "uuid"}, "The id that the broker assigned."),
 }
+"""The JSON schema and the description of each path parameter."""
 _LINKS: Final[dict[str, tuple[str, dict[str, str], str]]] = {
     "create_topic": (
         "/topics/{topic}",
@@ -85,8 +87,13 @@ _LINKS: Final[dict[str, tuple[str, dict[str, str], str]]] = {
         "",
     ),
 }
-"""The OpenAPI links of an operation's response: the path prefix of the linked operations, the
-expressions for their path parameters, and the expression for the receipt token."""
+"""The OpenAPI links, which say how values from one operation can be used to call others. Each entry
+has the name of the first operation as its key, and a tuple of:
+
+- the path prefix of the operations that it links to;
+- an OpenAPI runtime expression for each of their path parameters;
+- the expression for the receipt token, or an empty string if there is none.
+"""
 
 
 @cache
@@ -103,7 +110,8 @@ def described(prefix: str = "") -> dict[str, Any]:
     schemas, components = msgspec.json.schema_components(types, ref_template=_REF)
     for component in components.values():
         for field in component["properties"].values():
-            field.pop("default", None)  # The field's description explains what omitting it means.
+            # Drop the default, because the field's description explains what omitting it means.
+            field.pop("default", None)
             if "enum" in field:
                 field["type"] = "string"
     # Only the components that request bodies use accept nulls.
@@ -243,7 +251,8 @@ def _response(endpoint: RestEndpoint, status: int, schemas: dict[str, Any]) -> d
 
 
 def _links(prefix: str, values: dict[str, str], receipt: str) -> dict[str, Any]:
-    """Returns links to every operation under `prefix` whose path parameters are all in `values`."""
+    """Returns links to every operation under `prefix` whose path parameters are all in `values`.
+    The three arguments are one entry of `_LINKS`."""
     links: dict[str, Any] = {}
     for endpoint in _ENDPOINTS:
         names = _path_parameter_names(endpoint.path)

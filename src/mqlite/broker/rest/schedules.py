@@ -27,6 +27,7 @@ _BOOLEANS: Final = {
     **dict.fromkeys(("1", "t", "T", "true", "True", "TRUE"), True),
     **dict.fromkeys(("", "0", "f", "F", "false", "False", "FALSE"), False),
 }
+"""The accepted spellings of a boolean query parameter. A missing parameter is false."""
 
 
 def _config(payload: inputs.ScheduleInput) -> ScheduleConfig:
@@ -170,8 +171,9 @@ async def run_schedule(request: RestRequest) -> Reply:
 async def list_runs(request: RestRequest) -> Reply:
     """List the runs of a schedule, latest first."""
     cursor_text, limit = request.parameter("cursor"), request.limit()
-    before = notation.read_time_cursor(cursor_text)[0] if cursor_text else 0
-    fetched_runs = await request.run(runs.list_runs(_schedule_ref(request), before, limit + 1))
+    # The cursor holds the scheduled time of the previous page's last run. 0 means the first page.
+    before_ms = notation.read_time_cursor(cursor_text)[0] if cursor_text else 0
+    fetched_runs = await request.run(runs.list_runs(_schedule_ref(request), before_ms, limit + 1))
     page_items, cursor = page(
         fetched_runs, limit, lambda last: notation.time_cursor(last.scheduled_for_ms, last.id)
     )

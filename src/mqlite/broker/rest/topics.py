@@ -42,8 +42,8 @@ _OPTION_SETTINGS: Final = (
     "retry_multiplier",
     "retry_jitter",
 )
-"""The queue settings that a subscriber's options control. An update leaves the others alone,
-because an mqlite client may have set them."""
+"""The queue settings that a subscriber's options control. Updating a subscriber leaves the queue's
+other settings alone, because a client of mqlite's own API may have set them."""
 
 
 def checked_name(name: str, field: str) -> str:
@@ -65,7 +65,8 @@ def settings(
     options: inputs.SubscriberOptions, field: str = "", retain_completed_ms: int = RETAINED_MS
 ) -> QueueConfig:
     """Converts a subscriber's options to the settings of its backing queue. Raises InvalidArgument;
-    `field` is the prefix for option names in the error."""
+    `field` is the prefix for option names in the error. An option that is 0 or empty gets its
+    default."""
     policy = options.retry_policy
     if not (policy.multiplier == 0 or 1 <= policy.multiplier < float("inf")):
         raise InvalidArgument(f"{field}retry_policy.multiplier must be a number of at least 1")
@@ -113,6 +114,7 @@ def _subscribers(
     duplicate_name = ""
     for index, each in enumerate(payload):
         name = checked_name(each.name, f"subscribers[{index}].name")
+        # Remember the first duplicate. It is reported only if all subscribers are otherwise valid.
         duplicate_name = duplicate_name or (name if name in configs else "")
         configs[name] = settings(
             each.option, f"subscribers[{index}].option.", request.call.retain_completed_ms

@@ -1,14 +1,10 @@
 """One HTTP connection: parses requests and writes responses.
 
-This extends uvicorn's protocol, which has no limit on header size, creates a task for every
-request, and stops reading while a pipelined request waits.
+This extends uvicorn's protocol class to fix three shortcomings: uvicorn has no limit on header
+size, creates a task for every request, and stops reading while a pipelined request waits.
 
 A cycle is uvicorn's object for one request and its response. A direct request is one that is served
 on the fast path (`fast_path.py`), without a task or a cycle of its own.
-
-Inherited attributes: `cycle` is the newest request, `running` is the one being handled, `pipeline`
-holds those that wait for it, and `due` is the connection's deadline (0 for none). The parser calls
-the `on_*` methods.
 """
 
 from __future__ import annotations
@@ -28,18 +24,31 @@ from mqlite.broker.server.connection_limits import Backpressure, LimitedConnecti
 from mqlite.broker.server.fast_path import DirectCall, DirectHeader
 
 MAX_HEADER_BYTES: Final = 1024 * 1024
-_HEADER_LINES: Final = 5000  # Once parsed, a short header line takes twenty times its size.
-_PIPELINE: Final = 8  # Parsing pauses while this many pipelined requests wait.
-# Data is fed in chunks, because the parser cannot be paused within one.
+# Lines are limited as well as bytes, because a short line takes twenty times its size once parsed.
+_MAX_HEADER_LINES: Final = 5000
+_MAX_PIPELINED: Final = 8  # Parsing pauses while this many pipelined requests wait.
+# The parser cannot be paused during a call, so it gets the data in chunks of this size.
 _PARSE_CHUNK_BYTES: Final = 16 * 1024
-_CACHED_HEADERS: Final = 4  # A worker makes four kinds of request: receive, settle, renew and send.
-# Above this size uvicorn pauses reading, and only the ASGI `receive` call resumes it.
-_SMALL_BODY: Final = 64 * 1024
+# A worker makes four kinds of request: receive, settle, renew and send.
+_MAX_CACHED_HEADERS: Final = 4
+# uvicorn pauses reading once it has buffered more of a request body than this, until the ASGI
+# `receive` function is called. So only bodies up to this size can bypass `receive`. The same limit
+# decides whether a response's body is sent in one write with its header.
+_SMALL_BODY_BYTES: Final = 64 * 1024
 _UPGRADE_HEADERS: Final = (b"upgrade", b"http2-settings")
 
 
 class HttpConnection(LimitedConnection):
-    """An HTTP/1.1 connection with a fast path. Use it only on the event loop."""
+    """An HTTP/1.1 connection with a fast path. Use it only on the event loop.
+
+    The parser calls the `on_*` methods from `on_message_begin` to `on_message_complete` as it reads
+    a request. These attributes are inherited:
+
+    - `cycle`: the newest request. Its `more_body` is true until its body has arrived completely.
+    - `running`: the request that is being handled.
+    - `pipeline`: the requests that wait for `running` to finish, newest first.
+    - `due`: the loop time at which the connection times out, or 0 if it has no deadline.
+    """
 
     flow: Backpressure
     start_pending = False
@@ -47,26 +56,33 @@ class HttpConnection(LimitedConnection):
     direct: DirectHeader | None = None
     """The header of the direct request whose body is being read."""
     direct_cycle: RequestResponseCycle | None = None
+    """The cycle that this connection's direct requests reuse, once it has been created."""
     completed_direct: tuple[DirectHeader, RequestResponseCycle, bytearray] | None = None
-    """A complete direct request, which starts once the available data is parsed."""
+    """The header, cycle and body of a direct request that has arrived completely. The request
+    starts once the available data is parsed."""
     can_skip_parser = False
     """Whether the last request's header is in `cached_headers` and no data followed that request.
     The next request can then be matched without the parser."""
     at_boundary = False
-    """Whether the data being parsed starts between two requests, and none has begun in it yet."""
+    """Whether the data being parsed starts between two requests, and the parser has not yet found
+    the start of a request in it."""
     single_request = False
-    """Whether exactly one request has begun in the data being parsed, at its start."""
+    """Whether exactly one request has begun in the data being parsed, at the start of that data.
+    Only the header of such a request can be cached."""
     delivery: asyncio.Future[bool] | None = None
     """While a response is not fully written, the future that says whether it was delivered."""
     request_began_at = 0.0
     header_bytes = 0
-    """The bytes received since the request began or since the last piece of its body."""
+    """The bytes received since the request began or since the last piece of its body. This
+    approximates the size of its header or trailer, which `MAX_HEADER_BYTES` limits."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         self.flow = Backpressure(transport)
         self.direct_body = bytearray()
-        self.cached_headers: deque[DirectHeader] = deque(maxlen=_CACHED_HEADERS)
+        """The body of the direct request that is being read, as far as it has arrived."""
+        self.cached_headers: deque[DirectHeader] = deque(maxlen=_MAX_CACHED_HEADERS)
+        """The headers of recent direct requests, newest first."""
         # With a limit of 0, writing stays paused until the operating system has accepted the whole
         # response.
         transport.set_write_buffer_limits(0)
@@ -81,19 +97,21 @@ class HttpConnection(LimitedConnection):
         if self.ignoring_input:
             self.extend_linger()
             return
+        # If the data is exactly one request with a cached header, run it without the parser.
         if self.can_skip_parser and self.cycle.response_complete:
             for cached in self.cached_headers:
                 body = cached.body_of(data)
                 if body is not None:
                     closes_after = self.config.closing_connections or cached.broker.stopping
                     cycle = self._activate_direct(cached, not closes_after)
-                    # Two consecutive requests from one connection usually mean that it is the only
-                    # client, so there is no point in waiting for a shared commit.
+                    # If the broker's previous direct request also came from this connection, there
+                    # is probably no other client. The last argument, `alone`, then tells the store
+                    # not to wait for other requests to commit together with this one.
                     self._run_direct(cached, cycle, body, cached.broker.last_caller == id(self))
                     return
         self.can_skip_parser = False
-        unread = self.cycle is not None and self.cycle.more_body
-        self.at_boundary, self.single_request = not (self.reading_header or unread), False
+        reading_body = self.cycle is not None and self.cycle.more_body
+        self.at_boundary, self.single_request = not (self.reading_header or reading_body), False
         try:
             self._parse(data)
         except httptools.HttpParserError:
@@ -109,9 +127,11 @@ class HttpConnection(LimitedConnection):
             self.refuse(431, f"a header or trailer is larger than {MAX_HEADER_BYTES} bytes")
 
     def _parse(self, data: bytes) -> None:
+        """Feeds the data to the parser. If the pipeline fills up, the rest of the data is held back
+        until `on_response_complete` has made room."""
         offset = 0
         while offset < len(data) and not self.ignoring_input:
-            if len(self.pipeline) >= _PIPELINE:
+            if len(self.pipeline) >= _MAX_PIPELINED:
                 self.flow.hold(data[offset:])
                 return
             try:
@@ -120,14 +140,14 @@ class HttpConnection(LimitedConnection):
             except httptools.HttpParserUpgrade as offer:
                 self._decline_upgrade()
                 offset += offer.args[0]  # The parser stopped this far into the chunk.
-            if self.headers and len(self.headers) > _HEADER_LINES:
+            if self.headers and len(self.headers) > _MAX_HEADER_LINES:
                 self._leave_fast_path()
-                self.refuse(431, f"a header or trailer has more than {_HEADER_LINES} lines")
+                self.refuse(431, f"a header or trailer has more than {_MAX_HEADER_LINES} lines")
 
     def _decline_upgrade(self) -> None:
-        """Parses the header of an upgrade request again, without the upgrade. Otherwise the parser
-        would treat the body as another protocol. Java's HTTP client offers h2c with every
-        request."""
+        """Parses the header of an upgrade request again, without its upgrade fields. Otherwise the
+        parser would treat the body as another protocol. Such requests must be served, because
+        Java's HTTP client offers an upgrade to HTTP/2 (h2c) with every request."""
         method = self.parser.get_method()
         if method == b"CONNECT":
             self.refuse(400, "CONNECT is not served")
@@ -154,6 +174,7 @@ class HttpConnection(LimitedConnection):
         idle = self.cycle is None or self.cycle.response_complete
         scope: Any = self.scope
         scope["method"] = self.parser.get_method().decode()
+        # The fast path uses the raw URL as the path. For other requests, `_open_cycle` decodes it.
         scope["path"] = self.url.decode("latin-1")
         scope[RESPOND] = self._respond
         if idle and not self.expect_100_continue:
@@ -196,7 +217,7 @@ class HttpConnection(LimitedConnection):
             super().on_body(body)
         else:
             self.direct_body += body
-            if len(self.direct_body) > _SMALL_BODY:
+            if len(self.direct_body) > _SMALL_BODY_BYTES:
                 self._leave_fast_path()
 
     def on_message_complete(self) -> None:
@@ -209,18 +230,19 @@ class HttpConnection(LimitedConnection):
             return
         super().on_message_complete()
         responded = self.cycle.response_complete
+        # The request has arrived, so the client has no deadline until it gets the response.
         self.due = self.loop.time() + self.timeouts.idle if responded else 0.0
 
     def _activate_direct(self, header: DirectHeader, stays_open: bool) -> RequestResponseCycle:
-        """Makes a direct request the running one, and returns the reused cycle. Creating a cycle
-        and a scope would be a tenth of the request's work."""
+        """Makes a direct request the running one, and returns its cycle. The cycle is reused,
+        because creating a cycle and a scope would be a tenth of the request's work."""
         cycle = self.direct_cycle
         if cycle is None:
             # All direct requests of the connection share this cycle, because only one of them runs
             # at a time.
             cycle = self.direct_cycle = self._new_cycle()
             cycle.more_body = False
-        cycle.scope = header.scope  # type: ignore[assignment]  # uvicorn's own type of it
+        cycle.scope = header.scope  # type: ignore[assignment]  # uvicorn has its own Scope type
         cycle.keep_alive = stays_open
         cycle.response_started = cycle.response_complete = False
         self.cycle = self.running = cycle
@@ -251,7 +273,8 @@ class HttpConnection(LimitedConnection):
 
     def _stays_open(self) -> bool:
         """Whether the connection stays open after the response."""
-        # A connection that was accepted during the shutdown has missed the call to `shutdown`.
+        # Check whether the server is stopping, because `shutdown` was never called on a connection
+        # that was accepted during the shutdown.
         if self.config.closing_connections or self.config.broker.stopping:
             return False
         return self.parser.get_http_version() != "1.0" and self.parser.should_keep_alive()
@@ -272,16 +295,16 @@ class HttpConnection(LimitedConnection):
         )
 
     def _activate(self, cycle: RequestResponseCycle) -> None:
-        """Makes a request the running one. `_start` starts it later, after the available data is
-        parsed, by when its body may be complete."""
+        """Makes a request the running one. `_start` starts it only after the available
+        data is parsed, because the request's body may be complete by then."""
         self.running = cycle
         self.start_pending = True
 
     def _start(self) -> None:
         """Starts the running request, unless it has started already.
 
-        This always uses a task. On the fast path, each pipelined request would start the next one
-        recursively.
+        This always uses a task. If pipelined requests took the fast path, each of them would start
+        the next one recursively.
         """
         if self.start_pending:
             self.start_pending = False
@@ -297,8 +320,9 @@ class HttpConnection(LimitedConnection):
         task.add_done_callback(self.tasks.discard)
 
     def on_response_complete(self) -> None:
-        """Like uvicorn's method, but sets a deadline for the periodic check instead of starting a
-        timer for every request."""
+        """Starts the next pipelined request, or the idle timeout. uvicorn's method starts a timer
+        for that timeout after every request; this one only sets `due`, which the server checks
+        periodically."""
         self.server_state.total_requests += 1
         if self.transport.is_closing():
             return
@@ -306,16 +330,22 @@ class HttpConnection(LimitedConnection):
         if self.pipeline:
             self._activate(self.pipeline.pop()[0])
             self._start()
-            if self.flow.unparsed and len(self.pipeline) < _PIPELINE:
+            if self.flow.unparsed and len(self.pipeline) < _MAX_PIPELINED:
                 self.data_received(self.flow.release())
         elif not self.due:  # If a deadline is set, the next request is already being read.
             self.due = self.loop.time() + self.timeouts.idle
         self.finish_refusal()
 
     def _buffered_body(self) -> bytes | None:
-        """Implements `BufferedBody` for the running request, which saves an await."""
+        """Returns the running request's body if it is small and complete, and otherwise None. The
+        broker calls this through `scope[BODY]`, which saves it an await of the ASGI `receive`."""
         cycle = self.running
-        if cycle is None or cycle.more_body or cycle.disconnected or len(cycle.body) > _SMALL_BODY:
+        if (
+            cycle is None
+            or cycle.more_body
+            or cycle.disconnected
+            or len(cycle.body) > _SMALL_BODY_BYTES
+        ):
             return None
         body, cycle.body = bytes(cycle.body), bytearray()
         cycle.message_event.clear()
@@ -324,7 +354,9 @@ class HttpConnection(LimitedConnection):
     def _respond(
         self, status: int, headers: list[Header], body: bytes
     ) -> bool | asyncio.Future[bool]:
-        """Implements `Respond` for the running request.
+        """Sends the response to the running request. Returns whether the operating system has
+        accepted all of it, or a future of that result if the client has to read part of it first.
+        The broker calls this through `scope[RESPOND]`.
 
         This is faster than uvicorn's two ASGI events, and it skips uvicorn's header validation,
         because the broker builds these headers itself.
@@ -343,7 +375,7 @@ class HttpConnection(LimitedConnection):
         lines.append(b"\r\n")
         if cycle.scope["method"] == "HEAD":
             body = b""
-        if len(body) <= _SMALL_BODY:
+        if len(body) <= _SMALL_BODY_BYTES:
             lines.append(body)
             body = b""
         cycle.response_started = True
@@ -354,6 +386,8 @@ class HttpConnection(LimitedConnection):
         if self.transport.is_closing():  # The write found the connection closed.
             abandon(cycle)
             return False
+        # If part of the response is still buffered, `resume_writing` or `connection_lost` resolves
+        # the future later.
         if self.flow.write_paused:
             self.delivery = self.loop.create_future()
             self.delivery.add_done_callback(self._abort_if_canceled)

@@ -32,6 +32,7 @@ from mqlite.wire.codec import encode
 from mqlite.wire.responses import ErrorBody
 
 _LINGER_SECONDS: Final = 2.0
+"""A lingering connection is closed once its client has sent nothing for this long."""
 _LOGGER: Final = get_logger("mqlite.broker")
 
 
@@ -55,10 +56,11 @@ class BrokerConfig(Config):
 
 
 class Backpressure(FlowControl):
-    """Keeps reading paused while there is `unparsed` data.
+    """Keeps reading paused while there is `unparsed` data, which the connection holds back when too
+    many pipelined requests are waiting.
 
-    uvicorn resumes reading whenever a request awaits its body, however many pipelined requests are
-    waiting.
+    The base class is not enough, because uvicorn resumes reading whenever a request awaits its
+    body.
     """
 
     unparsed = b""
@@ -81,8 +83,7 @@ class Backpressure(FlowControl):
 class LimitedConnection(HttpToolsProtocol):
     """uvicorn's protocol with deadlines and orderly closing. Use it only on the event loop.
 
-    The server calls `check` every `Timeouts.sweep` seconds. `due` is the current deadline, or 0 if
-    there is none.
+    The server calls `check` every `Timeouts.sweep` seconds to enforce the deadlines.
     """
 
     config: BrokerConfig
@@ -90,18 +91,25 @@ class LimitedConnection(HttpToolsProtocol):
     """The request being handled. uvicorn's `cycle` is the newest request, which differs when
     requests are pipelined."""
     due = 0.0
+    """The loop time at which the connection times out, or 0 if it has no deadline."""
     reading_header = False
+    """Whether a request has begun whose header is not complete yet."""
     ignoring_input = False
+    """Whether incoming data is discarded, because a request was refused or the connection
+    lingers."""
     refusal: bytes | None = None
-    """The error response that `refuse` has prepared but not sent yet."""
+    """The error response that `refuse` has prepared but not sent yet. If it is empty, the
+    connection is closed without an error response."""
     lingering = False
-    """Whether the last response is sent, and input is discarded until `linger_end` at the
-    latest."""
+    """Whether the last response has been sent, and the connection only waits for the client to stop
+    sending."""
     linger_end = 0.0
+    """The loop time at which lingering ends even if the client is still sending."""
     unsent = 0
-    """The size of the write buffer at the last `check`. `stalled_at` is when it last made
-    progress."""
+    """The size of the write buffer at the last `check`."""
     stalled_at = 0.0
+    """The time of the last `check` that found the write buffer smaller than before, or previously
+    empty. The stall timeout counts from this time."""
 
     def __init__(self, config: BrokerConfig, **state: Any) -> None:
         super().__init__(config, **state)
@@ -125,7 +133,8 @@ class LimitedConnection(HttpToolsProtocol):
         """Ends the connection if a deadline has passed or the client has stopped reading."""
         if self.due and now >= self.due:
             self._expire(now)
-        # This also applies after `close`, which waits until the client has read the buffered data.
+        # Abort the connection if the client has stopped reading. This check also runs after
+        # `transport.close`, which would otherwise wait forever to send the buffered data.
         previously_unsent, self.unsent = self.unsent, self.transport.get_write_buffer_size()
         if not previously_unsent or self.unsent < previously_unsent:
             self.stalled_at = now
@@ -133,6 +142,7 @@ class LimitedConnection(HttpToolsProtocol):
             self.transport.abort()
 
     def _expire(self, now: float) -> None:
+        """Handles a deadline that has passed, according to what the connection was waiting for."""
         if self.lingering:
             self.transport.close()
         elif self.pipeline:
@@ -141,7 +151,7 @@ class LimitedConnection(HttpToolsProtocol):
         elif self.reading_header:
             self.refuse(408, "the request header did not arrive in time")
         elif self.cycle is None or self.cycle.response_complete:
-            self.transport.close()
+            self.transport.close()  # The connection is idle.
         else:
             self.refuse(408, "the request did not arrive in time")
 
@@ -160,6 +170,7 @@ class LimitedConnection(HttpToolsProtocol):
 
     def _drop_unread(self, cycle: RequestResponseCycle) -> None:
         """Discards the newest request, whose body will never be complete."""
+        # `pipeline` holds (cycle, application) pairs, newest first.
         if self.pipeline and self.pipeline[0][0] is cycle:
             self.pipeline.popleft()
         elif cycle.response_started:
@@ -183,8 +194,9 @@ class LimitedConnection(HttpToolsProtocol):
     def close_after_response(self, *, unread: bool) -> None:
         """Closes the connection.
 
-        Closing with `unread` data would reset it, and the client might lose the response. In that
-        case the connection lingers: it discards input until the client closes or a deadline passes.
+        `unread` means that the client may still be sending. Closing the socket then would reset the
+        connection, and the client might lose the response. So the connection lingers instead: it
+        discards input until the client closes it or a deadline passes.
         """
         if not unread or self.transport.is_closing() or not self.transport.can_write_eof():
             self.transport.close()

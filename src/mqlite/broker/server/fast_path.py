@@ -46,12 +46,14 @@ class DirectHeader:
         self.scope = scope
         self.path: str = scope["path"]
         self._rights: Rights | bytes | None = None
+        """The cached result of `identify`."""
         self._before_length = self._after_length = b""
 
     @classmethod
     def of(cls, broker: Broker, scope: Scope) -> DirectHeader | None:
         """Returns the header of a request, or None if its route does not support the fast path."""
         method, path = scope["method"], scope["path"]
+        # At this point `path` is still the raw URL with its query, so it is also the raw target.
         route = broker.contract_of(path).route(method, path, path)
         if isinstance(route, DirectRoute) and route.method == method:
             return cls(broker, route, scope)
@@ -65,20 +67,21 @@ class DirectHeader:
         return self._rights
 
     def learn(self, request: bytes, body: bytes | bytearray) -> bool:
-        """Stores the raw header before and after the Content-Length value, for `body_of`.
+        """Remembers the raw header of `request`, as the two parts before and after the
+        Content-Length value, so that `body_of` can recognize later requests with the same header.
 
         Returns False if the header is too large, or if `request` is not exactly one request with
         this body.
         """
-        end = request.find(b"\r\n\r\n") + 4
-        if end > _MAX_CACHED_HEADER_BYTES:
+        header_end = request.find(b"\r\n\r\n") + 4
+        if header_end > _MAX_CACHED_HEADER_BYTES:
             return False
-        length = _LENGTH.search(request, 0, end)
-        if length is None or int(length[1]) != len(body) or end + len(body) != len(request):
+        length = _LENGTH.search(request, 0, header_end)
+        if length is None or int(length[1]) != len(body) or header_end + len(body) != len(request):
             return False
         self._before_length, self._after_length = (
             request[: length.start(1)],
-            request[length.end(1) : end],
+            request[length.end(1) : header_end],
         )
         return True
 
@@ -98,8 +101,11 @@ class DirectHeader:
 
 
 class DirectCall:
-    """A completely received request on the fast path. It is the `Waiter` to which the store passes
-    the result. Use it only on the broker's event loop."""
+    """A completely received request on the fast path. Use it only on the broker's event loop.
+
+    It acts as a future for the store (a `Waiter`): the store reports the outcome by calling
+    `set_result` or `set_exception`.
+    """
 
     __slots__ = ("_broker", "_call", "_done", "_header", "_request", "_route", "_start")
 
@@ -115,7 +121,8 @@ class DirectCall:
         """Authenticates and submits the request. The response may be sent before this returns, so
         call it only after the available data is parsed.
 
-        `alone` means that no other request is expected to share its commit.
+        `alone` means that no concurrent request is expected, so the store need not wait to commit
+        several requests together.
         """
         self._call.alone = alone
         try:
@@ -131,6 +138,7 @@ class DirectCall:
     def _on_key_lookup(
         self, body: bytes | bytearray, lookup_future: asyncio.Future[TokenLookup]
     ) -> None:
+        """Continues `begin` once the access key has been looked up in the database."""
         try:
             rights, self._call.key_id = verify_key(lookup_future.result())
             self._submit(body, rights)
@@ -150,6 +158,8 @@ class DirectCall:
         self._start(partial(self._broker.resume, self._call, self._route, self._request))
 
     def done(self) -> bool:
+        """Whether this call no longer waits for the store, because it has responded or moved to a
+        task."""
         return self._done
 
     def set_result(self, result: Any, /) -> None:
@@ -165,10 +175,11 @@ class DirectCall:
             elif self._call.undo is None:
                 self._send_response(response)
             else:
-                # The response carries leased messages. Delay it until the loop has polled the
-                # socket, so that they are released if the client has disconnected. With `alone`,
-                # this may be running inside the socket's read callback. A callback scheduled from
-                # there still runs before the next poll, so `call_soon` is applied twice.
+                # The response carries leased messages. Delay it until the loop has handled the
+                # pending socket events, so that a disconnect is noticed and the messages are
+                # released. With `alone`, this may be running inside the socket's read callback. A
+                # callback scheduled from there would run before the socket's next event is handled,
+                # so `call_soon` is applied twice.
                 soon = asyncio.get_running_loop().call_soon
                 if self._call.alone:
                     soon(soon, partial(self._send_response, response))
@@ -190,7 +201,9 @@ class DirectCall:
             else:
                 delivered.add_done_callback(self._on_delivery)
             self._broker.record(response, self._call)
-        except Exception:  # The other requests of the same batch must still get their responses.
+        except Exception:
+            # The store reports a batch of results in a loop. Do not raise, so that the other
+            # requests of that batch still get their responses.
             LOGGER.exception("could not send or log the response")
 
     def _on_delivery(self, delivered: asyncio.Future[bool]) -> None:

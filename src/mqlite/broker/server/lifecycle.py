@@ -22,19 +22,23 @@ from mqlite.errors import InvalidArgument
 
 _BACKLOG: Final = 2048
 _WIND_DOWN_S: Final = 0.25
+"""After a signal, the server waits this long for connections to close after their next response. It
+checks them every `_CHECK_INTERVAL_S` seconds."""
 _CHECK_INTERVAL_S: Final = 0.01
 _TICK_S: Final = 0.1
+"""The interval of the main loop, which checks whether the server should stop."""
 _ACCEPT_ITERATIONS: Final = 4
 """The event loop needs this many iterations to register an accepted connection or to remove a
 closed one."""
 
 
 class BrokerServer(uvicorn.Server):
-    """Serves a broker until a signal arrives, the queue closes, or `stop` is called.
+    """Serves a broker until a signal arrives, the database closes, or `stop` is called.
 
     It then accepts no new requests, ends the long polls, and finishes the requests in progress. A
-    second signal stops it immediately. The signal is not raised again afterwards, because a
-    requested stop is a successful exit. The start, the reason for stopping and the stop are logged.
+    second signal stops it immediately. Unlike uvicorn, it does not raise the signal again
+    afterwards, because a requested stop is a successful exit. It logs when it starts, why it is
+    stopping, and when it has stopped.
     """
 
     config: BrokerConfig
@@ -46,7 +50,9 @@ class BrokerServer(uvicorn.Server):
         self._timeouts = timeouts
         self._ready = ready
         self._sweeper: asyncio.Task[None] | None = None
+        """The task that checks the connections for timeouts."""
         self._signal: signal.Signals | None = None
+        """The first signal that arrived, if any."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stop = asyncio.Event()
         super().__init__(_config(broker, timeouts))
@@ -59,6 +65,7 @@ class BrokerServer(uvicorn.Server):
                 self._loop.call_soon_threadsafe(self._stop.set)
 
     async def main_loop(self) -> None:
+        """Like uvicorn's loop, except that `stop` can end the pause between two ticks."""
         self._loop = asyncio.get_running_loop()
         for tick in itertools.count():
             if await self.on_tick(tick):
@@ -105,8 +112,8 @@ class BrokerServer(uvicorn.Server):
     async def _wind_down_connections(self) -> None:
         """Gives busy connections a moment to end with a `Connection: close` response.
 
-        Closing one between two requests could race with the next request, and the client would not
-        know whether that request had run.
+        If the server closed a connection between two requests, the client might just be sending the
+        next one, and would not know whether that request had run.
         """
         for server in self.servers:
             server.close()
@@ -128,6 +135,7 @@ class BrokerServer(uvicorn.Server):
         self.should_exit = True
 
     async def on_tick(self, counter: int) -> bool:
+        """Returns whether the server should stop."""
         return await super().on_tick(counter) or self.broker.closed
 
     async def _sweep(self) -> None:
