@@ -41,22 +41,24 @@ from .values import (
 
 def fetch(budget: Budget, base: Value, key: Value) -> Value:
     """Evaluates `base.key` or `base[key]`. Raises EvaluationError if the access is invalid."""
-    kind = type(base)
-    if kind is dict:
+    base_type = type(base)
+    if base_type is dict:
         if type(key) is str:
             return base.get(key)
         return base.get(_string_key(key))
-    if kind is StringMap:
+    if base_type is StringMap:
+        # In a map of strings, a missing key reads as the empty string.
         return base.get(_string_key(key), "")
     if is_array(base):
         return _item(base, key)
-    if kind is AnyMap:
+    if base_type is AnyMap:
         return base.get(key)
-    if kind is str:
+    if base_type is str:
         return _byte(budget, base, key)
     if type(key) is str:
-        if kind is Environment and base.has(key):
+        if base_type is Environment and base.has(key):
             return base.read(key)
+        # A method that is named without a call, such as `time.Year`, gives a function value.
         method = find_method(base, key)
         if method is not None:
             call = partial(method.call, base)
@@ -76,7 +78,8 @@ def _string_key(key: Value) -> str:
 
 
 def _position(key: Value, length: int) -> int:
-    """Converts an index, which counts from the end if negative, to a position within the length."""
+    """Converts an index to a position from the start. A negative index counts from the end. Raises
+    EvaluationError if the index is out of range."""
     index = to_int(key)
     position = index + length if index < 0 else index
     if not 0 <= position < length:
@@ -112,7 +115,8 @@ def slice_of(budget: Budget, base: Value, stop: Value, start: Value) -> Value:
         data = to_bytes(base)
         return from_bytes(data[_bounds(start, stop, len(data))])
     if not is_array(base):
-        # Without a `stop`, Go first takes the length of the value, and fails there.
+        # If `stop` was omitted, Go first takes the length of `base`. A map has a length, but any
+        # other value fails at that point, and so gets a different message.
         if stop == MAX_INT and not is_map(base):
             raise EvaluationError(f"invalid argument for len (type {go_name(base)})")
         raise EvaluationError(f"cannot slice {text_of(budget, start)}")
@@ -120,6 +124,8 @@ def slice_of(budget: Budget, base: Value, stop: Value, start: Value) -> Value:
         return base
     part = base[_bounds(start, stop, len(base))]
     budget.visit(len(part))
+    # Slicing a subclass of list gives a plain list, so restore the class, which represents the Go
+    # type.
     return type(base)(part) if type(base) in (Ints, Pairs) else part
 
 
@@ -162,6 +168,8 @@ def contains_value(budget: Budget, needle: Value, haystack: Value) -> bool:
 # visiting an element.
 _CALL_COST = 5
 
+# The Python class that an argument must have, by the kind of the parameter's type. The only array
+# that any method takes is a byte array.
 _PARAMETER_CLASSES: dict[str, type] = {
     "string": str,
     "time": Time,
@@ -175,6 +183,7 @@ def call_method(name: str, budget: Budget, base: Value, *arguments: Value) -> Va
     """Evaluates `base.name(arguments)`."""
     method = find_method(base, name)
     if method is None:
+        # There is no such method, but `base` may have a member of that name that holds a function.
         return call_value(budget, fetch(budget, base, name), *arguments)
     _check_arguments(budget, method.signature, arguments)
     return method.call(base, *arguments)
@@ -194,6 +203,8 @@ def call_value(budget: Budget, function: Value, *arguments: Value) -> Value:
 
 
 def _check_arguments(budget: Budget, signature: Signature, arguments: tuple[Value, ...]) -> None:
+    """Charges the budget for a call, and raises EvaluationError unless the arguments match the
+    signature."""
     budget.visit(_CALL_COST)
     if len(arguments) != len(signature.parameters):
         raise EvaluationError("reflect: Call with wrong number of input arguments")

@@ -83,7 +83,7 @@ def divide(budget: Budget, a: Value, b: Value) -> Value:
 
 
 def modulo(budget: Budget, a: Value, b: Value) -> Value:
-    """a % b with the sign of a."""
+    """a % b. Unlike in Python, the result has the sign of `a`."""
     if not is_int(a) or not is_int(b):
         _raise_invalid_operands(a, "%", b)
     if b == 0:
@@ -114,6 +114,8 @@ def int_range(budget: Budget, a: Value, b: Value) -> range | Ints:
     budget.grow(size)
     if first <= last:
         return range(first, last + 1)
+    # Here `last < first`, and `size` is positive only because it overflowed. The range wraps
+    # around, which a Python `range` cannot represent.
     return Ints(map(wrap, range(first, first + size)))
 
 
@@ -153,7 +155,8 @@ def _power(base: float, exponent: float) -> float:
             return 1.0
         return 0.0 if (abs(base) < 1) == (exponent > 0) else math.inf
     fractional_power = _fractional_power(base, fraction)
-    # `_fractional_power` has used `fraction - 1`, so the whole part makes up the difference.
+    # For a fraction above one half, `_fractional_power` has used the exponent `fraction - 1`.
+    # Adding 1 to the whole part makes up the difference.
     if fractional_power != 1.0 and fraction > 0.5:
         whole += 1.0
     mantissa, scale = _integer_power(base, int(whole), fractional_power)
@@ -186,8 +189,8 @@ def _special_power(base: float, exponent: float) -> float | None:
 def _power_of_zero_or_infinity(base: float, exponent: float) -> float:
     """Returns the power if the base is zero, or either operand is infinite."""
     if base == 0 and exponent < 0:
-        odd = math.isfinite(exponent) and abs(exponent) < 2.0**53 and exponent % 2 == 1
-        return math.copysign(math.inf, base) if odd else math.inf
+        is_odd_integer = math.isfinite(exponent) and abs(exponent) < 2.0**53 and exponent % 2 == 1
+        return math.copysign(math.inf, base) if is_odd_integer else math.inf
     if base == -1:
         return 1.0
     return math.pow(base, exponent)
@@ -202,20 +205,21 @@ def _fractional_power(base: float, fraction: float) -> float:
 
 
 def _integer_power(base: float, count: int, mantissa: float) -> tuple[float, int]:
-    """Returns `mantissa * base ** count` as a mantissa and a binary exponent. Keeping them separate
-    avoids overflow in intermediate results."""
+    """Computes `mantissa * base ** count`. Returns a pair `(m, scale)` that stands for the number
+    `m * 2 ** scale`. Keeping the power of two separate avoids overflow in intermediate results."""
     scale = 0
+    # `factor * 2 ** factor_scale` starts as `base`, and is squared once for each bit of `count`.
     factor, factor_scale = math.frexp(base)
     while count:
         if abs(factor_scale) > 4096:
-            # Outside the range of floats. The caller's final scaling gives zero or infinity.
+            # The result is outside the range of floats, so `_power` turns it into zero or infinity.
             return mantissa, scale + factor_scale
         if count & 1:
             mantissa *= factor
             scale += factor_scale
         factor *= factor
         factor_scale <<= 1
-        # Renormalize the mantissa, so that its magnitude stays between 0.5 and 1.
+        # Renormalize `factor`, so that its magnitude stays between 0.5 and 1.
         if abs(factor) < 0.5:
             factor += factor
             factor_scale -= 1

@@ -1,7 +1,8 @@
 """Limits the cost of evaluating expressions.
 
-Memory is counted as the Go implementation counts it. The limits on work and processor time are
-mqlite's own. Work is measured in visits: one visit is one element examined, or one predicate call.
+Memory is counted as the Go implementation of expr-lang counts it. The limits on work and processor
+time are mqlite's own. Work is measured in visits: one visit is one element examined, or one
+predicate call.
 """
 
 from __future__ import annotations
@@ -53,15 +54,19 @@ class Budget:
         self.work = work
         """The visits that remain. It is negative once the work or time allowance is used up."""
         self.seconds = seconds
+        """The processor time that is allowed, counted from the first check of the clock."""
         self.memory = 0
         """The memory units that the current evaluation has used."""
         self.locals: list[Any] = []
+        """The local variables of the current evaluation, such as `let` variables and a loop's
+        current element. `Program.run` allocates the list."""
         self._next_check_at_work = max(work - _VISITS_PER_CLOCK_CHECK, 0)
         """The clock is checked again when `work` falls below this value."""
         self._deadline: float | None = None
         """The thread's processor time at which the allowance ends. The first check sets it."""
         self._gc_count_at_start: int | None = None
-        """None before the first check, and after the time allowance has been restarted."""
+        """The number of full garbage collections at the first check of the clock. It is None before
+        that check, and again once `_restart_after_gc` has granted its one restart."""
 
     def grow(self, units: int) -> None:
         """Charges memory. Raises OverBudget when the evaluation has used its allowance."""
@@ -82,6 +87,8 @@ class Budget:
             self._deadline = now + self.seconds
             self._gc_count_at_start = _full_collections()
         if now > self._deadline and not self._restart_after_gc(now):
+            # The time is up. Use up the work allowance too, so that this and every later charge
+            # fail.
             self.work = -1
         if self.work < 0:
             raise OverBudget("work budget exceeded")
@@ -114,4 +121,5 @@ class Budget:
 
 def _full_collections() -> int:
     """Returns the number of full garbage collections in this process so far."""
+    # The last entry is for the oldest generation, which only a full collection examines.
     return int(gc.get_stats()[-1]["collections"])

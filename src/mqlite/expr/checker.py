@@ -4,10 +4,6 @@
 methods are *walks* (see `trampoline`): `yield self.visit(child)` is a recursive call that returns
 the child's type, and `done(type)` returns a type without recursion.
 
-Terms: a *loop* is a builtin such as `filter(xs, # > 1)`, and its *predicate* or *body* is evaluated
-for each element. A *pointer* is `#` (the element), `#index` or `#acc`. `$env` is a struct of all
-variables.
-
 Error messages match the Go implementation of expr-lang, including its spelling mistakes.
 """
 
@@ -41,15 +37,19 @@ _LITERAL_TYPES: dict[type, Type] = {
 def check(tree: Node, env: Env, source: str) -> Type:
     """Sets the type of every node, and returns the type of the whole tree.
 
-    Raises ExprTypeError for the first invalid node in evaluation order.
+    Raises ExprTypeError for the first invalid node that it finds.
     """
     return trampoline.run(_Checker(env, source).visit(tree))
 
 
 @dataclass(slots=True)
 class _Scope:
-    """The variables inside a predicate: the type of `#`, and those of named pointers such as
-    `#index`."""
+    """The types of the variables inside a predicate.
+
+    A *predicate*, or *body*, is the argument that a loop such as `filter(xs, # > 1)` evaluates for
+    each element. Its variables are called *pointers*. `element` is the type of `#`, and `pointers`
+    holds the types of `#index` and `#acc`, if the loop provides them.
+    """
 
     element: Type
     pointers: Mapping[str, Type]
@@ -79,8 +79,11 @@ class _Checker(nodes.Visitor[Type]):
         *rule_arguments: Any,
         key_node_at_fault: Node | None = None,
     ) -> Type:
-        """Applies a type rule and returns its result. A failure is reported at `node`, or at
-        `key_node_at_fault` if the key is at fault."""
+        """Calls a type rule, and returns the type that it gives.
+
+        If the rule fails, the error is reported at `node`. But if the rule rejects the key of an
+        access such as `base[key]`, the error is reported at `key_node_at_fault`.
+        """
         try:
             return rule(*rule_arguments)
         except CheckFailed as rule_error:
@@ -104,6 +107,7 @@ class _Checker(nodes.Visitor[Type]):
 
     def resolve(self, node: Node, name: str) -> Type:
         """Returns the type of a name that is not bound by `let`."""
+        # `$env` is a struct whose fields are all the variables.
         if name == "$env":
             return types.ANY
         if name in self.env.variables:
@@ -115,6 +119,8 @@ class _Checker(nodes.Visitor[Type]):
         raise self.unknown_name(node, name)
 
     def unknown_name(self, node: Node, name: str, *, called: bool = False) -> ExprTypeError:
+        """Returns the error for an unknown name. Its hint suggests a similar function if the name
+        is `called`, and otherwise a similar variable."""
         candidates = [*self.env.variables, *(bound_name for bound_name, _ in self.lets)]
         if called:
             candidates = [*self.env.functions, *(b for b in BUILTINS if b not in self.env.disabled)]
@@ -123,6 +129,7 @@ class _Checker(nodes.Visitor[Type]):
         return self.error(node, f"unknown name {name}", hint)
 
     def pointer(self, node: nodes.Pointer) -> Walk[Type]:
+        """Returns the type of a loop's variable. The element, `#`, has an empty name."""
         scope = self.scopes[-1]
         if not node.name:
             return done(scope.element)
@@ -227,9 +234,11 @@ class _Checker(nodes.Visitor[Type]):
         if callee.kind != "function":
             raise self.error(node, f"{callee} is not callable")
         name = self.called_name(node.callee)
+        # The function has no fixed signature to check the arguments against.
         if callee.signature is None:
             yield self.visit_all(node.arguments)
             return UNKNOWN
+        # `results` is the number of values that the method returns in Go.
         if callee.signature.results > 2:
             raise self.error(node, f"func {name} returns more then two values")
         result_type: Type = yield self.match_signatures(node, name, (callee.signature,))
@@ -238,11 +247,14 @@ class _Checker(nodes.Visitor[Type]):
     def match_signatures(
         self, node: nodes.Call | nodes.Builtin, name: str, signatures: Sequence[Signature]
     ) -> Walk[Type]:
-        """Returns the result type of the first signature that matches, or raises the last one's
-        error.
+        """Returns the result type of the first signature that matches the call. If none does,
+        raises the error for the last signature.
 
-        Arguments are checked lazily, from left to right, so those after a mismatch are not checked.
+        Each argument is visited at most once, from left to right, when a signature first needs its
+        type. So an argument of the wrong type is reported before an error inside a later argument.
+        A signature with the wrong number of parameters causes all arguments to be visited.
         """
+        # The types of the arguments that have been visited so far.
         argument_types: list[Type] = []
         failure = types.ArgumentMismatch(f"no signature of {name}")
         for signature in signatures:
@@ -313,6 +325,8 @@ class _Checker(nodes.Visitor[Type]):
         return self.apply_rule(base_node, types.type_of_get, base, key, key_node_at_fault=key_node)
 
     def loop(self, node: nodes.Builtin, rule: LoopRule) -> Walk[Type]:
+        """Checks a call of a loop builtin. Its arguments are the collection, the body, and for
+        `sortBy` and `reduce` an optional third one. `count` and `sum` may omit the body."""
         collection: Type = yield self.visit(node.arguments[0])
         if collection.kind not in ("array", "unknown"):
             message = f"builtin {node.name} takes only array (got {collection})"
@@ -355,6 +369,7 @@ class _Checker(nodes.Visitor[Type]):
     def mapentry(self, node: nodes.MapEntry) -> Walk[Type]:
         yield self.visit(node.key)
         yield self.visit(node.value)
+        # An entry is not a value, and `map` ignores this type.
         return types.NIL
 
     def let(self, node: nodes.Let) -> Walk[Type]:

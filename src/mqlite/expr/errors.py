@@ -11,9 +11,10 @@ from .text import replace_broken
 class ExprError(Exception):
     """An expression was rejected, or its evaluation failed.
 
-    `message` is the text without position. `line` and `column` count code points from 1, and are
-    None if the error has no position. `str()` adds an excerpt of the source, and `hint`, if any, as
-    the last line.
+    `message` describes the problem, without its position. `line` and `column` are computed from
+    `offset`, the index of the error in `source`. They start at 1 and count code points, and are
+    None if the error has no position. `str(error)` gives the message, then an excerpt of the
+    source, and then `hint`, if there is one.
     """
 
     def __init__(
@@ -96,13 +97,14 @@ def _with_source_excerpt(message: str, source: str, line: int, column: int) -> s
 
 def nearest(name: str, known: Iterable[str]) -> str | None:
     """Returns the known name that was probably meant, or None if none is similar enough."""
-    names = {_normalized(candidate): candidate for candidate in known}
+    known_by_normalized = {_normalized(candidate): candidate for candidate in known}
     normalized = _normalized(name)
-    # Almost anything resembles a short name, so those must match except for case and underscores.
+    # Almost anything resembles a short name. So a name of up to four characters matches only a
+    # known name that differs in nothing but case and underscores (a cutoff of 1).
     close_matches = get_close_matches(
-        normalized, names, n=1, cutoff=0.8 if len(normalized) > 4 else 1
+        normalized, known_by_normalized, n=1, cutoff=0.8 if len(normalized) > 4 else 1
     )
-    return names[close_matches[0]] if close_matches else None
+    return known_by_normalized[close_matches[0]] if close_matches else None
 
 
 def _normalized(name: str) -> str:

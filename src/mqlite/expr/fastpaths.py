@@ -4,8 +4,8 @@ value with a string literal.
 A *form* is the executable version of a syntax node (see `forms`). `Apply(function, pos, *parts)` is
 the general form: it calls the function with the values of the forms in `parts`, and reports errors
 at the source offset `pos`. The subclasses here override `closure`, which builds the evaluating
-function. They skip only checks whose result is known at compile time, and otherwise fall back to
-the general operation.
+function. Their closures skip only those checks whose result is known at compile time. In an unusual
+case, such as an index out of range, they fall back to the general operation.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from .values import Value
 
 
 def known_member(node: Member, base: Form, key: Form) -> Form | None:
-    """Returns a fast form for a constant key of a variable that is a string map or string array;
-    None if that does not apply."""
+    """Returns a fast form for `variable[key]`, where the key is a constant and the variable is a
+    map of strings or an array of strings. Returns None for any other access."""
     if node.optional or not isinstance(base, Variable) or not isinstance(key, Constant):
         return None
     if node.base.type == STRING_MAP and type(key.value) is str:
@@ -39,7 +39,8 @@ def equal_to_literal(left: Form, right: Form, pos: int) -> Form | None:
 
 
 class _MapMember(Apply):
-    """Reads a literal key of a map variable."""
+    """Reads a literal key from a variable that is a map of strings. A missing key reads as the
+    empty string."""
 
     def closure(self) -> Evaluator:
         name, key = _variable_and_key(self)
@@ -93,11 +94,14 @@ class _EqualToLiteral(Apply):
 
 
 def _item_equals(name: str, index: int, literal: str, evaluate_item: Evaluator) -> Evaluator:
+    """Returns an evaluator for `name[index] == literal`. `evaluate_item` evaluates
+    `name[index]`."""
+
     def equal(values: Values, budget: Budget) -> Value:
         try:
             return values[name][index] == literal
         except IndexError:
-            # The general evaluator raises the error, with its source position.
+            # `evaluate_item` raises the language's own error, with its source position.
             return evaluate_item(values, budget) == literal
 
     return equal
@@ -108,6 +112,7 @@ def _value_equals(value_of: Evaluator, literal: str, pos: int) -> Evaluator:
         value = value_of(values, budget)
         if type(value) is str:
             return value == literal
+        # The value is not a string despite its static type, so `equal_strings` raises the error.
         return call_at(pos, equal_strings, budget, value, literal)
 
     return equal

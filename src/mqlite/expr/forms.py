@@ -7,10 +7,12 @@ A form can be evaluated in two ways:
   Python stack frame.
 - As *steps*: generators that `trampoline` runs. This is slow, but works at any depth.
 
-A form chooses by its `height`, the number of levels in its subtree. The shallow parts of a deep
-form still run as closures. Both ways take the values of the variables and the evaluation's
-`Budget`, which limits the cost and also holds the local variables. A `slot` is an index into
-`budget.locals`, and `pos` is the source offset at which an error is reported.
+A form runs as a closure unless its `height` exceeds `_MAX_CLOSURE_HEIGHT`. The shallow parts of a
+deep form still run as closures. Either way, the evaluation takes the values of the variables and a
+`Budget`, which limits the cost and also holds the local variables.
+
+Throughout this module, a `slot` is an index into `budget.locals`, and `pos` is the source offset at
+which an error is reported.
 """
 
 from __future__ import annotations
@@ -33,8 +35,8 @@ Values: TypeAlias = Mapping[str, Value]
 Evaluator: TypeAlias = Callable[[Values, Budget], Value]
 
 _MAX_CLOSURE_HEIGHT = 60
-"""The deepest nesting of closures. It is far below Python's recursion limit, which the caller's own
-frames also count against."""
+"""The deepest nesting of closures. It is far below Python's recursion limit, because the code that
+starts an evaluation has already used some of the stack."""
 
 _SHORT_CIRCUITED = object()
 """The value that propagates through an optional chain (`a?.b.c`) after it has encountered nil."""
@@ -44,6 +46,7 @@ class Form(ABC):
     """The base class of executable forms. A form without parts is always evaluated as a closure."""
 
     height: int = 1
+    """The number of levels in the form's subtree, including the form itself."""
 
     @cached_property
     def code(self) -> Evaluator:
@@ -122,7 +125,8 @@ class AllValues(Form):
 
 
 class Local(Form):
-    """A local variable: a `let` name, `#index`, `#acc` or a remembered operand."""
+    """A local variable: a `let` name, `#index`, `#acc`, or an operand that is stored to be used
+    twice, such as the `b` of `a < b < c`."""
 
     def __init__(self, slot: int) -> None:
         self.slot = slot
@@ -133,7 +137,8 @@ class Local(Form):
 
 
 def keeping(slot: int) -> Callable[[Budget, Value], Value]:
-    """Returns an operation that stores its value in a local slot, and also returns it."""
+    """Returns a function for `Apply` that stores its operand in a local slot, and returns the
+    operand."""
 
     def keep(budget: Budget, value: Value) -> Value:
         budget.locals[slot] = value
@@ -143,7 +148,7 @@ def keeping(slot: int) -> Callable[[Budget, Value], Value]:
 
 
 def second(budget: Budget, before: Value, value: Value) -> Value:
-    """The operation for `a; b`, which returns its second value."""
+    """The function for `Apply` that implements `a; b`: it discards the value of `a`."""
     return value
 
 
@@ -228,12 +233,13 @@ def _apply_two(
 
 
 class ChainLink(Compound):
-    """One member access or call in a chain such as `a?.b.c()`. It is skipped once an earlier `?.`
-    has encountered nil.
+    """One member access or call in a chain such as `a?.b.c()`. The link is skipped once a `?.` has
+    encountered nil.
 
-    `others` are the member's key or the call's arguments. `optional` means that this link is
-    written with `?.`. `others_first` is set for a call, whose arguments are evaluated before its
-    base.
+    `function` is called with the budget, the value of `base`, and the values of `others`. For a
+    member access, `others` is just the key, which is evaluated after the base. For a call, `others`
+    are the arguments, and `others_first` is set because they are evaluated before the base.
+    `optional` means that this link is written with `?.`.
     """
 
     def __init__(
@@ -293,9 +299,9 @@ def _member_link(
         value = base(values, budget)
         if value is _SHORT_CIRCUITED or (optional and is_nil(value)):
             return _SHORT_CIRCUITED
-        name = key(values, budget)
+        key_value = key(values, budget)
         try:
-            return function(budget, value, name)
+            return function(budget, value, key_value)
         except EvaluationError as error:
             raise error.at(pos) from None
 
@@ -306,8 +312,11 @@ def _member_link(
 
 
 class Choose(Compound):
-    """A conditional, which also implements `and` and `or`. Without `then`, a true condition gives
-    True."""
+    """A conditional, which also implements `and` and `or`.
+
+    If `then` is None, a true condition gives True. So `a or b` is `Choose(pos, a, None, b)`, and `a
+    and b` is `Choose(pos, a, b, FALSE)`.
+    """
 
     def __init__(self, pos: int, condition: Form, then: Form | None, otherwise: Form) -> None:
         super().__init__(condition, otherwise, *(() if then is None else (then,)))
@@ -317,8 +326,8 @@ class Choose(Compound):
         self.otherwise = otherwise
 
     def closure(self) -> Evaluator:
-        # `truth` raises the error for a condition that is not a boolean. `and` and `or` have
-        # closures of their own, which save a call for their constant branch.
+        # The closures call `truth` only to raise its error for a condition that is not a boolean.
+        # `and` and `or` have closures of their own, which return the constant branch directly.
         pos, condition = self.pos, self.condition.code
         then, otherwise = self.then.code, self.otherwise.code
 
@@ -400,8 +409,9 @@ class Element(Form):
 class LoopOver(Compound):
     """A call of a loop builtin, such as `filter`.
 
-    The loop uses three slots from `slot` on, for `#`, `#index` and `#acc`. `start` creates the
-    loop's generator from the budget, the elements, that slot and the arguments after the body.
+    The loop uses three consecutive slots, starting at `slot`: one each for the element `#`, for
+    `#index`, and for the accumulator `#acc`. `extra` are the arguments after the body.
+    `start(budget, items, slot, extra_values)` creates the generator that implements the builtin.
     """
 
     def __init__(
@@ -428,7 +438,8 @@ class LoopOver(Compound):
             local_variables = budget.locals
             local_variables[slot : slot + 3] = initial_locals(items)
             loop = start(budget, items, slot, [code(values, budget) for code in extra])
-            # The loop yields each element, which is stored as `#`, and is sent the body's result.
+            # The generator yields an element. Store it as `#`, evaluate the body, and send the
+            # body's result to the generator, until the generator returns the result of the loop.
             body_result = None
             while True:
                 try:

@@ -24,8 +24,10 @@ _SURROGATE_ESCAPE = re.compile(
     r"\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2}"
     r"|(\\u[dD][89a-fA-F][0-9a-fA-F]{2})|\\."
 )
+# Matches everything except the brackets and braces that are outside strings.
 _ALL_BUT_BRACKETS = re.compile(r'(?:"(?:[^"\\]++|\\.)*+"|[^"\[\]{}]++)++')
 _DEPTH_CHANGES = {"[": 1, "{": 1, "]": -1, "}": -1}
+# Text that is nested more deeply is parsed again by `_JsonReader`, which enforces Go's limit.
 _MAX_STDLIB_DEPTH = 1000
 
 
@@ -38,8 +40,11 @@ def from_json(budget: Budget, text: str) -> Value:
 
 
 def decoded(budget: Budget, text: str) -> Value:
-    """Like `from_json`, but faster for invalid text: it may raise ValueError instead of producing
-    Go's message."""
+    """Parses a JSON text, for callers that do not need Go's error message.
+
+    If the text is invalid, this raises ValueError or EvaluationError. Unlike `from_json`, it does
+    not parse the text a second time just to produce the message.
+    """
     text = replace_broken(text)
     if "\\u" in text:
         text = _SURROGATE_ESCAPE.sub(_replace_lone_surrogate, text)
@@ -56,6 +61,7 @@ def decoded(budget: Budget, text: str) -> Value:
 
 def _is_deep(text: str) -> bool:
     """Whether valid JSON is nested more than `_MAX_STDLIB_DEPTH` levels."""
+    # A quick test first: each level needs an opening and a closing bracket.
     if len(text) <= 2 * _MAX_STDLIB_DEPTH or text.count("[") + text.count("{") <= _MAX_STDLIB_DEPTH:
         return False
     depth_changes = map(_DEPTH_CHANGES.__getitem__, _ALL_BUT_BRACKETS.sub("", text))
@@ -85,6 +91,7 @@ _DECODER = json.JSONDecoder(
 
 # -- the reader without recursion ---------------------------------------------------------
 
+# Go's limit on nesting.
 _MAX_DEPTH = 10_000
 # The work charged for each value. This reader is about a hundred times slower than the standard
 # library's.
@@ -127,7 +134,9 @@ class _JsonReader:
                 if key is not None:
                     open_containers.append((value, key))
                     continue
-            # The value is complete. Store it, and close each container that ends after it.
+            # The value is complete, so store it in the innermost container. If that container ends
+            # here, it is itself a complete value for the next one. When no container is left, the
+            # `else` branch returns the top-level value.
             while open_containers:
                 container, key = open_containers.pop()
                 next_key = self.store(container, key, value)
@@ -195,6 +204,7 @@ class _JsonReader:
         try:
             value: str = json.loads(self.text[start : self.position])
         except ValueError:
+            # The last quote that was matched is an escaped one, so it does not end the string.
             raise self.bad_string() from None
         return value
 
@@ -223,6 +233,7 @@ class _JsonReader:
         return _number(digits)
 
     def word(self, word: str, value: Any) -> Any:
+        """Consumes the keyword `word` (true, false or null), and returns `value`."""
         for index, char in enumerate(word):
             if self.text[self.position : self.position + 1] != char:
                 raise self.unexpected(f"in literal {word} (expecting {word[index]!r})")
@@ -234,6 +245,8 @@ class _JsonReader:
         self.position = found.end() if found else self.position
 
     def peek(self) -> str:
+        """Skips white space, and returns the next character without consuming it, or "" at the
+        end."""
         self.skip_space()
         return self.text[self.position : self.position + 1]
 

@@ -46,7 +46,7 @@ class Token(NamedTuple):
     value: str
     offset: int
     payload: bytes = b""
-    """The value of a bytes literal. Its `value` field is used only in error messages."""
+    """The bytes of a bytes literal. For such a token, `value` is used only in error messages."""
 
     def __str__(self) -> str:
         return f"{self.kind}({quote(self.value)})" if self.value else self.kind
@@ -88,6 +88,8 @@ def _read(source: str, start: int) -> tuple[Token, int]:
         return Token(STRING, text, start), end
     if char in "bB" and source[start + 1 : start + 2] in ('"', "'"):
         text, end = read_quoted(source, start + 1, as_bytes=True)
+        # `text` has one character for each byte, and Latin-1 maps those characters back to the
+        # bytes.
         value = text.encode("latin-1")
         return Token(BYTES, value.decode("utf-8", "replace"), start, value), end
     if char == "`":
@@ -132,7 +134,9 @@ _SIMPLE_ESCAPES = {
     "v": "\v",
     "\\": "\\",
 }
+# The number of hex digits that follow each escape letter.
 _HEX_DIGITS = {"x": 2, "u": 4, "U": 8}
+# For each prefix of an integer: its base, and the name that error messages use.
 _BASES = {"0x": (16, "hex"), "0o": (8, "octal"), "0b": (2, "binary")}
 
 
@@ -148,7 +152,7 @@ def number_value(text: str) -> int | float:
         value = int(digits, base)
     except ValueError:
         if digits.isdecimal():
-            # Python refuses to convert thousands of decimal digits.
+            # The syntax is valid, so `int` has failed on Python's limit on the number of digits.
             raise _number_error(name, "ParseInt", digits, "value out of range") from None
         raise _number_error(name, "ParseInt", digits, "invalid syntax") from None
     if value > MAX_INT:
@@ -167,7 +171,8 @@ def _float_value(digits: str) -> float:
 
 
 def _number_error(name: str, function: str, digits: str, problem: str) -> ValueError:
-    """Returns the error that Go's `strconv` function of this name reports for a number."""
+    """Returns Go's error for an invalid number. `name` is the kind of literal, such as "hex", and
+    `function` is the function of Go's `strconv` package that would have parsed it."""
     return ValueError(
         f"invalid {name} literal: strconv.{function}: parsing {quote(digits)}: {problem}"
     )
@@ -298,7 +303,9 @@ class Cursor:
     def __init__(self, source: str) -> None:
         self.source = source
         self.unread = tokenize(source)
+        """The iterator over the tokens that the lexer has not produced yet."""
         self.tokens: list[Token] = []
+        """The tokens that the lexer has produced so far."""
         self.at = 0
         """The index in `tokens` of the next token to consume."""
 
@@ -324,13 +331,13 @@ class Cursor:
 
     def accept(self, kind: str, value: str) -> bool:
         """Consumes the next token if it has this kind and value, and returns whether it did."""
-        seen = self.sees(kind, value)
-        self.at += seen
-        return seen
+        is_match = self.sees(kind, value)
+        self.at += is_match
+        return is_match
 
     def expect(self, kind: str, value: str | None = None) -> Token:
-        """Consumes and returns the next token. Raises unless it has this kind and, if given,
-        value."""
+        """Consumes and returns the next token. Raises if the token does not have this kind, or if
+        `value` is given and the token has a different one."""
         token = self.current
         if token.kind != kind or (value is not None and token.value != value):
             raise self.unexpected()

@@ -4,9 +4,8 @@
 methods are *walks* (see `trampoline`): `yield self.visit(child)` is a recursive call that returns
 the child's form, and `done(form)` returns a form without recursion.
 
-Terms: `Apply(function, pos, *parts)` is the form that calls a function with the values of other
-forms, and reports errors at the source offset `pos`. A *slot* is the index of a local variable. A
-*pointer* is a loop's variable: `#` (the element), `#index` or `#acc`.
+Most nodes become an `Apply(function, pos, *parts)`. That form calls the function with the budget
+and the values of the forms in `parts`, and reports errors at the source offset `pos`.
 """
 
 from __future__ import annotations
@@ -72,7 +71,7 @@ _OPERATIONS: dict[str, Callable[..., Any]] = {
     **ORDERINGS,
 }
 
-# The loops to use where the optimiser has fused a builtin with a following `map`.
+# The loops to use where the optimiser has merged a following `map` into the builtin.
 _MAPPING_LOOPS = {
     "filter": loops.filter_map,
     "find": loops.find_map,
@@ -84,6 +83,7 @@ _MAPPING_LOOPS = {
 # `BuiltinFunction.takes`.
 _WRONG_ARGUMENT_COUNT = "runtime error: index out of range"
 
+# The slots of `#index` and `#acc`, relative to the slot of `#`.
 _POINTER_OFFSETS = {"index": loops.INDEX, "acc": loops.ACCUMULATOR}
 
 
@@ -91,6 +91,8 @@ class _Lowering(nodes.Visitor[Form]):
     def __init__(self, env: Env) -> None:
         self.env = env
         self.slot_count = 0
+        """The number of slots allocated so far. A *slot* is the index of a local variable in
+        `budget.locals`."""
         self.lets: list[tuple[str, int]] = []
         """The name and slot of each `let` variable in scope, innermost last."""
         self.loop_slots: list[int] = []
@@ -109,6 +111,7 @@ class _Lowering(nodes.Visitor[Form]):
     def literal(self, node: nodes.Literal | nodes.Folded) -> Walk[Form]:
         return done(Constant(node.value))
 
+    # A `Folded` node, a constant that the optimiser has built, is lowered like a literal.
     folded = literal
 
     def name(self, node: nodes.Name) -> Walk[Form]:
@@ -128,6 +131,8 @@ class _Lowering(nodes.Visitor[Form]):
         return done(Apply(_failing_operation(message), node.pos))
 
     def pointer(self, node: nodes.Pointer) -> Walk[Form]:
+        """Lowers a variable of the innermost loop: `#index`, `#acc`, or the element `#`, whose name
+        is empty."""
         slot = self.loop_slots[-1]
         if node.name in _POINTER_OFFSETS:
             return done(forms.Local(slot + _POINTER_OFFSETS[node.name]))
@@ -171,10 +176,12 @@ class _Lowering(nodes.Visitor[Form]):
             case "and" | "&&":
                 return forms.Choose(node.pos, left, right, FALSE)
             case "or" | "||":
+                # Without a `then` form, a true condition gives True.
                 return forms.Choose(node.pos, left, None, right)
             case "??":
                 return forms.Coalesce(left, right)
             case "in" if isinstance(right, Constant) and isinstance(right.value, frozenset):
+                # The optimiser has turned a list of literals into this set.
                 return Apply(partial(operations.in_set, right.value), node.pos, left)
             case "==" | "!=":
                 equality_form = self.equality(node, left, right)
@@ -194,6 +201,7 @@ class _Lowering(nodes.Visitor[Form]):
         return Apply(equal, node.pos, left, right)
 
     def match(self, pattern: str, left: Form, pos: int) -> Form:
+        """Lowers `left matches pattern` for a literal pattern, which is compiled only once."""
         try:
             compiled = regex.compile(pattern)
         except regex.PatternError as problem:
@@ -263,13 +271,14 @@ class _Lowering(nodes.Visitor[Form]):
         # One slot each for `#`, `#index` and `#acc`.
         slot = self.new_slots(3)
         self.loop_slots.append(slot)
+        # `count` and `sum` may omit the body, which then defaults to the element `#`.
         body_node = (
             node.arguments[1] if len(node.arguments) > 1 else nodes.Pointer("", pos=node.pos)
         )
         body: Form = yield self.visit(body_node)
         start = _loop_factory(BUILTINS[node.name].call, node)
-        # The optimiser has fused a following `map` into this loop. The body then gives the mapped
-        # value, or SKIP for an element that does not match.
+        # `then_map` is set if the optimiser has merged `map(filter(xs, p), e)` into one loop. The
+        # body then gives the value of `e`, or SKIP for an element that does not match `p`.
         if node.then_map is not None:
             mapped: Form = yield self.visit(node.then_map)
             body = forms.Choose(node.pos, body, mapped, Constant(loops.SKIP))
@@ -296,10 +305,12 @@ class _Lowering(nodes.Visitor[Form]):
 
     def sequence(self, node: nodes.Sequence) -> Walk[Form]:
         items: list[Form] = yield self.visit_all(node.items)
+        # `a; b; c` becomes `second(second(a, b), c)`, which evaluates all items and gives the last.
         return reduce(partial(Apply, forms.second, node.pos), items)
 
 
 def _loop_factory(loop: Callable[[LoopRun], Loop], node: nodes.Builtin) -> Callable[..., Loop]:
+    """Returns the function that `forms.LoopOver` calls to start one run of the loop."""
     threshold, required = node.threshold, node.required
 
     def start(budget: Budget, items: Any, slot: int, extra: Sequence[Any]) -> Loop:
@@ -309,6 +320,8 @@ def _loop_factory(loop: Callable[[LoopRun], Loop], node: nodes.Builtin) -> Calla
 
 
 def _failing_operation(message: str) -> Callable[..., Any]:
+    """Returns a function for `Apply` that always raises an EvaluationError with this message."""
+
     def fail(budget: Budget, *_: Any) -> None:
         raise EvaluationError(message)
 

@@ -58,8 +58,8 @@ def _duration(text: Value) -> Duration:
 class FilterInput:
     """A message as filters see it. Times are milliseconds since the epoch.
 
-    The variables are cached, so several filters can share them. The body is decoded only for
-    filters that use it.
+    The values of the filter variables are cached, so that several filters can share them. The body
+    is decoded only for filters that use it.
     """
 
     subject: str = ""
@@ -76,7 +76,8 @@ class FilterInput:
     _values_by_reads: list[dict[str, Value] | None] = field(
         default_factory=lambda: [None] * 4, init=False, repr=False, compare=False
     )
-    """The cached result of `values` for each combination of the two `READS_` flags."""
+    """The cached results of `values`. The index is its `reads` argument, a combination of
+    `READS_TEXT` and `READS_JSON` from 0 to 3."""
 
     def values(
         self, reads: int = READS_TEXT | READS_JSON, budget: Budget | None = None
@@ -93,9 +94,8 @@ class FilterInput:
                 variables["body_text"] = from_bytes(self.body)
             if reads & READS_JSON:
                 variables["body_json"] = self._body_as_json(budget or Budget())
-            self._values_by_reads[reads] = (
-                variables  # cache last, because decoding may run out of budget
-            )
+            # Cache the variables only when they are complete: decoding may run out of budget.
+            self._values_by_reads[reads] = variables
         return variables
 
     def _without_body(self) -> dict[str, Value]:
@@ -134,14 +134,15 @@ class FilterInput:
         return value if isinstance(value, dict) else {}
 
 
-# The last three fields are the two times and the cache.
+# `[:-3]` leaves out the two times and the cache, which are the last fields of `FilterInput`.
 read_message = attrgetter(*[each.name for each in fields(FilterInput)][:-3])
-"""Reads all fields of a `FilterInput` except the times from a message, which has attributes of the
-same names."""
+"""`read_message(message)` returns the first arguments for `FilterInput`, from `subject` to
+`content_type`, as a tuple. It reads them from the message's attributes of the same names."""
 
 _TYPE_BY_ANNOTATION = {"str": STRING, "Mapping[str, str]": STRING_MAP}
 
-# The variables of a filter, in the order in which `string($env)` prints them.
+# The variables of a filter and their types, in the order in which `string($env)` prints them. The
+# first ones are the string fields of `FilterInput` and `properties`, found by their annotations.
 _VARIABLES = {
     **{
         each.name: _TYPE_BY_ANNOTATION[each.type]
@@ -194,12 +195,13 @@ class Filter:
         """None if the source is blank and every message matches."""
         names = program.names if program else frozenset()
         self._reads = READS_TEXT * ("body_text" in names) | READS_JSON * ("body_json" in names)
+        """The `READS_` flags for the body variables that the filter uses."""
 
     def matches(self, sample: FilterInput, budget: Budget | None = None) -> bool:
         """Returns whether a message passes the filter.
 
-        Raises ExprRuntimeError, which the caller must treat as no match. Pass the same `budget` to
-        all filters of one publish call.
+        Raises ExprRuntimeError if the evaluation fails; the calling code must then treat the
+        message as not matching. Pass the same `budget` to all filters of one publish call.
         """
         program = self.program
         if program is None:

@@ -1,7 +1,8 @@
 """The syntax tree of an expression.
 
-Every node has its offset in the source (`pos`) and, after checking, its static type. Fields are
-declared in evaluation order. `alike` ignores the fields that are marked `compare=False`.
+Every node has its offset in the source (`pos`) and, after checking, its static type. The fields
+that hold subtrees are declared in source order. The function `alike`, which compares two trees,
+ignores the fields that are marked `compare=False`.
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ N = TypeVar("N", bound=Node)
 
 @dataclass(slots=True, eq=False)
 class Literal(Node):
-    """nil, or a boolean, integer, float, string or bytes value, from the source or from constant
-    folding."""
+    """A constant: nil, a boolean, an integer, a float, a string or bytes. It is either written in
+    the source or computed by constant folding."""
 
     value: bool | int | float | str | bytes | None
 
@@ -137,18 +138,17 @@ class Call(Node):
 
 @dataclass(slots=True, eq=False)
 class Builtin(Node):
-    """A call of a builtin.
-
-    The optimiser sets the last three fields. `then_map` is a fused `map` body that is applied to
-    each matching element. `threshold` is the number at which `count` may stop. `required` makes it
-    an error if `find` finds nothing.
-    """
+    """A call of a builtin. Only the optimiser sets the last three fields."""
 
     name: str
     arguments: list[Node]
     then_map: Node | None = None
+    """The body of a `map` that has been merged into this loop: the `e` of `map(filter(xs, p), e)`.
+    It is evaluated for each matching element."""
     threshold: int | None = field(default=None, compare=False)
+    """The number of matches at which `count` may stop."""
     required: bool = field(default=False, compare=False)
+    """Whether it is an error if `find` or `findLast` finds nothing."""
 
 
 @dataclass(slots=True, eq=False)
@@ -224,7 +224,7 @@ annotations."""
 
 
 def children(node: Node) -> Iterator[Node]:
-    """Yields the direct children of a node, in evaluation order."""
+    """Yields the direct children of a node, in the order of its fields."""
     for name in SUBTREES[type(node)]:
         subtree = getattr(node, name)
         if isinstance(subtree, list):
@@ -252,7 +252,8 @@ def alike(a: Node, b: Node) -> bool:
     one: Any
     other: Any
     while pending:
-        # Ignore `Chain` nodes: `a?.b?.c` and `a?.b?.["c"]` differ only in how many they have.
+        # Skip `Chain` nodes. `a?.b?.c` and `a?.b?.["c"]` must count as equal, and their trees
+        # differ only in the number of `Chain` nodes.
         one, other = (x.node if isinstance(x, Chain) else x for x in pending.pop())
         if type(one) is not type(other):
             return False

@@ -2,8 +2,8 @@
 tests, and array and map literals.
 
 Semantics and error messages match the Go implementation of expr-lang. The `budget` argument limits
-the cost of an evaluation: `visit` and `read` charge work, and `grow` memory. A *broken* string
-contains invalid UTF-8.
+the cost of an evaluation: `budget.visit` and `budget.read` charge for work, and `budget.grow` for
+memory.
 """
 
 from __future__ import annotations
@@ -63,6 +63,7 @@ def in_set(items: Set[Value], budget: Budget, value: Value) -> bool:
     """value in items, for a set of strings or of integers. nil is looked up as "" or 0."""
     item_type = type(next(iter(items)))
     if value is None:
+        # `str()` is "", and `int()` is 0.
         return item_type() in items
     if type(value) is not item_type:
         name = "string" if item_type is str else "int"
@@ -74,8 +75,8 @@ def in_set(items: Set[Value], budget: Budget, value: Value) -> bool:
 
 
 def _string_operator(test: Callable[[Any, Any], bool]) -> Callable[..., bool]:
-    """Builds an operator from a test of two strings. It returns false if an operand is nil, and
-    raises for any other type."""
+    """Builds an operator from a test of two strings. The operator returns false if an operand is
+    nil, and raises if an operand is neither nil nor a string."""
 
     def apply(budget: Budget, a: Value, b: Value) -> bool:
         if a is None or b is None:
@@ -94,7 +95,7 @@ ends_with = _string_operator(lambda text, part: text.endswith(part))
 
 
 def matches_pattern(pattern: regex.Pattern, budget: Budget, text: Value) -> bool:
-    """text matches pattern, where the pattern is already compiled."""
+    """The operator `text matches pattern`, for a pattern that is already compiled."""
     if is_nil(text):
         return False
     if type(text) is not str and type(text) is not bytes:
@@ -103,7 +104,7 @@ def matches_pattern(pattern: regex.Pattern, budget: Budget, text: Value) -> bool
 
 
 def matches(budget: Budget, text: Value, pattern: Value) -> bool:
-    """text matches pattern, where the pattern is compiled at run time."""
+    """The operator `text matches pattern`, for a pattern that must be compiled at run time."""
     if is_nil(text) or is_nil(pattern):
         return False
     if type(pattern) is not str:
@@ -165,7 +166,11 @@ def _ordering(op: str, compare: Callable[[Any, Any], bool]) -> Callable[..., boo
 
 
 def _bytewise(a: str, b: str) -> tuple[str | bytes, str | bytes]:
-    """Returns two strings in a form that Python compares in byte order."""
+    """Returns two strings in a form that Python compares in the order of their bytes.
+
+    Valid strings already compare in that order. If either string is *broken*, which means that it
+    contains invalid UTF-8, both are converted to bytes.
+    """
     return (to_bytes(a), to_bytes(b)) if is_broken(a) or is_broken(b) else (a, b)
 
 
@@ -201,8 +206,9 @@ def equal(budget: Budget, a: Value, b: Value) -> bool:
 
 
 def _compares_elementwise(a: Value, b: Value) -> bool:
-    """Returns whether both values are arrays that `equal` compares element by element: they have
-    the same type, or one has Go's general array type."""
+    """Returns whether both values are arrays that `equal` compares element by element. That is so
+    if they have the same type, or if one is a `[]interface {}`, Go's array of values of any
+    type."""
     a_type, b_type = type(a), type(b)
     if a_type not in _PLAIN_ARRAYS or b_type not in _PLAIN_ARRAYS:
         return False
@@ -247,6 +253,7 @@ def _paired_elements(a: Value, b: Value) -> list[tuple[Value, Value]] | None:
     if isinstance(a, AnyMap):
         if a.entries.keys() != b.entries.keys():
             return None
+        # Each entry is a pair of the original key and the value.
         return [(value, b.entries[key][1]) for key, (_, value) in a.entries.items()]
     if a.keys() != b.keys():
         return None
@@ -262,8 +269,8 @@ ordered."""
 
 
 def descending(order: Value, problem: str) -> bool:
-    """Returns whether a sort order is "desc". Raises EvaluationError unless it is "asc" or
-    "desc"."""
+    """Returns whether a sort order is "desc". Raises EvaluationError unless it is "asc" or "desc".
+    `problem` is the error message for any other string, and may contain `{}` for that string."""
     if type(order) is not str:
         raise EvaluationError(
             f"interface conversion: interface {{}} is {go_name(order)}, not string"
@@ -286,15 +293,16 @@ def sort_by_keys(
 ) -> list[Value]:
     """Returns the items sorted by their corresponding keys."""
     budget.visit(len(items))
-    key = _sort_key(budget, keys)
+    key_function = _sort_key(budget, keys)
     indexes = range(len(items))
-    order = sorted(indexes, key=lambda index: key(keys[index]), reverse=reverse_order)
+    order = sorted(indexes, key=lambda index: key_function(keys[index]), reverse=reverse_order)
     return [items[index] for index in order]
 
 
 def _sort_key(budget: Budget, values: list[Value]) -> Callable[[Value], Any]:
     """Returns a key function that makes Python sort these values in the language's order."""
     kinds = set(map(type, values))
+    # Python's own order is right for integers and for strings that are valid UTF-8.
     if kinds == {int} or (kinds == {str} and not any(map(is_broken, values))):
         return lambda value: value
 

@@ -1,12 +1,11 @@
 """Rewrites a syntax tree with those optimisations of expr-lang's Go implementation that have
 observable effects.
 
-They are needed for compatibility: a subexpression that is optimised away cannot fail, and a value
-that is never built does not count against the memory budget.
+The rewrites are needed for compatibility: a subexpression that is optimised away cannot fail, and a
+value that is never built does not count against the memory budget.
 
-Terms: in `filter(xs, p)`, the *body* `p` is evaluated for each element, `#`, which is `Pointer("")`
-in the tree. To *fuse* a `map` is to store its body in the `then_map` field, the third of a
-`Builtin` node, so that one loop both filters and maps.
+In a loop such as `filter(xs, p)`, the *body* `p` is evaluated for each element. The source calls
+the element `#`, and the tree represents it as `Pointer("")`.
 """
 
 from __future__ import annotations
@@ -96,6 +95,8 @@ def _in_range_becomes_comparison(node: Node) -> Node | None:
         case Binary("in", needle, Binary("..", low, high)) if (
             needle.type == INT and is_literal(low, int) and is_literal(high, int)
         ):
+            # `Remember` stores the value of `x` and `Recall` reads it back, so `x` is evaluated
+            # once.
             first_use = nodes.Remember(needle, pos=needle.pos, type=INT)
             second_use = nodes.Recall(first_use, pos=needle.pos, type=INT)
             lower_check = Binary(">=", first_use, low, pos=node.pos, type=BOOL)
@@ -109,8 +110,10 @@ def _in_range_becomes_comparison(node: Node) -> Node | None:
 
 
 def _fuse_map_into_filter(node: Node) -> Node | None:
-    """Fuses `map(filter(xs, p), e)` into one loop, unless `e` uses `#index`."""
+    """Fuses `map(filter(xs, p), e)` into one loop that both filters and maps, by storing `e` in the
+    filter's `then_map` field. This is not done if `e` uses `#index`."""
     match node:
+        # The third field of `Builtin` is `then_map`. None means that no `map` has been fused yet.
         case Builtin("map", [Builtin("filter", arguments, None), Predicate(body)]):
             return None if _uses_index(body) else Builtin("filter", arguments, then_map=body)
     return None
@@ -132,16 +135,21 @@ def _filter_start_becomes_find(node: Node) -> Node | None:
     return _end_becomes_find(node, 0, "first", "find")
 
 
-def _end_becomes_find(node: Node, index: int, builtin: str, find: str) -> Node | None:
-    """Rewrites `filter(...)[index]` and `builtin(filter(...))` to a call of the builtin `find`. The
-    indexed form must still fail if nothing matches, so it sets `required`."""
+def _end_becomes_find(node: Node, index: int, end_builtin: str, find_builtin: str) -> Node | None:
+    """Rewrites an access to one end of a filter's result to a call of `find_builtin`, which is
+    "find" or "findLast".
+
+    The access is either `filter(...)[index]` or a call of `end_builtin`, which is "first" or
+    "last". Indexing an empty result is an error, so the rewrite of the indexed form sets
+    `required`, which makes the search fail if nothing matches.
+    """
     match node:
         case nodes.Member(Builtin("filter", arguments, map_body), key, optional=False) if (
             is_literal(key, int) and key.value == index
         ):
-            return Builtin(find, arguments, then_map=map_body, required=True)
-        case Builtin(name, [Builtin("filter", arguments, map_body)]) if name == builtin:
-            return Builtin(find, arguments, then_map=map_body)
+            return Builtin(find_builtin, arguments, then_map=map_body, required=True)
+        case Builtin(name, [Builtin("filter", arguments, map_body)]) if name == end_builtin:
+            return Builtin(find_builtin, arguments, then_map=map_body)
     return None
 
 
@@ -167,6 +175,8 @@ def _count_gets_threshold(node: Node) -> None:
     """Lets a `count` that is compared with a literal stop as soon as the comparison is decided."""
     match node:
         case Binary(op, Builtin("count", [_, _]) as count, Literal(limit)) if type(limit) is int:
+            # The number of matches after which more cannot change the comparison. It is 0 for the
+            # other operators, which get no threshold.
             threshold = {">": limit + 1, "<=": limit + 1, ">=": limit, "<": limit}.get(op, 0)
             if threshold > 0:
                 count.threshold = threshold
@@ -174,7 +184,8 @@ def _count_gets_threshold(node: Node) -> None:
 
 # -- predicates over one collection -------------------------------------------------------
 
-# Maps a builtin and the operator between two of its calls to the operator that joins their bodies.
+# The key is a builtin and the operator between two calls of it. The value is the operator that
+# joins the two bodies: `none(xs, p) and none(xs, q)` becomes `none(xs, p or q)`.
 _BODY_OPERATORS = {
     **{("all", op): op for op in ("and", "&&")},
     **{("any", op): op for op in ("or", "||")},
@@ -190,6 +201,8 @@ def _merge_loops(node: Node) -> Node | None:
         case Binary(
             op, Builtin(name, [one, Predicate(first)]), Builtin(other, [two, Predicate(second)])
         ) if name == other and (name, op) in _BODY_OPERATORS and nodes.alike(one, two):
+            # `one` and `two` are the collections of the two loops; `first` and `second` are their
+            # bodies.
             both = Binary(_BODY_OPERATORS[name, op], first, second, type=BOOL)
             # The joined bodies may themselves be two loops over the same collection.
             joined = in_place_of(both, _merge_loops(both) or both)
@@ -201,8 +214,8 @@ def _merge_loops(node: Node) -> Node | None:
 
 
 def _sum_of_range_is_computed(node: Node) -> Node | None:
-    """Computes `sum` over a literal range at compile time, also with a simple body, or written as a
-    `reduce`."""
+    """Computes a sum over a literal range, such as `sum(1..9)`, at compile time. `_sum_of` lists
+    the forms that are recognised."""
     match node:
         case Builtin(name, [Binary("..", Literal(first), Literal(last)), *arguments]) if (
             type(first) is int and type(last) is int and first <= last
@@ -218,10 +231,15 @@ def _sum_of_range_is_computed(node: Node) -> Node | None:
 
 
 def _sum_of(name: str, arguments: Sequence[Node], total: int, count: int) -> int | None:
-    """Returns the sum for the bodies `#`, `# * k`, `# + k` and `# - k`, with the operands in either
-    order; otherwise None.
+    """Returns the result of a call of the builtin `name` on a range, or None if the call has none
+    of these forms:
 
-    `total` and `count` are the sum and the number of the range's elements.
+    - `sum` without a body, or with the body `#`, `# * k`, `# + k` or `# - k`.
+    - `reduce` with the body `# + #acc`, and optionally the initial value `k`.
+
+    `k` is an integer literal, and the operands may be in either order. `arguments` are the call's
+    arguments after the range. `total` is the sum of the range's elements, and `count` is their
+    number.
     """
     match name, arguments:
         case ("sum", []) | ("sum", [Predicate(Pointer(""))]):
@@ -242,7 +260,8 @@ def _sum_of(name: str, arguments: Sequence[Node], total: int, count: int) -> int
 
 
 def _sum_of_items_becomes_addition(node: Node) -> Node | None:
-    """Rewrites `sum([a, b, c])` to `a + (b + c)`, which then has the errors of `+`."""
+    """Rewrites `sum([a, b, c])` to `a + (b + c)`. An invalid item then gives the error message of
+    `+`."""
     match node:
         case Builtin("sum", [Array([_, _, *_] as items)]):
             *items, total = items

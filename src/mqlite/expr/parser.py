@@ -3,11 +3,6 @@
 It is a recursive descent parser whose methods are generators: instead of calling each other, they
 yield the call (see `trampoline`). Nesting is therefore not limited by Python's stack. Error
 messages match the Go implementation of expr-lang.
-
-The base class `Cursor` reads the tokens: `current` is the next token and `at` its index, `sees`
-tests it, `accept` consumes it if it matches, and `expect` requires it. A *predicate* is the
-argument that a loop such as `filter` evaluates for each element, and a *pointer* is one of its
-variables: `#`, `#index` or `#acc`.
 """
 
 from __future__ import annotations
@@ -73,6 +68,13 @@ def parse(
 
 
 class _Parser(Cursor):
+    """Parses one source text.
+
+    The base class `Cursor` reads the tokens. `current` is the next token, and `at` is its index, so
+    `self.at += 1` consumes it. `sees` tests the next token, `accept` consumes it if it matches, and
+    `expect` consumes it or raises an error.
+    """
+
     def __init__(
         self, source: str, builtins: Container[str], overridden: Container[str], max_nodes: int
     ) -> None:
@@ -81,10 +83,15 @@ class _Parser(Cursor):
         self.builtins = builtins
         self.overridden = overridden
         self.predicate_depth = 0
+        """The number of predicates around the current token. A *predicate* is the argument that a
+        loop such as `filter` evaluates for each element."""
 
     def counted(self, node: N) -> N:
-        """Counts a new node against the limit, and returns it. Only the nodes that the Go
-        implementation counts are passed here."""
+        """Counts a new node against `max_nodes`, and returns the node.
+
+        The limit must be reached at the same point as in the Go implementation. So the nodes that
+        Go does not count, such as the one for `if`, are created without this method.
+        """
         self.nodes_left -= 1
         if self.nodes_left < 0:
             raise self.error("compilation failed: expression exceeds maximum allowed nodes")
@@ -163,12 +170,13 @@ class _Parser(Cursor):
         """Parses an operand and the following infix operators that have at least this
         precedence."""
         left: Node = yield self.operand()
-        previous = ""
+        previous_operator = ""
         while (operator_tokens := self.infix(precedence)) is not None:
             token, negation = operator_tokens
             if token.value == "|":
+                # The pipe `x | f(y)` means `f(x, y)`.
                 left = yield self.call(self.expect(IDENTIFIER), [left])
-            elif previous == "??" and token.value != "??":
+            elif previous_operator == "??" and token.value != "??":
                 raise self.error(
                     f"Operator ({token.value}) and coalesce expressions (??) cannot be mixed. "
                     "Wrap either by parentheses.",
@@ -180,18 +188,22 @@ class _Parser(Cursor):
                 left = yield self.binary(left, token)
                 if negation is not None:
                     left = self.counted(nodes.Unary("not", left, pos=negation.offset))
-            previous = token.value
+            previous_operator = token.value
         return left
 
     def infix(self, precedence: int) -> tuple[Token, Token | None] | None:
-        """Consumes the next infix operator if it has at least this precedence. Returns it with the
-        preceding `not`, if any."""
+        """Consumes the next infix operator if it has at least this precedence, and otherwise
+        returns None.
+
+        Returns two tokens: the operator, and the `not` before it (as in `not in`) or None.
+        """
         if self.current.kind != OPERATOR:
             return None
         negation = self.current if self.accept(OPERATOR, "not") else None
         token = self.current
         if negation is not None and not (token.kind == OPERATOR and token.value in _NEGATABLE):
             raise self.unexpected()
+        # A token that is not an infix operator gets -1, which is below every precedence.
         if BINARY.get(token.value, -1) < precedence:
             if negation is not None:
                 self.at -= 1  # leave the `not` for an outer call
@@ -213,6 +225,8 @@ class _Parser(Cursor):
             right: Node = yield self.expression(BINARY[token.value] + 1)
             next_token = self.current
             chained = next_token.kind == OPERATOR and next_token.value in _COMPARISONS
+            # If another comparison follows, `right` is also its left operand. `Remember` stores the
+            # value, and the `Recall` below reads it back.
             middle = nodes.Remember(right, pos=right.pos) if chained else None
             compared = self.counted(
                 nodes.Binary(token.value, left, middle or right, pos=token.offset)
@@ -229,6 +243,8 @@ class _Parser(Cursor):
             token = self.advance()
 
     def operand(self) -> Walk[Node]:
+        """Parses an operand of an infix operator, including its prefix operators and any accesses
+        and calls after it."""
         token = self.current
         if token.kind == OPERATOR and token.value in _UNARY:
             self.at += 1
@@ -256,6 +272,8 @@ class _Parser(Cursor):
     # -- primaries -------------------------------------------------------------------------
 
     def pointer(self) -> Node:
+        """Parses a variable of a predicate: `#index`, `#acc`, or the element `#`, whose name is
+        empty."""
         # `.name` is short for `#.name`, so the dot is left for `postfix` to consume.
         start = self.current.offset
         name = ""
@@ -355,8 +373,9 @@ class _Parser(Cursor):
     def loop_arguments(
         self, argument_kinds: tuple[str, ...], piped: list[Node]
     ) -> Walk[list[Node]]:
-        """Parses the arguments of a loop. Each kind is "value" or "predicate", with a "?" if the
-        argument is optional."""
+        """Parses the arguments of a loop. `argument_kinds` describes those that are expected
+        between the parentheses: each is "value" or "predicate", with a "?" if the argument is
+        optional."""
         arguments = list(piped)
         self.expect(BRACKET, "(")
         for kind in argument_kinds:
@@ -411,8 +430,8 @@ class _Parser(Cursor):
         name = self.advance()
         if name.kind != IDENTIFIER and not (name.kind == OPERATOR and name.value.isalpha()):
             raise self.error("expected name")
-        # One `Chain` node encloses a whole optional chain, so unwrap it here and wrap the result
-        # again.
+        # A single `Chain` node encloses a whole optional chain such as `a?.b.c`. If `node` is one,
+        # add this access to its contents, and enclose the result in a new `Chain` below.
         continues_chain = isinstance(node, nodes.Chain)
         base = node.node if isinstance(node, nodes.Chain) else node
         key = self.counted(nodes.Literal(name.value, pos=name.offset))
@@ -433,6 +452,7 @@ class _Parser(Cursor):
         stop: Node | None = None
         if not self.sees(OPERATOR, ":"):
             start = yield self.expression()
+        # No colon follows, so this is `[key]`, and `start` holds the key.
         if start is not None and not self.sees(OPERATOR, ":"):
             result: Node = self.counted(nodes.Member(node, start, optional, pos=opening))
             if optional:

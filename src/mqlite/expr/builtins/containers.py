@@ -2,8 +2,10 @@
 
 `@typed_by(name, rule)` and `@builtin(name, signatures)` register a function with its compile-time
 type check. The function checks its arguments again, because some types are known only at run time.
-Its `budget` limits the cost: `visit` charges work, and `grow` memory. `NIL_ANYS` is Go's nil slice,
-an empty array that equals nil. Error messages match the Go implementation of expr-lang.
+Error messages match the Go implementation of expr-lang.
+
+The `budget` argument limits the cost of an evaluation: `budget.visit` charges for work, and
+`budget.grow` for memory.
 """
 
 from __future__ import annotations
@@ -50,6 +52,8 @@ _EXACT_FLOAT_LIMIT = 2**53
 
 
 def _element_type(array: Type) -> Type:
+    """Returns the element type that the array's Go type declares. Anything that the type check has
+    inferred about the elements of a literal is ignored."""
     return ANY if array.is_unknown else array.go_item
 
 
@@ -87,6 +91,7 @@ def _take_type_rule(types: list[Type]) -> Type:
         raise CheckFailed(f"cannot take from {format_type(source)}")
     if go_kind(count) not in ("integer", "unknown"):
         raise CheckFailed(f"cannot take {format_type(count)} elements")
+    # The result has the Go type of the source. Plain `ARRAY` drops any inferred element type.
     return ARRAY if source.name == ARRAY.name else source
 
 
@@ -101,6 +106,7 @@ def take(budget: Budget, value: Value, count: Value) -> Value:
         raise _kind_error("cannot take {} elements", count)
     if count < 0:
         raise EvaluationError("reflect.Value.Slice: slice index out of bounds")
+    # This is `value[0:count]`; `slice_of` takes the stop before the start.
     return slice_of(budget, value, count, 0)
 
 
@@ -140,6 +146,7 @@ def _hash_key(item: Value) -> Hashable:
     """Returns a hashable key that is equal for equal values, or None if the value must be compared
     with `equal`."""
     if isinstance(item, bool):
+        # In Python `True == 1`, so a boolean needs a key that cannot equal a number.
         return (bool, item)
     if isinstance(item, str):
         return item
@@ -166,6 +173,7 @@ def concat(budget: Budget, *arrays: Value) -> list[Value]:
             raise _kind_error("cannot concat {}", array)
         budget.grow(len(array))
         joined += elements(array)
+    # An empty result is Go's nil slice: an empty array that also equals nil.
     return joined or NIL_ANYS
 
 
@@ -195,7 +203,8 @@ def flatten(budget: Budget, value: Value) -> list[Value]:
     *(signature(kind, gives=ARRAY) for kind in (ARRAY, STRINGS, _FLOATS, _INTS)),
 )
 def sort(budget: Budget, value: Value, order: Value = "asc") -> list[Value]:
-    """The sorted elements. As in Go, a value that is not a sortable type of array gives nil."""
+    """The sorted elements. As in Go, a value that is not a sortable type of array gives the nil
+    slice: an empty array that also equals nil."""
     reverse_order = descending(order, "invalid order {}, expected asc or desc")
     if type(value) not in (list, tuple, range, Ints):
         return NIL_ANYS

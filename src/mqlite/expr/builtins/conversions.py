@@ -1,8 +1,8 @@
 """The expression language's builtin functions that convert and inspect values.
 
 `@typed_by(name, rule)` and `@builtin(name, signatures)` register a function with its compile-time
-type check. The `budget` argument limits the cost of an evaluation. `NAMED_INTS` are the types that
-Go defines as integers, such as durations. Error messages match the Go implementation of expr-lang.
+type check. The `budget` argument limits the cost of an evaluation. Error messages match the Go
+implementation of expr-lang.
 """
 
 from __future__ import annotations
@@ -39,12 +39,14 @@ from mqlite.expr.values import (
 
 from .registry import builtin, signature, takes_one, typed_by
 
-# The quantifiers are possessive, because the text comes from messages and the budget cannot
-# interrupt a match that backtracks.
+# These patterns run on text from messages, and the budget cannot interrupt a slow match. So they
+# use possessive quantifiers (`*+`, `++`), which never backtrack.
+
 # The groups of `_INTEGER` are the sign and the digits without leading zeros.
 _INTEGER = re.compile(r"([+-]?)(?=[0-9])0*+([0-9]*+)")
 _DIGITS = r"[0-9]++(?:_[0-9]++)*"
 _DECIMAL = re.compile(rf"[+-]?(?:{_DIGITS}(?:\.(?:{_DIGITS})?)?|\.{_DIGITS})(?:[eE][+-]?[0-9]++)?")
+# The groups are the sign, the digits before and after the point, and the binary exponent.
 _HEXADECIMAL = re.compile(r"([+-]?)0[xX]_?([0-9a-fA-F_]*+)\.?([0-9a-fA-F_]*+)[pP]([+-]?[0-9]++)")
 _INFINITY_OR_NAN = re.compile(r"[+-]?(?:inf|infinity)|nan", re.IGNORECASE | re.ASCII)
 _BASE64 = re.compile(r"(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?")
@@ -83,6 +85,7 @@ def type_name(budget: Budget, value: Value) -> str:
     return go_name(value).removeprefix("*")
 
 
+# `checker` has its own method for calls of `get`, so this type rule is only a placeholder.
 @typed_by("get", lambda types: UNKNOWN)
 def get(budget: Budget, base: Value, key: Value) -> Value:
     """Like `base[key]`, but nil if the element does not exist."""
@@ -93,6 +96,8 @@ def get(budget: Budget, base: Value, key: Value) -> Value:
     if isinstance(base, dict):
         return base.get("" if key is None else need_string(key))
     if isinstance(base, AnyMap):
+        # An entry is a (key, value) pair. `AnyMap.get` would not do: for a missing key it returns
+        # the map's default, which need not be nil.
         entry = base.entries.get(key_of(key))
         return None if entry is None else entry[1]
     if is_array(base) or isinstance(base, str):
@@ -112,13 +117,15 @@ def to_integer(budget: Budget, value: Value) -> int:
     """Converts a number or a decimal string to an integer."""
     if isinstance(value, str):
         budget.read(value)
+    # `NAMED_INTS` are durations, months and weekdays, which Go defines as integers.
     if is_int(value) or isinstance(value, NAMED_INTS):
         return int(value)
     match value:
         case float():
             return truncate(value)
         case str() if integer_match := _INTEGER.fullmatch(value):
-            # Twenty digits are enough to detect an overflow, so longer input is not converted.
+            # Twenty digits are enough to detect an overflow, so any further digits are dropped.
+            # For zero the pattern leaves no digits, and `rjust` supplies one.
             number = int(integer_match[1] + integer_match[2][:20].rjust(1, "0"))
             if MIN_INT <= number <= MAX_INT:
                 return number

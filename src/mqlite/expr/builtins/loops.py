@@ -2,12 +2,10 @@
 `map`.
 
 In `filter(xs, # > 1)`, the body is `# > 1` and `#` is the current element. Each loop is a
-generator: `result = yield item` has the caller (`forms.LoopOver`) evaluate the body for that
-element. `truth` checks that the result is a boolean.
+generator, which `forms.LoopOver` drives. At `result = yield item`, `LoopOver` evaluates the body
+for that element and sends back the result. `truth(result)` raises unless the result is a boolean.
 
-A loop's `slot` is the index of `#` in `budget.locals`, the evaluation's local variables. `#index`
-and `#acc` (the accumulator of `reduce`) follow it. A *fused* loop runs `map(filter(...))` in one
-pass; the optimiser creates it.
+A *fused* loop runs `map(filter(...))` in one pass; the optimiser creates it.
 """
 
 from __future__ import annotations
@@ -27,7 +25,8 @@ from mqlite.expr.values import NIL_ANYS, AnyMap, Value, is_array, is_map, kind_n
 from .registry import BUILTINS, BuiltinFunction, LoopRule, elements
 
 INDEX, ACCUMULATOR = 1, 2
-"""The offsets of `#index` and `#acc` from the slot of `#`."""
+"""A loop keeps its variables in three consecutive slots of `budget.locals`: `#`, `#index` and
+`#acc` (the accumulator of `reduce`). These are the offsets of the last two from the slot of `#`."""
 
 UNREADABLE = object()
 """The placeholder for an element of a map. As in Go, a loop can iterate over a map, but reading an
@@ -41,18 +40,20 @@ Loop: TypeAlias = Generator[Value, Value, Value]
 
 @dataclass(slots=True)
 class LoopRun:
-    """The inputs of one run of a loop.
-
-    `extra` holds the arguments after the body. The optimiser sets the last two fields: `count`
-    stops after `threshold` matches, and with `required`, `find` fails if nothing matches.
-    """
+    """The inputs of one run of a loop."""
 
     budget: Budget
     items: Sequence[Value]
     slot: int
+    """The index of `#` in `budget.locals`, the evaluation's local variables."""
     extra: Sequence[Value] = ()
+    """The arguments after the body: the order of `sortBy`, or the initial value of `reduce`."""
     threshold: int | None = None
+    """The number of matches at which `count` may stop. The optimiser sets it if the count is only
+    compared with a literal."""
     required: bool = False
+    """Whether a search without a match is an error. The optimiser sets it when it rewrites
+    `filter(...)[0]` or `filter(...)[-1]` to `find` or `findLast`."""
 
 
 def _register_loop(
@@ -70,7 +71,8 @@ def _register_loop(
 
 
 def loop_items(budget: Budget, value: Value) -> Sequence[Value]:
-    """Returns the elements to loop over. Raises EvaluationError if the value is not iterable."""
+    """Returns the elements to loop over; those of a string are its bytes. Raises EvaluationError if
+    the value is not iterable."""
     if isinstance(value, bytes):
         budget.visit(len(value))
         return elements(value)
@@ -111,13 +113,14 @@ def _array_of_same_elements(collection: Type, _: Type | None) -> Type:
 _RETURNS_BOOL = LoopRule(lambda collection, body: BOOL, wants_bool=True)
 _RETURNS_ELEMENT = LoopRule(lambda collection, body: collection.item, wants_bool=True)
 _RETURNS_INT = LoopRule(lambda collection, body: INT, wants_bool=True)
+# The argument lists that the parser accepts. A "predicate" is the body, and "?" means optional.
 _OPTIONAL_BODY = ("value", "predicate?")
 _OPTIONAL_THIRD_ARGUMENT = ("value", "predicate", "value?")
 
 
 def _register_short_circuit(name: str, stop_on: bool, result_on_stop: bool) -> None:
-    """Registers a loop that returns `result_on_stop` as soon as the body's result is `stop_on`, and otherwise the
-    opposite."""
+    """Registers a loop that returns `result_on_stop` as soon as the body gives `stop_on`. If the
+    body never does, the loop returns `not result_on_stop`."""
 
     @_register_loop(name, _GO_PREDICATE_LOOP + "bool", _RETURNS_BOOL)
     def decide(run: LoopRun) -> Loop:
@@ -268,6 +271,7 @@ def _sum(run: LoopRun) -> Loop:
     LoopRule(lambda collection, body: GROUPS),
 )
 def _group_by(run: LoopRun) -> Loop:
+    # The second argument is what the map gives for a key that has no group.
     groups = AnyMap(GROUPS.name, NIL_ANYS)
     for item in run.items:
         key = yield item

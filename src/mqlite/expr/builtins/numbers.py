@@ -1,9 +1,8 @@
 """The expression language's builtin functions on numbers and bits.
 
 `@typed_by(name, rule)` and `@builtin(name, signatures)` register a function with its compile-time
-type check. The `budget` argument limits the cost of an evaluation. A `Walk` is a recursive function
-that yields its recursive calls, so that `trampoline.run` can run it at any depth. Error messages
-match the Go implementation of expr-lang.
+type check. The `budget` argument limits the cost of an evaluation. Error messages match the Go
+implementation of expr-lang.
 """
 
 from __future__ import annotations
@@ -51,6 +50,7 @@ def absolute(budget: Budget, value: Value) -> Value:
     number = _need_number("abs", value)
     if isinstance(number, float):
         return -number if number < 0 else number
+    # Keep the class of the integer, which represents its Go type, such as `int64`.
     return type(number)(wrap(abs(number)))
 
 
@@ -77,6 +77,9 @@ _register_rounding("round", _round_half_away_from_zero)
 
 
 # -- aggregates ----------------------------------------------------------------------------
+
+# Arrays can be nested more deeply than Python's recursion limit allows. So the functions that
+# return a `Walk` yield their recursive calls, and `trampoline.run` executes those calls.
 
 
 def _aggregate_type(name: str, types: list[Type]) -> Type:
@@ -112,14 +115,18 @@ def _check_depth(depth: int) -> None:
 def _extreme(
     budget: Budget, name: str, op: str, values: tuple[Value, ...], depth: int
 ) -> Walk[Value]:
-    """Returns the maximum or minimum. A value replaces the best so far if `best op value` is
-    true."""
+    """Returns the maximum or minimum of the values, including those in nested arrays.
+
+    `name` is the builtin's name, for error messages. `op` is "<" for the maximum and ">" for the
+    minimum: a value replaces the best one so far if `best op value` is true.
+    """
     _check_depth(depth)
     is_worse = ORDERINGS[op]
     best: Value = None
     for value in values:
         budget.visit()
         if not is_array(value):
+            # `NAMED_INTS` are durations, months and weekdays, which Go defines as integers.
             if not is_number(value) and not isinstance(value, NAMED_INTS):
                 # A single argument that is not a number is returned unchanged.
                 if len(values) == 1:
@@ -132,6 +139,8 @@ def _extreme(
             budget.visit()
             candidate = item
             if not is_number(item):
+                # A nested array is reduced to its own maximum or minimum. Any other item comes back
+                # unchanged, and is rejected below.
                 candidate = yield _extreme(budget, name, op, (item,), depth + 1)
             if not is_number(candidate):
                 raise EvaluationError(f"invalid argument for {name} (type {go_name(candidate)})")
@@ -217,6 +226,8 @@ def _checked_shift(operation: Callable[[int, int], int]) -> Callable[[int, int],
     def shift(number: int, count: int) -> int:
         if count < 0:
             raise EvaluationError(f"invalid operation: negative shift count {count} (type int)")
+        # Shifting by more than 64 bits gives the same 64-bit result. The cap stops a left shift
+        # from building a huge Python integer.
         return operation(number, min(count, 64))
 
     return shift

@@ -27,14 +27,16 @@ class LoopRule:
     """The syntax and type rule of a builtin that evaluates a body for each element."""
 
     result: Callable[[Type, Type | None], Type]
-    """Computes the result type from the types of the collection and the body. The latter is None if
-    there is no body."""
+    """Computes the result type from the collection's type and the body's type. The body's type is
+    None if the call has no body."""
     wants_bool: bool = False
     """Whether the body must be boolean."""
     pointers: Mapping[str, Type] = field(default_factory=dict)
-    """The variables that the body may use besides `#`, such as `#index`."""
+    """The types of the variables that the body may use besides `#`, by name: "index" for `#index`,
+    and "acc" for `#acc`."""
     arguments: tuple[str, ...] = ("value", "predicate")
-    """The expected arguments. A question mark marks an optional one."""
+    """The kind of each argument, for the parser: "value" for an ordinary expression, and
+    "predicate" for the body. A trailing question mark makes the argument optional."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,15 +53,17 @@ class BuiltinFunction:
     signatures: tuple[Signature, ...] = ()
     type_rule: TypeRule | None = None
     shown: Type | None = None
-    """The builtin's own type as error messages show it; None to derive it from `signatures`."""
+    """The function type that error messages show for the builtin itself. If it is None, the `type`
+    property derives one."""
     loop: LoopRule | None = None
     """Set for a builtin that takes a body. Its `call` then returns a generator; see `loops`."""
 
     def takes(self, count: int) -> bool:
         """Returns whether `call` accepts this many arguments.
 
-        The static check normally rejects a wrong number. But like the Go implementation, it skips
-        some subexpressions, such as the key in `$env[key]`.
+        The static check normally rejects a wrong number. But like the Go implementation, the check
+        skips some subexpressions, such as the key in `$env[key]`. A call in such a place can still
+        have the wrong number of arguments.
         """
         return _accepts_argument_count(self.call, count)
 
@@ -140,7 +144,8 @@ def takes_one(problem: str, *kinds: str, gives: Type | Callable[[Type], Type]) -
 
 
 def format_type(type: Type) -> str:
-    """Formats a type for an error message as Go does, including its output for nil."""
+    """Formats a type for an error message as Go does. The odd text for nil is what Go's formatting
+    prints for a nil argument."""
     return "%!s(<nil>)" if type.is_nil else type.name
 
 

@@ -1,9 +1,12 @@
 """The expression language's builtin functions on strings.
 
-As in Go, a string is a sequence of bytes that may be invalid UTF-8. `mqlite.expr.text` has the
-helpers for that: `searchable_forms` converts strings to bytes if any is invalid, and `normalize_concatenated`
-normalizes a concatenation. The `budget` argument limits the cost of an evaluation: `read` charges
-for scanning a string, and `build` for creating one.
+As in Go, a string is a sequence of bytes that may be invalid UTF-8. Two helpers deal with that.
+`searchable_forms` converts all its arguments to bytes if any of them is invalid, so that a search
+compares bytes. `normalize_concatenated` decodes a new string again, because invalid pieces may have
+combined into a valid character.
+
+The `budget` argument limits the cost of an evaluation: `budget.read` charges for scanning a string,
+and `budget.build` for creating one.
 """
 
 from __future__ import annotations
@@ -32,8 +35,9 @@ _ONE_STRING = signature(STRING, gives=STRING)
 _TWO_STRINGS = signature(STRING, STRING, gives=STRING)
 
 _MAX_SHORT_ARGUMENT = 64
-"""The longest argument that is passed to `str.strip` or `str.rfind`. Their time can grow with the
-length of the text times that of the argument, so longer arguments use a linear method."""
+"""The longest argument that is passed to `str.strip` or `str.rfind`. These methods can take time
+proportional to the length of the text times the length of the argument. For a longer argument,
+`trim` and `_find_last` use a method that takes linear time."""
 
 # Greek letters with an iota subscript. Go maps each to a single capital, but `str.upper` expands it
 # to two characters.
@@ -51,9 +55,9 @@ def trim(budget: Budget, text: Value, chars: Value = WHITE_SPACE) -> str:
     if len(chars) <= _MAX_SHORT_ARGUMENT:
         return str(text.strip(chars))
     budget.build(len(chars))
-    unwanted = set(chars).__contains__
-    rest = "".join(dropwhile(unwanted, text))
-    return "".join(dropwhile(unwanted, reversed(rest)))[::-1]
+    is_unwanted = set(chars).__contains__
+    rest = "".join(dropwhile(is_unwanted, text))
+    return "".join(dropwhile(is_unwanted, reversed(rest)))[::-1]
 
 
 def _register_affix_trim(name: str, remove: Callable[[Any, Any], str | bytes]) -> None:
@@ -141,11 +145,11 @@ def _split(budget: Budget, text: str, separator: str, count: int, *, keep_separa
     budget.read(text)
     if not separator:
         return _characters(budget, text, count)
-    whole, part = searchable_forms(text, separator)
-    budget.visit(whole.count(part) + 1)
-    pieces = whole.split(part, count - 1 if count > 0 else -1)
+    haystack, needle = searchable_forms(text, separator)
+    budget.visit(haystack.count(needle) + 1)
+    pieces = haystack.split(needle, count - 1 if count > 0 else -1)
     if keep_separator:
-        pieces[:-1] = [piece + part for piece in pieces[:-1]]
+        pieces[:-1] = [piece + needle for piece in pieces[:-1]]
     return tuple(map(_as_str, pieces))
 
 
@@ -183,6 +187,7 @@ def repeat(budget: Budget, text: Value, count: Value) -> str:
         )
     if times > MEMORY_BUDGET:
         raise EvaluationError("memory budget exceeded")
+    # The byte offset of the text's end is its size in bytes.
     budget.grow(byte_offset(text, len(text)) * times)
     return normalize_concatenated(text * times)
 
@@ -224,6 +229,8 @@ def _position(budget: Budget, text: str, part: str, *, last: bool) -> int:
     budget.read(text)
     haystack, needle = searchable_forms(text, part)
     index = _find_last(haystack, needle) if last else haystack.find(needle)
+    # A search in a `str` gives a character index, which must be converted. A search in bytes
+    # already gives a byte offset, and 0 and -1 are the same either way.
     return byte_offset(text, index) if isinstance(haystack, str) and index > 0 else index
 
 

@@ -31,7 +31,8 @@ class ZoneAt(NamedTuple):
 
 
 class TimeZone:
-    """A named time zone. `zone_at` returns its state at a time in seconds since the epoch."""
+    """A named time zone. The function `zone_at` takes a time in seconds since the epoch, and
+    returns the zone's offset and abbreviation at that time."""
 
     __slots__ = ("_zone_at", "name")
 
@@ -49,7 +50,8 @@ class TimeZone:
         """Returns the UTC offset for a local time, given in seconds as if the zone were UTC.
 
         A local time that is ambiguous or skipped at a clock change gets one of the two adjacent
-        offsets, by the same two-step lookup as in Go.
+        offsets. As in Go, a first lookup treats the local time as UTC to estimate the instant, and
+        a second lookup gives the offset at that instant.
         """
         guess = self.at(seconds).offset
         return self.at(seconds - guess).offset
@@ -65,7 +67,8 @@ UTC = fixed("UTC", 0)
 
 
 def _zone_lookup(zone: tzinfo | None) -> Callable[[int], ZoneAt]:
-    """Returns a function that gives the zone's state at an instant. None is the host's zone."""
+    """Returns a function that gives the zone's state at an instant. If `zone` is None, the function
+    uses the host's zone."""
 
     def zone_at(seconds: int) -> ZoneAt:
         clamped = max(_EARLIEST_SECONDS, min(_LATEST_SECONDS, seconds))
@@ -89,7 +92,8 @@ def load(name: str) -> TimeZone:
         return LOCAL
     try:
         return TimeZone(name, _zone_lookup(ZoneInfo(name)))
-    # RecursionError: zoneinfo imports one nested package for each slash in the name.
+    # A name with very many slashes causes a RecursionError, because zoneinfo imports one nested
+    # package for each slash.
     except (OSError, ValueError, RecursionError):
         raise LookupError(name) from None
 
@@ -98,6 +102,7 @@ def load(name: str) -> TimeZone:
 
 SECOND = 1_000_000_000
 _SECONDS_PER_DAY = 86_400
+# The symbol of each unit and its length in nanoseconds, for formatting a duration.
 _UNITS = (("µs", 1_000), ("ms", 1_000_000), ("s", SECOND))
 
 MONTH_NAMES = (
@@ -268,6 +273,7 @@ class Time:
     def iso_year(self) -> int:
         """Returns the ISO 8601 year, which is the year of the week's Thursday."""
         days = self.civil().days
+        # `(days + 3) % 7` is the number of days since Monday, and Thursday is 3 days after Monday.
         return civil_from_days(days - (days + 3) % 7 + 3)[0]
 
     @classmethod
@@ -281,11 +287,14 @@ def civil_from_days(days: int) -> tuple[int, int, int]:
     """Converts days since 1970-01-01 to a Gregorian year, month and day."""
     # An era is the calendar's cycle of 400 years, or 146,097 days. Years start on March 1 here, so
     # that a leap day comes last. 1970-01-01 is 719,468 days after 0000-03-01.
-    era, offset_in_era = divmod(days + 719_468, 146_097)
+    era, day_of_era = divmod(days + 719_468, 146_097)
+    # Remove the leap days before dividing by 365: there is one every 4 years (1,460 days), except
+    # every 100 years (36,524 days), and one more on the last day of the era.
     year_of_era = (
-        offset_in_era - offset_in_era // 1_460 + offset_in_era // 36_524 - offset_in_era // 146_096
+        day_of_era - day_of_era // 1_460 + day_of_era // 36_524 - day_of_era // 146_096
     ) // 365
-    day_of_year = offset_in_era - (365 * year_of_era + year_of_era // 4 - year_of_era // 100)
+    day_of_year = day_of_era - (365 * year_of_era + year_of_era // 4 - year_of_era // 100)
+    # From March on, the month lengths repeat every five months (31, 30, 31, 30, 31), or 153 days.
     month_from_march = (5 * day_of_year + 2) // 153
     day = day_of_year - (153 * month_from_march + 2) // 5 + 1
     month = month_from_march + 3 if month_from_march < 10 else month_from_march - 9
@@ -295,16 +304,18 @@ def civil_from_days(days: int) -> tuple[int, int, int]:
 def days_from_civil(year: int, month: int, day: int) -> int:
     """Converts a date to days since 1970-01-01. An out-of-range month or day carries over."""
     # This is the inverse of `civil_from_days`, with the same eras and years from March.
-    carry, month0 = divmod(month - 1, 12)
+    # The constant 719,469 is that function's 719,468 plus 1, because `day` counts from 1.
+    carry, month_from_january = divmod(month - 1, 12)
     year += carry
-    year -= month0 < 2
-    era, offset_in_era = divmod(year, 400)
-    day_of_year = (153 * ((month0 + 10) % 12) + 2) // 5
+    # January and February belong to the year that began in the previous March.
+    year -= month_from_january < 2
+    era, year_of_era = divmod(year, 400)
+    day_of_year = (153 * ((month_from_january + 10) % 12) + 2) // 5
     return (
         era * 146_097
-        + offset_in_era * 365
-        + offset_in_era // 4
-        - offset_in_era // 100
+        + year_of_era * 365
+        + year_of_era // 4
+        - year_of_era // 100
         + day_of_year
         + day
         - 719_469
@@ -334,6 +345,7 @@ _NANOSECONDS_PER_UNIT = {
     "m": 60_000_000_000,
     "h": 3_600_000_000_000,
 }
+# The nanoseconds in each unit that `parse_duration_units` accepts: it adds days and weeks.
 DURATION_UNITS: Mapping[str, int] = {
     **_NANOSECONDS_PER_UNIT,
     "d": 86_400_000_000_000,
@@ -373,7 +385,8 @@ def parse_duration_units(text: str) -> Duration:
 
 
 def _split_duration(text: str, part: re.Pattern[str]) -> tuple[int, list[tuple[str, ...]]]:
-    """Splits a duration into its sign and its numbers with their units. A bare "0" has no parts."""
+    """Splits a duration into its sign (1 or -1) and its parts, such as `1h` and `30m`. Each part is
+    returned as the groups of the pattern `part`. A bare "0" has no parts."""
     unsigned = text[1:] if text.startswith(("+", "-")) else text
     parts: list[tuple[str, ...]] = []
     position = 0

@@ -27,12 +27,13 @@ from .clock import (
 RFC3339_NANO = "2006-01-02T15:04:05.999999999Z07:00"
 STRING_LAYOUT = "2006-01-02 15:04:05.999999999 -0700 MST"
 
-# For each form of a zone offset, without its leading sign or Z: the number of parts and their
-# separator.
+# The ways to write a zone offset. The key is the piece without its leading "-" or "Z". The value is
+# the number of fields (hours, minutes, seconds) and the separator between them.
 _ZONE_FORMS = {
     "0700": (2, ""), "07:00": (2, ":"), "07": (1, ""),
     "070000": (3, ""), "07:00:00": (3, ":"),
 }  # fmt: skip
+# The pieces that write an offset of zero as "Z", as ISO 8601 does.
 _ISO_ZONES = frozenset("Z" + form for form in _ZONE_FORMS)
 
 # Earlier alternatives take precedence. `Jan` and `Mon` are plain text if a lowercase letter
@@ -45,8 +46,9 @@ _PIECE = re.compile(
 
 
 def _pieces(layout: str) -> tuple[tuple[str, str], ...]:
-    """Splits a layout into (plain text, piece) pairs. The last piece is empty."""
-    # A layout may come from a message, so only short ones are cached.
+    """Splits a layout into (plain text, piece) pairs. The last pair holds the trailing plain text,
+    and its piece is the empty string."""
+    # A layout may come from a message and be very long. Caching only short ones bounds the memory.
     return _cached_pieces(layout) if len(layout) <= 64 else tuple(_split(layout))
 
 
@@ -162,8 +164,8 @@ DATE_LAYOUTS = (
 _FRACTION = re.compile(r"[.,][0-9]+")
 _SIGNED_HOURS = re.compile(r"[+-][0-9]{1,19}(?![0-9])")
 _ABBREVIATION = re.compile(r"ChST|MeST|[A-Z]{3,6}")
-# Looking this far before and after a date finds both the standard and the daylight saving
-# abbreviation.
+# In seconds. Looking up a zone this long before and after a date finds both its standard and its
+# daylight saving abbreviation.
 _HALF_A_YEAR = 183 * 86_400
 
 
@@ -183,7 +185,8 @@ def parse_time(text: str, layout: str, zone: TimeZone | None = None) -> Time:
         if piece:
             reader.read(piece)
         if piece in ("05", "5") and not pieces[index + 1][1].startswith((".", ",")):
-            # A fraction may follow the seconds even if the layout has none.
+            # A fraction may follow the seconds even if the layout has none. The piece ".9" reads
+            # an optional fraction of any length.
             reader.read_fraction(".9")
     if reader.rest:
         raise BadTime("extra text")
@@ -191,7 +194,8 @@ def parse_time(text: str, layout: str, zone: TimeZone | None = None) -> Time:
 
 
 class _LayoutReader:
-    """Holds the fields that have been parsed, and the `rest` of the text."""
+    """Reads a text piece by piece. It holds the `rest` of the text, and the fields that have been
+    parsed so far. A field is None, or has its default, if the text has not supplied it."""
 
     def __init__(self, text: str) -> None:
         self.rest = text
@@ -202,8 +206,11 @@ class _LayoutReader:
         self.hour = self.minute = self.second = self.nanosecond = 0
         self.am_or_pm: str | None = None
         self.utc = False
+        """Whether the text gives its zone as "Z" or "UTC"."""
         self.offset: int | None = None
+        """The numeric zone offset in the text, in seconds east of UTC."""
         self.abbreviation = ""
+        """The zone abbreviation in the text, such as "CET"; empty if there is none."""
 
     # -- reading ---------------------------------------------------------------------------
 
@@ -252,6 +259,9 @@ class _LayoutReader:
         return value
 
     def read_number(self, piece: str) -> None:
+        # The pieces come from the reference time: 1 is the month, 2 the day, 3 and 15 the hour, 4
+        # the minute, 5 the second, 06 and 2006 the year, and 002 the day of the year. A leading
+        # zero requires all digits, and an underscore allows padding with a space.
         digits = "[0-9]{2}" if piece[0] == "0" else "[0-9]{1,2}"
         match piece:
             case "2006":
@@ -327,8 +337,12 @@ class _LayoutReader:
     # -- the result ------------------------------------------------------------------------
 
     def time(self, default: TimeZone, local: TimeZone) -> Time:
-        """Builds the time from the parsed fields. It is in the zone `default` if the text names
-        none, and in `local` if the text's offset or abbreviation matches that zone."""
+        """Builds the time from the parsed fields.
+
+        If the text names no zone, the time is in the zone `default`. If the text has an offset or
+        abbreviation that matches the zone `local`, the time is in `local`. Otherwise the time is in
+        UTC or in a fixed zone, as the text says.
+        """
         seconds = self.local_seconds()
         if self.utc:
             return Time.from_local(seconds, self.nanosecond, UTC)
@@ -370,6 +384,8 @@ class _LayoutReader:
         return days
 
     def with_offset(self, seconds: int, offset: int, local: TimeZone) -> Time:
+        """Builds the time for a text with a numeric offset. `seconds` is the result of
+        `local_seconds`."""
         seconds -= offset
         local_state = local.at(seconds)
         matches_local = local_state.offset == offset and self.abbreviation in (
@@ -380,6 +396,8 @@ class _LayoutReader:
         return Time(seconds * SECOND + self.nanosecond, zone)
 
     def with_abbreviation(self, seconds: int, local: TimeZone) -> Time:
+        """Builds the time for a text that has a zone abbreviation but no numeric offset. `seconds`
+        is the result of `local_seconds`."""
         for probe in (seconds, seconds - _HALF_A_YEAR, seconds + _HALF_A_YEAR):
             local_state = local.at(probe)
             if local_state.abbreviation == self.abbreviation:
@@ -401,6 +419,7 @@ def _abbreviation_length(text: str) -> int:
     if found is None:
         return 0
     letters = found.group()
+    # Any three capitals are accepted. Four or five must end in "T", with a few exceptions.
     valid_by_length = {
         3: True,
         4: letters[3:] == "T" or letters in ("WITA", "ChST", "MeST"),

@@ -61,10 +61,11 @@ _KINDS: dict[type, str] = {
 
 
 def _method(call: Callable[..., Any], result: Type, *parameters: Type, results: int = 1) -> Method:
-    """Declares a method by its implementation, result type and parameter types.
+    """Declares a method. The arguments are its implementation, its result type, and then its
+    parameter types.
 
-    `results` is the number of values that the Go method returns. The implementation returns only
-    the first, and the type check rejects a call of a method with more than two.
+    `results` is the number of values that the method returns in Go. The implementation returns only
+    the first value. The type check rejects a call of a method that returns more than two.
     """
     return Method(Signature(parameters, result, results), call)
 
@@ -123,6 +124,7 @@ _TIME_METHODS: dict[str, Method] = {
     "Nanosecond": _method(lambda t: t.nanosecond, types.INT),
     "YearDay": _method(Time.year_day, types.INT),
     "Weekday": _method(Time.weekday, types.WEEKDAY),
+    # In Go this returns the year and the week, and an expression gets only the first value.
     "ISOWeek": _method(Time.iso_year, types.INT, results=2),
     "Zone": _method(lambda t: t.zone.at(t.seconds).abbreviation, types.STRING, results=2),
     "Unix": _method(lambda t: Int64.wrapped(t.seconds), types.INT64),
@@ -148,8 +150,8 @@ _TIME_METHODS: dict[str, Method] = {
     "IsZero": _method(lambda t: t.ns == ZERO_SECONDS * SECOND, types.BOOL),
     "IsDST": _method(lambda t: t.zone.at(t.seconds).is_dst, types.BOOL),
     "MarshalText": _method(_rfc3339_bytes, types.BYTES, results=2),
-    # These exist only so that calls succeed. They return text instead of Go's binary encoding,
-    # which has no use in a filter.
+    # The next two methods exist only so that calls succeed. They return text instead of Go's binary
+    # encoding, which has no use in a filter.
     "MarshalBinary": _method(_rfc3339_bytes, types.BYTES, results=2),
     "GobEncode": _method(_rfc3339_bytes, types.BYTES, results=2),
     "MarshalJSON": _method(lambda t: b'"' + _rfc3339_bytes(t) + b'"', types.BYTES, results=2),
@@ -159,6 +161,8 @@ _TIME_METHODS: dict[str, Method] = {
         types.BYTES,
         types.STRING,
     ),
+    # These return three values in Go, so the type check rejects a call if it knows that the
+    # receiver is a time.
     "Date": _method(lambda t: t.civil().year, types.INT, results=3),
     "Clock": _method(lambda t: t.civil().hour, types.INT, results=3),
 }
@@ -167,6 +171,7 @@ _TIME_METHODS: dict[str, Method] = {
 
 
 def _toward_zero(ns: int, unit: int) -> int:
+    """Divides `ns` by `unit`, truncating toward zero as Go does."""
     return -(-ns // unit) if ns < 0 else ns // unit
 
 
@@ -186,8 +191,9 @@ def _round_duration(duration: Duration, step: Duration) -> Duration:
 
 
 def _in_units(unit: int) -> Callable[[Duration], float]:
-    """Returns a converter to float units. Like Go, it converts the whole units and the remainder
-    separately, so that it rounds the same way."""
+    """Returns a function that converts a duration to a float number of units, each `unit`
+    nanoseconds long. Like Go, the function converts the whole units and the remainder separately,
+    so that the result is rounded in the same way."""
 
     def units(duration: Duration) -> float:
         whole = _toward_zero(duration.ns, unit)
