@@ -70,6 +70,10 @@ def test_ranges_wrap_around_at_64_bits(first: int, last: int, elements: list[int
     assert run(f"{numbers}toJSON(numbers) == toJSON(map(numbers, #))")
 
 
+def test_a_power_just_below_one_keeps_its_base() -> None:
+    assert run("1.5 ** 0.9999999999999999") == pytest.approx(1.5)
+
+
 def test_groups_keep_keys_of_different_types_apart() -> None:
     groups = run('groupBy([1, 1.0, true, "1", 1], #)')
     assert isinstance(groups, AnyMap)

@@ -157,7 +157,7 @@ def _power(base: float, exponent: float) -> float:
     fractional_power = _fractional_power(base, fraction)
     # For a fraction above one half, `_fractional_power` has used the exponent `fraction - 1`.
     # Adding 1 to the whole part makes up the difference.
-    if fractional_power != 1.0 and fraction > 0.5:
+    if fraction > 0.5:
         whole += 1.0
     mantissa, scale = _integer_power(base, int(whole), fractional_power)
     if exponent < 0:

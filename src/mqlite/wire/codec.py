@@ -57,7 +57,9 @@ def decode(decoder: msgspec.json.Decoder[R], body: bytes | bytearray) -> R:
     if len(body) > _SCAN_ABOVE_BYTES and (
         body.count(b"{") + body.count(b"[") > _MAX_OBJECTS or body.count(b",") > _MAX_VALUES
     ):
-        raise MessageTooLarge(f"the request holds more than {_MAX_OBJECTS} objects; split it")
+        raise MessageTooLarge(
+            f"the request holds more than {_MAX_OBJECTS} objects or {_MAX_VALUES} values; split it"
+        )
     try:
         return decoder.decode(body)
     except msgspec.ValidationError as problem:

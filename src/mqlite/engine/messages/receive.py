@@ -256,7 +256,7 @@ def claim(
     served_queues: Sequence[str] = (),
     strict_order: bool = False,
 ) -> Steps[ClaimedMessages]:
-    """Claims up to `limit` messages, in order of priority and then of sequence number. The batch
+    """Claims up to `limit` messages, by priority, then `sort_at`, then sequence number. The batch
     ends at 32 MiB, but has at least one message if any is ready.
 
     - `lease_ms` overrides the queue's lock duration.
