@@ -72,7 +72,7 @@ SHORT = {
     FILE: MEASURES,
     LOGGING: _DRAIN,
     HUEY: MEASURES,
-    "huey, SQLite": ("enqueue",),
+    "huey, SQLite": MEASURES,
     "Dramatiq, Redis": _DRAIN,
     "taskiq, Redis": _DRAIN,
     POSTGRES: MEASURES,
