@@ -185,7 +185,7 @@ ARGUMENTS: dict[str, dict[str, st.SearchStrategy[Any]]] = {
     "publish": {
         "topic": topics,
         "drafts": st.lists(publications, min_size=1, max_size=3),
-        "together": st.booleans(),
+        "all_or_none": st.booleans(),
     },
     "deliver": {
         "topic": topics,
