@@ -62,9 +62,7 @@ class Bare:
     def send(self, times: int) -> None:
         execute = self._cursor.execute
         for _ in range(times):
-            execute("BEGIN IMMEDIATE")
             execute(INSERT_ONE, ROW)
-            execute("COMMIT")
 
     def receive_and_complete(self, times: int) -> None:
         execute, fetchall = self._cursor.execute, self._cursor.fetchall
@@ -81,9 +79,7 @@ class Bare:
 
     def send_batch(self, times: int) -> None:
         for _ in range(times):
-            self._cursor.execute("BEGIN IMMEDIATE")
             self._cursor.execute(INSERT_64, ROW * 64)
-            self._cursor.execute("COMMIT")
 
     def drain_batch(self, times: int) -> None:
         execute = self._cursor.execute
@@ -156,7 +152,12 @@ def statements(connection: sqlite3.Connection, work: Callable[[int], None]) -> l
     work(1)
     connection.set_trace_callback(None)
     literals = r"x?'[^']*'|\bNULL\b|-?\b\d+\b"
-    return [re.sub(r"\s+", " ", re.sub(literals, "?", sql)).strip() for sql in traced]
+    plain = [re.sub(r"\s+", " ", re.sub(literals, "?", sql)).strip() for sql in traced]
+    # The queue's INSERT also checks that no queue has changed, which a bare loop need not do.
+    plain = [
+        re.sub(r"SELECT \* FROM \((VALUES .*)\) WHERE coalesce.*", r"\1", sql) for sql in plain
+    ]
+    return [re.sub(r"\) SELECT (.*) WHERE coalesce.*", r") VALUES (\1)", sql) for sql in plain]
 
 
 def check_fair() -> None:
@@ -169,7 +170,7 @@ def check_fair() -> None:
         for name in ("send", "receive_and_complete", "send_batch", "drain_batch"):
             ours = statements(mq.core.store._connection, getattr(queue, name))
             theirs = statements(bare.connection, getattr(bare, name))
-            assert ours == theirs, f"{name} executes other statements than the bare loop"
+            assert ours == theirs, f"{name} executes {ours}, but the bare loop {theirs}"
 
 
 def measure(scale: float = 1.0, label: str = "") -> list[Result]:

@@ -51,9 +51,10 @@ _NUMBERS: Final = """
 RETAINED: Final = (
     """INSERT INTO mqlite_finished
        SELECT 1000000000 + n, 1, 'completed', :now, hex(randomblob(16)), 1, 0, :now, 0, NULL,
-              lower(hex(randomblob(18))), '', '', '', '', 200, NULL, '', zeroblob(200), :now, ''
+              lower(hex(randomblob(18))), '', '', '', '', 200, NULL, '', zeroblob(200), :now, '', 0, 0
          FROM numbers""",
-    "INSERT INTO mqlite_failures SELECT 1000 + n, n / 10, 1, 1, :now, 'why' FROM numbers",
+    """INSERT INTO mqlite_failures (id, seq, failure_count, delivery_count, failed_at, error)
+       SELECT 1000 + n, n / 10, 1, 1, :now, 'why' FROM numbers""",
     """INSERT INTO mqlite_runs
        SELECT 1000 + n, 1, n, 'completed', lower(hex(randomblob(18))), :now, :now, ''
          FROM numbers""",
