@@ -3,10 +3,11 @@ message. This code runs in the process that has the handlers.
 
 Terms:
 - A claim is one leased message. A batch is the claims of one handler call, usually just one.
-- A lane holds the settings and the reporter of one queue.
-- An `Outcome` says how to settle a message. `HandlerResult` is what the handler produced for a message:
-  an outcome or an exception.
-- A job is parked when its task reaches a wait. A `Parking` holds the request that suspends it.
+- A lane holds one queue's settings, and its reporter, which logs errors and calls `on_error`.
+- An `Outcome` says how to settle a message, such as to complete or retry it. A `HandlerResult` is
+  what the handler produced for a message: an outcome or an exception.
+- A job is parked (suspended, without a lease) when its task has to wait for something. A `Parking`
+  holds the request that parks it.
 """
 
 from __future__ import annotations
@@ -69,8 +70,7 @@ class QueueHandler:
         self._router: Router | None = handler if routed else None
         self.is_async = not routed and is_async(handler)
         self.may_await = routed or self.is_async
-        """Whether a handler may be a coroutine function. With a router, that is not known in
-        advance."""
+        """Whether the handler is a coroutine function, or a router that might select one."""
         self._handler = handler
         self._around = around
         self._prepare_call = preparing_for(handler, lane.settings.type, lane.settings.batch)
@@ -108,7 +108,7 @@ class QueueHandler:
         return claims
 
     def _route(self, message: BaseMessage) -> Route:
-        """Selects the route. An exception from the router fails the attempt, not the worker."""
+        """Selects the message's handler. A router's exception fails the attempt, not the worker."""
         assert self._router is not None
         try:
             return self._router(message)
@@ -120,8 +120,8 @@ class QueueHandler:
     def call(self, batch: Batch) -> list[HandlerResult]:
         """Calls a plain function for the batch, and returns its result for each message. Exceptions
         are returned, not raised."""
-        # The job must never start twice, so first ensure that a database crash cannot undo its
-        # lease. If that fails, `secure_claim` returns the outcome that releases the job.
+        # A `once` job must never start twice, so first ensure that a database crash cannot undo
+        # its lease. If that fails, `secure_claim` returns an outcome that releases the job.
         if batch.once:
             message: Any = batch.claims[0].message
             if release := run(message._runner, secure_claim(message)):
@@ -159,7 +159,7 @@ class QueueHandler:
             try:
                 if release := await run_async(message._runner, secure_claim(message)):
                     return [release]
-            except BaseException as error:  # its task was canceled
+            except BaseException as error:  # the asyncio task was canceled
                 return [map_error(error)]
         handler, messages = self._begin(batch)
         args, results_of = self._prepare_call(messages)
@@ -225,10 +225,10 @@ class QueueHandler:
 
 
 def _park(claim: Claim, parking: Parking) -> RequestSteps[Outcome]:
-    """Parks a job that has reached a wait.
+    """Parks a job, and returns the outcome of the attempt.
 
-    If that fails with a transient error or a lost lease, the job is released instead. It then runs
-    again up to the same wait.
+    After a transient error or a lost lease, the job is released instead. Its next run reaches the
+    same point, and parks it then.
     """
     request: Any = with_report(parking.request, claim.batch, claim.message, claim.now())
     if request.attempt is not None:
@@ -279,11 +279,11 @@ class OutcomeResolver:
     def _outcome(self, claim: Claim, result: HandlerResult, *, already_reported: bool) -> Outcome:
         """Returns the outcome of one message.
 
-        A failure is not reported if that was done for the previous message, or if the lease was
-        lost, which is reported separately.
+        A failure is not reported if it is `already_reported`, or if the lease was lost: a handler
+        that learns of the loss is expected to fail.
         """
-        # The handler may have tried to settle the message itself, and failed only because the
-        # database was locked. Its work is then done, so use the outcome that it had requested.
+        # `blocked` is set if the handler tried to settle the message itself while the database was
+        # locked. If only that made it fail, its work is done, so use the outcome that it requested.
         if claim.blocked is not None and result is claim.blocked.error:
             result = claim.blocked.outcome
         if claim.message.job_id and isinstance(result, Complete):
@@ -321,8 +321,8 @@ class OutcomeResolver:
 def describe(error: BaseException) -> str:
     """Returns the type and text of an exception, as in the last line of a traceback.
 
-    The text is cut one character beyond the stored limit, so that the store can still detect that
-    it is too long.
+    The text is cut one character beyond the stored limit, so that it is still recognized as too
+    long.
     """
     text = "".join(format_exception_only(error)).strip()[: MAX_ERROR_BYTES + 1]
     return text.encode(errors="replace").decode()
@@ -337,8 +337,8 @@ def _drop_tracebacks(error: BaseException | None) -> None:
     """Removes the tracebacks of an exception and of those chained to it.
 
     A traceback keeps the handler's local variables alive, often in a reference cycle that lasts
-    until the garbage collector runs. Exceptions such as SystemExit end the run, so they keep their
-    traceback.
+    until the garbage collector runs. Exceptions such as SystemExit stop the worker, so they keep
+    their traceback.
     """
     pending: list[BaseException | None] = [error] if isinstance(error, Exception) else []
     while pending:

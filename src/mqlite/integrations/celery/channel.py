@@ -1,8 +1,9 @@
 """A kombu channel: declares queues and bindings, publishes, consumes and settles.
 
 A `Fetcher` thread receives messages into the channel's `PrefetchWindow`, and rings the `Doorbell`
-to wake Celery's thread, which calls `deliver_next`. The `LeaseKeeper` renews and settles the
-messages' leases.
+to wake Celery's thread, which calls `deliver_next`. A message is `undelivered` until that call, and
+then `unsettled` until Celery acknowledges or rejects it. The `LeaseKeeper` renews the leases
+meanwhile, and then settles the message: it stores the outcome, a `Verdict`.
 
 Besides tasks, Celery sends events, replies and *commands*, which are remote-control messages such
 as `revoke`. Only a task has a `subject`, which is the task's name.
@@ -163,7 +164,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         if self._transport.database.in_app_transaction():
             self._declared_in_transaction = True
         else:
-            with suppress(PermissionDenied):  # the access token may only allow sending
+            with suppress(PermissionDenied):  # the access token might be for sending only
                 backlog = self._admin.ensure(declaration)
         return queue_declare_ok_t(queue, backlog, 0)
 
@@ -243,8 +244,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         self, message: dict[str, Any], exchange: str = "", routing_key: str = "", **_: Any
     ) -> None:
         message["properties"]["delivery_info"] = {"exchange": exchange, "routing_key": routing_key}
-        # kombu declares each queue only once. A rollback of the application's transaction would
-        # undo the queue's creation, so make kombu forget what it has declared.
+        # kombu declares each queue only once, but a rollback of the application's transaction
+        # would undo the queue's creation. Clear kombu's cache, so that it declares again.
         if self._declared_in_transaction:
             self._declared_in_transaction = False
             self._transport.client.declared_entities.clear()
@@ -273,9 +274,9 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         try:
             sender.send(queue, **arguments)
         except NotFound:
-            # Create the missing queue if the message is a task, or if this connection declared the
-            # queue as permanent, but never if an exchange routed the message to a temporary queue.
-            # In all other cases the message is dropped.
+            # Create the missing queue for a task, or if this connection declared it as permanent.
+            # Otherwise drop the message, such as a reply or event whose temporary queue is gone.
+            # A message that an exchange routed to a temporary queue is always dropped.
             declaration = self._transport.declarations.get(queue)
             worth_creating = arguments["subject"] or (declaration and not declaration.temporary)
             if worth_creating and not (routed and queue in self._routing.temporary_queues()):
@@ -301,7 +302,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
     ) -> str:
         declaration = self._declaration_of(queue)
         if declaration.temporary:
-            self._admin.keep(declaration)
+            self._admin.keep(declaration)  # keeps refreshing its mark
         elif self._transport.options.lease_ms:
             self._admin.set_lease(declaration)
         if queue.endswith(".pidbox") and ".reply." not in queue:
@@ -357,8 +358,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
     def _on_fetched(self, messages: list[Message]) -> None:
         """Takes newly received messages. Runs in the fetcher's thread."""
         self._leases.hold(messages)
-        # Before delivering tasks, let earlier commands such as a revoke take effect. That costs an
-        # extra database read, so a worker that is busy enough to claim messages ahead skips it.
+        # Before delivering tasks, let earlier commands such as a revoke take effect. That costs a
+        # read, so a busy worker skips it; only a busy one fetches `ahead` of its prefetch limit.
         if messages[0].subject and not self._window.ahead:
             self._commands.wait_for_commands()
         if messages[0].queue in self._consumers_by_queue:
@@ -382,7 +383,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             return False
         try:
             message = window.undelivered.popleft()
-        except IndexError:  # the fetcher has just released it
+        except IndexError:  # the fetcher has just released the message
             return False
         consumer, tag = self._consumers_by_queue.get(message.queue), next(_id_counter)
         if consumer is None:
@@ -391,8 +392,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         window.unsettled[tag] = message
         if consumer.no_ack:
             self._settle("complete", [tag], now=False)
-        # With no prefetch limit, or one above `MAX_BATCH`, the fetcher may be limited by the
-        # undelivered messages rather than the unsettled ones. So this delivery may free capacity.
+        # The fetcher pauses at `MAX_BATCH` undelivered messages. If the prefetch limit is higher or
+        # absent (0), a delivery can therefore let it continue, even before anything is settled.
         elif not 0 < window.limit <= MAX_BATCH:
             window.notify()
         consumer.callback(envelope.to_kombu(message, self, tag))
@@ -424,8 +425,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             if multiple
             else [delivery_tag]
         )
-        # Without an event loop, settle immediately, because the next task may keep the
-        # `LeaseKeeper` thread from running.
+        # If Celery runs without an event loop, settle on this thread: the task that starts next
+        # might keep the `LeaseKeeper` thread from running.
         self._settle("complete", tags, now=not self._transport.has_event_loop)
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:

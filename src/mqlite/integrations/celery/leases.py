@@ -19,9 +19,9 @@ from mqlite.types.limits import MAX_RENEW_BATCH
 from mqlite.types.messages import Lease
 
 Verdict = Literal["complete", "release", "requeue", "reject"]
-"""How to settle a message. "complete" removes it, and "reject" makes it a dead letter. The other
-two return it to its queue: "release" does not count the delivery, whereas "requeue" counts the
-delivery, but not as a failure."""
+"""How to settle a message, that is, how to end its lease. "complete" removes the message, and
+"reject" makes it a dead letter. "release" returns it to its queue without counting the delivery.
+"requeue" returns it too, and counts a delivery but no failure."""
 
 _BATCH_WINDOW_S: Final = 0.02
 """After a batch of settlements, the thread waits this long to collect the next batch."""
@@ -61,7 +61,7 @@ class LeaseKeeper:
         self._thread: threading.Thread | None = None
 
     def hold(self, messages: list[Message]) -> None:
-        """Renew these leases until the messages are settled."""
+        """Renews these leases until the messages are settled."""
         renew_at = self._renewal_time(min(message.lease_deadline for message in messages))
         for message in messages:
             self._held[message.lease] = _HeldMessage(message, renew_at)
@@ -100,8 +100,8 @@ class LeaseKeeper:
         self._wake.set()
         if self._thread is not None:
             self._thread.join(_CLOSE_TIMEOUT_S)
-        # The first call adds no messages, and only sends the pending settlements. If some remain
-        # unsent, release nothing, because their messages are still in `_held`.
+        # First only send the pending settlements. If some remain unsent, their messages are still
+        # in `_held`, and releasing everything there would settle them twice.
         self.settle_now("release", ())
         if not self._settlements:
             self.settle_now("release", [held.message for held in list(self._held.values())])
@@ -200,7 +200,7 @@ class LeaseKeeper:
         except NotFound:
             deadlines = [None] * len(batch)
         for held, deadline in zip(batch, deadlines, strict=True):
-            if deadline is None:  # the lease is lost, which the settlement will report
+            if deadline is None:  # the lease is lost; settling the message will report that
                 self._held.pop(held.message.lease, None)
             else:
                 held.renew_at = self._renewal_time(deadline)
@@ -211,7 +211,7 @@ class LeaseKeeper:
         return now + max((deadline - now) / 4, 0.01)
 
     def _now(self) -> float:
-        """Returns the handle's monotonic time in seconds, to which lease deadlines refer."""
+        """Returns the time in seconds on the monotonic clock that lease deadlines use."""
         return self._database.mq.clock.elapsed() / 1000
 
 

@@ -86,9 +86,9 @@ class QueueDeclaration:
 class QueueAdmin:
     """Manages Celery's queues.
 
-    A temporary queue exists as long as its *mark*, a stored value with a TTL. Each consuming
-    process has a thread that refreshes its own marks, and deletes the queues whose marks have
-    expired.
+    A temporary queue has a *mark*: a stored value with a TTL, which shows that the queue is in use.
+    Each consuming process has a thread that refreshes its own marks, and deletes the queues whose
+    marks have expired, unless `_has_direct_tasks` applies.
     """
 
     def __init__(self, database: SharedDatabase) -> None:
@@ -101,8 +101,7 @@ class QueueAdmin:
         self._thread: threading.Thread | None = None
 
     def create(self, queue: QueueDeclaration) -> None:
-        # Count failures instead of deliveries, because a task may requeue itself any number of
-        # times.
+        # The delivery limit counts only failures, so that a task can requeue itself indefinitely.
         settings = QueueSettings(lock_duration=f"{queue.lease_ms}ms", max_counts="failures")
         if queue.ttl_ms:
             settings["default_ttl"] = f"{queue.ttl_ms}ms"
@@ -152,7 +151,7 @@ class QueueAdmin:
                     name, state="scheduled", from_seq=start, max_messages=MAX_PEEK, body_bytes=1
                 )
                 for message in page:
-                    with suppress(NotFound):  # it has become due
+                    with suppress(NotFound):  # the message is no longer scheduled
                         mq.cancel(name, message.seq_number)
                         count += 1
                 if not (start := page.next_from_seq):
@@ -161,7 +160,7 @@ class QueueAdmin:
 
     def delete(self, name: str) -> None:
         # Delete the queue before removing it from the routing table. If this process dies in
-        # between, the table still lists a temporary queue, so another process finishes the job.
+        # between, a temporary queue is still listed there, so another process will clean it up.
         with suppress(NotFound, QueueChanged):
             self._database.mq.delete_queue(name, discard_messages=True)
         self._routing.remove(lambda binding: binding.queue == name, temporary=name)
@@ -174,7 +173,7 @@ class QueueAdmin:
         self._routing.add(queue.bindings, [queue.name])
 
     def keep(self, queue: QueueDeclaration) -> None:
-        """Refresh the queue's mark until `stop_keeping`."""
+        """Refreshes the queue's mark until `stop_keeping`."""
         # An expiring queue was already marked when it was declared.
         if not queue.expiring:
             self.mark(queue)
@@ -194,8 +193,7 @@ class QueueAdmin:
 
     def _run(self, lease_ms: int) -> None:
         healthy_rounds = 0
-        # Refresh the marks four times per shortest lease; 4000 also converts milliseconds to
-        # seconds.
+        # A mark lasts at least one lease. Wait a quarter of the shortest lease, in seconds.
         while not self._closed.wait(min([lease_ms, *(q.lease_ms for q in self._in_use)]) / 4000):
             try:
                 for queue in self._in_use.copy():

@@ -51,8 +51,8 @@ _KOMBU_OPTIONS: Final = frozenset(
         "confirm_publish",
     ]
 )
-"""Options that are accepted because kombu reads them itself, or copies them from a producer's retry
-policy."""
+"""Options that mqlite accepts but ignores: kombu reads them itself, or copies them here from a
+producer's retry policy."""
 _ADVICE: Final = {
     "global_keyprefix": "give each application its own file, PostgreSQL schema or broker",
 }
@@ -127,8 +127,8 @@ def _file_address(rest: str) -> DatabaseAddress:
     return DatabaseAddress("sqlite", _absolute(path, base_directory.get() or current_directory()))
 
 
-# The result of `anchored` depends on which files exist. It is cached, so that all connections of a
-# process get the same path even if files are created later.
+# `anchored` resolves the path against `directory`, unless the file exists only relative to the
+# current directory. The cache makes all connections of a process agree, even if files appear later.
 @cache
 def _absolute(path: str, directory: str) -> str:
     from mqlite.stores.sqlite.location import anchored
@@ -140,7 +140,7 @@ def _absolute(path: str, directory: str) -> str:
 
 
 def absolute_url(url: str, directory: str) -> str:
-    """The URL, with a relative SQLite path resolved against the directory."""
+    """Returns the URL, with a relative SQLite path resolved against the directory."""
     url_match = _SQLITE_FILE_URL.fullmatch(unwrapped(url))
     if url_match is None or os.path.isabs(path := unquote(url_match[2])):
         return url
@@ -166,7 +166,7 @@ def masked(url: str, mask: str = "**") -> str:
     if scheme.lower().endswith("sqlite") and rest.startswith("/"):
         return url
     credentials, at, host = rest.rpartition("@")
-    # The `@` may belong to the query, so the parts cannot be separated safely.
+    # Either the `?` is in a password, or the `@` is in the query. Mask everything to be safe.
     if "?" in credentials:
         return f"{scheme}://{mask}"
     if at:

@@ -50,7 +50,7 @@ from mqlite.types.queues import QueueInfo
 
 _APP: Final = "mqlite.integrations.django"
 _SPARE_DELIVERIES: Final = 2
-"""A task that does not set `retries` is rerun after this many worker crashes."""
+"""By default, a task that does not set `retries` survives this many worker crashes."""
 _log: Final = get_logger("mqlite.receiver")
 
 
@@ -64,7 +64,7 @@ class BackendOptions(msgspec.Struct, rename="upper", forbid_unknown_fields=True)
     retain: Any = "1d"
     """How long a finished task's result is kept."""
     unknown_wait: Any = DEFAULT_UNKNOWN_WAIT
-    """How long a task that this worker cannot import may wait for a worker that can."""
+    """How long a task that this worker cannot import waits for a worker that can."""
     queue: dict[str, Any] = {}
     """The settings of each queue, as for `create_queue`."""
     worker: dict[str, Any] = {}
@@ -74,7 +74,7 @@ class BackendOptions(msgspec.Struct, rename="upper", forbid_unknown_fields=True)
 
 
 class MqliteBackend(BaseTaskBackend):
-    """The BACKEND for the setting TASKS. Raises ImproperlyConfigured."""
+    """The BACKEND for the setting TASKS. Raises ImproperlyConfigured for invalid settings."""
 
     task_class = DjangoTask
     supports_async_task = True
@@ -87,7 +87,7 @@ class MqliteBackend(BaseTaskBackend):
         self._rules: dict[Any, TaskRules] = {}
         """Each task's validated mqlite options, such as retries and timeouts, by its function."""
         self._routes: dict[str, Route] = {}
-        """The handler that a worker uses for each task, by the task's import path."""
+        """Each task's `Route`, which tells a worker how to run it, by the task's import path."""
         setting_name = f"TASKS[{alias!r}]"
         try:
             self.config = msgspec.convert(self.options, BackendOptions)
@@ -216,7 +216,7 @@ class MqliteBackend(BaseTaskBackend):
         ]
 
     def run_task(self, message: mqlite.Delivery) -> Any:
-        """A handler that runs the task which a message names."""
+        """Runs the task that the message names. Use it as a queue's handler."""
         return self._route(message).handler(message)
 
     def _rules_of(self, task: base.Task[..., Any]) -> TaskRules:
@@ -255,8 +255,8 @@ class MqliteBackend(BaseTaskBackend):
                 partial(execution.run_task, self, retry),
                 decode=lambda job: msgspec.convert(job.result, TaskRecord).return_value,
                 # Only timeouts and crashes reach this callback; `execution.run_task` handles the
-                # task's own exceptions. If the task has spare starts for crashes, `lost` makes a
-                # timeout count as a crash too.
+                # task's own exceptions. If the task has extra attempts for crashes (see
+                # `_rules_of`), `lost` lets a timeout use them too.
                 failed=partial(retry.failed, lost=retry.max_starts > retry.attempts),
             )
         return self._routes[path]
@@ -290,7 +290,8 @@ def all_backends() -> list[MqliteBackend]:
 def backends_in(connection: Any) -> list[MqliteBackend]:
     """Returns the backends that store their tasks in this connection's database.
 
-    An in-memory database has none, so that tests that enqueue nothing can use one.
+    An unsupported database, such as one in memory, has none, so tests that enqueue nothing need no
+    file.
     """
     backends = [each for each in all_backends() if each.config.database == connection.alias]
     return backends if backends and database.is_supported(connection) else []
@@ -300,8 +301,8 @@ def _refuse_oversized(args: Any, kwargs: Any) -> None:
     """Rejects huge arguments before Django normalizes them, which takes many times the memory of
     their JSON.
 
-    The size is only an estimate, because Django encodes some types differently. So it may be up to
-    twice the limit here; the exact limit is checked later.
+    The size is only an estimate, because Django encodes some types differently. So the estimate is
+    allowed to reach twice the limit; the exact size is checked later.
     """
     refuse_oversized((args, kwargs), lambda: MAX_MESSAGE_BYTES)
     try:

@@ -45,8 +45,8 @@ _COUNT_MIGRATIONS: Final = Sql.no_lock("SELECT count(*) FROM mqlite_ledger")
 """`mqlite_ledger` has a row for each of mqlite's migrations that has been applied."""
 
 StoredJob = tuple[Job, MessageData | None, list[JobAttempt]]
-"""A job, its message if that still exists, and its attempts. The list of attempts is empty if none
-can have failed."""
+"""A job, its message if that still exists, and its attempts, which are read only if one of them
+might have failed."""
 
 
 def is_supported(connection: Any) -> bool:
@@ -90,7 +90,7 @@ def make_absolute(settings: dict[str, Any]) -> None:
 
 
 def location(alias: str, schema: str) -> str:
-    """Returns the location of this database for `mqlite.open`. It may contain a password."""
+    """Returns the location of this database for `mqlite.open`. It might contain a password."""
     connection = _connection(alias)
     if connection.vendor == "sqlite":
         make_absolute(connection.settings_dict)
@@ -117,7 +117,8 @@ def in_transaction(alias: str) -> Generator[Any]:
     connection = _connection(alias)
     connection.validate_no_broken_transaction()
     autocommit = connection.get_autocommit()
-    # On SQLite, this thread's other connections give up the write lock if they have only read.
+    # On SQLite, another connection of this thread might hold the write lock although it has only
+    # read. Make it give up the lock, or our write would wait for it.
     django_setup.before_write(connection)
     if autocommit:
         with _read_committed(connection), transaction.atomic(alias):
@@ -171,7 +172,7 @@ def _for_reading(alias: str) -> Generator[Any]:
 
 
 def blocks_writers(alias: str) -> bool:
-    """Whether this thread is in an `atomic` block that may hold the lock of a SQLite file."""
+    """Whether this thread is in an `atomic` block that might hold a SQLite write lock."""
     connection = connections[alias]
     return bool(
         connection.vendor == "sqlite"
@@ -182,7 +183,7 @@ def blocks_writers(alias: str) -> bool:
 
 @contextmanager
 def advising_migrate(alias: str, *kinds: type[MqliteError]) -> Generator[None]:
-    """Adds a hint to run `manage.py migrate` to errors about missing tables or queues."""
+    """Adds a note to errors of these `kinds`, which recommends `manage.py migrate`."""
     try:
         yield
     except kinds as error:
@@ -195,7 +196,7 @@ def advising_migrate(alias: str, *kinds: type[MqliteError]) -> Generator[None]:
 
 @contextmanager
 def advising_commit(alias: str) -> Generator[None]:
-    """Adds a hint to an Unavailable error that is raised inside `atomic`. On SQLite, mqlite's own
+    """Adds a note to an Unavailable error that is raised inside `atomic`. On SQLite, mqlite's own
     connection times out waiting for the write lock that the `atomic` block holds."""
     try:
         yield
@@ -209,7 +210,7 @@ def read_job(alias: str, schema: str, job_id: str) -> StoredJob:
     """Reads a job. Raises NotFound, also for an invalid id.
 
     It uses Django's connection, so the application sees its own uncommitted tasks, and a web
-    process need not open an mqlite handle.
+    process need not call `mqlite.open`.
     """
     try:
         check_name(job_id, "id")

@@ -1,11 +1,12 @@
 """Claims (receives and leases) messages for all queues of a dispatcher.
 
-A receive request is sent whenever a queue has a free slot and may have messages.
+A receive request is sent whenever a queue has a free slot and might have messages.
 
 Terms:
 - A `Claim` is one leased message, and a `Batch` is the messages of one handler call.
 - A slot is the capacity for one handler call, and a lane is the dispatcher's state for one queue.
-- A hint is a notification that a queue may have messages.
+- A hint is a notification that a queue might have messages.
+- Messages come from a store in this process, or from a `remote` broker over HTTP.
 - A message is on its final delivery if one more failure would make it a dead letter.
 """
 
@@ -41,9 +42,8 @@ _MAX_LISTED_QUEUES: Final = 100
 class _PendingReceive:
     """A receive request for reserved slots, kept until it succeeds.
 
-    It requests `max_messages` messages, of which at most `max_final` may be on their final
-    delivery. Retries use the same `id`, so that after a lost response the broker returns the same
-    messages.
+    It requests `max_messages` messages, and accepts at most `max_final` on their final delivery.
+    Retries use the same `id`, so that after a lost response the broker returns the same messages.
     """
 
     def __init__(self, reservation: SlotReservation, now: int, *, remote: bool) -> None:
@@ -57,9 +57,8 @@ class _PendingReceive:
         # that could start immediately.
         batch_size, idle = lane.settings.batch, reservation.idle
         self.singly = lane.group.executor.dies_with_handlers and not batch_size
-        """Whether to claim at most one message that is on its final delivery. That is needed if
-        handlers run in the dispatcher's process: one that crashes the process would also use up the
-        final delivery of the other messages."""
+        """Whether to claim at most one final delivery at a time. That is needed if handlers run in
+        the dispatcher's process, where one could crash the process before the next has started."""
         if self.filling is None:
             self.max_messages = min(batch_size or reservation.slots, MAX_BATCH)
             self.wait_ms = lane.settings.wait_ms if idle else 0
@@ -135,7 +134,7 @@ class Claimer:
             daemon(self._interrupt_poll, "mqlite closing").start()
 
     def _interrupt_poll(self) -> None:
-        """Interrupts the long poll by closing its handle.
+        """Interrupts the long poll by closing `hints.claims`, the client that sent it.
 
         This runs in its own thread, because closing may wait for a connection attempt. It first
         gives the poll time to reach the broker. Otherwise the request in `_recover_claimed` could
@@ -151,7 +150,7 @@ class Claimer:
         claimed = False
         if (pending := self._pending) is not None and (self._stopped or pending.retry_at <= now):
             claimed = self._claim(pending)
-        self._hints.pass_on()  # give unused wake-ups to other receivers
+        self._hints.pass_on()  # give unused hints to other receivers
         if self._pending is not None:
             return 0 if self._stopped else self._pending.retry_at
         if self._stopped:
@@ -205,7 +204,7 @@ class Claimer:
         lane = pending.lane
         self._request_began_s = time.monotonic()
         if self._stopped:
-            # A request to a broker may have leased messages even though it failed.
+            # A request to a broker might have leased messages even though it failed.
             return self._recover_claimed(pending) if pending.failures and self._remote else []
         if self._remote:
             self._responded.clear()
@@ -226,9 +225,9 @@ class Claimer:
         self._hints.found(lane)
         # Send another request without waiting for a hint in three cases:
         # - The requests are long polls, which take the place of hints.
-        # - The response was full, so more messages are likely. A local request for one message is
-        #   an exception: it is often the only one, and the store sends a hint if any are left.
-        # - The request excluded final deliveries, so such messages may have been left behind.
+        # - The response was full, so more messages are likely. But if a store was asked for just
+        #   one, rely on the hint that it sends if any are left, and save an empty request.
+        # - The request excluded final deliveries, so such messages might have been left behind.
         got_full_response = len(messages) == pending.max_messages and (
             self._remote or pending.max_messages > 1
         )
@@ -258,7 +257,7 @@ class Claimer:
                 pending.max_final if pending.max_final < pending.max_messages else None
             )
         try:
-            # `hints.claims` is the handle that is reserved for these requests.
+            # `hints.claims` is a separate `BaseMQ` handle, only for these requests.
             return self._hints.claims._receive(request)
         except Unsupported:
             if self._old_broker:

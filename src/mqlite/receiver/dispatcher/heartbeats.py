@@ -1,7 +1,7 @@
 """Sends a worker's heartbeats, which report that it is alive, its running jobs and its statistics.
 
-Attempts are aggregated in memory into samples, one for each queue and task. The samples are written
-with a later heartbeat, so the statistics cost no write per job.
+Attempts are summed up in memory into samples, one for each queue and task. A later heartbeat writes
+the samples, so the statistics cost no write per job.
 
 A claim is one leased message, and a `Batch` is the claims of one handler call. A lane is the state
 of one queue in one process, and a group has all lanes of a process.
@@ -118,7 +118,7 @@ class Heartbeats:
         return f"{name}:{os.getpid()}:{secrets.token_hex(3)}"
 
     def leave(self) -> None:
-        """Send the last heartbeat."""
+        """Sends the last heartbeat."""
         if self._enabled:
             self._report(last=True)
 
@@ -170,11 +170,12 @@ class Heartbeats:
         ):
             return
         try:
-            # A heartbeat carries only one set of samples, so the unconfirmed ones need a heartbeat
-            # of their own before the last one.
+            # A heartbeat carries only one set of samples. Send the unconfirmed set first, so that
+            # the last heartbeat can carry the new one.
             if last and self._unconfirmed:
                 self._send(running, draining=True, stopped=False)
-            # Unconfirmed samples are resent under the same number, so that they count only once.
+            # Take new samples only once the previous ones are confirmed. Until then, those are
+            # resent under the same number, so that the store counts them only once.
             if sends_samples and not self._unconfirmed:
                 self._unconfirmed, self._samples = [*self._samples.values()], {}
                 self._samples_number += 1
@@ -190,7 +191,7 @@ class Heartbeats:
                 self._login.accepted()
 
     def _on_failure(self, error: MqliteError) -> None:
-        if not self._failing:  # debug level, because failed claims already report an outage
+        if not self._failing:  # debug level, because failed receives already report an outage
             log.debug("cannot send a heartbeat: %s", error)
         if isinstance(error, PermissionDenied):
             # A worker id belongs to the access key that first used it. If that key was replaced,
@@ -225,8 +226,8 @@ class Heartbeats:
             )
         )
         self._unconfirmed = []
-        # `epoch_ms` is the offset from `clock.elapsed()` to the store's time. The store read its
-        # clock between the request and the response, so clamp the offset to that range.
+        # Adding `epoch_ms` to `clock.elapsed()` gives the store's time. The store read `now_ms`
+        # between the request and the response, which bounds that offset on both sides.
         earliest, latest = reply.now_ms - self._clock.elapsed(), reply.now_ms - requested_at
         self._worker.epoch_ms = min(max(self._worker.epoch_ms, earliest), latest)
         if reply.drain and not draining:

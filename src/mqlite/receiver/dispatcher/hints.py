@@ -1,4 +1,4 @@
-"""Gives the dispatcher hints: which queues may have messages, and which running jobs were canceled.
+"""Gives the dispatcher hints: which queues might have messages, and which jobs were canceled.
 
 A store in this process sends them through a callback, so no extra thread is needed. A broker is
 long-polled from background threads.
@@ -32,8 +32,9 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _RECHECK_MS: Final = 1000
-"""The polling interval for two changes that wake no receiver: a missing queue is created, or a
-released message is ready again in a queue that was already reported as ready."""
+"""The polling interval for two changes that would otherwise go unnoticed. Creating a missing queue
+wakes no receiver. And a broker reports no change if a released message becomes ready in a queue
+that it has already reported as ready."""
 _POLL_MS: Final = 50
 """The polling interval if the store cannot send notifications, or if a broker's ready queues have
 no free handler."""
@@ -147,9 +148,9 @@ class StoreHints(QueueHints):
             with suppress(MqliteError):
                 self._must_read_cancellations |= self._subscription.take_cancellations(self._lanes)
                 if self._must_read_cancellations:
-                    # Messages are received on this thread too, so no job can arrive between
-                    # reading the canceled ids and applying them to the held claims. The ids from
-                    # earlier reads are therefore no longer needed.
+                    # Messages are received on this thread too, so no job is on its way here, and a
+                    # cancellation can only concern a held claim. So forget the old ids, and read
+                    # new ones only if a claim is held.
                     self._canceled_job_ids = frozenset()
                     if held := self._inflight.held():
                         self._read_cancellations(self._mq, 0)
@@ -157,13 +158,13 @@ class StoreHints(QueueHints):
                     self._must_read_cancellations = False
 
     def _mark_ready(self, queues: Collection[str], max_unchecked: int = _MAX_UNCHECKED) -> None:
-        """Tells `InFlight` which of these queues may have messages."""
+        """Tells `InFlight` which of these queues might have messages."""
         if len(queues) > max_unchecked:
             with suppress(MqliteError):  # the receive requests will report the error
                 # Maps each queue that exists to whether it has messages.
                 states = self._subscription.states(queues)
-                # A queue was created if it exists but is recorded as missing, and deleted if
-                # neither is true. Receive from those queues too, so that the change is logged.
+                # Find the queues that are recorded as missing but exist, or the other way round.
+                # Receive from those too, because the receive request logs that change.
                 existence_changed = {
                     q for q in queues if (q in states) == (q in self._missing_queues)
                 }
@@ -176,7 +177,7 @@ class StoreHints(QueueHints):
             self._mark_ready([*self._missing_queues], max_unchecked=0)
 
     def _check_all(self, now: int) -> int:
-        """Checks all queues periodically, in case a wake-up was lost or the store sends none."""
+        """Checks all queues periodically, in case notifications are lost or never sent."""
         self._must_read_cancellations = True
         self._timer.wake()
         if not self._stopped:

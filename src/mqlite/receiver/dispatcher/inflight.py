@@ -24,9 +24,9 @@ from mqlite.runtime.locks import new_lock
 from mqlite.types.limits import MAX_BATCH
 
 MAX_UNSETTLED: Final = 2 * MAX_BATCH
-"""How many finished messages of a queue may wait to be settled before claims pause."""
+"""The limit on a lane's finished but unsettled messages, at which it stops claiming."""
 PREFETCH_WINDOW_MS: Final = 50
-"""A lane prefetches as many messages as its handlers finished within this period."""
+"""While a lane prefetches, it has one slot for each handler call that ended within this period."""
 _BY_RANK: Final = attrgetter("rank")
 _BY_SLOTS_TAKEN: Final = attrgetter("taken")
 
@@ -50,7 +50,7 @@ class InFlight:
     A lane has one slot for each concurrent handler. While its handlers are fast and the queue has a
     backlog, it gets extra slots for prefetching, which are refilled when half of them are free.
 
-    A redelivered message may have crashed the process last time. If it does so again, every other
+    A redelivered message might have crashed the process last time. If it does so again, every other
     held message loses a delivery too. So after a redelivery, a lane holds no more messages than it
     has handlers, including finished messages that are not settled yet.
 
@@ -59,7 +59,7 @@ class InFlight:
     """
 
     may_claim: Callable[[], object]
-    """Called when `reserve` may succeed again."""
+    """A callback, set by the dispatcher, that is called when `reserve` might succeed again."""
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ class InFlight:
         self._on_change_while_stopped = on_change_while_stopped
         self._lock = new_lock()
         self._ready_queues = dict.fromkeys(groups[0].lanes)
-        """The queues that may have messages."""
+        """The queues that might have messages."""
         self._filling_lanes: dict[QueueLane, None] = {}
         """The lanes with a partial batch that waits for more messages."""
         self._unsettled: dict[Claim, None] = {}
@@ -85,7 +85,7 @@ class InFlight:
         above, this is used as an ordered set."""
 
     def reserve(self) -> SlotReservation | None:
-        """Reserves slots for the next receive request, or returns None if no lane may send one.
+        """Reserves slots for the next receive request, or returns None if no lane can send one.
         Partial batches are served first; after that, the least busy process is preferred."""
         with self._lock:
             if self.stopped:
@@ -110,7 +110,7 @@ class InFlight:
         return min(map(fill_deadline, self._filling_lanes), default=NEVER)
 
     def _reserve_in_group(self, group: LaneGroup) -> SlotReservation | None:
-        """Reserves slots in the group's lowest-ranked lane that may have messages and has free
+        """Reserves slots in the group's lowest-ranked lane that might have messages and has free
         slots."""
         for lane in sorted([group.lanes[queue] for queue in self._ready_queues], key=_BY_RANK):
             if slots := min(self._free_slots(lane), 1 if lane.settings.batch else MAX_BATCH):
@@ -132,11 +132,11 @@ class InFlight:
         return max(min(lane.concurrency - lane.taken, lane.group.max_running - lane.group.taken), 0)
 
     def _free_slots(self, lane: QueueLane) -> int:
-        """Returns how many slots the lane may reserve now, including those for prefetching. Also
+        """Returns how many slots the lane can reserve now, including those for prefetching. Also
         updates its `refill_at`."""
         slots, idle = lane.concurrency, self._idle_handlers(lane)
-        # Prefetch only if there is a backlog, the last request returned no redelivery, and no queue
-        # has priority over another. The lane then gets a slot for each handler that ended recently.
+        # Prefetch only if the last request returned no redelivery, no queue has priority over
+        # another (`ordered`), and there is a backlog.
         if not (lane.redelivered or lane.group.ordered) and not lane.no_backlog:
             window_start = self._clock.elapsed() - PREFETCH_WINDOW_MS
             while lane.recent_ends and lane.recent_ends[0] <= window_start:
@@ -147,7 +147,7 @@ class InFlight:
         must_start = lane.must_start
         if lane.taken > lane.refill_at or (must_start and must_start.began is None):
             return 0
-        # Finished messages that are not settled yet also limit how many more may be claimed.
+        # Finished messages that are not settled yet also count toward the limit.
         max_held = lane.concurrency + (0 if lane.redelivered else MAX_UNSETTLED)
         free = max(min(slots, max_held - lane.unsettled) - lane.taken, 0)
         # Without prefetch slots, claim only for handlers that can start immediately.
@@ -162,9 +162,10 @@ class InFlight:
     ) -> None:
         """Assigns the reserved slots to these batches, and frees the remaining slots.
 
-        Set `singly` if a crashing handler would kill the dispatcher too. A message that may be on
-        its final delivery must then start before the next receive request, so that a crash caused
-        by another message cannot use up that delivery.
+        Set `singly` if a crashing handler would kill the dispatcher too. A message that might be on
+        its final delivery must then start before the lane claims again. Otherwise another message
+        could crash the process first, and this one would become a dead letter without having
+        started.
         """
         lane, slots, idle = reservation
         with self._lock:
@@ -175,9 +176,9 @@ class InFlight:
             lane.no_backlog = len(batches) < slots or slots <= idle
             delivery_counts = [c.message.delivery_count for b in batches for c in b.claims]
             lane.redelivered = max(delivery_counts, default=0) > 1
-            # With `singly`, a response has at most one final delivery. It may have one if it has a
-            # redelivered message, or just one message (the store stops before a second final
-            # delivery). Handlers start in order, so waiting for the last batch covers them all.
+            # With `singly`, a response has at most one final delivery. Assume one if a message was
+            # redelivered, or came alone, as it does if the queue allows only one delivery.
+            # Handlers start in order, so waiting for the last batch covers them all.
             may_be_final_delivery = singly and (len(batches) == 1 or lane.redelivered)
             lane.must_start = batches[-1] if may_be_final_delivery else None
             if not self.strict_order:

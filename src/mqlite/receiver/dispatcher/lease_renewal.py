@@ -29,14 +29,14 @@ if TYPE_CHECKING:
     from mqlite.api.operations import AsyncBaseMQ, BaseMQ
 
 _RENEW_AFTER: Final = (0.25, 0.33)
-"""A lease is renewed after a random fraction of its duration in this range."""
+"""A lease is renewed when a fraction of it has passed, which is drawn at random from this range."""
 _BATCH_FRACTION: Final = 0.1
 """Renewals that are due within this fraction of the remaining lease are sent in the same
 request."""
 _RETRY_MS: Final = 100
 _POSTPONED_RETRY_MS: Final = 500
-"""While the database is locked, a renewal may extend a lease only briefly; the full renewal is
-postponed. This is the longest pause before such a renewal is retried."""
+"""A locked database extends a lease only briefly, which postpones the full renewal. This is the
+longest pause before the full renewal is tried again."""
 _SUSPEND_CHECK_MS: Final = 1000
 """The interval between checks of whether the machine was suspended."""
 _ASSUMED_LEASE_MS: Final = 3000
@@ -93,7 +93,7 @@ class Renewer:
         """Renews the leases that are due, and those of the same queues that are due soon. Returns
         the next due time."""
         renewable = [claim for claim in self._held() if claim.wants_renewal]
-        # `clock.elapsed()` may stand still while the machine is suspended, but the leases keep
+        # `clock.elapsed()` might stand still while the machine is suspended, but the leases keep
         # running out. So renew them all after a suspend.
         if self._suspend_watch.has_slept():
             for claim in renewable:
@@ -119,8 +119,8 @@ class Renewer:
     def _retry_postponed(self, now: int) -> None:
         """Retries the renewals that a locked database has postponed.
 
-        This timer uses real time, because the lock is released even if the handle's clock stands
-        still, as in a test.
+        This timer uses real time, because the database's lock is released even if a test has
+        stopped `mq.clock`.
         """
         while self._postponed:
             claim = self._postponed.pop()
@@ -141,8 +141,8 @@ class Renewer:
         renewed, refused = [], []
         for claim, result in zip(claims, results, strict=True):
             if not result.ok:
-                # A refused renewal is repeated only for a canceled job that is still running, which
-                # keeps that job counting toward its concurrency limit.
+                # The retry time matters only for a canceled job that is still running. Even refused
+                # renewals keep such a job counting toward its concurrency limit.
                 claim.refuse(requested_at + max(claim.lease_ms // 3, _RETRY_MS))
                 refused.append(claim)
                 continue
@@ -182,7 +182,7 @@ class Renewer:
         """Handles a failed renewal, and schedules retries until the leases end.
 
         During an outage, only the first transient and the first permanent error are reported. A
-        permanent error also stops the receiver.
+        permanent error is also passed to `fail`.
         """
         permanent = is_permanent(error)
         if permanent not in self._reported_error_kinds:
@@ -236,7 +236,7 @@ def _keeping(mq: BaseMQ, claims: list[Claim], on_error: OnError | None) -> Gener
         raise InvalidArgument("messages must be locked; receive_and_delete locks none")
 
     def lost(gone: Sequence[Claim], how: str) -> None:
-        """Marks the claims as lost, but reports nothing: the application may have settled them
+        """Marks the claims as lost, but reports nothing: the application might have settled them
         directly, with their lock tokens."""
         for claim in gone:
             claim.lose()
@@ -252,7 +252,7 @@ def _keeping(mq: BaseMQ, claims: list[Claim], on_error: OnError | None) -> Gener
         renewer.scheduler.start("lease renewal")
         yield [claim.message for claim in claims]
     finally:
-        # Do not wait for the thread: a renewal in progress may hang until `mq` is closed.
+        # Do not wait for the thread: a renewal in progress might hang until `mq` is closed.
         renewer.scheduler.stop(timeout=0)
         for claim in claims:
             claim.clear_references()

@@ -4,8 +4,8 @@ A dispatcher has three threads, however many queues and child processes there ar
 
 - The *loop* reads hints about ready queues, claims messages, passes them to the executors, reads
   the reports of child processes, settles, and sends heartbeats.
-- The *watchdog* enforces deadlines, checks the children and drives the shutdown. It sends no
-  requests, so a slow database cannot delay it.
+- The *watchdog* detects handler timeouts and expired leases, checks the children and drives the
+  shutdown. It sends no requests, so a slow database cannot delay it.
 - The *renewer* renews leases, even while the loop waits for a database lock.
 
 With a database server or a broker, each request costs a round trip and requests can overlap.
@@ -13,7 +13,8 @@ Claiming and heartbeats then get threads of their own, as do a broker's long pol
 
 Terms: a `Claim` is one leased message, and a `Batch` is the claims of one handler call. A lane is the
 state of one queue in one process, and a `LaneGroup` has a process's lanes and the executor that runs
-its handlers. A hint is a notification that a queue may have messages.
+its handlers. A hint is a notification that a queue might have messages. To settle a message is to
+store its outcome. A `Scheduler` runs the timers of one thread, which sleeps on the event `bell`.
 """
 
 from __future__ import annotations
@@ -44,8 +45,8 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 HARD_STOP_MS: Final = 1000
-"""At a shutdown, the time allowed for canceled handlers to end, and then again for the last
-settlements."""
+"""At a shutdown, interrupted handlers get this long to end. The last settlements then get as
+long."""
 _KILL_WAIT_S: Final = 10
 """How long the shutdown waits for killed processes to end."""
 _INTERRUPTED: Final = Reject("Interrupted", "the worker stopped, and the job has only one attempt")
@@ -58,7 +59,7 @@ class Run:
     thread-safe. `stop` begins a graceful shutdown (the drain), and `abandon` cuts it short.
 
     A missing queue ends the run with NotFound, unless `wait_for_queues` is set. `login` decides
-    when refused credentials end the run. `bell` is the event on which the loop sleeps.
+    when refused credentials end the run. `bell` is for the loop's scheduler.
     """
 
     def __init__(
@@ -246,11 +247,11 @@ class Run:
             elif claim.settled and claim.reply is not None:
                 to_settle.append(claim)  # to send the reply; completing it again has no effect
             elif claim.settled and claim.dead and claim.message.reply_to:
-                to_settle.append(claim)  # so that the sender is told of the failure
+                to_settle.append(claim)  # to tell the sender that it became a dead letter
             elif claim.settled:
                 batch.lane.reporter.add(claim.outcome.counted_as)
                 self._inflight.settled([claim])
-            # Another thread or task of the handler may be settling the message right now. If so,
+            # Another thread or task of the handler might be settling the message right now. If so,
             # decide again when it has finished.
             elif not claim.after_settling(partial(self.settle, batch, [(claim, outcome)])):
                 self._report_lost([claim], "expired")
@@ -261,7 +262,7 @@ class Run:
         """Takes the messages away from handlers that have not started, or will not end in time, and
         settles them with the outcome `release`.
 
-        A job that has started and must never start twice is rejected instead.
+        A job that has started and must never start twice (`once`) is rejected instead.
         """
         for batch in self._inflight.ended(batches):
             outcome = _INTERRUPTED if batch.once and batch.began is not None else release
@@ -297,8 +298,8 @@ class Run:
         if expiring_soon := [
             claim for claim in claims if claim.deadline - now < claim.lease_ms // 4
         ]:
-            # The lease is counted from the start of the request, so a long poll may appear to have
-            # used up most of it. Renew such leases now, even without `auto_renew`.
+            # To be safe, a lease is counted from the start of the request, so after a long poll
+            # little of it is certain to remain. Renew such leases now, even without `auto_renew`.
             self.renewer.renew(expiring_soon)
         if claims[0].lane.settings.auto_renew:
             self.renewer.keep(claims)
@@ -319,6 +320,7 @@ class Run:
         lane = batches[0].lane
         lane.group.executor.start(batches)
         if self._inflight.has_prefetched(lane):
+            # The watchdog releases prefetched batches that have not started by then.
             self._deadlines.handlers.due(batches[0].claimed + PREFETCH_WAIT_MS)
         if self._inflight.stopped:  # stopped since the check above
             self._take_back(batches)
