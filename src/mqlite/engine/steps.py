@@ -62,9 +62,9 @@ class Recorded(_Step, frozen=True):
     """Runs the statement `record` and then the DELETE statement `sql`, with the same parameters.
     The result is the number of rows deleted.
 
-    `record` writes a receipt for each row, by which a retry of the settlement is recognized. A
-    store may combine the two statements and commit immediately. So use this step only if the
-    deleted rows need no further cleanup.
+    `record` writes a *receipt* for each message: a row by which a retry of the settlement is
+    recognized. A store is allowed to combine the two statements and commit immediately, before any
+    later step. So use this step only if the deleted rows need no further cleanup.
     """
 
     sql: Sql
@@ -87,7 +87,7 @@ class Insert(_Step, frozen=True):
 
 class Append(_Step, frozen=True):
     """Writes one message, with its job if it has one, in a single statement. The result is its
-    sequence number. An operation may yield this only as its last step, and only if its `Unlocked`
+    sequence number. This is allowed only as an operation's last step, and only if its `Unlocked`
     step returned true.
 
     - `row`: the values of the message's columns, including body and properties, in the order of the
@@ -152,7 +152,7 @@ class Unlocked(_Step, frozen=True):
 
 
 class Combines(_Step, frozen=True):
-    """Checks whether the store runs the `Sql.postgres` text of statements. That text may write to
+    """Checks whether the store runs the `Sql.postgres` text of statements. That text can write to
     several tables at once. If the result is false, the operation must yield further statements for
     those writes."""
 
@@ -170,7 +170,7 @@ class FollowUpsExpected(_Step, frozen=True):
 
 class Holder(_Step, frozen=True):
     """Gets the mark that identifies this process in its lease tokens. The result is "" if the store
-    does not track processes."""
+    cannot detect that a process has died."""
 
 
 class Postponed(_Step, frozen=True):
@@ -179,9 +179,9 @@ class Postponed(_Step, frozen=True):
 
 
 class Repeatable(_Step, frozen=True):
-    """Declares that running the operation twice is harmless, so the store may retry it after a
-    commit with an unknown outcome. `Operation.repeatable` covers reads and most settlements without
-    this step."""
+    """Declares that running the operation twice is harmless, which lets the store retry it after a
+    commit with an unknown outcome. Reads and most settlements do not need this step; see
+    `Operation.repeatable`."""
 
 
 class Due(_Effect, frozen=True):
@@ -269,14 +269,14 @@ class Unrouted(_Effect, frozen=True):
 
 
 class Last(_Step, frozen=True):
-    """Marks a step as the operation's last statement; effects may still follow.
+    """Marks a step as the operation's last statement; only effects are allowed after it.
 
-    This allows two optimizations. A remote store may commit in the same round trip as the
+    This allows two optimizations. A remote store can commit in the same round trip as the
     statement. And a store that commits several operations together needs no savepoint for an
     operation whose only write is this statement, because a failed statement changes nothing.
 
-    As an exception, other steps may follow if the statement changed no row. They may then run in a
-    new transaction.
+    As an exception, other steps are allowed to follow if the statement changed no row. They might
+    then run in a new transaction.
     """
 
     step: Statement | Many | Insert
@@ -325,7 +325,7 @@ Step = (
     | Effect
     | Last
 )
-"""Anything that an operation may yield. For a tuple of statements, the result is a list with the
+"""Anything that an operation can yield. For a tuple of statements, the result is a list with the
 rows of each."""
 Steps = Generator[Step, Any, T]
 """The generator of an operation, or of a part of one, which returns a `T`."""
@@ -354,15 +354,16 @@ class Operation(msgspec.Struct, Generic[T], eq=False):
     - `reads`: it writes nothing.
     - `once`: it is a settlement that is not idempotent, so it is not retried after a lost response.
     - `merge`: how remote stores batch it with similar operations.
-    - `several`: it does the work of several requests. A store may raise Contended instead of making
-      all of them wait for a lock that only one needs.
-    - `brief`: it touches only a few rows, so an event loop's thread may run it.
+    - `several`: it does the work of several requests. A store is allowed to raise Contended instead
+      of making all of them wait for a lock that only one needs.
+    - `brief`: it touches only a few rows, so it is quick enough to run on an event loop's thread.
     - `optimistic`: it often writes nothing, or only one insert. The SQLite store first runs it
-      without the write lock, and again with the lock if it needs that.
+      without the write lock, and again with the lock if it needs that. The PostgreSQL store uses
+      the flag only if `size` is set.
     - `no_wait`: the calling code has other work to do. If an open transaction holds a lock that the
       operation needs, the operation soon raises Unavailable with the reason `open_transaction`.
-    - `claims_from`: for a claim, the name of its queue. The store takes the write lock immediately
-      if that queue is known to have messages.
+    - `claims_from`: for a claim, the name of its queue. If that queue is known to have messages,
+      the SQLite store skips the optimistic try.
     """
 
     name: str

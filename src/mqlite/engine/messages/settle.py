@@ -2,13 +2,14 @@
 number, `seq`.
 
 Each of these *settlements* needs the message's current lock token and a live lease, which `FENCE`
-checks. A lease is already expired at the exact time of its deadline, as in Go mqlite.
+checks. A lease is live until just before its deadline, as in Go mqlite. A worker's lease stays live
+after that, until maintenance reclaims it.
 
 Each settlement also writes a *receipt*, which holds a digest of the request. A retry of the request
-no longer has a lease, but it finds the receipt and so succeeds again.
+has no lease, but it finds the receipt and so succeeds again.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. After the commit, `Event` updates a metric.
+The generators here yield SQL for the store to run; see `engine/steps.py`. After the commit, `Event`
+updates a metric.
 """
 
 from __future__ import annotations
@@ -53,8 +54,8 @@ SIMPLE: Final = """
     line IS NULL AND payload_id IS NULL AND failure_count = 0 AND dead_lettered_at = 0 AND job_id = ''
 """
 """The SQL condition that a message has no FIFO group, separately stored body, failure history or
-job. `dead_lettered_at` is checked because a redrive resets `failure_count` but keeps the
-history."""
+job. `dead_lettered_at` is checked because requeuing a dead letter resets `failure_count` but keeps
+the history."""
 COMPLETE: Final = Sql.write(f"DELETE FROM mqlite_messages WHERE {FENCE} AND {SIMPLE}")
 """The fast path: a `SIMPLE` message is completed by deleting its row."""
 SELECT_HELD: Final = Sql.for_update(f"SELECT {retries.COLUMNS} FROM mqlite_messages WHERE {FENCE}")
@@ -73,9 +74,9 @@ def complete(
     now: int = yield NOW
     request_digest = receipts.digest(queue.id, seq, token, "completed")
     queue_retains = queue.config.retain_completed_ms
-    # The condition runs the fast path, `COMPLETE`, unless the message or a result must be stored.
-    # The block is the general path. It also runs if `COMPLETE` deleted no row, which means that the
-    # message is not simple or the lease is gone.
+    # Unless the message or a result must be kept, try the fast path, `COMPLETE`. If that is not
+    # tried or deletes no row (the message is not simple, or the lease is gone), take the general
+    # path below.
     if queue_retains or result or not (yield Counted(COMPLETE, (seq, queue.id, token, now))):
         rows: list[Row] = yield Statement(SELECT_HELD, (seq, queue.id, token, now))
         if not rows:
@@ -110,9 +111,9 @@ def abandon(
     """Requeues the message after a failed delivery, and records the `error` in its history.
 
     A positive `delay_ms` delays the next delivery; the message keeps its place in its FIFO group. A
-    `snooze` does not count as a failure. At the queue's delivery limit, the message is
-    dead-lettered instead. Returns whether this call dead-lettered it, which is False for a retried
-    request. Raises LockLost.
+    `snooze` neither counts as a failure nor enters the history. At the queue's delivery limit, the
+    message is dead-lettered instead. Returns whether this call dead-lettered it, which is False for
+    a retried request. Raises LockLost.
     """
     queue = yield from settlement_queue(queue_name, seq, token)
     now: int = yield NOW
@@ -176,7 +177,7 @@ def reject(
     description = yield from failure_history.fit_to_disk(description, MAX_TEXT_BYTES)
     if report is not None:
         error = failure_history.shortened(f"{reason}: {description}" if description else reason)
-        # The column after the reference is the delivery count.
+        # `row[fifo.REF_WIDTH]` is the delivery count.
         failed = [(fifo.ref(row), row[fifo.REF_WIDTH])]
         yield from failure_history.record(failed, now, error, report, rejected=True)
     yield from removal.dead_letter(
@@ -198,6 +199,7 @@ def defer(queue_name: str, seq: int, token: str) -> Steps[None]:
         return
     yield Many(DEFER, [(seq,)])
     if fifo.ref(row).job_id:
+        # Cancel the job if a later job has replaced it.
         yield from superseded.cancel_if_superseded([seq])
     yield Event("deferred", queue.id)
     yield receipts.insert_step(seq, request_digest, now)

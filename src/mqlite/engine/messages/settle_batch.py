@@ -3,12 +3,12 @@
 Terms:
 - `Lease`: a claimed message's sequence number and lock token.
 - receipt: the record of a settlement, by which a retry of the same request is recognized.
+- fast path: completes only messages or jobs that need no further cleanup. The *general path*
+  handles any message.
 - `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it. After the
-commit, `Event` updates a metric. In SQL, no-ops such as `|| ''` keep the planner from choosing a
-worse index.
+The generators here yield SQL for the store to run; see `engine/steps.py`. `Last` marks the final
+statement, so that the store can commit with it. After the commit, `Event` updates a metric.
 """
 
 from __future__ import annotations
@@ -94,8 +94,9 @@ def complete_batch(
     results: Mapping[Lease, bytes] | None = None,
     reports: Mapping[int, AttemptReport] | None = None,
 ) -> Steps[list[SettleResult]]:
-    """Completes any number of messages, and returns a `SettleResult` for each lease. It is ok if
-    the token holds a live lease, or if an earlier request with that token completed the message.
+    """Completes any number of messages, and returns a `SettleResult` for each lease. Its `ok` is
+    true if the token holds a live lease, or if an earlier request with that token completed the
+    message.
 
     `results` has the return values of the messages' jobs, by lease, and `reports` has the workers'
     reports, by sequence number. Both are stored with the jobs.
@@ -129,16 +130,16 @@ def complete_batch(
         fast_count = len(completed_jobs)
         if use_fast_paths and len(job_leases) < len(chunk):
             # If a message is listed with several tokens, this tries only the last. The others are
-            # handled below.
-            # `Recorded` runs `RECORD` and `COMPLETE`, and returns only how many messages were
+            # handled below. `Recorded` runs `RECORD` and `COMPLETE`, and returns the number
             # deleted.
             fast_count += yield Recorded(COMPLETE, RECORD, (json.dumps(dict(chunk)), queue.id, now))
         if fast_count:
             yield Event("completed", queue.id, fast_count)
         if fast_count < len(chunk):
             # Complete the rest by the general path. A lease that neither path completed is lost,
-            # unless an earlier request left a receipt for it. `remaining` still has the leases that
-            # `COMPLETE` deleted, but those have receipts too.
+            # unless an earlier request left a receipt for it. `COMPLETE` does not say which
+            # messages it deleted, so they are still in `remaining`; their new receipts keep them
+            # out of `lost`.
             remaining = [each for each in chunk if each not in completed_jobs]
             completed = yield from _finish_held(queue, remaining, results, reports, now)
             needing_receipts += completed
@@ -208,8 +209,8 @@ def release_batch(queue_name: str, leases: Sequence[Lease]) -> Steps[list[Settle
     stored_receipts: set[Row] = set()
     if len(released) < len(digests):
         stored_receipts = yield from receipts.load(seqs, now)
-        # A worker also releases jobs that were canceled while running. It has now stopped them, so
-        # they no longer count toward their concurrency limits.
+        # A worker (`is_marked` recognizes its tokens) also releases jobs that were canceled while
+        # running. It has now stopped them, so stop counting them toward their concurrency limits.
         yield from job_limits.end_hold([seq for token, seq in digests if is_marked(token)])
     if released:
         yield from release(queue, [(seq, token) for token, seq in released], now)

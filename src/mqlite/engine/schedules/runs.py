@@ -5,13 +5,13 @@ schedule, so no run is lost or repeated. Within its schedule, a run is identifie
 it is scheduled for, which the functions here call `at`.
 
 A schedule's *misfire policy* decides whether a late run still happens. Its *overlap policy* decides
-whether a run starts, is skipped or is *queued* (waits) while the previous run's message is
-unfinished.
+whether a run starts, is skipped or is *queued* while the previous run's message is unfinished. A
+queued run has sent nothing yet; it starts once that message has ended.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction.
-`Work` runs a slow function outside any transaction. After the commit, `Due` sets a maintenance
-timer. `start()` runs another operation within the current transaction.
+The generators here yield SQL for the store to run; see `engine/steps.py`. A `Plan` yields whole
+operations instead, each of which is one transaction. `Work` runs a slow function outside any
+transaction. After the commit, `Due` sets a maintenance timer. `start()` runs another operation
+within the current transaction.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ MINUTE_MS: Final = 60_000
 MAX_QUEUED: Final = 100
 """The most queued runs of one schedule. Further runs are skipped."""
 _POLL_INTERVAL_MS: Final = 1000
-"""How often to check whether a queued run can start. Without polling, every settlement would have
-to check whether it ends a run, which would slow it down."""
+"""How often to check whether a queued run can start. Without polling, finishing any message would
+be slower, because it would have to check for a queued run."""
 
 _UNKNOWN_ZONE_RETRY_MS: Final = 3_600_000
 """The delay before retrying a schedule whose time zone this machine does not know."""
@@ -83,7 +83,7 @@ _PERMANENT_ERRORS: Final = (
     NoSubscription,
     NotFound,
 )
-"""The errors that a retry of the same run would raise again."""
+"""The errors that a retry would raise again. A run that raises one is recorded as failed."""
 
 _COLUMNS: Final = "id, scheduled_for, status, message_id, started_at, finished_at, error"
 """The columns of a run. Several functions read the status by its index, 2."""
@@ -179,8 +179,9 @@ def run_due() -> Plan[None]:
         try:
             routes = yield from _routes(schedule)
             run_operation = _with_message_size(run(schedule.id, at, routes), schedule)
-            # An application's open transaction may hold a lock that this run needs. With `no_wait`
-            # the run then raises Unavailable, so that it does not hold up the other schedules.
+            # An application's open transaction might hold a lock that this run needs. With
+            # `no_wait` the run then raises Unavailable, so that it does not hold up the other
+            # schedules.
             yield msgspec.structs.replace(run_operation, no_wait=True)
         except _PERMANENT_ERRORS as refusal:
             yield fail(schedule.id, at, str(refusal))
@@ -238,8 +239,8 @@ def present() -> Steps[int]:
 def next_due(blocked_ids: Collection[int] = ()) -> Steps[tuple[Schedule, int] | None]:
     """Returns a schedule that should run now and the time that the run is for, or None.
 
-    `blocked_ids` has the row ids of schedules to skip for now, because an open transaction has locked a
-    key that they need.
+    `blocked_ids` has the row ids of schedules to skip for now, because an application's open
+    transaction holds a lock that their runs need.
     """
     now: int = yield NOW
     # Read one more schedule than are blocked, so that the earliest unblocked one is among them.
@@ -284,7 +285,7 @@ def run(schedule_id: str, at: int, routes: Routes | None = None) -> Steps[None]:
         yield from _start_run(schedule, at, now, routes)
     else:
         # The run is too late. Advance only to the first time that is not too late, because that
-        # time may already be due too.
+        # time might already be due, and must then still run.
         yield from _advance(schedule, earliest_allowed - 1)
         yield from _record_run(
             schedule, at, now, "skipped", error="missed: it could not run in time"
@@ -293,7 +294,8 @@ def run(schedule_id: str, at: int, routes: Routes | None = None) -> Steps[None]:
 
 @operation()
 def fail(schedule_id: str, at: int, error: str) -> Steps[None]:
-    """Records a failed run for the time `at`, and advances the schedule."""
+    """Records a failed run for the time `at`. Unless the run was queued, which has already advanced
+    the schedule, this advances it."""
     schedule = yield from _still_due(schedule_id, at)
     if schedule is None:
         return
@@ -415,7 +417,8 @@ def _record_run(
     finished_at = 0 if status in ("queued", "running") else now
     row = (status, message_id, now, finished_at, failure_history.shortened(error))
     rows = yield Statement(UPSERT_RUN, (schedules.row_id(schedule), at, *row))
-    # An existing run is not overwritten, even if the clock was set back and its time comes again.
+    # No row means that this time already has a run that is not queued, for example because the
+    # clock was set back. That run is kept.
     if not rows:
         rows = yield Statement(SELECT_RUN, (schedules.row_id(schedule), at))
     if status == "queued":
@@ -502,8 +505,8 @@ def complete_after(
 def forget(retained_ms: int, limit: int = CHUNK) -> Steps[int]:
     """Deletes a chunk of old runs, and returns how many."""
     now: int = yield NOW
-    # While the store tries this operation without the database's write lock, check first, so that
-    # the lock is taken only if there is something to delete.
+    # The SQLite store first runs maintenance without the write lock (`UNLOCKED`). Return early then
+    # if there is nothing to delete, so that the lock is not taken.
     if (yield UNLOCKED) and not (yield Statement(ANY_OLD, (now - retained_ms,))):
         return 0
     return len((yield Statement(DELETE_OLD, (now - retained_ms, limit))))

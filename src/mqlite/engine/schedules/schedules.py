@@ -5,8 +5,8 @@ The module `runs` sends a schedule's message when the schedule is due.
 A schedule's *target* is the name of the queue or topic that it sends to. The public
 `Schedule` has the target in its `queue` field, and its `id` is a UUID that encodes the row's id.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. After the commit, `Due` sets a maintenance timer.
+The generators here yield SQL for the store to run; see `engine/steps.py`. After the commit, `Due`
+sets a maintenance timer.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class ScheduleRef(NamedTuple):
 
 @operation()
 def create(target: str, config: ScheduleConfig, max_bytes: int) -> Steps[Schedule]:
-    """Creates a schedule for a queue or topic. Such a topic is from then on kept even without
+    """Creates a schedule for a queue or topic. From then on, the topic is kept even without
     subscriptions. Raises InvalidArgument, MessageTooLarge, GroupRequired, NotFound,
     NameConflict."""
     now: int = yield NOW
@@ -163,8 +163,8 @@ def delete(ref: ScheduleRef) -> Steps[None]:
 
 
 def forget(target: str, name: str | None = None) -> Steps[None]:
-    """Deletes one schedule of a queue or topic, or all of them if `name` is None. Maintenance
-    deletes their run history later."""
+    """Deletes one schedule of a queue or topic, or all of them if `name` is None. Runs that are
+    queued (waiting to start) are deleted too; maintenance deletes the other runs later."""
     yield Statement(DELETE_QUEUED_RUNS, (target, name))
     yield Statement(DELETE_SCHEDULES, (target, name))
 
@@ -201,7 +201,7 @@ def _page(select: Sql, target: str, after: str, limit: int) -> Steps[tuple[list[
     sizes."""
     # Reading one extra row shows whether there are more.
     while sizes := (yield Statement(select, (target, after, limit + 1))):
-        count, _ = page(sizes[:limit])
+        count, _ = page(sizes[:limit])  # how many fit into one response
         ids = [id_ for id_, _ in sizes[:count]]
         # If all these schedules were deleted in the meantime, try again, because the calling code
         # takes an empty page for the end of the listing.
@@ -281,6 +281,7 @@ def _config_values(config: ScheduleConfig, due: int, now: int) -> Row:
 def due_after(config: ScheduleConfig, instant: int) -> int | None:
     """Returns the schedule's first run time after `instant`, or None if it finds none. Raises
     InvalidArgument."""
+    # With `once`, a local time that daylight saving skips or repeats is due once; see `Cron.after`.
     return Cron.parse(config.cron, config.timezone).after(
         instant, once=config.clock_change == "once"
     )

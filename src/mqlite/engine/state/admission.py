@@ -1,23 +1,23 @@
 """Decides which jobs get the slots of a concurrency or rate limit.
 
 Jobs with the same limit key ("key" in this file) share a number of *slots*, and a job needs one to
-run. A job that lacks a slot is *waiting*: its phase is "limited", and its message is deferred. A
-free slot goes to the best waiting job, by priority and then by age. The job's message then becomes
-claimable, so an ordinary claim does no work for limits. Until the job starts, it can lose the slot
-in two ways:
+run. A due job that lacks a slot is *waiting*: its phase is "limited", and its message is deferred
+(hidden from claims), unless it is a standby. A free slot goes to the best waiting job, by priority
+and then by age. The job's message then becomes claimable, so an ordinary claim does no work for
+limits. Until the job starts, it can lose the slot in two ways:
 
 - A job of higher priority takes the slot as soon as that job is waiting.
 - A job in another queue takes the slot if a worker claims from that queue first. To allow this, the
-  best waiting job of each queue becomes a *standby*: its message is active, but is marked in the
-  `standby` column. A claim that meets the mark calls `standbys.take_over`. The jobs that hold the
-  slots get the same mark, so that a worker that prefers a standby's queue can move the slot there.
+  best waiting job of each queue becomes a *standby*: its message is active without a slot, and is
+  marked in the `standby` column. A claim that meets the mark first calls `standbys.take_over`,
+  which decides who gets the slot. The unstarted slot holders are marked too, because the worker
+  that claims one might prefer a standby's queue, and then moves the slot there.
 
 A job is identified by `seq`, the sequence number of its message.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. Each handles many keys together, by yielding tuples of statements that the
-PostgreSQL store merges into one. In SQL, no-ops such as `|| ''` keep the planner from choosing a
-worse index.
+The generators here yield SQL for the store to run; see `engine/steps.py`. They handle many keys
+together, by yielding tuples of statements that the PostgreSQL store merges into one. In SQL, no-ops
+such as `|| ''` keep the planner from choosing a worse index.
 """
 
 from __future__ import annotations
@@ -33,8 +33,9 @@ from mqlite.engine.steps import IN_CALLER, NOW, Many, Ready, Row, Statement, Ste
 from mqlite.types.jobs import MAX_LIMIT
 
 RESERVED_MS: Final = 1000
-"""How long a slot is reserved for a job that a worker has already tried to claim. Without this, the
-worker that frees a slot would always claim again first, and starve the workers of other queues."""
+"""If a worker tried to claim a job that had no slot, the job's next slot is reserved for its queue
+for this long. Without this, the worker that frees a slot would always claim again first, and starve
+the workers of other queues."""
 _JOBS_AHEAD: Final = 2
 """When a job gets its slot after waiting, it enters its queue behind this many jobs that have no
 limit."""
@@ -103,8 +104,8 @@ SELECT_UNSTARTED: Final = Sql.no_lock("""
         SELECT m.delivery_count FROM mqlite_messages AS m
          WHERE m.seq = s.seq AND m.state || '' = 'active')
 """)
-"""Selects a key's `UnstartedJob` rows. A slot stores the job's delivery count in `attempts`, so the
-job has not started while the two are equal."""
+"""Selects a key's `UnstartedJob` rows. A new slot copies the message's delivery count to
+`attempts`. A claim increments that count, so the job has not started while the two are equal."""
 LOCK_WAITING: Final = Sql.skip_locked(f"""
     SELECT seq, state, sort_at, delivery_count FROM mqlite_messages
      WHERE {_SEQ_IN_LIST} AND state || '' IN ('deferred', 'active')
@@ -196,7 +197,8 @@ class KeyState:
         self.best_waiting: WaitingJob | None = WaitingJob(*first[:-2])
         """The next job to get a slot, or None once all waiting jobs got one or were skipped."""
         self.skipped: set[int] = set()
-        """The sequence numbers of the jobs whose messages this transaction could not lock."""
+        """The sequence numbers of the jobs that this transaction leaves alone, because their
+        messages are locked by another transaction or no longer in the expected state."""
 
     def free_for(self, job: WaitingJob) -> int:
         """Returns how many slots are free, according to the limit that this job was enqueued
@@ -225,16 +227,16 @@ def admit(
 ) -> Steps[None]:
     """Gives the slots of the keys with these names to the jobs that should have them.
 
-    `in_place` has the sequence numbers of jobs that have only just become ready. They keep their
-    positions in their queues, whereas `_entry_positions` moves the jobs that have waited.
+    `in_place` has the sequence numbers of jobs that keep their positions in their queues, because
+    they have only just become due. The other jobs have waited, and `_entry_positions` moves them.
 
     If this runs as part of a claim, `claiming` is the id of the claim's queue; otherwise it is 0.
-    During a claim, no job loses its slot to a job of higher priority.
+    During a claim, this takes no slot away for a job of higher priority.
     """
     if not (sorted_names := sorted({*names})):
         return
     if (yield IN_CALLER):
-        # This is an application's own PostgreSQL transaction, which may stay open for long and so
+        # This is an application's own PostgreSQL transaction, which can stay open for long and so
         # must not lock the keys. Record a follow-up, which does this work after the commit.
         yield from follow_ups.record("limit", sorted_names)
         return
@@ -281,7 +283,7 @@ def _fill_free_slots(keys: Sequence[KeyState], in_place: Collection[int]) -> Ste
         chosen: list[tuple[KeyState, WaitingJob]] = []
         for key, rows in zip(read_limits, row_lists, strict=True):
             jobs = [WaitingJob(*row) for row in rows if row[0] not in key.skipped]
-            # If the read reached its limit, more jobs may be waiting. Hold the last job back as
+            # If the read reached its limit, more jobs might be waiting. Hold the last job back as
             # `best_waiting`, so that the loop reads again if slots are still free.
             fitting = key.fitting(jobs[:-1] if len(rows) == read_limits[key] else jobs)
             chosen += [(key, job) for job in fitting]
@@ -374,15 +376,15 @@ def _entry_positions(
         entry_at = now
         if len(unlimited_indexes) > _JOBS_AHEAD:
             entry_at = min(front[unlimited_indexes[_JOBS_AHEAD]][1], now)
-            # The jobs of one batch have the same `sort_at`, and the waiting job would win that tie
-            # because it is older. So move the jobs that should precede it ahead by 1 ms.
+            # Jobs that were enqueued together have the same `sort_at`. The entering job gets that
+            # value too, and would win the tie because it is older. So move the jobs that should
+            # precede it ahead by 1 ms.
             if min(jobs.values()) <= entry_at:
                 tied_seqs += [
                     seq
                     for seq, sort_at, _ in front[: unlimited_indexes[_JOBS_AHEAD]]
                     if sort_at == entry_at
                 ]
-        # Iterating over `jobs` gives its sequence numbers.
         by_sort_at[entry_at] += jobs
     if tied_seqs:
         rows = yield Statement(LOCK_WAITING, (json.dumps(tied_seqs),))

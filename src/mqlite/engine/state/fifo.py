@@ -1,21 +1,21 @@
 """Maintains the FIFO order of message groups and strict queues.
 
-The messages of a group, or all messages of a strict queue, form a *line*, named in the `line`
-column. Only a line's first message, its *head* (`head = 1`), can be claimed, so a claim never reads
-blocked messages. A message outside any line has a NULL `line` and counts as a head.
+The messages of a group, or all messages of a strict queue (one that is FIFO as a whole), form a
+*line*, named in the `line` column. Only a line's first message, its *head* (`head = 1`), can be
+claimed, so a claim never reads blocked messages. A message outside any line has a NULL `line` and
+counts as a head.
 
-A non-empty line has exactly one head: its message with the smallest sequence number (`seq`). The
-only exception is while a *follow-up* is pending, which is work that a transaction has recorded to
-be run after its commit; see `follow_ups`.
+A non-empty line has exactly one head: its message with the smallest sequence number (`seq`). A
+transaction that cannot promote that message records a *follow-up*, which does so after the commit;
+see `follow_ups`. Until then, the line can lack a head.
 
 On PostgreSQL, the store locks the affected lines before it runs an `Sql.advisory` statement. The
 `LockKey` says which parameters identify them: `(0, 1)` means that parameters 0 and 1 are the queue
 id and the line. With `each=1`, parameter 1 is a JSON list of lines, and each of them is locked.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `IN_CALLER` is true inside an application's own PostgreSQL transaction, which may
-stay open for long and so must not lock rows that others need. After the commit, `Ready` wakes
-receivers.
+The generators here yield SQL for the store to run; see `engine/steps.py`. `IN_CALLER` is true
+inside an application's own PostgreSQL transaction, which can stay open for long and so must not
+lock rows that others need. After the commit, `Ready` wakes receivers.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ _PG_PROMOTE: Final = """
 that message is not yet the head, it locks and promotes the message, and returns the message's state
 and the line. `place` is only an alias for `seq`.
 
-The state is NULL if another transaction has locked the message. Waiting would be unsafe: the other
-transaction may be waiting for this one's lock on the line, or may be an application's long
+The state is NULL if another transaction has locked the message. The statement does not wait for it:
+that transaction might be waiting for this one's lock on the line, or be an application's long
 transaction.
 """
 PROMOTE: Final = Sql.advisory(
@@ -100,7 +100,7 @@ DEMOTE: Final = Sql.advisory(
 the line.
 
 NOWAIT prevents a deadlock: this transaction holds the line's lock, and another transaction that has
-locked the head's row may be waiting for the line's lock.
+locked the head's row might be waiting for the line's lock.
 """
 SELECT_NONEMPTY_LINE: Final = Sql.advisory(
     """
@@ -206,7 +206,7 @@ class MessageRef(NamedTuple):
 
     @property
     def failed(self) -> bool:
-        """Whether the message may have a failure history. Redriving a dead letter resets
+        """Whether the message might have a failure history. Requeuing a dead letter resets
         `failure_count`, but keeps the history and `dead_lettered_at`."""
         return bool(self.failure_count or self.dead_lettered_at)
 
@@ -270,9 +270,9 @@ def head_flags(queue_id: int, lines: Sequence[str | None]) -> Steps[list[int]]:
         else:
             rows = yield Statement(SELECT_NONEMPTY_LINES, (json.dumps(batch), queue_id))
         nonempty_lines.update(line for (line,) in rows)
-    # While an application's transaction is open, other transactions may remove the older messages.
-    # They cannot see the new messages, and so cannot promote them. A follow-up therefore checks the
-    # heads again after the commit.
+    # While an application's transaction is open, other transactions might remove the older
+    # messages. They cannot see the new messages, and so cannot promote them. A follow-up therefore
+    # checks the heads again after the commit.
     if nonempty_lines and (yield IN_CALLER):
         yield from follow_ups.record("group", nonempty_lines, queue_id)
     is_head: list[int] = []
@@ -292,7 +292,8 @@ def correct_heads(queue_id: int, lines: Collection[str]) -> Steps[None]:
 
 
 def reorder(queue_id: int, *, strict: bool) -> Steps[None]:
-    """Reassigns the lines of all live messages, after the queue became or stopped being strict."""
+    """Reassigns the lines of all messages except dead letters, after the queue became or stopped
+    being strict."""
     for sql in TO_STRICT if strict else FROM_STRICT:
         yield Statement(sql, (queue_id,))
     if strict:

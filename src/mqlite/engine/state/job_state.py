@@ -4,24 +4,24 @@ on it.
 A job has an id, and also `seq`, the sequence number of its message. Its `phase` is one of:
 
 - "open": the state of the job's message is also the state of the job.
-- "blocked": the job waits for other jobs or for a signal.
+- "blocked": the job waits for other jobs, or for an application to signal it.
 - "limited": the job needs a *slot*, which is a share of a concurrency or rate limit.
-- one of `ENDINGS`: the job has ended. `forget_at`, which is 0 until then, says when the job may be
+- one of `ENDINGS`: the job has ended. `forget_at`, which is 0 until then, says when the job can be
   deleted.
 
 A *follower* is a job that runs after other jobs, its *predecessors*. A row of `mqlite_dependencies`
 links a follower (`job_id`) to a predecessor (`after_id`), and the follower's `waiting_for` counts
-the predecessors that still block it. A *failure handler* (`if_failed`) is a follower that runs only
-if a predecessor failed.
+the predecessors that still block it. In this file, a job is *waiting* while that is above 0. A
+*failure handler* (`if_failed`) is a follower that runs only if a predecessor failed.
 
-With concurrent writers, only a transaction that has locked a job's message may change the job. If
-another transaction has that lock, the code here records a *follow-up*, which does the work after
-the commit. It also does so if `IN_CALLER` is true. That means an application's own PostgreSQL
-transaction, which may stay open for long and so must not lock rows that others need.
+With concurrent writers, a transaction must lock a job's message before it changes the job's phase.
+If another transaction has that lock, the code here records a *follow-up*, which does the work after
+the commit. It also records one inside an application's own PostgreSQL transaction (`IN_CALLER`),
+which can stay open for long and so must not lock rows that others need.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. After the commit, `Ready` wakes receivers and `Due` sets a maintenance timer. In
-SQL, no-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse index.
+The generators here yield SQL for the store to run; see `engine/steps.py`. After the commit, `Ready`
+wakes receivers and `Due` sets a maintenance timer. In SQL, no-ops such as `+ 0` and `|| ''` keep
+the planner from choosing a worse index.
 """
 
 from __future__ import annotations
@@ -147,9 +147,9 @@ def end_assignments(
     - `keep_flag`: the result of `keep_arguments_flag`.
     - `timing`: the last attempt's report as JSON; see `failure_history.timing`.
 
-    `awaited` is above 0 if a parent waits for the job, and only then is it incremented. That tells
-    a PostgreSQL trigger that this transaction wakes the parents itself. If a job ends without the
-    increment, the trigger records a follow-up to wake them.
+    `awaited` is above 0 if a parent waits for the job, and the clause increments it only then. The
+    increment tells a PostgreSQL trigger that this transaction wakes the parents itself. If such a
+    job ends without the increment, the trigger records a follow-up to wake them.
     """
     return f"""phase = {phase}, error = {error}, finished_at = {now}, forget_at = {now} + retain_ms,
            unique_key = '', awaited = awaited + min(awaited, 1), waiting_for = 0,
@@ -259,8 +259,8 @@ class _EndedJob(NamedTuple):
     """When its lease would have ended, if it was canceled while running; otherwise 0."""
     parked_in: int
     """The id of the wait that the job was last parked in, or 0. A job is *parked* while it pauses
-    for a time, a signal or its *children*, which are jobs that it enqueued. So a job with 0 here
-    has no children."""
+    for a time, an application's signal or its *children*: jobs that it enqueues as it parks, in
+    order to wait for them. So only a job that has parked can have children to cancel."""
     awaited: int
     """Above 0 if a parent waits for it."""
 
@@ -275,12 +275,13 @@ class _Follower(NamedTuple):
 
 
 def end_signal(job_id: str) -> Signal:
-    """Returns the signal that is sent when this job ends."""
+    """Returns the `Signal` (a wake-up after the commit) for the callers that wait for this job to
+    end."""
     return Signal.of(f"job {job_id}")
 
 
 def interruption_signal(queue_name: str) -> Signal:
-    """Returns the signal that notifies a queue's workers that a running job was canceled."""
+    """Returns the `Signal` that notifies a queue's workers that a running job was canceled."""
     return Signal.of(f"queue {queue_name}", rare=True)
 
 
@@ -308,8 +309,8 @@ def retry(due_now: Mapping[int, bool], error: str) -> Steps[None]:
 
 
 def release(seqs: Sequence[int]) -> Steps[None]:
-    """Resets jobs that were released and are claimable again. They keep their slots, but other jobs
-    may now displace them."""
+    """Resets jobs that were released and are claimable again. They keep their slots, but as
+    unstarted jobs they can now lose them, so `admit` decides again who gets each slot."""
     rows = yield Statement(CLEAR_PROGRESS, (json.dumps(seqs),))
     yield from admission.admit(limit_key for (limit_key,) in rows if limit_key)
 
@@ -320,8 +321,8 @@ def release_later(seq: int) -> Steps[None]:
 
 
 def reopen(queue: Queue, seqs: Mapping[str, int]) -> Steps[None]:
-    """Reopens failed jobs whose dead letters were redriven. `seqs` maps their ids to their
-    messages' current sequence numbers."""
+    """Reopens failed jobs whose dead letters were redriven (requeued). `seqs` maps their ids to
+    their messages' current sequence numbers."""
     if seqs:
         yield Many(REOPEN, [(seq, queue.id, queue.name, id_) for id_, seq in seqs.items()])
         if queue.strict:
@@ -471,7 +472,7 @@ def recount(seqs: Sequence[int]) -> Steps[tuple[RefsByQueue, set[int]]]:
     if not waiting:
         return {}, set()
     rows = yield Statement(LOCK_MESSAGES, (json.dumps([seq for (seq,) in waiting]),))
-    # `ref[0]` is the message's sequence number.
+    # Keyed by sequence number.
     messages = {ref[0]: (queue_id, MessageRef(*ref)) for queue_id, *ref in rows}
     predecessor_states = yield Statement(SELECT_PREDECESSOR_STATES, (json.dumps([*messages]),))
     # A job is canceled if it has a `cause`, which names a failed or canceled predecessor. The other
@@ -557,8 +558,8 @@ def _mark_ended(
         yield end_signal(job.job_id)
         if job.lease_until:
             yield interruption_signal(job.queue_name)
-            # Keep the canceled job until the workers' long polls have ended. Until then, they would
-            # mistake a new job with the same id for the canceled one.
+            # Keep the canceled job until the workers' long polls have ended, so that its id is not
+            # reused. Until then, they would mistake a new job with that id for the canceled one.
             yield Many(EXTEND_RETENTION, [(job.lease_until + MAX_WAIT_MS, job.seq)])
     if awaited_ids := [job.job_id for job in ended if job.awaited]:
         yield from wake((yield from waits.parents_of(awaited_ids)))
@@ -586,8 +587,8 @@ def _lock_followers(ids: Collection[str], kinds: tuple[int, int]) -> Steps[list[
 
 
 def _count_down(amounts: Mapping[int, int]) -> Steps[list[Row]]:
-    """Subtracts an amount, which may be negative, from each job's `waiting_for`. `amounts` is keyed
-    by sequence number. Returns the rows of `COUNT_DOWN`."""
+    """Subtracts an amount, possibly negative, from each job's `waiting_for`. `amounts` is keyed by
+    sequence number. Returns the rows of `COUNT_DOWN`."""
     by_amount: dict[int, list[int]] = defaultdict(list)
     for seq, amount in amounts.items():
         by_amount[amount].append(seq)

@@ -2,8 +2,7 @@
 
 A value's `items` column counts its list, and an item's `place` is its position there, from 1.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
+The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -27,7 +26,8 @@ CHUNK: Final = 200
 _NEVER: Final = MAX_INT64
 """The stored `expires_at` of a key that does not expire."""
 _ANY_CHANGE: Final = Signal.of("values")
-"""The signal that every write sends. A `Signal` wakes the waiting readers after the commit."""
+"""The signal that every set or append sends. A `Signal` wakes the waiting readers after the
+commit."""
 _KEY_IN_LIST: Final = "key IN (SELECT value FROM json_each(?))"
 _LOCK_EACH_KEY: Final = LockKey((), each=0)
 """On PostgreSQL, takes one lock for each key in the first parameter, a JSON list."""
@@ -73,15 +73,16 @@ SELECT_ITEMS: Final = Sql.no_lock(f"SELECT data {_FROM_ITEM_PAGE}")
 
 def change_of(keys: Sequence[str]) -> Signal:
     """Returns the signal that a reader of these keys waits for. A reader of several keys is woken
-    by every write to any key."""
+    by every set or append, whatever its key."""
     return Signal.of(f"value {keys[0]}") if len(keys) == 1 else _ANY_CHANGE
 
 
 def set_value(
     key: str, data: bytes, ttl_ms: int, if_version: int | None, max_bytes: int
 ) -> Operation[int]:
-    """Stores a value, and returns its new version. Raises InvalidArgument, MessageTooLarge,
-    VersionConflict."""
+    """Stores a value, and returns its new version. A `ttl_ms` of 0 means no expiry. `if_version`,
+    if given, must be the current version, which is 0 for a missing key. Raises InvalidArgument,
+    MessageTooLarge, VersionConflict."""
     _check_write(key, data, ttl_ms, max_bytes)
     steps = partial(_set_value, key, data, ttl_ms, if_version)
     return Operation("set_value", steps, size=len(key) + len(data))
@@ -172,7 +173,7 @@ def get_values(keys: Sequence[str], known: Mapping[str, int]) -> Steps[list[Stor
 
 @operation(reads=True)
 def list_items(key: str, offset: int) -> Steps[list[bytes]]:
-    """Returns a page of the key's list. Raises InvalidArgument."""
+    """Returns a page of the key's list, skipping `offset` items. Raises InvalidArgument."""
     value_rows = yield Statement(SELECT_SIZES, (_validated_keys_json([key]),))
     now: int = yield NOW
     if not any(expires_at > now for *_, expires_at in value_rows):
@@ -196,6 +197,7 @@ def _page(entries_with_sizes: Iterable[tuple[T, int]]) -> list[T]:
     return page
 
 
+# `settles` lets the store retry this, and use the write budget kept for settlements.
 @operation(settles=True)
 def delete_values(keys: Sequence[str]) -> Steps[None]:
     """Deletes keys with their lists. Raises InvalidArgument."""
@@ -235,5 +237,4 @@ def _encode_key(key: str) -> str:
 
 
 def _decode_key(stored: str) -> str:
-    """The inverse of `_encode_key`."""
     return unquote(stored[1:])

@@ -1,18 +1,19 @@
 """Cancels *superseded* jobs: those for which a later job with the same debounce key exists.
 
-A superseded job must not start another attempt. Its old arguments could overwrite the work that the
-later job has done with newer ones.
+Debouncing merges a call into the unstarted job with the same key. If it cannot, the call becomes a
+new job. The older job must then not be retried, because it could overwrite the new job's work using
+old arguments.
 
 Terms:
 - `seq`: the sequence number of a job's message, which is also the key of the job's row.
-- `forget_at`: when a finished job may be deleted. It is 0 while the job is unfinished.
+- `forget_at`: when a finished job can be deleted; 0 while the job is unfinished.
 - follow-up: work that is recorded now and run after the commit; see `state/follow_ups.py`.
 - `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `IN_CALLER` is true inside an application's own PostgreSQL transaction, which may
-stay open for long and so must not lock rows that others need. After the commit, `Event` updates a
-metric. In SQL, no-ops such as `+ 0` keep the planner from choosing a worse index.
+The generators here yield SQL for the store to run; see `engine/steps.py`. `IN_CALLER` is true
+inside an application's own PostgreSQL transaction, which can stay open for long and so must not
+lock rows that others need. `Event` updates a metric. In SQL, `+ 0` keeps the planner from choosing
+a worse index.
 """
 
 from __future__ import annotations
@@ -64,8 +65,8 @@ def cancel_if_superseded(seqs: Sequence[int]) -> Steps[None]:
 
 def cancel_after_enqueue(ids: Collection[str]) -> Steps[None]:
     """Cancels each of these jobs that a newly enqueued job supersedes, with two exceptions. A
-    running job may finish its attempt. A job that has never started gets its first attempt, because
-    it has already reached its maximum debounce wait."""
+    running job finishes its attempt. A job that has never started still gets its first: the new
+    call was not merged into it, for example because it has reached its maximum debounce wait."""
     if not ids:
         return
     if (yield IN_CALLER):
@@ -79,8 +80,8 @@ def cancel(successor_ids: Mapping[str, str], *, include_unstarted: bool = True) 
     """Cancels the waiting jobs in a result of `successors`. Jobs that have had no attempt are
     canceled only if `include_unstarted` is set.
 
-    A running job is not canceled, but its row stays locked until the commit, so that its settlement
-    sees the successor.
+    A running job is not canceled, but its message stays locked until the commit. The transaction
+    that ends its attempt needs that lock, and so sees the successor.
     """
     if not successor_ids:
         return

@@ -43,7 +43,8 @@ _READ_ALL_INTERVAL_S: Final = 1.0
 
 
 class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
-    """Stores task results and chords. Raises ImproperlyConfigured for an invalid URL or option."""
+    """Stores task results and chords (groups of tasks with a callback). Raises ImproperlyConfigured
+    for an invalid URL or option."""
 
     supports_autoexpire = True
     supports_native_join = True
@@ -62,7 +63,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
             broker.startswith("mqlite") and settings.parse_url(broker) == self._address
         )
         if self._shares_broker_database:
-            # Inherit the broker's options for opening the database. With equal options,
+            # Inherit the options with which Celery's broker opens the database. With equal options,
             # `shared_database` gives the broker and the backend the same handle.
             inherited = settings.handle_options(self._address, conf.broker_transport_options)
             self.options = inherited | self.options
@@ -159,7 +160,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         """Stores a state unless SUCCESS is already stored.
 
         Celery checks this too, but not atomically: a task sends its retry before it stores RETRY,
-        and the retry may succeed in between.
+        and the retry might succeed in between.
         """
         while True:
             stored = mq.get_values([key]).get(key)
@@ -201,7 +202,8 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         for _id, meta in self.get_many([result.id], timeout, 0, True, on_message, on_interval):
             result._maybe_set_cache(meta)
         if on_interval is not None:
-            # As with Redis, a failed parent's own error takes precedence over a ChordError.
+            # Celery's `on_interval` raises the error of a failed parent task. Call it first, so
+            # that this error takes precedence over a ChordError, as with Redis.
             on_interval()
         return result.maybe_throw(propagate=propagate, callback=callback)
 
@@ -253,8 +255,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
                 keys, read_all_at = [*pending], now + _READ_ALL_INTERVAL_S
             else:
                 keys = [*islice(pending, _MAX_POLLED_KEYS)]
-                # Keep the poll short if some keys are not polled, or if `on_interval` must be
-                # called regularly.
+                # Keep the poll short if a full read or a call of `on_interval` is needed soon.
                 needs_periodic_wakeup = len(pending) > _MAX_POLLED_KEYS or _has_callback(
                     on_interval
                 )
