@@ -33,11 +33,12 @@ from mqlite.runtime.safe_logging import LineHandler
 
 _PACKAGE_DIR: Final = os.path.dirname(mqlite.__file__)
 CLEAR_LINE: Final = "\r\x1b[K"
+"""Erases the terminal's current line, on which the supervisor shows its counters."""
 _DURATION_OPTIONS: Final = ("dlq_max_age", "retain_runs", "timeout", "connect_timeout", "retry_for")
 _CANARY: Final = logging.getLogger(__name__)
-"""A logger that reveals whether the application has called `dictConfig` or `fileConfig`, which by
-default disable all loggers that already exist. mqlite's loggers exist at that point only because
-this command imports mqlite before the application, so `set_up_logging` enables them again."""
+"""Reveals whether the application has called `dictConfig` or `fileConfig`, which by default disable
+all existing loggers. This command imports mqlite before the application, so such a call also
+disables mqlite's loggers. `set_up_logging` then enables them again."""
 _DRIVER_VARIABLE: Final = re.compile(r"(MQLITE_|PG|SSL_|KRB5).*|\w+_PROXY", re.IGNORECASE)
 
 
@@ -115,8 +116,8 @@ def load(arguments: WorkerArguments) -> Application:
         application = Application(declared_app.workers, lambda: declared_app)
     else:
         application = Application(*declared_app._worker_setup(*arguments.target()))
-    # For an App, `--concurrency` counts tasks per process rather than per queue. So `--concurrency`
-    # and `--max-running`, the limit over all queues, each default to the other.
+    # Normally `--concurrency` limits each queue, and `--max-running` the whole process. For an App,
+    # `--concurrency` also means the whole process, so each flag defaults to the other.
     if hasattr(type(declared_app), "_worker_setup"):
         max_running = max_running or concurrency
         concurrency = concurrency or max_running
@@ -183,8 +184,8 @@ def _is_application(value: object) -> bool:
 def _only_application(module: ModuleType) -> Any:
     """Returns a module's only application. Raises CommandError if it has none or several.
 
-    The first choice is any application other than a handle without handlers. The second is the
-    `App` of a task in the module, and the last is a handle without handlers.
+    A handle without handlers counts only if the module has no other application and no task. The
+    `App` of a task in the module counts only if the module has no application except such handles.
     """
     values = vars(module)
     applications = {name: value for name, value in values.items() if _is_application(value)}
@@ -284,7 +285,8 @@ class StoreAddress(msgspec.Struct):
     - `token`: the broker's token, or None if `location` is a database.
     - `options`: the keyword arguments for `mqlite.open` or `mqlite.connect`.
     - `shared`: false if no other process can use the database at all.
-    - `place`: identifies the database without credentials, so it stays the same when they change.
+    - `place`: what `follow` compares to recognize the same database or broker. It is `location`,
+      but without the credentials if an open handle can change them.
     - `variables`: the environment variables that drivers read, such as PGPASSWORD.
     - `ambient`: true if the flags and the environment chose the location, not the application.
     """
@@ -343,9 +345,9 @@ class StoreAddress(msgspec.Struct):
             _set_driver_variables(before)
 
     def follow(self, mq: Any, store: Any) -> bool:
-        """Gives `mq`, which was opened from this address, the credentials of a newer child. `store`
-        is that child's `StoreAddress`, as it arrived in a message. Returns False if it names a
-        different database."""
+        """Updates the credentials of `mq`, a handle opened from this address, to those of a child
+        that started later, if the handle can change them. `store` is that child's `StoreAddress` as
+        plain data. Returns False, and changes nothing, if the child uses a different database."""
         newer_address = msgspec.convert(store, StoreAddress)
         if newer_address.place != self.place:
             return False

@@ -4,7 +4,7 @@ Terms:
 
 - The store runs operations (one transaction each) on the database. `store.names` is its cache of
   queues and topics by name.
-- A plan is a generator of operations.
+- A plan is a generator that yields operations, pauses (`Pause`) and blocking calls (`Work`).
 - A `Waiter` receives a result through `set_result` or `set_exception`, like a future.
 - Routes say which of a topic's subscriptions accept each message.
 """
@@ -84,9 +84,9 @@ class Core:
         visit: bool = False,
         max_result_bytes: int = MAX_RESULT_BYTES,
     ) -> None:
-        """`buffer_limits` is the capacity for `publish(wait=False)`. `visit` is for a short-lived
-        process, such as a CLI command: it then runs no maintenance, if the store allows that (only
-        the libSQL store does)."""
+        """`buffer_limits` is the capacity for `publish(wait=False)`. `visit` marks a short-lived
+        process, such as a CLI command. If the store supports that (only libSQL does), the process
+        runs no maintenance, and its leases expire normally instead of ending at `close`."""
         self.store = store
         self.clock = store.clock
         self.max_message_bytes = max_message_bytes
@@ -102,7 +102,6 @@ class Core:
         self._stop_callbacks: set[Callable[[], object]] = set()
         """One function for each running plan, which `close` calls to stop that plan."""
         visiting = visit and store.visitable
-        # With `visit`, closing the store does not end this process's leases; they expire normally.
         store.leaves_leases = visiting
         store.maintain_with(() if visiting else sweeps.passes(dead_letter_bounds, retain_runs_ms))
 
@@ -169,8 +168,8 @@ class Core:
             raise Closed
 
     def check_ready(self) -> None:
-        """Raises Closed if the database is closed, and Unavailable if it has a fault that an
-        operator must fix."""
+        """Raises Closed if the database is closed, and Unavailable if its file is no longer where
+        it was opened."""
         self.check_open()
         self.store.check_present()
 
@@ -179,9 +178,8 @@ class Core:
         that the caller expects no other request in this iteration of the event loop, so the send is
         not batched.
 
-        Returns whether the send was started. That requires a single message, a queue that is in the
-        store's cache, and a request that does not ask for per-message `results`. Otherwise this
-        method does nothing.
+        Returns False and does nothing unless the request has one message, names a queue that is in
+        the store's cache, and does not ask for per-message `results`.
         """
         store = self.store
         if (
@@ -219,7 +217,7 @@ class Core:
         if isinstance(request, Publish) and not (request.wait or self.background.exiting):
             return self._publish_buffered(request, target, routes)
         operation = self.sender.operation(request, request.messages, routes)
-        # Let the store combine this send with concurrent sends from other threads.
+        # A store on a database server (`merges`) can batch this send with those of other threads.
         if self.store.merges and len(request.messages) == 1 and target is not None:
             operation.merge = self.batcher.merge(request, routes)
         try:
@@ -240,9 +238,9 @@ class Core:
         name = target_of(request)
         target = self.store.names.known(name) or await self.store.run_async(catalog.look_up(name))
         if isinstance(target, catalog.Topic):
-            # `admit` raises if the store is closed or was inherited through a fork. Check that now,
-            # because `routes_async` may wait for the threads that run the topic's filters, and a
-            # forked child does not have those threads.
+            # `admit` raises if the store is closed or was inherited through a fork. Check that now:
+            # `routes_async` might wait for the threads that run the topic's filters, and would hang
+            # in a forked child, which does not have those threads.
             self.store.admit()
         routes = await self.sender.routes_async(request, target)
         if isinstance(request, Publish) and not (request.wait or self.background.exiting):
@@ -256,8 +254,8 @@ class Core:
             raise with_message_ids(error, request.messages) from error.__cause__
 
     def drive(self, plan: Plan[T]) -> T:
-        """Runs a plan, which is a generator of operations, to its end. Closing the database makes
-        the plan stop early with a partial result."""
+        """Runs a plan to its end. Closing the database makes the plan stop early with a partial
+        result."""
         stop = Stop(InterruptibleEvent())
         with self._stopped_by_close(stop.request):
             return drive(plan, self.store.run, self.clock, stop)

@@ -7,7 +7,8 @@ Most requests are looked up in a table:
   of `Work` items (blocking functions that run outside any transaction).
 
 Sends, enqueues, receives and watches have code paths of their own. A receive claims messages, that
-is, leases them to a receiver. A watch is any other long poll, such as waiting for a job's result.
+is, leases them to a receiver, and a settlement (such as a completion) ends the lease. A watch is a
+long poll for something other than messages, such as a job's result.
 
 Out-of-range values are clamped here because existing broker clients rely on it. Callers of the
 Python API get an error earlier, from the checks in `mqlite.requests`.
@@ -83,7 +84,7 @@ _SKIP_MAINTENANCE: Final = frozenset(
         reports.GetResultLimit,
     )
 )
-"""Requests whose result does not depend on overdue maintenance."""
+"""Requests for which `dispatch` does not first run overdue maintenance."""
 _NEEDS_BACKGROUND_THREADS: Final = frozenset(
     (
         receiving.ReceiveDeferred,
@@ -92,8 +93,9 @@ _NEEDS_BACKGROUND_THREADS: Final = frozenset(
         schedules.ResumeSchedule,
     )
 )
-"""Requests that create a lease or a schedule, whose deadline the store's maintenance thread must
-enforce. A sync handle starts the store's threads only when it needs them."""
+"""Requests that create a lease or give a schedule a due time. The store's maintenance thread must
+later expire the lease or run the schedule. A sync handle starts the store's threads lazily, so
+`dispatch` starts them for these requests."""
 
 
 class CallContext(Protocol):
@@ -152,8 +154,8 @@ def dispatch(
         return core.receiving.receive(request, context.waits, deliver)
     if isinstance(request, WatchRequest):
         return deliver(watch(store, request, context.waits))
-    # A renewal cannot be written while another transaction holds SQLite's write lock. A worker's
-    # leases must survive that, so `renew_or_postpone` then postpones their expiry in shared memory.
+    # A renewal cannot be written while another transaction holds SQLite's write lock. A worker must
+    # not lose its leases then, so `renew_or_postpone` postpones their expiry in shared memory.
     if kind is settling.RenewBatch and can_postpone(store, renewal := cast(Any, request)):
         return deliver(renew_or_postpone(store, renewal.queue, settlements.leases_of(renewal)))
     if kind in _NEEDS_BACKGROUND_THREADS:
@@ -241,7 +243,7 @@ def submit(
 
 
 def _plan(core: Core, request: Request[Any], context: CallContext) -> Plan[Any]:
-    """Returns the plan for a request that is not in `_OPERATIONS`."""
+    """Returns the plan for a peek, or for a request in one of the two tables of plans."""
     if isinstance(request, receiving.Peek):
         return plans.peek(request, context.reserve)
     if (step := _SINGLE_STEP_PLANS.get(type(request))) is not None:
@@ -274,6 +276,8 @@ def _schedule_runs(request: schedules.ScheduleRuns) -> Operation[Any]:
     return runs.list_runs(_schedule_ref(request), request.before_ms, limit)
 
 
+# For each request that is one transaction, the function that builds its operation.
+# `settlements.lease_of` returns a request's queue, sequence number and lock token.
 _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
     sending.Cancel: lambda r: send.cancel(r.queue, r.seq_number),
     sending.DeliverNow: lambda r: delayed.deliver_now(r.queue, r.seq_numbers),
@@ -350,17 +354,15 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
     keys.ListKeys: lambda r: engine_keys.list_page(r.after_id, r.limit, r.sort),
     keys.RevokeKey: lambda r: engine_keys.revoke(r.id),
 }
-"""For each request that is one transaction, the function that builds its operation.
-`settlements.lease_of` returns a request's queue, sequence number and lock token."""
 
 
 @cache
 def _all_operations(
     merges: bool, max_result_bytes: int
 ) -> dict[type[Request[Any]], Callable[[Any], Operation[Any]]]:
-    """Returns `_OPERATIONS` plus the two completion requests, whose operations depend on the
-    arguments. `merges` is whether the store can combine concurrent operations into one
-    transaction."""
+    """Returns `_OPERATIONS` plus the two requests that complete messages, whose operations depend
+    on this function's arguments. `merges` is whether the store can combine concurrent operations
+    into one transaction."""
 
     def complete(request: settling.Complete) -> Operation[Any]:
         if merges and request.result is None and request.attempt is None:
@@ -423,9 +425,9 @@ _PLANS: Final[dict[type[Request[Any]], Callable[[Core, Any], Plan[Any]]]] = {
 def in_transaction(request: Request[T], sender: Sender, names: Names | None = None) -> Operation[T]:
     """Returns the operation that runs a request inside an open transaction.
 
-    A send normally looks up its queue or topic in a separate transaction, which is not possible
-    here. So a topic's filters run in advance only if the topic is in `names`, the store's cache of
-    queues and topics. Otherwise the operation runs the filters.
+    A send normally looks up its topic in a separate transaction, and runs the topic's filters
+    before it writes. That lookup is impossible here. So the filters run in advance only if the
+    topic is in `names`, the store's cache of queues and topics. Otherwise the operation runs them.
     """
     if isinstance(request, Outgoing):
         target = names.known(target_of(request)) if names else None

@@ -2,6 +2,8 @@
 
 A handle is the object on which users call `send`, `receive` and so on. Those inherited methods
 build a request and pass it to `do`, which here runs it on a database that this process has opened.
+In the public docstrings, "the queue" means that whole database. To *claim* messages is to lease
+them to a receiver.
 """
 
 from __future__ import annotations
@@ -92,8 +94,7 @@ class _Handle:
 
     def _with_deadlines(self, result: Any) -> Any:
         """Returns the engine's result with its lease deadlines converted to the monotonic clock."""
-        # Only the results of claims and renewals contain leases. They are also the only results
-        # with a `recheck` method, so that method identifies them.
+        # Only the results of claims and renewals contain leases, and only they have `recheck`.
         if not hasattr(result, "recheck"):
             return result
         if isinstance(result, RenewResult):  # A single renewal returns None, as it does over HTTP.
@@ -141,20 +142,21 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
 
     @property
     def _on_server(self) -> bool:
-        """Whether the database is on a server. The stores for servers are the only ones that
-        combine concurrent operations, so their flag `merges` identifies them."""
+        """Whether the database is on a server. Only the stores for servers set `merges`."""
         return self.core.store.merges
 
     def _subscribe(self, wake: Callable[[], object]) -> tuple[Embedded, StoreSubscription]:
-        """Returns a handle for a worker's claims, and a `StoreSubscription`. The subscription calls
-        `wake` whenever there may be new messages in a queue from which the worker has claimed."""
+        """Returns a handle for a worker's claims, and a `StoreSubscription`, which is unrelated to
+        topics: it calls `wake` whenever a queue from which the worker has claimed might have new
+        messages."""
         from mqlite.embedded.subscriptions import StoreSubscription  # only workers need it
 
         subscription = StoreSubscription(self.core.store, wake)
         return _WorkerHandle(self.opened, subscription), subscription
 
     def _block(self) -> Generator[Embedded]:
-        """Implements the `with` statement, as a `contextmanager` would; see `Block`."""
+        """Implements the `with` statement. The base class `Block` runs this generator as
+        `contextmanager` would, but an interrupt cannot skip the cleanup."""
         try:
             yield self
         finally:
@@ -162,7 +164,7 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
                 self.close()
             except MqliteError:
                 raise
-            # An interrupt such as Ctrl-C may have come before `close` began. Close in another
+            # An interrupt such as Ctrl-C might have come before `close` began. Close in another
             # thread, where a second interrupt cannot stop it.
             except BaseException:
                 _thread.start_new_thread(detach, (self._background_close,))

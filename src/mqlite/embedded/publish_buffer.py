@@ -48,8 +48,8 @@ _MAX_RETRY_DELAY_S: Final = 1.0
 _FINISH_TIMEOUT_S: Final = 10.0
 """How long `finish` keeps retrying without a successful write."""
 _started_publishers: Final[WeakSet[BackgroundPublisher]] = WeakSet()
-"""The publishers that have started a thread. The thread keeps its publisher alive even if the
-program drops the handle."""
+"""The publishers that `finish_all` must flush at exit. Weak references suffice, because a running
+thread keeps its publisher alive even if the program drops the handle."""
 
 
 class BufferLimits(NamedTuple):
@@ -98,7 +98,7 @@ def _combine_key(entry: BufferEntry) -> tuple[str, int]:
 
 
 class BackgroundPublisher:
-    """Writes buffered messages in order, each exactly once, on a thread that starts with the first
+    """Writes buffered messages in order, and never twice, on a thread that starts with the first
     message.
 
     While the database is unavailable, writes are retried until `finish` gives up. Thread-safe.
@@ -153,7 +153,7 @@ class BackgroundPublisher:
         except Exception as error:
             if len(requests) == 1:
                 requests[0][1].set_exception(error)
-            else:  # The error may concern only one message, so retry each on its own.
+            else:  # The error might concern only one message, so retry each on its own.
                 for each in requests:
                     self._admit_requests(topic, [each])
             return
@@ -174,7 +174,7 @@ class BackgroundPublisher:
         and the errors of `Store.admit`.
         """
         store = self._store
-        store.admit()
+        store.admit()  # Raises Closed, WrongProcess or InTransaction.
         outcomes = publishing.accept(topic, messages, self._max_message_bytes, store.clock.now())
         limits, size = self._limits, estimated_bytes(messages)
         # A pre-fork server's master process must not run threads, so it writes immediately.
@@ -196,8 +196,8 @@ class BackgroundPublisher:
             if self._thread is None and not write_inline:
                 run_uninterrupted(self._start)
             entry = BufferEntry(topic, messages, routes, size, separate_requests)
-            # CPython runs no signal handler between this assignment and `put`, so the counts stay
-            # consistent with `_entries`.
+            # CPython runs no signal handler between this assignment and `put`, so Ctrl-C cannot
+            # leave messages counted but missing from `_entries`.
             self.messages, self.bytes = new_count, new_bytes
             if not write_inline:
                 self._entries.put(entry)
@@ -249,9 +249,7 @@ class BackgroundPublisher:
                     batch.append(entry)
                     message_count += len(entry.messages)
             self._write(batch)
-            if (
-                entry is not None
-            ):  # None means that the stop signal arrived while filling the batch.
+            if entry is not None:  # Otherwise filling the batch has reached the final None.
                 if self.messages < _MAX_BATCH_MESSAGES and not self._closing:
                     time.sleep(_BATCH_PAUSE_S)
                 entry = self._entries.get()
@@ -259,8 +257,8 @@ class BackgroundPublisher:
     def _write(self, batch: Sequence[BufferEntry]) -> None:
         """Writes a batch, and retries transient errors until `_give_up_at`.
 
-        A permanent error may concern only one request, so each request's messages are then written
-        separately, and only those that fail again are dropped.
+        A permanent error might concern only one request, so each request's messages are then
+        written separately, and only those that fail again are dropped.
         """
         retry_delay = _FIRST_RETRY_DELAY_S
         outcome_unknown = False
@@ -269,7 +267,7 @@ class BackgroundPublisher:
         while True:
             began = monotonic()
             try:
-                # An earlier try may have committed, and the batch must not be written twice.
+                # An earlier try might have committed, and the batch must not be written twice.
                 if outcome_unknown and self._is_written(batch):
                     self._remove(batch, persisted=message_count)
                 else:
@@ -303,8 +301,8 @@ class BackgroundPublisher:
         """Whether a commit with an unknown outcome succeeded. A batch is one transaction, so
         finding one of its messages proves that.
 
-        Messages with an idempotency key are not checked: they may have existed before, and writing
-        them again is harmless.
+        A message with an idempotency key proves nothing, because it might have existed before. If
+        all messages have keys, the result is False; their keys make writing them again harmless.
         """
         for each in batch:
             for message in each.messages:

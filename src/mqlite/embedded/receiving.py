@@ -134,17 +134,18 @@ class Receiving:
         try:
             deadline = self._deadline(min(request.wait_time_ms, MAX_WAIT_MS))
             drained_queue_id = self._last_drained.pop(request.queue, 0) if deadline else 0
-            # `deadline` is 0 if this receive does not wait. `drained_queue_id` is 0 unless the
-            # previous long poll left this queue empty. If it did, a first claim would probably find
-            # nothing, so assume an empty result and go straight to registering as a waiter.
+            # `deadline` is 0 if this receive does not wait. If it waits, and the previous long poll
+            # left this queue empty, a first claim would probably find nothing. So assume an empty
+            # result, and register right away.
             if drained_queue_id:
                 claimed = receive.ClaimedMessages(queue_id=drained_queue_id)
             else:
+                # The store calls `abandoned` with a result that this thread no longer waits for.
                 claimed = self.store.run(operation, abandoned=cleanup.give_back)
-            # The outer loop registers a waiter for the queue's id, and the inner loop alternates
-            # between waiting and claiming. The outer loop repeats only if the id has changed,
-            # because the queue was deleted and created again. If the first claim was skipped, the
-            # outer loop must run at least once, so that a claim is made at all.
+            # The outer loop registers under the queue's id, and the inner loop alternates between
+            # waiting and claiming. The outer loop repeats only if the queue was deleted and created
+            # again, which changes its id. If the first claim was skipped, the outer loop runs even
+            # when there is no time left to wait, because it makes the only claim.
             while drained_queue_id or (
                 deadline and self._remaining_ms(claimed, deadline) > 0 and not waits.ended
             ):
@@ -189,11 +190,10 @@ class Receiving:
         """The async version of `receive`. Canceling the task undoes the claim."""
         wait_ms = min(request.wait_time_ms, MAX_WAIT_MS)
         operation = self._claim_operation(request, reserve, remote=remote)
-        # `operation.merge` is set if the store may batch this claim with other claims.
         claimed = await self.claim_async(operation, wait_ms, waits)
         if reserve is not None and operation.merge is not None and claimed:
-            # A batched claim does not know which caller gets which message, so memory is reserved
-            # only afterwards.
+            # `merge` lets the store batch this claim with others. A batch does not know which
+            # caller gets which message, so it could not reserve this caller's memory. Do that now.
             try:
                 reserve(size_of(claimed[0]))
             except BaseException:
@@ -205,8 +205,8 @@ class Receiving:
         self, request: Receive, reserve: ReserveMemory | None, waiter: Waiter, alone: bool
     ) -> None:
         """Starts a claim for a remote receiver without an asyncio task, and passes the result to
-        `waiter`, which resembles a future. The claim does not wait for messages. For `alone`, see
-        `Store.submit`."""
+        `waiter`, which resembles a future. The claim does not wait for messages. `alone` means that
+        the caller expects no other request in this iteration of the event loop."""
         self.store.submit(self._claim_operation(request, reserve, remote=True), waiter, alone=alone)
 
     async def claim_async(
@@ -249,8 +249,8 @@ class Receiving:
 
 
 def with_due_times(request: Receive, claimed: ClaimedMessages) -> ClaimedMessages:
-    """Sets each message's `visible_at_ms` if the request has `report_due`. It stays 0 for a
-    redriven message."""
+    """Sets each message's `visible_at_ms` to the time when it became claimable, if the request has
+    `report_due`. The value stays 0 for a message that was redriven from the dead letters."""
     if request.report_due:
         for message in claimed:
             if due := claimed.visible_at.get(message.seq_number):
@@ -259,8 +259,7 @@ def with_due_times(request: Receive, claimed: ClaimedMessages) -> ClaimedMessage
 
 
 class _ReceiveCleanup:
-    """What an interrupted receive must release: its claimed messages, and its registration as a
-    waiter.
+    """What an interrupted receive must release: its claimed messages, and its registration.
 
     The claim's operation refers to this object, but not the reverse. A reference cycle would keep
     the messages in memory until the next garbage collection.
@@ -292,7 +291,7 @@ class _ReceiveCleanup:
         self.claimed = claimed
 
     def give_back(self, claimed: ClaimedMessages) -> None:
-        """Undoes the claim, at most once. After an interrupt, both the store and `undo` may call
+        """Undoes the claim, at most once. After an interrupt, both the store and `undo` might call
         this."""
         # On the receiver's own thread, do nothing and leave the work to `undo`. A second interrupt
         # could arrive there between the `pop` and the call, and the claim would never be undone.

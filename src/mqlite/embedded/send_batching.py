@@ -1,7 +1,7 @@
 """Batches the concurrent single sends of an event loop into one engine operation.
 
-The overhead of an operation, which is a third of an HTTP request's cost with 64 connections, is
-then paid only once. Each send still succeeds or fails independently.
+An operation is one transaction. Its overhead is then paid only once; with 64 connections, it is a
+third of an HTTP request's cost. Each send still succeeds or fails independently.
 
 Terms: a `Waiter` receives a result like a future. Routes say which of a topic's subscriptions
 accept a message. A conflict is the error of a message whose deduplication id or idempotency key
@@ -36,8 +36,8 @@ MAX_BATCH_BYTES: Final = 1024 * 1024
 
 class BatchKey(msgspec.Struct, frozen=True):
     """What sends must have in common to share a batch. `name` is their queue or topic.
-    `topic_identity` is the `id()` of the cached topic whose filters routed them, or 0 for a
-    queue."""
+    `topic_identity` is the `id()` of the cached topic whose filters routed them, or 0 if they have
+    no routes."""
 
     loop: asyncio.AbstractEventLoop | None
     kind: type[Outgoing]
@@ -65,7 +65,8 @@ class BatchKey(msgspec.Struct, frozen=True):
 
 
 class PendingSend(msgspec.Struct):
-    """One message and the waiter for its result. `routes` is None unless it goes to a topic."""
+    """One message and the waiter for its result. `routes` is None for a queue, and can be None for
+    a topic without filters."""
 
     message: OutMessage
     routes: Routes | None
@@ -89,7 +90,6 @@ class SendBatch:
         self._request = request
 
     def fits(self, message: OutMessage) -> bool:
-        """Whether the message fits into the batch."""
         return self.free_messages > 0 and self.free_bytes >= len(message.body)
 
     def begin(self, *, alone: bool = False) -> None:
@@ -97,11 +97,11 @@ class SendBatch:
         left out. `alone` means that no other batch is expected in this loop iteration."""
         messages = [pending.message for pending in self.sends]
         size = weight(messages)
-        # With `several`, the store may report Contended rather than make all the sends wait for a
-        # lock that only one of them needs.
+        # `several` allows the store to report Contended rather than make all the sends wait for a
+        # lock that only one of them needs. `set_exception` then retries them separately.
         several = len(self.sends) > 1
-        # An optimistic operation is a single insert, which SQLite can run without an explicit
-        # transaction.
+        # `optimistic` says that one insert probably suffices, so SQLite first tries it without an
+        # explicit transaction. `brief` allows the operation to run on the event loop's thread.
         optimistic = isinstance(self._request, Send) and self.sends[0].routes is None
         optimistic = optimistic and fits_one_statement(messages, size)
         operation = Operation(
@@ -134,8 +134,8 @@ class SendBatch:
                 pending.waiter.set_result([result])
 
     def set_exception(self, error: BaseException, /) -> None:
-        """Retries each send separately if a single send may have caused the error. Otherwise fails
-        them all."""
+        """Retries each send separately if just one of them might have caused the error. Otherwise
+        fails them all."""
         may_concern_one_send = isinstance(error, Contended) or (
             isinstance(error, MqliteError)
             and not isinstance(error, Unavailable | OutcomeUnknown | InTransaction)
@@ -181,13 +181,13 @@ class SendBatcher:
     ) -> None:
         """Like `send`, but passes the result to `waiter` on the running `loop`. Raises Closed,
         InTransaction or WrongProcess directly."""
-        self.store.admit()
+        self.store.admit()  # Raises those errors.
         [message] = request.messages
         key = BatchKey.of(loop, request, routes)
         batch = self._batches.get(key)
         if batch is None or not batch.fits(message):
             batch = SendBatch(self, request, [])
-            # Use an empty context, because the first sender's may hold a transaction or a deadline.
+            # The batch must not inherit a transaction or deadline from the first sender's context.
             loop.call_soon(self._begin, key, batch, context=Context())
             self._batches[key] = batch
         batch.sends.append(PendingSend(message, routes, waiter))

@@ -1,7 +1,7 @@
 """Resolves names to queues with their settings, or to topics with their subscriptions.
 
-A *backing queue* holds the messages of one subscription. `Resolve` and `QueueById` are lookups that
-the store may serve from its cache.
+A *backing queue* holds the messages of one subscription. To *claim* a message is to lease it to a
+receiver. `Resolve` and `QueueById` are lookups that the store can serve from its cache.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -69,7 +69,7 @@ class Queue(msgspec.Struct, frozen=True):
 
     @property
     def held_back(self) -> bool:
-        """Whether the queue or its topic is paused, so that nothing may be claimed."""
+        """Whether the queue or its topic is paused, so that no message can be claimed."""
         return self.paused or self.topic_paused
 
     @property
@@ -83,8 +83,9 @@ class Queue(msgspec.Struct, frozen=True):
         return str(self.id)
 
     def sort_at(self, visible_at: int) -> int:
-        """Returns the value of a message's `sort_at` column. Claims sort by priority, then by this
-        value, then by sequence number. So a constant 0 leaves the order to the sequence number."""
+        """Returns the value of a message's `sort_at` column. Messages are claimed in order of
+        priority, `sort_at` and sequence number. So with a constant 0, due times do not affect the
+        order."""
         return visible_at if self.config.claim_order == "due_time" else 0
 
     def line_of(self, group_id: str | None) -> str | None:

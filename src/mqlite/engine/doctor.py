@@ -19,7 +19,8 @@ from mqlite.engine.steps import Changed, Statement, Steps, operation
 
 _MAX_SHOWN: Final = 5
 _LINE: Final = "(CASE WHEN q.ordering_mode = 'strict_fifo' THEN '' ELSE m.group_id END)"
-"""SQL for the `line` that the message `m` in the queue `q` should have."""
+"""SQL for the `line` that the message `m` in the queue `q` should have. That column names the
+message's FIFO group, and is NULL for no group."""
 _FIRST_OF_EACH_GROUP: Final = """
     (SELECT min(seq) FROM mqlite_messages WHERE line IS NOT NULL GROUP BY queue_id, line)
 """
@@ -37,9 +38,8 @@ _STRANDED: Final = """phase = 'limited'
 """The SQL condition that a job waits for a slot, although no slot of its limit key is in use. A
 slot is one job's share of a concurrency or rate limit."""
 
-# The `line` column names a message's FIFO group, and is NULL for no group. `head` is 1 for the
-# first message of each group and for every ungrouped message; only those can be claimed. A payload
-# is a separate row for a message's body and properties, if they are large or shared.
+# `head` is 1 for the first message of each FIFO group and for every ungrouped message; only those
+# can be delivered. A payload is a separate row for a body and properties that are large or shared.
 _RULES_OF_MESSAGES: Final = {
     "a FIFO group has no head, or more than one": """
         SELECT queue_id, line FROM mqlite_messages WHERE line IS NOT NULL
@@ -98,8 +98,8 @@ _RULES_OF_JOBS: Final = {
             'open active', 'open locked', 'open scheduled', 'open deferred', 'blocked deferred',
             'limited deferred', 'limited active',
             'failed dead_lettered', 'failed gone', 'completed gone', 'canceled gone')""",
-    # `forget_at` is 0 while a job is unfinished. A dependency with `place >= 0` names a
-    # predecessor; one with a negative place names a child job.
+    # `waiting_for` must equal the number of unfinished (`forget_at = 0`) predecessors. A dependency
+    # names a predecessor if its `place` column is 0 or more, and a child job otherwise.
     "a job's pending dependencies do not match its predecessors": """
         SELECT job_id FROM mqlite_jobs AS j
          WHERE forget_at = 0 AND waiting_for > 0 AND waiting_for <> (
@@ -126,8 +126,8 @@ _RULES_BY_TABLE: Final = {
     "mqlite_jobs": _RULES_OF_JOBS,
     "mqlite_checkpoints": _RULES_OF_CHECKPOINTS,
 }
-"""The rules, keyed by the newest table that they need. A database of an earlier version lacks some
-tables, and their rules are skipped."""
+"""The groups of rules. Each key is a table whose presence shows that the database's schema is new
+enough for that group; `examine` skips the group if the table is missing."""
 CHECKS: Final = {
     description: Sql.no_lock(f"{sql} LIMIT {_MAX_SHOWN + 1}")
     for rules in _RULES_BY_TABLE.values()
@@ -153,7 +153,9 @@ CHECKS_AFTER_FOLLOW_UPS: Final = {
 SELECT_TABLE: Final = Sql.no_lock(
     "SELECT 1 FROM sqlite_master WHERE name = ?", postgres="SELECT $1::text"
 )
-"""Returns a row if the table exists. On PostgreSQL it always does."""
+"""Returns a row if the table exists. The PostgreSQL version always returns one."""
+# The repairs run in this order: they rebuild the FIFO groups, fix leases, and delete unused rows.
+# No repair deletes a live message, even if its queue or payload is missing.
 REPAIRS: Final = (
     Sql.exclusive(
         "UPDATE mqlite_messages SET line = NULL, head = 1 WHERE state = 'dead_lettered'"
@@ -179,9 +181,6 @@ REPAIRS: Final = (
         SELECT 1 FROM mqlite_messages AS m WHERE m.queue_id = s.queue_id)"""),
     Sql.exclusive(f"DELETE FROM mqlite_topics WHERE {_UNUSED_TOPIC}"),
 )
-"""The repairs, which run in this order. They first rebuild the FIFO groups, then fix leases, and
-then delete unused rows. No repair deletes a live message, even if its queue or payload is
-missing."""
 SELECT_TOPICLESS: Final = Sql.no_lock(f"""
     SELECT DISTINCT topic FROM mqlite_subscriptions AS s WHERE {_WITHOUT_TOPIC}
 """)
@@ -220,6 +219,7 @@ def repair() -> Steps[None]:
     for (topic,) in (yield Statement(SELECT_TOPICLESS)):
         yield from topics.ensure_topic(topic, lasting=False)
     stranded = yield Statement(SELECT_STRANDED)
+    # Give the free slots to the jobs that wait for them.
     yield from admission.admit(limit_key for (limit_key,) in stranded)
     for (queue_id,) in (yield Statement(SELECT_QUEUE_IDS)):
         yield from fifo.wake(queue_id)

@@ -82,14 +82,15 @@ SELECT_FAILED_JOBS: Final = Sql.no_lock("""
 SELECT_LIVE: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
 """)
-"""Selects those of the given sequence numbers that still have a message, even a dead letter."""
+"""Selects the given sequence numbers that still have a message, even a dead letter."""
 
 
 class Selection(msgspec.Struct, frozen=True, kw_only=True):
     """The filter of a bulk action.
 
-    `states` may name job states or message states. With `restore`, a retry also restores the
-    dependent jobs that the failure canceled.
+    `states` can mix job states and message states; if it is empty, all states match. `wanted` has
+    the search conditions of `peek`, such as the subject (a job's task) and the error. With
+    `restore`, a retry also restores the dependents.
     """
 
     queue: str
@@ -129,15 +130,15 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
 class _BulkCursor(NamedTuple):
     """Where the next call of `step` continues.
 
-    An action first visits the jobs in each of `_FINISHED_STATES`, and then the messages of each
-    queue.
+    A delete first visits the jobs in the selected `_FINISHED_STATES`, newest first. Every action
+    then visits the messages of each queue.
     """
 
     newest: int
     """The highest sequence number at the start of the action. Later messages are ignored."""
     place: int
-    """If negative, an index from the end of `_FINISHED_STATES`. Otherwise the id of the first queue
-    to visit, or 0 to visit all. Counting up thus leads from the finished states to the queues."""
+    """The finished state or queue to continue with. -3 to -1 are indexes into `_FINISHED_STATES`, 0
+    means the first queue, and a positive value is a queue's id."""
     seq: int
     """The sequence number at which to continue within that state or queue, or 0 at its start."""
 
@@ -176,8 +177,8 @@ def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[
         if cursor
         else _BulkCursor((yield _newest()), -len(_FINISHED_STATES), 0)
     )
-    # Finished jobs are deleted first. Deleting a message can cancel other jobs, which must not then
-    # be deleted as if they had matched the filter.
+    # Delete finished jobs before messages. Deleting a message can cancel other jobs, and in the
+    # opposite order those would be deleted too, although they did not match at the start.
     for place in range(position.place, 0):
         if _FINISHED_STATES[place] in finished_states:
             seq = position.seq if place == position.place else 0
@@ -194,6 +195,7 @@ def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[
     states = [
         state for state in _APPLIES_TO[action] if state in requested_states or not requested_states
     ]
+    # `explained` makes `peek` fill in each message's `hold` and `failure_group`.
     wanted = replace(selection.wanted, states=states, explained=True)
     examined = count = 0
     outcomes: list[dependents.Dependents] = []
@@ -209,7 +211,7 @@ def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[
             for message in page
             if message.seq_number <= position.newest
             and selection.includes(message)
-            # Only a message that has failed has a failure group, and can be retried.
+            # A retry skips messages that have never failed, which have no failure group.
             and (action != "retry" or message.failure_group)
         ]
         if seqs and selection.workflow:
@@ -334,8 +336,8 @@ def _delete_jobs(
     ids: Mapping[int, str], dry_run: bool, spare_steps: bool, seqs: Sequence[int]
 ) -> Steps[int]:
     """Deletes the jobs that have no message, and returns how many. A job that still has a dead
-    letter is deleted later, together with it. With `spare_steps`, the jobs that a retry may
-    need are kept."""
+    letter is deleted later, together with it. With `spare_steps`, a job is kept if the retry of a
+    failed job might restore it or need its result."""
     with_message = {seq for (seq,) in (yield Statement(SELECT_LIVE, (json.dumps(seqs),)))}
     ids_without_message = [ids[seq] for seq in seqs if seq not in with_message]
     if dry_run:

@@ -42,7 +42,8 @@ _RETENTION_MS: Final = {_MINUTE: 2 * _HOUR, _HOUR: MAX_WINDOW_MS}
 
 _TASK_IN_LIST: Final = "task_id IN (SELECT value FROM json_each(?))"
 LOCK: Final = Sql.advisory("SELECT CAST(? AS TEXT)", key=LockKey((0,), kind="engine"))
-"""Serializes writers, because histograms are read, added up in Python and written back."""
+"""Serializes calls of `add`, which reads sums, adds to them in Python and writes them back. The
+lock's key is the statement's parameter 0."""
 SELECT_TOTALS_BY_ID: Final = Sql.no_lock(
     f"SELECT task_id, totals FROM mqlite_tasks WHERE {_TASK_IN_LIST}"
 )
@@ -187,9 +188,9 @@ def _parse_key(name: str) -> TaskKey:
 def recent(window_ms: int) -> Steps[tuple[int, dict[TaskKey, tuple[TaskSample, int]]]]:
     """Sums up each task's samples over the last `window_ms`.
 
-    The window is extended back to the start of a minute or hour. The result is a pair: the window's
-    actual length, and a dict that gives each task's sum and age. The age is the time since the task
-    first ran, raised to at least a minute and then capped at the window's length.
+    The window is extended back to the start of a minute or hour. Returns the window's actual
+    length, and for each task a pair of its sum and the time that the sum covers. That time is the
+    task's age since its first sample, but at least a minute and at most the window's length.
     """
     now: int = yield NOW
     span = _MINUTE if window_ms <= _RETENTION_MS[_MINUTE] else _HOUR
@@ -208,9 +209,9 @@ def recent(window_ms: int) -> Steps[tuple[int, dict[TaskKey, tuple[TaskSample, i
 def by_minute(start: int, now: int) -> Steps[list[MinuteAttempts]]:
     """Returns the attempts per minute since `start`. If only an hour's sum is still stored, it is
     spread evenly over that hour's minutes."""
-    # Sums by minute are complete from this time on: the start of the oldest hour whose minutes are
-    # all still retained. For earlier times we read the sums by hour, and also those minutes of the
-    # preceding hour that still exist.
+    # `minutes_from` is the start of the oldest hour whose minutes are all still stored. Earlier
+    # hours are read as sums by hour. The last of those hours still has some of its minutes, so the
+    # sums by minute are read from that hour on.
     minutes_from = now - now % _HOUR - _RETENTION_MS[_MINUTE] + _HOUR
     task_rows, hours, minutes = yield (
         Statement(SELECT_NAMES),

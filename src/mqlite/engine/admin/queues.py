@@ -63,6 +63,7 @@ UNLOCK: Final = Sql.write("""
 """Ends the leases of all locked messages in a queue."""
 MARK_DELETED: Final = Sql.exclusive("UPDATE mqlite_queues SET deleted_at = ? WHERE id = ?")
 _COUNT_LIMIT: Final = 1000
+# Counts a queue's messages in each state, but stops at one more than `_COUNT_LIMIT`.
 COUNT_UP_TO_LIMIT: Final = Sql.no_lock(
     " UNION ALL ".join(
         f"SELECT '{index_range}', count(*) FROM (SELECT 1 FROM mqlite_messages"
@@ -70,7 +71,7 @@ COUNT_UP_TO_LIMIT: Final = Sql.no_lock(
         for index_range, condition in IN_STATE.items()
     )
 )
-"""Counts a queue's messages in each state, but stops at one more than `_COUNT_LIMIT`."""
+
 _HOW_TO_EMPTY: Final = {
     "active": "receive and complete",
     "locked": "complete",
@@ -84,8 +85,8 @@ def merge_settings(settings: Mapping[str, Any], current: QueueConfig | None) -> 
     """Returns the configuration that results from applying `settings` to the `current` one.
 
     A setting that is left out is reset to its default. The `EXTENSION_SETTINGS` keep their values
-    instead, because older clients do not know them and must not reset them. Raises InvalidArgument
-    naming the setting.
+    instead: Go mqlite does not have them, so its clients always leave them out. Raises
+    InvalidArgument naming the setting.
     """
     merged = dict(settings)
     if current is not None:
@@ -93,7 +94,8 @@ def merge_settings(settings: Mapping[str, Any], current: QueueConfig | None) -> 
             merged[name] = getattr(current, name)
     config = QueueConfig(**merged)
     defaults = QueueConfig()
-    # In mqlite's HTTP API, a negative value means "default", "off" or "unlimited".
+    # The HTTP API accepts any negative value. It means "default" for the first two settings below,
+    # "off" for the next two, and "unlimited" (stored as -1) for the `dlq_` limits.
     config = msgspec.structs.replace(
         config,
         lock_duration_ms=max(config.lock_duration_ms, 0) or defaults.lock_duration_ms,
@@ -161,8 +163,8 @@ def insert_queue(name: str, kind: str, config: QueueConfig) -> Steps[None]:
 
 
 def update(queue: Queue, config: QueueConfig) -> Steps[None]:
-    """Replaces a queue's settings. If it becomes or stops being `strict_fifo`, its messages are
-    regrouped."""
+    """Replaces a queue's settings. If the queue becomes or stops being `strict_fifo` (one FIFO
+    group for all messages), its messages are regrouped."""
     now: int = yield NOW
     yield Statement(UPDATE_QUEUE, (now, *msgspec.structs.astuple(config), queue.id))
     yield Changed(queue.name)
@@ -175,7 +177,7 @@ def update(queue: Queue, config: QueueConfig) -> Steps[None]:
 
 @operation()
 def set_paused(name: str, paused: bool) -> Steps[None]:
-    """Pauses or resumes claims; sends and settlements continue. Raises NotFound."""
+    """Pauses or resumes delivery to receivers; sends and settlements continue. Raises NotFound."""
     yield REPEATABLE
     queue = yield from existing_queue(name, "name")
     now: int = yield NOW

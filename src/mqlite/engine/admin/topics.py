@@ -3,7 +3,8 @@
 A topic is `lasting` if it was created explicitly or was given a schedule. Any other topic was
 created by its first subscription, and is deleted with its last.
 
-A *subscriber* is a subscription that was created through the `/v1` API.
+A *subscriber* is a subscription that was created through the `/v1` API. Its backing queue is named
+`<topic>/<name>`; any other subscription has the same name as its backing queue.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. `REPEATABLE` lets the store rerun an operation whose commit has an unknown
@@ -145,7 +146,7 @@ def _attach(queue: Queue, topic: str, expr: str) -> Steps[None]:
 
 @operation()
 def unsubscribe(topic: str, name: str, expected: str, discard_messages: bool) -> Steps[None]:
-    """Removes a subscription and its backing queue, if the queue's generation is still the
+    """Removes the backing queue `name` and its subscription, if the queue's generation is still the
     `expected` one. The generation is the queue's id as a string, which changes if the queue is
     deleted and created again. A topic that is not `lasting` is deleted with its last subscription.
 
@@ -253,7 +254,7 @@ def delete_topic(name: str) -> Steps[None]:
 
 @operation()
 def set_topic_paused(name: str, paused: bool) -> Steps[None]:
-    """Pauses or resumes claims from all subscriptions of a topic. Each subscription's own pause
+    """Pauses or resumes delivery from all subscriptions of a topic. Each subscription's own pause
     flag is unchanged. Raises NotFound."""
     yield REPEATABLE
     topic = yield from existing_topic(name)
@@ -276,7 +277,7 @@ def list_topics(after: str = "", limit: int = -1) -> Steps[list[TopicInfo]]:
 
 @operation()
 def set_subscription_paused(topic: str, name: str, paused: bool) -> Steps[None]:
-    """Pauses or resumes claims from one subscription. Raises NotFound."""
+    """Pauses or resumes delivery from one subscription. Raises NotFound."""
     queue = yield from backing_queue(topic, name)
     yield from queues.set_paused(queue.name, paused).start()
 
