@@ -2,6 +2,7 @@
 
 A row of `mqlite_checkpoints` is one of these:
 - the saved result of a *step*, a part of a job that a later run can then skip;
+- a value that a later run can restore (the kind "checkpoint"), which each save replaces;
 - a *wait* for a time, for a signal, or for child jobs (a *gather*);
 - a signal that was sent to the job.
 
@@ -10,10 +11,8 @@ starts waits, and `state/waits.py` ends them. A checkpoint is `fatal` if it made
 fail; a retry may then reset or replace it.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py` (its `Steps` type is unrelated to a job's steps). `Last` marks the final
-statement, so that the store can commit with it. `REPEATABLE` lets the store rerun an operation
-whose commit has an unknown outcome. In SQL, no-ops such as `+ 0` keep the planner from choosing a
-worse index.
+`engine/steps.py` (its `Steps` type is unrelated to a job's steps). In SQL, no-ops such as `+ 0`
+keep the planner from choosing a worse index.
 """
 
 from __future__ import annotations
@@ -59,9 +58,8 @@ _SAVED_STATES: Final = {
 that it timed out, and a gather only to record that it failed."""
 
 _SELECT_LEASED: Final = f"SELECT job_id, expires_at, {{}} FROM mqlite_messages WHERE {settle.FENCE}"
-"""Selects a message's job id and expiry time, if the worker still holds its lease (`settle.FENCE`).
-The third column is unused; `CHECK_LEASED` puts a `set_config` call there, which records the lease
-for a trigger."""
+"""Selects a message's job id and expiry time, if the worker still holds its lease, which is the
+condition `settle.FENCE`. No code reads the third column; it exists for `CHECK_LEASED`."""
 LOCK_LEASED: Final = Sql.keep(_SELECT_LEASED.format("0"))
 """Checks the lease. Its row lock allows renewals, but stops the message from being claimed again
 before the commit."""
@@ -70,7 +68,8 @@ CHECK_LEASED: Final = Sql.no_lock(
     postgres=_SELECT_LEASED.format("set_config('mqlite.lease', seq || ' ' || lock_token, true)"),
 )
 """Checks the lease without a lock, because an application's transaction must not lock the message.
-A trigger checks the lease again at the commit; see `stores/postgres/schema.py`."""
+`set_config` records the lease for a trigger, which checks it again at the commit; see
+`stores/postgres/schema.py`."""
 _SAVE: Final = """
     INSERT INTO mqlite_checkpoints (kind, name, state, saved_at, fatal, value, job_id) {}
     ON CONFLICT (job_id, name, kind) DO UPDATE
@@ -107,8 +106,8 @@ REPLACE_SIGNAL: Final = Sql.write("""
     UPDATE mqlite_checkpoints SET saved_at = ?3, call_id = ?4, value = ?5, fatal = 0
      WHERE job_id = ?1 AND name = ?2 AND kind = 'signal' AND fatal = 1 RETURNING id
 """)
-"""Replaces a signal whose value the task could not decode. This is not part of `INSERT_SIGNAL`,
-because PostgreSQL's upsert would lock the row for every duplicate."""
+"""Replaces a `fatal` signal, whose value the task could not decode. Otherwise the first signal of a
+name is final."""
 SELECT_SIGNAL: Final = Sql.no_lock(
     "SELECT call_id FROM mqlite_checkpoints WHERE job_id = ? AND name = ? AND kind = 'signal'"
 )
@@ -142,8 +141,8 @@ SELECT_CHILD_SIZES: Final = Sql.no_lock("""
       FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE d.job_id = ? AND d.place >= ? AND d.place < ? ORDER BY d.place LIMIT ?
 """)
-"""Selects the sequence number, result size and `place` of a gather's children. They are stored as
-dependencies with consecutive places; see `waits.first_place`."""
+"""Selects the sequence number, result size and `place` of a gather's children. Each child is stored
+as a dependency of the job. Their `place` column counts up from `waits.first_place`."""
 SELECT_CHILDREN: Final = Sql.no_lock(f"""
     SELECT j.seq, j.result, {job_tracking.COLUMNS} FROM {job_tracking.JOBS}
      WHERE j.seq IN (SELECT value FROM json_each(?))
@@ -174,8 +173,8 @@ def save(
     # This is true inside an application's own PostgreSQL transaction, which may stay open for long
     # and so must not lock rows that others need.
     in_app_transaction = yield IN_CALLER
-    # Try the fast path. It stores nothing if the lease is lost, the message has a time to live or
-    # no job, or the step exists.
+    # Try the fast path. It stores nothing if the lease is lost, the message is locked or has a time
+    # to live or no job, or the step exists. `Last` lets the store commit with the statement.
     if not in_app_transaction and (yield Last(Statement(SAVE_IF_HELD, (*row, *lease)))):
         return True
     if not (
@@ -205,7 +204,7 @@ def signal(job_id: str, name: str, value: bytes | None, call_id: int) -> Steps[J
     as a duplicate."""
     check_name(job_id, "id")
     check_name(name)
-    yield REPEATABLE
+    yield REPEATABLE  # the store may rerun this if the outcome of its commit is unknown
     if (job := (yield from job_tracking.find([job_id])).get(job_id)) is None:
         raise job_tracking.no_job(job_id)
     now: int = yield NOW
@@ -213,7 +212,8 @@ def signal(job_id: str, name: str, value: bytes | None, call_id: int) -> Steps[J
     if job.state == "completed" or not (
         (yield Statement(INSERT_SIGNAL, row)) or (yield Statement(REPLACE_SIGNAL, row))
     ):
-        # Nothing was stored. The signal is a duplicate if another request has already sent it.
+        # Nothing was stored: the job has completed, or already has a signal of this name. Report a
+        # duplicate only if another request stored that signal.
         earlier = yield Statement(SELECT_SIGNAL, (job_id, name))
         job.duplicate = any(
             not call_id or earlier_call_id != call_id for (earlier_call_id,) in earlier
@@ -310,8 +310,8 @@ def _page_size(limit: int) -> int:
 
 
 def _keys_on_page(sizes: Sequence[Row], limit: int) -> list[int]:
-    """Returns the keys of the first rows that fit on a page. Each row starts with its key and
-    size."""
+    """Returns the keys of the first rows that fit on a page. Each row starts with its key and size.
+    Callers read one row beyond `limit`, so a leftover row shows that another page follows."""
     keys, total = [], 0
     for key, size, *_ in sizes[:limit]:
         keys.append(key)

@@ -134,8 +134,8 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> Steps[list
     if (yield UNLOCKED):
         try:
             return [(yield from _append(jobs[0], now, call_id))]
-        # A job with this id may already exist. The general path below then returns it instead of
-        # raising.
+        # These errors do not matter if a job with this id already exists. The general path below
+        # returns that job, or else raises the error again.
         except (NotFound, GroupRequired):
             pass
     stored_call_ids = dict((yield Statement(SELECT_CALLS, (json.dumps([job.id for job in jobs]),))))
@@ -186,8 +186,8 @@ def _insert(
     """Writes new jobs, with a few statements for the whole batch."""
     if not new_jobs:
         return
-    # Messages are inserted first, because that may wait for a FIFO group's lock, and no predecessor
-    # may be locked during that wait.
+    # Insert the messages first. That can wait for a FIFO group's lock, and we must not hold a
+    # predecessor's lock while we wait.
     seqs = yield from _insert_messages(new_jobs, queues, now)
     predecessors = yield from _mark_predecessors(new_jobs)
     positions = yield from _positions(new_jobs, seqs, predecessors)
@@ -223,14 +223,15 @@ def _insert(
         yield Many(
             INSERT_DEPENDENCY, [(j.id, *each) for j in new_jobs for each in enumerate(j.after)]
         )
-    # Due jobs that must wait for a predecessor or a limit are deferred.
+    # Defer the due jobs that wait for a predecessor or a limit. Any that their limit allows start.
     yield from job_state.mark_due(to_defer)
     # A failure handler whose predecessors have all ended is canceled, unless one of them failed.
     ready_handlers = [
         s for s, job in jobs.items() if job.if_failed and not positions[job.id].waiting_for
     ]
     yield from removal.remove_canceled((yield from job_state.cancel_unneeded(ready_handlers)))
-    # A job that follows a failed or canceled job may have to be canceled too.
+    # A predecessor might already have failed or been canceled. `recount` cancels the new jobs that
+    # therefore cannot run.
     unsuccessful_ids = {
         id_ for id_, position in predecessors.items() if position.phase in ("failed", "canceled")
     }
@@ -266,7 +267,7 @@ def _insert_messages(
 
 def _mark_predecessors(new_jobs: Sequence[OutJob]) -> Steps[dict[str, _Position]]:
     """Marks the stored predecessors of these jobs as followed, and returns their positions by id.
-    Raises NotFound."""
+    An application's transaction leaves the marking until after its commit. Raises NotFound."""
     batch_ids: set[str] = set()
     predecessor_ids: dict[str, None] = {}
     for job in new_jobs:
@@ -300,8 +301,9 @@ def _positions(
             waiting_for = sum(each.phase not in unblocking_phases for each in own_predecessors)
         positions[job.id] = _Position("open", seq, step, waiting_for)
     stored_workflows = {each.workflow for each in predecessors.values()}
-    # Merging workflows renumbers their stored jobs, which locks them. If we may not or cannot take
-    # those locks, record a follow-up that merges the workflows after the commit.
+    # Merging workflows renumbers their stored jobs, which locks them. An application's transaction
+    # must not take those locks, and `renumber` returns False if another transaction holds one. In
+    # both cases, record a follow-up: work that runs after the commit, here the merge.
     if (yield IN_CALLER) or not (yield from union.renumber(stored_workflows)):
         unlinked = [job.id for job in new_jobs if not predecessors.keys().isdisjoint(job.after)]
         yield from follow_ups.record("link", unlinked)

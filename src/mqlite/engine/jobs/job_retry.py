@@ -7,8 +7,7 @@ sequence number, `seq`.
 
 A generator of type `Steps` (unrelated to the steps above) yields SQL to the store, which runs it
 and sends back the rows; see `engine/steps.py`. A `Plan` yields whole operations instead, each of
-which is one transaction. After the commit, `Due` sets a maintenance timer and `Event` updates a
-metric. `start()` runs another operation within the current transaction.
+which is one transaction. `start()` runs another operation within the current transaction.
 """
 
 from __future__ import annotations
@@ -110,7 +109,8 @@ def retry_job(job_id: str) -> Plan[Job]:
 @operation(optimistic=True)
 def settle_follow_ups() -> Steps[None]:
     """Runs pending follow-ups: work that earlier transactions recorded, to be run after their
-    commit. This must precede a retry, because that work may cancel steps or merge workflows."""
+    commit. This must precede a retry, because that work can cancel steps or merge workflows. If
+    another process is running them, this waits for it."""
     yield from follow_up_runner.run_due(waits=True).start()
 
 
@@ -127,7 +127,7 @@ def _retry_job(job_id: str) -> Steps[Job]:
                 " debounce key, has replaced it"
             )
         queue: Queue | None = yield QueueById(queue_id)
-        if queue is not None and (yield from deadletters.revive(queue, [seq])):
+        if queue is not None and (yield from deadletters.revive(queue, [seq])):  # redrives the job
             outcome = yield from resume({job_id: seq})
     elif phase == "canceled":
         outcome = yield from resume({job_id: seq})
@@ -173,8 +173,8 @@ def _restore_dependents(jobs: dict[str, int]) -> Steps[Dependents]:
     """Restores the canceled steps that follow these jobs, as far as they can still run."""
     steps = yield from dependents.find_canceled_steps(jobs)
     seqs = [*{*jobs.values(), *(step.seq for step in steps)}]
-    # Lock unique keys and FIFO groups before predecessors. We may have to wait for these locks, and
-    # must not hold a predecessor's lock while we wait.
+    # Lock unique keys and FIFO groups first. We might have to wait for them, and must not hold a
+    # predecessor's lock meanwhile. `MARK_FOLLOWED` then locks the steps and their predecessors.
     former_keys = yield from _lock_former_keys(seqs)
     queues = yield from _lock_groups(steps)
     phases: dict[str, str] = {}
@@ -189,6 +189,7 @@ def _restore_dependents(jobs: dict[str, int]) -> Steps[Dependents]:
         yield Many(RETAKE_KEYS, [(json.dumps(key_holders),)])
     yield from _recount(chosen)
     restored = dict.fromkeys(step.id for step in chosen)
+    # `is_missed` excludes failure handlers, and steps that the application has enqueued anew.
     still_canceled = [step.id for step in steps if step.is_missed and step.id not in restored]
     return Dependents([*restored], still_canceled)
 
@@ -241,7 +242,7 @@ def _choose_restorable(
     - `former_keys` is the result of `_lock_former_keys`.
     - `retried_seqs` identifies the jobs that the retry started from.
     """
-    # Each free unique key goes to the first job that asks for it. The redriven jobs ask first.
+    # Each free unique key goes to one job: a redriven job if possible, or else the first step.
     holders: dict[_UniqueKey, int] = {}
     for seq in sorted(retried_seqs - {step.seq for step in steps}):
         if key := former_keys.get(seq):
@@ -256,7 +257,7 @@ def _choose_restorable(
             continue
         predecessor_phases = {phases.get(id_, "deleted") for id_ in step.after}
         if step.if_failed:
-            # A failure handler needs a predecessor that has failed or still may fail.
+            # A failure handler needs a predecessor that has failed or can still fail.
             can_run = "deleted" not in predecessor_phases and not predecessor_phases <= {
                 "completed",
                 "canceled",
@@ -267,9 +268,9 @@ def _choose_restorable(
             continue
         key = former_keys.get(step.seq)
         has_key = key is not None and holders.setdefault(key, step.seq) == step.seq
-        # A step's key contains a newline and a digest of its predecessors. So if another job holds
-        # it, that job is an equal step, and runs instead. A step from version 0.2 has a plain key,
-        # which an unrelated job may hold, and is restored regardless.
+        # A step's key ends in a newline and a digest of its predecessors. Another job with that key
+        # is thus an equal step, and runs instead. Version 0.2 stored keys without the digest, so
+        # their holder might be unrelated, and such a step is restored without its key.
         if not has_key and "\n" in step.former_key:
             continue
         phases[step.id] = "blocked"

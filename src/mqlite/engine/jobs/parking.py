@@ -5,10 +5,8 @@ or "gather" (for child jobs). It is `fatal` if its timeout, or a failed child, m
 `state/waits.py` explains how waits end. A job and its message share one sequence number, `seq`.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `REPEATABLE` lets the store rerun an operation whose commit has an unknown
-outcome. After the commit, `Due` sets a maintenance timer and `Event` updates a metric. `start()`
-runs another operation within the current transaction. In SQL, no-ops such as `|| ''` keep the
-planner from choosing a worse index.
+`engine/steps.py`. `start()` runs another operation within the current transaction. In SQL, no-ops
+such as `|| ''` keep the planner from choosing a worse index.
 """
 
 from __future__ import annotations
@@ -103,8 +101,8 @@ SELECT_FAILED_CHILDREN: Final = Sql.no_lock("""
 
 @operation(settles=True)
 def park(queue_name: str, seq: int, token: str, kind: str, name: str, after_ms: int) -> Steps[None]:
-    """Releases a job until its sleep or its wait for a signal is over. With an empty `kind`, the
-    job is ready again immediately. Raises InvalidArgument, LockLost."""
+    """Parks a job until its sleep or its wait for a signal is over, for at most `after_ms`. With an
+    empty `kind`, the job is ready again immediately. Raises InvalidArgument, LockLost."""
     if kind:
         check_choice("kind", kind, ("sleep", "wait"))
         check_range("the wait in milliseconds", after_ms, 0, _LONGEST_MS)
@@ -114,7 +112,7 @@ def park(queue_name: str, seq: int, token: str, kind: str, name: str, after_ms: 
 def gather(
     queue_name: str, seq: int, token: str, name: str, children: Sequence[OutJob], max_bytes: int
 ) -> Operation[None]:
-    """Enqueues a job's children, unless an earlier run did, and releases the job until they have
+    """Enqueues a job's children, unless an earlier run did, and parks the job until they have
     ended. Raises LockLost, and the errors of an enqueue."""
     steps = partial(_park, queue_name, seq, token, "gather", name, 0, children, max_bytes)
     return Operation("gather", steps, size=send.weight([child.message for child in children]))
@@ -134,11 +132,11 @@ def _park(
     job. If the wait is already over, the job is requeued immediately."""
     if kind:
         check_name(name)
-    yield REPEATABLE
+    yield REPEATABLE  # the store may rerun this if the outcome of its commit is unknown
     queue = yield from settle.settlement_queue(queue_name, seq, token)
     now: int = yield NOW
-    # The digest is stored in a receipt at the end. If this request is a retry, `lock_leased` finds
-    # that receipt and returns None, and nothing is left to do.
+    # This function ends by storing the request's digest in a receipt, a row that records its
+    # success. If the request is a retry, `lock_leased` finds that receipt and returns None.
     request_digest = receipts.digest(queue.id, seq, token, "parked", kind, name)
     if (row := (yield from settle.lock_leased(queue, seq, token, now, request_digest))) is None:
         return
@@ -146,7 +144,7 @@ def _park(
         raise checkpoints.not_a_job(seq)
     wait_id, due_at, is_over = 0, 0, True
     if kind:
-        # 0 means no deadline. An `after_ms` of 0 asks for that, except that a sleep then ends now.
+        # With an `after_ms` of 0, a sleep ends now, and other waits have no deadline (`due_at` 0).
         due_at = now + after_ms if after_ms or kind == "sleep" else 0
         inserted = yield Statement(INSERT_WAIT, (job_id, kind, name, now, due_at, len(children)))
         if inserted and children:
@@ -189,8 +187,9 @@ def _timeouts_in(value: bytes) -> int:
 def _suspend(queue: Queue, seq: int, wait_id: int, due_at: int, now: int) -> Steps[None]:
     """Schedules the job's message for the wait's deadline, or defers it if there is none."""
     limit_keys = yield Statement(PARK_JOB, (wait_id, "open" if due_at else "blocked", seq))
-    # Free the job's slot, its share of a concurrency or rate limit. This must happen before
-    # `PARK_MESSAGE` decrements the delivery count, so that this run counts toward a rate limit.
+    # Free the job's slot, its share of a concurrency or rate limit, before `PARK_MESSAGE` lowers
+    # the delivery count. Otherwise `vacate` would conclude from the count that this run never
+    # started, and would not charge it to a rate limit.
     yield from job_limits.vacate(dict(limit_keys))
     yield Many(PARK_MESSAGE, [("scheduled" if due_at else "deferred", due_at or now, seq)])
     yield from superseded.cancel_if_superseded([seq])

@@ -16,8 +16,7 @@ forms* that never collide:
   ids of these predecessors, so steps with different predecessors do not duplicate each other.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. (Their type, `Steps`, is unrelated to the jobs that are called steps.) After the
-commit, `Due` sets a maintenance timer and `Event` updates a metric.
+`engine/steps.py`. (Their type, `Steps`, is unrelated to the jobs that are called steps.)
 """
 
 from __future__ import annotations
@@ -109,7 +108,8 @@ class ScreenedJobs(NamedTuple):
     - `new`: the jobs to insert, with their keys in stored form, and with duplicates in `after`
       replaced by their stand-ins.
     - `stand_ins`: maps the id of each duplicate to the id of its stand-in.
-    - `replaced`: the ids of stored jobs that the new debounced jobs may supersede.
+    - `replaced`: the ids of stored jobs that the new debounced jobs might supersede. A superseded
+      job gets no further attempt; see `state/superseded.py`.
     """
 
     new: list[OutJob]
@@ -191,8 +191,7 @@ class _StoredKeys:
         self._queues = queues
         self._now = now
         self._holders: dict[_Key, list[_KeyHolder]] = {}
-        """The stored jobs that hold each key. For a plain key, it has only those that
-        `will_run`."""
+        """The stored jobs that hold each key; for a plain key, only those that `will_run`."""
         self._steps: dict[_Key, _KeyHolder] = {}
         """For each plain key that has no holder, a step with that key that no longer waits for
         other jobs. Such a step can be the stand-in of a job that has no predecessors."""
@@ -282,8 +281,8 @@ class _StoredKeys:
             holders = [_KeyHolder(*row) for row in rows]
             if any(each.unique_key == key[1] for each in holders):
                 self.in_use.add(key)
-            # A key without a newline is a plain key. Its holders may include waiting steps, because
-            # version 0.2 stored steps under the plain key. The filter below excludes those.
+            # For a plain key (without a newline), ignore superseded jobs and waiting steps. Steps
+            # can appear here because version 0.2 stored them under the plain key.
             if "\n" not in key[1]:
                 holders = [each for each in holders if each.will_run]
                 if not holders:
@@ -298,10 +297,11 @@ class _StoredKeys:
             self._steps |= {key: _KeyHolder(*rows[0]) for key, rows in steps if rows}
 
     def earlier_jobs(self, keys: Sequence[_Key]) -> Steps[set[str]]:
-        """Returns the ids of the stored jobs that new debounced jobs with these keys may supersede.
+        """Returns the ids of the stored jobs that new debounced jobs with these keys can supersede.
 
         These are the keys' holders, and the latest job that has each key as its debounce key. The
-        second lookup finds a redriven job, which is unfinished but no longer holds its unique key.
+        second lookup finds a job that failed and was redriven: it is unfinished again, but gave up
+        its unique key when it failed.
         """
         row_lists = (
             (yield tuple(Statement(SELECT_LAST_DEBOUNCED, key) for key in keys)) if keys else []
@@ -341,7 +341,7 @@ def _apply_debounced_calls(
     yield from content.drop(unstarted[holder.seq] for holder in updates)
     yield Many(POSTPONE, [(at, seq) for seq, at in due_times.items()])
     job_rows = yield Statement(WAIT_FOR_TIME, (json.dumps([*due_times]),))
-    # A postponed job cannot run yet, so it gives up any slot that it has in its limit.
+    # A postponed job cannot run yet, so it gives up its share of a concurrency or rate limit.
     yield from job_limits.vacate({seq: key for seq, key, _ in job_rows})
     yield Due(ACTIVATION_DUE, min(due_times.values()))
     if expiry_times := [expires_at for _, _, expires_at in job_rows if expires_at]:

@@ -50,9 +50,9 @@ SORT_KEYS: Final = dict.fromkeys(IN_STATE, "seq") | {"locked": "+seq"}
 `IN_STATE` has the SQL condition of one range for each state, except that active messages have two
 ranges.
 
-Locked messages are indexed only by their lease's deadline, because a second index would slow down
-every claim. So they must be sorted, which is cheap because few are locked at a time. The unary plus
-stops the planner from avoiding that sort by scanning the whole table in sequence order.
+Locked messages are indexed only by their lease's deadline, because every claim must update their
+indexes. Reading them by sequence number therefore needs a sort, which is cheap because few are
+locked at a time. The unary plus stops the planner from scanning the whole table to avoid it.
 """
 FAILING: Final = {
     "dead_lettered": IN_STATE["dead_lettered"],
@@ -92,8 +92,8 @@ _EARLIEST_OF_EACH, _LATEST_OF_EACH = (
 SELECT_EARLIEST_OF_SEVERAL: Final = Sql.no_lock(_EARLIEST_OF_EACH)
 SELECT_LATEST_OF_SEVERAL: Final = Sql.no_lock(_LATEST_OF_EACH)
 """This and `SELECT_EARLIEST_OF_SEVERAL` read all sources in one statement. With a statement for
-each source, a message could change its state in between and be missed. A source that is not wanted
-gets a limit of 0."""
+each source, a message could change its state in between and be missed. An unwanted source gets a
+limit of 0."""
 SELECT_SIZES: Final = Sql.no_lock(f"""
     SELECT seq, {LISTED_SIZE} FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
 """)
@@ -129,11 +129,11 @@ OLDEST: Final = {
      WHERE queue_id = ? AND state = 'active' AND head = 1 ORDER BY priority DESC, sort_at, seq LIMIT 1
     """)
 }
-"""Each statement selects the enqueue time of one message that may be the oldest active or locked
-one.
+"""Each statement selects the enqueue time of one candidate for the oldest active or locked
+message.
 
 Usually the oldest has the lowest sequence number in its index range. But a job's age restarts when
-it is unblocked, so the lowest number may belong to a young job. The statement "next job" therefore
+it is unblocked, so the lowest number can belong to a young job. The statement "next job" therefore
 adds the message that would be claimed next, or selects NULL if that message is not a job.
 """
 COUNT_QUEUES: Final = Sql.no_lock(
@@ -270,7 +270,7 @@ def _filter_chunk(
                 # If the filter raised because its budget is used up, end the page here, so that the
                 # next page tries this message again. The chunk's first message already had a full
                 # budget, so it is skipped instead; otherwise the search would never get past it.
-                if budget.work < 0 and index:
+                if budget.work < 0 and index:  # `work` is the remaining budget
                     return True
             if matches:
                 found.append(message)
@@ -294,8 +294,8 @@ def look(
     reserve: ReserveMemory | None = None,
 ) -> Steps[PeekedMessages]:
     """Returns a page of the messages in the sources of `wanted`. It does not check the other
-    conditions of `wanted`, so some messages may not match. A `max_bytes` of 0 means the size limit
-    of a response."""
+    conditions of `wanted`, so some messages might not match. A `max_bytes` of 0 means the size
+    limit of a response."""
     check_present(queue_name)
     resolve = existing_queue if wanted.explained else resolve_queue
     queue = yield from resolve(queue_name)
@@ -362,6 +362,7 @@ def _peeked_message(row: Row, queue: Queue, now: int, explained: bool) -> Peeked
     message = PeekedMessage(*astuple(columns.message(row)))
     if explained:
         phase, head, group_head, message.dead_lettered_at_ms = row[columns.WIDTH :]
+        # The job waits for other jobs or a signal ("blocked"), or for its limit ("limited").
         if phase in ("blocked", "limited"):
             message.hold = Hold(phase)
         else:
@@ -396,7 +397,7 @@ def _hold_reason(message: PeekedMessage, queue: Queue, group_head: int | None, n
                 return Hold("expired")
             if group_head is not None:
                 return Hold("behind", seq_number=group_head)
-            if queue.held_back:
+            if queue.held_back:  # the queue or its topic is paused
                 return Hold("queue_paused" if queue.paused else "topic_paused")
             return Hold("ready")
     return Hold(message.state)

@@ -119,7 +119,7 @@ is strict (twice), `sort_at`, the current time (twice), and the sequence numbers
 class Scope(NamedTuple):
     """The dead letters that a redrive or purge applies to.
 
-    - `last`: the highest sequence number among the dead letters when the request began.
+    - `last`: the highest sequence number among the dead letters when the request began, or 0.
     - `before`: only messages that were enqueued before this time are included. It is `MAX_MS` if
       the request has no age limit.
     - `chosen`: if given, only these sequence numbers, which are sorted.
@@ -136,7 +136,8 @@ class Chunk(NamedTuple):
     - `number`: how many messages it moved or deleted.
     - `after`: the sequence number after which the next chunk starts.
     - `more`: whether another chunk follows.
-    - `still_canceled`: the ids of dependent jobs that the redrive left canceled.
+    - `still_canceled`: the ids of the jobs that were canceled because a redriven job had failed.
+      A redrive does not restore them.
     """
 
     number: int
@@ -155,7 +156,7 @@ def redrive(
     chosen: Iterable[int] | None = None,
 ) -> Plan[MoveResult]:
     """Makes all or the `chosen` dead letters active again, oldest first, in their own queue or in
-    `target`.
+    `target`. A `limit` of 0 means unlimited.
 
     In their own queue they keep their sequence numbers and expiry times; a time to live that has
     run out starts again. In another queue they become new messages without an expiry, as in Go
@@ -252,8 +253,8 @@ def _run_chunks(
     """Runs one chunk after another, up to `limit` messages and at `rate` messages per second; 0
     means unlimited. `make_chunk` takes the scope, the sequence number to start after, and a size.
 
-    If the plan is canceled, or fails after moving some messages, it does not raise. It returns the
-    count so far, and the result's second field is False to say that the work is unfinished.
+    If the plan is canceled, or fails after moving some messages, raising would lose the count. So
+    it returns the count so far, with `complete` (the second field) set to False.
     """
     moved, after, more, size = 0, 0, True, min(rate or CHUNK, CHUNK)
     still_canceled: tuple[str, ...] = ()
@@ -315,8 +316,8 @@ def redrive_chunk(
     dependent_jobs = yield from dependents.leave_canceled(
         {ref.job_id for ref in selected.refs if ref.job_id}
     )
-    # A job is superseded if a later job has the same debounce key. Such a job was canceled instead
-    # of redriven, so it does not count.
+    # A job is superseded if a later job has the same debounce key. The redrive has canceled such
+    # jobs instead of running them again, so they do not count.
     number = len(selected.refs) - len(superseded_ids)
     return selected.chunk._replace(number=number, still_canceled=dependent_jobs.still_canceled)
 
@@ -377,7 +378,7 @@ def _from_rows(rows: list[Row], chunk: Chunk) -> SelectedDeadLetters:
 
 def revive(queue: Queue, seqs: Iterable[int]) -> Steps[set[int]]:
     """Redrives each of these messages that is a dead letter of the queue. Returns the sequence
-    numbers that will run again, which excludes superseded jobs."""
+    numbers that will run again, which excludes superseded jobs; see `_revive`."""
     rows = yield Statement(LOCK_CHOSEN_DEAD, (json.dumps([*seqs]), queue.id))
     dead_seqs = {row[0] for row in rows}
     if not dead_seqs:

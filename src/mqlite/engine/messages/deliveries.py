@@ -9,9 +9,8 @@ The API identifies a message by a UUID. If the message's own id is not a UUID, t
 any other id.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it. After the
-commit, `Due` sets a maintenance timer and `Event` updates a metric. `start()` runs another
-operation within the current transaction.
+`engine/steps.py`. `start()` runs another operation within the current transaction. `settles` marks
+an operation that ends or extends a lease, and `once` one that is not safe to run twice.
 """
 
 from __future__ import annotations
@@ -109,8 +108,8 @@ def shown_id(message: MessageData | OutMessage, seq: int) -> str:
 def _find(queue: Queue, message_id: str, token: str = "") -> Steps[FoundDelivery]:
     """Finds a message's delivery in this queue. Raises NotFound.
 
-    Several messages can have the same id if they were sent rather than published. Among those, this
-    prefers the one that has `token`, and otherwise takes the latest.
+    A plain send, unlike a publish, can give several messages the same id. Among those, this prefers
+    the one that has `token`, and otherwise takes the latest.
     """
     if seq := number_of("message", message_id):
         delivery = yield from _find_by_seq(queue, seq)
@@ -160,8 +159,8 @@ def claim(
     """Claims deliveries for a subscriber. `reserve` is a callback that reserves memory for them, or
     raises.
 
-    If the subscription or its topic is paused, this raises Paused, so that the subscriber does not
-    wait. It also raises NotFound, and any error from `reserve`.
+    If the subscription or its topic is paused (`held_back`), this raises Paused, so that the
+    subscriber does not wait. It also raises NotFound, and any error from `reserve`.
     """
     queue = yield from backing_queue(topic, subscription)
     if queue.held_back:
@@ -214,7 +213,8 @@ def snooze(
     topic: str, subscription: str, message_id: str, token: str, delay_ms: int
 ) -> Steps[int | None]:
     """Postpones a delivery without counting a failure, and returns when it becomes visible again.
-    Raises NotFound, LockLost."""
+    If the queue limits deliveries and this was the last, the message is dead-lettered instead, and
+    the result is None. Raises NotFound, LockLost."""
     queue = yield from backing_queue(topic, subscription)
     now: int = yield NOW
     row = yield from _lock_held(queue, message_id, token, now)
@@ -226,7 +226,7 @@ def snooze(
 
 
 def _lock_held(queue: Queue, message_id: str, token: str, now: int) -> Steps[Row]:
-    """Locks the row of the message on which `token` has a live lease, and returns its
+    """Locks the row of the message on which `token` has an unexpired lease, and returns its
     `retries.COLUMNS`. Raises NotFound, LockLost."""
     delivery = yield from _find(queue, message_id, token)
     rows = yield Statement(settle.SELECT_HELD, (delivery.seq, queue.id, token, now))
@@ -316,8 +316,8 @@ def fail_batch(
     now: int = yield NOW
     held = yield from _lock_all_held(queue, items, now)
     results: list[int | MqliteError | None] = [None] * len(items)
-    # Items with the same delay and error are failed together. Items that `_lock_all_held` did not find
-    # are tried one by one.
+    # Items with the same delay and error are failed together. Items that `_lock_all_held` did not
+    # find are tried one by one.
     by_options: dict[tuple[int | None, str], dict[int, Row]] = defaultdict(dict)
     unmatched_indexes: list[int] = []
     for index, item in enumerate(items):

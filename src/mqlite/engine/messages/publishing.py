@@ -5,11 +5,12 @@ in the subscription's queue. A message with an idempotency key is published only
 as any of its deliveries is stored.
 
 The *terms* of a publication are its idempotency key and the time that the publisher requested. They
-are stored with the message's body, properties and fingerprint in a *payload*, which is a separate
-row that the deliveries share.
+are stored with the body and properties in a *payload*, a separate row that the deliveries share. If
+there is a key, the payload also has a *fingerprint*: a digest that tells a repeat of the message
+from another message with the same key.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. After the commit, `Event` updates a metric.
+`engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -53,9 +54,9 @@ SELECT_EARLIER_PUBLICATION: Final = Sql.advisory(
     """,
     key=LockKey((0,)),
 )
-"""Finds the payload of an earlier publication by message id. A consumer that forwards the message
-may send it under the same id with another payload. Such a payload has no fingerprint, so the
-statement ignores payloads without one."""
+"""Locks a message id, and finds the payload that was published with it under an idempotency key. A
+consumer can forward the message under the same id with another payload, which has no fingerprint
+and is ignored."""
 COUNT_CONFLICT: Final = Sql.write("""
     UPDATE mqlite_payloads SET conflicts = coalesce(conflicts, 0) + 1 WHERE id = ?
 """)
@@ -130,10 +131,11 @@ def accept(
     now: int,
     duplicate: bool | None = None,
 ) -> list[Published]:
-    """Validates the messages without the database, assigns an id to each that has none, and returns
-    a provisional result for each. A publisher that does not wait for the write gets these results.
+    """Validates the messages without the database, and returns a provisional result for each. A
+    publisher that does not wait for the write gets these results.
 
-    `duplicate` is copied into each result; None means that it is not known yet.
+    A message without an id gets one, derived from its idempotency key if it has a key, so that
+    equal keys give equal ids. `duplicate` is copied into each result; None means "not known yet".
     """
     send.check_messages(messages, max_bytes)
     if not topic.subscriptions:
@@ -245,8 +247,8 @@ def _conflict() -> DedupConflict:
 
 
 def _fingerprint(message: Publication) -> bytes:
-    """Returns a digest that decides whether two publications with one key are equal. It ignores
-    tracing properties, which differ between retries."""
+    """Returns the message's fingerprint. It ignores tracing properties, which differ between
+    retries."""
     if not TRACE_PROPERTIES.isdisjoint(message.properties):
         without_tracing = {k: v for k, v in message.properties.items() if k not in TRACE_PROPERTIES}
         message = msgspec.structs.replace(message, properties=without_tracing)
@@ -323,15 +325,15 @@ def _store_contents(
 
 
 def _payload_row(message: OutMessage | MessageData, *terms: Any) -> Row:
-    """Returns a row for `INTO_PAYLOADS`. `terms` are the idempotency key, the fingerprint, the
-    requested time and the number of conflicts."""
+    """Returns a row for `INTO_PAYLOADS`. `terms` has the remaining columns: the idempotency key,
+    the fingerprint, the due time and the number of conflicts."""
     return (message.body, encode_properties(message.properties), *terms)
 
 
 def restore_content(message: MessageData, terms: str) -> Steps[Content]:
     """Stores the content of a deleted message that is being restored. `terms` is the JSON array
-    that `TERMS` selected. If another delivery of the message is still stored, this returns that
-    delivery's payload instead of storing a new one."""
+    that `TERMS` selected. If the message has an idempotency key and another delivery of it is still
+    stored, this returns that delivery's payload instead."""
     key, fingerprint_hex, scheduled_at, conflicts = json.loads(terms)
     fingerprint = bytes.fromhex(fingerprint_hex) if fingerprint_hex else None
     earlier = yield Statement(SELECT_EARLIER_PUBLICATION, (message.message_id,))

@@ -3,10 +3,13 @@
 A claim takes active messages that have `head = 1`: those that are first in their FIFO group (the
 column `line`), or are in no group. Two things can make a claim take nothing at first:
 
-- A *standby* is among the next messages. This is a job that must get a slot of its concurrency or
-  rate limit before it can be claimed; see `state/admission.py`.
-- A *follow-up* has not run yet. This is work that an earlier transaction postponed, and that may
+- A *standby* (`standby = 1`) is among the next messages. This is a job that competes with jobs in
+  other queues for a *slot*, a share of their concurrency or rate limit. Whether or not it has a
+  slot now, the claim must first decide which job gets it; see `state/standbys.py`.
+- A *follow-up* has not run yet. This is work that an earlier transaction postponed, and that can
   make messages claimable; see `state/follow_ups.py`.
+
+A *locked* message is one with a lease. That is distinct from a database lock on its row.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. `Last` marks the final statement, so that the store can commit with it. After the
@@ -77,10 +80,10 @@ _MORE_READY: Final = """
                AND other.head = 1 AND other.seq <> mqlite_messages.seq)
 """
 """SQL for a RETURNING clause: whether other claimable messages remain. For all rows but the last,
-it may see messages that the same statement goes on to take. So more messages remain only if it is
+it can see messages that the same statement goes on to take. So more messages remain only if it is
 true in every returned row."""
 _RETURNED_COLUMNS: Final = f"{columns.CLAIMED}, sort_at, visible_at"
-"""The columns that a claim returns for each message that it locks."""
+"""The columns that a claim returns for each message that it leases."""
 _PG_READY: Final = """
     queue_id = $3 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $4)
     AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $3 AND paused = 0 AND deleted_at IS NULL)
@@ -129,7 +132,7 @@ CLAIM_ONE: Final = Sql.write(
     """,
     lease=True,
 )
-"""Locks the next message. Parameters: the lease's deadline, its token, the queue id and the current
+"""Leases the next message. Parameters: the deadline, the token, the queue id and the current
 time."""
 _BATCH_TEMPLATE: Final = f"""(
     SELECT seq, size FROM (
@@ -141,7 +144,7 @@ _BATCH_TEMPLATE: Final = f"""(
      WHERE before < ? AND obstructed = 0) AS fit
 """
 """Selects the ready messages that fit into one response, including the one that crosses the size
-limit. It selects none if one of them is a standby; see `_resolve_obstacles`."""
+limit. It selects none if any candidate is a standby; see `_resolve_obstacles`."""
 _BATCH: Final = _BATCH_TEMPLATE.format(size=SIZE)
 SELECT_BATCH_BYTES: Final = Sql.no_lock(f"SELECT coalesce(sum(size), 0) FROM {_BATCH}")
 """Selects the total size of the batch that a claim would get. Parameters: the queue id, the current
@@ -171,7 +174,7 @@ CLAIM: Final = Sql.write(
     """,
     lease=True,
 )
-"""Locks a batch. Parameters: the deadline and the token prefix, followed by those of `SELECT_BATCH_BYTES`."""
+"""Leases a batch. Parameters: the deadline, the token prefix, and those of `SELECT_BATCH_BYTES`."""
 LOCK: Final = Sql.write(
     f"""
     UPDATE mqlite_messages {_SET_LEASE} WHERE seq IN (SELECT value FROM json_each(?))
@@ -179,7 +182,8 @@ LOCK: Final = Sql.write(
     """,
     lease=True,
 )
-"""Locks the given messages. Parameters: the deadline, the token prefix and the sequence numbers."""
+"""Leases the given messages. Parameters: the deadline, the token prefix and the sequence
+numbers."""
 SIZE_OR_END: Final = f"""
     CASE WHEN line IS NOT NULL AND (
             SELECT next.seq FROM mqlite_messages AS next
@@ -188,8 +192,8 @@ SIZE_OR_END: Final = f"""
          THEN {2**40} ELSE {SIZE} END
 """
 """SQL for a message's size, or for a huge number if another message follows it in its FIFO group.
-The huge number makes the message the last that this statement takes. Deleting it makes its follower
-claimable, and the follower may come before the remaining candidates in claim order."""
+The huge number ends the batch after this message. That is needed because deleting the message makes
+its follower claimable, and the follower might precede the remaining candidates in claim order."""
 TAKE: Final = Sql.write(
     f"""
     DELETE FROM mqlite_messages
@@ -281,7 +285,7 @@ def claim(
     if attempt_id and (yield from receive_attempts.replay(queue, claimed, attempt_id, mode, now)):
         if reserve is not None:
             reserve(sum(map(size_of, claimed)))
-        # This receiver may have been woken for a message that it does not take, so wake another.
+        # This receiver might have been woken for a message that it leaves, so wake another.
         yield Ready(queue.id, 1)
         return claimed
     # If every delivery is a last one, `max_last` is simply a limit on the batch.
@@ -289,7 +293,7 @@ def claim(
         limit, max_last = min(limit, max_last), None
     elif queue.config.max_delivery_count >= UNLIMITED_DELIVERIES:
         max_last = None
-    if queue.held_back or not limit:
+    if queue.held_back or not limit:  # `held_back`: the queue or its topic is paused
         return claimed
     if (yield Earliest(EXPIRY_DUE)) <= now:
         yield from expire_active(queue, now)
@@ -318,7 +322,7 @@ def claim(
         if not (yield from _resolve_obstacles(queue, limit, now, claimant, try_number, final)):
             break
     else:
-        # The tries are used up, but claimable messages may remain.
+        # The tries are used up, but claimable messages might remain.
         claimed.more = True
     if max_last is not None and mode == "peek_lock":
         yield from _limit_last_deliveries(queue, claimed, max_last, now)
@@ -334,7 +338,7 @@ def claim(
 def _resolve_obstacles(
     queue: Queue, limit: int, now: int, claimant: standbys.Claimant, try_number: int, final: bool
 ) -> Steps[bool]:
-    """Deals with what may have made a claim take nothing, and returns whether to try the claim
+    """Deals with what might have made a claim take nothing, and returns whether to try the claim
     again.
 
     If there are standbys among the next messages, it resolves them. Otherwise it runs any due
@@ -351,8 +355,8 @@ def _resolve_obstacles(
         return False
     if follow_up_id:
         yield from follow_up_runner.run_due(waits=True).start()
-    # `any_standby` is None only if no message is ready. One may be ready now although the claim
-    # found none, because another transaction may have run the follow-ups in between.
+    # Try again if follow-ups were due, or if a message is ready now (`any_standby` is not None).
+    # Another transaction can have run the follow-ups since the claim found nothing.
     return follow_up_id is not None or any_standby is not None
 
 
@@ -362,7 +366,7 @@ def _limit_last_deliveries(
     """Cuts the batch so that at most `max_last` messages are on their last delivery, and releases
     the messages that were cut off. A batch rarely needs cutting, so this is done afterwards instead
     of in the claim's SQL."""
-    # Find the messages that would be dead-lettered if this delivery failed.
+    # Find the messages that one more failure would dead-letter.
     last_indexes = [
         index
         for index, message in enumerate(claimed)
@@ -438,7 +442,7 @@ def _sort_in_claim_order(rows: list[Row]) -> None:
 def _lock_by_seq(
     queue: Queue, claimed: ClaimedMessages, seqs: Sequence[int], until: int, remote: bool
 ) -> Steps[None]:
-    """Locks these messages, and adds them to `claimed` in the given order."""
+    """Leases these messages, and adds them to `claimed` in the given order."""
     if not seqs:
         return
     # SQL replaces the token's last eight characters with the sequence number.
@@ -468,7 +472,7 @@ def _receive_and_delete(
     while batch_size and bytes_left > 0:
         batch_parameters = (queue.id, now, batch_size, bytes_left)
         if reserve is not None:
-            # `TAKE` may take less than was measured and reserved. The difference stays in
+            # `TAKE` can take less than was measured and reserved. The difference stays in
             # `unused_reservation`, and counts toward the next round.
             batch_bytes = int((yield Statement(SELECT_BATCH_BYTES, batch_parameters))[0][0])
             reserve(max(batch_bytes - unused_reservation, 0))
@@ -509,7 +513,7 @@ def receive_deferred(
     *,
     remote: bool = False,
 ) -> Steps[ClaimedMessages]:
-    """Locks deferred messages in the given order, and skips numbers that are not deferred messages
+    """Leases deferred messages in the given order, and skips numbers that are not deferred messages
     of this queue.
 
     The batch ends at 32 MiB, and is then marked `truncated`. For `remote`, see `claim`. Raises

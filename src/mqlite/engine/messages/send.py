@@ -1,8 +1,8 @@
 """Sends and schedules messages to a queue or topic, and cancels scheduled ones.
 
 The `line` column names a message's FIFO group, and `head` marks the group's first message; see
-`state/fifo.py`. A *payload* is a separate row for a message's body and properties, which is used if
-they are large or several copies of the message share them.
+`state/fifo.py`. A *strict* queue is a single group. A *payload* is a separate row for a message's
+body and properties, which is used if they are large or several copies of the message share them.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. `Last` marks the final statement, so that the store can commit with it. After the
@@ -190,9 +190,9 @@ def _send(
     check_groups(destination, messages)
     if not destination.config.dedup_window_ms:
         contents = content.inline(messages)  # None if any message needs a payload
-        # A single message that needs a payload or has a FIFO group normally takes several
-        # statements. `append` writes it with one, but only while the store tries this operation
-        # without the database's write lock, which `UNLOCKED` reports.
+        # A single message with a payload or a FIFO group normally takes several statements, and
+        # `append` needs only one. It is allowed only if `UNLOCKED` is true: the store is making the
+        # first try of an `optimistic` operation, without the database's write lock.
         inline_and_ungrouped = contents and not (messages[0].group_id or destination.strict)
         if not inline_and_ungrouped and len(messages) == 1 and (yield UNLOCKED):
             return SequenceNumbers([(yield from append(destination, messages[0], times))])
@@ -229,11 +229,11 @@ def _send_to_topic(
 def check_messages(
     messages: Sequence[OutMessage], max_bytes: int | None, place: str = "messages[{}]."
 ) -> None:
-    """Raises InvalidArgument or MessageTooLarge for an invalid message. The error starts with
-    `place`, formatted with the message's index.
+    """Raises InvalidArgument or MessageTooLarge for an invalid message. `place` is the error's
+    prefix, and is formatted with the message's index.
 
-    A `max_bytes` of None skips all checks. That is for a stored message, which was accepted under
-    the limits in force at the time.
+    A `max_bytes` of None skips all checks. That is for a schedule's stored message, which was
+    accepted under the limits in force at the time.
     """
     if max_bytes is None:
         return
@@ -413,9 +413,9 @@ def append(
 def _state_and_times(queue: Queue, times: SendTimes, *, of_job: bool) -> Row:
     """Returns the values of `PLACEMENT_COLUMN_LIST`, the last of which is the expiry time.
 
-    `sort_at` orders the messages of equal priority. For a job it is always the time at which the
-    job becomes ready, so that `admission` can position a job that has waited for a limit among the
-    others.
+    `sort_at` orders the messages of equal priority. Jobs are always claimed in the order in which
+    they became ready, so theirs is that time. This lets `state/admission.py` put a job that has
+    waited for a limit at its proper position among them.
     """
     sort_at = times.visible_at if of_job else queue.sort_at(times.visible_at)
     is_scheduled = times.visible_at > times.now  # a published message may have a time in the past
