@@ -1,8 +1,8 @@
 """Runs handlers in this process: plain functions in threads, coroutine functions as tasks.
 
 The dispatcher receives messages, and passes them to a `LocalExecutor` in batches. A `Batch` has the
-leased messages (claims) for one handler call, and belongs to a `QueueLane`, which holds the
-settings and state of one queue. `state.Executor` documents the methods that the dispatcher calls.
+leased messages (claims) for one handler call (an attempt). Its `lane` holds the settings and state
+of its queue. `state.Executor` documents the methods that the dispatcher calls.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ MAX_HANGING: Final = 20
 """The worker stops when this many threads are stuck in handlers that have timed out. Only a restart
 frees them."""
 _MAX_QUEUES_WITH_OWN_THREADS: Final = 16
-"""A worker with up to this many queues gives each queue its own threads, because a handler may keep
+"""A worker with up to this many queues gives each queue its own threads, because a handler can keep
 an object that works only in the thread that created it, such as a `sqlite3` connection. If the
 worker has more queues, or sets `max_running`, all queues share one pool of threads."""
 
@@ -43,7 +43,7 @@ current_batch: Final[ContextVar[Batch | None]] = ContextVar("mqlite batch", defa
 
 
 class AttemptListener(Protocol):
-    """Receives an executor's events. The methods may be called from any thread."""
+    """Receives an executor's events. Any thread can call these methods."""
 
     def began(self, batch: Batch) -> bool:
         """Called before a handler starts. Returns False if the handler must not be called."""
@@ -52,7 +52,9 @@ class AttemptListener(Protocol):
         """Called when an attempt ends. Returns False if the end of the attempt was already
         reported; otherwise the executor calls `settle` next."""
 
-    def settle(self, batch: Batch, outcomes: Sequence[tuple[Claim, Outcome]]) -> None: ...
+    def settle(self, batch: Batch, outcomes: Sequence[tuple[Claim, Outcome]]) -> None:
+        """Has each message completed, abandoned or otherwise settled with its outcome."""
+        ...
 
     def fail(self, error: BaseException) -> None:
         """Stops the worker because of this error."""
@@ -225,8 +227,8 @@ class LocalExecutor:
         return batch.timeout_error().with_traceback(stack)
 
     def time_out(self, batch: Batch) -> None:
-        """Fails the attempt immediately. A thread cannot be stopped, so a new thread replaces the
-        stuck one."""
+        """Fails the attempt immediately. A thread cannot be stopped, so this frees the batch's
+        capacity, which lets another thread take over from the stuck one."""
         # Plain functions, which run in threads, get a `Delivery`. Tasks get an `AsyncDelivery`.
         thread_is_stuck = isinstance(batch.claims[0].message, Delivery)
         if not self.end(batch, [self.timeout_error(batch)] * len(batch.claims)):
@@ -345,7 +347,7 @@ class _Threads:
         `stop`."""
         with self._executor.lock:
             if finished_batch is not None:
-                # `free_capacity` may add a batch to `ready`. This thread checks `ready` next, so
+                # `free_capacity` can add a batch to `ready`. This thread checks `ready` next, so
                 # it counts itself as pending to keep `put` from waking another thread.
                 self._wake_pending += 1
                 self._executor.free_capacity(finished_batch)
@@ -364,7 +366,7 @@ class _Threads:
 
 
 class _Tasks:
-    """Runs coroutine functions as tasks of the current event loop. Any thread may add batches."""
+    """Runs coroutine functions as tasks of the current event loop. Any thread can add batches."""
 
     def __init__(self, executor: LocalExecutor) -> None:
         self.ready: deque[Batch] = deque()
@@ -453,8 +455,8 @@ class _Tasks:
 
     def _map_error(self, batch: Batch, error: BaseException) -> HandlerResult:
         """Returns the result for an exception that the handler raised. If the shutdown canceled the
-        task and the job may be started again, that is `CUT_OFF`, which releases the message. Any
-        other exception remains a failure."""
+        task, the result is `CUT_OFF`, which releases the message for another run. But a job that
+        must start only `once` fails, as it does after any other exception."""
         interrupted = self.shutting_down and isinstance(error, asyncio.CancelledError)
         return CUT_OFF if interrupted and not batch.once else error
 

@@ -1,4 +1,5 @@
-"""The outcomes that a handler returns or raises to decide how its message is settled."""
+"""The outcomes that a handler returns or raises to decide how its message is settled: completed,
+redelivered, dead-lettered or set aside."""
 
 from __future__ import annotations
 
@@ -144,10 +145,9 @@ def released(reason: str, delay: Duration = 0) -> Release:
 class Parking(Release):
     """The outcome of a task that stops partway, to be resumed by a later run.
 
-    That happens when the task waits for a time, a signal or child jobs, or when its worker shuts
-    down. The process that ran the task first calls the functions in `rollbacks`, to end the
-    transactions that the task left open. The process then sends `request`, which suspends (parks)
-    the job.
+    That happens when the task waits for a time, a job signal or child jobs, or when its worker
+    shuts down. The process that ran the task calls the `rollbacks`, to end the transactions that
+    the task left open. It then sends `request`, which suspends (parks) the job.
     """
 
     def __init__(self, request: settling.Release, reason: str) -> None:
@@ -228,8 +228,8 @@ def settle(
     """
     target = queue, *lease
     if attempt is not None and (request := _uncounted_settlement(queue, lease, outcome, attempt)):
-        # An older broker does not record uncounted attempts. It raises Unsupported, and the message
-        # is then settled below, without the report.
+        # An older broker raises Unsupported for the report of a snooze, deferral or release. The
+        # message is then settled below, without the report.
         with suppress(Unsupported):
             return bool(run(mq, request))
     match outcome:
@@ -286,7 +286,7 @@ def _snooze(mq: BaseMQ, target: tuple[str, int, str], delay: Duration) -> bool:
 def _release(mq: BaseMQ, target: tuple[str, int, str], delay: Duration) -> bool:
     try:
         mq.release(*target, delay)
-    # An older broker may not support this release. Abandon the message instead, so that its
+    # An older broker might not support this release. Abandon the message instead, so that its
     # redelivery need not wait for the lease to end.
     except Unsupported:
         return _snooze(mq, target, delay) if delay else mq.abandon(*target)

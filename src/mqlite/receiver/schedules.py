@@ -1,4 +1,7 @@
-"""Creates and updates the schedules of functions that are declared with `workers.cron`."""
+"""Creates and updates the schedules of functions that are declared with `workers.cron`.
+
+A `RequestSteps` generator yields requests to the database, and is sent their responses.
+"""
 
 from __future__ import annotations
 
@@ -36,8 +39,7 @@ _MODULE_PROPERTY: Final = "mqlite.module"
 PERIODIC: Final = "mqlite.periodic"
 """The property that distinguishes a periodic task's schedule from one that an operator created."""
 _MARGIN_MS: Final = 10_000
-"""If only the recorded module of a schedule is outdated, the schedule is updated only if its next
-run is more than this far away; see `_needs_update`."""
+"""An update that only records a new module is put off if the next run is this near."""
 
 _log: Final = logging.getLogger("mqlite.receiver")
 
@@ -77,6 +79,7 @@ def cron_handler(function: Handler) -> Handler:
         preparing_for(function)  # only to validate its signature
 
     def call(message: BaseMessage) -> Any:
+        # Hide mqlite's own bookkeeping from the function.
         message.properties.pop(_MODULE_PROPERTY, None)
         return function(message) if takes_message else function()
 
@@ -89,8 +92,7 @@ def cron_handler(function: Handler) -> Handler:
 def _takes_message(function: Handler) -> bool:
     """Returns whether to pass the message. An optional parameter with another purpose, as in `def
     cleanup(dry_run=False)`, does not receive it."""
-    # For a generator or a callable that is not a plain function, `preparing_for` decides whether it
-    # is a valid handler.
+    # Returning True makes `cron_handler` validate a generator or another unusual callable.
     if is_generator(function) or not inspect.isfunction(function):
         return True
     declared = parameters(function)
@@ -98,7 +100,7 @@ def _takes_message(function: Handler) -> bool:
         check_takes_message(function, required[0])
         return True
     if any(p.kind is p.KEYWORD_ONLY and p.default is p.empty for p in declared):
-        return True  # so that `preparing_for` rejects the function
+        return True  # so that `cron_handler` rejects the function
     # Without a named positional parameter, only `*args` can take the message.
     if not declared or declared[0].kind not in POSITIONAL:
         return bool(declared) and declared[0].kind is declared[0].VAR_POSITIONAL
@@ -111,7 +113,7 @@ def establish(declared: Sequence[CronFunction]) -> RequestSteps[None]:
     """Creates or updates these schedules and their queues.
 
     A stored schedule that is not declared here causes a warning but is not deleted, because another
-    program on the same database may declare it. Raises InvalidArgument, before changing anything,
+    program on the same database might declare it. Raises InvalidArgument, before changing anything,
     if a function would overwrite the schedule of another module.
     """
     return reconcile(_CronFunctions(declared))
@@ -188,9 +190,9 @@ def _needs_update(existing: Schedule, function: CronFunction) -> RequestSteps[bo
 
 
 def _report_change(existing: Schedule, function: CronFunction) -> None:
-    """Warns of a change that may mean that two functions share a schedule name.
+    """Warns of a change that might mean that two functions share a schedule name.
 
-    A changed cron expression is reported even within one module, because two programs may have
+    A changed cron expression is reported even within one module, because two programs can have
     modules of the same name.
     """
     config, owner = function.config, _owner(existing)

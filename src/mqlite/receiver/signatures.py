@@ -21,13 +21,14 @@ from mqlite.receiver.outcomes import Handler
 
 POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 SUPPLIED: Final = object()
-"""A placeholder default, which makes a parameter optional because a decorator may supply it."""
+"""A placeholder default, which makes a parameter optional because a decorator might supply it."""
 
 declared_signature: Callable[..., Signature] = inspect.signature
 if sys.version_info >= (3, 14):
     from annotationlib import Format
 
-    # A lazy annotation may name something that is imported only for type checkers.
+    # A lazy annotation can name something that is imported only for type checkers. Evaluating it
+    # would raise NameError, which `FORWARDREF` avoids.
     declared_signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
 
 
@@ -51,8 +52,8 @@ def is_wrapped(handler: Any) -> bool:
 
 
 def _behaves_like(handler: Any, test: Callable[[Any], bool]) -> bool:
-    """Returns whether the handler satisfies `test`, or wraps a function that does and returns that
-    function's result."""
+    """Returns whether the handler satisfies `test`, or returns the result of an inner function that
+    satisfies it."""
     if test(handler) or (callable(handler) and test(type(handler).__call__)):
         return True
     if (inner := _inner(handler)) is None or not _behaves_like(inner, test):
@@ -125,8 +126,7 @@ def _wrapper_signature(wrapper: Any, inner: Signature, lenient: bool) -> Signatu
         each for each in wrapper_parameters if each.kind in (*POSITIONAL, Parameter.KEYWORD_ONLY)
     ]
     wrapper_positional = tuple(each.name for each in named_parameters if each.kind in POSITIONAL)
-    # If the wrapper's source cannot be analyzed, assume that it passes on its own positional
-    # parameters in order.
+    # If the source cannot be analyzed, assume that the wrapper passes these on in order.
     forwarded = forwarding(wrapper) or Forwarding(wrapper_positional)
     inner_positional = [each.name for each in inner.parameters.values() if each.kind in POSITIONAL]
     # Maps each inner parameter that the wrapper passes explicitly to the name of the wrapper's
@@ -147,8 +147,8 @@ def _wrapper_signature(wrapper: Any, inner: Signature, lenient: bool) -> Signatu
     takes_args, takes_kwargs = Parameter.VAR_POSITIONAL in kinds, Parameter.VAR_KEYWORD in kinds
     for each in inner.parameters.values():
         if each.name in source_by_inner_name or each.name in effective:
-            # This parameter is already accounted for. If it is a positional one that the wrapper
-            # does not pass by position, `*args` cannot skip it to reach the later parameters.
+            # The wrapper handles this parameter itself. If it is positional but is not passed by
+            # position, `*args` cannot skip it, so later parameters must be passed by keyword.
             takes_args &= (
                 each.name in inner_positional[: len(forwarded.positional)]
                 or each.name not in inner_positional

@@ -6,8 +6,8 @@
 - A `QueueLane` is one queue in one process. Its capacity is counted in slots, one for each batch.
 - A `LaneGroup` has the lanes of one process, and the `Executor` that runs their handlers.
 
-These classes all refer to each other, which is why they share a module. They are used by the
-dispatcher, which is the code that receives messages, renews their leases and settles them.
+The dispatcher is the code that receives messages, renews their leases and settles them. If handlers
+run in child processes, the dispatcher's process is called the supervisor.
 """
 
 from __future__ import annotations
@@ -77,17 +77,16 @@ class Blocked(NamedTuple):
 class Claim:
     """One leased message. Deadlines are milliseconds of `clock.elapsed()`.
 
-    A thread must call `hold` before it settles the message. `hold` acquires the exclusive right to
-    settle, and moves the claim from `HELD` (only the lease is held) to `SETTLING`. That ensures
-    that the message is settled only once, and never after its lease was lost. Only this class's
-    methods change the state and the flags.
+    A message must be settled only once, and never after its lease was lost. So a thread first calls
+    `hold`, which moves the claim from `HELD` (only the lease is held) to `SETTLING`, and gives that
+    thread the exclusive right to settle. Only this class's methods change the state and the flags.
     """
 
     lane: QueueLane
     state = ClaimState.HELD
     forfeited = False
     """Whether the handler has lost the right to settle the message, by `forfeit` or `interrupt`.
-    The dispatcher may still settle it."""
+    The dispatcher can still settle it."""
     canceled = False
     """Whether the message's job was canceled."""
     refused = False
@@ -177,7 +176,7 @@ class Claim:
         self._transition("confirm")
 
     def unhold(self) -> None:
-        """Records that the settlement has failed and may be retried."""
+        """Records that the settlement has failed and can be retried."""
         self._transition("unhold")
 
     def give_up(self) -> None:
@@ -208,8 +207,8 @@ class Claim:
         self.refused, self.renew_at = True, retry_at
 
     def forfeit(self, outcome: Outcome) -> bool:
-        """Takes the message away from its handler. Returns whether the calling code may now settle
-        it with `outcome`."""
+        """Takes the message away from its handler. Returns whether the calling code now has the
+        right to settle it with `outcome`."""
         if not self.hold():
             return False
         self.forfeited = True
@@ -222,7 +221,8 @@ class Claim:
 
     @property
     def completes(self) -> bool:
-        """False if the handler has already settled the message with another outcome."""
+        """False if the handler has already settled the message with an outcome other than
+        `Complete`."""
         return not self.settled or isinstance(self.outcome, Complete)
 
     def after_settling(self, callback: Callable[[], object]) -> bool:
@@ -378,10 +378,10 @@ class QueueLane:
         self.unsettled = 0
         """The number of messages whose handlers have ended, but which are not settled yet."""
         self.recent_ends: deque[int] = deque(maxlen=self.concurrency + settings.prefetch)
-        """The times at which the most recent handlers ended. The more handlers have ended recently,
-        the more messages the lane prefetches."""
+        """When the most recent handlers ended. The more have ended recently, the more messages the
+        lane prefetches, that is, receives before a handler is free."""
         self.refill_at = 0
-        """The lane claims more messages when `taken` has fallen to this number."""
+        """The lane receives more messages when `taken` has fallen to this number."""
         self.no_backlog = False
         """True if the last receive gave no sign that more messages are waiting. The lane then does
         not prefetch."""
@@ -389,14 +389,15 @@ class QueueLane:
         """Whether the last receive returned a message that had been delivered before. The lane then
         does not prefetch."""
         self.rank = 0.0
-        """Among the lanes that have messages and free slots, the one with the lowest rank claims
+        """Among the lanes that have messages and free slots, the one with the lowest rank receives
         next. With `strict_order`, the rank is the lane's position. Otherwise it grows by `1 /
         weight` for each batch received, so a lane with a higher weight is chosen more often."""
         self.filling: Batch | None = None
         """A partial batch that waits for more messages."""
         self.must_start: Batch | None = None
-        """A batch whose message may be on its last allowed delivery. The lane receives no more
-        messages until this batch has started."""
+        """The last batch of a response that might contain a message's final allowed delivery. The
+        lane receives nothing until this batch has started, because another handler could crash the
+        process first."""
 
 
 class LaneGroup:

@@ -34,9 +34,9 @@ class Forwarding(NamedTuple):
     optional: tuple[str, ...] = ()
     """The keywords that the wrapper sets in `**kwargs`, or passes in only some of its calls."""
     certain: bool = False
-    """False if the wrapper may supply arguments other than those listed here."""
+    """False if the wrapper might supply arguments other than those listed here."""
     returns_result: bool = False
-    """Whether the wrapper returns the function's result unchanged, which may be a coroutine."""
+    """Whether the wrapper returns the function's result, such as a coroutine, unchanged."""
 
 
 def code_of(wrapper: Any) -> Any:
@@ -64,8 +64,8 @@ def forwarding(wrapper: Any) -> Forwarding | None:
     ]
     if not calls:
         return None
-    # A wrapper may call the function in several places, as in the branches of `if "session" in
-    # kwargs`. Use the call with the most arguments: it shows which ones the wrapper can supply.
+    # A wrapper can call the function in several places, as in both branches of an `if`. Use the
+    # call with the most arguments: it shows which ones the wrapper can supply.
     call, arguments = max(calls, key=lambda each: len(each[1]) + len(each[0].keywords))
     keywords_of_every_call = set.intersection(
         *({each.arg for each in node.keywords} for node, _ in calls)
@@ -113,7 +113,7 @@ def _parse_definition(code: CodeType, file: str) -> _Definition | None:
         # An indented definition does not parse on its own, so put it in an `if 1:` block.
         indented = lines[0][0].isspace()
         tree = ast.parse("if 1:\n" * indented + "".join(lines))
-    except Exception:  # the file may be missing, or may have changed since the import
+    except Exception:  # the file might be missing, or have changed since the import
         return None
     candidates = [
         node
@@ -125,7 +125,7 @@ def _parse_definition(code: CodeType, file: str) -> _Definition | None:
 
 
 def _definition(code: CodeType) -> _Definition | None:
-    # The file is part of the cache key, because equal code objects may come from different files.
+    # The file is part of the cache key, because equal code objects can come from different files.
     return _parse_definition(code, code.co_filename)
 
 
@@ -136,7 +136,7 @@ def _names_of_wrapped(wrapper: Any, function: Any) -> set[str]:
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # a variable that is not assigned yet
             visible[name] = cell.cell_contents
-    # If the wrapper is a callable object, its `__call__` may use an attribute such as `self.func`.
+    # If the wrapper is a callable object, its `__call__` can use an attribute such as `self.func`.
     if isinstance(function, MethodType) and code.co_argcount:
         attributes = getattr(wrapper, "__dict__", {})
         visible |= {f"{code.co_varnames[0]}.{name}": value for name, value in attributes.items()}
@@ -145,7 +145,7 @@ def _names_of_wrapped(wrapper: Any, function: Any) -> set[str]:
 
 def _forwarded_arguments(call: ast.Call, names: set[str]) -> list[ast.expr] | None:
     """Returns the positional arguments that `f(...)` or a call such as `to_thread(f, *args)` passes
-    to the wrapped function; None for an unrelated call."""
+    to the wrapped function `f`, which has one of the `names`. None for an unrelated call."""
     if ast.unparse(call.func) in names:
         return call.args
     for index, argument in enumerate(call.args):
@@ -219,9 +219,9 @@ def _kwargs_usage(
             key = next(iter(getattr(parents[parent], "args", ())), None)
             may_write = parent.attr not in (*_READ_ONLY_DICT_METHODS, "pop")
         elif not isinstance(parent, ast.Compare | ast.FormattedValue):
-            # Any other use may change the dict, except unpacking it as `**kwargs`.
+            # Any other use might change the dict, except unpacking it as `**kwargs`.
             may_write = not (isinstance(parent, ast.keyword) and parent.arg is None)
-        # Unless the key is a string literal, a write may set any key.
+        # Unless the key is a string literal, a write might set any key.
         if not (isinstance(key, ast.Constant) and isinstance(key.value, str)):
             sets_no_other_keys &= not may_write
         elif may_write:

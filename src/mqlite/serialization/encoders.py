@@ -40,9 +40,9 @@ def check_size(size: int, limit: int) -> None:
 
 
 def refuse_oversized(values: Iterable[Any], limit: Callable[[], int]) -> None:
-    """Raises MessageTooLarge if the first few strings and bytes in these values already exceed
-    `limit()`. Call it before `to_json`, because the JSON can be six times as large as the
-    values."""
+    """Raises MessageTooLarge if the first few strings and bytes in these values already exceed both
+    `MAX_MESSAGE_BYTES` and `limit()`. Call it before `to_json`, because the JSON can be six times
+    as large as the values."""
     size, pending = 0, [*values]
     for value in islice(pending, _SAMPLED_VALUES):  # the loop appends to `pending`
         if isinstance(value, (str, bytes, bytearray)):
@@ -51,7 +51,6 @@ def refuse_oversized(values: Iterable[Any], limit: Callable[[], int]) -> None:
             pending += value[:_SAMPLED_VALUES]
         elif isinstance(value, dict):
             pending += islice(value.values(), _SAMPLED_VALUES)
-    # Compare with the constant first, so that `limit` is called only for very large values.
     if size > MAX_MESSAGE_BYTES and size > (max_size := limit()):
         raise MessageTooLarge(f"body is at least {size} bytes, the limit is {max_size} bytes")
 
@@ -67,7 +66,7 @@ def checked_json(
     """
     try:
         received = decode(data)
-    except Exception as error:  # validators are user code and may raise anything
+    except Exception as error:  # validators are user code and can raise anything
         raise InvalidArgument(
             f"the value does not fit the handler's type: {describe_mismatch(error)}"
         ) from None
@@ -127,6 +126,7 @@ def _first_difference(sent: Any, received: Any, path: str, exact: bool) -> str:
 
     A conversion that follows from the handler's type is not a change. Examples are a dict that
     becomes a model, and a datetime that arrives as text because its field is declared as `Any`.
+    With `exact`, a lost type is a change too.
     """
     if _equal(sent, received):
         return ""
@@ -168,8 +168,8 @@ def _equal(sent: Any, received: Any) -> bool:
         if sent == received:
             return True
         if isinstance(sent, datetime) and isinstance(received, datetime):
-            # A time in the hour that repeats at a clock change never compares equal to a time in
-            # another zone.
+            # Compare timestamps, because `==` is always False between a time in the hour that
+            # repeats at a clock change and a time in another zone.
             return sent.timestamp() == received.timestamp()
         return bool(sent != sent and received != received)  # both are NaN
     # Values that cannot be compared, such as NumPy arrays, count as equal.

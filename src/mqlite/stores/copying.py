@@ -38,11 +38,11 @@ _CHUNK_ROWS: Final = 5_000
 _CHUNK_BYTES: Final = 8 * 1024 * 1024
 _ROWS_PER_PROGRESS_MESSAGE: Final = 1_000
 
+# Selects each table's name, and whether it has AUTOINCREMENT, in creation order.
 _SELECT_TABLES: Final = r"""
     SELECT name, sql LIKE '%AUTOINCREMENT%' FROM sqlite_master
      WHERE type = 'table' AND name LIKE 'mqlite\_%' ESCAPE '\' ORDER BY rowid
 """
-"""Selects each table's name, and whether it has AUTOINCREMENT, in creation order."""
 _COUNT_MIGRATIONS: Final = "SELECT count(*) FROM mqlite_ledger"
 _CREATE_UNFINISHED: Final = f"CREATE TABLE IF NOT EXISTS {UNFINISHED} (source TEXT NOT NULL)"
 """Creates the table that marks the target as an unfinished copy. Its one row names the source. The
@@ -94,8 +94,8 @@ class CopiedTable(NamedTuple):
 
 
 class Database(Protocol):
-    """The source or target of a copy. No other program may write to it during the copy. Its methods
-    take SQL in SQLite's dialect, and raise errors that can be shown to users."""
+    """The source or target of a copy. Other programs must not write to it during the copy. Its
+    methods take SQL in SQLite's dialect, and raise errors that can be shown to users."""
 
     name: str
 
@@ -127,7 +127,7 @@ class CopyBackend(Protocol):
         """Opens an existing mqlite database, without changing it."""
 
     def target(self, database: str) -> AbstractContextManager[Database]:
-        """Opens a database and applies the latest schema. It may hold an unfinished copy."""
+        """Opens a database and applies the latest schema. It might hold an unfinished copy."""
 
 
 class Copied(NamedTuple):
@@ -198,7 +198,7 @@ def copy(
 
 @cache
 def tables() -> Sequence[CopiedTable]:
-    """Returns the tables to copy, in creation order."""
+    """Returns the tables to copy, in creation order, by building the schema in memory."""
     with closing(sqlite3.connect(":memory:")) as connection:
         for migration in migrations():
             connection.executescript(migration.script)
@@ -302,10 +302,10 @@ def _common_prefix(table: CopiedTable, source_rows: Rows, target_rows: Rows) -> 
 def _delete_from_difference(
     target: Database, affected: Sequence[CopiedTable], last_key: Row
 ) -> None:
-    """Deletes the target's rows from the first difference on, because the source has changed since
-    they were copied.
+    """Deletes the target's rows from the first difference on. Such rows exist only if the source
+    has changed since an earlier, unfinished copy.
 
-    That means the rows after `last_key` in the first affected table, and all rows of the later
+    They are the rows after `last_key` in the first affected table, and all rows of the later
     tables. Later tables go first, since they refer to earlier ones.
     """
     table, *later_tables = affected

@@ -1,6 +1,6 @@
 """Executes the steps of an operation: the part that is the same for every database.
 
-An *operation* is one transaction, written as a generator. It yields *steps*, such as SQL
+An *operation* is a unit of database work, written as a generator. It yields *steps*, such as SQL
 statements, and is sent their results. An *effect* is a step that is only collected here, such as a
 wake-up for receivers; it is published after the commit. `engine/steps.py` documents each step.
 """
@@ -74,7 +74,7 @@ class Driver(ABC):
     transaction, and publishes the `effects` after the commit."""
 
     can_combine_writes = False
-    """Whether statements run in their PostgreSQL form, which may write to several tables."""
+    """Whether statements run in their PostgreSQL form, which can write to several tables."""
 
     def __init__(
         self,
@@ -84,12 +84,13 @@ class Driver(ABC):
         effects: list[Effect] | None = None,
     ) -> None:
         """`names` caches queues and topics. `earliest` returns the next deadline of a kind of
-        maintenance work. Several drivers may share one `effects` list."""
+        maintenance work. Several drivers can share one `effects` list."""
         self.effects: list[Effect] = [] if effects is None else effects
         self.repeatable = False
         """Whether the operation has declared that it is safe to run again."""
         self.has_space: Callable[[int], bool] = lambda size: True
-        """Handles the `HasSpace` step. A store that keeps a disk reserve replaces it."""
+        """Returns whether this many more bytes fit on the disk. A store that sets the last free
+        space aside replaces the default."""
         self.unlocked = False
         """Whether the operation is running outside a transaction, without the write lock."""
         self.in_caller = False
@@ -139,7 +140,7 @@ class Driver(ABC):
         }
 
     def run(self, operation: Operation[T]) -> T:
-        """Returns the operation's result. Raises its errors, and those of the database driver."""
+        """Returns the operation's result. Raises its errors, and those of the database library."""
         return self._drive(operation.start())
 
     def take_effects(self) -> list[Effect]:
@@ -181,8 +182,8 @@ class Driver(ABC):
         return len(self._statement(Statement(_returning(step.sql), step.params)))
 
     def _recorded(self, step: Recorded) -> int:
-        """Writes a receipt for each matching row, by which a retry is recognized, and then deletes
-        the rows. Returns the number of deleted rows."""
+        """Runs `step.record`, which writes a receipt for each matching row so that a retry can be
+        recognized. Then deletes the matching rows, and returns their number."""
         self._statement(Statement(step.record, step.params))
         return self._counted(Counted(step.sql, step.params))
 
@@ -190,7 +191,7 @@ class Driver(ABC):
         return [self._statement(statement) for statement in step]
 
     def _last(self, step: Last) -> list[Row] | list[int]:
-        """Runs the operation's final statement. A subclass may commit in the same round trip."""
+        """Runs the operation's final statement. A subclass can commit in the same round trip."""
         step_result: list[Row] | list[int] = self._handlers[step.step.__class__](step.step)
         return step_result
 

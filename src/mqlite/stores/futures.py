@@ -30,9 +30,9 @@ _DEADLINE_CHECK_S: Final = 0.05
 MAX_PENDING: Final = 16_384
 MAX_PENDING_BYTES: Final = 64 * 1024 * 1024
 _SEND_SHARE: Final = 0.75
-"""The share of the backlog that sends may fill. The rest is kept for lease renewals and for
-*settlements*, which complete or otherwise end the delivery of a message. Refusing those would make
-finished work run again."""
+"""The share of the backlog that ordinary operations, such as sends, can fill. The rest is kept for
+those marked `settles`: mainly lease renewals and *settlements*, which end the delivery of a
+message. Refusing those would make finished work run again."""
 
 
 class Waiter(Protocol):
@@ -53,12 +53,12 @@ there, normally because it has started."""
 
 
 class LockHandle:
-    """One holder's handle on a lock. One thread may acquire the lock and pass the handle to
+    """One holder's handle on a lock. One thread can acquire the lock and pass the handle to
     another.
 
-    `held` changes together with the lock, at no point where an interrupt can arrive. So the lock is
-    released exactly once. That is why `acquire` is called through `map`: after a direct call,
-    CPython could raise an interrupt before the result is stored in `held`.
+    The lock must be released exactly once, so no interrupt must come between changing the lock and
+    changing `held`. CPython checks for interrupts after a direct call of `acquire`, but not when
+    `acquire` is called by unpacking a `map`.
     """
 
     __slots__ = ("held", "lock")
@@ -124,7 +124,7 @@ class Ticket:
 
     `deadline` is the monotonic time by which the ticket must have started. If the operation commits
     after its caller has stopped waiting, the callback `abandoned` receives the result, so that it
-    can undo the work. That callback may run on any thread.
+    can undo the work. That callback can run on any thread.
     """
 
     __slots__ = (
@@ -154,8 +154,8 @@ class Ticket:
         self.started = False
         self.size = 0 if operation is None else operation.size
         self.settles = operation is None or operation.settles
-        """Whether the ticket may use the part of the backlog that `_SEND_SHARE` reserves for
-        settlements. A request for the writer lock may use it too."""
+        """Whether the ticket can fill the backlog beyond `_SEND_SHARE`. A request for the writer
+        lock always can."""
         self.result: Any = None
         self.error: BaseException | None = None
         self._prepare()
@@ -184,7 +184,7 @@ class Ticket:
 
 
 class SyncTicket(Ticket):
-    """The ticket of a waiting thread, which a signal handler may interrupt at any point."""
+    """The ticket of a waiting thread, which a signal handler can interrupt at any point."""
 
     __slots__ = ("_caller_left", "_done")
 
@@ -399,7 +399,8 @@ class Admission:
 
 
 class Backlog:
-    """The FIFO queue of tickets that wait for the writer thread. Thread-safe."""
+    """The FIFO queue of tickets that wait for the store's thread, here called the writer thread.
+    Thread-safe."""
 
     def __init__(self, max_pending: int = MAX_PENDING, max_bytes: int = MAX_PENDING_BYTES) -> None:
         self._admission = Admission(max_pending, max_bytes)
@@ -433,16 +434,17 @@ class Backlog:
             self._append(ticket)
 
     def follow_up(self, ticket: Ticket) -> None:
-        """Appends a ticket that finishes work that was accepted earlier, such as undoing a claim.
-        It is accepted even if the backlog is full or closing. Raises Closed once the backlog has
-        been drained."""
+        """Appends a ticket that finishes work that was accepted earlier, such as undoing a receive.
+        It is accepted even if the backlog is full or closing. Raises Closed once `_drained` is
+        set."""
         with self._lock:
             if self._drained:
                 raise Closed
             self._append(ticket)
 
     def drop(self, ticket: Ticket) -> bool:
-        """Removes the ticket. Returns False if it has already started."""
+        """Removes the ticket. Returns False if it is not in the backlog, normally because it has
+        started."""
         with self._lock:
             if ticket not in self._tickets:
                 return False
@@ -498,7 +500,8 @@ class Backlog:
 
     def _append(self, ticket: Ticket) -> None:
         now = monotonic()
-        # No interruptible call may come between adding the ticket and waking the writer thread.
+        # Make no call between adding the ticket and waking the writer thread: an interrupt there
+        # would leave that thread asleep.
         self._tickets[ticket] = now
         self._bytes += ticket.size
         if self._idle:

@@ -1,7 +1,8 @@
 """Settles messages: sends the outcomes of handlers to the database or broker. Completions and
 releases are sent in batches.
 
-A `Claim` is one leased message, and `InFlight` tracks all claims until they are settled.
+A `Claim` is one leased message, and `InFlight` tracks all claims until they are settled. A claim's
+`lane` is the state of its queue, and its `attempt` is an optional report for the job's history.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
 
 
 _BATCH_WINDOW_S: Final = 0.005
-"""How long a finished message waits to be batched with others, if more are prefetched."""
+"""How long a finished message waits for others to finish, if more are prefetched."""
 _FLUSH_SIZE: Final = 3 * MAX_BATCH // 4
 """Once this many messages have finished, they are settled without further waiting, because too many
 unsettled messages stop the dispatcher from receiving."""
@@ -48,9 +49,9 @@ _TIME_SLICE_S: Final = 0.005
 
 
 class Settler:
-    """Settles messages on the dispatcher's `loop` thread.
+    """Settles messages on the dispatcher's `loop` thread. Calling `fail` stops the worker.
 
-    After a transient error or an unknown outcome, it retries the request until the lease ends. A
+    After a transient error or an unknown outcome, the request is retried until the lease ends. A
     message counts as settled only when the database or broker has confirmed it.
     """
 
@@ -71,7 +72,7 @@ class Settler:
         collected."""
         self._stopped = False
         self.given_up = False
-        """Set when the shutdown has reported what is still unsettled."""
+        """Set when the shutdown has reported the unsettled messages. Later failures are ignored."""
 
     def stop(self) -> None:
         """Tries the remaining settlements once more, without further retries."""
@@ -94,8 +95,8 @@ class Settler:
             self._inflight.settled([claim])
 
     def _release_canceled_job(self, claim: Claim) -> None:
-        """Releases a canceled job, which otherwise counts toward its concurrency limit until its
-        lease would have ended."""
+        """Releases a canceled job. Otherwise the job would count toward its concurrency limit until
+        its lease's deadline."""
         with suppress(MqliteError):
             self._release([claim])
         self._inflight.settled([claim])
@@ -192,7 +193,7 @@ class Settler:
         except Exception as error:
             is_locked = isinstance(error, Unavailable) and error.reason == "open_transaction"
             # An application's open transaction has locked one of the messages, for example to
-            # cancel its job. Settle them singly, so that it does not block the other messages.
+            # cancel its job. Settle them singly, so that only the locked message has to wait.
             if is_locked and len(claims) > 1:
                 for claim in claims:
                     self._settle_batch([claim], settle_all)
@@ -209,7 +210,7 @@ class Settler:
 
     def _settle_one(self, claim: Claim) -> None:
         try:
-            # `claim.dead` means that the handler has already dead-lettered the message.
+            # If `claim.dead`, the handler has dead-lettered the message, so nothing is sent.
             dead = claim.dead or settle(
                 self._mq, claim.queue, claim.lease, claim.outcome, claim.result, claim.attempt
             )
@@ -249,7 +250,7 @@ class Settler:
         claim.give_up()
         claim.lane.reporter.add("lost")
         claim.lane.reporter.report_message_error("lease lost", error, claim.message)
-        # A job also loses its lease by being canceled, and must then be released.
+        # The job might have lost its lease by being canceled, in which case it must be released.
         if claim.message.job_id:
             self._release_canceled_job(claim)
         else:

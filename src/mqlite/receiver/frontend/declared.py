@@ -174,7 +174,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
 
     def _validated(self, value: T, mq: Any) -> Any:
         """Returns the value to send as JSON. Raises if the handler's `type` would reject or change
-        it."""
+        it, or if it is too large for `mq`."""
         if self._decode is None:
             return value
         data = to_json(value)
@@ -188,11 +188,8 @@ class Worker(partial[Any], Generic[T, P, R_co]):
 
     @cached_property
     def _result_type(self) -> Any:
-        """The type to decode the handler's results to.
-
-        None for a batch handler, and if the return annotation is missing or cannot be decoded from
-        JSON.
-        """
+        """The type to decode the handler's results to. None for a batch handler, and if the return
+        annotation is missing or is not a type that JSON can be decoded to."""
         if "batch" in self.options:
             return None
         kind = returned(self.func)

@@ -39,15 +39,16 @@ _TICK_S: Final = 60
 """The interval between ticks. A tick is a scheduled message that a process keeps in its reply queue
 to show that it is still alive; see `Inbox`."""
 _MESSAGE_TTL: Final = "1h"
-"""The TTL of messages in a reply queue. If the process that owns the queue is suspended or
-disconnected for longer, its tick expires. The queue is then empty, and counts as orphaned."""
+"""The TTL of messages in a reply queue. If the queue's process is suspended or disconnected for
+longer, its tick expires, and the empty queue counts as orphaned."""
 _CONCURRENCY: Final = 100
+"""How many replies an inbox handles concurrently."""
 _MAX_ORPHAN_CHECKS: Final = 20
 """How many other reply queues are checked for being orphaned, before a new one is created."""
 
 
 class PendingCall:
-    """A call that waits for its reply. The callback `on_reply` is called when the reply arrives."""
+    """A call that waits for its reply. `resolve` ends the wait by calling `on_reply`."""
 
     def __init__(
         self,
@@ -115,8 +116,8 @@ def call(
         mq.send(queue, body, reply_to=reply_queue or run_uninterrupted(inbox.open), **options)
         while pending.reply is None and mq.clock.elapsed() < pending.deadline:
             wait_until(mq.clock, pending.deadline, replied)
-    # No background thread may run in the master process of a preforking server (see `in_master`),
-    # so stop the inbox's receiver after each call there.
+    # The master process of a preforking server must not keep background threads, such as those of
+    # the inbox's receiver.
     if forks.in_master():
         inbox.close()
     return pending.result()
@@ -146,12 +147,12 @@ async def call_async(
 
 
 class Inbox:
-    """Receives the replies to all calls of one handle (one open `mq`), in a queue that exists only
-    while calls are made.
+    """Receives the replies to all calls of one handle (one open `mq`) in a reply queue. The queue
+    is created by the first call, and deleted after a minute or two without calls.
 
-    The owning process always keeps one scheduled message, the tick, in its reply queue, and
-    replaces it every minute. An empty reply queue has therefore been orphaned by a crash, and any
-    process may delete it.
+    The process always keeps one scheduled message, the tick, in its reply queue, and replaces it
+    every minute. An empty reply queue has therefore been orphaned by a crash, and any process is
+    allowed to delete it.
     """
 
     def __init__(self, mq: BaseHandle) -> None:
@@ -213,7 +214,7 @@ class Inbox:
         """Deletes orphaned reply queues, creates a new one and starts receiving from it."""
         reply_queues = [each for each in mq.list_queues() if _REPLY_QUEUE_NAME.fullmatch(each.name)]
         for other in random.sample(reply_queues, min(len(reply_queues), _MAX_ORPHAN_CHECKS)):
-            with suppress(MqliteError):  # it may be in use, or gone, by now
+            with suppress(MqliteError):  # it might be in use, or gone, by now
                 if not mq.peek(other.name, max_messages=1):
                     mq.delete_queue(other.name, generation=other.generation)
         queue = _create_reply_queue(mq)
@@ -237,7 +238,7 @@ class Inbox:
         """Schedules the next tick, or stops the receiver if no call was made since the last one."""
         now = mq.clock.elapsed()
         with self._lock:
-            # Drop expired calls: a call that was interrupted may not have unregistered itself.
+            # Drop expired calls: a call that was interrupted might not have unregistered itself.
             self._calls = {id: each for id, each in self._calls.items() if each.deadline > now}
             if not self._called_since_tick and not self._calls and self._receiver is not None:
                 self._receiver.stop()
@@ -270,7 +271,7 @@ def _create_reply_queue(mq: BaseMQ) -> str:
     while True:
         queue = PREFIX + secrets.token_hex(8)
         mq.create_queue(queue, default_ttl=_MESSAGE_TTL, dead_letter_on_expire=False)
-        # Until the tick is sent, the queue is empty, so another process may delete it as orphaned.
+        # Until the tick is sent, the queue is empty, so another process can delete it as orphaned.
         # In that case, try again with a new queue.
         with suppress(NotFound):
             mq.send(queue, delay=_TICK_S)
@@ -291,6 +292,6 @@ def _close_all() -> None:
 
 
 forks.on_fork(_reset_all)
-# Threads and locks do not survive gevent's monkey patching, so start afresh after it.
+# After gevent's monkey patching, waiting on an older lock would block all greenlets. Start afresh.
 forks.before_patch(_close_all)
 forks.on_patch(_reset_all)

@@ -41,8 +41,8 @@ T = TypeVar("T")
 
 
 class Running(Protocol):
-    """The object through which `Workers` controls the current run. It is the dispatcher's `Run` or,
-    in a child process, an object that stands in for the run of the supervisor process."""
+    """Controls the current run. It is the `Run` of the dispatcher, which receives the messages. In
+    a child process that only executes handlers, it is a stand-in for the parent process's run."""
 
     @property
     def running(self) -> Mapping[str, int]: ...
@@ -69,7 +69,7 @@ class Workers:
         """The declared handlers, by the name of their queue."""
         self._schedules: list[CronFunction] = []
         self._lanes: list[QueueLane] = []
-        """The state of each queue in the current run, which includes its counts."""
+        """One lane for each queue of the current run. It holds its queue's state and counts."""
         self._run: Running | None = None
         self._pid = 0
         """The process in which the current run was started."""
@@ -238,8 +238,8 @@ class Workers:
 
     def establish(self, mq: BaseMQ | AsyncBaseMQ) -> base.RequestSteps[None]:
         """Create or update the declared schedules."""
-        # Even if no schedule is declared, this warns of stored schedules that have no function. On
-        # a broker that needs an extra permission, so there it runs only if a schedule is declared.
+        # With no schedule declared, `establish` only warns of stored ones that have no function.
+        # Skip that on a broker, where reading schedules requires an extra permission.
         if self._schedules or not mq.remote:
             yield from establish(self._schedules)
 
@@ -259,7 +259,8 @@ class Workers:
         return self._run
 
     def prepare(self) -> list[QueueHandler]:
-        """Creates the `QueueHandler` objects for a run in this process. Raises InvalidArgument."""
+        """Creates a `QueueHandler` for each queue, to run in this process. Raises
+        InvalidArgument."""
         queue_handlers = [
             QueueHandler(
                 QueueLane(read_options(worker.queue, worker.options), self.pool),
