@@ -76,8 +76,8 @@ class Store(ABC):
 
     schema_version: Final = SCHEMA_VERSION
     visitable: ClassVar[bool] = False
-    """Whether a short-lived process, such as a CLI command, may open the store without running
-    maintenance. Such a process then writes nothing unless its own requests do."""
+    """Whether the store can be opened with `visit`, as a CLI command does. The process then runs no
+    maintenance, so it writes nothing unless its own requests do."""
     leaves_leases = False
     """Whether `close` must let this process's leases expire normally, instead of ending them."""
     merges: ClassVar[bool] = False
@@ -96,8 +96,7 @@ class Store(ABC):
         logger: logging.Logger | None,
     ) -> None:
         """`clock` is a clock that the application has injected, or None to use `default_clock`.
-        With an injected clock no background thread runs, and `maintain` runs the maintenance on
-        demand."""
+        With an injected clock, maintenance runs only when `maintain` is called."""
         self.location = location
         self.clock: Clock = clock or default_clock
         self.closing = False
@@ -113,14 +112,14 @@ class Store(ABC):
         self._publisher = Publisher(
             self.waiters, self.deadlines, self.recorder.effects, self._logger
         )
-        """Passes the effects of committed operations, such as wake-ups, to those who need them."""
+        """Wakes receivers, updates `deadlines` and calls listeners after each commit."""
         self.events = self._publisher.listeners
         """Listeners for committed message events. They run on any thread, must be quick, and must
         run no operation."""
         self._background = clock is None
-        """Whether background threads may run."""
+        """Whether maintenance runs automatically."""
         self._pid = forks.current_pid()
-        """The process that opened the store. No other process may use it."""
+        """The process that opened the store. Other processes must not use it."""
         self._starting = new_lock()
         """Held while the background threads start or stop."""
         self._close_lock = new_lock()
@@ -131,8 +130,7 @@ class Store(ABC):
         return None if queue is None else queue.name
 
     def admit(self) -> None:
-        """Raises Closed, WrongProcess or InTransaction unless the caller may run an operation
-        now."""
+        """Raises Closed, WrongProcess or InTransaction if the caller cannot run an operation."""
         if self.closing:
             raise Closed
         if forks.pid != self._pid:
@@ -184,8 +182,8 @@ class Store(ABC):
         """Like `run_async`, without a task: `waiter` gets the outcome on the running event loop.
 
         Contended is delivered as a result, not as an exception. `alone` means that the caller
-        expects no other request in this iteration of the loop. In that case `waiter` may get the
-        outcome before this method returns.
+        expects no other request in this iteration of the loop, so that there is nothing to batch
+        with. The store can then deliver the outcome before this method returns.
         """
 
     async def seek_async(self, operation: Operation[T]) -> T:
@@ -215,7 +213,7 @@ class Store(ABC):
     @abstractmethod
     def maintain_with(self, passes: Sequence[Pass]) -> None:
         """Installs the engine's maintenance passes; called once. Unless a clock was injected, the
-        passes run in the background. A store may wait for `start` before it runs them."""
+        passes run in the background, from the call of `start` at the latest."""
 
     def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
         """Creates the scheduler for these passes. A subclass may add passes or change their
@@ -226,7 +224,7 @@ class Store(ABC):
 
     @abstractmethod
     def _run_admitted(self, operation: Operation[T]) -> T:
-        """Run an operation of a maintenance pass, even while closing."""
+        """Runs a maintenance operation without the checks of `admit`, so even while closing."""
 
     @abstractmethod
     def start(self, *, broker: bool = False) -> None:

@@ -33,7 +33,7 @@ MAX_MERGED_OPERATIONS: Final = 128
 MERGED_BYTES: Final = 1024 * 1024
 """The maximum total size of the operations that are merged into one."""
 _BATCHES_IN_FLIGHT: Final = 2
-"""How many batches of one merge key may run concurrently: one commits while the next is built. With
+"""How many batches of one merge key run concurrently: one commits while the next is built. With
 more, each batch would be smaller."""
 
 RunOperation = Callable[[Operation[Any], float, bool], Any]
@@ -43,12 +43,12 @@ instead of waiting long for a lock."""
 
 
 class _Lane:
-    """A line of waiting tickets, with its own concurrency limit.
+    """The waiting tickets of one kind, in FIFO order, with their own concurrency limit.
 
-    - `free_batches`: how many more of the lane's batches may start now.
-    - `key`: the merge key that the lane's operations share, or None if they are not merged.
+    - `free_batches`: how many more of the lane's batches can start now.
+    - `key`: the `Operation.merge` key that its operations share, or None if they are not merged.
     - `batch_size`: the maximum number of tickets in a batch.
-    - `waits_for_locks`: whether the operations may wait for locks until their deadline.
+    - `waits_for_locks`: whether the operations wait for database locks until their deadline.
     """
 
     def __init__(
@@ -75,9 +75,9 @@ class OperationPool:
     """Runs the operations of tickets on up to `connections` threads.
 
     A *settlement* is an operation that ends the delivery of a message. Settlements go first, and
-    may use `settling` additional threads, so that finished work does not wait behind sends. To keep
-    them apart, the dictionaries with boolean keys are indexed by `Ticket.settles`, which is true
-    for a settlement.
+    get `settling` additional threads, so that finished work does not wait behind sends. Each
+    dictionary with boolean keys holds the entry for settlements under True, and the entry for other
+    operations under False (`Ticket.settles`).
 
     `pause` returns how many seconds a small batch should wait for more operations.
     """
@@ -102,8 +102,8 @@ class OperationPool:
         """The total size of the tickets in `_queued`."""
         self._unmerged_lanes = {settles: _Lane(self._max_threads) for settles in (False, True)}
         """The lanes for operations that run one to a batch."""
-        # An operation occupies a connection while it waits for a lock, so each of these lanes may
-        # use only half of the connections.
+        # An operation occupies a connection while it waits for a lock, so each of these lanes is
+        # limited to half of the connections.
         max_lock_waits = max(connections // 2, 1)
         self._lock_wait_lanes = {
             settles: _Lane(max_lock_waits, waits_for_locks=True) for settles in (False, True)
@@ -196,7 +196,7 @@ class OperationPool:
         self._mark_ready(lane, ticket.settles)
 
     def _mark_ready(self, lane: _Lane, settles: bool) -> None:
-        """Marks the lane as ready if it may start a batch, and wakes an idle thread."""
+        """Marks the lane as ready if it can start a batch, and wakes an idle thread."""
         if lane.free_batches and not lane.is_ready:
             self._ready_lanes[settles].append(lane)
             if self._idle:
@@ -255,7 +255,7 @@ class OperationPool:
                     self._running_batches[settles] += 1
                     if lane.waiting:
                         self._mark_ready(lane, settles)
-                    # Keep one thread in reserve for the next batch.
+                    # Start a thread now, so that one is idle when the next batch is ready.
                     if not self._idle and len(self._threads) < self._max_threads:
                         self._start_worker()
                     return lane, tickets
@@ -263,7 +263,7 @@ class OperationPool:
         return None
 
     def _drop_if_unused(self, lane: _Lane) -> None:
-        """Drops the lane of a merge key once it has no batch in flight."""
+        """Drops the lane of a merge key once it has no batch running. The lane must be empty."""
         if lane.key is not None and lane.free_batches == _BATCHES_IN_FLIGHT:
             self._merge_lanes.pop(lane.key, None)
 
@@ -338,7 +338,7 @@ class OperationPool:
             results = self._run(operation, max(ticket.deadline for ticket in tickets), False)
         except BaseException as error:
             # An outage or an unknown outcome concerns all tickets, so they all fail. A held lock or
-            # any other error may concern only one of them, so they are retried separately.
+            # any other error might concern only one of them, so they are retried separately.
             if isinstance(error, Contended) or not isinstance(error, Unavailable | OutcomeUnknown):
                 return False
             for ticket in tickets:

@@ -6,7 +6,7 @@ finds nothing keeps its position. A receiver that leaves with an unused wake-up 
 next. If this process has no receiver left to wake, other processes are notified.
 
 Waiting is not limited to queues. A waiter waits on a *channel*, which is either a queue's id or the
-number of a `Signal`, such as the end of a job. Parameters named `queue_id` accept both.
+number of another event (a `Signal`), such as a job's end. Parameters named `queue_id` accept both.
 
 There are two kinds of waiter. A *receiver* claims messages, so each message wakes only one
 receiver. A *watcher* claims nothing, so every event on its channels wakes it.
@@ -37,10 +37,9 @@ class Waiters:
     def __init__(self, clock: Clock) -> None:
         self.closed = False
         self.notify_others: Callable[[int], None] | None = None
-        """Called with a queue's id when it has more new messages than this process has
-        receivers."""
+        """Called with a queue's id when it has more new messages than sleeping receivers here."""
         self.on_wait: Callable[[int], None] | None = None
-        """Called with a queue's id each time a receiver begins to wait on it."""
+        """Called with a channel each time a receiver or watcher begins to wait on it."""
         self.poll: Callable[[], None] | None = None
         """A function that checks for other processes' work. It is set if no background thread can
         do that; a waiting thread then calls it every `_POLL_MS`."""
@@ -51,8 +50,7 @@ class Waiters:
         self._sleeping: dict[int, list[_Registration]] = {}
         """The receivers that have not been woken, by queue, sorted by position."""
         self._watchers: dict[int, set[_Registration]] = {}
-        """The watchers, by channel. Waking a watcher does not reduce the number of receivers that
-        are woken."""
+        """The watchers, by channel."""
 
     def join(self, queue_id: int) -> ThreadWaiter:
         """Registers a thread as the queue's last waiter. Raises Closed."""
@@ -71,7 +69,7 @@ class Waiters:
         return len(self._sleeping.get(queue_id, ())) + len(self._watchers.get(queue_id, ()))
 
     def queues(self) -> list[int]:
-        """Returns the ids of the queues and signals that have waiters."""
+        """Returns the channels that have waiters."""
         return [*{*self._sleeping.copy(), *self._watchers.copy()}]
 
     def ready(self, queue_id: int, messages: int) -> None:
@@ -141,7 +139,7 @@ class Waiters:
         """Removes the waiter, and passes a wake-up that it did not use to the next receiver.
         Idempotent.
 
-        `failed` means that the receiver raised an error or was canceled. It may then not have
+        `failed` means that the receiver raised an error or was canceled. It might then not have
         claimed the message for which it was last woken, so that wake-up is passed on too.
         """
         with self._lock:
@@ -168,8 +166,8 @@ class Waiters:
             self.on_wait(waiter.queue_id)
 
     def _remove(self, waiter: _Registration) -> None:
-        """Removes the waiter from `_sleeping`, if it is there. Even a woken waiter may be there, if
-        an exception from a signal handler interrupted `_wake`."""
+        """Removes the waiter from `_sleeping`, if it is there. Even a woken waiter can be there, if
+        an exception such as KeyboardInterrupt has ended `_wake` early."""
         waiting = self._sleeping.get(waiter.queue_id, [])
         index = bisect_left(waiting, waiter.position, key=_position_of)
         if waiting[index : index + 1] == [waiter]:
@@ -191,7 +189,7 @@ class Waiters:
         for loop, sleepers in loops.items():
             with suppress(RuntimeError):  # a closed loop has no tasks left to wake
                 loop.call_soon_threadsafe(_set_all, sleepers)
-        # Remove the receivers only now. If a signal handler raises before this point, they are
+        # Remove the receivers only now. If KeyboardInterrupt is raised before this point, they are
         # still listed, so the next call wakes them.
         count_before = len(waiting)
         if waiting:
@@ -214,9 +212,9 @@ class _Registration:
     def __init__(self, waiters: Waiters, clock: Clock, queue_id: int) -> None:
         self.queue_id = queue_id
         self.position = 0
-        """The waiter's place in the FIFO order, which `Waiters.enter` assigns."""
+        """The waiter's rank in the FIFO order, which `Waiters.enter` assigns."""
         self.woken = self.used_wakeup = False
-        """`used_wakeup` is set once the waiter has responded to a wake-up by claiming again."""
+        """`used_wakeup` is set when a woken receiver resumes, just before it tries to claim."""
         self._waiters = waiters
         self._clock = clock
 

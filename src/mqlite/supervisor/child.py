@@ -1,9 +1,9 @@
 """The code of a child process, which runs handlers for the messages that the supervisor sends and
-reports each outcome.
+reports each outcome. The two processes exchange *frames* (see `protocol`) over a socket.
 
-Each handler call gets a *batch* of *claims* (leased messages). The child and the supervisor both
-identify a batch by its *ticket*, which is the index of the batch's record in `slots`, the memory
-that they share. A claim is identified by its lock token, `claim.lease[1]`.
+Each handler call gets a *batch* of *claims* (leased messages). Both processes identify a batch by
+its *ticket*, the index of its record in `slots`, the memory that they share. A claim is identified
+by its lock token, `claim.lease[1]`. A *lane* holds the settings and state of one queue.
 """
 
 from __future__ import annotations
@@ -81,10 +81,10 @@ class Link:
         return os.getpid() != self._pid
 
     def send(self, message: ToSupervisor) -> None:
-        """Sends a message immediately.
+        """Sends a frame immediately.
 
-        Buffering is not safe: the next job may crash the process, or hold the GIL so that no other
-        thread could flush the buffer.
+        Buffering is not safe: the next job might crash the process, or hold the GIL so that no
+        other thread could flush the buffer.
         """
         if self.forked:
             return
@@ -134,7 +134,7 @@ class _ChildClaim(Claim):
 
     def lost_at(self, now: int) -> bool:
         if now >= self.deadline and self.state is ClaimState.HELD:
-            # The supervisor may have renewed the lease meanwhile.
+            # The supervisor might have renewed the lease meanwhile.
             self.deadline = self.child.slots.deadline(self.ticket)
         return super().lost_at(now)
 
@@ -154,7 +154,7 @@ class _ChildClaim(Claim):
 
 
 class _ChildExecutor(LocalExecutor):
-    """Runs the handlers, and checks each result for two cases that concern the whole process."""
+    """Runs the handlers, and notices when one has forked or was refused by the database."""
 
     listener: Child
 
@@ -170,9 +170,9 @@ class _ChildExecutor(LocalExecutor):
 
 
 def _exit_status(decided: HandlerResult) -> int:
-    """Returns the exit status for a forked process whose handler ended with this result. It is the
-    status that a Python program would have, because the handler in the original process may wait
-    for the fork and check it."""
+    """Returns the exit status for a forked process whose handler ended with this result. The
+    original process might wait for the fork and check its status, so this imitates how a Python
+    program exits."""
     if isinstance(decided, Outcome):
         return 0
     if isinstance(decided, SystemExit) and isinstance(decided.code, int | None):
@@ -251,11 +251,11 @@ class Child:
 
     def _start_serving(self, executor: _ChildExecutor, request_exit: Callable[[], object]) -> None:
         """Tells the supervisor that this child is ready, and starts the threads that handle its
-        messages."""
+        frames."""
         self._executor = executor
         executor.listener = self
         self._workers.attach(self)
-        reconciler.suspend(False)  # startup is over, so the application may update schedules
+        reconciler.suspend(False)  # allow the application to update stored schedules again
         self._memory_bytes = processes.memory_of(os.getpid())
         queues = [
             Declared.of(
@@ -270,7 +270,7 @@ class Child:
         daemon(partial(self._listen, request_exit), "mqlite supervisor link").start()
 
     def _listen(self, request_exit: Callable[[], object]) -> None:
-        """Handles the supervisor's messages for as long as the process lives."""
+        """Handles the supervisor's frames for as long as the process lives."""
         try:
             for message in self.link.messages:
                 if isinstance(message, protocol.Exit):
@@ -306,7 +306,7 @@ class Child:
                 self._time_out(job)
             case protocol.JudgeFrame(queue, ticket, messages, error):
                 # The attempt has failed in another child. End it here with that error, without
-                # calling the handler, so that the application's retry rules decide the outcome.
+                # calling the handler, so that the application's retry rules choose the outcome.
                 job = self._new_job(queue, ticket, messages)
                 decided = [protocol.error_of(error)] * len(messages)
                 self._run_callback(partial(self._executor.end, job, decided))
@@ -315,7 +315,7 @@ class Child:
                 failed_message = None
                 if fields is not None:
                     [claim] = self._executor.make_claims(lane, [protocol.message_of(fields)])
-                    claim.lose()  # `on_error` may read the message, but not settle it
+                    claim.lose()  # `on_error` can read the message, but not settle it
                     failed_message = claim.message
                 self._run_callback(
                     partial(lane.reporter.call_on_error, protocol.error_of(error), failed_message)
@@ -327,6 +327,7 @@ class Child:
 
     def _time_out(self, job: _Job) -> None:
         """Interrupts a handler that has timed out, and tells the supervisor where it hangs."""
+        # The job is starved if it cannot run because another task occupies the event loop.
         if self._executor.is_starved(job):
             self.slots.note_starved(job.ticket)
         blocker, error = self._blocker(job), self._executor.timeout_error(job)
@@ -345,7 +346,7 @@ class Child:
 
     def _run_callback(self, call: Callable[[], object]) -> None:
         """Runs an application callback in a new thread, so that it cannot delay the supervisor's
-        next message."""
+        next frame."""
         daemon(call, "mqlite callback").start()
 
     def _new_job(self, queue: str, ticket: int, messages: list[protocol.FieldValues]) -> _Job:

@@ -1,10 +1,10 @@
 """Decides what happens to the jobs that a child process was running when it died or was killed.
 
-A job that caused the child's end fails. The others are released, or are rerun in isolation if the
-cause is unknown.
+A job that caused the child's end fails, and so does one that must not start twice. The others are
+released, or are rerun, each in its own process, if one of them might be the cause.
 
-The code deals with *batches*: the *claims* (leased messages) of one handler call. An *assignment*
-is a batch that was sent to a child.
+A *batch* is the *claims* (leased messages) of one handler call. An *assignment* is a batch that was
+sent to a child.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _KEEPS_GIL: Final = "it or another job in its process kept the GIL"
 
 
 class Interrupted(NamedTuple):
-    """A batch that is not known to have caused the end of its child. If it may not be started
+    """A batch that is not known to have caused the end of its child. If it must not be started
     again, it fails with `error`."""
 
     batch: Batch
@@ -44,7 +44,7 @@ class Findings(NamedTuple):
     - `guilty`: the batches that fail, each with its error.
     - `canceled`: the batches whose job was canceled or whose lease has expired.
     - `interrupted`: all other batches that were running.
-    - `suspects`: whether one of the interrupted batches may have caused the child's end.
+    - `suspects`: whether one of the interrupted batches might have caused the child's end.
     - `cause`: a description of how the process ended.
     """
 
@@ -63,11 +63,12 @@ def examine(child: ChildHandle, code: int, now: int) -> Findings:
     # A job is starved if another job was blocking the event loop when it timed out. It had no
     # chance to stop, so its timeout does not prove it guilty.
     starved = [each for each in running if child.slots.starved(each.ticket) and len(running) > 1]
-    # Likewise, no job can stop while one holds the GIL, which shows as timeout messages that the
-    # child did not answer. If that concerns only one job, it is assumed to hold the GIL itself. If
-    # it concerns several, the culprit is unknown.
+    # Likewise, no job can stop while one holds the GIL. The child then does not respond when told
+    # of a timeout. If only one timeout got no response, that job is assumed to hold the GIL. If
+    # several got none, the culprit is unknown.
     unresponsive = [each for each in running if each.respond_by <= now]
     gil_blocked = unresponsive if len(unresponsive) > 1 else []
+    # Bystanders are other jobs that suffered from the one that did not stop.
     child.had_bystanders |= bool(starved or gil_blocked)
     may_be_caused_by_job = child.suspicious or bool(starved or gil_blocked) or not child.killed
     findings = Findings([], [], [], may_be_caused_by_job, f"its process {cause}")
@@ -81,10 +82,9 @@ def examine(child: ChildHandle, code: int, now: int) -> Findings:
         elif batch.failure is not None and each not in starved:  # it timed out by its own fault
             findings.guilty.append((batch, batch.failure))
         elif findings.suspects and len(running) == 1 and not _may_share_blame(child, batch):
-            # A job may have caused the end, and this one was running alone.
+            # A job might have caused the end, and this one was running alone.
             findings.guilty.append((batch, WorkerCrashed(f"the job's process {cause}")))
         else:
-            # This error is used only if the batch may not be started again.
             error = WorkerCrashed(
                 f"the process that ran this job and others {cause}; the job may not"
                 " be the cause, but it has only one attempt"
@@ -108,8 +108,8 @@ def describe_overdue(child: ChildHandle, overdue: Sequence[Assignment], now: int
 
 
 def _may_share_blame(child: ChildHandle, batch: Batch) -> bool:
-    """Returns whether the excess memory may be due to another job that ended after this one
-    started."""
+    """Returns whether the child was killed for memory use that might be due to another job, one
+    that ended after this batch started."""
     return child.over_memory and child.last_ended > (batch.began or 0)
 
 

@@ -5,7 +5,7 @@ all checks. It also reads reports, so that timeouts, kills and crashes are handl
 loop thread waits for the database.
 
 A child has one of three roles. The *main* child gets new work. An *isolated* child runs one
-*suspect*, a job that may crash its process. A *retired* child only finishes its jobs.
+*suspect*, a job that might crash its process. A *retired* child only finishes its jobs.
 
 A child's work consists of *assignments*. Each holds a batch (the messages of one handler call), and
 is identified by a *ticket*: the index of its record in `slots`, the memory shared with that child.
@@ -35,14 +35,13 @@ far away, sending a job need not wake the watchdog."""
 _IDLE_MS: Final = 1000
 """The interval between checks at all other times."""
 _STALLED_MS: Final = 1000
-"""A batch that a child has not started within this time is released to the queue."""
+"""A batch that a child has not started within this time is released to its queue."""
 _NEW_LOGIN_MS: Final = 3000
-"""While the database refuses the login, a child is replaced at this age, so that the new one reads
-the current credentials."""
+"""While the database refuses the login, the main child is replaced at this age."""
 _MAX_ISOLATED: Final = 4
 """The maximum number of isolated children in a pool, not counting retired ones."""
 _MAX_SPARE_ISOLATED: Final = 2
-"""How many isolated children may be starting or waiting for a suspect at one time."""
+"""How many isolated children can be starting or waiting for a suspect at one time."""
 _ISOLATED_IDLE_MS: Final = 1000
 """How long an isolated child stays without work before it is retired."""
 
@@ -80,8 +79,7 @@ class Monitor:
         self.wake = self._timer.wake
         """Makes the watchdog check the children now."""
         self._had_ready_child = False
-        """Whether a child has been ready before, so that later ones may have loaded different
-        settings."""
+        """Whether a child has been ready before. Later ones might load different settings."""
         self._relay.wakers.append(self.wake)
         if first is not None:
             self._add(first)
@@ -109,8 +107,7 @@ class Monitor:
         self.wake()
 
     def kill_busy(self) -> None:
-        """Has the children that still have work killed at the next check. (A kill time of 0 is
-        always due.)"""
+        """Has the children that still have work killed at the next check (time 0 is always due)."""
         self.killing_all = True
         for child in self.children:
             if child.assignments:
@@ -177,7 +174,7 @@ class Monitor:
                 child.slots.set_polled(should_poll)
                 polled.add(child) if should_poll else polled.discard(child)
                 self._selector.set()
-                # The child may be reporting through shared memory right now, so check again soon.
+                # A report being written to shared memory right now wakes no one, so check soon.
                 self._timer.due(self._now() + _BUSY_MS)
 
     def _update_claim_pause(self) -> None:
@@ -192,8 +189,8 @@ class Monitor:
         now, was_connected = self._now(), child.connected
         completed = [protocol.Completed(*each) for each in child.slots.finished()]
         for message in child.read(to_the_end=to_the_end):
-            # The child logs on a separate thread, so `Logged` does not show that it can start jobs.
-            # It therefore skips `respond`, which would end a stall.
+            # `respond` marks a stalled child as able to start jobs again. `Logged` is no evidence
+            # of that, because the child logs on a separate thread.
             if isinstance(message, protocol.Logged):
                 self._relay.responded(child, message.count)
                 continue
@@ -249,6 +246,7 @@ class Monitor:
         child.greet(self._now())
         if not child.isolated:
             self._start_watch.ready()
+        # `follow` adopts the child's credentials, or returns False for another database.
         change = ""
         if not child.hello.same_work(self._pool.hello):
             change = "declares other queues or options"
@@ -276,7 +274,7 @@ class Monitor:
             self.wake()
 
     def _left_work_running(self, each: Assignment, report: protocol.DoneFrame) -> bool:
-        """Returns whether an interrupted handler may have left threads or processes running."""
+        """Returns whether an interrupted handler might have left threads or processes running."""
         child = each.child
         took_s = (self._now() - child.slots.began(each.ticket)) / 1000
         # A new process can be attributed to this handler only if no other handler is running.
@@ -339,7 +337,7 @@ class Monitor:
             if each.end_by == NEVER and must_stop(each.batch):
                 each.end_by = now + each.batch.lane.settings.grace_ms
         running = child.running() if aged_assignments or not child.available else []
-        # A handler is overdue if it was asked to stop and its grace period is over.
+        # A handler is overdue if it was asked to stop and its grace period (`end_by`) is over.
         if overdue := [each for each in running if each.is_overdue(now)]:
             self._end_overdue(child, overdue, [e for e in running if e not in overdue], now)
         child.note_overdue(bool(overdue), may_spare=not self.killing_all)
@@ -370,21 +368,22 @@ class Monitor:
         # it again withdraws them.
         if not child.retired or len(child.assignments) > len(overdue) + len(others):
             self.retire(child, reason)
+        # Bystanders are healthy jobs that share the child with an overdue one.
         child.had_bystanders |= any(_runs_normally(each, now) for each in others)
         if others and not child.has_overdue:
             # The handler has only now become overdue. Find out once whether the database is locked.
             # That can take seconds, so it is not done on the watchdog thread.
             self._pool.run.loop.call_soon(partial(self._kill_if_locking, child, reason))
         wait_ms = max((each.batch.lane.settings.drain_ms for each in others), default=0)
-        # If neither condition holds, the child has assignments that could not be withdrawn, such as
-        # a request for a verdict. The kill then waits for a later check.
+        # Postpone the kill if no other job runs but the child has further assignments, such as a
+        # request to decide the outcome of a failed attempt.
         if others or len(child.assignments) == len(overdue):
             child.kill_by(now + wait_ms, reason)
 
     def _kill_if_locking(self, child: ChildHandle, reason: str) -> None:
         """Kills the child immediately if the database is locked.
 
-        The overdue job may hang in a transaction. It then blocks every writer of the file,
+        The overdue job might hang in a transaction. It then blocks every writer of the file,
         including the other jobs in its process, so waiting for those jobs would be useless.
         """
         if self._pool.is_write_locked():
@@ -441,7 +440,6 @@ class Monitor:
             failure = child.failure or protocol.Failed(f"it {describe_exit(code)}")
             self._on_start_failure(failure, now)
             return
-        # Whether the child has started any job. Together with its age, that decides the pause.
         worked = bool(child.last_ended or child.running())
         pause_ms = self._start_watch.crashed(now, child.started, worked=worked)
         text = "a process exited with code %d; restarting it in %g s; process %d %s"
@@ -465,6 +463,7 @@ class Monitor:
         isolated = [child for child in self.children if child.isolated and not child.retired]
         spare = [child for child in isolated if not child.assignments]
         try:
+            # Even during a shutdown, failed attempts (`verdicts`) need a child to decide them.
             if self.main is None and (pool.verdicts or not pool.run.stopping):
                 self.main = self._add(ChildHandle(self._options, now))
             if (

@@ -5,11 +5,11 @@ an *assignment*, whose *ticket* is the index of its record in `slots`, the memor
 child.
 
 A pool normally has one child, the *main* child. At times it has more. A retired child finishes its
-jobs while its replacement starts, and *suspects* (jobs that may crash their process) run in
+jobs while its replacement starts, and *suspects* (jobs that might crash their process) run in
 isolated children.
 
-When a crash or kill fails an attempt, the application's retry rules decide the outcome. Only
-children load the application, so the pool requests that decision, the *verdict*, from the main
+When a crash or kill fails an attempt, its outcome can depend on the application's callbacks. Only
+children load the application, so the pool then requests that decision, the *verdict*, from the main
 child.
 """
 
@@ -48,8 +48,8 @@ _VERDICT_MS: Final = 15_000
 """How long a failed attempt waits for a child to call the application's `on_error` and
 `retry_delay`."""
 _TIMEOUT_RESPONSE_MS: Final = 1000
-"""A child that does not respond to a timeout message within this time is assumed to be in a C
-call."""
+"""A child that does not respond to `TimeOut` within this time is assumed to be stuck in a C call
+that holds the GIL."""
 _MAX_OFFENDERS: Final = 10_000
 
 Offenders = dict[tuple[str, int], None]
@@ -139,7 +139,6 @@ class ChildPool:
             else:
                 self.waiting += batches
             self.assign()
-            # Prefetched jobs end in quick succession, so their reports are polled.
             self.monitor.poll_if_prefetched()
         if self.suspects:
             self.monitor.wake()
@@ -159,7 +158,7 @@ class ChildPool:
         if not (self.waiting or self.suspects):
             return
         # If only the main child has work, it enforces the concurrency limits itself. So it gets all
-        # the batches that it can hold, including those that must wait for their turn there.
+        # the batches that it can hold, including those that cannot start yet.
         if not (other_busy_children or self.suspects):
             if main is not None:
                 limit = min(len(self.waiting), main.quota, main.slots.free_count)
@@ -193,7 +192,7 @@ class ChildPool:
 
     def _send(self, child: ChildHandle, batches: Sequence[Batch]) -> None:
         """Assigns batches to a child and sends their messages. Retires the child if that uses up
-        its `quota` of jobs."""
+        its `quota` (--max-jobs-per-child)."""
         now, held, fields_of = self._now(), ClaimState.HELD, protocol.fields_of
         jobs: dict[str, list[tuple[int, list[protocol.FieldValues]]]] = defaultdict(list)
         for batch in batches:
@@ -296,7 +295,7 @@ class ChildPool:
                 self.monitor.send(each.child, protocol.TimeOut(each.ticket))
 
     def hung(self, assignment: Assignment, report: protocol.HungAt) -> None:
-        """Handles a child's response to a timeout message. The caller holds the lock."""
+        """Handles a child's response to `TimeOut`. The caller holds the lock."""
         batch = assignment.batch
         if batch.failure is None:  # the handler has ended meanwhile, and the ticket was reused
             return
@@ -355,7 +354,7 @@ class ChildPool:
     def child_ended(self, child: ChildHandle, code: int) -> None:
         """Fails, reruns or releases the batches of a dead child. The caller holds the lock.
 
-        The child's descendants must be dead too, and all its messages must have been read.
+        The child's descendants must be dead too, and all its reports must have been read.
         """
         # The child will never confirm the settlements that its handlers had begun, so let the
         # supervisor settle those claims.
@@ -399,9 +398,9 @@ class ChildPool:
     def _rerun_or_release(self, findings: crashes.Findings) -> None:
         """Deals with the interrupted batches of a dead child.
 
-        Those that may not start twice fail. The others are rerun in isolation if one of them may
-        have caused the child's end, and are otherwise released. This method makes database
-        requests, so it runs on the dispatcher's loop thread.
+        Those that must not start twice fail. The others are rerun in isolation if one of them might
+        have caused the child's end and the database responds to their renewal. Otherwise they are
+        released. These database requests are why it runs on the dispatcher's loop thread.
         """
         single_attempt_queues = crashes.single_attempt(
             self._mq, {e.batch.lane.queue for e in findings.interrupted}
@@ -465,7 +464,7 @@ class ChildPool:
 
     def _decide_in_supervisor(self, batch: Batch, error: Exception) -> None:
         """Settles a failed attempt by the queue's plain settings, without the application's
-        callbacks. A job that may start only once is rejected."""
+        callbacks. A job that must not start twice is rejected."""
         claims = live(batch)
         outcomes = dict(OutcomeResolver(batch.lane).outcomes(claims, [error] * len(claims)))
         if batch.once:

@@ -57,8 +57,8 @@ class Process:
         }
         try:
             with child_socket, _spawn_lock:
-                # Closing `_group_handle` kills the child's group on Linux, where it is the end of a
-                # pipe, and on Windows, where it is a job object.
+                # `_group_handle` is a pipe's write end, or on Windows a job object. On Linux and
+                # Windows, closing it kills the child's group.
                 self._popen, self._group_handle = _spawn(command, environment, child_socket, memory)
                 _child_pids.add(self._popen.pid)
         except BaseException:
@@ -66,7 +66,7 @@ class Process:
             raise
         self.pid = self._popen.pid
         """The process id. The monitor replaces it with the id that the child reports, because on
-        Windows the process that was started may be only a launcher."""
+        Windows the process that was started might be only a launcher."""
 
     def poll(self) -> int | None:
         """Returns the exit code, or None while the process runs."""
@@ -109,7 +109,7 @@ def reap_orphans() -> None:
         with _spawn_lock, suppress(ChildProcessError):
             # WNOWAIT only looks at an ended process, without reaping it.
             while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-                if ended.si_pid in _child_pids:  # its `Process` must reap it first
+                if ended.si_pid in _child_pids:  # left to its `Process`; a later call goes on
                     return
                 os.waitpid(ended.si_pid, os.WNOHANG)
 

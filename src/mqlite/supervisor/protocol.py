@@ -1,10 +1,10 @@
-"""The *frames* that a supervisor and a child send each other. Each is MessagePack, prefixed with
-its length.
+"""The *frames* that a worker's supervisor exchanges with a child, the process that runs handlers.
+Each frame is MessagePack, prefixed with its length.
 
 The supervisor never imports the application, so frames hold only plain data. These fields recur:
 
 - `ticket`: the number that identifies a batch, the messages of one handler call.
-- `token`: a message's lock token.
+- `token`: a message's lock token, which identifies its lease.
 - `error`: an exception's class name and text.
 """
 
@@ -154,8 +154,9 @@ class Declared(msgspec.Struct):
 
     @classmethod
     def of(cls, name: str, settings: ReceiverSettings, *, routed: bool) -> Declared:
-        """Describes a handler. `routed` says that the handler is chosen for each message, together
-        with its retry rules, so that only a child can decide the outcome of a failure."""
+        """Describes a handler. `routed` says that the handler and its retry rules are chosen for
+        each message. The supervisor cannot make that choice, so a child must decide each
+        failure."""
         delay, reports = settings.retry_delay, settings.on_error is not None
         plain_settings = msgspec.structs.asdict(settings) | {"type": None, "on_error": None}
         plain_settings["retry_delay"] = 0 if callable(delay) else to_ms(delay, "retry_delay") / 1000

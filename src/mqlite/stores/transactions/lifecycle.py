@@ -59,8 +59,8 @@ class HeldTransaction(ABC):
     """Releases the transaction's lock or connection unconditionally.
 
     This is an attribute instead of a method, so that on the main thread it can be a C function. A
-    signal handler can raise on entry to a Python function, which would skip the release. It cannot
-    prevent a call of a C function that is the first statement of a `finally` block.
+    signal handler can raise on entry to a Python function, which would skip the release. No handler
+    runs before a C function that is called first in a `finally` block.
     """
 
     @property
@@ -109,8 +109,8 @@ class BackendTransaction(HeldTransaction):
         self.store = store
         self._meter = meter
         self._savepoints = Savepoints()
-        """Once the caller's SQL uses savepoints, this keeps the effects in the database, so that a
-        rollback to a savepoint discards them too."""
+        """Once the caller's SQL uses savepoints, this keeps the effects in a table instead of in
+        memory, so that a rollback to a savepoint discards them too."""
         self._began = perf_counter()
 
     def run(self, operation: Operation[T]) -> T:
@@ -165,7 +165,7 @@ class BackendTransaction(HeldTransaction):
         return None
 
     def _commit_failed(self, error: BaseException) -> None:
-        """Rolls back after a failed commit. An override may also raise another error in place of
+        """Rolls back after a failed commit. An override can also raise another error in place of
         `error`."""
         self._abort(error)
 
@@ -218,7 +218,7 @@ class HeldAsyncTransaction:
         return await asyncio.shield(asyncio.wrap_future(running))
 
     async def commit(self) -> None:
-        """See `HeldTransaction.commit`. It may commit even if the task is canceled."""
+        """See `HeldTransaction.commit`. It might commit even if the task is canceled."""
         await self.call(self.transaction.commit)
 
     async def rollback(self) -> None:

@@ -23,7 +23,8 @@ class GrowthRefused(sqlite3.OperationalError):
 
 
 class SpaceGuard:
-    """Measures the transactions of the writer connection while the disk is low on space."""
+    """Measures the writer's transactions while the disk is nearly full. `reserve` manages the disk
+    space that is set aside for consumers."""
 
     def __init__(self, connection: sqlite3.Connection, reserve: Reserve) -> None:
         self._connection = connection
@@ -31,13 +32,12 @@ class SpaceGuard:
         self._pages_before: tuple[int, int] | None = None
 
     def begin(self) -> None:
-        """Records the database's size. Call it with the write lock, before the first write."""
+        """Records the database's size. Call it with SQLite's write lock, before any write."""
         self._pages_before = self._pages() if self._reserve.low else None
 
     def has_space(self, size: int) -> bool:
-        """Whether the open transaction may store a job's result or error of `size` bytes. It must
-        fit into the file's free pages, or leave half of the disk space that is reserved for
-        consumers."""
+        """Whether a job's result or error of `size` bytes fits into the file's free pages, or else
+        leaves half of the reserve unused."""
         if not self._reserve.low:
             return True
         (total, used), page_size = self._pages(), pragma(self._connection, "page_size")
@@ -47,8 +47,7 @@ class SpaceGuard:
         )
 
     def check(self) -> None:
-        """Raises GrowthRefused if the transaction needs too much space. Call it before the
-        commit."""
+        """Before a commit, raises GrowthRefused if the transaction needs too much space."""
         if self._pages_before is None:
             return
         (total_before, used_before), (total, used) = self._pages_before, self._pages()

@@ -1,20 +1,21 @@
-"""Schedules access to the writer connection, which the *writer lock* gives to one thread at a time.
+"""Gives the writer connection to one thread at a time.
 
-That is a lock within this process; SQLite's lock on the file is called the *write lock*. An
-operation reaches the connection in one of three ways:
+The thread that holds the *writer lock*, a lock within this process, owns the connection. (The
+*write lock* is SQLite's lock on the file.) An operation reaches the connection in one of three
+ways:
 
-- A thread runs its own operation if the lock is free and no other caller is waiting.
+- A thread runs its own operation if the writer lock is free and no other caller is waiting.
 - An event loop does the same if the operation cannot block and is the only one in this iteration of
   the loop.
 - Any other caller adds a `Ticket`, which holds its request and later the outcome, to the `Backlog`.
   The writer thread commits these operations in groups. A ticket without an operation asks for the
   connection itself, so the writer thread hands the lock to that ticket's caller.
 
-The writer thread starts on first use. A process that only sends has none, and its threads wait for
-the lock instead.
+The writer thread starts on first use. If a process only sends and its commits are fast, its threads
+wait for the lock instead (`threadless`).
 
-A signal handler can raise almost anywhere (an *interrupt*), and the lock must still be released.
-A `LockHandle` therefore records whether its owner holds the lock. If an interrupt leaves a
+A signal handler can raise almost anywhere (an *interrupt*), and the lock must still be released. A
+`LockHandle` therefore records whether its owner holds the lock. If an interrupt leaves a
 transaction unfinished, the lock's next holder cleans up (`Committer.clean_up`).
 """
 
@@ -57,11 +58,11 @@ _NON_BLOCKING: Final = (False,)
 Python runs signal handlers after an ordinary call returns, but not after this unpacking. So an
 interrupt cannot come between taking the lock and storing the result."""
 _YIELD_S: Final = 0.001
-"""The pause between two groups while other processes write too, to let them take the write lock."""
+"""The pause between two group commits, in which other processes can take the write lock."""
 _POLL_PAUSES_S: Final = (0.0001, 0.0003, 0.001, 0.003, 0.006)
-"""The pauses between a thread's attempts to take the writer lock, before it blocks on the lock."""
+"""The pauses between a thread's attempts to take the writer lock, before it blocks on it."""
 _MAX_ON_LOOP_BYTES: Final = 64 * 1024
-"""The largest operation that may run on an event loop."""
+"""The largest operation that is allowed to run on an event loop."""
 
 
 class Writer:
@@ -85,14 +86,12 @@ class Writer:
         self.commits_are_fast = commits_are_fast
         self._stalls = StallDetector()
         self.lock = self._writer_lock = new_lock()
-        """The writer lock."""
         self._tasks = TasksByLoop(backlog.drop, self._timeout_error)
         self.threadless = False
         """Whether threads wait for the lock themselves, without the writer thread or group
         commit."""
         self._priority_lock = new_lock()
-        """Held by a thread that has waited long for the writer lock, so that it gets that lock
-        next."""
+        """Held by a thread that has waited long for the writer lock, so that it goes next."""
         self._start_lock = new_lock()
         self._thread: threading.Thread | None = None
 
@@ -219,7 +218,7 @@ class Writer:
         """Whether the operation is small, the lock is free, commits do not wait for the disk, and
         recent operations have not stalled the event loop."""
         return (
-            operation.brief
+            operation.brief  # it touches only a few rows
             and operation.size <= _MAX_ON_LOOP_BYTES
             and not (self._backlog.waiting or self._writer_lock.locked())
             and self.commits_are_fast
@@ -238,20 +237,20 @@ class Writer:
         return Exclusive(self, self._committer, self._writer_lock, deadline)
 
     def lock_handle(self) -> TransactionLockHandle:
-        """Returns a handle on the writer lock for a transaction. The lock is not acquired yet."""
+        """Returns a handle on the writer lock for a transaction, without acquiring the lock."""
         return TransactionLockHandle(self._writer_lock, self._committer.release_write_lock)
 
     def take(self, lock_handle: LockHandle, deadline: float) -> None:
-        """Waits for the writer lock. After an interrupt, `lock_handle.held` shows whether it was
-        acquired."""
+        """Waits for the writer lock. After an interrupt, `lock_handle.held` shows whether it
+        was acquired."""
         if self.threadless:
             self._wait_for_lock(lock_handle, deadline)
         elif self._backlog.waiting or not lock_handle.try_take():
             self._wait(SyncTicket(None, deadline, lock_handle=lock_handle))
 
     def _wait_for_lock(self, lock_handle: LockHandle, deadline: float) -> None:
-        """Acquires the writer lock without the writer thread. It polls before it blocks, because
-        waking a waiter after every operation would halve the throughput of busy threads."""
+        """Acquires the writer lock without the writer thread. It polls before it blocks,
+        because waking a waiter after every operation would halve the throughput of busy threads."""
         for pause in _POLL_PAUSES_S:
             if not self._priority_lock.locked() and lock_handle.try_take():
                 return
@@ -293,7 +292,7 @@ class Writer:
             if self._thread.is_alive():
                 return False
         self.threadless = False
-        # Queue behind the threads that are already waiting for the lock.
+        # Wait behind the threads that are already waiting for the lock.
         lock_handle = LockHandle(self._writer_lock)
         with suppress(Unavailable):
             self._wait_for_lock(lock_handle, deadline)
@@ -305,7 +304,6 @@ class Writer:
         return locked() if self._committer.contended else timeout_error()
 
     def _writer_loop(self) -> None:
-        """The main loop of the writer thread."""
         while self._backlog.wait():
             self._writer_lock.acquire()
             # If the next caller wants the connection for itself, pass the lock on to it.
@@ -323,6 +321,7 @@ class Writer:
             # Report results after the release, so that a caller's next operation finds the lock
             # free.
             deliver_outcomes(done)
+            # If another connection has committed recently, give it a chance to write.
             if self._backlog.waiting and self._committer.foreign.recent:
                 time.sleep(_YIELD_S)
 
