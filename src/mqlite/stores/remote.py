@@ -1,9 +1,10 @@
 """The base class of the stores on a database server, and their retry loop.
 
-A caller wraps its operation in a *ticket* (a future), and waits for a thread pool to run it.
+A caller wraps its operation in a *ticket* (a future), queues that with the thread pool's `join`,
+and waits for the result.
 
-A pre-forking web server such as uWSGI may open the store in its *master* process, where no
-background thread may run (`forks.in_master`). The threads are then deferred, and callers run the
+A pre-forking web server such as uWSGI can open the store in its *master* process, which must not
+run background threads (`forks.in_master`). The threads are then deferred, and callers run the
 maintenance themselves.
 """
 
@@ -86,14 +87,13 @@ class RemoteStore(Store):
         self._maintenance = self._maintained_by(())
 
     def _pool_for(self, ticket: Ticket) -> OperationPool:
-        """Returns the thread pool that runs this ticket."""
         return self._thread_pool
 
     def admit(self) -> None:
+        """Raises unless the caller can use the store now. Also starts any deferred threads."""
         super().admit()
         if self._threads_deferred and not forks.in_master():
-            # This process is no longer a master, so it may start the threads. That happens if the
-            # web server does not fork, and makes the process that loaded the app its worker.
+            # The web server has not forked, but has made the process that loaded the app a worker.
             run_uninterrupted(self._start_deferred_threads)
 
     def run(
@@ -133,7 +133,7 @@ class RemoteStore(Store):
             ticket = AsyncTicket(operation, monotonic() + timeout, abandoned)
             self._pool_for(ticket).join(ticket)
             result: T | Contended = await self._tasks.wait(ticket)
-        # The thread pool delivers Contended as the ticket's result, not as its exception.
+        # The pool delivers Contended (a needed lock is held) as a result, not as an exception.
         if isinstance(result, Contended):
             raise result
         return result
@@ -152,7 +152,8 @@ class RemoteStore(Store):
 
     def begin(self) -> HeldTransaction:
         self.admit()
-        if threading.current_thread() is threading.main_thread():  # where signal handlers run
+        if threading.current_thread() is threading.main_thread():
+            # A signal handler could interrupt the driver here, so run the work on another thread.
             shielded = ShieldedTransaction(self)
             shielded.begin(self._begin)
             return shielded
@@ -168,7 +169,7 @@ class RemoteStore(Store):
         return transaction
 
     def publish_effects(self, effects: Sequence[Effect]) -> None:
-        """Publishes committed effects in this process."""
+        """Publishes committed effects, such as wake-ups, in this process."""
         if effects:
             with self._publish_lock:  # several threads commit
                 try:
@@ -206,7 +207,7 @@ class RemoteStore(Store):
     def catch_up(self) -> None:
         self.admit()
         if self._threads_deferred:
-            # No thread has kept the cached deadlines current, so do not trust them.
+            # No thread has kept the cached due times of maintenance current, so do not trust them.
             self.deadlines.invalidate(self.clock.now())
             self._maintenance.run_due()
 
@@ -229,7 +230,7 @@ def with_retries(
     `pause_after` returns the seconds to wait after an error, or None if the error is permanent.
     `retried` is called before each retry.
 
-    If one attempt may have committed and the later ones fail, this raises Unacknowledged, because
+    If one attempt might have committed and the later ones fail, this raises Unacknowledged, because
     their error would wrongly imply that nothing was written. Only a refusal by the operation
     itself, such as NotFound, is raised unchanged.
     """

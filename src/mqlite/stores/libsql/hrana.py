@@ -49,8 +49,8 @@ from mqlite.types.integers import MAX_INT64
 
 PATH: Final = "/v2/pipeline"
 RESPONSE_TIMEOUT_S: Final = 10.0
-"""How long to wait for a response. A statement may first have to wait for another client's
-transaction, which the server ends after 5 s, so this must be longer than that."""
+"""How long to wait for a response. A statement might first wait for another client's transaction.
+The server ends a transaction that blocks another after 5 s, so this must be longer than that."""
 _CONNECT_S: Final = 5.0
 _FIRST_PAUSE_S: Final = 0.04
 """The pause before the first retry of a request that did not reach the server. It then doubles."""
@@ -87,7 +87,7 @@ class _Column(msgspec.Struct):
 
 
 class QueryResult(msgspec.Struct):
-    """The result of a statement."""
+    """The result of a statement. `encoded` holds its rows in Hrana's form."""
 
     encoded: list[list[_Value]] = msgspec.field(name="rows", default_factory=list)
     cols: list[_Column] = []
@@ -250,7 +250,7 @@ class Stream:
         `last` closes the stream afterwards. Also raises Refused, and the errors of `Server.post`.
         """
         steps: list[dict[str, Any]] = [{"stmt": _encode_statement(each)} for each in queries]
-        # Each statement runs only if the previous one has succeeded.
+        # Hrana calls a batch's statements "steps". Each runs only if the previous one succeeded.
         for previous, step in enumerate(steps[1:]):
             step["condition"] = {"type": "ok", "step": previous}
         if undo:
@@ -303,7 +303,8 @@ class Stream:
                 hint=_REDIRECT_HINT if self._redirect_declined else "",
             )
             if requests and isinstance(refusal, Refused):
-                # The transaction may still hold the write lock, so keep the baton for `close`.
+                # The transaction might still hold the database's write lock. Keep the baton after
+                # all, so that `close` can try to roll back.
                 self._baton = baton
             raise refusal
         try:
@@ -324,9 +325,9 @@ class Stream:
 def _refusal(response: Response, *, kept: bool, hint: str) -> Exception:
     """Returns the error for a status other than 200.
 
-    A 5xx status may come from a proxy after the server received the request, so its outcome counts
-    as unknown. `kept` is whether the request continued an open transaction, and `hint` is appended
-    to the message.
+    A proxy can return a 5xx status while the server still runs the request, so the outcome then
+    counts as unknown. `kept` is whether the request continued an open transaction, and `hint` is
+    appended to the message.
     """
     try:
         error = _error_decoder.decode(response.body)
@@ -384,7 +385,7 @@ def _encode(value: Any) -> dict[str, Any]:
     if value is None:
         return {"type": "null"}
     if isinstance(value, str):
-        # msgspec does not encode subclasses of str
+        # Convert a subclass of str to a plain str, because msgspec cannot encode it.
         return {"type": "text", "value": str.__str__(value)}
     if isinstance(value, int):
         if not -MAX_INT64 - 1 <= value <= MAX_INT64:

@@ -1,7 +1,10 @@
-"""Drives an operation's steps on a libSQL server, in as few round trips as possible.
+"""Runs operations on a libSQL server, in as few round trips as possible.
 
-The server is either sqld or the hosted service Turso. It limits the size of rows and responses. If
-an operation exceeds such a limit, the store runs it again with a *row limit*. The runner then reads
+An operation yields *steps*, such as SQL statements, which the runner carries out, and *effects*,
+such as wake-ups, which the store publishes after the commit.
+
+The server (sqld, or the hosted service Turso) limits the size of rows and responses. If an
+operation exceeds such a limit, the store runs it again with a *row limit*. The runner then reads
 query results in pages of that many rows, and limits each *claim*, the statement that takes ready
 messages for a receiver, to that many messages.
 """
@@ -76,7 +79,8 @@ header."""
 _FIRST_PAGE_ROWS: Final = 512
 """The page size in rows after a query's response first turns out to be too large."""
 _MAX_TEXT_BYTES: Final = 1024 * 1024
-"""The limit for a row's text as JSON, so that a message and its payload fit into one response."""
+"""The limit for a row's text fields, as JSON. It lets the text of a message's row, that of its
+separate payload row, and the body fit into one response."""
 
 
 class LibsqlRunner(Driver):
@@ -106,7 +110,7 @@ class LibsqlRunner(Driver):
         - `names` is the cache of queues and topics. If it turns out to be outdated, the runner
           raises OutdatedNames. With `cached=False` the runner reads from the database, so that
           cannot happen.
-        - `holder` returns the mark that identifies this process in its lease tokens.
+        - `holder` returns the mark that identifies this store in its lease tokens.
         - `row_limit` limits the messages claimed and the rows read at a time; 0 means no limit.
         """
         self.claims = False
@@ -123,13 +127,11 @@ class LibsqlRunner(Driver):
         self._handlers[Holder] = lambda _: holder()
         self.repeatable = operation is not None and operation.repeatable
         self._is_callers_transaction = operation is None
-        """Whether this is a caller's transaction, which stays open between operations."""
         self._has_sent = False
-        """Whether any request has been sent to the server."""
         self._effects_at_commit = 0
-        """How many effects had been collected when COMMIT was sent. The commit has stored their
-        *signals*, the records that wake waiters in other processes. `finish` stores any later
-        ones."""
+        """How many effects had been collected when COMMIT was sent. Some effects are *signals*,
+        such as the end of a job, which are stored in the database so that other processes see them.
+        The commit has stored those so far, and `finish` stores any later ones."""
         self._deadline = deadline
         self._stream = Stream(server)
         self._buffered: list[Query] = []
@@ -142,11 +144,11 @@ class LibsqlRunner(Driver):
         """Runs and commits the operation. Raises OutdatedNames if it relied on an outdated cache.
 
         The cache is checked even if the operation ran no statement. For example, a claim ends at
-        once if the cache says that its queue is paused, which may no longer be true.
+        once if the cache says that its queue is paused, which might no longer be true.
         """
         try:
             result = self.run(operation)
-        # An outdated cache may have caused the error. If so, raise OutdatedNames instead.
+        # An outdated cache might have caused the error. If so, raise OutdatedNames instead.
         except MqliteError:
             self._check_names()
             raise
@@ -156,8 +158,8 @@ class LibsqlRunner(Driver):
     def _check_names(self) -> None:
         """Asks the server to confirm the cache's version, if no request has done so yet.
 
-        This is skipped once a writing operation has sent a request. It may have committed, and
-        OutdatedNames would make the store run it a second time.
+        This is skipped once a writing operation has sent a request. That request might have
+        committed, and OutdatedNames would make the store run it a second time.
         """
         if self.names.unchecked and (self._read_only or not self._has_sent):
             self._send([], [], last=True)
@@ -265,9 +267,9 @@ class LibsqlRunner(Driver):
         undo: str = "",
         last: bool = False,
     ) -> list[QueryResult]:
-        """Sends `begin`, the check of the cached names, and `queries` in one round trip. Returns
-        the results of `queries`. The server runs the SQL `undo` if a statement fails, and `last`
-        closes the stream."""
+        """Sends `begin`, the check of the cache's and schema's versions, and `queries` in one round
+        trip. Returns the results of `queries`. The server runs the SQL `undo` if a statement fails,
+        and `last` closes the stream."""
         check = self.names.check(begins=bool(begin), commits=last)
         self._has_sent = True
         batch = [*begin, *check, *queries]
@@ -287,7 +289,7 @@ class LibsqlRunner(Driver):
                 step.sql.text, (*other_params, max_messages, min(max_bytes, PORTION_BYTES))
             )
         if _is_divisible(step.sql):
-            # Without a row limit, record twice the first page size, because the store halves it.
+            # The store halves this value for a retry, so start at twice the first page size.
             self.largest_row_limit = max(
                 self.largest_row_limit, self._row_limit or 2 * _FIRST_PAGE_ROWS
             )
@@ -308,7 +310,7 @@ class LibsqlRunner(Driver):
     def _in_pages(self, query: Query) -> list[Row]:
         """Fetches a statement's rows in pages. The transaction keeps the pages consistent."""
         rows: list[Row] = []
-        # This UPDATE cannot be paged with OFFSET, so split its list of sequence numbers.
+        # `receive.LOCK` is an UPDATE, which has no OFFSET, so split its list of sequence numbers.
         if query.sql == receive.LOCK.text:
             *lease_params, seqs_json = query.params
             seqs = msgspec.json.decode(seqs_json)
@@ -334,9 +336,9 @@ class LibsqlRunner(Driver):
         ]
 
     def _recorded(self, step: Recorded) -> int:
-        """Writes a receipt for each matching row and deletes the rows, in one request. If that
-        request begins the transaction, it also commits, which `Recorded` allows and which saves a
-        round trip."""
+        """Deletes settled messages, and writes for each a *receipt*, by which a retry is
+        recognized. If this one request begins the transaction, it also commits, which saves a round
+        trip."""
         queries = [Query(sql.text, step.params, rows=False) for sql in (step.record, step.sql)]
         _, result = self._flush(
             queries, commit=not (self._is_callers_transaction or self._stream.open)

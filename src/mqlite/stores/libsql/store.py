@@ -51,10 +51,9 @@ _BATCH_WAIT_FRACTION: Final = 0.1
 """How long the thread pool waits for more operations to join a batch, as a fraction of the last
 round trip."""
 _MAX_BATCH_WAIT_S: Final = 0.005
-"""The longest time that a batch waits for more operations."""
 _MIN_PASS_PERIOD_MS: Final = 60_000
-"""The shortest interval of a maintenance pass. It can be this long because the `Watcher` polls the
-deadlines of maintenance work, and a pass also runs as soon as its work is due."""
+"""The shortest interval of a maintenance pass. It can be this long because the `Watcher` polls for
+due work, and a pass also runs as soon as its work is due."""
 _END_LEASES_S: Final = 1.0
 """The timeout for ending one chunk of this store's leases when it closes."""
 _SELECT_SIZE: Final = Query(
@@ -66,9 +65,9 @@ class LibsqlStore(RemoteStore):
     """The `Store` on a libSQL server. Each operation is a transaction of its own; the server runs
     one at a time."""
 
-    visitable = True
+    visitable = True  # a short-lived process can open it without running maintenance
     location: LibsqlLocation
-    names: LibsqlNames
+    names: LibsqlNames  # the cache of queues and topics
 
     def __init__(
         self,
@@ -155,7 +154,7 @@ class LibsqlStore(RemoteStore):
     def _run_once(
         self, operation: Operation[T], deadline: float, *, cached: bool = True, row_limit: int = 0
     ) -> T:
-        """Runs and commits the operation, and publishes its effects.
+        """Runs and commits the operation, and publishes its effects, such as wake-ups.
 
         Two failures make it start again. If the cache of queues and topics was outdated, it runs
         with `cached=False`, which reads them from the database. If a response was too large, it
@@ -180,15 +179,15 @@ class LibsqlStore(RemoteStore):
             if isinstance(error, OutdatedNames):
                 self.names.forget()
                 return self._run_once(operation, deadline, cached=False, row_limit=row_limit)
-            # Only an operation that adds messages has a `size`.
+            # An operation has a `size` if it adds data, as a send does.
             if isinstance(error, OutcomeUnknown) and (operation.size or operation.settles):
-                # The commit may have succeeded, and made messages ready or scheduled them. Its
-                # effects are lost, so make maintenance and all waiters check the database.
+                # The commit might have succeeded, and made messages ready or scheduled them.
+                # Nothing announces those, so make maintenance and all waiters check the database.
                 self.deadlines.invalidate(self.clock.now())
                 self.waiters.wake()
             # A smaller row limit helps if the response was too large. If a single row was too
-            # large, it helps only a claim: that saves all its messages in one row, from which a
-            # retried receive gets them again.
+            # large, it helps only a claim, because a claim can save all its messages in one row
+            # in case the receive is retried.
             can_shrink = runner.largest_row_limit > 1 and (
                 runner.claims or not row_too_large(error)
             )
@@ -240,7 +239,7 @@ class LibsqlStore(RemoteStore):
         return super()._maintained_by(infrequent)
 
     def join(self, connection: Any) -> NoReturn:
-        self.admit()
+        self.admit()  # raises if the store cannot be used now
         raise InvalidArgument(
             "a remote libSQL database cannot be joined: use mq.transaction(), whose execute runs"
             " statements of your own"
@@ -266,7 +265,7 @@ class LibsqlStore(RemoteStore):
                 free_pages=None,
                 file_bytes=None,
                 log_bytes=None,
-                in_place=False,
+                in_place=False,  # the database was not found where it was opened
                 sends_refused=False,
             )
         self._meter.succeeded("read", started)
@@ -297,7 +296,7 @@ class LibsqlStore(RemoteStore):
             self._end_leases()
 
     def _end_leases(self) -> None:
-        """End the leases of this store's own receivers. If that fails, they expire normally."""
+        """Ends the leases of this store's own receivers. If that fails, they expire normally."""
         recover = lease_expiry.recover(self._lease_mark)
         with suppress(MqliteError):
             # Each run ends one chunk of leases, and returns their number.

@@ -56,7 +56,7 @@ class PostgresLocation:
     """A database on a server.
 
     `parameters` are libpq's; they include credentials, and must never be shown. `connections` is
-    the size of the connection pool, and `prepares` is whether statements may be prepared.
+    the size of the connection pool, and `prepares` is whether prepared statements work.
     """
 
     parameters: dict[str, Any] = field(repr=False)
@@ -78,7 +78,7 @@ class PostgresLocation:
         return f"<PostgresLocation {self}>"
 
     def use_login(self, url: str) -> None:
-        """Open further connections with the credentials of this URL, which names the same database."""
+        """Makes new connections use the credentials of `url`, which names the same database."""
         parameters = parse_location(url).parameters
         self.parameters.update(parameters)
         for name in self.parameters.keys() - parameters.keys():
@@ -99,7 +99,7 @@ def parse_location(url: str) -> PostgresLocation:
     """Parses a URL with libpq's parameters, plus `schema` (default `public`) and `connections`
     (default 8). Raises InvalidArgument, whose message never quotes a possible password."""
     match = _URL.fullmatch(url)
-    # Without a match, the "@" makes a check below refuse the URL.
+    # If the URL does not match, use the address "@", which is refused below.
     credentials, address, query = match.groups() if match else ("", "@", "")
     pairs = [pair for pair in query.split("&") if pair]
     options = {name: unquote(value) for name, _, value in (p.partition("=") for p in pairs)}
@@ -201,8 +201,8 @@ def connect(
     not wait for the server's disk.
     """
     connection = _open(location, timeout, flushed=flushed)
-    # If a response is overdue, the connection calls this to open a second one, and to check through
-    # that on the server: see `silence.py`.
+    # If a response is overdue, the connection calls this to open a second connection, over which it
+    # asks the server about its own session: see `silence.py`.
     connection.connect_again = partial(_open_same_server, location)
     return connection
 
@@ -210,7 +210,8 @@ def connect(
 def _open_same_server(
     location: PostgresLocation, silent: WatchedConnection, timeout: float
 ) -> WatchedConnection:
-    """Opens another connection to the same server as `silent`, even if the URL names several."""
+    """Opens another connection to the same server as `silent`, whose response is overdue, even if
+    the URL names several servers."""
     info = silent.info
     same_server = {"host": info.host, "hostaddr": info.hostaddr, "port": info.port}
     fail_fast = {"connect_timeout": ceil(timeout), "target_session_attrs": "any"}
@@ -221,7 +222,7 @@ def _open_same_server(
 def _open(location: PostgresLocation, timeout: float | None, *, flushed: bool) -> WatchedConnection:
     parameters: dict[str, Any] = {
         **_KEEPALIVES,
-        # If the URL has several hosts, or its name moves in a failover, only the primary is useful.
+        # A URL can name several hosts, or a host name that moves. Only a writable server is useful.
         "target_session_attrs": os.environ.get("PGTARGETSESSIONATTRS", "read-write"),
         "fallback_application_name": f"{location.program}{os.getpid()}@{gethostname()}",
     }
@@ -246,7 +247,7 @@ def _open(location: PostgresLocation, timeout: float | None, *, flushed: bool) -
 
 @cache
 def _wait_cooperatively() -> None:
-    """Makes psycopg choose again how it waits for the server, now that gevent has patched.
+    """Makes psycopg choose again how it waits for the server, now that gevent has patched `select`.
 
     psycopg chooses when it is imported. If that was before the patch, it waits in C, which blocks
     all greenlets. A statement could then wait forever for a database lock that a blocked greenlet
@@ -258,7 +259,7 @@ def _wait_cooperatively() -> None:
 def may_prepare(connection: Connection) -> bool:
     """Whether prepared statements work on this connection.
 
-    A pooler may give each transaction a different session, in which our prepared statements do not
+    A pooler can give each transaction a different session, in which our prepared statements do not
     exist. Newer poolers solve that by preparing each statement in every session, under a name that
     the pooler chooses. So this prepares a test statement. If the server lists it under our name,
     the pooler has merely passed it on, and lacks that support.

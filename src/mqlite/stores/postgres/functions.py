@@ -65,7 +65,7 @@ _COLUMN_EXPRESSIONS: Final = {
     },
 }
 """The value of each column of the new message, unless that is simply the argument of the same name.
-The expressions use the variables that are listed below `_SEND`. A trigger may pass NULL from a
+The expressions use the variables that are listed above `_SEND`. A trigger can pass NULL from a
 nullable column, so a NULL argument counts as omitted."""
 
 
@@ -106,6 +106,26 @@ _TEXT_LIMIT_CHECKS: Final = "".join(
     """
     for name in MESSAGE_TEXTS
 )
+
+# The body of the function for a `bytea` message. It validates the arguments, sends to each
+# subscription if `queue` is a topic, checks for a duplicate, inserts the message, and notifies
+# receivers. Its variables:
+#
+# - `target`: the queue's row. `fence.SHARED` keeps the queue from being deleted meanwhile.
+# - `due`: the argument `at` in epoch milliseconds, or 0 if the message is not scheduled.
+# - `visible`: the time at which the message can first be claimed.
+# - `life`: the time to live in milliseconds, or 0 if the message does not expire.
+# - `described`: the properties as JSON text.
+# - `identity`: the key for duplicate detection. `known`: an earlier message with that key.
+# - `place`: the FIFO group, or NULL for none. A `strict_fifo` queue is the single group ''.
+# - `first`: 0 if that group has earlier messages, and 1 otherwise.
+# - `payload`: the id of the separate row for a large body, or NULL.
+# - `number`: the new message's sequence number, which is returned.
+#
+# If `first` is 0, the new message is blocked until the earlier ones end. They might end before this
+# transaction commits, and then nothing would unblock it. So the function records a *follow-up*: a
+# request, due at once (time 0), to check the group again after the commit. The notification then
+# announces that follow-up instead of the queue.
 _SEND: Final = f"""
 #variable_conflict use_column
 DECLARE
@@ -211,29 +231,10 @@ BEGIN
     RETURN number;
 END
 """
-"""The body of the function for a `bytea` message. It validates the arguments, sends to each
-subscription if `queue` is a topic, checks for a duplicate, inserts the message, and notifies
-receivers. Its variables:
 
-- `target`: the queue's row.
-- `due`: the argument `at` in epoch milliseconds, or 0 if the message is not scheduled.
-- `visible`: the time at which the message can first be claimed.
-- `life`: the time to live in milliseconds, or 0 if the message does not expire.
-- `described`: the properties as JSON text.
-- `identity`: the key for duplicate detection. `known`: an earlier message with that key.
-- `place`: the FIFO group, or NULL for none. A `strict_fifo` queue is the single group ''.
-- `first`: 0 if that group has earlier messages, and 1 otherwise.
-- `payload`: the id of the separate row for a large body, or NULL.
-- `number`: the new message's sequence number, which is returned.
-
-If `first` is 0, the earlier messages may be gone by the time this transaction commits. So the
-function records a *follow-up*, a task that is due at once (time 0), and that checks the group again
-after the commit. The notification then announces that follow-up instead of the queue.
-"""
 _SEND_TEXT: Final = f"""
     SELECT mqlite_send(queue, convert_to(body, 'UTF8'), {", ".join(_OPTIONS)})
 """
-"""The body of the function for a `text` message."""
 _OVERLOADS: Final = {"bytea": ("plpgsql", _SEND), "text": ("sql", _SEND_TEXT)}
 """The language and body of each function, by the type of its `body` argument."""
 _SELECT_SOURCES: Final = """

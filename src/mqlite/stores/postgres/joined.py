@@ -45,6 +45,13 @@ from mqlite.stores.transactions.orm import is_async
 
 T = TypeVar("T")
 
+# Selects everything that is checked before an operation:
+#
+# - the isolation level, or NULL if it is READ COMMITTED;
+# - an unsupported setting, or NULL;
+# - the number of applied migrations;
+# - whether the schema is the target of an unfinished `mqlite copy`;
+# - the three fields of `Tables`.
 SELECT_TABLES: Final = f"""
     SELECT CASE WHEN NOT {settings.READ_COMMITTED} THEN current_setting('transaction_isolation') END,
            {settings.UNSUPPORTED}, count(*),
@@ -52,14 +59,7 @@ SELECT_TABLES: Final = f"""
            'mqlite_messages'::regclass::oid::bigint, min(applied_at)
       FROM mqlite_ledger
 """
-"""Selects everything that is checked before an operation:
 
-- the isolation level, or NULL if it is READ COMMITTED;
-- an unsupported setting, or NULL;
-- the number of applied migrations;
-- whether the schema is the target of an unfinished `mqlite copy`;
-- the three fields of `Tables`.
-"""
 _SET_ENCODING: Final = "SELECT FROM set_config('client_encoding', $1, true)"
 
 
@@ -102,7 +102,7 @@ class PostgresJoined:
         on_follow_up: Callable[[], None] = lambda: None,
     ) -> None:
         """If `tables` is given, the connection must lead to those tables. `admit` is called before
-        every operation, and raises if the store accepts no work.
+        every operation, and raises if the store cannot be used, for example because it is closed.
 
         `on_follow_up` is called when an operation has recorded a *follow-up*: work that is left
         until after the commit, because doing it now would lock rows that other writers need.
@@ -182,11 +182,11 @@ class PostgresJoined:
             )
 
     def _notify(self, runner: PostgresRunner) -> None:
-        """Has the server announce the operation's effects when the transaction commits.
+        """Has the server wake other threads and processes when the transaction commits.
 
         A notification is a list of *words*: "7" wakes one receiver of queue 7, and "-7" wakes all
-        waiters on the id 7. A two-phase transaction sends no notification, because PREPARE
-        TRANSACTION fails after NOTIFY.
+        waiters on the id 7, here that of a `Signal` such as the end of a job. A two-phase
+        transaction sends no notification, because PREPARE TRANSACTION fails after NOTIFY.
         """
         effects = runner.take_effects()
         words = set()
@@ -237,9 +237,9 @@ class AsyncPostgresJoined(AsyncJoinedTransaction):
 def _undo(runner: PostgresRunner) -> None:
     """Rolls back to the operation's savepoint.
 
-    If a signal handler has raised, that savepoint may not have been created yet, or may already be
-    released. A rollback to a missing savepoint would abort the application's whole transaction. So
-    this first sets a second savepoint, and returns to that one if the rollback fails.
+    After an interruption such as Ctrl-C, that savepoint might not exist yet, or not any more. A
+    rollback to a missing savepoint would abort the application's whole transaction. So this first
+    sets a second savepoint, and returns to that one if the rollback fails.
     """
     with suppress(psycopg.Error):
         runner.execute("SAVEPOINT undone_by_mqlite")

@@ -1,11 +1,14 @@
-"""Drives an operation's steps over one connection to PostgreSQL.
+"""Runs operations over one connection to PostgreSQL.
+
+An operation yields *steps*, such as SQL statements, which the runner carries out, and *effects*,
+such as wake-ups, which the store publishes after the commit.
 
 Queues and topics are cached by name, so identifiers here call that cache `names`. The table
 `mqlite_catalogue` holds a counter, the *catalogue version*, which every change to a queue or topic
 increments. A cache is valid for only one such version.
 
-The *fence* is a lock on that table. Every writer takes it in shared mode. An operation that must
-run *alone*, such as deleting a queue, takes it exclusively.
+The *fence* is a lock on that table. A writing transaction takes it in shared mode. An operation
+that must run *alone*, such as deleting a queue, takes it exclusively, which excludes those writers.
 """
 
 from __future__ import annotations
@@ -66,8 +69,9 @@ CHECK_VERSION: Final = (
     f"{SELECT_VERSION} WHERE version = $1 AND {fence.SHARED_CONDITION}"
     f" AND {settings.READ_COMMITTED}"
 )
-"""Takes the shared fence, and returns a row if the catalogue version is `$1`. It also returns no
-row above READ COMMITTED, where it would read the version from before its wait for the fence."""
+"""Takes the shared fence, and returns a row if the catalogue version is `$1`. At an isolation level
+above READ COMMITTED it never returns one, because the version that it reads there would be from
+before its wait for the fence."""
 NEXT_VERSION: Final = "UPDATE mqlite_catalogue SET version = version + 1 RETURNING version"
 SET_TIMEOUT_AND_PLANNER: Final = f"{SET_TIMEOUT}, " + ", ".join(
     f"set_config('{setting}', '0', true)"
@@ -99,10 +103,10 @@ class NeedsTransaction(Exception):
 class PostgresRunner(Driver):
     """Runs operations on an autocommit connection.
 
-    The first statement opens a transaction, and the code that uses the runner must end it. An
-    operation with only one statement needs no transaction, and takes a single round trip that also
-    validates the cache. Such a statement runs at the session's default isolation level. If that
-    turns out to be higher than READ COMMITTED, every later operation gets a transaction.
+    The first statement opens a transaction, which the code that uses the runner must end. But an
+    operation's only statement can *autocommit*, in a single round trip. If it is an insert, it
+    validates the cache itself. Such a statement runs at the session's default isolation level. If
+    that turns out to be higher than READ COMMITTED, every later operation gets a transaction.
     """
 
     can_combine_writes = True
@@ -133,7 +137,7 @@ class PostgresRunner(Driver):
         self._floors = floors.QueueFloors() if queue_floors is None else queue_floors
         self._locker = KeyLocker(self.execute)
         self._may_autocommit = True
-        """Whether single statements may run outside a transaction."""
+        """Whether single statements are allowed to run outside a transaction."""
         self._version_check = (
             f"{CHECK_VERSION} AND {statements.UNFLUSHED}" if synchronous == "OFF" else CHECK_VERSION
         )
@@ -160,7 +164,7 @@ class PostgresRunner(Driver):
 
         - `alone` takes the fence exclusively.
         - `wait_s` is the lock timeout, or 0 for none.
-        - `locks` are key locks to take first.
+        - `locks` are locks on keys, such as FIFO groups, to take first.
         - `unlocked` lets a send try to do everything in one autocommitted statement.
         - `lock_version` locks the catalogue version from the start, so that other changes to queues
           and topics must wait.
@@ -180,16 +184,15 @@ class PostgresRunner(Driver):
         self._used_cached_names = self._changes_names = self._contacted_server = (
             self._names_unverified
         ) = False
-        # `_touched_jobs`: an operation that writes has used the jobs table, and may hold row locks.
+        # `_touched_jobs`: a writing operation has used the jobs table, and might hold row locks.
         # `_has_committed`: an autocommitted statement has written, and its effects are unpublished.
         self._touched_jobs = self._has_committed = False
         self.in_caller = operation is None
-        """Whether the transaction is an application's."""
+        """Whether the transaction is an application's, which can hold many operations."""
         self._single_operation = operation is not None
-        """Whether the transaction is mqlite's own, and holds just one operation."""
         self._began_locked = any(locks)
         self._async_lease_commit = operation is not None and not self._flushes_leases
-        """Whether a commit that only leases messages may skip waiting for the disk."""
+        """Whether a commit that only leases messages can skip waiting for the disk."""
         self._read_only = operation is not None and operation.reads
         self.repeatable = operation is not None and operation.repeatable
         self._no_wait = operation is not None and operation.no_wait
@@ -225,7 +228,7 @@ class PostgresRunner(Driver):
         just before the commit.
 
         For a single operation, this raises Outdated if another transaction has incremented the
-        version meanwhile, because the two may have created a queue or topic with the same name.
+        version meanwhile, because the two might have created a queue or topic with the same name.
         """
         if self._changes_names:
             [(self._written_version,)] = self.execute(NEXT_VERSION)
@@ -246,7 +249,6 @@ class PostgresRunner(Driver):
 
     @property
     def in_transaction(self) -> bool:
-        """Whether there is something to commit."""
         return self._connection.pgconn.transaction_status != TransactionStatus.IDLE
 
     def open(self) -> None:
@@ -344,8 +346,8 @@ class PostgresRunner(Driver):
         try:
             return self._fetch_with_floors(step, rendered.sql, self._fetch)
         except LockNotAvailable as error:
-            # After the operation has used the jobs table, the timeout may be due to a deadlock
-            # instead of an open transaction. The store must then retry, so the error is unchanged.
+            # A `no_wait` operation gives up. But if it has touched jobs, the cause might be a
+            # deadlock, so it raises the driver's error, after which the store retries.
             if self._no_wait and not self._touched_jobs:
                 raise open_transaction_error("message") from error
             raise
@@ -369,7 +371,7 @@ class PostgresRunner(Driver):
         return results
 
     def _fetch_with_floors(self, step: Statement, sql: str, fetch: _Fetch) -> list[Row]:
-        """Runs an engine statement through `fetch`, and speeds it up if it is part of a claim.
+        """Runs a statement through `fetch`, and speeds it up if it scans for messages to claim.
 
         Finished messages can leave many dead entries at the front of a queue's index. A *probe*
         query detects that, and sets *floors*: the positions at which later scans start. `spans`
@@ -390,8 +392,8 @@ class PostgresRunner(Driver):
             # These two statements scan the same index, but return no claimed messages.
             if step.sql not in (SELECT_BATCH_BYTES, SELECT_OBSTACLES):
                 queue_floors.note(rows, monotonic() - started)
-            # An empty result may have missed a message below a floor. In that case, probe and scan
-            # again if a probe is due, but probe at most once for each statement.
+            # An empty result might have missed a message below a floor. So probe and scan again
+            # if a probe is due, but probe at most once for each statement.
             if rows or probed or not (spans and queue_floors.is_due(empty=True)):
                 return rows
             queue_floors.probe(probe)
@@ -405,9 +407,9 @@ class PostgresRunner(Driver):
     def _set_lock_timeout_for(self, rendered: RenderedStatement) -> None:
         """Sets the lock timeout for a statement.
 
-        Rows of jobs are locked in no fixed order, so a wait for one may be a deadlock. An operation
-        therefore waits only briefly once it has touched jobs, or if it began with key locks. The
-        store then retries it.
+        Rows of jobs are locked in no fixed order, so a wait for one might be a deadlock. Once an
+        operation has touched jobs, or if it began with locks on keys, it therefore waits only
+        briefly for a row. The timeout breaks the deadlock, and the store retries the operation.
         """
         is_first_on_jobs = (
             rendered.of_jobs
@@ -419,14 +421,14 @@ class PostgresRunner(Driver):
         if self._touched_jobs or self._began_locked:
             timeout_ms = min(self._wait_ms, _UNORDERED_LOCK_MS)
         if is_first_on_jobs:
-            # This statement sets the timeout too, so record that, and `set_timeout` does nothing.
+            # This SQL sets the timeout too. Record that, so that `set_timeout` does not repeat it.
             self._locker.timeout_ms = timeout_ms
             self.execute(SET_TIMEOUT_AND_PLANNER, (str(timeout_ms),))
         self._locker.set_timeout(timeout_ms)
 
     def _last(self, step: Last) -> list[Row] | list[int]:
-        """Runs the operation's final statement. If it is also the first, and needs no lock timeout,
-        it autocommits."""
+        """Runs the operation's final statement. It autocommits if no transaction is open yet, and
+        if it cannot wait for a row lock, which would need a lock timeout."""
         last = step.step
         if self.in_transaction or not self._may_autocommit:
             return super()._last(step)
@@ -442,15 +444,15 @@ class PostgresRunner(Driver):
         if rendered.waits or isinstance(last, Many):
             return super()._last(step)
         rows = self._fetch_with_floors(last, rendered.sql, self._autocommit)
-        # An empty result may mean that the cached queue is outdated, so `run` must check. A write
+        # An empty result might mean that the cached queue is outdated, so `run` must check. A write
         # that has changed rows cancels that check: it is committed, and must not be restarted.
         self._names_unverified = not rows or (self._names_unverified and last.sql.lock != "write")
         self._has_committed |= bool(rows) and last.sql.lock == "write"
         return rows
 
     def _append(self, step: Append) -> int:
-        """Sends one message in one autocommitted statement. Raises NeedsTransaction if that is not
-        possible, as for a message in a FIFO group (`step.line`)."""
+        """Inserts one message in one autocommitted statement. Raises NeedsTransaction if that is
+        not possible, as for a message in a FIFO group (`step.line`)."""
         queue = self._names.known_queue(step.row[0])
         if step.line is not None or queue is None or self.in_transaction:
             raise NeedsTransaction
@@ -493,8 +495,9 @@ class PostgresRunner(Driver):
             self.execute(columns.insert(into, values, shape) + rest, parameters)
 
     def _recorded(self, step: Recorded) -> int:
-        """Deletes settled messages and writes their receipts in one statement, which autocommits if
-        possible. Returns the number of deleted rows."""
+        """Deletes settled messages, and writes for each a *receipt*, by which a retry is
+        recognized. The one statement autocommits if possible. Returns the number of deleted
+        rows."""
         sql = render(self._schema, step.sql).sql
         parameters = self._encodable(step.sql, step.params)
         if self.in_transaction or not self._may_autocommit:

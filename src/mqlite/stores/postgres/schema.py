@@ -40,17 +40,21 @@ INSERT INTO mqlite_catalogue SELECT 1 WHERE NOT EXISTS (SELECT 1 FROM mqlite_cat
 topics."""
 _NO_TIMEOUTS: Final = "SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0"
 """No timeouts: a migration may take long, or wait for another process that is running it."""
+
+# Installs the trigger `fence.GUARD`, which keeps the previous release from deleting a queue or
+# changing its ordering mode. It also gives `mqlite_catalogue` a replica identity: the table has no
+# primary key, so the server would refuse to update it under logical replication.
+#
+# Neither change is recorded as a migration, so that the previous release can still open the schema.
 _INSTALL_GUARD: Final = f"""
 SET LOCAL lock_timeout = {fence.EXCLUSIVE_WAIT_MS};
 ALTER TABLE mqlite_catalogue REPLICA IDENTITY FULL;
 {fence.GUARD}
 """
-"""Installs the trigger `fence.GUARD`, which keeps the previous release from deleting or reordering
-a queue. It also gives `mqlite_catalogue` a replica identity: the table has no primary key, so the
-server would refuse to update it under logical replication.
 
-Neither change is recorded as a migration, so that the previous release can still open the schema.
-"""
+# Stops version 0.2 from claiming a *standby*: the message of a job that must first compete with
+# jobs in other queues for a concurrency limit. That version would claim it like any active message,
+# and exceed the limit.
 _REFUSE_STANDBY: Final = """
 CREATE FUNCTION mqlite_refuse_standby() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -60,8 +64,13 @@ END $$;
 CREATE TRIGGER standby AFTER UPDATE OF lock_token ON mqlite_messages FOR EACH ROW
     WHEN (NEW.standby = 1 AND NEW.state = 'locked') EXECUTE FUNCTION mqlite_refuse_standby();
 """
-"""Stops version 0.2 from claiming a *standby*, the active message of a job that still waits for its
-concurrency limit. That version would run the job and exceed the limit."""
+
+# When a job of a workflow (a *step*, with `step > 0`) fails, the jobs after it are canceled.
+# Version 0.2 deletes their messages, and no retry could restore them. So this trigger saves a copy
+# in `mqlite_finished`, where the queue id 0 marks such copies.
+#
+# The trigger fires when such a job ends, which is when its `forget_at` changes from 0. It
+# recognizes version 0.2 by the text of the statement, which does not mention `former_key`.
 _KEEP_CANCELED_STEPS: Final = f"""
 CREATE FUNCTION mqlite_keep_step() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -81,13 +90,15 @@ CREATE TRIGGER keep_step AFTER UPDATE OF forget_at ON mqlite_jobs FOR EACH ROW
           AND strpos(current_query(), 'former_key') = 0)
     EXECUTE FUNCTION mqlite_keep_step();
 """
-"""When a job of a workflow (a *step*, with `step > 0`) fails, the jobs after it are canceled.
-Version 0.2 deletes their messages, and no retry could restore them. So this trigger saves a copy in
-`mqlite_finished`, where the queue id 0 marks such copies.
 
-The trigger fires when such a job ends, which is when its `forget_at` changes from 0. It recognizes
-version 0.2 by the text of the statement, which does not mention `former_key`.
-"""
+# Checks at commit time that the worker still holds its job's lease.
+#
+# A *checkpoint* is a saved result of a running job. When an application's transaction writes one,
+# it sets `mqlite.lease` to the message's sequence number and lock token. The check is deferred, so
+# that the open transaction need not lock the message. If the lease is gone, this same transaction
+# might have ended the job, which is allowed. The second query detects that: it tests whether the
+# writer of the job's row (`xmin`) is still in progress, and the only such rows that we can see are
+# our own.
 _CHECK_LEASE: Final = """
 CREATE FUNCTION mqlite_check_lease() RETURNS trigger LANGUAGE plpgsql AS $$
 DECLARE
@@ -114,14 +125,15 @@ CREATE CONSTRAINT TRIGGER lease AFTER INSERT OR UPDATE ON mqlite_checkpoints
     WHEN (NEW.kind <> 'signal' AND current_setting('mqlite.lease', true) <> '')
     EXECUTE FUNCTION mqlite_check_lease();
 """
-"""Checks at commit time that the worker still holds its job's lease.
 
-A *checkpoint* is a saved result of a running job. When an application's transaction writes one, it
-sets `mqlite.lease` to the message's sequence number and lock token. The check is deferred, so that
-the open transaction need not lock the message. If the lease is gone, this same transaction may
-have settled the job, which is allowed. The second query detects that: it tests whether the writer
-of the job's row (`xmin`) is still in progress, and the only such rows that we can see are our own.
-"""
+# Compensates for version 0.2, which does not know that a job can save checkpoints, and be *parked*
+# while it waits for its child jobs. These triggers:
+#
+# - record a *follow-up* (work for maintenance) when a job ends, which changes `forget_at` from 0.
+#   If a parent waits for the job (`awaited > 0`) and was not woken (`awaited` is unchanged), the
+#   follow-up wakes it. If the job was parked and is now canceled, it cancels the job's children;
+# - delete a job's checkpoints together with the job;
+# - refuse to replace the arguments of a job that has checkpoints, as debouncing would.
 _PROTECT_RESUMABLE_JOBS: Final = """
 CREATE FUNCTION mqlite_follow_up_waits() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -158,15 +170,7 @@ END $$;
 CREATE TRIGGER debounce AFTER UPDATE OF body ON mqlite_messages FOR EACH ROW
     WHEN (NEW.job_id <> '') EXECUTE FUNCTION mqlite_refuse_debounce();
 """
-"""Compensates for version 0.2, which does not know that a job can save checkpoints, and be *parked*
-while it waits for its child jobs. These triggers:
 
-- record a follow-up task when a job ends (`forget_at` changes from 0), in two cases. If a parent
-  waits for the job (`awaited > 0`) and was not woken (`awaited` is unchanged), the task wakes the
-  parent. If the job was parked and is now canceled, the task cancels its children;
-- delete a job's checkpoints together with the job;
-- refuse to replace the arguments of a job that has checkpoints, as debouncing would.
-"""
 _AFTER_MIGRATION: Final = {
     "follow_ups": _REFUSE_STANDBY,
     "job_repair": _KEEP_CANCELED_STEPS,
@@ -190,8 +194,12 @@ _SELECT_TABLES: Final = """
      WHERE schemaname = $1 AND starts_with(tablename, 'mqlite_') ORDER BY 1
 """
 _MANY_DEAD_ROWS: Final = 10_000
-"""Fewer dead rows than this have no noticeable cost."""
+"""Fewer *dead rows* (deleted, but not yet vacuumed) than this have no noticeable cost."""
 
+# Selects the oldest transaction or replication slot that holds back vacuum: its description, its
+# age in seconds (NULL for a slot), and the number of dead rows. `missed` is its age in transaction
+# ids. It is blamed only if more than `$1` dead rows remain although a vacuum has run since it
+# began.
 _SELECT_VACUUM_BLOCKER: Final = """
     SELECT who, extract(epoch FROM clock_timestamp() - began)::bigint, n_dead_tup
       FROM pg_stat_all_tables AS messages, (
@@ -210,10 +218,6 @@ _SELECT_VACUUM_BLOCKER: Final = """
        AND greatest(last_vacuum, last_autovacuum) > coalesce(began, '-infinity')
      ORDER BY missed DESC LIMIT 1
 """
-"""Selects the oldest transaction or replication slot that holds back vacuum: its description, its
-age in seconds (NULL for a slot), and the number of dead rows. `missed` is its age in transaction
-ids. A blocker is selected only if a vacuum has run since the blocker began, and more than `$1` dead
-rows remain."""
 
 
 def migrate(
@@ -244,7 +248,7 @@ def migrate(
             raise failures.FenceBusy("an open transaction delays the schema's upgrade") from error
         except InsufficientPrivilege as error:
             if tables_are_current:
-                return ()  # only the functions differ, and another version's are still usable
+                return ()  # only the SQL functions differ, as they can between versions
             raise SchemaMismatch(
                 f"the schema of {location} is not up to date, and this role may not change it: run"
                 f" `mqlite migrate` as its owner ({str(error).splitlines()[0]})"
@@ -276,8 +280,8 @@ def _apply(connection: Connection, location: PostgresLocation, now: int) -> tupl
     # Read the ledger again, because another process may have migrated while we waited for the lock.
     missing = _missing_migrations(connection, location)
     if missing:
-        # Exclude all writers first. They lock the tables in any order, so the migration could
-        # otherwise deadlock with them.
+        # First exclude all writers, with the table lock `fence.EXCLUSIVE`. They lock the tables in
+        # any order, so the migration could otherwise deadlock with them.
         connection.execute(f"SET LOCAL lock_timeout = {fence.EXCLUSIVE_WAIT_MS}; {fence.EXCLUSIVE}")
     for migration in missing:
         # The function `schema` translates the script from SQLite's dialect.
@@ -300,8 +304,8 @@ def tables(connection: Connection, location: PostgresLocation) -> list[str]:
 def vacuum(location: PostgresLocation, *, full: bool) -> None:
     """Vacuums and analyzes the tables. `full` blocks all access to them.
 
-    The server skips a table that the role may not vacuum, and only sends a warning. This function
-    turns such a warning into InsufficientPrivilege.
+    The server skips a table that the role is not allowed to vacuum, and only sends a warning. This
+    function turns such a warning into InsufficientPrivilege.
     """
     refusals: list[str] = []
 

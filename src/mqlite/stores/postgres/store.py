@@ -64,8 +64,8 @@ grows. We count working time instead of elapsed time, so the slower the plans ar
 are discarded, and an idle connection keeps its plans.
 """
 _DEADLINE_PASS_MS: Final = 300_000
-"""The shortest interval between the periodic runs of a maintenance pass that also runs at
-deadlines. It can be long, because `Wakeups` polls for those deadlines."""
+"""The shortest interval between the periodic runs of a maintenance pass that also runs whenever its
+work is due. It can be long, because the poll of `Wakeups` finds due work within a second."""
 _OTHER_PASS_MS: Final = 60_000
 """The shortest interval between the runs of any other maintenance pass."""
 _NO_WAIT_S: Final = 0.25
@@ -73,18 +73,18 @@ _NO_WAIT_S: Final = 0.25
 enough for one of our own transactions to end."""
 _EXPECT_FOLLOW_UPS_S: Final = 10.0
 """A *follow-up* is work that a transaction on the application's connection leaves until after its
-commit. We do not see that commit, so once a follow-up is recorded, claims look for follow-ups for
-this long."""
+commit. We do not see that commit, so for this long after a follow-up is recorded, each claim of
+messages first runs any committed follow-ups."""
 _INTERRUPTED_SEND_WAIT_S: Final = 1.0
-"""How long `close` waits for a send on the main thread. A signal handler may be calling `close` in
-the middle of that send, which then cannot finish."""
+"""How long `close` waits for a send on the main thread. A signal handler might be calling `close`
+in the middle of that send, which then cannot finish."""
 _MAX_RESTARTS: Final = 2
 """An operation that changes queues or topics restarts if another such change commits first. After
 this many restarts it begins by locking out other changes, because short ones could otherwise
 restart a long one indefinitely."""
 _FIRST_LOCK_WAIT_S: Final = 0.05
-"""How long an operation first waits for a lock. After that, the thread pool runs it again as an
-operation that may wait long. Such operations may use only half of the connections."""
+"""How long an operation first waits for a lock. It then raises Contended, and the thread pool runs
+it again with a long wait. Such long waits are limited to half of the connections."""
 
 
 class PostgresStore(RemoteStore):
@@ -186,11 +186,11 @@ class PostgresStore(RemoteStore):
         it can merge them into a batch.
         """
         interruptible = threading.current_thread() is threading.main_thread() or forks.patched()
-        # Only an operation that adds messages has a `size`. It is `optimistic` if one statement may
-        # be enough.
+        # Only sends are both `optimistic` (one statement might be enough) and have a `size`.
         is_send = operation.optimistic and operation.size
         if (is_send or not (interruptible or operation.merge)) and not self._thread_pool.busy:
-            # This is `acquire(False)`. With `map`, a signal handler cannot make us lose the result.
+            # This is `acquire(False)`. After a direct call, a signal handler could raise before the
+            # result is stored, and leak the lock. Python runs no handler while it unpacks a `map`.
             (acquired,) = map(self._caller.acquire, (False,))
             if acquired:
                 self._caller_interruptible = interruptible
@@ -217,8 +217,8 @@ class PostgresStore(RemoteStore):
             try:
                 return self._run_on(connection, operation, wait_s)
             except LockNotAvailable as error:
-                # A timeout before `wait_s` is the runner's guard against deadlocks. It calls for an
-                # ordinary retry, not for a longer wait.
+                # The runner shortens the timeout where it risks a deadlock. So a timeout before
+                # `wait_s` calls for an ordinary retry, not for a longer wait.
                 if waits_for_locks or monotonic() - started < wait_s:
                     raise
                 raise Contended from error
@@ -238,7 +238,7 @@ class PostgresStore(RemoteStore):
 
         - NeedsExclusiveLock: it must run `alone`, while no other transaction writes.
         - Outdated: it must look up its queues and topics again.
-        - LockedLate: it must take its key `locks` at the beginning.
+        - LockedLate: it must take `locks` on keys, such as FIFO groups, at its beginning.
         - NeedsTransaction: it cannot run `unlocked`, that is, as one autocommitted statement.
         """
         runner = self.runner(connection)
@@ -275,13 +275,12 @@ class PostgresStore(RemoteStore):
                 connection.commit()
         runner.committed()
         self.publish_effects(runner.take_effects())
-        # Leases may have expired during the commit, so a result that holds leases has a method
-        # `recheck`, which compares them with the current time.
+        # Leases might have expired during the commit. A result that holds leases has a method
+        # `recheck`, which drops or reports the expired ones.
         recheck = getattr(result, "recheck", None)
         return result if recheck is None else recheck(self.clock.now())
 
     def runner(self, connection: Connection) -> PostgresRunner:
-        """Returns the runner for this connection, creating it on first use."""
         runner = self._runners.get(connection)
         if runner is None:
             # Take this opportunity to drop the runners of closed connections.
@@ -304,7 +303,7 @@ class PostgresStore(RemoteStore):
         return runner
 
     def publish_effects(self, effects: Sequence[Effect]) -> None:
-        """Publishes committed effects in this process, and notifies the others."""
+        """Publishes committed effects, such as wake-ups, here and to other processes."""
         if self._floors:
             self._floors.on_commit(effects)
         super().publish_effects(effects)
@@ -326,7 +325,7 @@ class PostgresStore(RemoteStore):
         return failures.with_retries(begin, deadline, self._meter.retried)
 
     def join(self, connection: Any) -> JoinedTransaction | AsyncJoinedTransaction:
-        self.admit()
+        self.admit()  # raises if the store cannot be used now
         return joined.join(
             connection,
             self.clock,
@@ -371,7 +370,7 @@ class PostgresStore(RemoteStore):
                 free_pages=None,
                 file_bytes=None,
                 log_bytes=None,
-                in_place=False,
+                in_place=False,  # the database was not found where it was opened
                 sends_refused=False,
             )
         self._meter.succeeded("read", started)

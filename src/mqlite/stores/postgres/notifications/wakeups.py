@@ -2,9 +2,9 @@
 
 The same poll finds out when timed work is due, so an idle process runs one statement a second.
 
-A *waiter* waits on an id: that of a queue, or the number of a signal, such as the end of a job. A
-notification is a list of *words*. The word "7" wakes one receiver of queue 7, and "-7" wakes all
-waiters on the id 7.
+A *waiter* is a thread or task that waits on an id: that of a queue, or of a *signal*, an event such
+as the end of a job. A notification is a list of *words*. The word "7" wakes one receiver of queue
+7, and "-7" wakes all waiters on the id 7.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ POLL_ALL: Final = f"""{POLL_QUEUES},
            (SELECT version FROM mqlite_catalogue), {due_times.COLUMNS}
 """
 """Extends `POLL_QUEUES` with the ids that are not those of an existing queue (signals and deleted
-queues), the counter of changes to queues and topics, and the deadlines of maintenance work."""
+queues), the counter of changes to queues and topics, and the due times of maintenance work."""
 
 
 def has_follow_ups(effects: Sequence[Effect]) -> bool:
@@ -123,15 +123,15 @@ class Wakeups:
         self._schema = schema
         self._common_channel = common_channel(schema)
         self._private_channel = f"{self._common_channel}_own_{secrets.token_hex(8)}"
-        """The channel on which this process notifies itself. That is the only way to end the
-        listener's wait early, so that it can subscribe to a new channel or stop."""
+        """The channel on which this process notifies itself, to end the listener's wait early so
+        that the listener can subscribe to a new channel or stop."""
         self._wanted_channels: set[str] = set()
         """The channels of all ids that have had a waiter. The listener subscribes to them."""
         # `_must_interrupt_listener`: the sending thread has yet to notify the private channel.
         # `_polling_only`: the listener has found that notifications do not arrive.
         # `_listener_worked`: the listener has completed a poll on its current connection.
         self._must_interrupt_listener = self._polling_only = self._listener_worked = False
-        # When `POLL_ALL` last ran, and when the server's clock was last measured.
+        # A *full poll* is one that runs `POLL_ALL`.
         self._full_poll_at = self._clock_synced_at = monotonic()
         self._unsent_words: set[str] = set()
         self._sender_wakeup = InterruptibleEvent()
@@ -152,7 +152,8 @@ class Wakeups:
                 thread.join(_POLL_S)
 
     def on_commit(self, effects: Sequence[Effect]) -> None:
-        """Notifies other processes of the committed effects that must wake all waiters."""
+        """Notifies other processes of the committed changes that must wake all waiters. New
+        messages are announced through `waiters.notify_others` instead."""
         for effect in effects:
             if isinstance(effect, HeldBack | Gone):  # a queue was paused or deleted
                 self._enqueue(str(-effect.queue_id))
@@ -174,7 +175,7 @@ class Wakeups:
 
     def _send_loop(self) -> None:
         """Sends the pending wake-ups in batches. It sends once more after `stop`, because the
-        process may exit right after its last send."""
+        process might exit right after its last commit."""
         pause, failures = _SHORTEST_PAUSE_S, 0
         while True:
             self._sender_wakeup.clear()
@@ -183,7 +184,7 @@ class Wakeups:
                 try:
                     self._borrow(self._notify)
                 except (psycopg.Error, Unavailable) as error:
-                    # Retry the first failure at once and silently, since an idle timeout may have
+                    # Retry the first failure at once and silently, since an idle timeout might have
                     # ended the connection. Pause after later ones, and give up after `stop`.
                     if (failures := failures + 1) == 1 or self._pause_after(error, "speaker"):
                         continue
@@ -254,7 +255,7 @@ class Wakeups:
         else:
             self._fall_back_to_polling(connection)
         self._polling_only, subscribed = not gets_notifications, {self._common_channel}
-        # Make a full poll overdue, because a wake-up may have been sent before the LISTEN.
+        # A signal might have come before the LISTEN. Force a full poll, which makes up for it.
         self._full_poll_at = float("-inf")
         while not self._stopped.is_set():
             if gets_notifications and (new_channels := self._wanted_channels - subscribed):
@@ -272,14 +273,14 @@ class Wakeups:
 
     def _notifications_arrive(self, connection: Connection) -> bool:
         """Whether a test notification reaches `connection`. The test is sent on a new connection,
-        because a pooled one may be dead."""
+        because a pooled one might be dead."""
         with self._connect(_CONNECT_S) as sender:
             sender.execute(NOTIFY, notifications(self._common_channel, (), self._private_channel))
         return self._receive_until(connection, monotonic() + _TEST_TIMEOUT_S)
 
     def _receive_until(self, connection: Connection, until: float) -> bool:
         """Wakes the waiters that incoming notifications name. Returns True as soon as this process
-        has notified itself, or False at the deadline."""
+        has notified itself, or False at the time `until`."""
         while (remaining_s := until - monotonic()) > 0 and not self._stopped.is_set():
             notifications_received = [*connection.notifies(timeout=remaining_s, stop_after=1)]
             words = {word for each in notifications_received for word in each.payload.split(",")}
@@ -306,7 +307,7 @@ class Wakeups:
         """Makes up for lost notifications by waking a receiver of each queue that has a message.
 
         Once a second it also wakes all waiters of signals and deleted queues, and reads the
-        counter of changes to queues and topics, and the deadlines of maintenance work.
+        counter of changes to queues and topics, and the due times of maintenance work.
         """
         awaited_ids = self._waiters.queues()
         is_full_poll = monotonic() - self._full_poll_at >= _POLL_S
