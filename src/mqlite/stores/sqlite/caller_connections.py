@@ -36,8 +36,8 @@ _SUPPORTED: Final = (
     "library in the same process can break the file's locks"
 )
 
-# A SELECT from pragma_database_list would count as a read in the application's transaction, after
-# which that transaction may be unable to write. The PRAGMA statement does not.
+# We avoid a SELECT from pragma_database_list, which would count as a read in the application's
+# transaction. After a read, a transaction cannot write once another connection has committed.
 _DATABASES: Final = "PRAGMA database_list"
 
 
@@ -50,8 +50,7 @@ class Caller:
         self.check = unwrapped.check
         """A function that raises TransactionClosed if the ORM's transaction has ended."""
         self.file = Path()
-        """The path of the connection's main database. It is empty until that path has been
-        checked."""
+        """The path of the main database, or an empty path until the connection is validated."""
         self._wrapper = unwrapped.wrapper
         """The ORM's own connection object, if there is an ORM."""
 
@@ -76,7 +75,7 @@ def adapt_connection(connection: Any) -> Caller:
         unwrapped = unwrapped._replace(driver=unproxied(unwrapped.driver._conn))
     if not isinstance(unwrapped.driver, sqlite3.Connection):
         raise unsupported(unwrapped.driver, _SUPPORTED)
-    # With an isolation level, `sqlite3` sends BEGIN only before a write, and not before SAVEPOINT.
+    # If `isolation_level` is set, `sqlite3` sends BEGIN before a write, but not before SAVEPOINT.
     if is_sqlalchemy and unwrapped.driver.isolation_level is not None:
         _keep_savepoints(unwrapped.wrapper)
     return Caller(unwrapped)
@@ -86,8 +85,9 @@ def _keep_savepoints(connection: Any) -> None:
     """Keeps the release of a SQLAlchemy savepoint from committing.
 
     If no BEGIN was sent, SQLite treats the outermost savepoint (`begin_nested`) as the whole
-    transaction, and its RELEASE would commit too early. So just before each RELEASE, we create a
-    second savepoint with the same name.
+    transaction, and its RELEASE would commit before the application does. So just before each
+    RELEASE, we create a second savepoint with the same name. The RELEASE ends that one, and the
+    original stays open until the COMMIT.
     """
     from sqlalchemy import event
 
@@ -96,7 +96,6 @@ def _keep_savepoints(connection: Any) -> None:
 
 
 def _duplicate_savepoint(connection: Any, name: str, context: Any) -> None:
-    # SQLAlchemy's RELEASE ends this duplicate, so the original stays open until the COMMIT.
     connection.exec_driver_sql(f'SAVEPOINT "{name}"')
 
 
@@ -173,9 +172,9 @@ def same_file(caller: Caller, path: Path) -> None:
 class ConnectionState:
     """Our state for an application's connection or SQLAlchemy engine.
 
-    - `prepared`: whether it has been set up for mqlite, as by `mqlite.configure`.
+    - `prepared`: whether `mqlite.configure` or an integration has applied mqlite's settings to it.
     - `lock`: held while an operation uses the connection.
-    - `cursors`: the connection's `BufferedCursor` objects that may have unread rows.
+    - `cursors`: the connection's `BufferedCursor` objects that might have unread rows.
     """
 
     __slots__ = ("__weakref__", "cursors", "lock", "prepared")

@@ -1,8 +1,9 @@
 """Locks a file itself, whichever name it was opened by.
 
 A lock file next to the database is not enough if the database has two paths, through a hard link or
-a bind mount. Linux and macOS have open file description locks, which conflict across all names,
-mounts and containers. Our lock is on bytes beyond SQLite's, so the two do not interfere.
+a bind mount. So we use the *open file description locks* of Linux and macOS. Such a lock belongs to
+one `open` of the file, and conflicts with those of any other, across names, mounts and containers.
+Except in `mark_in_use`, we lock only bytes that SQLite does not, so the two do not interfere.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _DARWIN_FLOCK: Final = struct.Struct("qqihh")
 _DARWIN_COMMANDS: Final = {"F_OFD_SETLK": 90, "F_OFD_GETLK": 92}
 """From `sys/fcntl.h`; Python's `fcntl` lacks them if it was built with an older SDK."""
 _ACCESS_BYTE: Final = 0x40000000 + 512
-"""The first byte after those that SQLite locks."""
+"""The byte whose lock grants access to the database: the first after those that SQLite locks."""
 _NAME_BYTES_START: Final = _ACCESS_BYTE + 1
 """The start of a range with one byte for each name under which the file may be open."""
 _SQLITE_IN_USE_BYTES: Final = {"": 0x40000000 + 2, "-shm": 128}
@@ -44,7 +45,6 @@ of the file's name."""
 
 _descriptors_lock = new_lock()
 _locking_descriptors: Final[set[int]] = set()
-"""The descriptors that hold a lock."""
 _idle_descriptors: Final[set[int]] = set()
 """The descriptors that hold no lock any more, and wait to be reused or closed.
 
@@ -120,8 +120,7 @@ class InodeLock:
 def lock_by_name(database: Path, *, shared: bool) -> InodeLock:
     """Locks a database. Only processes that opened it by the same name can share the lock. Raises
     the same errors as `InodeLock`."""
-    # This is untested on macOS, so it is not used there: a false conflict would keep every
-    # database from opening.
+    # This is disabled on macOS, where it is untested: a false conflict would fail every open.
     if sys.platform == "darwin":
         raise NotImplementedError
     # Each process locks one byte that is derived from its name for the file. If any other byte of
@@ -147,11 +146,11 @@ def mark_in_use(database: Path, undo: ExitStack) -> InodeLock | None:
     """Duplicates the locks by which SQLite in other processes knows that the database is in use.
 
     This process loses SQLite's own locks if it opens and closes the file, for example to copy it.
-    Without the duplicates, the next process to close the database would then delete the write-ahead
-    log.
+    Without the duplicates, another process could then take itself for the last one, and delete the
+    write-ahead log when it closes the database.
 
     `undo` releases the duplicates, which must happen before the last connection closes. Returns the
-    lock on the `-shm` file if this process holds it.
+    lock on the `-shm` file, or None if locking failed or a helper process (`LockKeeper`) does it.
     """
     if sys.platform == "win32":  # Windows locks belong to a handle, and are not lost
         return None
@@ -229,8 +228,9 @@ def _close_idle_descriptors() -> None:
 
 
 def _leave_to_parent() -> None:
-    """Closes the inherited descriptors in a forked child, which would otherwise keep the parent's
-    locks alive after its exit. This is safe, because the child has no SQLite locks yet."""
+    """Closes the inherited descriptors in a forked child. Otherwise they would keep the parent's
+    locks alive after the parent exits. Closing is safe, because the child has no SQLite locks
+    yet."""
     global _descriptors_lock
     _descriptors_lock = new_lock()
     for descriptor in _locking_descriptors | _idle_descriptors:

@@ -1,12 +1,12 @@
 """Watches the other processes of a file: their commits, wake-ups and deaths.
 
-A waiting thread or task waits on a *channel*, which is a queue's id or the number of a `Signal`.
-Channels are hashed to *buckets* of flags in shared memory. This process *arms* a bucket to request
-a wake-up, and another process *rings* the bucket after a commit (`processes/wakeups.py`).
+A thread or task waits on a *channel*: a queue's id, or the number of a `Signal` such as a job's
+end. Channels are hashed to *buckets* of flags in shared memory. This process *arms* a bucket to
+request a wake-up, and another process *rings* the bucket after a commit (`processes/wakeups.py`).
 
 A send inside an application's own transaction (an *outbox* send) cannot ring after the commit,
 because the application commits later, without mqlite. It can only *announce* that a commit is
-coming. The watcher then polls more often, until it sees that commit.
+coming. The watcher then polls more often for a while.
 """
 
 from __future__ import annotations
@@ -38,25 +38,26 @@ FAST_POLL_S: Final = 0.005
 POLL_S: Final = 0.05
 """The normal pause between polls, while no commit has been announced."""
 _IDLE_FACTOR: Final = 8
-"""The pause grows by this factor once only heartbeats have been written for `_QUIET_S`."""
+"""The pause grows by this factor once the file has been idle for `_QUIET_S`."""
 _QUIET_S: Final = 1.0
 EXPECTED_S: Final = 1.0
 """How long polls stay frequent after a commit was announced."""
 _NO_IDLING_S: Final = 30.0
-"""How long an announced commit prevents slow polling. A limit is needed, since it may roll back."""
+"""How long an announced commit prevents slow polling. A rollback is never announced, so the wait
+needs a limit."""
 FALLBACK_S: Final = 1.0
 """How often waiters are woken after other processes' commits, in case a wake-up was lost."""
 _DEAD_PROCESS_CHECK_S: Final = 0.2
-"""How often to check for lease holders that have died."""
 _LOCK_WAIT_S: Final = 0.5
-"""The timeout for the writer lock. It is short, so that the files are still checked regularly."""
+"""How long a poll waits for locks. It is short, because a waiting poll cannot check the files."""
 
 
 class ProcessWatcher:
     """Polls for other processes' work.
 
     `exclusive` locks this process's writer connection. `check_files` returns whether the database
-    is still in place. `committer.foreign.seen` counts the commits of other connections.
+    is still at its path. `deadlines` caches when maintenance is next due, whereas a `deadline` ends
+    a wait for a lock. `foreign.seen` grows whenever a check finds new commits of other connections.
     """
 
     def __init__(
@@ -111,8 +112,8 @@ class ProcessWatcher:
             self._wake_after_commits(seen)
         if thorough or now >= self._check_dead_at:
             self._check_dead_at = now + _DEAD_PROCESS_CHECK_S
-            # Without the watcher thread, read every process's slot file instead of relying on the
-            # hints in shared memory.
+            # Without the watcher thread, check every process's own file, instead of relying on the
+            # list of lease holders in shared memory.
             for mark in self._membership.dead_holders(thorough=self._thread is None):
                 self.recover(mark, deadline)
 
@@ -135,8 +136,8 @@ class ProcessWatcher:
         database."""
         only_process = not self._membership.board.numbers[board.JOINED]
         # `seen` counts the first check too, so a value above 1 means a real commit. If no other
-        # mqlite process has opened the file, it came from a connection that may run its own
-        # checkpoints, which `collect` warns about.
+        # mqlite process has opened the file, an application's connection made that commit.
+        # `collect` warns if that connection might run unsafe checkpoints of its own.
         collect = self._foreign.collect(suspicious=only_process and self._foreign.seen > 1)
         while (rows := self._committer.run_alone(collect, deadline)) >= foreign_commits.CHUNK:
             pass
@@ -153,7 +154,7 @@ class ProcessWatcher:
 
     def _wake_after_commits(self, seen: int) -> None:
         """If another connection has committed since the last call, invalidates the cached deadlines
-        and wakes the waiters on every channel. This makes up for a wake-up that was lost."""
+        and wakes the waiters on every channel, in case a wake-up was lost."""
         if seen != self._foreign.invalidated_at:
             self._deadlines.invalidate(self._clock.now())
             self._foreign.invalidated_at = seen
@@ -194,7 +195,7 @@ class ProcessWatcher:
                 if monotonic() >= polled_at + self._pause() and not self._stopped:
                     self._membership.report_running()
                     polled_at = monotonic()
-                    # This poll checks that the files are in place, so operations need not.
+                    # This poll detects a moved or deleted file, so operations need not check.
                     self._committer.check_files_at = inf
                     self.poll(_LOCK_WAIT_S, thorough=False)
                     self._slow_down_if_quiet(polled_at)
@@ -206,8 +207,8 @@ class ProcessWatcher:
     def _slow_down_if_quiet(self, now: float) -> None:
         """Slows the polling while the file is quiet. Operations then check the files themselves."""
         before, self._written = self._written, self._committer.written
-        # `_idle` serves as 0 or 1 here. While the file is idle, a single commit does not make it
-        # busy, because that may be only a heartbeat.
+        # `_idle` serves as 0 or 1 here. An idle file stays idle after a single commit, which might
+        # be only a worker's heartbeat.
         if self._written - before > self._idle or not self._listener.is_listening:
             self._last_busy_at = now
         self._idle = now - self._last_busy_at >= _QUIET_S
@@ -221,8 +222,8 @@ class ProcessWatcher:
             return
         for channel in self._waiters.queues():
             if wakeups.bucket_of(channel) in rung:
-                # If no other process waits on this queue, the claim will probably succeed, so it
-                # takes the write lock at once. Otherwise it first reads whether a message is left.
+                # If no other process waits on this queue, our receiver will probably get the
+                # message, so let it take SQLite's write lock without looking first.
                 if channel < Signal.FIRST and self._listener.waits_alone(channel):
                     self._committer.expect_messages(channel)
                 self._wake(channel)

@@ -8,6 +8,9 @@
 
 Background threads start with `start`, or with the first async call. Until then, the application's
 threads do the periodic work before their own operations.
+
+The inherited `admit` raises if the store is closed, belongs to another process, or is called from
+inside its own transaction.
 """
 
 from __future__ import annotations
@@ -90,9 +93,12 @@ class SqliteStore(Store):
         max_pending: int = MAX_PENDING,
         max_pending_bytes: int = MAX_PENDING_BYTES,
     ) -> None:
-        """Opens a path, `file:` URI or `:memory:`, and brings its schema up to date. No thread runs
-        before `start`. Without `share`, no other process can open the file. Raises InvalidArgument,
-        DatabaseLocked, SchemaMismatch, and Unavailable."""
+        """Opens a path, `file:` URI or `:memory:`, and brings its schema up to date.
+
+        With a `clock`, maintenance runs only in `maintain`. Without `share`, no other process can
+        open the file. `max_pending` and `max_pending_bytes` limit the operations that wait for the
+        writer. Raises InvalidArgument, DatabaseLocked, SchemaMismatch, and Unavailable.
+        """
         super().__init__(parse_location(database), clock, SystemClock(), logger)
         synchronous = parse_synchronous(synchronous)
         check_library()
@@ -100,9 +106,8 @@ class SqliteStore(Store):
         self.names = FileNames(self._membership.board)
         self._shared = share
         self._started = False
-        """Whether `_start_threads` has run."""
         self._catch_up_at = 0.0
-        """When (monotonic) `_run_due_work` may next poll for other processes' commits."""
+        """When (monotonic) `_run_due_work` next polls for other processes' commits."""
         with no_fork(), ExitStack() as undo:
             self._open(undo, synchronous, share, Backlog(max_pending, max_pending_bytes))
             self._resources = undo.pop_all()
@@ -160,8 +165,7 @@ class SqliteStore(Store):
         self._maintenance = self._maintained_by(())
         if access is not None:
             if alone:
-                # No other process has the file open, so all leases are left over from ended ones.
-                # The empty string makes `recover` end the leases of every process.
+                # Every lease belongs to a process that has ended, so end them all ("" matches all).
                 self._watch.recover("", monotonic() + WAIT_S)
                 self._watch.poll()
             if self.reserve.had_leftover_file:
@@ -202,6 +206,7 @@ class SqliteStore(Store):
         for suffix in ("-wal", "-shm"):
             copy_permissions(path, companion_of(path, suffix))
         self._membership.enter()
+        # SQL's CHECK constraints are slow, and the engine validates the same columns itself.
         connections.skip_checks(self._connection, True)
         checkpoint_connection = connections.open_second(self.location)
         undo.callback(checkpoint_connection.close)
@@ -325,8 +330,8 @@ class SqliteStore(Store):
     def maintain_with(self, passes: Sequence[Pass]) -> None:
         self._maintenance = self._maintained_by(passes)
         if self._background:
-            # Background work is allowed, which it is not with a custom clock. Until the threads
-            # start, the application's threads do that work themselves.
+            # There is no custom clock, so maintenance is automatic. Until the background threads
+            # start, the application's threads run it.
             self._maintenance.enable()
             self._upkeep.set_run_by_callers(True)
             self._writer.threadless = self._writer.commits_are_fast
@@ -379,7 +384,7 @@ class SqliteStore(Store):
         """Polls for other processes' commits and runs due maintenance, on the caller's thread."""
         if monotonic() >= self._catch_up_at:
             self._catch_up_at = monotonic() + _CATCH_UP_S
-            # Ignore a failed poll, because the application's request may succeed without a lock.
+            # The poll can time out on a lock that the application's request does not need.
             with suppress(Unavailable):
                 self._watch.poll(_CATCH_UP_S)
         self._maintenance.run_due(self._run_for_caller)
@@ -483,14 +488,13 @@ class SqliteStore(Store):
         return super()._maintained_by((*passes, *file_passes))
 
     def _run_admitted(self, operation: Operation[T]) -> T:
-        """Runs a maintenance operation, taking the write lock only if it finds work."""
+        """Runs a maintenance operation, taking SQLite's write lock only if it finds work."""
         operation.optimistic = True
         with Measured(self._meter, operation):
             return self._writer.run(operation, monotonic() + WAIT_S)
 
     def _check_log(self) -> None:
-        """Checks the size of the write-ahead log after many writes, and requests a checkpoint if
-        the log is large."""
+        """Runs after many writes, and requests a checkpoint if the write-ahead log is large."""
         self._upkeep.watch_log()
         if self._started and self._checkpointer is not None and self._checkpointer.is_urgent():
             self._maintenance.request(_CHECKPOINT_PASS)

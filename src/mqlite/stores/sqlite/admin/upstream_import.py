@@ -1,7 +1,7 @@
 """Reads the files of mqlite v0.3, the Go program ("upstream"), through views in our schema.
 
-The file is attached to an empty mqlite database in memory. Temporary views of the file have the
-same names as that database's tables, so a query of our tables reads the file instead.
+The file is attached to an empty mqlite database in memory, and gets temporary views with the names
+of our tables. SQLite looks up temporary names first, so a query of our tables reads the file.
 
 Upstream's schema lacks three things:
 
@@ -10,7 +10,8 @@ Upstream's schema lacks three things:
 - The time to live. We compute it as the time until the message expires, counted from when it became
   visible or, if it has been delivered, from when it was sent.
 
-The views turn an unreadable value into NULL. The target's columns reject NULL, so the copy fails.
+The views turn an unreadable value into NULL. The database that the rows are copied to (the
+*target*) rejects that NULL, so the copy fails.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ VERSION: Final = "5"
 """The supported version of upstream's schema."""
 
 _HAS_ACCESS_KEYS: Final = "SELECT 1 FROM upstream.sqlite_master WHERE name = 'access_keys'"
+# Records the highest ids that the file has used, so that the target continues after them.
 _COPY_ID_COUNTERS: Final = """
     INSERT INTO main.sqlite_sequence (name, seq)
     SELECT 'mqlite_messages', seq FROM upstream.sqlite_sequence WHERE name = 'messages'
@@ -41,7 +43,6 @@ _COPY_ID_COUNTERS: Final = """
     UNION ALL SELECT 'mqlite_queues', max(rowid) FROM upstream.queues
     UNION ALL SELECT 'mqlite_topics', max(rowid) FROM upstream.subscriptions
 """
-"""Records the highest ids that the file has used, so that the target continues after them."""
 
 _FIFO_GROUP: Final = """CASE WHEN m.state = 'dead_lettered' THEN NULL
     WHEN q.ordering_mode = 'strict_fifo' THEN '' ELSE nullif(m.group_id, '') END"""
@@ -54,12 +55,12 @@ _PROPERTIES: Final = """
 """
 """SQL: a message's properties, '' if it has none, or NULL if they are not valid JSON."""
 _MESSAGES: Final = "upstream.messages AS m LEFT JOIN upstream.queues AS q ON q.name = m.queue"
+# Lists the *head* of each FIFO group: its first message, the only one that can be received.
 _CREATE_HEADS: Final = f"""
     CREATE TEMP TABLE heads (seq INTEGER PRIMARY KEY);
     INSERT INTO heads SELECT min(m.id) FROM {_MESSAGES}
      WHERE {_FIFO_GROUP} IS NOT NULL GROUP BY q.rowid, {_FIFO_GROUP};
 """
-"""Lists the *head* of each FIFO group: its first message, and the only claimable one."""
 
 TABLES: Final = (
     *("queues", "subscriptions", "messages", "dedup", "settlement_receipts", "receive_attempts"),
@@ -249,13 +250,13 @@ _CONVERTIBLE_SETTLEMENTS: Final = {
         "",
     ),
 }
-"""The settlements whose receipts can be converted. This maps upstream's operation and its digest of
-the arguments to our operation and the arguments themselves. A digest cannot be reversed, so we can
-recognize only the default arguments."""
+"""Maps upstream's form of a settlement (the operation and a digest of its arguments) to ours (the
+operation and the arguments themselves). A digest cannot be reversed, so only settlements with the
+default arguments are listed."""
 
 
 def receipt_of(queue_id: int, seq: int, token: str, operation: str, arguments: str) -> bytes | None:
-    """Returns our digest for a *receipt*, the record that lets a client retry a settlement. Returns
-    None if it cannot be converted."""
+    """Converts a *receipt*, the record that lets a client repeat a settlement such as "complete".
+    Returns our digest for it, or None if it cannot be converted."""
     request = _CONVERTIBLE_SETTLEMENTS.get((operation, arguments))
     return receipts.digest(queue_id, seq, token, *request) if request else None

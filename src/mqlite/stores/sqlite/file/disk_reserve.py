@@ -1,9 +1,9 @@
 """Reserves disk space, so that consumers can drain the queues on a full disk.
 
 Receives and completions need to write, too. So a file next to the database, the *reserve*, occupies
-some space, and is deleted when such a write finds the disk full. Sends never get that space, and
-are refused until the reserve is restored. Large results and errors of jobs may use half of the
-reserve, and only deletions may use its last part. `write/space_guard.py` applies these rules.
+some space, and is *released* (deleted) when such a write finds the disk full. Sends never get that
+space, and are refused until the reserve is restored. Large results and errors of jobs are limited
+to half of it, and its last part is kept for deletions. `write/space_guard.py` applies these limits.
 
 Commits go to the write-ahead log ("the log"). *Growth* is the number of bytes by which the database
 file must grow when the next checkpoint copies the log into it.
@@ -37,8 +37,7 @@ _SPARE_BYTES: Final = 256 * 1024
 """The space that the reserve leaves free, because allocating a disk's last block fails."""
 _WRITE_CHUNK_BYTES: Final = 1024 * 1024
 _DELETION_BYTES: Final = 512 * 1024
-"""The space that the database must leave free, so that a small deletion always fits into the
-log."""
+"""The space that the database must leave free, so that a small deletion fits into the log."""
 _LOW_BYTES: Final = 4 * RESERVE_BYTES
 """With less than this available to sends, the disk counts as `low`."""
 
@@ -47,7 +46,7 @@ class Reserve:
     """The disk reserve of a database. A database in memory has none.
 
     - `in_use`: consumers need the remaining space, so sends are refused.
-    - `low`: the disk is nearly full, so every commit is measured.
+    - `low`: the disk is nearly full, so the growth is measured at every commit.
     - `problem`: why the reserve file cannot be created, if the cause is not a full disk.
     """
 
@@ -82,7 +81,7 @@ class Reserve:
 
     def admit(self, size: int) -> None:
         """Accounts for a send of `size` bytes. Raises Unavailable if it would need the reserve."""
-        if self.in_use:  # a commit that restarted the log may have freed space since
+        if self.in_use:  # measure again, because SQLite might have truncated the log meanwhile
             self.watch(self._growth)
         if not self.in_use and 2 * size <= self._available_to_sends:
             self._available_to_sends -= 2 * size
@@ -121,8 +120,8 @@ class Reserve:
         return 0 if self._database is None else size - _file_size(self._database)
 
     def allows(self, growth: int, *, deleting: bool) -> bool:
-        """Whether a commit may leave this much pending growth. One that is `deleting` may also use
-        the space that is kept for deletions."""
+        """Whether a commit is allowed to leave this much growth. One that is `deleting` can also
+        use the space that is kept for deletions."""
         reserved, free = self._reserved_bytes, self._free_disk_bytes()
         kept_for_deletions = 0 if deleting else min(_DELETION_BYTES, self._full_size // 2)
         # The growth must stay within three limits:
@@ -152,7 +151,7 @@ class Reserve:
 
     @property
     def needs_checkpoint(self) -> bool:
-        """Whether the pending growth exceeds what the reserve covers."""
+        """Whether the disk is `low` and the growth exceeds `covered_bytes`."""
         return self.low and self._growth > self.covered_bytes
 
     @property
@@ -183,7 +182,7 @@ class Reserve:
         with self._file_lock:
             reserved = self._reserved_bytes
             target_size = min(self._full_size, reserved + self._free_disk_bytes() - _SPARE_BYTES)
-            self._released &= reserved < self._full_size  # another process may have filled it again
+            self._released &= reserved < self._full_size  # another process might have restored it
             if self._database is not None and target_size > reserved:
                 try:
                     _allocate(self._database, target_size)
@@ -195,8 +194,8 @@ class Reserve:
         self.watch(self._growth)
 
     def release(self) -> bool:
-        """Releases the reserve for consumers until the next `keep`. Returns False if it was
-        empty."""
+        """Deletes the reserve file, so that consumers get its space until the next `keep`. Returns
+        whether that freed any space."""
         with self._file_lock:
             freed = self._reserved_bytes > 0 and self._delete_file()
             self._released |= freed
@@ -212,7 +211,6 @@ class Reserve:
 
     @property
     def _reserved_bytes(self) -> int:
-        """The current size of the reserve file."""
         return 0 if self._file is None else _file_size(self._file)
 
     def _delete_file(self) -> bool:
@@ -255,8 +253,8 @@ def _file_size(file: Path) -> int:
 
 
 def _usage(folder: Path) -> tuple[int, int]:
-    """Returns the total and free bytes. Linux uses `statvfs`, because `shutil` is slow to import.
-    Other systems use `shutil`, since macOS needs it for large disks."""
+    """Returns the total and free bytes. Linux avoids `shutil`, which is slow to import, but macOS
+    needs it to measure large disks."""
     if sys.platform == "linux":
         disk = os.statvfs(folder)
         return disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize

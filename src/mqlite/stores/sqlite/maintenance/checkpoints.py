@@ -1,7 +1,8 @@
 """Keeps the write-ahead log ("the log") and the database file small.
 
-A checkpoint copies the log into the file. Once all of it is copied, the next writer *resets* the
-log: it starts again at the beginning. Incremental vacuum returns the file's free pages to the disk.
+A checkpoint copies the log's *frames* (changed pages) into the file. Once all are copied, the next
+writer *resets* the log: it starts again at the beginning. An open read, or *snapshot*, can prevent
+both. Incremental vacuum returns the file's free pages to the disk.
 
 Two locks have similar names. The *writer lock* guards the writer connection against this process's
 other threads. The *write lock* is SQLite's lock on the file, which all processes compete for.
@@ -46,8 +47,8 @@ _CHUNK_PAGES: Final = 512
 _RETRY_S: Final = 1.0
 """The longest pause before an incomplete checkpoint is retried."""
 _CONTENDED_BYTES: Final = 4 * CHECKPOINT_BYTES
-"""From this log size on, a checkpoint runs even if this process's threads compete for the GIL,
-which makes other processes wait longer for the write lock."""
+"""A process whose threads compete for the GIL would hold the write lock for long, so it postpones
+checkpoints until the log has this size."""
 _LONG_COPY_BYTES: Final = 8 * CHECKPOINT_BYTES
 """From this size on, most of the log is copied before the write lock is taken. Otherwise an
 application's write could time out behind the checkpoint."""
@@ -56,7 +57,7 @@ _FORCE_RESET_BYTES: Final = 6 * CHECKPOINT_BYTES
 checkpoint. The log cannot be reset while other writers keep appending to it."""
 _SYNC_FILE_RANGE_WRITE: Final = 2
 _IN_PROGRESS_MS: Final = 250
-"""For this long after a process has started a checkpoint, others do not start one."""
+"""An unfinished checkpoint keeps other processes from starting an urgent one for this long."""
 READERS_S: Final = 0.05
 """How long a checkpoint waits for each `Reader` of this process to finish its current read. All
 writers are blocked meanwhile. Without this wait, back-to-back reads would always hold a snapshot,
@@ -104,20 +105,19 @@ class Checkpointer:
         self._exclusive = exclusive
         self.readers: Sequence[Reader] = ()
         self._board = board
-        # The first three are counts that `checkpoint_if_due` remembers between its runs.
+        # The first three are counts that `checkpoint_if_due` saw earlier.
         # `_copied_frames` is how far the last checkpoint without the write lock got in the log.
         self._commits_at_last_pass = self._own_commits_at_last_pass = self._checkpoints_seen = (
             self._copied_frames
         ) = 0
         self._made_progress = True
-        """Whether the last checkpoint without the write lock made progress."""
+        """Whether the last checkpoint without the write lock copied any new frames."""
         self._last_was_complete = True
         """Whether the last checkpoint copied the whole log."""
         self._retry_s = _RETRY_S
         self._last_attempt_at = float("-inf")
 
     def log_bytes(self) -> int:
-        """Returns the size of the log file."""
         try:
             return os.stat(self._log).st_size
         except OSError as error:
@@ -133,7 +133,7 @@ class Checkpointer:
         """
         if not (self._may_retry() and has_reached(self._log, size or CHECKPOINT_BYTES)):
             return False
-        # Do not start a checkpoint if some process has just started one.
+        # `CHECKPOINT_AT` is when some process began a checkpoint that is still running, or 0.
         if abs(_now_ms() - self._board.numbers[CHECKPOINT_AT]) < _IN_PROGRESS_MS:
             return False
         return not self._would_delay_others() or has_reached(self._log, _CONTENDED_BYTES)
@@ -160,8 +160,7 @@ class Checkpointer:
         """Copies the log into the file. Returns False if a reader's snapshot or a full disk
         prevents that. Raises Unavailable.
 
-        With `lock=False` it does not take SQLite's write lock, so other connections may keep
-        appending to the log.
+        With `lock=False` it does not take the write lock, so other connections can keep writing.
         """
         self._board.numbers[CHECKPOINT_AT] = _now_ms()
         self._committer.flushing = True
@@ -214,11 +213,11 @@ class Checkpointer:
             self._committer.begin(monotonic() + wait_s)
             written = self._committer.written
             copy = partial(self._second.execute, "PRAGMA wal_checkpoint(PASSIVE)")
-            # Wrap the call, so that it runs while none of our readers is in a read.
+            # Wrap the call, so that it first waits for each of our readers to finish its read.
             for reader in self.readers:
                 copy = partial(reader.between, copy, READERS_S)
             row = copy().fetchone()
-            # The row is (busy, frames in the log, frames copied). Count a complete checkpoint.
+            # The row is (busy, frames in the log, frames copied). Add 1 if all were copied.
             self._board.numbers[CHECKPOINTS] += row[1] == row[2]
         except sqlite3.Error as error:
             refuse(error)
@@ -227,7 +226,7 @@ class Checkpointer:
             self._committer.release_write_lock()
             self._committer.rollback()
         self._presence.refresh()
-        if row[0] or row[1] != row[2]:  # busy, frames in the log, frames copied
+        if row[0] or row[1] != row[2]:
             return False
         self._committer.copied = written
         self._reserve.watch(0)
@@ -258,9 +257,9 @@ class Checkpointer:
     def free_space(self, size: int) -> bool:
         """Frees space on a full disk by a checkpoint. The caller must hold the writer lock.
 
-        `size` is the size of the send that needs the space, or 0 if the operation is not a send.
-        Only operations that are not sends may also use the reserve. Returns whether a retry of the
-        operation may succeed, which is never the case for a send.
+        `size` is the size of the send that needs the space, or 0 for any other operation. Only
+        those other operations get the reserve. Returns whether a retry is worthwhile, which is
+        never the case for a send.
         """
         may_retry = not size and self._reserve.release()
         if self._committer.written != self._committer.copied and (not size or self._may_retry()):
@@ -328,9 +327,9 @@ class Checkpointer:
         written since the previous pass."""
         written = self._committer.written
         no_new_commits = written == self._commits_at_last_pass
-        # `foreign.seen` counts other connections' commits, plus one for the first check.
+        # `written` includes other connections' commits, which number `foreign.seen - 1`.
         own_commits = written - max(self._committer.foreign.seen - 1, 0)
-        # One commit still counts as idle, because it may be only a heartbeat.
+        # One commit still counts as idle, because it might be only a worker's heartbeat.
         this_process_idle = own_commits - self._own_commits_at_last_pass <= 1
         self._commits_at_last_pass, self._own_commits_at_last_pass = written, own_commits
         checkpoints = self._board.numbers[CHECKPOINTS]
@@ -342,11 +341,12 @@ class Checkpointer:
             self._committer.copied = written
         if written != self._committer.copied:
             if no_new_commits and self._would_delay_others():
-                _flush(self._log)  # as durable as a checkpoint, and needs no lock
+                # A sync is as durable as a checkpoint and needs no lock, so count it as one.
+                _flush(self._log)
                 self._committer.copied = written
             elif no_new_commits or self.is_urgent():
-                # If only other connections write, avoid taking the write lock. When one of them
-                # starts to write during a read, SQLite fails it instead of waiting for the lock.
+                # If only other connections write, avoid the write lock. SQLite does not let a
+                # connection with an open read wait for that lock, so its write would fail.
                 if this_process_idle and written != own_commits:
                     self.checkpoint(lock=False)
                     # If the copying makes progress but the log is still very large, the writers
@@ -390,7 +390,7 @@ class Checkpointer:
         """Rewrites the whole file. Raises Unavailable."""
         with self._exclusive(monotonic() + WAIT_S):
             try:
-                # takes effect with this VACUUM
+                # This setting takes effect with the VACUUM.
                 self._connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
                 self._connection.execute("VACUUM")
             except sqlite3.Error as error:
@@ -404,8 +404,7 @@ class Checkpointer:
         Returns False if a reader or a full disk prevented that. No data is lost then, and the call
         can be retried.
         """
-        # If another file has replaced the log, leave that file alone.
-        if not self._presence.log_is_ours:
+        if not self._presence.log_is_ours:  # another file has replaced the log
             return True
         if self._presence.overwritten is not None:
             # The log is damaged or belongs to the old contents, so it would corrupt the database.
@@ -419,7 +418,7 @@ class Checkpointer:
 
     def leave(self) -> None:
         """Empties the log before the last process closes the file. Otherwise SQLite would start its
-        own checkpoint, which on a full disk would fail and waste the consumers' space."""
+        own checkpoint, which on a full disk could fail halfway and use up the consumers' space."""
         if self._growth_bytes() > self._reserve.growable_bytes:
             self._reserve.release()
         self._presence.refresh()
@@ -453,9 +452,9 @@ def checkpoint_without_lock(
     Raises sqlite3.Error.
 
     The checkpoint runs on `second`, while `guard` holds a read transaction. That avoids SQLite's
-    WAL-reset bug, which occurs only if a writer resets the log while a checkpoint is copying. If
-    part of the log is uncopied, the read transaction prevents a reset. Otherwise it prevents the
-    checkpoint from copying anything.
+    WAL-reset bug, which occurs only if a writer resets the log while a checkpoint is copying. A
+    read that began with part of the log uncopied prevents a reset. One that began with all of it
+    copied prevents the checkpoint from copying anything.
     """
     try:
         guard.execute("BEGIN")
@@ -479,7 +478,7 @@ def has_reached(log: Path, size: int) -> bool:
     """
     try:
         # Python runs signal handlers after an ordinary call returns, but not after this unpacking.
-        # So a handler's exception cannot leak the file before it is assigned.
+        # So a handler cannot raise before the `with`, which would leave the file open.
         (file,) = map(FileIO, (log,))
         with file:
             page_size, salt = _HEADER.unpack(file.read(_HEADER.size))

@@ -1,8 +1,10 @@
 """Acquires shared or exclusive access to a database file.
 
-Every process locks `<database>.lock`. Earlier versions of mqlite always lock it exclusively. So
-they never have the database open at the same time as this version, and the database is never
-migrated while they use it.
+Every process locks `<database>.lock`. Earlier versions of mqlite always lock it exclusively, so
+they never have the database open together with this version, which could migrate it under them.
+
+The `Board` is memory that the database's processes share. The *announcement* is a file that tells
+earlier versions and other machines that the database is open.
 """
 
 from __future__ import annotations
@@ -92,7 +94,7 @@ class FileAccess:
                 os.setxattr(database, _NAME_ATTRIBUTE, os.fsencode(database))
 
     def _refuse_replaced(self, inode: int, created: bool) -> None:
-        """Refuses a file that has replaced an open one, whose write-ahead log it would inherit.
+        """Refuses a file that has replaced an open one. SQLite would apply the old log to it.
 
         `inode` identifies the file that the other processes have open, and is 0 if they have not
         recorded it. `created` means that this process has just created the file, and so must delete
@@ -121,7 +123,8 @@ class FileAccess:
             announcement.write(self._database, share=self._share)
 
     def restore(self, now: int) -> bool:
-        """Recreates deleted companion files. Returns whether this process had to register again."""
+        """Recreates those of our files next to the database that were deleted or replaced. Returns
+        whether this process had to register again."""
         with suppress(OSError, DatabaseLocked):
             if not self._lock.in_place:
                 lost, self._lock = self._lock, _lock_companion(self._database, share=self._share)
@@ -153,15 +156,15 @@ class FileAccess:
 
 
 def _lock_companion(database: Path, *, share: bool) -> Companion:
-    """Opens and locks `<database>.lock`, retrying for `_BUSY_S`. Raises DatabaseLocked."""
+    """Opens and locks `<database>.lock`. Raises DatabaseLocked after `_BUSY_S`."""
     until = monotonic() + _BUSY_S
     while True:
         timed_out = monotonic() >= until
         try:
             lock = Companion(database, _LOCK)
         except PermissionError:
-            # Earlier versions created this file for their own user only. It can be replaced if
-            # there is no write-ahead log, because no process has the database open then.
+            # Earlier versions created this file for their own user only. After the timeout, delete
+            # it and retry, unless a write-ahead log shows that the database might be open.
             if timed_out and (log_of(database).exists() or not remove(database, _LOCK)):
                 if log_of(database).exists():
                     raise _permission_error(database) from None
@@ -177,8 +180,7 @@ def _lock_companion(database: Path, *, share: bool) -> Companion:
                 by_this_version = (not share and lock.try_lock(shared=True)) or _is_registered(
                     database
                 )
-                # If exclusive access is wanted and this version has the database open, fail without
-                # waiting.
+                # A request for exclusive access does not wait for a process of this version.
                 if timed_out or (by_this_version and not share):
                     refusal = (
                         _in_use_error(database, share=share)

@@ -1,8 +1,12 @@
 """Tracks which processes have a file open, and which have died.
 
 Each process holds a shared lock on `<database>-state`, and an exclusive lock on its *slot*, a file
-named `<database>-p<number>`. A process that takes leases writes a random *mark* into its slot and
-into its lease tokens. A mark in an unlocked slot therefore proves that the process has ended.
+named `<database>-p<number>`. A process that takes leases on messages writes a random *mark* into
+its slot and into its lease tokens. The system unlocks the slot when the process ends, so a mark in
+an unlocked slot belongs to a dead process.
+
+The state file is also mapped as shared memory, the *board*. Its `HOLDING` entries are *hints*: they
+show which slots have a mark, without reading the files.
 """
 
 from __future__ import annotations
@@ -112,8 +116,8 @@ class Registry:
         # A slot that cannot be locked belongs to a running process.
         any_slot_in_use = any(not file.try_lock(shared=True) for _, file in slots(self._database))
         self.first = self._state_is_exclusive and not any_slot_in_use
-        # A shared lock with no occupied slot means that two processes are starting together. Retry,
-        # or each would expect the other to prepare the database.
+        # With only a shared lock and no slot in use, another process is starting too. Retry, or
+        # neither might become `first` and prepare the database.
         return self._state_is_exclusive or any_slot_in_use or waited > _GRACE_S
 
     def enter(self, now: int, *, alone: bool) -> None:
@@ -122,13 +126,13 @@ class Registry:
         if alone:
             self._remove_slots()
         if alone or (self._state_is_exclusive and self._state.size < board.SIZE):
-            with suppress(OSError):  # on a full disk the processes do without hints
+            with suppress(OSError):  # on a full disk the processes work without the board
                 self._state.write(bytes(board.SIZE))
         attached = self.board.attach(self._database)
         numbers = self.board.numbers
         numbers[board.OPENED_AT] = numbers[board.OPENED_AT] or now
-        # `JOINED` means that other processes may have the file open. Without shared memory this
-        # process would not learn of their arrival, so it must assume that they do.
+        # `JOINED` means that other processes might have the file open. Without the board this
+        # process cannot see them arrive, so it must assume that they have.
         numbers[board.JOINED] = not (alone and attached)
         for slot in count():
             if self._try_take_slot(slot):
@@ -174,12 +178,11 @@ class Registry:
         """Yields the marks of processes that have ended.
 
         The caller must reclaim a mark's leases before it continues, because the mark is then
-        erased. Unless `thorough` is set, only the slots that shared memory lists as lease holders
-        are checked.
+        erased. Unless `thorough` is set, this trusts the hints.
         """
         hints = self.board.numbers[board.HOLDING : board.HOLDING + board.SLOTS]
-        # Shared memory covers only the first `SLOTS` slots. There may be more if this process has a
-        # higher slot, or if the last covered one is taken. In that case, read the files.
+        # The hints cover only the first `SLOTS` slots. Read the files if higher slots are likely:
+        # this process has one, or the last hint is set.
         if thorough or self.slot >= board.SLOTS or hints[-1]:
             suspects = [slot for slot, file in slots(self._database) if _mark_of(file)]
         else:
@@ -206,8 +209,8 @@ class Registry:
             self.board.numbers[board.HOLDING + slot] = 0
 
     def restore(self, now: int) -> bool:
-        """Registers again if the files were deleted, and returns whether it did. Raises
-        DatabaseLocked, OSError."""
+        """Registers again if the state or slot file was deleted or replaced, and returns whether it
+        did. Raises DatabaseLocked, OSError."""
         if self._slot_file is None or (self._state.in_place and self._slot_file.in_place):
             return False
         state, file = self._state, self._slot_file
@@ -218,7 +221,7 @@ class Registry:
         finally:
             self.admit_others()
         if self.mark:
-            # Erase the mark in the old file. `SLOTS` is out of range, so no hint is cleared.
+            # Erase the mark in the old file. Passing `SLOTS` as the slot leaves the hints alone.
             self._erase_mark(board.SLOTS, file)
             self.hold_leases()
         file.close()

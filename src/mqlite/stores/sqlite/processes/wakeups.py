@@ -1,12 +1,13 @@
 """Wake-ups between processes.
 
-A *channel* is a queue's id or a signal, and channels are hashed into *buckets*. Shared memory (the
-`Board`) has one flag for each bucket and *slot*, which is a process's number.
+A *channel* is what a receiver or other waiter waits on, such as a queue's id. Channels are hashed
+into *buckets*. Shared memory (the `Board`) has one flag for each bucket and *slot*, which is a
+process's number.
 
-A process that waits on a channel arms its flag. After a commit, the writer marks the armed flags as
-rung, and sends each of those processes a datagram without blocking. So a send costs no system call
-while no process waits for it, and a suspended process gets only one datagram. A lost datagram only
-delays the next check of the flags.
+A process that waits on a channel *arms* its flag. After a commit, the writer marks the armed flags
+as *rung*, and sends each of those processes a datagram without blocking. So no system call is
+needed while no process waits, and a suspended process gets only one datagram per bucket. If a
+datagram is lost, the process still finds the flag at its next check.
 """
 
 from __future__ import annotations
@@ -89,10 +90,9 @@ class Bell:
                 self._socket(_socket.AF_UNIX).sendto(b"!", path)
             elif 0 < address < 2**16:
                 self._socket(_socket.AF_INET).sendto(b"!", (_LOOPBACK, address))
-        # the process has ended or is busy; a live one still finds its flag
-        except OSError as error:
-            # An OSError without `errno` is taken to come from a signal handler, and is re-raised.
-            # Python's error for a path that is too long has no `errno` either, so exclude it.
+        except OSError as error:  # the process has ended or is busy
+            # Re-raise only a signal handler's error, which is recognized by having no `errno`.
+            # Python's error for a path that is too long has none either, so exclude it.
             if not error.args or "too long" not in str(error):
                 reraise_if_interrupt(error)
 
@@ -110,8 +110,8 @@ class Bell:
 
 
 class Listener:
-    """Receives the wake-ups for one slot. A process whose slot is `SLOTS` or higher receives
-    none."""
+    """Receives one slot's wake-ups. There are none before `listen`, or for a slot of `SLOTS` or
+    more."""
 
     def __init__(self, database: Path, board: Board) -> None:
         self.slot = SLOTS
@@ -135,8 +135,7 @@ class Listener:
         if slot < SLOTS:
             self._board.numbers[ADDRESSES + slot] = self._bind_unix() or self._bind_loopback()
             for bucket in range(BUCKETS):
-                # Arm the fixed buckets and reset the others: True is `_ARMED`, and False is
-                # `_IDLE`.
+                # Arm the fixed buckets (True is `_ARMED`), and make the others `_IDLE`.
                 self._board.memory[FLAGS + bucket * SLOTS + slot] = bucket < _FIXED_BUCKETS
 
     def _bind_unix(self) -> int:
@@ -154,7 +153,7 @@ class Listener:
         return 0 if sock is None else int(sock.getsockname()[1])
 
     def _bind(self, family: int, address: str | tuple[str, int]) -> _socket.socket | None:
-        # imported late, as senders do not need it; unlike `_socket`, it cooperates with gevent
+        # Only listeners import `socket`. Unlike `_socket`, it lets gevent run during a wait.
         import socket
 
         with suppress(OSError):
@@ -174,9 +173,8 @@ class Listener:
                 memory[offset] = _ARMED
 
     def waits_alone(self, channel: int) -> bool:
-        """Whether no other process waits on this channel's bucket. Only processes that are
-        registered as lease holders (`HOLDING`) count, because a dead process leaves its flags
-        set."""
+        """Whether no other process waits on this channel's bucket. A dead process leaves its flags
+        set, so only processes with a `HOLDING` entry count, which is cleared after their death."""
         start = FLAGS + bucket_of(channel) * SLOTS
         flags, numbers = (
             self._board.memory[start : start + SLOTS].rstrip(b"\0"),

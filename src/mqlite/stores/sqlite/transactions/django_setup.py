@@ -49,8 +49,8 @@ class Aliases(NamedTuple):
 
     file: Path
     holds_queue: bool
-    """Whether mqlite uses this alias. If two transactions have only read, the one on this alias
-    gets the lock, because it is more likely to write."""
+    """Whether mqlite's queues use this alias. If two transactions have only read, the one on this
+    alias gets the lock, because it is more likely to write."""
     of_thread: Callable[[], Iterable[Any]]
     """Returns the current thread's connections."""
 
@@ -92,20 +92,20 @@ class _Locking:
         mode = self.mode_of(connection)
         with connection.wrap_database_errors:
             has_begun = driver.in_transaction
-            # This statement may start a transaction, so reset the state.
+            # This statement might start a transaction, so reset the state.
             if not has_begun:
                 self._lock_pending, self.changes_before = True, driver.total_changes
                 self._has_lock, self._savepoints = False, None
                 if mode == "first_query" and self.aliases and sql == "BEGIN":
                     self._savepoints, self._schema_before = [], _schema_version(driver)
-                # Prepare for a write: unread rows would keep the connection on an old snapshot, and
-                # a checkpoint can finish only between transactions.
+                # Before a write, fetch all unread rows, because an open read keeps an old snapshot,
+                # which cannot write. Also checkpoint now, so that this write resets the log.
                 if for_update or not only_reads(sql):
                     buffer_open_reads(driver, except_for=context["cursor"].cursor)
                     outbox.checkpoint_large_logs()
                 if many and isinstance(parameters, Iterator):
                     parameters = _buffering_reads(parameters, driver)
-            # This statement needs the write lock, which another alias of this thread may hold.
+            # This statement needs the write lock, which another alias of this thread might hold.
             if self.aliases and not self._has_lock and (for_update or _takes_lock(sql)):
                 self.reclaim_lock()
             if has_begun and mode == "first_query":
@@ -121,7 +121,7 @@ class _Locking:
                         self._savepoints.append(sql)
                         return result
         # In the mode "first_write", send the delayed BEGIN before the first write. Also send it
-        # before a PRAGMA, because Django relies on SQLite refusing some of those in a transaction.
+        # before setting a PRAGMA: Django relies on SQLite refusing some of those in a transaction.
         begin_is_delayed = mode == "first_write" and not (has_begun or connection.autocommit)
         if begin_is_delayed and (for_update or WRITES.match(sql) or SETS_PRAGMA.match(sql)):
             execute("BEGIN IMMEDIATE", None, False, context)
@@ -135,8 +135,8 @@ class _Locking:
         """
         if CONTROLS_TRANSACTION.match(sql):
             return
-        # If another alias of this thread keeps the lock, waiting would be futile, so read without
-        # the lock.
+        # Another alias of this thread cannot release the lock while this thread waits. So if one
+        # keeps the lock, read without it.
         if self.aliases and not WRITES.match(sql):
             if self.aliases.holds_queue:
                 self.reclaim_lock()
@@ -208,8 +208,8 @@ def _release_lock(driver: sqlite3.Connection, savepoints: list[str]) -> None:
 
 
 def _buffering_reads(rows: Iterator[Any], driver: sqlite3.Connection) -> Iterator[Any]:
-    """Yields the parameters of `executemany`, buffering any query that the iterator itself
-    starts."""
+    """Yields the parameters of `executemany`. If they come from a query, this fetches all of that
+    query's rows, so that its open read cannot make the write fail."""
     for row in rows:
         buffer_open_reads(driver)
         yield row
@@ -222,7 +222,7 @@ def install(connection: Any, mode: AtomicLock, aliases: Aliases | None = None) -
     locking = _locking_of(connection)
     if locking is None:
         locking = _Locking()
-        # Insert it first, because Django's `execute_wrapper` removes its own wrapper from the end.
+        # Not at the end: Django's `execute_wrapper` context manager pops the last one on exit.
         connection.execute_wrappers.insert(0, locking)
         connection.create_cursor = partial(_create_cursor, connection, connection.create_cursor)
     locking.aliases = aliases or locking.aliases
@@ -237,9 +237,8 @@ def install(connection: Any, mode: AtomicLock, aliases: Aliases | None = None) -
 
 
 def current_or(connection: Any, aliases: Aliases) -> tuple[AtomicLock, Aliases]:
-    """Returns the connection's current mode and aliases, so that passing them to `install` keeps
-    the Django app's settings. If the connection has no aliases yet, `aliases` is returned for
-    them."""
+    """Returns the arguments for an `install` that keeps the Django app's settings: the connection's
+    current mode, and its current aliases or else `aliases`."""
     locking = _locking_of(connection) or _Locking()
     return locking.mode, locking.aliases or aliases
 
@@ -263,8 +262,8 @@ def is_unwritten_transaction(connection: Any) -> bool:
 
 
 def before_write(connection: Any) -> None:
-    """Frees the lock from this thread's other aliases, before a write that bypasses Django's
-    cursors."""
+    """Makes this thread's other aliases give up the lock. Call it before a write that bypasses
+    Django's cursors."""
     if locking := _locking_of(connection):
         locking.reclaim_lock()
 

@@ -1,8 +1,8 @@
 """Runs operations inside a transaction on the application's own connection, a *joined* transaction.
 
 This takes no lock of the store, and waits for none of its threads. An operation's *effects*, such
-as wake-ups, are written as a row in the same transaction. A worker publishes them after the commit,
-and a rollback discards them.
+as wake-ups, are written as a row in the same transaction. A process that has opened the database
+with mqlite publishes them after the commit, and a rollback discards them.
 
 A `Caller` describes the application's connection: its `sqlite3` connection, its file, and the
 library through which the application uses it.
@@ -47,6 +47,7 @@ T = TypeVar("T")
 INSERT_EFFECTS: Final = "INSERT INTO mqlite_effects (effects) VALUES (?)"
 TAKE_WRITE_LOCK: Final = "DELETE FROM main.mqlite_meta WHERE 0"
 """Deletes nothing, but makes the transaction take SQLite's write lock."""
+# Selects the schema version, and whether the file is the target of an unfinished `mqlite copy`.
 _SELECT_SCHEMA_VERSION: Final = f"""
     SELECT CAST(value AS BLOB), EXISTS (SELECT 1 FROM main.sqlite_master WHERE name = '{UNFINISHED}')
       FROM main.mqlite_meta WHERE key = 'schema_version'
@@ -58,9 +59,9 @@ class SqliteJoined:
     """A `JoinedTransaction`. Each operation runs in a savepoint, so its failure undoes nothing
     else.
 
-    If a connection in the legacy mode of `sqlite3` has no transaction yet, one is begun here, and
-    the application's commit or rollback ends it. If threads share the connection, their operations
-    run one at a time.
+    If the connection has no transaction yet and does not autocommit, a write begins one, which the
+    application must end. If threads share the connection, their operations run one at a time.
+    `admit` is called before each operation, and raises if the store accepts no work.
     """
 
     def __init__(
@@ -134,8 +135,8 @@ class SqliteJoined:
                     text = PREPARED + text
                 cursor.execute(INSERT_EFFECTS, (text,))
         except BaseException:
-            # The application may still commit, so the partial operation must be undone. Do that
-            # first, in a single C call, which a signal handler's exception cannot skip.
+            # The application might still commit, so undo the partial operation. The ROLLBACK TO is
+            # the first call here, so that a signal handler cannot raise before it.
             try:
                 cursor.execute("ROLLBACK TO mqlite_joined")
                 cursor.execute("RELEASE mqlite_joined")
@@ -180,7 +181,7 @@ def _retry_while_busy(cursor: sqlite3.Cursor, attempt: Callable[[], T]) -> T:
     sqlite3.Error.
 
     SQLite itself does not wait for the lock when a transaction that has read wants to write.
-    Waiting can still succeed, because the lock's holder may end without writing. If the holder does
+    Waiting can still succeed, because the lock's holder might end without writing. If it does
     write, the next attempt fails with SQLITE_BUSY_SNAPSHOT, which is not retried.
     """
     started = monotonic()
@@ -217,9 +218,8 @@ def join(
     """Joins the application's transaction on an mqlite database.
 
     `validate` checks the connection; the default accepts any database with this version's schema.
-    `admit` is called before every operation, and raises if the store accepts no work. Raises
-    InvalidArgument, DatabaseLocked, SchemaMismatch or Unavailable. For an async connection, the
-    first operation raises them instead.
+    Raises InvalidArgument, DatabaseLocked, SchemaMismatch or Unavailable. For an async connection,
+    the first operation raises them instead.
     """
     validate = validate or check_schema
     if is_async(connection):
@@ -259,7 +259,7 @@ def check_schema(caller: Caller) -> None:
             f"{path} holds no queue yet: create one with mqlite.open({str(path)!r}) and "
             f"create_queue, or run 'MQLITE_DB=file:{path} mqlite create-queue NAME' once"
         )
-    if row[1]:  # the file is the target of an interrupted `mqlite copy`
+    if row[1]:
         raise unfinished_copy(path)
     version = row[0].decode()
     if version != SCHEMA_VERSION:

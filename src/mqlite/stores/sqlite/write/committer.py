@@ -93,16 +93,16 @@ class Committer:
         self.contended = False
         """Set when a wait for the write lock exceeds `SLICE_S`, until the lock is next acquired."""
         self.torn = False
-        """Whether the transaction may hold half an operation, whose undo was interrupted."""
+        """Whether the transaction might hold half an operation, whose undo was interrupted."""
         self.copied = 0
-        """The value of `written` at the last complete checkpoint, or -1 to force the next
-        checkpoint. While the two are equal, the next commit restarts the write-ahead log. That is
-        the only kind of commit that waits for the disk under `synchronous=NORMAL`."""
+        """The value of `written` when a checkpoint last copied the whole write-ahead log into the
+        file, or -1 to force one. While the two are equal, the next commit restarts the log. Under
+        `synchronous=NORMAL`, only such a commit waits for the disk."""
         self.flushing = False
-        """Whether a thread is syncing the write-ahead log, which may block a commit."""
+        """Whether a thread is syncing the write-ahead log, which might block a commit."""
         self.check_files_at = inf
-        """When (monotonic) an operation must next check that the files are in place. It is infinite
-        while operations need not check."""
+        """When (monotonic) an operation must next check for a moved or deleted file. It is
+        infinite while operations need not check."""
         # The connection's `total_changes` at its last commit, and how many of its commits have
         # changed rows.
         self._changes_at_last_commit = self._own_commits = 0
@@ -110,7 +110,7 @@ class Committer:
         self.on_progress: Callable[[], None] = lambda: None
         """Called after about `PROGRESS_OPERATIONS` operations, to check the log's size."""
         self.free_space: Callable[[int], bool] = lambda _: False
-        """Frees disk space for an operation of this size. Returns whether a retry may succeed."""
+        """Frees disk space for an operation of this size. Returns whether to retry it."""
         self.shrink_log: Callable[[], bool] = lambda: False
         """Truncates the write-ahead log. Returns whether that freed any space."""
         self.foreign = foreign
@@ -154,7 +154,7 @@ class Committer:
 
     @property
     def written(self) -> int:
-        """A counter of the commits that changed the database, on any connection."""
+        """Grows with each commit of ours that changes rows, and when we detect others' commits."""
         # `foreign.seen` also counts its first check, which is not a commit.
         return self._own_commits + max(self.foreign.seen - 1, 0)
 
@@ -191,8 +191,8 @@ class Committer:
         self.free_space(1)
 
     def _handle_full(self, error: BaseException, size: int, attempts: int) -> bool:
-        """Frees space after a "disk full" error. Returns whether a retry may succeed. `size` is the
-        operation's size, and `attempts` is how often it has failed."""
+        """Frees space after a "disk full" error. Returns whether a retry is worthwhile. `size` is
+        the operation's size, and `attempts` is how often it has failed."""
         if attempts == 1:
             self.copied = -1  # the log may hold commits from before this process opened the file
         # Our own `SpaceGuard` refused the commit, before SQLite ran out of space.
@@ -232,9 +232,9 @@ class Committer:
         written.
 
         An *optimistic* operation, which often writes nothing or only one row, is first tried
-        without a transaction. There are two exceptions. A send on a nearly full disk needs a
-        transaction, so that `SpaceGuard` can check it before the commit. A claim that is expected
-        to find messages would need a transaction anyway.
+        without a transaction, except in two cases. A send on a nearly full disk needs one, so that
+        `SpaceGuard` can check it before the commit. A *claim* (which leases messages to a receiver)
+        needs one anyway if it is expected to find messages.
         """
         if (
             operation.optimistic
@@ -256,7 +256,7 @@ class Committer:
         self._names.ready_queues.add(queue_id)
 
     def _take_ready_hint(self, claim: Operation[Any]) -> bool:
-        """Whether this process knows of ready messages for the claim. Consumes that hint."""
+        """Whether the claim's queue is noted as having messages. Clears that note."""
         queue = self._names.known(claim.claims_from)
         if isinstance(queue, Queue) and queue.id in self._names.ready_queues:
             self._names.ready_queues.discard(queue.id)
@@ -268,8 +268,7 @@ class Committer:
         operation has used outdated entries of the name cache, this clears the cache and runs it
         again."""
         is_send = bool(operation.size)
-        # A send's INSERT takes the write lock, so it must let a process go first that has waited
-        # long for that lock.
+        # A send's INSERT takes the write lock, so yield to a process that has waited longer.
         if is_send and self._board.numbers[WAITING_UNTIL] and self.wait.must_yield():
             return BUSY  # type: ignore[no-any-return]
         while True:
@@ -285,13 +284,13 @@ class Committer:
                 try:
                     result = self._unlocked.run(operation)
                 except MqliteError:
-                    # A send that failed before its INSERT has not validated the cache. Its error
-                    # counts only if the cache was current.
+                    # A send that failed before its INSERT has not validated the cache. If the cache
+                    # was stale, that might have caused the error, so retry.
                     if not is_send or self.foreign.refresh():
                         raise
                     raise StaleNames from None
                 wrote = self._connection.total_changes != changes
-                # The same holds for the result of a send that wrote nothing.
+                # A send that wrote nothing has not validated the cache either.
                 if is_send and not wrote and not self.foreign.refresh():
                     raise StaleNames
             except StaleNames:
@@ -380,8 +379,8 @@ class Committer:
             raise
 
     def clean_up(self) -> None:
-        """Cleans up after an exception, possibly one in an earlier holder of the writer lock:
-        publishes a committed transaction, and rolls back any other."""
+        """Publishes a committed transaction, and rolls back any other. Call it after an exception,
+        even one in an earlier holder of the writer lock."""
         before = self._changes_before
         # If rows have changed outside a transaction, the statement has autocommitted.
         if before is not None and self._connection.total_changes != before:
@@ -391,7 +390,8 @@ class Committer:
                 self.publish()
             except Exception:
                 self._publish_failures_in_a_row += 1
-                if self._publish_failures_in_a_row > _PUBLISH_ATTEMPTS:  # give up on the effects
+                # Eventually drop the effects, or every later operation would fail on them too.
+                if self._publish_failures_in_a_row > _PUBLISH_ATTEMPTS:
                     self.runner.effects.clear()
                     self._open = self._committing = False
                     self._changes_before = None
@@ -423,8 +423,8 @@ class Committer:
             self._switch_interval.end()
         effects = self.runner.effects
         if effects:
-            # `Ready`, `Changed` and `Event` effects need no `Membership.announce`. For ready
-            # messages, the publisher's `Waiters` notify the other processes.
+            # Three kinds need no `Membership.announce`. Other processes learn of `Ready` through
+            # the publisher, and of `Changed` through the name cache. An `Event` wakes no process.
             nothing_to_announce = True
             for effect in effects:
                 if type(effect) is Ready:
@@ -448,8 +448,7 @@ class Committer:
         return result if recheck is None else recheck(self._clock.now())
 
     def _prepare(self) -> None:
-        """Starts an attempt: cleans up after an interrupted one, and raises if the file has
-        gone."""
+        """Starts an attempt: cleans up after an interrupted one, and raises if the file is gone."""
         if self._open:
             self.clean_up()
         self._names_version = self._names.version
@@ -465,6 +464,7 @@ class Committer:
         if self._board.numbers[WAITING_UNTIL] and self.wait.must_yield():
             return BUSY
         self._prepare()
+        # The board is shared memory. Its `JOINED` is set once another process has opened the file.
         has_other_processes = self._board.numbers[JOINED]
         # Shorten the GIL's switch interval, so that this process's busy threads do not prolong the
         # time for which other processes wait for the write lock.
@@ -536,7 +536,7 @@ _EMPTY_OPERATION: Final = Operation("refresh", _no_steps, optimistic=True)
 
 
 def locked() -> Unavailable:
-    """Returns the error for a timeout on the write lock, which the caller itself may hold."""
+    """Returns the error for a timeout on the write lock, which the application might hold."""
     return Unavailable(
         "another connection holds the database file; if it is yours, with a transaction "
         "still open, use task.using(on=connection) or mq.join(connection), or end the "
