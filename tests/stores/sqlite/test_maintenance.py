@@ -367,7 +367,7 @@ def test_a_checkpoint_waits_for_a_read_of_ours(
     reading = start(lambda: store.run(Operation("slow", steps, reads=True)))
     assert looked.wait(PATIENCE_S)
     store.run(put(b"behind its snapshot"))
-    monkeypatch.setattr("mqlite.stores.sqlite.reader.taken", take)
+    monkeypatch.setattr("mqlite.stores.sqlite.reader.try_acquire", take)
     monkeypatch.setattr("mqlite.stores.sqlite.maintenance.checkpoints.READERS_S", PATIENCE_S)
     copied = insight.housekeeper(store).checkpoint()
     waited_for.set()

@@ -107,7 +107,8 @@ REPLACE_SIGNAL: Final = Sql.write("""
      WHERE job_id = ?1 AND name = ?2 AND kind = 'signal' AND fatal = 1 RETURNING id
 """)
 """Replaces a `fatal` signal, whose value the task could not decode. Otherwise the first signal of a
-name is final."""
+name is final. This is not part of `INSERT_SIGNAL`, because PostgreSQL's upsert would lock the row for
+every duplicate."""
 SELECT_SIGNAL: Final = Sql.no_lock(
     "SELECT call_id FROM mqlite_checkpoints WHERE job_id = ? AND name = ? AND kind = 'signal'"
 )
