@@ -1,11 +1,10 @@
 """The base class of the stores on a database server, and their retry loop.
 
-A caller wraps its operation in a *ticket* (a future), queues that with the thread pool's `join`,
-and waits for the result.
+Each operation is wrapped in a *ticket* (a future). The thread pool's `join` queues a ticket, and
+its `drop` withdraws one.
 
 A pre-forking web server such as uWSGI can open the store in its *master* process, which must not
-run background threads (`forks.in_master`). The threads are then deferred, and callers run the
-maintenance themselves.
+run background threads. The threads are then deferred, and callers run the maintenance themselves.
 """
 
 from __future__ import annotations
@@ -93,7 +92,7 @@ class RemoteStore(Store):
         """Raises unless the caller can use the store now. Also starts any deferred threads."""
         super().admit()
         if self._threads_deferred and not forks.in_master():
-            # The web server has not forked, but has made the process that loaded the app a worker.
+            # The process that opened the store as a master has itself become a worker.
             run_uninterrupted(self._start_deferred_threads)
 
     def run(
@@ -117,6 +116,8 @@ class RemoteStore(Store):
     def _dispatch(
         self, operation: Operation[T], deadline: float, abandoned: Callable[[T], object] | None
     ) -> T:
+        """Runs the operation in the thread pool. If the wait is interrupted but the operation
+        commits anyway, `abandoned` is called with the result."""
         ticket = SyncTicket(operation, deadline, abandoned)
         pool = self._pool_for(ticket)
         result: T = ticket.wait(pool.join, pool.drop, timeout_error)
@@ -133,12 +134,13 @@ class RemoteStore(Store):
             ticket = AsyncTicket(operation, monotonic() + timeout, abandoned)
             self._pool_for(ticket).join(ticket)
             result: T | Contended = await self._tasks.wait(ticket)
-        # The pool delivers Contended (a needed lock is held) as a result, not as an exception.
+        # The pool returns Contended (a needed lock is held) instead of raising it.
         if isinstance(result, Contended):
             raise result
         return result
 
     def submit(self, operation: Operation[Any], waiter: Waiter, *, alone: bool = False) -> None:
+        """Like `run_async`, but passes the outcome to `waiter`."""
         self.admit()
         measured = MeasuredWaiter(self._meter, operation, waiter)
         ticket = AsyncTicket(operation, monotonic() + WAIT_S, waiter=measured)
@@ -146,6 +148,7 @@ class RemoteStore(Store):
         self._tasks.of(ticket.loop).watch(ticket)
 
     def post(self, operation: Operation[Any]) -> None:
+        """Queues an operation without waiting for it, even while the store is closing."""
         ticket = Ticket(operation, monotonic() + WAIT_S)
         with suppress(Closed):
             self._pool_for(ticket).follow_up(ticket)
@@ -205,6 +208,7 @@ class RemoteStore(Store):
         self.catch_up()
 
     def catch_up(self) -> None:
+        """Runs overdue maintenance now, if the threads are deferred."""
         self.admit()
         if self._threads_deferred:
             # No thread has kept the cached due times of maintenance current, so do not trust them.

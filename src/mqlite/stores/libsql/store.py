@@ -79,9 +79,9 @@ class LibsqlStore(RemoteStore):
     ) -> None:
         """Opens a `libsql://`, `https://` or `http://` URL and brings its schema up to date.
 
-        `synchronous` has no effect, because the server decides how durable a commit is. With a
-        `clock` no background thread runs: see `maintain`. Raises InvalidArgument, SchemaMismatch,
-        Unavailable.
+        `synchronous` has no effect, because the server decides how durable a commit is. If a
+        `clock` is given, no background thread runs, and maintenance runs only through `maintain`.
+        Raises InvalidArgument, SchemaMismatch, Unavailable.
         """
         parse_synchronous(synchronous)
         self._server_clock = LibsqlClock()
@@ -99,8 +99,8 @@ class LibsqlStore(RemoteStore):
         self._write_gate = WriteGate()
         """Makes this process's writes wait while the application holds a transaction open."""
         self._lease_mark = os.urandom(4).hex()
-        """A random string that is part of this store's lease tokens, so that `close` can find the
-        leases."""
+        """A random string, the *mark*, that this store puts into each of its lease tokens. `close`
+        finds the store's leases by it."""
         self._has_claimed = False
         self._watcher = Watcher(
             self.server, self._server_clock, self.names, self.waiters, self.deadlines, self._logger
@@ -168,7 +168,7 @@ class LibsqlStore(RemoteStore):
             deadline,
             self.deadlines.earliest,
             operation=operation,
-            holder=self._mark_for_claim,
+            holder=self._mark_for_new_lease,
             cached=cached,
             row_limit=row_limit,
         )
@@ -185,13 +185,12 @@ class LibsqlStore(RemoteStore):
                 # Nothing announces those, so make maintenance and all waiters check the database.
                 self.deadlines.invalidate(self.clock.now())
                 self.waiters.wake()
-            # A smaller row limit helps if the response was too large. If a single row was too
-            # large, it helps only a claim, because a claim can save all its messages in one row
-            # in case the receive is retried.
-            can_shrink = runner.largest_row_limit > 1 and (
+            # Fewer rows make a response smaller, but they do not make a single row smaller. The
+            # exception is a claim: it may save all its messages in one row, for a retry to find.
+            fewer_rows_help = runner.largest_row_limit > 1 and (
                 runner.claims or not row_too_large(error)
             )
-            if is_too_large(error) and can_shrink:
+            if is_too_large(error) and fewer_rows_help:
                 return self._run_once(
                     operation, deadline, cached=cached, row_limit=runner.largest_row_limit // 2
                 )
@@ -202,20 +201,20 @@ class LibsqlStore(RemoteStore):
         recheck = getattr(result, "recheck", None)
         return result if recheck is None else recheck(self.clock.now())
 
-    def _mark_for_claim(self) -> str:
-        """Returns the mark for a new lease token, and records that `close` may have leases to
-        end."""
+    def _mark_for_new_lease(self) -> str:
+        """Returns `_lease_mark`, and records that `close` may have leases to end."""
         self._has_claimed = True
         return self._lease_mark
 
     def _begin(self) -> LibsqlTransaction:
+        """Opens a transaction for the application, once this process's other writes have ended."""
         deadline = monotonic() + WAIT_S
         lock_handle = TransactionLockHandle(self._write_gate.lock)
 
         def begin() -> LibsqlRunner:
             self._sync_clock(deadline)
             runner = LibsqlRunner(
-                self.server, self.clock, self.names, deadline, holder=self._mark_for_claim
+                self.server, self.clock, self.names, deadline, holder=self._mark_for_new_lease
             )
             try:
                 runner.open()
@@ -292,6 +291,7 @@ class LibsqlStore(RemoteStore):
     def _drain(self, timeout: float) -> None:
         self._thread_pool.finish(timeout)
         self._read_pool.finish(timeout)
+        # `leaves_leases` means that the leases must be left to expire normally.
         if self._has_claimed and not self.leaves_leases:
             self._end_leases()
 

@@ -1,8 +1,7 @@
-"""The SQL that writes a message with its payload and its job in one round trip.
+"""The SQL that writes a message, its payload and its job in one round trip.
 
-An `Append` is the engine's step for such a send. A large body is stored *apart*, in a row of
-`mqlite_payloads`. The *catalogue* version is a counter that every change of a queue or topic
-increments.
+The engine requests such a write with an `Append` step. The *catalogue version* is a counter that
+every change of a queue or topic increments.
 """
 
 from __future__ import annotations
@@ -40,19 +39,20 @@ transaction that has inserted a job with the same id."""
 
 
 def parameters(step: Append, catalogue: int, queue_name: str) -> tuple[Any, ...]:
-    """Returns the parameters for `text`. `catalogue` is the version that the cached queue belongs
-    to."""
+    """Returns the parameters for the statement that `text` builds. `catalogue` is the catalogue
+    version at which the queue was cached."""
     job = step.job_id, step.job_subject, step.job_retain_ms, step.job_call_id
     return catalogue, *job, queue_name, *step.row
 
 
 @cache
 def text(version_check: str, *, apart: bool) -> str:
-    """Returns the statement for an `Append` outside any FIFO group.
+    """Returns the SQL for an `Append` outside any FIFO group. With `apart`, the body and properties
+    go into a row of `mqlite_payloads`.
 
-    `version_check` is a query that finds a row only if the catalogue's version is `$1`. The
-    statement returns the new sequence number. It writes and returns nothing if the version differs,
-    or the job's id is taken.
+    `version_check` is a query that finds a row only if the catalogue version is `$1`. The statement
+    returns the new sequence number. It writes and returns nothing if the version differs, or the
+    job's id is taken.
     """
     placeholders = {
         name: f"${number}::{'bytea' if name == 'body' else 'text' if name in _TEXT_PARAMETERS else 'bigint'}"
@@ -62,22 +62,23 @@ def text(version_check: str, *, apart: bool) -> str:
         "group_id": f"nullif({placeholders['group_id']}, '')",
         "payload_id": "NULL",
     }
-    source = f"""
+    from_clause = f"""
         FROM ({version_check} LIMIT 1) AS same
        WHERE {_SET_SHORT_LOCK_TIMEOUT} AND NOT EXISTS (SELECT FROM mqlite_jobs WHERE job_id = {placeholders["job_id"]})
     """
-    payload = ""
+    payload_cte = ""
     # Insert the payload first. The message then refers to it, and has an empty body itself.
     if apart:
-        payload = f"""payload AS (
+        payload_cte = f"""payload AS (
             INSERT INTO mqlite_payloads (body, properties)
-            SELECT {placeholders["body"]}, {placeholders["properties"]} {source} RETURNING id),"""
-        source = "FROM payload"
+            SELECT {placeholders["body"]}, {placeholders["properties"]} {from_clause} RETURNING id),"""
+        from_clause = "FROM payload"
         column_values |= {"payload_id": "id", "properties": "''", "body": "''"}
+    # `head` is 1: no earlier message blocks this one. The job gets no unique key and no limit.
     return f"""
-        WITH {payload} message AS (
+        WITH {payload_cte} message AS (
             INSERT INTO mqlite_messages ({", ".join(_MESSAGE_COLUMNS)}, job_id, head)
-            SELECT {", ".join(column_values[name] for name in _MESSAGE_COLUMNS)}, {placeholders["job_id"]}, 1 {source}
+            SELECT {", ".join(column_values[name] for name in _MESSAGE_COLUMNS)}, {placeholders["job_id"]}, 1 {from_clause}
             RETURNING seq, queue_id, priority, enqueued_at, job_id),
         job AS (
             INSERT INTO mqlite_jobs (

@@ -1,14 +1,15 @@
-"""The *fence*: a lock that keeps a queue from being deleted or reordered during a write to it.
+"""The *fence*: a lock that keeps a queue from being deleted, or its ordering mode from being
+changed, during a write to it.
 
-It is a lock on the table `mqlite_catalogue`, whose one row counts the changes of queues and topics.
-Every writer takes it in ROW SHARE mode, and the few operations that must run alone take it in
-EXCLUSIVE mode. Neither mode blocks readers.
+It locks the table `mqlite_catalogue`, whose one row counts the changes of queues and topics.
+Writers take it in ROW SHARE mode. An operation that must run alone, such as a queue's deletion,
+takes it in EXCLUSIVE mode. Neither mode blocks readers.
 
 Two alternatives would be worse:
 
-- A shared row lock makes the server allocate a multixact whenever two writers overlap.
+- A shared row lock makes the server store a list of holders (a multixact) when writers overlap.
 - An advisory lock is taken after its statement's snapshot. A table lock is taken before it, so one
-  statement can both wait for the lock and check the catalogue's version.
+  statement can wait for the lock and then read the current count.
 """
 
 from __future__ import annotations
@@ -19,15 +20,15 @@ SHARED: Final = "LOCK TABLE mqlite_catalogue IN ROW SHARE MODE"
 EXCLUSIVE: Final = "LOCK TABLE mqlite_catalogue IN EXCLUSIVE MODE; SET LOCAL mqlite.alone = on"
 """The setting `mqlite.alone` shows the trigger in `GUARD` that this transaction holds the lock."""
 EXCLUSIVE_WAIT_MS: Final = 250
-"""New writers queue behind a request for the exclusive lock, so it gives up soon and is retried."""
+"""The timeout for `EXCLUSIVE`. It is short, because new writers wait behind the request."""
 SHARED_CONDITION: Final = "NOT EXISTS (SELECT FROM mqlite_catalogue WHERE false FOR KEY SHARE)"
 """Always true. It takes the table lock of `SHARED` within another statement, and locks no row."""
 
 IS_GUARDED: Final = "to_regproc('mqlite_guard') IS NOT NULL"
 """SQL: whether the schema has `GUARD`."""
 SHARED_IN_ANY_SCHEMA: Final = f"SELECT FROM mqlite_catalogue WHERE NOT {IS_GUARDED} FOR KEY SHARE"
-"""Like `SHARED`, for an application's own transaction, which cannot upgrade the schema. If the
-schema lacks `GUARD`, this also locks the catalogue's row, as the previous release expects."""
+"""Like `SHARED`, for an application's transaction, which cannot install `GUARD`. If the schema
+lacks that trigger, this also locks the table's row, so that an older mqlite waits for us."""
 GUARD: Final = """
 CREATE FUNCTION mqlite_guard() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
@@ -42,8 +43,8 @@ CREATE CONSTRAINT TRIGGER guard AFTER UPDATE ON mqlite_queues INITIALLY DEFERRED
           OR (OLD.ordering_mode = 'strict_fifo') <> (NEW.ordering_mode = 'strict_fifo'))
     EXECUTE FUNCTION mqlite_guard();
 """
-"""A trigger that keeps the previous release from deleting a queue or changing its ordering.
+"""A trigger that keeps an older mqlite from deleting a queue or changing its ordering mode.
 
-That release locks the catalogue's row instead of the table. A row lock implies ROW SHARE on the
-table, so our deletions wait for its writers. But its deletions would not wait for our writers.
+That version locks the table's row instead of the table, so its changes would not wait for our
+writers. Our changes do wait for its writers, because a row lock implies ROW SHARE on the table.
 """

@@ -64,9 +64,9 @@ _COLUMN_EXPRESSIONS: Final = {
         for name in ("message_id", "correlation_id", "reply_to", "content_type", "subject")
     },
 }
-"""The value of each column of the new message, unless that is simply the argument of the same name.
-The expressions use the variables that are listed above `_SEND`. A trigger can pass NULL from a
-nullable column, so a NULL argument counts as omitted."""
+"""The SQL expression for each column of the new message. A column that is not listed gets the
+argument of the same name. The comment above `_SEND` explains the variables. A NULL argument counts
+as omitted, because a trigger may pass on the value of a nullable column."""
 
 
 def _inline_parameters(sql: Sql, *expressions: str) -> str:
@@ -76,22 +76,23 @@ def _inline_parameters(sql: Sql, *expressions: str) -> str:
 
 
 def _lock(kind: LockKind, key_expression: str) -> str:
-    """Returns PL/pgSQL that locks a key of the target queue: a FIFO group or a dedup id. It takes
-    the same locks as a send from Python in an application's transaction."""
+    """Returns PL/pgSQL that locks a FIFO group or a dedup key of the target queue. It takes the
+    same locks as a send from Python in an application's transaction."""
     name = f"target.id || E'\\n' || {key_expression}"
-    # These are the three fields of `locks.KeyLocks`: the locks shared with version 0.2, the locks
-    # that only mqlite's own transactions take (so none here), and the row locks.
+    # The lock statements take three lists of keys: those for the advisory locks that exclude
+    # mqlite 0.2, those for locks that an application must not hold (so none), and those for rows
+    # of `mqlite_locks`.
     lock_parameters = (
         f"ARRAY[{name}]",
         "ARRAY[]::text[]",
         f"ARRAY['{locks.row_name(kind, '')}' || {name}]",
     )
-    rows, advisory = (
+    lock_rows, lock_advisory = (
         _inline_parameters(Sql.no_lock(sql), *lock_parameters).strip()
         for sql in (locks.LOCK_ROWS, locks.LOCK_ADVISORY)
     )
     # PL/pgSQL requires PERFORM in place of a SELECT whose result is not used.
-    return f"{rows}; {advisory.replace('SELECT', 'PERFORM', 1)}"
+    return f"{lock_rows}; {lock_advisory.replace('SELECT', 'PERFORM', 1)}"
 
 
 _COLUMNS: Final = re.findall(r"\w+", send.INTO_MESSAGES.text.partition("(")[2].rpartition(")")[0])
@@ -122,10 +123,10 @@ _TEXT_LIMIT_CHECKS: Final = "".join(
 # - `payload`: the id of the separate row for a large body, or NULL.
 # - `number`: the new message's sequence number, which is returned.
 #
-# If `first` is 0, the new message is blocked until the earlier ones end. They might end before this
-# transaction commits, and then nothing would unblock it. So the function records a *follow-up*: a
-# request, due at once (time 0), to check the group again after the commit. The notification then
-# announces that follow-up instead of the queue.
+# If `first` is 0, the new message is blocked until the message before it leaves the group. If that
+# happens before this transaction commits, nobody sees the new message to unblock it. So
+# the function records a *follow-up*: a request, due at once (time 0), to check the group again
+# after the commit. The notification then announces the follow-up instead of the queue.
 _SEND: Final = f"""
 #variable_conflict use_column
 DECLARE
@@ -261,9 +262,9 @@ def installed(connection: Connection, schema: str) -> bool:
 
 def install(connection: Connection, schema: str) -> None:
     """Creates or replaces the functions."""
-    options = ", ".join(f"{name} {kind}" for name, kind in _OPTIONS.items())
-    for kind, (language, template) in _OVERLOADS.items():
+    options = ", ".join(f"{name} {sql_type}" for name, sql_type in _OPTIONS.items())
+    for sql_type, (language, template) in _OVERLOADS.items():
         connection.execute(
-            f'CREATE OR REPLACE FUNCTION "{schema}".mqlite_send(queue text, body {kind}, {options})'
+            f'CREATE OR REPLACE FUNCTION "{schema}".mqlite_send(queue text, body {sql_type}, {options})'
             f" RETURNS bigint LANGUAGE {language} AS $mqlite${_source_for_schema(schema, template)}$mqlite$"
         )

@@ -1,16 +1,15 @@
-"""The locks on *keys*: FIFO groups, dedup ids, unique keys, stored values and limits.
+"""The locks on *keys*. A key is a text that names something which may have no row to lock, such as
+a FIFO group or a dedup id. The code also calls it a `name`.
 
-A lock lasts until its transaction ends, which can take long if the transaction is an application's.
-Such a transaction must not block unrelated keys, so there are two kinds of lock:
+A lock lasts until its transaction ends, and an application's transaction can take long. It must not
+block unrelated keys meanwhile. So a key can need up to three locks:
 
-- A *row lock* is a row of `mqlite_locks`. It covers exactly one key, and needs no shared memory
-  however many there are. Only operations that write under that key take it.
-- An *engine lock* is one of 1,024 advisory locks, to which all keys are hashed. Only mqlite's own
-  short transactions take these: claims, settlements and maintenance.
-
-Version 0.2 of mqlite may still be running during an upgrade. It hashes all keys to another 1,024
-advisory locks, and takes those exclusively. We take the same locks in shared mode, which excludes
-the old version's processes without making our own transactions wait for each other.
+- A *row lock* is a row of `mqlite_locks`. It covers one key, and needs no shared memory.
+- An *engine lock* is one of 1,024 advisory locks, to which all keys are hashed. Unrelated keys can
+  share one, so only mqlite's own short transactions take these.
+- A *lock of version 0.2* is one of another 1,024 advisory locks. That version of mqlite may still
+  be running during an upgrade, and takes them exclusively. We take them in shared mode, which
+  excludes its processes without making our own transactions wait for each other.
 """
 
 from __future__ import annotations
@@ -82,11 +81,12 @@ class KeyLocks(NamedTuple):
         """Returns the locks that the keys in `names` need. `in_caller` means that the transaction
         is an application's."""
         keys: frozenset[str] = frozenset(names)
-        # Only mqlite's own transactions lock these two kinds, so they need no row lock.
+        # Keys of these two kinds are never locked by an application, so they need no row lock.
         if kind in ("engine", "named"):
             return cls(previous_version=keys, engine=keys)
         rows = frozenset(row_name(kind, name) for name in keys)
-        if kind == "unique":  # the unique index already excludes version 0.2
+        # For a job's unique key, the unique index already stops a duplicate from version 0.2.
+        if kind == "unique":
             return cls(rows=rows)
         # A send to a FIFO group must also keep the engine from changing which message is first in
         # that group. An application must not hold an engine lock, so its send goes without one.
@@ -148,11 +148,11 @@ class KeyLocker:
             self._take(self._held)
 
     def lock(self, key: LockKey, rows: Sequence[Sequence[Any]]) -> None:
-        """Locks the keys in a statement's parameters until the transaction ends. `rows` has the
-        parameters of each execution, and `key` says which of them form a key.
+        """Locks the keys in a statement's parameters until the transaction ends. `key` says which
+        parameters form a key, and `rows` has the parameters of each execution.
 
-        An operation that already holds engine locks must not wait for more locks. If one of them is
-        not free, this raises LockedLate.
+        An operation that already holds engine locks must not wait for more locks. If one of the new
+        locks is not free, this raises LockedLate.
         """
         names = (name for row in rows for name in key.names(row))
         missing = KeyLocks.of(key.kind, names, in_caller=self._in_caller).minus(self._held)
@@ -168,6 +168,7 @@ class KeyLocker:
             self._held = self._held.plus(missing)
 
     def set_timeout(self, ms: int) -> None:
+        """Sets the transaction's lock timeout, unless it already has this value."""
         if ms != self.timeout_ms:
             self.timeout_ms = ms
             self._execute(SET_TIMEOUT, (str(ms),))

@@ -86,7 +86,7 @@ SET_TIMEOUT_AND_PLANNER: Final = f"{SET_TIMEOUT}, " + ", ".join(
 """Sets the lock timeout to `$1`, and forces index scans for statements on jobs. Otherwise the
 server would keep a full scan that it planned for a small table, even while one request adds
 thousands of rows. JIT and parallel workers never pay off here, so they are turned off too."""
-_UNORDERED_LOCK_MS: Final = 150
+_DEADLOCK_RISK_TIMEOUT_MS: Final = 150
 """The timeout for a lock that may deadlock. It is much shorter than the time after which the server
 checks for deadlocks, so the operation is retried sooner."""
 
@@ -101,12 +101,14 @@ class NeedsTransaction(Exception):
 
 
 class PostgresRunner(Driver):
-    """Runs operations on an autocommit connection.
+    """Runs operations on a connection that is in autocommit mode.
 
-    The first statement opens a transaction, which the code that uses the runner must end. But an
-    operation's only statement can *autocommit*, in a single round trip. If it is an insert, it
-    validates the cache itself. Such a statement runs at the session's default isolation level. If
-    that turns out to be higher than READ COMMITTED, every later operation gets a transaction.
+    Normally the first statement opens a transaction, which the calling code must end. To save round
+    trips, a statement that needs no transaction is sent on its own instead, and *autocommits*. An
+    autocommitted insert checks the catalogue version itself.
+
+    Autocommitted statements run at the session's default isolation level. If that turns out to be
+    higher than READ COMMITTED, every later operation gets a transaction.
     """
 
     can_combine_writes = True
@@ -179,23 +181,24 @@ class PostgresRunner(Driver):
         # `_used_cached_names`: the operation has looked up a queue or topic.
         # `_changes_names`: it has changed one.
         # `_contacted_server`: it has sent a statement.
-        # `_names_unverified`: an autocommitted statement found no rows, perhaps because the cache
-        # is outdated.
+        # `_got_empty_result`: an autocommitted statement found no rows, perhaps because the cache
+        # is outdated, and no transaction has checked the catalogue version since.
         self._used_cached_names = self._changes_names = self._contacted_server = (
-            self._names_unverified
+            self._got_empty_result
         ) = False
         # `_touched_jobs`: a writing operation has used the jobs table, and might hold row locks.
-        # `_has_committed`: an autocommitted statement has written, and its effects are unpublished.
-        self._touched_jobs = self._has_committed = False
+        # `_unpublished_commit`: an autocommitted write has effects that are not published yet.
+        self._touched_jobs = self._unpublished_commit = False
         self.in_caller = operation is None
         """Whether the transaction is an application's, which can hold many operations."""
         self._single_operation = operation is not None
-        self._began_locked = any(locks)
+        self._began_with_key_locks = any(locks)
         self._async_lease_commit = operation is not None and not self._flushes_leases
         """Whether a commit that only leases messages can skip waiting for the disk."""
         self._read_only = operation is not None and operation.reads
         self.repeatable = operation is not None and operation.repeatable
         self._no_wait = operation is not None and operation.no_wait
+        """Whether the operation gives up soon if an open transaction holds a lock that it needs."""
         self._exclusive_fence = alone
         self._wait_ms = math.ceil(wait_s * 1000)
         self._locker.reset(locks, self._wait_ms, in_caller=self.in_caller, no_wait=self._no_wait)
@@ -214,7 +217,9 @@ class PostgresRunner(Driver):
         return result
 
     def _confirm_names(self) -> None:
-        if self._used_cached_names and (self._names_unverified or not self._contacted_server):
+        """Checks the catalogue version if the operation has used the cache, and has either sent no
+        statement or got an empty result."""
+        if self._used_cached_names and (self._got_empty_result or not self._contacted_server):
             self._check_version()
 
     def forget_names(self) -> None:
@@ -254,8 +259,8 @@ class PostgresRunner(Driver):
     def open(self) -> None:
         """Begins the transaction, and takes the fence unless the operation only reads. Raises
         Outdated if the operation has already used a cache that now proves to be outdated."""
-        if self._has_committed:  # these effects are committed, even if this transaction fails
-            self._has_committed = False
+        if self._unpublished_commit:  # these effects are committed, even if this transaction fails
+            self._unpublished_commit = False
             self.publish(self.take_effects())
         try:
             self._cursor.execute(self._begin_sql(), prepare=False)
@@ -266,7 +271,7 @@ class PostgresRunner(Driver):
         while self._cursor.nextset():  # skip to the result of the last statement
             pass
         [(version,)] = self._cursor.fetchall()
-        self._contacted_server, self._names_unverified = True, False
+        self._contacted_server, self._got_empty_result = True, False
         if version != self._versioned_names.catalogue:
             if self._used_cached_names:
                 self._shared_names.latest = KnownNames(version)
@@ -407,9 +412,9 @@ class PostgresRunner(Driver):
     def _set_lock_timeout_for(self, rendered: RenderedStatement) -> None:
         """Sets the lock timeout for a statement.
 
-        Rows of jobs are locked in no fixed order, so a wait for one might be a deadlock. Once an
-        operation has touched jobs, or if it began with locks on keys, it therefore waits only
-        briefly for a row. The timeout breaks the deadlock, and the store retries the operation.
+        A wait for a row might be a deadlock if the operation began with locks on keys, or has
+        touched jobs, whose rows are locked in no fixed order. In those cases the timeout is short.
+        It breaks the deadlock, and the store retries the operation.
         """
         is_first_on_jobs = (
             rendered.of_jobs
@@ -418,8 +423,8 @@ class PostgresRunner(Driver):
         )
         self._touched_jobs |= is_first_on_jobs
         timeout_ms = self._locker.timeout_ms
-        if self._touched_jobs or self._began_locked:
-            timeout_ms = min(self._wait_ms, _UNORDERED_LOCK_MS)
+        if self._touched_jobs or self._began_with_key_locks:
+            timeout_ms = min(self._wait_ms, _DEADLOCK_RISK_TIMEOUT_MS)
         if is_first_on_jobs:
             # This SQL sets the timeout too. Record that, so that `set_timeout` does not repeat it.
             self._locker.timeout_ms = timeout_ms
@@ -427,8 +432,8 @@ class PostgresRunner(Driver):
         self._locker.set_timeout(timeout_ms)
 
     def _last(self, step: Last) -> list[Row] | list[int]:
-        """Runs the operation's final statement. It autocommits if no transaction is open yet, and
-        if it cannot wait for a row lock, which would need a lock timeout."""
+        """Runs the operation's final statement, and autocommits it if no transaction is open yet. A
+        statement that may wait for a row lock gets a transaction, which sets a lock timeout."""
         last = step.step
         if self.in_transaction or not self._may_autocommit:
             return super()._last(step)
@@ -444,10 +449,10 @@ class PostgresRunner(Driver):
         if rendered.waits or isinstance(last, Many):
             return super()._last(step)
         rows = self._fetch_with_floors(last, rendered.sql, self._autocommit)
-        # An empty result might mean that the cached queue is outdated, so `run` must check. A write
-        # that has changed rows cancels that check: it is committed, and must not be restarted.
-        self._names_unverified = not rows or (self._names_unverified and last.sql.lock != "write")
-        self._has_committed |= bool(rows) and last.sql.lock == "write"
+        # After an empty result, `run` checks the cache, and may restart the operation. A write that
+        # has changed rows is committed and must not be restarted, so it clears the flag.
+        self._got_empty_result = not rows or (self._got_empty_result and last.sql.lock != "write")
+        self._unpublished_commit |= bool(rows) and last.sql.lock == "write"
         return rows
 
     def _append(self, step: Append) -> int:
@@ -504,7 +509,7 @@ class PostgresRunner(Driver):
             [(deleted,)] = self._fetch(sql, parameters)
         else:
             [(deleted,)] = self._autocommit(statements.with_short_lock_timeout(sql), parameters)
-            self._has_committed |= bool(deleted)
+            self._unpublished_commit |= bool(deleted)
         return int(deleted)
 
     def _insert(self, step: Insert) -> list[int]:

@@ -15,8 +15,7 @@ UNFLUSHED: Final = "set_config('synchronous_commit', 'off', true) = 'off'"
 _GROUP_LOCK_NAME: Final = "queue_id || E'\\n' || line"
 """SQL: the name of the lock for a message's FIFO group. The column `line` identifies that group."""
 _TRY_LOCK_GROUP: Final = f"AND (line IS NULL OR {locks.try_engine_lock(_GROUP_LOCK_NAME)})"
-"""A condition that tries to lock the message's FIFO group, and is false if another transaction
-has."""
+"""SQL: tries to lock the message's FIFO group, and is false if that lock is taken."""
 _ROW_LOCKS: Final[dict[LockMode, str]] = {
     "for_update": " FOR UPDATE",
     "skip_locked": " FOR UPDATE SKIP LOCKED",
@@ -27,25 +26,28 @@ _TABLE_NAME: Final = re.compile(r"(?<![\w\".])(mqlite_\w+)")
 
 
 class RenderedStatement(NamedTuple):
-    """A statement translated for PostgreSQL. `lock` names the keys to lock before it runs, and
-    `alone` is whether it needs the fence exclusively."""
+    """A statement translated for PostgreSQL.
+
+    - `lock`: the keys, such as FIFO groups, to lock before it runs.
+    - `alone`: no other transaction may write meanwhile.
+    - `waits`: it may wait for a row lock.
+    - `of_jobs`: it uses the jobs table.
+    """
 
     sql: str
     lock: LockKey | None
     alone: bool
     waits: bool
-    """Whether the statement may wait for a row lock."""
     of_jobs: bool
 
 
 def text(sql: Sql, *, single: bool = False) -> str:
-    """Returns the translated statement with its row locks; the runner takes the other locks.
+    """Returns the translated statement, with its clause for locking rows.
 
     `single` means that the transaction holds only one operation. If the statement only leases
-    messages to a receiver, the commit then does not wait for the disk. A lease that is lost in a
-    crash merely causes another delivery.
+    messages, the commit then skips waiting for the disk: a lost lease only repeats a delivery.
     """
-    # Stored functions embed these texts, and must not change with the indentation of the source.
+    # Strip trailing indentation, which would otherwise end up in the database's `mqlite_send`.
     translated = translation.statement(sql.postgres or sql.text).rstrip(" ")
     if sql.lines:
         # The statement locks each message's FIFO group, and skips the messages of locked groups.
@@ -69,7 +71,7 @@ def qualified(schema: str, sql: str) -> str:
 
 @cache
 def render(schema: str, sql: Sql, async_lease_commit: bool = False) -> RenderedStatement:
-    """Translates an engine statement for PostgreSQL: see `text`."""
+    """Applies `text` and `qualified`. `async_lease_commit` is passed as `single`."""
     rendered = qualified(schema, text(sql, single=async_lease_commit))
     return RenderedStatement(
         rendered,
@@ -89,8 +91,8 @@ def insert_of(
     version_check: str,
     single: bool,
 ) -> str:
-    """Returns an INSERT that yields its rows' keys. It inserts nothing if the query `version_check`
-    finds no row."""
+    """Returns a `columns.insert` that yields its rows' keys. It inserts nothing if the query
+    `version_check` finds no row. Here `single` means one row."""
     source = f"({version_check} LIMIT 1) AS same" if version_check else ""
     insert = columns.insert(into, values, shape, source, bool(version_check), single=single)
     return qualified(schema, f"{insert} RETURNING {key_column(into)}")

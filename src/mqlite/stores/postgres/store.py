@@ -63,14 +63,14 @@ The server keeps a plan for a nearly empty table until the next ANALYZE, however
 grows. We count working time instead of elapsed time, so the slower the plans are, the sooner they
 are discarded, and an idle connection keeps its plans.
 """
-_DEADLINE_PASS_MS: Final = 300_000
-"""The shortest interval between the periodic runs of a maintenance pass that also runs whenever its
-work is due. It can be long, because the poll of `Wakeups` finds due work within a second."""
-_OTHER_PASS_MS: Final = 60_000
-"""The shortest interval between the runs of any other maintenance pass."""
+_MIN_DUE_PASS_INTERVAL_MS: Final = 300_000
+"""The shortest interval of a maintenance pass whose work has due times. It can be long, because the
+poll of `Wakeups` finds due work within a second, and the pass then runs anyway."""
+_MIN_OTHER_PASS_INTERVAL_MS: Final = 60_000
+"""The shortest interval of any other maintenance pass."""
 _NO_WAIT_S: Final = 0.25
-"""The lock timeout of an operation whose caller has other work (`Operation.no_wait`). It is long
-enough for one of our own transactions to end."""
+"""The lock timeout of an operation that must give up soon (`Operation.no_wait`). It is long enough
+for one of mqlite's own transactions to end."""
 _EXPECT_FOLLOW_UPS_S: Final = 10.0
 """A *follow-up* is work that a transaction on the application's connection leaves until after its
 commit. We do not see that commit, so for this long after a follow-up is recorded, each claim of
@@ -173,6 +173,8 @@ class PostgresStore(RemoteStore):
         super().start()
 
     def leave_maintenance(self) -> None:
+        """Leaves periodic maintenance to another process. Until this process has a waiter or calls
+        `start`, it also stops polling every second."""
         self._wakeups.polls, self._maintenance.periodic = False, False
 
     def _dispatch(
@@ -186,7 +188,7 @@ class PostgresStore(RemoteStore):
         it can merge them into a batch.
         """
         interruptible = threading.current_thread() is threading.main_thread() or forks.patched()
-        # Only sends are both `optimistic` (one statement might be enough) and have a `size`.
+        # A send is `optimistic` (one statement might be enough), and has a `size` (it adds data).
         is_send = operation.optimistic and operation.size
         if (is_send or not (interruptible or operation.merge)) and not self._thread_pool.busy:
             # This is `acquire(False)`. After a direct call, a signal handler could raise before the
@@ -246,10 +248,10 @@ class PostgresStore(RemoteStore):
             runner.worked_s = 0
             connection.execute("DISCARD PLANS", prepare=False)
         started, alone = monotonic(), False
-        locks, restarts = NO_LOCKS, 0
+        locks, name_change_restarts = NO_LOCKS, 0
         unlocked = operation.optimistic and operation.size > 0
         while True:
-            lock_version = restarts >= _MAX_RESTARTS
+            lock_version = name_change_restarts >= _MAX_RESTARTS
             runner.begin(
                 operation,
                 alone=alone,
@@ -266,7 +268,7 @@ class PostgresStore(RemoteStore):
                 connection.rollback()
                 # Every reason but an outdated cache rules out a single autocommitted statement.
                 unlocked = unlocked and isinstance(restart, Outdated)
-                restarts += isinstance(restart, Outdated) and runner.changes_names
+                name_change_restarts += isinstance(restart, Outdated) and runner.changes_names
                 alone = alone or isinstance(restart, NeedsExclusiveLock)
                 locks = restart.locks if isinstance(restart, LockedLate) else locks
         runner.worked_s += monotonic() - started
@@ -281,6 +283,7 @@ class PostgresStore(RemoteStore):
         return result if recheck is None else recheck(self.clock.now())
 
     def runner(self, connection: Connection) -> PostgresRunner:
+        """Returns the connection's runner, creating it on first use."""
         runner = self._runners.get(connection)
         if runner is None:
             # Take this opportunity to drop the runners of closed connections.
@@ -341,7 +344,10 @@ class PostgresStore(RemoteStore):
     def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
         infrequent = [
             each._replace(
-                every_ms=max(each.every_ms, _DEADLINE_PASS_MS if each.due else _OTHER_PASS_MS)
+                every_ms=max(
+                    each.every_ms,
+                    _MIN_DUE_PASS_INTERVAL_MS if each.due else _MIN_OTHER_PASS_INTERVAL_MS,
+                )
             )
             for each in passes
         ]

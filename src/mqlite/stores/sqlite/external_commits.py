@@ -2,6 +2,8 @@
 
 A transaction on an application's connection writes its effects, such as wake-ups, to the table
 `mqlite_effects`. A process that has the database open then publishes them.
+
+With the *WAL-reset bug*, SQLite can lose pages if two connections write and run checkpoints.
 """
 
 from __future__ import annotations
@@ -42,13 +44,13 @@ class ForeignCommits:
         self, connection: sqlite3.Connection, names: FileNames, logger: logging.Logger
     ) -> None:
         self.seen = 0
-        """How many times a commit was detected. The first check counts as one."""
+        """How many checks have found a new commit. The first check always counts."""
         self.invalidated_at = 0
-        """The value of `seen` when the store last invalidated its cached maintenance deadlines.
-        While the two differ, another connection may have made those deadlines wrong."""
+        """The value of `seen` when the store last discarded its cached due times of maintenance. If
+        `seen` is higher, a commit may have changed those times."""
         self.reset_bug_risk = False
-        """Whether SQLite's WAL-reset bug is a risk: this version has it, and a connection that may
-        run its own checkpoints has committed."""
+        """Whether this SQLite has the WAL-reset bug, and an unprepared connection may have
+        committed."""
         self._execute = connection.cursor().execute
         self._names = names
         self._logger = logger
@@ -63,14 +65,14 @@ class ForeignCommits:
         return monotonic() < self._seen_at + _RECENT_S
 
     def refresh(self) -> bool:
-        """Checks for commits. If one has changed a queue or topic, this clears the cache of queues
-        and topics (`names`) and returns False. Otherwise it returns True."""
+        """Checks for commits. Returns True if the cache of queues and topics (`names`) is still
+        current. Otherwise clears it and returns False."""
         [(data_version,)] = self._execute(_DATA_VERSION).fetchall()
         names = self._names
         if data_version == self._data_version and not names.unverified:
             return True
-        # The *hint* is a number in shared memory by which other processes announce such changes. It
-        # must be recorded before `SELECT_VERSION` reads the version of the queues and topics.
+        # A process that changes a queue or topic also changes the *hint*, a number in shared
+        # memory. Record the hint before reading the version, so that no change is missed.
         names.record_hint()
         names_are_current = names.confirm(self._execute(SELECT_VERSION).fetchall()[0][0])
         if data_version != self._data_version:
@@ -96,8 +98,8 @@ class ForeignCommits:
                 prepared = all(text.startswith(_PREPARED_BYTES) for _, text in rows)
                 self._saw_prepared_connection |= prepared
             else:
-                # No stored effects show who committed. Assume that an application's connection is
-                # prepared if we know of any that is.
+                # Without stored effects, we cannot tell which connection committed. Assume that it
+                # is prepared if we know of any prepared connection.
                 prepared = not suspicious or self._saw_prepared_connection or any_prepared()
             if not prepared:
                 self._warn_of_reset_bug()

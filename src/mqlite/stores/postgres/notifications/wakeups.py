@@ -63,16 +63,19 @@ POLL_QUEUES: Final = """
                 SELECT 1 FROM mqlite_messages WHERE queue_id = awaited AND state = 'active' AND head = 1)),
            EXISTS (SELECT 1 FROM mqlite_follow_ups WHERE due_at = 0)
 """
-"""Selects which of the ids in `$1` are queues with a claimable message (`head = 1` means that no
-earlier message of its FIFO group blocks it). Also selects whether a follow-up (see
-`has_follow_ups`) is waiting to run at once, which is what `due_at = 0` means."""
+"""Selects two values:
+
+- The ids in `$1` that are queues with a claimable message. `head = 1` means that no earlier message
+  of the same FIFO group blocks the message.
+- Whether a follow-up (see `has_follow_ups`) is due at once (`due_at = 0`).
+"""
 POLL_ALL: Final = f"""{POLL_QUEUES},
            ARRAY(SELECT awaited FROM unnest($1::bigint[]) AS awaited WHERE NOT EXISTS (
                 SELECT 1 FROM mqlite_queues WHERE id = awaited AND deleted_at IS NULL)),
            (SELECT version FROM mqlite_catalogue), {due_times.COLUMNS}
 """
-"""Extends `POLL_QUEUES` with the ids that are not those of an existing queue (signals and deleted
-queues), the counter of changes to queues and topics, and the due times of maintenance work."""
+"""The *full poll*. It adds to `POLL_QUEUES` the ids of signals and deleted queues, the counter of
+changes to queues and topics, and the due times of maintenance work."""
 
 
 def has_follow_ups(effects: Sequence[Effect]) -> bool:
@@ -82,11 +85,11 @@ def has_follow_ups(effects: Sequence[Effect]) -> bool:
 
 
 class Wakeups:
-    """Sends and receives wake-ups, with one thread for each direction.
+    """Sends and receives wake-ups, on two threads.
 
-    `borrow` calls a function with a pooled connection. The sending thread uses only such
-    connections. The receiving thread polls on them too, until this process has its first waiter.
-    From then on that thread is the *listener*, and has its own connection.
+    The *sending thread* uses pooled connections: `borrow` calls a function with one of those. The
+    *receiving thread* polls on pooled connections too, until this process has its first waiter. It
+    then opens its own connection, runs LISTEN there, and is called the *listener*.
 
     A pooler that gives each transaction a different session accepts LISTEN, but delivers no
     notifications. So behind a pooler, the listener first sends itself a test notification.
@@ -106,8 +109,8 @@ class Wakeups:
         self.polls = True
         """Whether to poll every second even before this process has had a waiter."""
         self.failing: set[str] = set()
-        """The threads that currently cannot reach the server: "speaker" (the sending one) and
-        "listener"."""
+        """The threads that cannot reach the server now: "speaker" stands for the sending thread,
+        and "listener" for the receiving thread."""
         self._connect = connect
         self._borrow = borrow
         self._clock = clock
@@ -131,7 +134,7 @@ class Wakeups:
         # `_polling_only`: the listener has found that notifications do not arrive.
         # `_listener_worked`: the listener has completed a poll on its current connection.
         self._must_interrupt_listener = self._polling_only = self._listener_worked = False
-        # A *full poll* is one that runs `POLL_ALL`.
+        # The monotonic times of the last full poll, and of the last reading of the server's clock.
         self._full_poll_at = self._clock_synced_at = monotonic()
         self._unsent_words: set[str] = set()
         self._sender_wakeup = InterruptibleEvent()
@@ -255,7 +258,8 @@ class Wakeups:
         else:
             self._fall_back_to_polling(connection)
         self._polling_only, subscribed = not gets_notifications, {self._common_channel}
-        # A signal might have come before the LISTEN. Force a full poll, which makes up for it.
+        # A signal that was sent before the LISTEN is lost. So force a full poll, which wakes all
+        # waiters on signals.
         self._full_poll_at = float("-inf")
         while not self._stopped.is_set():
             if gets_notifications and (new_channels := self._wanted_channels - subscribed):
@@ -282,8 +286,8 @@ class Wakeups:
         """Wakes the waiters that incoming notifications name. Returns True as soon as this process
         has notified itself, or False at the time `until`."""
         while (remaining_s := until - monotonic()) > 0 and not self._stopped.is_set():
-            notifications_received = [*connection.notifies(timeout=remaining_s, stop_after=1)]
-            words = {word for each in notifications_received for word in each.payload.split(",")}
+            received = [*connection.notifies(timeout=remaining_s, stop_after=1)]
+            words = {word for each in received for word in each.payload.split(",")}
             if FOLLOW_UP in words:
                 self._deadlines.note(SLOT_DUE, self._clock.now())
             for id_ in self._waiters.queues():
@@ -291,7 +295,7 @@ class Wakeups:
                     self._waiters.wake_all(id_)
                 elif str(id_) in words:
                     self._waiters.wake_one(id_)
-            if any(each.channel == self._private_channel for each in notifications_received):
+            if any(each.channel == self._private_channel for each in received):
                 return True
         return False
 
@@ -322,11 +326,11 @@ class Wakeups:
         if not is_full_poll:
             return
         self._full_poll_at = monotonic()
-        signals_and_deleted, version, *times = rest
+        signals_and_deleted, version, *due_columns = rest
         self._names.advance_to(version)  # drops the cached queues and topics if they have changed
         for id_ in signals_and_deleted:
             self._waiters.wake_all(id_)
-        for due in due_times.dues_from_row(times, self._clock.now()):
+        for due in due_times.dues_from_row(due_columns, self._clock.now()):
             self._deadlines.note(due.kind, due.at)
         if monotonic() - self._clock_synced_at >= SYNC_EVERY_S:
             self._clock_synced_at = monotonic()

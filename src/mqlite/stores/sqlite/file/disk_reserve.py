@@ -1,9 +1,10 @@
 """Reserves disk space, so that consumers can drain the queues on a full disk.
 
 Receives and completions need to write, too. So a file next to the database, the *reserve*, occupies
-some space, and is *released* (deleted) when such a write finds the disk full. Sends never get that
-space, and are refused until the reserve is restored. Large results and errors of jobs are limited
-to half of it, and its last part is kept for deletions. `write/space_guard.py` applies these limits.
+some space, and is *released* (deleted) when such a write finds the disk full. Sends are then
+refused until `Reserve.keep` has restored the reserve. Large results and errors of jobs may use only
+half of the released space, and its last part is only for deletions. `write/space_guard.py` applies
+these limits.
 
 Commits go to the write-ahead log ("the log"). *Growth* is the number of bytes by which the database
 file must grow when the next checkpoint copies the log into it.
@@ -74,9 +75,9 @@ class Reserve:
         self.watch(0)  # sets `in_use`, `low`, `_growth` and `_available_to_sends`
 
     def is_short(self, size: int) -> bool:
-        """Whether a send of `size` bytes exceeds the estimated free space, so that the disk must be
-        measured again. A send needs its size twice: in the log and in the file. This is False while
-        sends are refused anyway."""
+        """Whether the disk must be measured again before a send of `size` bytes, because the
+        estimated free space is too small. A send needs its size twice: in the log and in the file.
+        Returns False while sends are refused anyway."""
         return not self.in_use and 2 * size > self._available_to_sends
 
     def admit(self, size: int) -> None:
@@ -120,8 +121,8 @@ class Reserve:
         return 0 if self._database is None else size - _file_size(self._database)
 
     def allows(self, growth: int, *, deleting: bool) -> bool:
-        """Whether a commit is allowed to leave this much growth. One that is `deleting` can also
-        use the space that is kept for deletions."""
+        """Whether the disk has room for this much growth. A commit that is `deleting` can also use
+        the space that is kept for deletions."""
         reserved, free = self._reserved_bytes, self._free_disk_bytes()
         kept_for_deletions = 0 if deleting else min(_DELETION_BYTES, self._full_size // 2)
         # The growth must stay within three limits:
@@ -136,8 +137,8 @@ class Reserve:
         )
 
     def cover_growth(self) -> None:
-        """Extends the reserve file to the space that the next checkpoint needs, so that the growing
-        log cannot take that space first."""
+        """Extends the reserve file to the size of the growth, at most to its complete size. This
+        holds the space for the next checkpoint, which the log could otherwise take first."""
         with self._file_lock:
             wanted = min(self._growth, self._full_size)
             if self._database is not None and not self.problem and self._reserved_bytes < wanted:
@@ -151,7 +152,7 @@ class Reserve:
 
     @property
     def needs_checkpoint(self) -> bool:
-        """Whether the disk is `low` and the growth exceeds `covered_bytes`."""
+        """Whether the disk is `low`, and the growth is more than the reserve can absorb."""
         return self.low and self._growth > self.covered_bytes
 
     @property
@@ -163,8 +164,9 @@ class Reserve:
     def lacking_bytes(self) -> int:
         """How much more space is needed before sends are accepted. Negative if there is a
         surplus."""
-        # The disk must hold a complete reserve, and the growth that the reserve cannot absorb.
-        # Under the file size limit, there must be room for a complete reserve and all growth.
+        # This is the larger of two shortfalls. The disk must hold a complete reserve, plus the
+        # growth beyond `covered_bytes`. And the file size limit must leave room for the reserve's
+        # size plus all growth.
         wanted = self._full_size + max(0, self._growth - self.covered_bytes) + _SPARE_BYTES
         return max(
             wanted - self._reserved_bytes - self._free_disk_bytes(),
@@ -173,7 +175,7 @@ class Reserve:
 
     @property
     def covered_bytes(self) -> int:
-        """The growth that the reserve can absorb while still leaving consumers enough space."""
+        """The growth that the reserve can absorb. The last quarter is left for consumers."""
         return self._full_size * 3 // 4
 
     def keep(self) -> None:
