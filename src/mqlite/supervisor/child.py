@@ -1,9 +1,11 @@
 """The code of a child process, which runs handlers for the messages that the supervisor sends and
 reports each outcome. The two processes exchange *frames* (see `protocol`) over a socket.
 
-Each handler call gets a *batch* of *claims* (leased messages). Both processes identify a batch by
-its *ticket*, the index of its record in `slots`, the memory that they share. A claim is identified
-by its lock token, `claim.lease[1]`. A *lane* holds the settings and state of one queue.
+Each handler call gets a *batch* of *claims* (leased messages). In this file a *job* is such a
+batch, identified by its *ticket*: the index of its record in `slots`, the memory that both
+processes share. A claim is identified by its lock token, `claim.lease[1]`. To *settle* a message is
+to end its delivery, for example by completing it. A *lane* holds the settings and state of one
+queue.
 """
 
 from __future__ import annotations
@@ -159,7 +161,8 @@ class _ChildExecutor(LocalExecutor):
     listener: Child
 
     def end(self, batch: Batch, decided: Sequence[HandlerResult]) -> bool:
-        # If the handler forked and has now returned in the forked process, end that process.
+        # `decided` holds what the handler returned or raised for each message. If the handler
+        # forked and has now returned in the forked process, end that process.
         if self.listener.link.forked:
             os._exit(_exit_status(decided[0]))
         if decided and isinstance(decided[0], Unavailable) and is_refusal(decided[0]):
@@ -169,15 +172,15 @@ class _ChildExecutor(LocalExecutor):
         return super().end(batch, decided)
 
 
-def _exit_status(decided: HandlerResult) -> int:
+def _exit_status(result: HandlerResult) -> int:
     """Returns the exit status for a forked process whose handler ended with this result. The
     original process might wait for the fork and check its status, so this imitates how a Python
     program exits."""
-    if isinstance(decided, Outcome):
+    if isinstance(result, Outcome):
         return 0
-    if isinstance(decided, SystemExit) and isinstance(decided.code, int | None):
-        return (decided.code or 0) & 0xFF
-    log.error("a process that a handler forked has failed", exc_info=decided)
+    if isinstance(result, SystemExit) and isinstance(result.code, int | None):
+        return (result.code or 0) & 0xFF
+    log.error("a process that a handler forked has failed", exc_info=result)
     return 1
 
 
@@ -201,7 +204,8 @@ class _TrackingExecutor(ThreadPoolExecutor):
 
 
 class Child:
-    """Connects this process's executor to the supervisor, as the executor's `AttemptListener`.
+    """Connects this process's executor, which runs the handlers, to the supervisor. The executor
+    calls `began`, `ended`, `settle` and `fail` (see `AttemptListener`).
 
     `store` describes how to open the database, and is sent to the supervisor.
     """
@@ -217,12 +221,12 @@ class Child:
             queue_handler.lane.queue: queue_handler for queue_handler in workers.prepare()
         }
         self._jobs: dict[int, _Job] = {}
-        """The batches that have not been reported on yet, by ticket."""
+        """The jobs that have not been reported on yet, by ticket."""
         self._retired = False
         """Whether this child has stopped starting jobs, because it is to be replaced or stopped."""
         self._memory_bytes = 0
         """The memory that this process used at the latest measurement."""
-        self._log_batches: queue.SimpleQueue[protocol.LogRecords] = queue.SimpleQueue()
+        self._log_offers: queue.SimpleQueue[protocol.LogRecords] = queue.SimpleQueue()
 
     def serve(self, mq: Any) -> None:
         """Run plain functions until the supervisor says to exit."""
@@ -272,11 +276,11 @@ class Child:
     def _listen(self, request_exit: Callable[[], object]) -> None:
         """Handles the supervisor's frames for as long as the process lives."""
         try:
-            for message in self.link.messages:
-                if isinstance(message, protocol.Exit):
+            for frame in self.link.messages:
+                if isinstance(frame, protocol.Exit):
                     request_exit()
                 else:
-                    self._handle(message)
+                    self._handle(frame)
         except BaseException:  # for example, a thread could not be started
             log.exception("cannot take work from the supervisor")
             os._exit(1)
@@ -287,10 +291,10 @@ class Child:
         This has its own thread, because a log handler may be slow, or locked by a job that hangs.
         """
         while True:
-            self.link.send(protocol.Logged(write_offer(self._log_batches.get())))
+            self.link.send(protocol.Logged(write_offer(self._log_offers.get())))
 
-    def _handle(self, message: ToChild) -> None:
-        match message:
+    def _handle(self, frame: ToChild) -> None:
+        match frame:
             case protocol.StartJobs(queue, jobs, worker):
                 self._handlers[queue].lane.worker = worker
                 self._executor.start([self._new_job(queue, *job) for job in jobs])
@@ -308,8 +312,8 @@ class Child:
                 # The attempt has failed in another child. End it here with that error, without
                 # calling the handler, so that the application's retry rules choose the outcome.
                 job = self._new_job(queue, ticket, messages)
-                decided = [protocol.error_of(error)] * len(messages)
-                self._run_callback(partial(self._executor.end, job, decided))
+                results = [protocol.error_of(error)] * len(messages)
+                self._run_callback(partial(self._executor.end, job, results))
             case protocol.Report(queue, error, fields):
                 lane = self._handlers[queue].lane
                 failed_message = None
@@ -321,7 +325,7 @@ class Child:
                     partial(lane.reporter.call_on_error, protocol.error_of(error), failed_message)
                 )
             case protocol.LogRecords():
-                self._log_batches.put(message)
+                self._log_offers.put(frame)
             case protocol.CutOff():
                 self._executor.cut_off([*self._jobs.values()])
 
@@ -330,13 +334,13 @@ class Child:
         # The job is starved if it cannot run because another task occupies the event loop.
         if self._executor.is_starved(job):
             self.slots.note_starved(job.ticket)
-        blocker, error = self._blocker(job), self._executor.timeout_error(job)
+        blocker, error = self._describe_blocker(job), self._executor.timeout_error(job)
         hung_at = describe_failure(error, with_traceback=job.lane.settings.tracebacks)
         job.failure = error
         self._executor.interrupt(job)
         self.link.send(protocol.HungAt(job.ticket, hung_at, blocker))
 
-    def _blocker(self, job: _Job) -> str:
+    def _describe_blocker(self, job: _Job) -> str:
         """Describes the other job that keeps `job` from running by occupying the event loop.
         Returns "" if there is none."""
         other = self._executor.on_loop()
@@ -374,11 +378,12 @@ class Child:
         return True
 
     def ended(self, batch: Batch) -> bool:
+        """Records the handler's end. Returns True, so that the executor calls `settle` next."""
         batch.ended = _clock.elapsed()
         if batch.failure is not None:
             for claim in batch.claims:
-                # The timeout has forbidden settling this claim. Allow it again, so that the failure
-                # is reported as the claim's outcome.
+                # At the timeout, the claim was marked as interrupted, which forbids settling it.
+                # Clear that mark, so that the failure is reported as the claim's outcome.
                 claim.interrupt(False)
         return True
 
@@ -396,7 +401,7 @@ class Child:
             job.lane.reporter.add((claim.outcome if claim.settled else outcome).counted_as)
         for claim in job.claims:
             # Code that outlives the handler must not settle the message any more, because the
-            # ticket will be reused for another batch.
+            # ticket will be reused for another job.
             claim.interrupt(job.failure is not None)
             claim.hand_over()
         fits_shared_memory = type(report) is protocol.Completed and report.result is None

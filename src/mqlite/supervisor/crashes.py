@@ -1,7 +1,7 @@
 """Decides what happens to the jobs that a child process was running when it died or was killed.
 
-A job that caused the child's end fails, and so does one that must not start twice. The others are
-released, or are rerun, each in its own process, if one of them might be the cause.
+A job that caused the child's end fails, and so does one that must not start twice. If one of the
+others might be the cause, each reruns in its own process. Otherwise they return to their queues.
 
 A *batch* is the *claims* (leased messages) of one handler call. An *assignment* is a batch that was
 sent to a child.
@@ -58,28 +58,33 @@ class Findings(NamedTuple):
 def examine(child: ChildHandle, code: int, now: int) -> Findings:
     """Classifies the batches that were running in a child that has ended with this exit code."""
     # An assignment with a `report` has already ended, and its outcome is known.
-    running = [each for each in child.running() if each.report is None]
+    running = [assignment for assignment in child.running() if assignment.report is None]
     cause = f"was killed: {child.killed_for}" if child.killed else describe_exit(code)
     # A job is starved if another job was blocking the event loop when it timed out. It had no
     # chance to stop, so its timeout does not prove it guilty.
-    starved = [each for each in running if child.slots.starved(each.ticket) and len(running) > 1]
-    # Likewise, no job can stop while one holds the GIL. The child then does not respond when told
-    # of a timeout. If only one timeout got no response, that job is assumed to hold the GIL. If
-    # several got none, the culprit is unknown.
-    unresponsive = [each for each in running if each.respond_by <= now]
+    starved = [
+        assignment
+        for assignment in running
+        if child.slots.starved(assignment.ticket) and len(running) > 1
+    ]
+    # Likewise, no job can stop while one holds the GIL. The child then fails to acknowledge a
+    # timeout before `respond_by`. If that happened to only one job, that job is assumed to hold
+    # the GIL. If it happened to several, the culprit is unknown.
+    unresponsive = [assignment for assignment in running if assignment.respond_by <= now]
     gil_blocked = unresponsive if len(unresponsive) > 1 else []
-    # Bystanders are other jobs that suffered from the one that did not stop.
+    # Bystanders are jobs that were held up by another job.
     child.had_bystanders |= bool(starved or gil_blocked)
     may_be_caused_by_job = child.suspicious or bool(starved or gil_blocked) or not child.killed
     findings = Findings([], [], [], may_be_caused_by_job, f"its process {cause}")
-    for each in running:
-        batch = each.batch
+    for assignment in running:
+        batch = assignment.batch
         if must_stop(batch):
             findings.canceled.append(batch)
-        elif each in gil_blocked:
+        elif assignment in gil_blocked:
             timeout = TimeoutError(f"{batch.failure}; {_KEEPS_GIL}")
             findings.interrupted.append(Interrupted(batch, timeout))
-        elif batch.failure is not None and each not in starved:  # it timed out by its own fault
+        elif batch.failure is not None and assignment not in starved:
+            # The job timed out by its own fault.
             findings.guilty.append((batch, batch.failure))
         elif findings.suspects and len(running) == 1 and not _may_share_blame(child, batch):
             # A job might have caused the end, and this one was running alone.
@@ -94,15 +99,17 @@ def examine(child: ChildHandle, code: int, now: int) -> Findings:
 
 
 def describe_overdue(child: ChildHandle, overdue: Sequence[Assignment], now: int) -> str:
-    """Returns the reason for ending a child, for the log. It preferably names a job that was not
-    blocked by another."""
-    first = min(overdue, key=lambda each: child.slots.starved(each.ticket))
-    claim = first.batch.claims[0]
+    """Returns the reason for ending a child whose `overdue` jobs did not stop in time. It
+    preferably names a job that was not blocked by another."""
+    culprit = min(overdue, key=lambda assignment: child.slots.starved(assignment.ticket))
+    claim = culprit.batch.claims[0]
     other_cause = "its cancellation" if claim.canceled else "the loss of its lease"
-    reason = f"{claim} has not stopped after {'a timeout' if first.batch.failure else other_cause}"
-    if child.slots.starved(first.ticket):
+    reason = (
+        f"{claim} has not stopped after {'a timeout' if culprit.batch.failure else other_cause}"
+    )
+    if child.slots.starved(culprit.ticket):
         return f"{reason}, because another job blocks the event loop"
-    if first.respond_by <= now and len(child.running()) > 1:
+    if culprit.respond_by <= now and len(child.running()) > 1:
         return f"{reason}; {_KEEPS_GIL}"
     return reason
 
@@ -127,7 +134,7 @@ def single_attempt(mq: BaseMQ, queues: Collection[str]) -> Collection[str]:
 
 
 def refresh_leases(renewer: Renewer, batches: Sequence[Batch]) -> bool:
-    """Renews the leases to detect those that are gone, for example because a handler settled its
+    """Renews the leases to detect those that are gone, for example because a handler finished its
     message in its own transaction. Returns whether every renewal got a response."""
     by_queue: dict[str, list[Claim]] = defaultdict(list)
     for batch in batches:
@@ -143,7 +150,7 @@ def record_interrupted(mq: BaseMQ, batches: Sequence[Batch], reason: str) -> Non
     """Adds the interrupted attempts to the history of their jobs, which will rerun under the same
     lease.
 
-    Each attempt is reported as part of a lease renewal, because its message is not being settled.
+    Each attempt is reported as part of a lease renewal, because the lease continues.
     Errors are ignored, so that they cannot prevent the rerun.
     """
     with suppress(MqliteError):
@@ -161,8 +168,8 @@ def record_interrupted(mq: BaseMQ, batches: Sequence[Batch], reason: str) -> Non
 def must_stop(batch: Batch) -> bool:
     """Returns whether the handler must stop, because its job was canceled or its lease has expired.
 
-    A refused renewal does not count: the handler may have settled the message in its own
-    transaction.
+    A lease that the database refused to renew does not count: the handler may have completed the
+    message in its own transaction.
     """
     auto_renew = batch.lane.settings.auto_renew
     return all(
@@ -172,5 +179,5 @@ def must_stop(batch: Batch) -> bool:
 
 
 def live(batch: Batch) -> list[Claim]:
-    """Returns the batch's claims that are neither settled nor lost."""
+    """Returns the batch's claims that are still leased and unfinished."""
     return [claim for claim in batch.claims if claim.state is ClaimState.HELD]

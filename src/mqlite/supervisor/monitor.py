@@ -1,8 +1,9 @@
 """Monitors a pool's child processes: starts them, reads their reports, and ends them.
 
-The dispatcher's loop thread reads reports as they arrive. The dispatcher's watchdog thread makes
-all checks. It also reads reports, so that timeouts, kills and crashes are handled even while the
-loop thread waits for the database.
+A *pool* runs the jobs of one of the worker's `--processes`. The *dispatcher* (`pool.run`) receives
+messages for it, and its loop thread reads reports as they arrive. The dispatcher's watchdog
+thread makes all checks. It also reads reports, so that timeouts, kills and crashes are handled even
+while the loop thread waits for the database.
 
 A child has one of three roles. The *main* child gets new work. An *isolated* child runs one
 *suspect*, a job that might crash its process. A *retired* child only finishes its jobs.
@@ -162,11 +163,10 @@ class Monitor:
         self.poll_if_prefetched()
 
     def poll_if_prefetched(self) -> None:
-        """Switches the polling of shared memory on for the main child while it has prefetched jobs,
-        and off otherwise.
+        """Polls the main child's shared memory for completions only while it has *prefetched* jobs,
+        which wait for a running one to end.
 
-        Prefetched jobs end in quick succession, and polling for their completions costs less than
-        waking up for each one.
+        Such jobs end in quick succession, so polling costs less than waking up for each one.
         """
         polled = self._selector.polled
         for child in self.children:
@@ -237,8 +237,8 @@ class Monitor:
             self.wake()
 
     def _on_hello(self, child: ChildHandle) -> None:
-        """Marks a child as ready. Fails the run if the child declares other queues or options than
-        the first child, or uses another database."""
+        """Marks a child as ready. Fails the worker if the child declares other queues or options
+        than the first child, or uses another database."""
         assert child.hello is not None
         child.process.pid = child.hello.pid
         child.first_memory = child.process.memory()
@@ -260,23 +260,28 @@ class Monitor:
     def _on_done(self, child: ChildHandle, report: protocol.DoneFrame) -> None:
         """Handles the report of an attempt that was not a plain completion."""
         child.last_ended = report.ended
-        if (each := child.assignments.get(report.ticket)) is not None:
-            interrupted = each.batch.failure is not None or must_stop(each.batch)
-            if interrupted and each.verdict is None and self._left_work_running(each, report):
+        if (assignment := child.assignments.get(report.ticket)) is not None:
+            interrupted = assignment.batch.failure is not None or must_stop(assignment.batch)
+            # With a `verdict`, the child only decided the outcome of a failure, and ran no handler.
+            if (
+                interrupted
+                and assignment.verdict is None
+                and self._left_work_running(assignment, report)
+            ):
                 # The handler has returned, so only a kill stops what it left running. An `end_by`
                 # of 0 makes it overdue at once. The report is applied when the child has ended.
-                each.report, each.end_by = report, 0
+                assignment.report, assignment.end_by = report, 0
                 self.wake()
                 return
-            self._pool.done(each, report)
+            self._pool.done(assignment, report)
         child.slots.free(report.ticket)
         if child.retired and not child.assignments:
             self.wake()
 
-    def _left_work_running(self, each: Assignment, report: protocol.DoneFrame) -> bool:
+    def _left_work_running(self, assignment: Assignment, report: protocol.DoneFrame) -> bool:
         """Returns whether an interrupted handler might have left threads or processes running."""
-        child = each.child
-        took_s = (self._now() - child.slots.began(each.ticket)) / 1000
+        child = assignment.child
+        took_s = (self._now() - child.slots.began(assignment.ticket)) / 1000
         # A new process can be attributed to this handler only if no other handler is running.
         alone = len(child.running()) == 1
         return report.leftover or (alone and child.process.has_descendants_since(took_s))
@@ -328,18 +333,22 @@ class Monitor:
         self._read(child)
         # Check only batches that were sent a while ago. Most quick jobs end before that.
         aged_assignments = [
-            *takewhile(lambda each: now - each.sent >= _BUSY_MS, child.assignments.values())
+            *takewhile(
+                lambda assignment: now - assignment.sent >= _BUSY_MS, child.assignments.values()
+            )
         ]
-        for each in aged_assignments:
-            self._pool.note_start(each)
+        for assignment in aged_assignments:
+            self._pool.note_start(assignment)
             # Let the child see any renewal of the leases.
-            child.slots.extend(each.ticket, lease_deadline(each.batch))
-            if each.end_by == NEVER and must_stop(each.batch):
-                each.end_by = now + each.batch.lane.settings.grace_ms
+            child.slots.extend(assignment.ticket, lease_deadline(assignment.batch))
+            if assignment.end_by == NEVER and must_stop(assignment.batch):
+                assignment.end_by = now + assignment.batch.lane.settings.grace_ms
         running = child.running() if aged_assignments or not child.available else []
         # A handler is overdue if it was asked to stop and its grace period (`end_by`) is over.
-        if overdue := [each for each in running if each.is_overdue(now)]:
-            self._end_overdue(child, overdue, [e for e in running if e not in overdue], now)
+        if overdue := [assignment for assignment in running if assignment.is_overdue(now)]:
+            self._end_overdue(
+                child, overdue, [other for other in running if other not in overdue], now
+            )
         child.note_overdue(bool(overdue), may_spare=not self.killing_all)
         if self._options.max_memory and running:
             self._check_memory(child, running, now)
@@ -375,8 +384,8 @@ class Monitor:
             # That can take seconds, so it is not done on the watchdog thread.
             self._pool.run.loop.call_soon(partial(self._kill_if_locking, child, reason))
         wait_ms = max((each.batch.lane.settings.drain_ms for each in others), default=0)
-        # Postpone the kill if no other job runs but the child has further assignments, such as a
-        # request to decide the outcome of a failed attempt.
+        # Schedule the kill, unless it would be immediate and the child has further assignments,
+        # such as a request to decide the outcome of a failed attempt.
         if others or len(child.assignments) == len(overdue):
             child.kill_by(now + wait_ms, reason)
 
@@ -410,9 +419,9 @@ class Monitor:
         """Releases the batches that the child has not started in time, for example because a job
         holds the GIL. Other workers can then run them."""
         late = [
-            e
-            for e in aged_assignments
-            if now - e.sent > _STALLED_MS and e.ticket in child.assignments
+            assignment
+            for assignment in aged_assignments
+            if now - assignment.sent > _STALLED_MS and assignment.ticket in child.assignments
         ]
         if batches := self._pool.revoke(late):
             child.stall(now)

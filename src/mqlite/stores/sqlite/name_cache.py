@@ -19,16 +19,19 @@ SET_VERSION: Final = Sql.write("""
 
 
 class FileNames(NameCache):
-    """The name cache of a SQLite file. Every write checks `catalog` against the database. Lookups
-    outside a transaction rely on a version hint in shared memory (the `Board`)."""
+    """The cache of a SQLite file's queues and topics, which together are its *catalog*.
+
+    Writes compare the cached catalog version with the database's. To avoid that query, lookups
+    check only the *hint*: a copy of the version in shared memory (the `Board`).
+    """
 
     def __init__(self, board: Board) -> None:
         super().__init__()
         self.catalog: str | None = None
         """The catalog version that the cached entries belong to, or None if that is unknown."""
         self.ready_queues: set[int] = set()
-        """The queues in which this process has made messages ready since it last claimed from them.
-        A claim on those takes the write lock without reading first."""
+        """The ids of the queues that probably have new messages. A receiver on such a queue takes
+        the write lock without first checking for messages."""
         self._board = board
         self._hint = 0
         """The hint as it was when the cache was last verified. While it differs, every lookup
@@ -48,7 +51,8 @@ class FileNames(NameCache):
         self._hint = self._board.numbers[CATALOG]
 
     def confirm(self, catalog: str) -> bool:
-        """Adopts the database's version. If that differs, clears the cache and returns False."""
+        """Adopts the database's version, `catalog`. If it is new, clears the cache and returns
+        False."""
         if catalog == self.catalog:
             return True
         self.clear()

@@ -55,9 +55,10 @@ _LOCK_WAIT_S: Final = 0.5
 class ProcessWatcher:
     """Polls for other processes' work.
 
-    `exclusive` locks this process's writer connection. `check_files` returns whether the database
-    is still at its path. `deadlines` caches when maintenance is next due, whereas a `deadline` ends
-    a wait for a lock. `foreign.seen` grows whenever a check finds new commits of other connections.
+    - `exclusive` locks this process's writer connection.
+    - `check_files` returns whether the database is still at its path.
+    - `deadlines` caches when maintenance is next due. (A `deadline` ends a wait for a lock.)
+    - `committer.foreign.seen` grows whenever a check finds new commits of other connections.
     """
 
     def __init__(
@@ -82,13 +83,13 @@ class ProcessWatcher:
         self._clock = clock
         self._logger = logger
         self._collected_up_to = 0
-        """The value of `foreign.seen` when outbox effects were last collected."""
+        """The value of `foreign.seen` when the effects of outbox sends were last published."""
         # Monotonic times: when a commit was last announced, when waiters are next woken in case a
         # wake-up was lost, and when to next look for dead processes.
-        self._announced_at = self._fallback_at = self._check_dead_at = float("-inf")
+        self._announced_at = self._fallback_wake_at = self._check_dead_at = float("-inf")
         self._no_idling_until = float("-inf")
         # The number of commits at the previous poll, and when the file was last seen to be busy.
-        self._written, self._last_busy_at = 0, monotonic()
+        self._commits, self._last_busy_at = 0, monotonic()
         self._idle = False
         """Whether the file has been quiet for `_QUIET_S`, so that polling may slow down."""
         self._stopped = False
@@ -105,15 +106,15 @@ class ProcessWatcher:
             self._committer.refresh(deadline)
             seen = self._foreign.seen
             if seen != self._collected_up_to:
-                self._collect(deadline)
+                self._publish_outbox_effects(deadline)
                 self._collected_up_to = seen
-        if thorough or now >= self._fallback_at or not self._listener.is_listening:
-            self._fallback_at = now + FALLBACK_S
+        if thorough or now >= self._fallback_wake_at or not self._listener.is_listening:
+            self._fallback_wake_at = now + FALLBACK_S
             self._wake_after_commits(seen)
         if thorough or now >= self._check_dead_at:
             self._check_dead_at = now + _DEAD_PROCESS_CHECK_S
-            # Without the watcher thread, check every process's own file, instead of relying on the
-            # list of lease holders in shared memory.
+            # Find dead processes that held leases on messages. Without the watcher thread, read
+            # each process's registration file, instead of trusting the list in shared memory.
             for mark in self._membership.dead_holders(thorough=self._thread is None):
                 self.recover(mark, deadline)
 
@@ -131,8 +132,8 @@ class ProcessWatcher:
             if error.reason != "disk_full":
                 raise
 
-    def _collect(self, deadline: float) -> None:
-        """Publishes the effects, such as wake-ups, that outbox sends have stored in the
+    def _publish_outbox_effects(self, deadline: float) -> None:
+        """Publishes the *effects* (wake-ups and events) that outbox sends have stored in the
         database."""
         only_process = not self._membership.board.numbers[board.JOINED]
         # `seen` counts the first check too, so a value above 1 means a real commit. If no other
@@ -148,6 +149,7 @@ class ProcessWatcher:
             self._no_idling_until = float("-inf")
 
     def _run(self, operation: Operation[int], deadline: float) -> int:
+        """Runs the operation, taking SQLite's write lock only if it has to write."""
         operation.optimistic = True
         with self._exclusive(deadline):
             return self._committer.run_alone(operation, deadline)
@@ -206,10 +208,10 @@ class ProcessWatcher:
 
     def _slow_down_if_quiet(self, now: float) -> None:
         """Slows the polling while the file is quiet. Operations then check the files themselves."""
-        before, self._written = self._written, self._committer.written
-        # `_idle` serves as 0 or 1 here. An idle file stays idle after a single commit, which might
-        # be only a worker's heartbeat.
-        if self._written - before > self._idle or not self._listener.is_listening:
+        previous_commits, self._commits = self._commits, self._committer.written
+        # Any commit keeps a busy file busy. An idle file (`_idle` counts as 1) needs two commits,
+        # because a single one might be only a worker's heartbeat.
+        if self._commits - previous_commits > self._idle or not self._listener.is_listening:
             self._last_busy_at = now
         self._idle = now - self._last_busy_at >= _QUIET_S
         if self._idle:
@@ -217,28 +219,28 @@ class ProcessWatcher:
 
     def _relay_wakeups(self) -> None:
         """Passes wake-ups from other processes on to this process's waiters and deadlines."""
-        rung = self._listener.take_rung()
-        if not rung:
+        rung_buckets = self._listener.take_rung()
+        if not rung_buckets:
             return
         for channel in self._waiters.queues():
-            if wakeups.bucket_of(channel) in rung:
+            if wakeups.bucket_of(channel) in rung_buckets:
                 # If no other process waits on this queue, our receiver will probably get the
                 # message, so let it take SQLite's write lock without looking first.
                 if channel < Signal.FIRST and self._listener.waits_alone(channel):
                     self._committer.expect_messages(channel)
                 self._wake(channel)
         for kind, bucket in wakeups.DUE.items():
-            if bucket in rung:
+            if bucket in rung_buckets:
                 self._deadlines.note(kind, self._clock.now())
-        if wakeups.OUTBOX in rung:
+        if wakeups.OUTBOX in rung_buckets:
             self._announced_at = monotonic()
             self._no_idling_until = self._announced_at + _NO_IDLING_S
 
     def _pause(self) -> float:
         """Returns the pause between polls. After an announcement it is an eighth of the time since
         then, so that the added latency stays small compared with the transaction's duration."""
-        since = monotonic() - self._announced_at
-        if since < EXPECTED_S:
-            return max(FASTEST_POLL_S, min(since / 8, FAST_POLL_S))
+        since_announced_s = monotonic() - self._announced_at
+        if since_announced_s < EXPECTED_S:
+            return max(FASTEST_POLL_S, min(since_announced_s / 8, FAST_POLL_S))
         slow = self._idle and monotonic() >= self._no_idling_until
         return POLL_S * _IDLE_FACTOR if slow else POLL_S

@@ -4,6 +4,8 @@ A checkpoint copies the log's *frames* (changed pages) into the file. Once all a
 writer *resets* the log: it starts again at the beginning. An open read, or *snapshot*, can prevent
 both. Incremental vacuum returns the file's free pages to the disk.
 
+A maintenance *pass* is recurring background work, written as a generator (`Plan`).
+
 Two locks have similar names. The *writer lock* guards the writer connection against this process's
 other threads. The *write lock* is SQLite's lock on the file, which all processes compete for.
 """
@@ -81,6 +83,7 @@ class Checkpointer:
       complete checkpoint, so there is nothing to copy while the two are equal.
     - `presence` detects files that were moved or overwritten.
     - `reserve` is disk space that is set aside, so that consumers can still write on a full disk.
+      Its `release` frees that space, and its `keep` sets it aside again.
     - `board` is the memory that all processes of the file share.
     """
 
@@ -105,7 +108,8 @@ class Checkpointer:
         self._exclusive = exclusive
         self.readers: Sequence[Reader] = ()
         self._board = board
-        # The first three are counts that `checkpoint_if_due` saw earlier.
+        # `checkpoint_if_due` keeps the first three: the numbers of all commits and of our own at
+        # its last run, and the number of complete checkpoints when it last saw a new commit.
         # `_copied_frames` is how far the last checkpoint without the write lock got in the log.
         self._commits_at_last_pass = self._own_commits_at_last_pass = self._checkpoints_seen = (
             self._copied_frames
@@ -217,7 +221,8 @@ class Checkpointer:
             for reader in self.readers:
                 copy = partial(reader.between, copy, READERS_S)
             row = copy().fetchone()
-            # The row is (busy, frames in the log, frames copied). Add 1 if all were copied.
+            # The row is (busy, frames in the log, frames copied). If all frames were copied, add 1
+            # to the shared count of complete checkpoints.
             self._board.numbers[CHECKPOINTS] += row[1] == row[2]
         except sqlite3.Error as error:
             refuse(error)
@@ -301,15 +306,15 @@ class Checkpointer:
         reclaims the file's free pages and truncates the log."""
         if self._presence.lost:
             return
-        # The space that is needed to accept sends again, including the largest refused one.
-        lacking = self._reserve.lacking_bytes + self._reserve.refused_bytes
+        # The space that is needed to accept sends again, and to fit the largest refused send.
+        lacking_bytes = self._reserve.lacking_bytes + self._reserve.refused_bytes
         log_bytes = self.log_bytes() if self._reserve.is_depleted else 0
         try:
             # Reclaim only if the free pages and the log together can supply what is lacking.
-            if 0 < lacking <= self._free_bytes() + log_bytes and self.checkpoint():
+            if 0 < lacking_bytes <= self._free_bytes() + log_bytes and self.checkpoint():
                 if self._free_bytes():
                     self._reserve.release()  # reclaiming pages needs space in the log
-                    yield from self.reclaim(lacking + RESERVE_BYTES)
+                    yield from self.reclaim(lacking_bytes + RESERVE_BYTES)
                 if self._reserve.is_depleted:
                     with self._exclusive(monotonic() + WAIT_S):
                         self.shrink_log()
@@ -325,29 +330,31 @@ class Checkpointer:
     def checkpoint_if_due(self) -> Plan[None]:
         """A maintenance pass that checkpoints when the log is large, or when nothing has been
         written since the previous pass."""
-        written = self._committer.written
-        no_new_commits = written == self._commits_at_last_pass
-        # `written` includes other connections' commits, which number `foreign.seen - 1`.
-        own_commits = written - max(self._committer.foreign.seen - 1, 0)
+        commits = self._committer.written
+        no_new_commits = commits == self._commits_at_last_pass
+        # Subtract other connections' commits. `foreign.seen` counts the checks that have found
+        # such commits, plus the very first check.
+        own_commits = commits - max(self._committer.foreign.seen - 1, 0)
         # One commit still counts as idle, because it might be only a worker's heartbeat.
         this_process_idle = own_commits - self._own_commits_at_last_pass <= 1
-        self._commits_at_last_pass, self._own_commits_at_last_pass = written, own_commits
+        self._commits_at_last_pass, self._own_commits_at_last_pass = commits, own_commits
         checkpoints = self._board.numbers[CHECKPOINTS]
         # `checkpoints` counts the complete checkpoints of all processes. If it has grown since the
         # last pass that saw a new commit, that commit has already been copied.
         if not no_new_commits:
             self._checkpoints_seen = checkpoints
         elif checkpoints != self._checkpoints_seen:  # another process has copied the whole log
-            self._committer.copied = written
-        if written != self._committer.copied:
+            self._committer.copied = commits
+        if commits != self._committer.copied:
             if no_new_commits and self._would_delay_others():
-                # A sync is as durable as a checkpoint and needs no lock, so count it as one.
+                # Syncing the log makes the commits just as durable, and needs no lock. So sync it
+                # instead, and treat the log as copied.
                 _flush(self._log)
-                self._committer.copied = written
+                self._committer.copied = commits
             elif no_new_commits or self.is_urgent():
-                # If only other connections write, avoid the write lock. SQLite does not let a
-                # connection with an open read wait for that lock, so its write would fail.
-                if this_process_idle and written != own_commits:
+                # If only other connections write, avoid the write lock. If one of them had an open
+                # read, SQLite would fail its write instead of letting it wait for that lock.
+                if this_process_idle and commits != own_commits:
                     self.checkpoint(lock=False)
                     # If the copying makes progress but the log is still very large, the writers
                     # append too fast for it to be reset. Block them for one checkpoint.
@@ -373,16 +380,16 @@ class Checkpointer:
         It works in chunks, so that other writers can run in between."""
         yield Pause(0)
         self.checkpoint()
-        previous_free = -1
+        previous_free_pages = -1
         while enough_bytes > 0:
             yield Pause(0)
-            free, reclaimed_bytes = self._reclaim_chunk()
+            free_pages, reclaimed_bytes = self._reclaim_chunk()
             enough_bytes -= reclaimed_bytes
             if self._reserve.in_use:
                 self.checkpoint()
-            if free in (0, previous_free):
+            if free_pages in (0, previous_free_pages):
                 break
-            previous_free = free
+            previous_free_pages = free_pages
         yield Pause(0)
         self.checkpoint()
 

@@ -1,4 +1,4 @@
-"""The periodic work that every process does for a file, even one that runs no thread."""
+"""The periodic work that every process does for its SQLite file, with or without threads."""
 
 from __future__ import annotations
 
@@ -60,14 +60,14 @@ class FileUpkeep:
         self._wake = wake
         self._logger = logger
         self._run_by_callers = False
-        # When to next recreate deleted companion files, and when to next refill the disk reserve.
-        # A reserve that is already in use is refilled at the first opportunity.
+        # When to next recreate deleted *companion files* (mqlite's files next to the database), and
+        # when to next refill the disk reserve. A reserve that is in use is refilled at once.
         self._restore_files_at = monotonic() + _SLOW_INTERVAL_S
         self._restore_reserve_at = 0 if reserve.in_use else self._restore_files_at
 
     def set_run_by_callers(self, inline: bool) -> None:
-        """Sets whether callers do the work before their operations. A database in memory has no
-        checkpointer, and needs no such work."""
+        """If `inline` is true, callers do the work before their operations. A database in memory
+        has no checkpointer, and needs no such work."""
         self._run_by_callers = inline and self._checkpointer is not None
         self.due_at = 0 if self._run_by_callers else float("inf")
 
@@ -89,14 +89,14 @@ class FileUpkeep:
         self.due_at = started + _EVERY_S
         with suppress(Unavailable):
             self.check_files()
-            # If busy threads made the check slow, repeat it less often.
+            # If competition for the GIL made the check slow, repeat it less often.
             if monotonic() - started > _EVERY_S / 10 and is_gil_contended():
                 self.due_at = monotonic() + _SLOW_INTERVAL_S
-            if self._presence.lost:
+            if self._presence.lost:  # the database was moved or deleted
                 return
             if started >= self._restore_reserve_at:
                 self._restore_reserve_at = started + _SLOW_INTERVAL_S
-                for _ in self._checkpointer.keep_reserve():  # the plan yields only pauses
+                for _ in self._checkpointer.keep_reserve():  # run it, skipping its pauses
                     pass
             if self._checkpointer.is_urgent(_CALLER_CHECKPOINT_BYTES):
                 self._checkpointer.checkpoint(_CHECKPOINT_S)

@@ -23,11 +23,11 @@ from mqlite.stores.sqlite.processes.counters import SharedCounters
 from mqlite.stores.sqlite.processes.wakeups import Bell, Listener
 
 _SOON_MS: Final = 2_000
-"""Work that is due later than this is not announced. Other processes find it by polling."""
+"""Maintenance that is due later than this wakes no other process. They find it by polling."""
 _HEARTBEAT_VALID_MS: Final = 1_000
 """A process counts as running for this long after its last heartbeat."""
 _MAX_POSTPONED_MS: Final = 10_000
-"""A postponement that ends further in the future than this is ignored."""
+"""`postpone_expiry` ignores a time that is further in the future than this."""
 _AFTER_SLEEP_MS: Final = 8_000
 """The time that workers get to renew their leases after the machine has slept."""
 
@@ -39,7 +39,8 @@ class Membership:
     def __init__(self, database: Path | None, clock: Clock, recorder: Recorder) -> None:
         self.board = Board()
         self.broker = False
-        """Whether this process is a broker, which has priority in running maintenance."""
+        """Whether this process is a broker (mqlite's server), which has priority for
+        maintenance."""
         self.access: FileAccess | None = None
         self._database = database = database or Path()
         self.bell = Bell(database, self.board)
@@ -85,7 +86,7 @@ class Membership:
             self.bell.poke(self.listener.slot)
 
     def restore(self) -> None:
-        """Recreates companion files that have been deleted."""
+        """Recreates mqlite's files next to the database, if they were deleted."""
         if self.access is not None:
             has_new_slot = self.access.restore(self._clock.now())
             if has_new_slot:
@@ -97,8 +98,8 @@ class Membership:
         """Keeps all processes from ending workers' leases on messages before `until`. Returns the
         time until which expiry is now postponed, or 0. Pass 0 to only ask for that time.
 
-        Expiry is also postponed after the machine has slept. A stored time far in the future is
-        ignored, because it must have been written before the clock was set back.
+        Expiry is also postponed after the machine has slept. A time far in the future is ignored,
+        because the clock must have been set back.
         """
         numbers = self.board.numbers
         # The offset is wall time minus monotonic time. It grows while the machine sleeps, and
@@ -116,21 +117,22 @@ class Membership:
         return until if until < self._clock.now() + _MAX_POSTPONED_MS else 0
 
     def hold_leases(self) -> str:
-        """Registers this process as a lease holder, and returns the mark for its lease tokens."""
+        """Registers this process as a lease holder. Returns the text that identifies it in its
+        lease tokens."""
         return "" if self.access is None else self.access.registry.hold_leases()
 
     def close(self) -> None:
-        """Lets this process's leases outlive it, if other processes had the file open when it
-        opened it. One CLI command can then receive a message, and a later one complete it."""
+        """Lets this process's leases outlive it, unless it was the first to open the file. One CLI
+        command can then receive a message, and a later one complete it."""
         if self.access is not None and not self.access.alone:
             self.access.registry.keep_leases()
 
     def is_last(self) -> bool:
-        """See `FileAccess.is_last`."""
+        """Starts closing, and returns whether no other process has the file open."""
         return self.access is None or self.access.is_last()
 
     def dead_holders(self, *, thorough: bool) -> Iterable[str]:
-        """See `Registry.dead_holders`."""
+        """Yields the `hold_leases` text of each process that has ended."""
         return () if self.access is None else self.access.registry.dead_holders(thorough=thorough)
 
     def report_running(self, running: bool = True) -> None:
@@ -152,13 +154,13 @@ class Membership:
         return not self.broker and abs(self._clock.now() - seen_at) < _HEARTBEAT_VALID_MS
 
     def announce(self, effects: Sequence[Effect]) -> None:
-        """Wakes the processes that these committed effects concern. `Ready` effects are skipped,
-        because `Waiters` itself tells other processes about ready messages."""
+        """Wakes the processes that a commit's *effects* (its notifications) concern. New messages
+        are left out, because `Waiters` announces those."""
         for effect in effects:
             if isinstance(effect, Due):
                 if effect.at < self._clock.now() + _SOON_MS and effect.kind in wakeups.DUE:
                     self.bell.ring(wakeups.DUE[effect.kind])
             elif isinstance(effect, Signal):
                 self.bell.ring_channel(effect.channel)
-            elif isinstance(effect, Gone | HeldBack):
+            elif isinstance(effect, Gone | HeldBack):  # the queue was deleted or paused
                 self.bell.ring_channel(effect.queue_id)

@@ -4,8 +4,7 @@ SQLite then takes and releases the write lock inside one call into C. A transact
 lock while Python runs, and a process with busy threads needs many milliseconds for each step.
 
 The statement relies on cached queues, so it also checks the *catalog version*, which changes with
-any queue or topic. `apart` means that the body goes into a row of `mqlite_payloads`. `line` is the
-message's FIFO group, and `head` is whether it is the first there.
+any queue or topic.
 """
 
 from __future__ import annotations
@@ -28,8 +27,8 @@ def guarded_insert(into: str, values: str, rows: int) -> str:
 
 _MESSAGE_COLUMNS: Final = f"{send.PLACEMENT_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}".split(", ")
 _EXTRA_COLUMNS: Final = [
-    "apart",
-    "line",
+    "apart",  # whether the body and properties go into a row of `mqlite_payloads`
+    "line",  # the message's FIFO group
     "job_id",
     "job_subject",
     "job_retain_ms",
@@ -41,9 +40,11 @@ _COMPUTED: Final = {
     "properties": "CASE WHEN NEW.apart THEN '' ELSE NEW.properties END",
     "body": "CASE WHEN NEW.apart THEN x'' ELSE NEW.body END",
 }
+"""SQL for the message columns that depend on `apart`."""
 
-# One statement can write to several tables only through a trigger. These objects are temporary: they
-# belong to the connection, and leave the file's format alone.
+# One statement can write to several tables only through a trigger. `PREPARE` creates a table for
+# the result, a view to insert into, and the view's trigger. All are temporary, so the file's format
+# stays the same. `head` is whether the message is first in its FIFO group.
 PREPARE: Final = (
     "CREATE TEMP TABLE IF NOT EXISTS mqlite_appended AS SELECT 0 AS seq, 0 AS head",
     f"""CREATE TEMP VIEW IF NOT EXISTS mqlite_append ({", ".join(_MESSAGE_COLUMNS + _EXTRA_COLUMNS)})
@@ -71,4 +72,4 @@ APPEND: Final = f"""
 """
 """Takes the values of `_MESSAGE_COLUMNS` and then `_EXTRA_COLUMNS`. Pass 0 for no `line`."""
 SELECT_APPENDED: Final = "SELECT seq, head FROM mqlite_appended"
-"""Reads the outcome of `APPEND`, which the trigger has stored, since it cannot return values."""
+"""Reads the result of `APPEND`. The trigger stores it, because a trigger cannot return values."""

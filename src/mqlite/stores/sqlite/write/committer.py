@@ -5,8 +5,8 @@ Callers must hold the *writer lock*, which serializes this process's threads (`w
 
 An operation collects *effects*, such as wake-ups, which are published only after its commit. A
 signal handler can raise at almost any point (an *interrupt*), even between the commit and the
-publishing. So the `Committer` records how far each attempt got, and `clean_up` then either
-publishes or rolls back.
+publishing. So the `Committer` records how far each *attempt* (one try at running and committing)
+got, and `clean_up` then either publishes or rolls back.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ processes may take the space that was freed for it."""
 BUSY: Final[Any] = object()
 """Returned instead of a result when another connection has the write lock."""
 NEEDS_LOCK: Final[Any] = object()
-"""Returned instead of a result when an optimistic operation needs a transaction after all."""
+"""Returned instead of a result when an operation was tried without a transaction, but needs one."""
 
 
 class CallerGone(Exception):
@@ -73,6 +73,7 @@ class Committer:
 
     - `names` is the cache of queues and topics.
     - `foreign` detects the commits of other connections.
+    - `membership` reaches the other processes. Its `board` is the memory that they share.
     - `presence` detects a database file that was moved or deleted.
     - `reserve` is disk space that is set aside for consumers. It refuses sends when the disk is
       nearly full. A send is recognized by its `size`, which is 0 for other operations.
@@ -135,7 +136,7 @@ class Committer:
         self._switch_interval = ShortSwitchInterval()
         self.wait = LockWait(membership.board, connection)
         self._names = names
-        self._names_version = names.version
+        self._cache_version_at_start = names.version
         """The name cache's version at the start of the attempt. If it differs at a rollback, the
         cache may hold uncommitted changes, and is cleared."""
         self._publisher = publisher
@@ -148,7 +149,7 @@ class Committer:
         nor published."""
         self._committing = False
         """Set just before COMMIT. If the transaction has ended since, it was committed."""
-        self._changes_before: int | None = None
+        self._changes_before_autocommit: int | None = None
         """The connection's `total_changes` before a statement that may autocommit."""
         self._publish_failures_in_a_row = 0
 
@@ -256,7 +257,7 @@ class Committer:
         self._names.ready_queues.add(queue_id)
 
     def _take_ready_hint(self, claim: Operation[Any]) -> bool:
-        """Whether the claim's queue is noted as having messages. Clears that note."""
+        """Whether the claim's queue is expected to have messages. The hint counts only once."""
         queue = self._names.known(claim.claims_from)
         if isinstance(queue, Queue) and queue.id in self._names.ready_queues:
             self._names.ready_queues.discard(queue.id)
@@ -268,19 +269,20 @@ class Committer:
         operation has used outdated entries of the name cache, this clears the cache and runs it
         again."""
         is_send = bool(operation.size)
-        # A send's INSERT takes the write lock, so yield to a process that has waited longer.
+        # A send's INSERT takes the write lock, so give way to a process that has waited longer.
+        # `WAITING_UNTIL` is nonzero if a process has asked for that.
         if is_send and self._board.numbers[WAITING_UNTIL] and self.wait.must_yield():
             return BUSY  # type: ignore[no-any-return]
         while True:
             self._prepare()
-            changes = self._connection.total_changes
+            changes_before = self._connection.total_changes
             self._unlocked.may_read = not is_send
             try:
                 # `foreign.refresh` validates the name cache, and returns False if it was stale. A
                 # send normally skips this call, because its INSERT does the same validation.
                 if not is_send or self._names.unverified:
                     self.foreign.refresh()
-                self._changes_before = changes
+                self._changes_before_autocommit = changes_before
                 try:
                     result = self._unlocked.run(operation)
                 except MqliteError:
@@ -289,7 +291,7 @@ class Committer:
                     if not is_send or self.foreign.refresh():
                         raise
                     raise StaleNames from None
-                wrote = self._connection.total_changes != changes
+                wrote = self._connection.total_changes != changes_before
                 # A send that wrote nothing has not validated the cache either.
                 if is_send and not wrote and not self.foreign.refresh():
                     raise StaleNames
@@ -327,7 +329,7 @@ class Committer:
             raise
 
     def run_member(self, operation: Operation[T]) -> T:
-        """Runs the operation in the open transaction, and undoes only this operation if it fails.
+        """Runs one of the open transaction's operations, and undoes only that one if it fails.
 
         Several writes need a savepoint for that; a single statement is atomic by itself. Raises
         TransactionLost if the whole transaction must be rolled back.
@@ -336,7 +338,7 @@ class Committer:
             self._reserve.admit(operation.size)
         runner = self.runner
         effects_before = len(runner.effects)
-        version = self._names.version
+        cache_version = self._names.version
         self._has_savepoint = False
         self.torn = True
         runner.before_write = self._open_savepoint
@@ -350,7 +352,7 @@ class Committer:
                 self._execute("ROLLBACK TO member")
                 self._execute("RELEASE member")
             del runner.effects[effects_before:]
-            if self._names.version != version:
+            if self._names.version != cache_version:
                 self._names.clear()
             self.torn = False
             raise
@@ -381,9 +383,9 @@ class Committer:
     def clean_up(self) -> None:
         """Publishes a committed transaction, and rolls back any other. Call it after an exception,
         even one in an earlier holder of the writer lock."""
-        before = self._changes_before
+        changes_before = self._changes_before_autocommit
         # If rows have changed outside a transaction, the statement has autocommitted.
-        if before is not None and self._connection.total_changes != before:
+        if changes_before is not None and self._connection.total_changes != changes_before:
             self._committing = True
         if self._committing and not self._connection.in_transaction:
             try:
@@ -394,26 +396,27 @@ class Committer:
                 if self._publish_failures_in_a_row > _PUBLISH_ATTEMPTS:
                     self.runner.effects.clear()
                     self._open = self._committing = False
-                    self._changes_before = None
+                    self._changes_before_autocommit = None
                 raise
         elif self._open:
             self.rollback()
 
     def rollback(self) -> None:
         """Rolls back the open transaction, if any, and discards its effects."""
-        self._changes_before = None
+        self._changes_before_autocommit = None
         # Roll back first, because other writers are blocked until then. If that fails, the original
         # error is the more useful one.
         with suppress(sqlite3.Error):
             self._connection.rollback()
             # An interrupt before a fetch leaves a statement active, which a rollback does not end.
             # SQLite would then postpone the commit of later sends that have no transaction.
+            # Executing an empty statement resets each cursor.
             self._execute("")
             self._unlocked.execute("")
         if self._switch_interval.saved:
             self._switch_interval.end()
         self.runner.effects.clear()
-        if self._names.version != self._names_version:
+        if self._names.version != self._cache_version_at_start:
             self._names.clear()
         self._open = self._committing = self.torn = False
 
@@ -423,8 +426,9 @@ class Committer:
             self._switch_interval.end()
         effects = self.runner.effects
         if effects:
-            # Three kinds need no `Membership.announce`. Other processes learn of `Ready` through
-            # the publisher, and of `Changed` through the name cache. An `Event` wakes no process.
+            # Three kinds need no `Membership.announce`. Other processes learn of new messages
+            # (`Ready`) through the publisher, and of changed queues (`Changed`) through the name
+            # cache. An `Event` is for metrics and listeners, and wakes no process.
             nothing_to_announce = True
             for effect in effects:
                 if type(effect) is Ready:
@@ -437,7 +441,7 @@ class Committer:
             if announce and not nothing_to_announce and self._board.numbers[JOINED]:
                 self._membership.announce(effects)
             effects.clear()
-        self._changes_before = None
+        self._changes_before_autocommit = None
         self._open = self._committing = False
         self._publish_failures_in_a_row = 0
 
@@ -451,7 +455,7 @@ class Committer:
         """Starts an attempt: cleans up after an interrupted one, and raises if the file is gone."""
         if self._open:
             self.clean_up()
-        self._names_version = self._names.version
+        self._cache_version_at_start = self._names.version
         self._open = True
         if self.check_files_at != inf and monotonic() >= self.check_files_at:
             self.check_files_at = monotonic() + SLICE_S
@@ -464,7 +468,7 @@ class Committer:
         if self._board.numbers[WAITING_UNTIL] and self.wait.must_yield():
             return BUSY
         self._prepare()
-        # The board is shared memory. Its `JOINED` is set once another process has opened the file.
+        # `JOINED` is set once another process has opened the file.
         has_other_processes = self._board.numbers[JOINED]
         # Shorten the GIL's switch interval, so that this process's busy threads do not prolong the
         # time for which other processes wait for the write lock.
@@ -518,6 +522,7 @@ class Committer:
         self._count_commit(operations)
 
     def _count_commit(self, operations: int) -> None:
+        """Counts a commit of this many operations, and calls `on_progress` when it is due."""
         changes = self._connection.total_changes
         if changes != self._changes_at_last_commit:
             self._changes_at_last_commit = changes
