@@ -1,12 +1,14 @@
 """The executor that runs handlers in child processes, and decides which batch goes to which child.
 
+The *dispatcher* (`run`) receives messages, passes them to the pool, and stores their outcomes. The
+`monitor` starts and ends the children, and reads their reports.
+
 A *batch* is the *claims* (leased messages) of one handler call. Once it is sent to a child, it is
 an *assignment*, whose *ticket* is the index of its record in `slots`, the memory shared with that
 child.
 
-A pool normally has one child, the *main* child. At times it has more. A retired child finishes its
-jobs while its replacement starts, and *suspects* (jobs that might crash their process) run in
-isolated children.
+A pool normally has only its *main* child. A *retired* child finishes its jobs while its replacement
+starts. An *isolated* child runs one *suspect*, a batch that might crash its process.
 
 When a crash or kill fails an attempt, its outcome can depend on the application's callbacks. Only
 children load the application, so the pool then requests that decision, the *verdict*, from the main
@@ -54,7 +56,7 @@ _MAX_OFFENDERS: Final = 10_000
 
 Offenders = dict[tuple[str, int], None]
 """The messages that have caused a child's end, as an ordered set of (queue name, sequence number).
-Such messages run in isolation from then on."""
+From then on, any batch with such a message is a suspect."""
 
 
 class SharedByPools(NamedTuple):
@@ -104,7 +106,7 @@ class ChildPool:
         self._max_running = hello.pool.max_running or NEVER
         self._assigned: dict[Batch, Assignment] = {}
         """The assignments of all the pool's children, by batch."""
-        self._judged_by_child = {each.queue for each in hello.queues if each.judges}
+        self._verdict_queues = {each.queue for each in hello.queues if each.judges}
         """The queues whose failed attempts need a child's verdict."""
         self.group = LaneGroup([self._new_lane(each) for each in hello.queues], hello.pool, self)
         """The dispatcher's state for this pool, which has one *lane* for each queue."""
@@ -194,20 +196,22 @@ class ChildPool:
         """Assigns batches to a child and sends their messages. Retires the child if that uses up
         its `quota` (--max-jobs-per-child)."""
         now, held, fields_of = self._now(), ClaimState.HELD, protocol.fields_of
-        jobs: dict[str, list[tuple[int, list[protocol.FieldValues]]]] = defaultdict(list)
+        jobs_by_queue: dict[str, list[tuple[int, list[protocol.FieldValues]]]] = defaultdict(list)
         for batch in batches:
             messages = []
             for claim in batch.claims:  # a comprehension would cost a function call per batch
                 if claim.state is held:
                     messages.append(fields_of(claim.message))
             if messages:
-                jobs[batch.lane.queue].append((self._assign(batch, child, now).ticket, messages))
+                jobs_by_queue[batch.lane.queue].append(
+                    (self._assign(batch, child, now).ticket, messages)
+                )
                 child.quota -= 1
-            else:  # the batch has no held claims left
+            else:  # all of its claims are already settled or lost
                 self.finish(batch, {})
-        for queue, tickets in jobs.items():
+        for queue, jobs in jobs_by_queue.items():
             self.monitor.send(
-                child, protocol.StartJobs(queue, tickets, self.group.lanes[queue].worker)
+                child, protocol.StartJobs(queue, jobs, self.group.lanes[queue].worker)
             )
         if child.quota <= 0:
             self.monitor.retire(child, "it has reached --max-jobs-per-child", keep_work=True)
@@ -285,14 +289,18 @@ class ChildPool:
 
     def time_out(self, batch: Batch) -> None:
         with self.lock:
-            each = self._assigned.get(batch)
-            began = each.child.slots.began(each.ticket) if each else 0
+            assignment = self._assigned.get(batch)
+            began = assignment.child.slots.began(assignment.ticket) if assignment else 0
             # Ignore a timeout that belongs to an earlier start of this batch.
-            if each and began and began + batch.timeout_ms <= self._now():
+            if assignment and began and began + batch.timeout_ms <= self._now():
                 batch.failure = batch.timeout_error()
-                each.end_by = min(each.end_by, self._now() + batch.lane.settings.grace_ms)
-                each.respond_by = min(each.respond_by, self._now() + _TIMEOUT_RESPONSE_MS)
-                self.monitor.send(each.child, protocol.TimeOut(each.ticket))
+                assignment.end_by = min(
+                    assignment.end_by, self._now() + batch.lane.settings.grace_ms
+                )
+                assignment.respond_by = min(
+                    assignment.respond_by, self._now() + _TIMEOUT_RESPONSE_MS
+                )
+                self.monitor.send(assignment.child, protocol.TimeOut(assignment.ticket))
 
     def hung(self, assignment: Assignment, report: protocol.HungAt) -> None:
         """Handles a child's response to `TimeOut`. The caller holds the lock."""
@@ -308,7 +316,8 @@ class ChildPool:
             )
 
     def completed(self, child: ChildHandle, reports: Iterable[protocol.Completed]) -> None:
-        """Handles a child's reports of plain completions. The caller holds the lock."""
+        """Handles a child's reports of attempts that completed their only message. The caller holds
+        the lock."""
         batches, slots = [], child.slots
         for report in reports:
             ticket = report.ticket
@@ -323,7 +332,8 @@ class ChildPool:
         self.run.completed(batches)
 
     def done(self, assignment: Assignment, report: protocol.DoneFrame) -> None:
-        """Handles a child's report of any other end of an attempt. The caller holds the lock."""
+        """Handles a child's report of an attempt that `completed` does not cover, or of a verdict.
+        The caller holds the lock."""
         batch = assignment.batch
         self.note_start(assignment)
         self.unassign(assignment)
@@ -342,7 +352,8 @@ class ChildPool:
         self.finish(batch, outcomes)
 
     def finish(self, batch: Batch, outcomes: dict[Claim, Outcome]) -> None:
-        """Settles a batch. Claims without an outcome are released."""
+        """Has the dispatcher store the outcomes of a batch, unless the batch has already ended.
+        Claims without an outcome are released, which returns their messages to the queue."""
         # After a timeout, report where the handler hung instead of where the error was raised.
         if (hung_at := batch.hung_at) is not None:
             for claim in batch.claims:
@@ -356,26 +367,28 @@ class ChildPool:
 
         The child's descendants must be dead too, and all its reports must have been read.
         """
-        # The child will never confirm the settlements that its handlers had begun, so let the
-        # supervisor settle those claims.
+        # Handlers had begun to settle these claims themselves, but will never confirm that.
+        # `unhold` lets the supervisor settle them instead.
         for claim in child.settling.values():
             claim.unhold()
-        for each in child.assignments.values():
-            self.note_start(each)
+        for assignment in child.assignments.values():
+            self.note_start(assignment)
         findings = crashes.examine(child, code, self._now())
         unstarted = []
-        for each in [*child.assignments.values()]:
-            if each.report is not None:
-                each.report.ended = self._now()  # the work that it left running has ended only now
-                self._mark_offender(each.batch, child)
-                self.done(each, each.report)
+        for assignment in [*child.assignments.values()]:
+            if assignment.report is not None:
+                # The handler had returned, but left threads or processes running until now.
+                assignment.report.ended = self._now()
+                self._mark_offender(assignment.batch, child)
+                self.done(assignment, assignment.report)
                 continue
-            self.unassign(each)
-            if each.verdict is None and not child.slots.began(each.ticket):
-                unstarted.append(each.batch)
+            self.unassign(assignment)
+            if assignment.verdict is None and not child.slots.began(assignment.ticket):
+                unstarted.append(assignment.batch)
         self.put_back(unstarted, isolated=child.isolated)
         for batch in findings.canceled:
             self.finish(batch, {})
+        # The guilty batches caused the child's end; the interrupted ones are not known to have.
         for batch, error in findings.guilty:
             self._mark_offender(batch, child)
             self._fail(batch, error)
@@ -396,11 +409,13 @@ class ChildPool:
             self._offenders.pop(key, None)
 
     def _rerun_or_release(self, findings: crashes.Findings) -> None:
-        """Deals with the interrupted batches of a dead child.
+        """Fails, reruns or releases the batches that a child's end has interrupted.
 
         Those that must not start twice fail. The others are rerun in isolation if one of them might
-        have caused the child's end and the database responds to their renewal. Otherwise they are
-        released. These database requests are why it runs on the dispatcher's loop thread.
+        have caused the child's end and the database responds to the renewal of their leases.
+        Otherwise they are released.
+
+        This method makes database requests, so it runs on the dispatcher's loop thread.
         """
         single_attempt_queues = crashes.single_attempt(
             self._mq, {e.batch.lane.queue for e in findings.interrupted}
@@ -433,8 +448,8 @@ class ChildPool:
         `verdicts` until a child has called them."""
         batch.ended = self._now()
         if (
-            batch.lane.queue in self._judged_by_child
-            and live(batch)
+            batch.lane.queue in self._verdict_queues
+            and live(batch)  # it has claims that are neither settled nor lost
             and not self.monitor.killing_all
         ):
             self.verdicts[batch] = error, self._now() + _VERDICT_MS
@@ -445,11 +460,11 @@ class ChildPool:
         """Asks the child for each verdict that has not been requested from a child yet."""
         for batch, (error, _) in self.verdicts.items():
             if batch not in self._assigned:
-                each = self._assign(batch, child, self._now())
-                each.verdict = error
+                assignment = self._assign(batch, child, self._now())
+                assignment.verdict = error
                 messages = [protocol.fields_of(claim.message) for claim in batch.claims]
                 fields = protocol.error_fields(error)
-                judge = protocol.JudgeFrame(batch.lane.queue, each.ticket, messages, fields)
+                judge = protocol.JudgeFrame(batch.lane.queue, assignment.ticket, messages, fields)
                 self.monitor.send(child, judge)
 
     def judge_overdue(self, now: int) -> None:

@@ -1,6 +1,8 @@
-"""The supervisor's entry points. `start_child` starts the first child, which reports the
-application's queues. `Supervisor.run` then runs the dispatcher, which receives messages for all
-children."""
+"""The entry points of the supervisor, the worker's process whose children run the handlers.
+
+`start_child` starts the first child, which reports the application's queues. `Supervisor.run` then
+runs the dispatcher (a `Run`), which receives messages for all children.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +55,7 @@ def start_child(options: ChildOptions, relay: LogRelay, *, joins: bool) -> Child
             return _start_child(options, relay, joins)
         except Unavailable as error:
             log.warning("waiting to start: %s", error)
+            # No child is ready yet, so let the held log records go to stderr sooner.
             relay.shorten_hold(SystemClock().elapsed())
 
 
@@ -87,7 +90,7 @@ def _wait_for_hello(child: ChildHandle, relay: LogRelay) -> None:
                     raise StartFailed(message.reason)
                 if isinstance(message, protocol.Hello):
                     child.hello = message
-                    child.greet(SystemClock().elapsed())
+                    child.greet(SystemClock().elapsed())  # marks the child as ready
                     return
             if code is not None:
                 raise StartFailed(f"the worker's process {describe_exit(code)} as it started")
@@ -97,7 +100,7 @@ def _wait_for_hello(child: ChildHandle, relay: LogRelay) -> None:
 
 
 def dismiss(child: ChildHandle) -> None:
-    """End a child that no pool has taken over."""
+    """Ends a child from `start_child` that no `ChildPool` has taken over."""
     child.send(protocol.Exit())
     until = time.monotonic() + _EXIT_S
     while child.process.poll() is None and time.monotonic() < until:
@@ -155,6 +158,7 @@ class Supervisor:
         shared = SharedByPools(
             self._offenders, self._stop, selector, self._relay, login, follow, start_ms
         )
+        # The dispatcher sleeps on its `bell`. That is the selector, so a child's report wakes it.
         pools = [ChildPool(mq, first.hello, shared) for _ in range(self._processes or 1)]
         run = Run(mq, [p.group for p in pools], wait_for_queues=True, login=login, bell=selector)
         self._runs.append(run)
@@ -168,7 +172,7 @@ class Supervisor:
             timer: Timer = run.watchdog.add(lambda now: timer.due_in(show()))
             timer.wake()
         try:
-            return watch_here(run)
+            return watch_here(run)  # starts the dispatcher, and waits for its end
         finally:
             for monitor in monitors:
                 monitor.close()

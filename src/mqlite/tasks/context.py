@@ -52,7 +52,7 @@ class TaskContext:
     _on: Any = None
     """The transaction from `using`, in which steps and checkpoints are stored."""
     _has_warned = False
-    """Whether this attempt has been warned about calling `job.result()`."""
+    """Whether this attempt has logged the warning that `job.result()` keeps its worker occupied."""
 
     def __init__(
         self,
@@ -280,10 +280,10 @@ class TaskContext:
     def _steps(self) -> JobRun:
         """The `JobRun`, which holds the state of this run's steps and waits.
 
-        It is created at first use, because most tasks have no steps, and is kept in the instance
-        attribute `_job_run`. If two threads create it at once, `setdefault` gives both the same
-        object. Other methods test `"_job_run" in vars(self)` to find out whether it exists without
-        creating it.
+        Most tasks have no steps, so it is created at first use, and cached in the attribute
+        `_job_run`. The test `"_job_run" in vars(self)` therefore means "this run has used a step,
+        checkpoint or wait, or `using`". If two threads create it at once, `setdefault` gives both
+        the same object.
         """
         job_run: JobRun = vars(self).get("_job_run") or vars(self).setdefault(
             "_job_run", JobRun(self.message)
@@ -292,12 +292,12 @@ class TaskContext:
 
     @property
     def _parking(self) -> Parking | None:
-        """The wait at which this run has stopped, or None."""
+        """The request to park the job, if this run has reached a point at which it must stop."""
         return self._steps.parking if "_job_run" in vars(self) else None
 
     def _blame(self, error: BaseException) -> None:
-        """Records which stored timeouts, signals or child jobs caused the attempt's error, so that
-        retrying the job can reset those records."""
+        """Marks the stored timeouts, signals or failed gathers that caused the attempt's error, so
+        that a retry of the job or a new signal can replace them."""
         if "_job_run" in vars(self):
             self._run(self._steps.blame(error))
 
@@ -348,9 +348,9 @@ class TaskContext:
     def _save(self, request: SaveCheckpoint, on: Any) -> None:
         """Stores a step or checkpoint, in the transaction `on` if there is one. Raises LockLost."""
         message: Any = self.message
-        message.claim.check()
+        message.claim.check()  # raises if the worker has lost the job's lease
         if on is None:
-            self._run(saved(request))
+            self._run(saved(request))  # `saved` retries after a transient error
         else:
             transactions.save_step(message.mq, on, request)
             self._steps.note_transaction(on)
@@ -383,8 +383,8 @@ class TaskContext:
         return self._decode(job) if job.state == "completed" else None
 
     def _failed_jobs(self) -> RequestSteps[list[Job]]:
-        """Reads all failed jobs of this job's workflow, page by page, and returns those that this
-        job directly depends on, oldest first."""
+        """Returns the failed jobs that this job directly depends on, oldest first. They are picked
+        from its workflow, which is all jobs that are connected to it by dependencies."""
         if not self.id:
             return []
         predecessor_ids = set((yield from jobs.get_job(self.id)).after)

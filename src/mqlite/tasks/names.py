@@ -25,8 +25,8 @@ def default_name(function: Callable[..., Any]) -> str:
 
 
 def _packages(function: Callable[..., Any]) -> list[str]:
-    """Returns the names of the packages that contain a script, up to the directory from which a
-    worker would import it."""
+    """Returns the packages that contain the function's file, outermost first, if that file runs as
+    a script. The current directory and those above it are left out."""
     module = sys.modules.get(function.__module__)
     is_script = function.__module__ in ("__main__", "__mp_main__") and not getattr(
         module, "__spec__", None
@@ -41,17 +41,17 @@ def _packages(function: Callable[..., Any]) -> list[str]:
     return names
 
 
-class _ModuleRun(NamedTuple):
+class _ModuleExecution(NamedTuple):
     """One execution of a module. A reload keeps the namespace, but replaces the spec."""
 
     namespace: dict[str, Any]
     spec: object
 
     @classmethod
-    def of(cls, namespace: dict[str, Any]) -> _ModuleRun:
+    def of(cls, namespace: dict[str, Any]) -> _ModuleExecution:
         return cls(namespace, namespace.get("__spec__"))
 
-    def repeats(self, earlier: _ModuleRun) -> bool:
+    def repeats(self, earlier: _ModuleExecution) -> bool:
         """Returns whether this is another execution of the same module: after a reload, or as both
         a script and an import."""
         if self.namespace is earlier.namespace:
@@ -72,15 +72,15 @@ class Declaration:
         self._function = function
         inner = inspect.unwrap(function)
         self._code = getattr(inner, "__code__", None)
-        self._defined = _ModuleRun.of(getattr(inner, "__globals__", {}))
+        self._defined_in = _ModuleExecution.of(getattr(inner, "__globals__", {}))
         """The execution of the module that contains the function's `def`."""
         frame: FrameType | None = sys._getframe()
         while frame is not None and frame.f_code.co_name != "<module>":
             frame = frame.f_back
-        self._declared = _ModuleRun.of(frame.f_globals if frame else {})
+        self._declared_in = _ModuleExecution.of(frame.f_globals if frame else {})
         """The execution of the module whose top-level code is now declaring the task."""
         self._statement = frame and frame.f_code
-        """The code object of that top-level code, or None if there is none on the call stack."""
+        """The compiled top-level code of that module, or None if none is on the call stack."""
 
     def is_same(self, earlier: Declaration) -> bool:
         """Returns whether both have the same callable. Bound methods are compared with `==`,
@@ -89,10 +89,9 @@ class Declaration:
         return new is old or (inspect.ismethod(new) and new == old)
 
     def replaces(self, earlier: Declaration) -> bool:
-        """Returns whether this is a newer version of the earlier task's code, as opposed to a
-        different task."""
+        """Returns whether this is a newer version of the earlier task, not a different task."""
         # The declaring module is being executed again, so it declares all its tasks again.
-        if self._declared.repeats(earlier._declared):
+        if self._declared_in.repeats(earlier._declared_in):
             return True
         # A newer version has new code under the same name. Two functions with the very same code,
         # such as two closures from one factory, are different tasks.
@@ -101,10 +100,12 @@ class Declaration:
         # Detect a definition that was typed again in an interactive session. Such a session runs
         # all inputs in one namespace, but compiles each to its own code object.
         entered_again = (
-            self._defined.namespace is earlier._defined.namespace is self._declared.namespace
+            self._defined_in.namespace
+            is earlier._defined_in.namespace
+            is self._declared_in.namespace
             and self._statement is not earlier._statement
         )
-        return entered_again or self._defined.repeats(earlier._defined)
+        return entered_again or self._defined_in.repeats(earlier._defined_in)
 
 
 def _name_of(code: Any) -> str:

@@ -1,9 +1,10 @@
 """Detects deadlocks when tasks call `job.result()`.
 
-A worker has one slot for each job that it can run concurrently, and a task keeps its slot while it
-waits. A task that waits without a timeout keeps refreshing a marker: an expiring entry, named after
-its job, in the queue's key-value store. The workers' heartbeats list the running jobs. If every
-slot holds a marked job, no slot is left to run the awaited job, and the wait fails.
+A worker has one slot for each job that it can run concurrently. The *caller*, the job that calls
+`result()`, keeps its slot while it waits for the *awaited* job. Without a timeout, it keeps
+refreshing a marker: an expiring entry for its id in the database's key-value store. The workers'
+heartbeats list the running jobs. If every slot holds a marked job, no slot is left to run the
+awaited job, and the wait fails.
 """
 
 from __future__ import annotations
@@ -42,42 +43,44 @@ def guarded(job_id: str, *, forever: bool) -> RequestSteps[Job] | None:
             message.subject,
         )
     batch = message.claim.batch
+    # The worker's id is empty if it sends no heartbeats.
     if not (forever and batch and batch.lane.worker.id and message.job_id):
         return None
     return _wait_unless_deadlocked(job_id, message.job_id, batch.lane.worker.id)
 
 
-def _wait_unless_deadlocked(job_id: str, waiting_job_id: str, worker_id: str) -> RequestSteps[Job]:
-    job = yield from jobs.get_job(job_id, wait=_CHECK_INTERVAL_S)
+def _wait_unless_deadlocked(awaited_id: str, caller_id: str, worker_id: str) -> RequestSteps[Job]:
+    job = yield from jobs.get_job(awaited_id, wait=_CHECK_INTERVAL_S)
     if job.finished:
         return job
-    is_stuck = False
-    while not (job.finished or is_stuck):
+    deadlocked = False
+    while not (job.finished or deadlocked):
         with suppress(Unavailable, PermissionDenied, Unsupported):
-            yield values.set_value(_marker_key(waiting_job_id), b"", ttl=_MARKER_TTL_S)
-            is_stuck = yield from _all_slots_wait(job, waiting_job_id, worker_id)
-        job = yield from jobs.get_job(job_id, wait=0 if is_stuck else _CHECK_INTERVAL_S)
+            yield values.set_value(_marker_key(caller_id), b"", ttl=_MARKER_TTL_S)
+            deadlocked = yield from _is_deadlocked(job, caller_id, worker_id)
+        job = yield from jobs.get_job(awaited_id, wait=0 if deadlocked else _CHECK_INTERVAL_S)
     with suppress(MqliteError):
-        yield values.delete_values([_marker_key(waiting_job_id)])
+        yield values.delete_values([_marker_key(caller_id)])
     if job.finished:
         return job
     raise Unavailable(
-        f"job {job_id} cannot run: every worker slot for queue {job.queue!r} waits in result(); use"
+        f"job {awaited_id} cannot run: every worker slot for queue {job.queue!r} waits in result(); use"
         " current_task().gather, which frees the slot",
         reason="overloaded",
     )
 
 
-def _all_slots_wait(job: Job, waiting_job_id: str, worker_id: str) -> RequestSteps[bool]:
-    """Returns whether every slot of the workers that serve the job's queue holds a waiting task."""
+def _is_deadlocked(awaited: Job, caller_id: str, worker_id: str) -> RequestSteps[bool]:
+    """Returns whether marked jobs fill every slot of the workers that serve the awaited job's
+    queue. `worker_id` is the caller's worker."""
     workers: list[WorkerInfo] = yield activity.list_workers()
     draining = [each for each in workers if each.state == "draining"]
     # A worker that is shutting down takes no new jobs, but may still finish the awaited one.
-    if any(other.job_id == job.id for each in draining for other in each.running):
+    if any(other.job_id == awaited.id for each in draining for other in each.running):
         return False
-    serving = [each for each in workers if job.queue in each.queues and each.state == "running"]
+    serving = [each for each in workers if awaited.queue in each.queues and each.state == "running"]
     for worker in serving:
-        other_job_ids = {other.job_id for other in worker.running} - {waiting_job_id}
+        other_job_ids = {other.job_id for other in worker.running} - {caller_id}
         # In the caller's own worker, leave out the caller's slot, which is known to wait.
         other_slots = worker.capacity - (worker.id == worker_id)
         if len(other_job_ids) < other_slots:

@@ -7,8 +7,9 @@ Despite its name, a `JobStep` can be any of these. The record of a signal wait h
 Terms:
 - A job is parked when it gives up its worker until a wait is over.
 - A worker is draining when it is shutting down and lets its jobs stop at their next step.
-- A stored timeout, failed gather or signal is fatal if it made the attempt fail. Retrying the job
-  clears such a timeout or gather, and a new signal may replace such a signal.
+- A record error is an exception that a record causes: a timeout, a failed gather, or a signal of
+  the wrong type. The record is fatal if that error made the attempt fail. Retrying the job clears a
+  fatal timeout or gather, and a new signal may replace a fatal signal.
 
 A wait only raises `Parked`. The job is parked after the task's function and hooks have returned, so
 their `finally` blocks and transactions end while the lease is still held.
@@ -122,14 +123,13 @@ class JobRun:
         """The task's own transactions in which this run has stored steps or checkpoints. They are
         rolled back if they are still open when the job is parked."""
         self._record_errors: list[tuple[BaseException, JobStep]] = []
-        """The errors that this run has raised because of a record (a timeout, a failed gather, or a
-        signal of the wrong type), each with that record. `blame` reads this list."""
+        """The record errors that this run has raised, each with its record, for `blame`."""
         self._last_record_error: BaseException | None = None
         """The latest of `_record_errors`. It is reset to None when the task begins another step or
         wait, because the task has then handled the error."""
         self._step_function_errors: list[BaseException] = []
-        """The errors that came out of steps after the first of `_record_errors` was raised. `blame`
-        does not look for causes behind these errors."""
+        """The errors that steps have raised since the first record error. `blame` does not look for
+        causes behind these errors."""
 
     def begin_step(self, name: str) -> RequestSteps[JobStep | None]:
         """Returns the stored step, or None if its function must run now. Raises Parked and
@@ -191,16 +191,15 @@ class JobRun:
         looks for the signal.
         """
         timeout_ms = None if timeout is None else to_ms(timeout, "timeout")
-        records_are_fresh = self._records is None  # `_begin` is about to read them
+        is_first_read = self._records is None  # `_begin` is about to read them
         wait = yield from self._begin("wait", name)
         if wait is None or self._timeouts_raised[name] >= timeout_count(wait):
-            # This call is not the replay of a stored timeout, so look for the signal. `now` is
-            # used only if a wait is stored and no signal is known, and `_refresh` then sets it.
+            # This run has raised all stored timeouts, so look for the signal. The 0 is only a
+            # placeholder: whenever `now` is needed, `_refresh` sets it first.
             now, signal = 0, (yield from self._find("signal", name))
-            # Read the records again, because the signal may have arrived since they were read, and
-            # because a stored wait's deadline must be compared with the store's time. Neither
-            # applies if `_begin` has just read them and found no wait.
-            if signal is None and not (records_are_fresh and wait is None):
+            # Read the records again, unless `_begin` has just read them and found no wait. The
+            # signal may have arrived meanwhile, and a wait's deadline needs the database's time.
+            if signal is None and not (is_first_read and wait is None):
                 now = yield from self._refresh(name)
                 wait = yield from self._find("wait", name)
                 signal = yield from self._find("signal", name)
@@ -218,9 +217,8 @@ class JobRun:
         self._raise_for_record(TimeoutError(f"signal {name!r} did not arrive in time"), wait)
 
     def decode_signal(self, signal: JobStep, kind: Any) -> RequestSteps[Any]:
-        """Returns the signal's value as the type `kind`. If the value has another type and the
-        attempt fails because of that, `blame` marks the signal as fatal, so that a corrected signal
-        can replace it."""
+        """Returns the signal's value, decoded to the Python type `kind`. Raises a record error if
+        the value does not fit that type."""
         if signal.fatal:
             # Saving the signal clears its fatal mark. This run may act on the value, so no sender
             # may replace it from now on.
@@ -267,7 +265,8 @@ class JobRun:
         self._raise_for_record(JobFailed(msgspec.convert(stored.value, Job)), stored)
 
     def note_transaction(self, on: Any) -> None:
-        """Remember a transaction with a step in it, which must end before the job is parked."""
+        """Remembers that the task has stored a record in its own transaction `on`, so that the
+        transaction can be rolled back if it is still open when the job is parked."""
         with self._lock:
             self._transactions = [t for t in self._transactions if t.on is not on and t.is_open()]
             self._transactions.append(StepTransaction(on))
@@ -279,30 +278,32 @@ class JobRun:
             self._stop(Parking(Park(**self._lease), "the worker is draining"))
 
     def blame(self, error: BaseException) -> RequestSteps[None]:
-        """Marks the stored records that caused the attempt's `error` as fatal, and unmarks the
-        others.
+        """Marks the records that caused the attempt's `error` as fatal, and unmarks the others.
 
-        A record caused the error if its own exception is in the error's chain of causes.
+        A record caused `error` if its record error is in the exception chain of `error`.
         """
-        causes: dict[int, BaseException] = {}
-        pending = [error]
+        causes_by_id: dict[int, BaseException] = {}
+        unvisited = [error]
         if isinstance(error, Reject) and self._last_record_error is not None:
-            # A task often returns its `Reject`, or raises it after the `except` block. The chain
-            # then lacks the error that led to it, so assume that this was the latest record error.
-            pending.append(self._last_record_error)
-        while pending:
-            cause = pending.pop()
-            causes[id(cause)] = cause
+            # A `Reject` that is returned, or raised after the `except` block, is not chained to the
+            # error that led to it. So assume that the latest record error led to it.
+            unvisited.append(self._last_record_error)
+        while unvisited:
+            cause = unvisited.pop()
+            causes_by_id[id(cause)] = cause
             chained = [*cause.exceptions] if isinstance(cause, BaseExceptionGroup) else []
             # Do not follow the chain of a step's own error. If the step ran in an `except` block for
-            # a timeout, the timeout is its context but not its cause.
+            # a timeout, Python chains the timeout to that error, although it did not cause it.
             if not any(cause is other for other in self._step_function_errors):
                 chained += filter(None, [cause.__cause__, cause.__context__])
-            pending += [other for other in chained if id(other) not in causes]
-        for raised, record in self._record_errors:
+            unvisited += [other for other in chained if id(other) not in causes_by_id]
+        for record_error, record in self._record_errors:
             # Compare by type and arguments rather than by identity, because asyncio copies a
             # TimeoutError that comes from another thread.
-            fatal = any(type(e) is type(raised) and e.args == raised.args for e in causes.values())
+            fatal = any(
+                type(e) is type(record_error) and e.args == record_error.args
+                for e in causes_by_id.values()
+            )
             if record.fatal != fatal:
                 request = self._save_request(record.kind, record.name, record.value)
                 record.fatal = request.fatal = fatal
@@ -376,7 +377,7 @@ class JobRun:
         return self._records.get((kind, name))
 
     def _refresh(self, name: str) -> RequestSteps[int]:
-        """Reads the records of this name again, and returns the store's time in milliseconds."""
+        """Reads the records of this name again, and returns the database's time in milliseconds."""
         assert self._records is not None
         page: StepPage = yield ListSteps(id=self._message.job_id, name=name)
         self._records.update({(step.kind, step.name): step for step in page.steps})

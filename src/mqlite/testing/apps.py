@@ -1,7 +1,7 @@
 """Runs the tasks of an app in the test's own thread.
 
-`connected` gives the app an `InlineConnection`, which runs jobs when the test waits for them. That
-connection has one `Inline` runner for each queue, which runs the queue's due messages.
+`connected` gives the app an `InlineConnection`, which runs jobs when the test waits for them. It
+uses one *runner* (an `Inline`) for each queue, which runs that queue's due messages.
 """
 
 from __future__ import annotations
@@ -68,6 +68,8 @@ def empty(app: App, mq: Embedded) -> None:
 
 
 def _in_workflow(mq: Embedded, job_id: str, state: JobState) -> Generator[Job]:
+    """Yields the jobs in this state from the job's workflow, which is all jobs that are connected
+    to it by dependencies."""
     before = 0
     while page := mq.list_jobs(workflow=job_id, state=state, before_seq=before, limit=MAX_LISTED):
         yield from page
@@ -75,8 +77,8 @@ def _in_workflow(mq: Embedded, job_id: str, state: JobState) -> Generator[Job]:
 
 
 def _waiting_for_time(mq: Embedded, job_id: str) -> Generator[Job]:
-    """Yields the scheduled and limited jobs that this job may depend on: those in its workflow, and
-    in the workflows of the child jobs that it waits for."""
+    """Yields the jobs that wait for their due time or for a limit, in this job's workflow and in
+    those of the child jobs that the workflow waits for."""
     seen, pending = set(), [job_id]
     while pending:
         if (id_ := pending.pop()) in seen:
@@ -111,6 +113,7 @@ class InlineConnection(AppConnection):
         self._app = app
         self._raise_errors = raise_errors
         self._hooks = hooks
+        """Whether the app's start and stop hooks run in this test."""
         self._started_by_seq: dict[int, tuple[str, bytes, dict[str, str]]] = {}
         """The task, body and properties of the messages that have run, by sequence number."""
         self._errors: list[BaseException] = []
@@ -141,9 +144,9 @@ class InlineConnection(AppConnection):
             return await super().signal_async(request, on)
         return self.held.add_request(on, request)
 
-    def _hold(self, wanted: list[OutJob], on: Any) -> list[Job]:
+    def _hold(self, new_jobs: list[OutJob], on: Any) -> list[Job]:
         self.run(create_queues(self._app.queues))
-        return self.held.add(on, wanted)
+        return self.held.add(on, new_jobs)
 
     def enqueued(self, task: Task[..., Any, Any]) -> list[dict[str, Any]]:
         """Returns the arguments of the task's jobs, both those that have run and those still in a
@@ -151,14 +154,14 @@ class InlineConnection(AppConnection):
         self._warn_of_uncommitted()
         messages = dict(self._started_by_seq)
         for queue in self._app.queues:
-            start = 0
+            from_seq = 0
             with suppress(NotFound):
                 while True:
                     page = self.embedded.peek(
-                        queue, subject=task.name, from_seq=start, max_messages=MAX_PEEK
+                        queue, subject=task.name, from_seq=from_seq, max_messages=MAX_PEEK
                     )
                     messages |= {m.seq_number: (m.subject, m.body, m.properties) for m in page}
-                    if not (start := page.next_from_seq):
+                    if not (from_seq := page.next_from_seq):
                         break
         # Take the body and properties of this task's messages, oldest first.
         calls = [messages[seq][1:] for seq in sorted(messages) if messages[seq][0] == task.name]
@@ -193,15 +196,16 @@ class InlineConnection(AppConnection):
         return self.embedded.get_job(job_id)
 
     def _run_next(self, queue: Inline) -> bool:
-        with self._failures_raised(queue):
+        """Has a queue's runner run one due message. Returns whether there was one."""
+        with self._raising_failures(queue):
             return queue.run()
 
     async def _run_next_async(self, queue: Inline) -> bool:
-        with self._failures_raised(queue):
+        with self._raising_failures(queue):
             return await queue.run_async(in_thread=True)
 
     @contextmanager
-    def _failures_raised(self, queue: Inline) -> Iterator[None]:
+    def _raising_failures(self, queue: Inline) -> Iterator[None]:
         """With `raise_errors`, raises the failure of the attempt that runs in the block.
 
         The attempt has been settled by then, so a test that expects the error can continue.
@@ -209,6 +213,7 @@ class InlineConnection(AppConnection):
         rejected_before = queue.counts.rejected
         yield
         errors, self._errors = self._errors, []
+        # An `Outcome`, such as `Reject`, is the task's decision and is not raised again.
         if errors and not isinstance(errors[0], Outcome):
             raise errors[0]
         if self._raise_errors and queue.counts.rejected > rejected_before and self._last_job_id:
@@ -242,8 +247,8 @@ class InlineConnection(AppConnection):
             _in_hooks.reset(token)
 
     def _warn_of_uncommitted(self) -> None:
-        if held := self.held.uncommitted():
-            log.warning("%d jobs are not enqueued until their session commits", len(held))
+        if held_ids := self.held.uncommitted():
+            log.warning("%d jobs are not enqueued until their session commits", len(held_ids))
 
     def _advance_until_finished(self, job_id: str, timeout: Duration | None) -> Generator[None]:
         """Yields whenever the calling loop should run the due jobs. In between, it advances a
@@ -261,12 +266,12 @@ class InlineConnection(AppConnection):
             if mq.get_job(job_id).finished or not isinstance(clock, ManualClock):
                 return
             now = clock.now()
-            times = [
+            due_times = [
                 job.due_at_ms or now + _RATE_LIMIT_STEP_MS for job in _waiting_for_time(mq, job_id)
             ]
-            if not times or min(times) > deadline:
+            if not due_times or min(due_times) > deadline:
                 return
-            clock.set(max(min(times), now))
+            clock.set(max(min(due_times), now))
             mq.maintain()
 
     def _queue_runners(self) -> list[Inline]:
@@ -284,7 +289,8 @@ class InlineConnection(AppConnection):
 
     @contextmanager
     def _record_job(self, message: Any) -> Iterator[None]:
-        """An `around_job` hook that records the job, and lets its steps use held transactions."""
+        """An `around_job` hook that records the message for `enqueued`, and lets `held` hold back
+        the steps that the task stores in a transaction."""
         self._started_by_seq[message.seq_number] = (
             message.subject,
             message.body,

@@ -11,9 +11,8 @@ There are two such cases:
 In both cases this module holds the jobs back, enqueues them when the session commits, and drops
 them when it rolls back. Signals and steps are held in the same way.
 
-A test that shares the transaction can read the application's rows before the commit, and expects to
-see the jobs too. `HeldJobs.uncommitted` therefore enqueues such jobs early, and a rollback deletes
-them again.
+A test that uses the application's connection can read its rows before the commit, and expects to
+see the jobs too. So `HeldJobs.uncommitted` enqueues such jobs early, and a rollback deletes them.
 
 `on` is always the session or connection that the application passed as `on=`.
 """
@@ -58,7 +57,7 @@ class _Undo(Exception):
     """Rolls back a trial transaction, which only determines what a call would return."""
 
 
-class _OpenTransaction:
+class _HeldBatches:
     """The held batches of one session or connection.
 
     `levels` has one list of batches for the transaction itself, followed by one for each open
@@ -93,8 +92,8 @@ class HeldJobs:
 
     def __init__(self, mq: Embedded) -> None:
         self._mq = mq
-        self._sessions: dict[Any, _OpenTransaction] = {}
-        self._connections: dict[Any, _OpenTransaction] = {}
+        self._sessions: dict[Any, _HeldBatches] = {}
+        self._connections: dict[Any, _HeldBatches] = {}
         self._listeners: list[tuple[Any, str, Callable[..., None]]] = []
         """The (target, event name, function) of each SQLAlchemy listener, for `close` to remove."""
         self._ids_by_fixture_connection: dict[Any, list[str]] = {}
@@ -110,7 +109,8 @@ class HeldJobs:
         in_memory = self._mq.opened.database is None
         if "sqlalchemy" in packages_of(on):
             return in_memory or (
-                on_postgres(on) and _outer_connection(_sync_session_or_connection(on)) is not None
+                on_postgres(on)
+                and _fixture_connection_of(_sync_session_or_connection(on)) is not None
             )
         if in_memory:
             raise InvalidArgument(
@@ -125,7 +125,7 @@ class HeldJobs:
         To find that out, it enqueues them in a trial transaction, after the held batches that could
         affect the result.
         """
-        held = self._transaction_of(_sync_session_or_connection(on))
+        held = self._batches_of(_sync_session_or_connection(on))
         ids = {job.id for job in new_jobs}
         may_depend_on_held = any(job.unique or job.after for job in new_jobs)
         with suppress(_Undo), self._mq.transaction() as trial:
@@ -140,8 +140,8 @@ class HeldJobs:
         return enqueued
 
     def add_request(self, on: Any, request: Request[T]) -> T:
-        """Hold a signal or a step. Returns and raises what sending it would."""
-        held = self._transaction_of(_sync_session_or_connection(on))
+        """Holds a signal or a step. Returns and raises what sending it would."""
+        held = self._batches_of(_sync_session_or_connection(on))
         with suppress(_Undo), self._mq.transaction() as trial:
             for batch in held.batches():
                 if batch.enqueued_ids is None:
@@ -154,8 +154,8 @@ class HeldJobs:
     def uncommitted(self) -> list[str]:
         """Returns the ids of the jobs that are still held.
 
-        It first enqueues the jobs of transactions that the test may share: those of a rollback
-        fixture or of a plain connection.
+        It first enqueues the jobs whose connection the test may be using too: those of a session in
+        a rollback fixture, and those of a plain connection.
         """
         shared = [held for held in self._sessions.values() if held.outer is not None]
         for held in (*shared, *self._connections.values()):
@@ -171,7 +171,7 @@ class HeldJobs:
         for connection in self._ids_by_fixture_connection:
             self._delete(self._ids_by_fixture_connection[connection])
 
-    def _transaction_of(self, owner: Any) -> _OpenTransaction:
+    def _batches_of(self, owner: Any) -> _HeldBatches:
         """Returns the held batches of a session or connection, and starts watching it if it is
         new."""
         if hasattr(owner, "get_bind"):  # a Session
@@ -186,11 +186,11 @@ class HeldJobs:
             owner.begin()
         return self._connections.get(owner) or self._watch_connection(owner)
 
-    def _watch_session(self, session: Any) -> _OpenTransaction:
+    def _watch_session(self, session: Any) -> _HeldBatches:
         savepoints, transaction = 0, session.get_nested_transaction()
         while transaction is not None:
             savepoints, transaction = savepoints + transaction.nested, transaction.parent
-        held = self._sessions[session] = _OpenTransaction(savepoints, _outer_connection(session))
+        held = self._sessions[session] = _HeldBatches(savepoints, _fixture_connection_of(session))
         # SQLAlchemy reports the end of a transaction in the same way for a commit and a rollback.
         # A commit is also reported just before, so this flag tells `ended` which of them it was.
         committed = False
@@ -215,11 +215,11 @@ class HeldJobs:
         self._listen(session, "after_transaction_end", ended)
         return held
 
-    def _watch_connection(self, connection: Any) -> _OpenTransaction:
+    def _watch_connection(self, connection: Any) -> _HeldBatches:
         savepoints, transaction = 0, connection.get_nested_transaction()
         while transaction is not None:
             savepoints, transaction = savepoints + 1, transaction._previous_nested
-        held = self._connections[connection] = _OpenTransaction(savepoints)
+        held = self._connections[connection] = _HeldBatches(savepoints)
 
         def end(*, keep: bool) -> None:
             batches, held.levels = held.batches(), [[]]
@@ -242,15 +242,15 @@ class HeldJobs:
         event.listen(target, name, listener, insert=True)
         self._listeners.append((target, name, listener))
 
-    def _finish(self, held: _OpenTransaction, batches: list[_HeldBatch], *, keep: bool) -> None:
-        """Enqueues the batches after a commit. After a rollback, deletes those that were already
-        enqueued."""
+    def _finish(self, held: _HeldBatches, batches: list[_HeldBatch], *, keep: bool) -> None:
+        """Enqueues the batches after a commit (`keep`). After a rollback, deletes the jobs that
+        were enqueued early."""
         if keep:
             self._enqueue(held, batches)
         else:
             self._delete([id_ for batch in batches for id_ in batch.enqueued_ids or ()])
 
-    def _enqueue(self, held: _OpenTransaction, batches: list[_HeldBatch]) -> None:
+    def _enqueue(self, held: _HeldBatches, batches: list[_HeldBatch]) -> None:
         for batch in batches:
             if batch.enqueued_ids is None:
                 enqueued = batch.send(self._mq)
@@ -267,7 +267,8 @@ class HeldJobs:
         return self._ids_by_fixture_connection[outer]
 
     def _delete(self, ids: list[str]) -> None:
-        """Delete these jobs with their workflows, and empty the list."""
+        """Deletes these jobs and all jobs connected to them by dependencies, and empties the
+        list."""
         while ids:
             with suppress(NotFound):
                 self._mq.delete_matching(workflow=ids.pop(), jobs_only=True)
@@ -280,9 +281,9 @@ def _sync_session_or_connection(on: Any) -> Any:
     return getattr(on, "sync_session", None) or getattr(on, "sync_connection", None) or on
 
 
-def _outer_connection(session: Any) -> Any:
-    """Returns the connection that a session is bound to, if it has a transaction that the session
-    does not own; otherwise None."""
+def _fixture_connection_of(session: Any) -> Any:
+    """Returns the rollback fixture's connection, or None. It is recognized as the connection that
+    the session is bound to, with a transaction that the session does not own."""
     bind: Any = getattr(session, "bind", None)
     if not hasattr(bind, "get_nested_transaction") or not bind.in_transaction():
         return None

@@ -18,8 +18,14 @@ ORDERING_MODES: Final[tuple[OrderingMode, ...]] = ("standard", "group_fifo", "st
 
 
 class QueueConfig(msgspec.Struct, kw_only=True, frozen=True):
-    """A queue's settings. For `dlq_*`, 0 inherits the limit given to `mqlite.open` or the broker,
-    and -1 is unlimited."""
+    """A queue's settings.
+
+    The `dlq_*` settings limit the dead letters, the messages that have failed for good. 0 inherits
+    the limit given to `mqlite.open` or the broker, and -1 is unlimited.
+
+    `claim_order` says whether messages of equal priority are delivered by sequence number or by due
+    time.
+    """
 
     # The text in each annotation is the help for that setting's command-line option.
     lock_duration_ms: Annotated[int, "lease of a delivery (0: 30s)"] = 30_000
@@ -49,12 +55,12 @@ SETTING_TYPES: Final[dict[str, Any]] = get_type_hints(QueueConfig)
 EXTENSION_SETTINGS: Final = frozenset(
     dropwhile(lambda name: name != "retry_initial_delay_ms", SETTING_TYPES)
 )
-"""The settings that Go mqlite does not have; they come last in `QueueConfig`. An update that omits
-one keeps its value, because a client that does not know the setting cannot mean to reset it."""
+"""The settings that Go mqlite, the original implementation, lacks: `retry_initial_delay_ms` and all
+after it. An update that omits one keeps its value, because the client may not know the setting."""
 
 
 class QueueSettings(TypedDict, total=False):
-    """Settings as callers give them to `create_queue`; see `QueueConfig`."""
+    """The keyword arguments of `create_queue`; see `QueueConfig`."""
 
     lock_duration: Duration
     max_delivery_count: int
@@ -77,7 +83,7 @@ class QueueSettings(TypedDict, total=False):
 
 class QueueInfo(msgspec.Struct, kw_only=True, frozen=True):
     """A queue as `list_queues` returns it. `generation` changes when the queue is recreated;
-    `delete_queue` can require it."""
+    `delete_queue` can check it, to spare a newer queue of the same name."""
 
     name: str
     kind: QueueKind
@@ -143,7 +149,7 @@ class QueueOverview(QueueStats, kw_only=True, frozen=True):
 
 
 class StoreStatus(msgspec.Struct, kw_only=True, frozen=True):
-    """A snapshot of the store for an operator; never holds a credential.
+    """A snapshot of the database for an operator; never holds a credential.
 
     `pragmas` are the settings read from the open database, and `warnings` lists problems. Sizes are
     file sizes, so they are 0 for a database in memory.

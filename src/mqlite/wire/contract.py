@@ -62,7 +62,8 @@ class Safety(Enum):
     """Safe to retry: the request changes nothing."""
     REPEATABLE = auto()
     """Safe to retry: the request is idempotent. Either it sets a state, or the broker recognizes
-    the repetition by a stored record of the settlement, by an id, or by the queue's generation."""
+    the repetition by a stored record of the first try, by an id, or by the queue's generation (a
+    value that changes when the queue is recreated)."""
     ONCE = auto()
     """Not safe to retry: the request might take effect twice."""
 
@@ -73,7 +74,8 @@ READ, REPEATABLE, ONCE = Safety
 class Rpc(msgspec.Struct, frozen=True, dict=True):
     """One operation of the API.
 
-    - `settles`: it may use the part of a broker's budget that is reserved for settlements.
+    - `settles`: it is a settlement, an operation on a leased message. A broker limits the requests
+      in progress, and reserves part of that capacity for settlements.
     - `work_ms`: how long the broker may work on it before responding.
     - `done_if`: errors that a client takes as success when it gets them on a retry, because they
       show that the first try has already done the work.
@@ -140,7 +142,7 @@ _keys = partial(_rpc, "AuthService", permission="keys")
 def _settle(
     request: type[Request[Any]], response_type: type[msgspec.Struct] = responses.Settled
 ) -> Rpc:
-    """Builds a settlement: an operation on a leased message, which is safe to retry."""
+    """Builds a settlement, which is always safe to retry."""
     return _queue(request, response_type, REPEATABLE, settles=True)
 
 
@@ -256,8 +258,8 @@ TABLE: Final = (
     _queue(reports.GetResultLimit, response_with("max_result_bytes", int), READ),
     _settle(resumable.SaveCheckpoint, response_with("stored", bool)),
     _settle(resumable.Park),
-    # Gather enqueues jobs, so it needs "send". Its lock token proves that the caller could listen
-    # too.
+    # Gather enqueues jobs, so it needs "send". "listen" is not checked, because the request's lock
+    # token proves that the client has received the message.
     _queue(resumable.Gather, responses.Settled, REPEATABLE, permission="send"),
     _queue(resumable.SignalJob, Job, REPEATABLE, permission="send"),
     _queue(resumable.ListSteps, StepPage, READ),
@@ -267,8 +269,8 @@ TABLE: Final = (
     _keys(keys.ListKeys, KeyPage, READ),
     _keys(keys.RevokeKey, responses.Settled, REPEATABLE),
 )
-"""The order is that of the discovery card at `GET /`: the operations of Go mqlite, and then
-ours."""
+"""The operations, in the order in which `GET /` lists them: first those of Go mqlite, the original
+implementation of this API, and then ours."""
 
 BY_REQUEST: Final = {rpc.request: rpc for rpc in TABLE}
 BY_PATH: Final = {rpc.path: rpc for rpc in TABLE}
