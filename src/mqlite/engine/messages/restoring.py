@@ -1,9 +1,8 @@
-"""Supports receive-and-delete: retains deleted messages that have an idempotency key, and restores
-messages whose response never reached the receiver.
+"""Supports receive-and-delete: retains deleted messages in `mqlite_finished` if they have an
+idempotency key, and restores messages whose response never reached the receiver.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. After the commit, `Ready` wakes receivers, `Due` sets a maintenance timer and
-`Event` updates a metric.
+The generators here yield SQL for the store to run; see `engine/steps.py`. After the commit, `Ready`
+wakes receivers, `Due` sets a maintenance timer and `Event` updates a metric.
 """
 
 from __future__ import annotations
@@ -35,8 +34,8 @@ class Taken(msgspec.Struct, array_like=True):
     ttl_ms: int
     expires_at: int
     terms: str = ""
-    """For a published message, its idempotency key and requested time as a JSON array that starts
-    with the key; see `publishing.TERMS`. Empty if it has neither."""
+    """The options that the message was published with, as a JSON array whose first item is the
+    idempotency key. Empty if it was given neither a key nor a delivery time."""
 
 
 _INTERNAL_COLUMNS: Final = Taken.__struct_fields__[1:-1]
@@ -71,23 +70,23 @@ def taken_from_row(row: Row) -> Taken:
 def keep_keys(
     queue: Queue, messages: Sequence[Taken], refs: Sequence[MessageRef], now: int
 ) -> Steps[None]:
-    """Retains the messages that were published with an idempotency key, so that a repeated publish
-    is still recognized. The key is in the message's payload row, so call this before the payloads
-    are deleted."""
+    """Retains the messages that have an idempotency key, so that a repeated publish is still
+    recognized. The key is stored with the body in a separate *payload* row, so call this before the
+    payloads are deleted. `refs` has each message's sequence number and payload id."""
     rows = [
         (
             ref.seq,
             queue.id,
             now,
-            each.message.delivery_count,
-            each.message.failure_count,
-            each.message.enqueued_at_ms,
-            each.visible_at,
+            taken.message.delivery_count,
+            taken.message.failure_count,
+            taken.message.enqueued_at_ms,
+            taken.visible_at,
             # The properties and body are left empty, because the payload row holds them.
-            *columns.sent(each.message, (ref.payload_id, "", b"")),
+            *columns.sent(taken.message, (ref.payload_id, "", b"")),
         )
-        for each, ref in zip(messages, refs, strict=True)
-        if each.terms and json.loads(each.terms)[0]
+        for taken, ref in zip(messages, refs, strict=True)
+        if taken.terms and json.loads(taken.terms)[0]
     ]
     if rows:
         yield Many(INSERT_FINISHED, rows)
@@ -96,30 +95,30 @@ def keep_keys(
 def restore(queue: Queue, messages: Sequence[Taken]) -> Steps[int]:
     """Reinserts deleted messages as if they had not been delivered, and returns how many. They keep
     their sequence numbers and sort positions. A later message of the same FIFO group may already be
-    in flight, as after a redrive."""
+    in flight."""
     contents = yield from _restore_contents(messages)
-    # A line is the name of a message's FIFO group, or None if the message is in no group.
-    lines = [queue.line_of(each.message.group_id) for each in messages]
+    # The `line` column names a message's FIFO group, and is None outside any group.
+    lines = [queue.line_of(taken.message.group_id) for taken in messages]
     rows = [
         (
-            each.message.seq_number,
+            taken.message.seq_number,
             queue.id,
             line,
             line is None,  # `head`: claimable at once; for groups, `correct_heads` decides below
-            each.message.delivery_count - 1,
-            each.message.failure_count,
-            each.message.enqueued_at_ms,
-            *msgspec.structs.astuple(each)[1:-1],  # the values of `_INTERNAL_COLUMNS`
-            *columns.sent(each.message, stored_content),
+            taken.message.delivery_count - 1,
+            taken.message.failure_count,
+            taken.message.enqueued_at_ms,
+            *msgspec.structs.astuple(taken)[1:-1],  # the values of `_INTERNAL_COLUMNS`
+            *columns.sent(taken.message, stored_content),
         )
-        for each, line, stored_content in zip(messages, lines, contents, strict=True)
+        for taken, line, stored_content in zip(messages, lines, contents, strict=True)
     ]
     yield Many(RESTORE, rows)
     # Delete the copies that `keep_keys` retained.
-    if retained := [(each.message.seq_number,) for each in messages if each.terms]:
+    if retained := [(taken.message.seq_number,) for taken in messages if taken.terms]:
         yield Many(finished.DELETE, retained)
     yield Event("restored", queue.id, len(messages))
-    if deadlines := [each.expires_at for each in messages if each.expires_at]:
+    if deadlines := [taken.expires_at for taken in messages if taken.expires_at]:
         yield Due(EXPIRY_DUE, min(deadlines))
     if ungrouped := lines.count(None):
         yield Ready(queue.id, ungrouped)
@@ -129,12 +128,12 @@ def restore(queue: Queue, messages: Sequence[Taken]) -> Steps[int]:
 
 def _restore_contents(messages: Sequence[Taken]) -> Steps[list[Content]]:
     """Stores the messages' bodies and properties again, and returns their content columns."""
-    without_terms = yield from content.store([each.message for each in messages if not each.terms])
-    plain_contents = iter(without_terms)
+    stored = yield from content.store([taken.message for taken in messages if not taken.terms])
+    contents_without_terms = iter(stored)
     contents: list[Content] = []
-    for each in messages:
-        if each.terms:
-            contents.append((yield from publishing.restore_content(each.message, each.terms)))
+    for taken in messages:
+        if taken.terms:
+            contents.append((yield from publishing.restore_content(taken.message, taken.terms)))
         else:
-            contents.append(next(plain_contents))
+            contents.append(next(contents_without_terms))
     return contents

@@ -79,10 +79,11 @@ INTO_MESSAGES: Final = Sql.write(
     f"INSERT INTO mqlite_messages ({PLACEMENT_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}, line, head, job_id) VALUES "
 )
 OUTSIDE_LINES: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, NULL, 1, '')"
-"""The placeholders of one row for `INTO_MESSAGES`, for a message in no FIFO group. `IN_LINE` also
-binds the group and `head`, and `OF_JOB` adds the job's id."""
+"""The placeholders of one row for `INTO_MESSAGES`, for a message in no FIFO group."""
 IN_LINE: Final = f"(?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, ?, ?, '')"
+"""The same, with placeholders for `line` and `head`."""
 OF_JOB: Final = IN_LINE.removesuffix("'')") + "?)"
+"""Like `IN_LINE`, with a placeholder for the job's id."""
 SELECT_CANCELABLE: Final = Sql.for_update(f"""
     SELECT {REF} FROM mqlite_messages
      WHERE seq = ? AND queue_id = ? AND state = 'scheduled' AND delivery_count = 0
@@ -143,6 +144,7 @@ def send(
     """
     steps = partial(_send, target, messages, at, ttl_ms, max_bytes, routes)
     size = weight(messages)
+    # The store first tries an optimistic operation without the database's write lock.
     optimistic = routes is None and (len(messages) == 1 or fits_one_statement(messages, size))
     return Operation("send", steps, size=size, optimistic=optimistic)
 
@@ -150,11 +152,11 @@ def send(
 def fits_one_statement(messages: Sequence[OutMessage], size: int) -> bool:
     """Whether these messages can probably be sent by one statement, without a transaction. `size`
     is their `weight`."""
-    number = len(messages)
-    if number <= 1:
+    count = len(messages)
+    if count <= 1:
         return True
-    small = size <= number * (ROW_BYTES + content.INLINE_BYTES)
-    return small and number <= STATEMENT_ROWS and not messages[0].group_id
+    small = size <= count * (ROW_BYTES + content.INLINE_BYTES)
+    return small and count <= STATEMENT_ROWS and not messages[0].group_id
 
 
 def weight(messages: Sequence[OutMessage]) -> int:
@@ -190,9 +192,9 @@ def _send(
     check_groups(destination, messages)
     if not destination.config.dedup_window_ms:
         contents = content.inline(messages)  # None if any message needs a payload
-        # A single message with a payload or a FIFO group normally takes several statements, and
-        # `append` needs only one. It is allowed only if `UNLOCKED` is true: the store is making the
-        # first try of an `optimistic` operation, without the database's write lock.
+        # A message with a payload or a FIFO group normally takes several statements. `append`
+        # writes one such message in a single statement, but is allowed only while the operation
+        # runs without the database's write lock (`UNLOCKED`).
         inline_and_ungrouped = contents and not (messages[0].group_id or destination.strict)
         if not inline_and_ungrouped and len(messages) == 1 and (yield UNLOCKED):
             return SequenceNumbers([(yield from append(destination, messages[0], times))])
@@ -359,20 +361,20 @@ def insert(
             for row, line_and_head in zip(rows, zip(lines, heads, strict=True), strict=True)
         ]
     yield from _effects(queue, len(rows), claimable, times, shared_columns[-1])
-    values = IN_LINE if any_in_group else OUTSIDE_LINES
-    insert = Insert(INTO_MESSAGES, values, rows)
-    seqs: list[int] = yield Last(insert) if last else insert
+    placeholders = IN_LINE if any_in_group else OUTSIDE_LINES
+    statement = Insert(INTO_MESSAGES, placeholders, rows)
+    seqs: list[int] = yield Last(statement) if last else statement
     return seqs
 
 
 def insert_jobs(jobs: Sequence[JobMessage], contents: Sequence[Content]) -> Steps[list[int]]:
     """Like `insert` for the messages of jobs, which may differ in queue and time. It uses one
     statement for all."""
-    lines: dict[int, list[str | None]] = defaultdict(list)
+    lines_by_queue: dict[int, list[str | None]] = defaultdict(list)
     for job in jobs:
-        lines[job.queue.id].append(job.queue.line_of(job.message.group_id))
+        lines_by_queue[job.queue.id].append(job.queue.line_of(job.message.group_id))
     lines_and_heads = {}
-    for queue_id, queue_lines in sorted(lines.items()):
+    for queue_id, queue_lines in sorted(lines_by_queue.items()):
         lines_and_heads[queue_id] = zip(
             queue_lines, (yield from fifo.head_flags(queue_id, queue_lines)), strict=True
         )
@@ -380,13 +382,13 @@ def insert_jobs(jobs: Sequence[JobMessage], contents: Sequence[Content]) -> Step
     # For each queue and set of times: the queue, the columns that its messages share, and their
     # `head` flags.
     batches: dict[tuple[int, SendTimes], tuple[Queue, Row, list[int]]] = {}
-    for (queue, message, times, job_id), stored in zip(jobs, contents, strict=True):
+    for (queue, message, times, job_id), stored_content in zip(jobs, contents, strict=True):
         if (queue.id, times) not in batches:
             batches[queue.id, times] = queue, _state_and_times(queue, times, of_job=True), []
         _, shared_columns, heads = batches[queue.id, times]
         line, head = next(lines_and_heads[queue.id])
         heads.append(head)
-        rows.append((*shared_columns, *columns.sent(message, stored), line, head, job_id))
+        rows.append((*shared_columns, *columns.sent(message, stored_content), line, head, job_id))
     for (_, times), (queue, shared_columns, heads) in batches.items():
         yield from _effects(queue, len(heads), sum(heads), times, shared_columns[-1])
     seqs: list[int] = yield Insert(INTO_MESSAGES, OF_JOB, rows)
@@ -413,9 +415,8 @@ def append(
 def _state_and_times(queue: Queue, times: SendTimes, *, of_job: bool) -> Row:
     """Returns the values of `PLACEMENT_COLUMN_LIST`, the last of which is the expiry time.
 
-    `sort_at` orders the messages of equal priority. Jobs are always claimed in the order in which
-    they became ready, so theirs is that time. This lets `state/admission.py` put a job that has
-    waited for a limit at its proper position among them.
+    `sort_at` orders the messages of equal priority. For a job it is always `visible_at`, so that
+    `state/admission.py` can place a job that has waited for a limit between other jobs.
     """
     sort_at = times.visible_at if of_job else queue.sort_at(times.visible_at)
     is_scheduled = times.visible_at > times.now  # a published message may have a time in the past
@@ -427,18 +428,18 @@ def _state_and_times(queue: Queue, times: SendTimes, *, of_job: bool) -> Row:
 
 
 def _effects(
-    queue: Queue, number: int, ready: int, times: SendTimes, expires_at: int
+    queue: Queue, count: int, head_count: int, times: SendTimes, expires_at: int
 ) -> list[Effect]:
-    """Returns the effects of sending `number` messages, of which `ready` are not behind another
-    message in a FIFO group. The calling code yields the effects before the write, because the write
-    may be a single statement that commits immediately."""
-    effects: list[Effect] = [Event("enqueued", queue.id, number)]
+    """Returns the `Event`, `Due` and `Ready` effects of sending `count` messages, of which
+    `head_count` are not behind another message in a FIFO group. Yield them before the write,
+    because the write may commit immediately."""
+    effects: list[Effect] = [Event("enqueued", queue.id, count)]
     if expires_at:
         effects.append(Due(EXPIRY_DUE, expires_at))
     if times.visible_at > times.now:
-        effects += Event("scheduled", queue.id, number), Due(ACTIVATION_DUE, times.visible_at)
-    elif ready:
-        effects.append(Ready(queue.id, ready))
+        effects += Event("scheduled", queue.id, count), Due(ACTIVATION_DUE, times.visible_at)
+    elif head_count:
+        effects.append(Ready(queue.id, head_count))
     return effects
 
 

@@ -2,9 +2,9 @@
 
 Terms:
 - `Lease`: a claimed message's sequence number and lock token.
-- receipt: the record of a settlement, by which a retry of the same request is recognized.
-- fast path: completes only messages or jobs that need no further cleanup. The *general path*
-  handles any message.
+- receipt: the record of a completion or release, by which a retried request is recognized.
+- fast path: a shortcut for rows that need no further cleanup. There is one for messages
+  (`COMPLETE`) and one for jobs (`plain_jobs`). The *general path* handles any message.
 - `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. `Last` marks the final
@@ -65,7 +65,7 @@ COMPLETE: Final = Sql.write(
     SELECT count(*) FROM gone
     """,
 )
-"""The fast path, which completes `SIMPLE` messages by deleting their rows.
+"""The fast path for messages, which deletes the rows of `SIMPLE` ones.
 
 The PostgreSQL version also writes the receipts. A separate statement would be unsafe there, because
 another transaction could change the messages between the two. `state || ''` stops the planner from
@@ -129,21 +129,22 @@ def complete_batch(
         )
         fast_count = len(completed_jobs)
         if use_fast_paths and len(job_leases) < len(chunk):
-            # If a message is listed with several tokens, this tries only the last. The others are
-            # handled below. `Recorded` runs `RECORD` and `COMPLETE`, and returns the number
-            # deleted.
+            # `Recorded` runs `RECORD` and `COMPLETE`, and returns the number of deleted messages.
+            # `dict` keeps only the last token of each message; the general path tries any others.
             fast_count += yield Recorded(COMPLETE, RECORD, (json.dumps(dict(chunk)), queue.id, now))
         if fast_count:
             yield Event("completed", queue.id, fast_count)
         if fast_count < len(chunk):
-            # Complete the rest by the general path. A lease that neither path completed is lost,
-            # unless an earlier request left a receipt for it. `COMPLETE` does not say which
-            # messages it deleted, so they are still in `remaining`; their new receipts keep them
-            # out of `lost`.
+            # Complete the rest by the general path. `remaining` also includes the messages that
+            # `COMPLETE` has just deleted, because that statement returns only a count.
             remaining = [each for each in chunk if each not in completed_jobs]
-            completed = yield from _finish_held(queue, remaining, results, reports, now)
+            completed = yield from _complete_by_general_path(
+                queue, remaining, results, reports, now
+            )
             needing_receipts += completed
             if fast_count + len(completed) < len(chunk):
+                # A lease that the general path did not complete is lost, unless it has a receipt
+                # from `COMPLETE` or from an earlier request.
                 stored_receipts = yield from receipts.load([seq for seq, _ in remaining], now)
                 unmatched = set(remaining).difference(completed)
                 lost |= {
@@ -165,7 +166,7 @@ def _completion_digest(queue: Queue, lease: Lease) -> bytes:
     return receipts.digest(queue.id, *lease, "completed")
 
 
-def _finish_held(
+def _complete_by_general_path(
     queue: Queue,
     leases: Sequence[Lease],
     results: Mapping[Lease, bytes],
@@ -214,9 +215,14 @@ def release_batch(queue_name: str, leases: Sequence[Lease]) -> Steps[list[Settle
         yield from job_limits.end_hold([seq for token, seq in digests if is_marked(token)])
     if released:
         yield from release(queue, [(seq, token) for token, seq in released], now)
-        rows = [receipts.insert_parameters(each[1], digests[each], now) for each in released]
+        rows = [
+            receipts.insert_parameters(token_and_seq[1], digests[token_and_seq], now)
+            for token_and_seq in released
+        ]
         yield Last(Many(receipts.INSERT_RECEIPT, rows))
     succeeded = released | {
-        each for each, digest in digests.items() if (digest, each[1]) in stored_receipts
+        token_and_seq
+        for token_and_seq, digest in digests.items()
+        if (digest, token_and_seq[1]) in stored_receipts
     }
     return [SettleResult(seq, (token, seq) in succeeded) for seq, token in leases]

@@ -1,19 +1,20 @@
 """Decides which jobs get the slots of a concurrency or rate limit.
 
 Jobs with the same limit key ("key" in this file) share a number of *slots*, and a job needs one to
-run. A due job that lacks a slot is *waiting*: its phase is "limited", and its message is deferred
-(hidden from claims), unless it is a standby. A free slot goes to the best waiting job, by priority
-and then by age. The job's message then becomes claimable, so an ordinary claim does no work for
-limits. Until the job starts, it can lose the slot in two ways:
+run. A job is identified by `seq`, the sequence number of its message.
+
+A due job that lacks a slot is *waiting*: its phase is "limited", and its message is normally
+deferred (hidden from claims). A free slot goes to the *best* waiting job, by priority and then by
+age. Its message then becomes active, so an ordinary claim does no work for limits. Until the job
+starts, it can lose the slot in two ways:
 
 - A job of higher priority takes the slot as soon as that job is waiting.
-- A job in another queue takes the slot if a worker claims from that queue first. To allow this, the
-  best waiting job of each queue becomes a *standby*: its message is active without a slot, and is
-  marked in the `standby` column. A claim that meets the mark first calls `standbys.take_over`,
-  which decides who gets the slot. The unstarted slot holders are marked too, because the worker
-  that claims one might prefer a standby's queue, and then moves the slot there.
+- A job in another queue takes the slot if a worker claims from that queue first.
 
-A job is identified by `seq`, the sequence number of its message.
+To allow the second, the best waiting job of each queue becomes a *standby*: its message is active
+without a slot, and is *marked* in the `standby` column. On finding a marked message, a claim
+calls `standbys.take_over`, which decides who gets the slot. The unstarted jobs that hold the slots
+are marked too, because a worker that prefers a standby's queue must move the slot there.
 
 The generators here yield SQL for the store to run; see `engine/steps.py`. They handle many keys
 together, by yielding tuples of statements that the PostgreSQL store merges into one. In SQL, no-ops
@@ -46,7 +47,7 @@ _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 _WAITING_COLUMNS: Final = "seq, queue_id, priority, concurrency, rate, per_ms, missed"
 """The columns of a `WaitingJob`."""
 _FROM_WAITING: Final = "FROM mqlite_jobs WHERE limit_key = ?1 AND phase = 'limited'"
-"""The waiting jobs of the key `?1`."""
+"""SQL for the waiting jobs of the key `?1`."""
 _IF_OCCUPIED: Final = "CASE WHEN seq IS NOT NULL THEN {} END"
 """SQL for a column of a slot, or NULL if no job holds the slot. When an attempt ends, its slot's
 `seq` is cleared, but the row stays for as long as it counts toward a rate limit."""
@@ -230,8 +231,8 @@ def admit(
     `in_place` has the sequence numbers of jobs that keep their positions in their queues, because
     they have only just become due. The other jobs have waited, and `_entry_positions` moves them.
 
-    If this runs as part of a claim, `claiming` is the id of the claim's queue; otherwise it is 0.
-    During a claim, this takes no slot away for a job of higher priority.
+    `claiming` is the id of the queue that is being claimed from, or 0 outside a claim. Only outside
+    a claim do waiting jobs take the slots of unstarted jobs of lower priority.
     """
     if not (sorted_names := sorted({*names})):
         return
@@ -255,12 +256,12 @@ def lock_keys(names: Sequence[str]) -> Steps[list[KeyState]]:
     waiting job."""
     now: int = yield NOW
     yield Many(DELETE_EXPIRED_SLOTS, [(json.dumps(names), now)])
-    best_jobs = yield tuple(Statement(SELECT_BEST, (name,)) for name in names)
-    waiting = {name: rows[0] for name, rows in zip(names, best_jobs, strict=True) if rows}
-    usages = yield from select_each(SELECT_USAGE, [(name,) for name in waiting])
+    row_lists = yield tuple(Statement(SELECT_BEST, (name,)) for name in names)
+    best_row_by_name = {name: rows[0] for name, rows in zip(names, row_lists, strict=True) if rows}
+    usages = yield from select_each(SELECT_USAGE, [(name,) for name in best_row_by_name])
     return [
-        KeyState(name, usage, best)
-        for (name, best), [usage] in zip(waiting.items(), usages, strict=True)
+        KeyState(name, usage_row, best_row)
+        for (name, best_row), [usage_row] in zip(best_row_by_name.items(), usages, strict=True)
     ]
 
 
@@ -347,9 +348,9 @@ def _activate(
             ACTIVATE,
             [(int(standby), minimum, json.dumps(seqs)) for minimum, seqs in by_sort_at.items()],
         )
-    for queue_id, number in ready_by_queue.items():
+    for queue_id, count in ready_by_queue.items():
         # This wakes receivers after the commit.
-        yield Ready(queue_id, number)
+        yield Ready(queue_id, count)
     return {seq: deliveries for seq, _, _, deliveries in rows}
 
 
@@ -369,7 +370,7 @@ def _entry_positions(
     by_sort_at: dict[int, list[int]] = defaultdict(list)
     tied_seqs: list[int] = []
     fronts = yield from select_each(SELECT_FRONT, [*to_reposition])
-    for jobs, front in zip(to_reposition.values(), fronts, strict=True):
+    for sort_at_by_seq, front in zip(to_reposition.values(), fronts, strict=True):
         unlimited_indexes = [
             index for index, (_, _, limit_key) in enumerate(front) if not limit_key
         ]
@@ -379,13 +380,13 @@ def _entry_positions(
             # Jobs that were enqueued together have the same `sort_at`. The entering job gets that
             # value too, and would win the tie because it is older. So move the jobs that should
             # precede it ahead by 1 ms.
-            if min(jobs.values()) <= entry_at:
+            if min(sort_at_by_seq.values()) <= entry_at:
                 tied_seqs += [
                     seq
                     for seq, sort_at, _ in front[: unlimited_indexes[_JOBS_AHEAD]]
                     if sort_at == entry_at
                 ]
-        by_sort_at[entry_at] += jobs
+        by_sort_at[entry_at] += sort_at_by_seq
     if tied_seqs:
         rows = yield Statement(LOCK_WAITING, (json.dumps(tied_seqs),))
         yield Many(MOVE_AHEAD, [(json.dumps([row[0] for row in rows]),)])
@@ -433,18 +434,22 @@ def _displace(keys: Sequence[KeyState]) -> Steps[list[KeyState]]:
     ]
     unstarted = {
         key: evictable
-        for key, jobs in zip(keys, (yield from unstarted_jobs(keys)), strict=True)
-        if (evictable := [job for job in jobs if job.seq not in key.skipped])
+        for key, holders in zip(keys, (yield from unstarted_jobs(keys)), strict=True)
+        if (evictable := [holder for holder in holders if holder.seq not in key.skipped])
     }
-    read_limits = [(key.name, len(jobs) + len(key.skipped)) for key, jobs in unstarted.items()]
+    read_limits = [
+        (key.name, len(holders) + len(key.skipped)) for key, holders in unstarted.items()
+    ]
     row_lists = yield from select_each(SELECT_WAITING, read_limits)
     losers = []
-    for (key, jobs), rows in zip(unstarted.items(), row_lists, strict=True):
+    for (key, holders), rows in zip(unstarted.items(), row_lists, strict=True):
         waiting = (WaitingJob(*row) for row in rows if row[0] not in key.skipped)
         # Pair the worst slot holder with the best waiting job, the second worst with the second
         # best, and so on. A holder loses its slot if its challenger has a higher priority.
-        pairs = zip(jobs, waiting, strict=False)
-        losers += [(key, job) for job, challenger in pairs if challenger.priority > job.priority]
+        pairs = zip(holders, waiting, strict=False)
+        losers += [
+            (key, holder) for holder, challenger in pairs if challenger.priority > holder.priority
+        ]
     return (yield from evict(losers, standby=False))
 
 

@@ -1,17 +1,16 @@
 """Keeps the messages of the steps that a failure canceled, so that `job_retry` can restore them.
 
-Here a *step* is a job that was enqueued to run after other jobs, its *predecessors*. A row of
+A *step* is a job that was enqueued to run after other jobs, its *predecessors*. A row of
 `mqlite_dependencies` with a `place` of 0 or more links the step (`job_id`) to a predecessor
 (`after_id`). A job and its message have the same sequence number, `seq`.
 
-A kept message is stored in `mqlite_finished` with the queue id 0, which belongs to no queue. So no
-queue lists the message or applies its retention to it. A large body is in a separate *payload* row.
-Every version of mqlite keeps the payloads that `mqlite_finished` refers to, so the body is safe
-even if an older version shares the database.
+A *kept* step has its message in `mqlite_finished` with the queue id 0, so that no queue lists the
+message or applies its retention to it. A large body is in a separate *payload* row. Older versions
+that share the database do not delete a payload that `mqlite_finished` refers to.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. In SQL, no-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse
-index.
+The generators here yield SQL for the store to run; see `engine/steps.py` (its `Steps` type is
+unrelated to these steps). In SQL, no-ops such as `+ 0` and `|| ''` keep the planner from choosing a
+worse index.
 """
 
 from __future__ import annotations
@@ -39,8 +38,8 @@ SELECT_CAUSES: Final = Sql.no_lock(f"""
      CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE j.{_SEQ_IN_LIST} AND d.place >= 0 AND a.phase || '' IN ('failed', 'canceled')
 """)
-"""For each given step and each of its failed or canceled predecessors, selects both sequence
-numbers, and 1 if the predecessor failed or was itself canceled by a failure."""
+"""Selects a row for each failed or canceled predecessor of the given steps: the step's `seq`, the
+predecessor's `seq`, and 1 if the predecessor has failed or is kept."""
 KEEP_MESSAGES: Final = Sql.write(f"""
     INSERT INTO mqlite_finished (
         seq, queue_id, outcome, finished_at, delivery_count, failure_count, enqueued_at, visible_at,
@@ -64,12 +63,12 @@ SELECT_RETRYABLE: Final = Sql.no_lock("""
      WHERE j.workflow = ?1 AND j.followed + j.step > 0
        AND 0 < (SELECT m.dead_lettered_at FROM mqlite_messages AS m WHERE m.seq = j.seq) LIMIT 1
 """)
-"""Finds a job of the workflow that may yet be retried: one that has a dead letter, or that was
-redriven and may fail again. In both cases, its message's `dead_lettered_at` is above 0.
+"""Finds a job of the workflow that may yet be retried, because its message is a dead letter, or was
+one and may fail again. In both cases, `dead_lettered_at` is above 0.
 
-A *workflow* is a set of jobs connected by dependencies. `followed + step > 0` means that a job has
-a follower or a predecessor. The index of workflows covers only such jobs, so the query needs that
-condition to use the index.
+A *workflow* is a set of jobs connected by dependencies. `followed + step > 0` means that a job is a
+predecessor or a step. The query needs that condition to use the index of workflows, which covers
+only such jobs.
 """
 SELECT_ORPHANS: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_finished AS f
@@ -82,12 +81,12 @@ def keep(seqs: Sequence[int]) -> Steps[None]:
     job. Call it after the steps are canceled and before their messages are deleted."""
     if not seqs:
         return
-    followers: dict[int, list[int]] = defaultdict(list)
+    steps_by_predecessor: dict[int, list[int]] = defaultdict(list)
     pending = []
     for seq, predecessor, caused_by_failure in (
         yield Statement(SELECT_CAUSES, (json.dumps(seqs),))
     ):
-        followers[predecessor].append(seq)
+        steps_by_predecessor[predecessor].append(seq)
         if caused_by_failure:
             pending.append(seq)
     # `pending` has the steps whose own predecessor failed or is kept. Keep these steps, and all the
@@ -95,7 +94,7 @@ def keep(seqs: Sequence[int]) -> Steps[None]:
     to_keep = set()
     while pending:
         to_keep.add(seq := pending.pop())
-        pending += followers.pop(seq, ())
+        pending += steps_by_predecessor.pop(seq, ())
     if to_keep:
         now: int = yield NOW
         yield Many(KEEP_MESSAGES, [(now, json.dumps([*to_keep]))])
@@ -109,8 +108,8 @@ def drop(seqs: Sequence[int]) -> Steps[None]:
 
 
 def needed_for_retry(ids: Collection[str]) -> Steps[set[str]]:
-    """Returns the ids of the finished jobs that a retry may need, either to restore them or as
-    inputs of a restored step."""
+    """Returns the ids of those finished jobs that a retry may need: kept steps, which it restores,
+    and their predecessors, whose results are their inputs."""
     rows = (yield Statement(SELECT_KEPT_OR_PREDECESSOR, (json.dumps([*ids]),))) if ids else []
     if not (workflows := [*{workflow for _, workflow in rows}]):
         return set()

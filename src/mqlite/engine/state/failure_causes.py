@@ -1,7 +1,7 @@
 """Derives the cause of a message's latest failure, which determines its failure group.
 
 A *failure group* is the set of dead letters and retrying messages with the same queue, subject,
-error type and location in the code. A *redrive* makes a dead letter active again.
+error type and location in the code.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ LATEST_FAILURE: Final = """
          ORDER BY l.id DESC LIMIT 1)
 """
 """Joins the latest failure `f` of the message `m`. `rejected` is 0 for a failed delivery and 1 for
-a rejection; higher values mark runs that did not count as attempts."""
+a rejection. Higher values are not failures, but snoozes, interruptions and the like."""
 COLUMNS: Final = f"""
     m.state, m.failure_count, m.dead_lettered_at, m.dead_letter_reason,
     substr(m.dead_letter_description, 1, {ERROR_CHARS}), f.failed_at, f.rejected,
@@ -71,9 +71,9 @@ def cause(row: Row) -> Cause | None:
     is_dead = state == "dead_lettered"
     if not (is_dead or failure_count):
         return None
-    # The recorded failure is the cause if the message is still retrying, has used up its
-    # deliveries, or was dead-lettered by that very rejection. Otherwise only the dead letter's
-    # reason is known.
+    # The failure `f` is the cause if the message is still retrying, has used up its deliveries,
+    # or was dead-lettered by `f`, a rejection with an error type. The dead letter's description
+    # and reason fill in what `f` lacks.
     if (
         not is_dead
         or reason == MAX_DELIVERIES
@@ -87,14 +87,16 @@ def cause(row: Row) -> Cause | None:
             error or reason or "",
             dead_at if is_dead else (failed_at or 0),
         )
+    # Otherwise use the dead letter's reason. `APP_REQUESTED` is only the default reason of a
+    # rejection, so for that one the description gives a better error type.
     error = f"{reason}: {description}" if description else reason
     described_type = _derive_error_type(description or "") if reason == APP_REQUESTED else ""
     return Cause(described_type or _derive_error_type(reason), "", error[:ERROR_CHARS], dead_at)
 
 
 def last_error(row: Row) -> tuple[str, int]:
-    """Returns the text and time of the latest failure in a row of `COLUMNS`, even if it precedes a
-    redrive."""
+    """Returns the text and time of the latest failure in a row of `COLUMNS`, even if the message
+    was dead-lettered and requeued since."""
     *_, failed_at, _, error, _, _ = row
     return error or "", failed_at or 0
 

@@ -1,14 +1,10 @@
 """Runs *follow-ups*: work that a transaction recorded to be done after its commit.
 
-Each has a kind and a name, which is that of a FIFO group, a limit key or a job.
-`follow_ups.FollowUpKind` says what each kind does. Only a group's follow-up has a `queue_id`.
+Each has a `kind` and a `name`. The name identifies a FIFO group, a concurrency or rate limit, or a
+job. Only a group's follow-up has a `queue_id`.
 
-Terms:
-- chunk: the rows that one transaction handles. Chunks are small, so that other writers never wait
-  long.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. After the commit, `Due` sets a maintenance timer.
+The generators here yield SQL for the store to run; see `engine/steps.py`. After the commit, `Due`
+sets a maintenance timer.
 """
 
 from __future__ import annotations
@@ -54,16 +50,16 @@ follow-ups. A claim that comes next therefore sees the results of those follow-u
 
 @operation()
 def run_due(limit: int = CHUNK, *, waits: bool = False) -> Steps[int]:
-    """Runs a chunk of due follow-ups, and returns how many.
+    """Runs up to `limit` due follow-ups, and returns how many.
 
-    If another process is already running follow-ups, this returns 0. If the `waits` flag is set, it
-    waits for that process instead. The flag is unrelated to the follow-up kind "waits".
+    If another process is already running follow-ups, this returns 0, or with `waits=True` blocks
+    until that process is done.
     """
     now: int = yield NOW
     rows = yield Statement(SELECT_EARLIEST, (limit,))
     due = [row for row in rows if row[-1] <= now]  # the last column is `due_at`
     if len(due) < len(rows):
-        # Follow-ups share their maintenance timer with the slots of limits.
+        # Set the timer for the first that is not due. Follow-ups share `SLOT_DUE` with job limits.
         yield Due(SLOT_DUE, rows[len(due)][-1])
     if not due:
         return 0
@@ -81,8 +77,10 @@ def run_due(limit: int = CHUNK, *, waits: bool = False) -> Steps[int]:
             groups_by_queue[queue_id].add(name)
         else:
             names_by_kind[kind].add(name)
+    # Cancel the jobs that a later job with the same debounce key has replaced.
     yield from superseded.cancel_after_enqueue(names_by_kind["superseded"])
-    # Each of the next three calls may cancel jobs, and returns their messages for removal.
+    # Attach new jobs to the jobs that they run after, update the jobs that run after ended ones,
+    # and cancel the children of canceled jobs. Each call returns the messages of jobs it canceled.
     yield from removal.remove_canceled((yield from workflows.link(names_by_kind["link"])))
     yield from removal.remove_canceled(
         (yield from job_state.update_followers(names_by_kind["followers"]))
@@ -90,11 +88,12 @@ def run_due(limit: int = CHUNK, *, waits: bool = False) -> Steps[int]:
     yield from removal.remove_canceled(
         (yield from job_state.cancel_children(names_by_kind["waits"]))
     )
+    # Resume the paused jobs whose wait is over, and delete the checkpoints of deleted jobs.
     yield from job_state.wake(
         names_by_kind["waits"] | (yield from job_waits.parents_of(names_by_kind["waits"]))
     )
     yield from job_waits.delete_orphans(names_by_kind["waits"])
-    for queue_id, lines in groups_by_queue.items():
-        yield from fifo.promote_heads(queue_id, lines)
+    for queue_id, groups in groups_by_queue.items():
+        yield from fifo.promote_heads(queue_id, groups)
     yield from admission.admit(names_by_kind["limit"])
     return len(due)

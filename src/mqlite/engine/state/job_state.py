@@ -4,7 +4,7 @@ on it.
 A job has an id, and also `seq`, the sequence number of its message. Its `phase` is one of:
 
 - "open": the state of the job's message is also the state of the job.
-- "blocked": the job waits for other jobs, or for an application to signal it.
+- "blocked": the job cannot run until other jobs end, or until an application signals it.
 - "limited": the job needs a *slot*, which is a share of a concurrency or rate limit.
 - one of `ENDINGS`: the job has ended. `forget_at`, which is 0 until then, says when the job can be
   deleted.
@@ -57,8 +57,9 @@ from mqlite.types.jobs import MAX_ARGUMENT_BYTES, NOT_NEEDED
 from mqlite.types.limits import MAX_WAIT_MS
 
 _MAX_DEPTH: Final = 16
-"""How many levels of followers or children a cancellation handles one by one. For deeper followers,
-it reads the whole workflow, which is cheaper. It leaves deeper children to a follow-up."""
+"""How many levels of followers or child jobs a cancellation handles one by one. For deeper
+followers, it reads all connected jobs at once, which is cheaper. Deeper children are left to a
+follow-up."""
 _MAX_JOBS_PER_JSON: Final = 48
 """The most jobs whose results and reports are passed in one JSON object. SQLite searches the object
 linearly for each row, so a large object would be slow."""
@@ -147,9 +148,9 @@ def end_assignments(
     - `keep_flag`: the result of `keep_arguments_flag`.
     - `timing`: the last attempt's report as JSON; see `failure_history.timing`.
 
-    `awaited` is above 0 if a parent waits for the job, and the clause increments it only then. The
-    increment tells a PostgreSQL trigger that this transaction wakes the parents itself. If such a
-    job ends without the increment, the trigger records a follow-up to wake them.
+    `awaited` is above 0 if a *parent* job has paused until this job ends. The clause then
+    increments it, to tell a PostgreSQL trigger that this transaction wakes the parents itself.
+    Without the increment, the trigger would record a follow-up to wake them.
     """
     return f"""phase = {phase}, error = {error}, finished_at = {now}, forget_at = {now} + retain_ms,
            unique_key = '', awaited = awaited + min(awaited, 1), waiting_for = 0,
@@ -258,9 +259,9 @@ class _EndedJob(NamedTuple):
     lease_until: int
     """When its lease would have ended, if it was canceled while running; otherwise 0."""
     parked_in: int
-    """The id of the wait that the job was last parked in, or 0. A job is *parked* while it pauses
-    for a time, an application's signal or its *children*: jobs that it enqueues as it parks, in
-    order to wait for them. So only a job that has parked can have children to cancel."""
+    """The id of the job's last pause, or 0 if it never paused. A job *parks* (pauses) until a time,
+    an application's signal, or the end of its *children*: jobs that it enqueues as it parks. So a
+    job with 0 here has no children to cancel."""
     awaited: int
     """Above 0 if a parent waits for it."""
 
@@ -286,16 +287,16 @@ def interruption_signal(queue_name: str) -> Signal:
 
 
 def mark_due(seqs: Sequence[int]) -> Steps[list[int]]:
-    """Sets the phases of jobs that have become due, and returns the sequence numbers of those that
-    wait for neither a predecessor nor a slot. It defers the messages of the other jobs, and then
-    gives any free slots to the limited ones."""
+    """Sets the phases of jobs that have become due, and returns the sequence numbers of the "open"
+    ones. It defers the messages of the others (hides them from claims), and then gives any free
+    slots to the "limited" ones."""
     if not seqs:
         return []
     rows = yield Statement(SET_PHASE_WHEN_DUE, (json.dumps(seqs),))
-    if waiting := [seq for seq, phase, _ in rows if phase != "open"]:
-        yield Many(admission.DEFER, [(json.dumps(waiting),)])
+    if not_open := [seq for seq, phase, _ in rows if phase != "open"]:
+        yield Many(admission.DEFER, [(json.dumps(not_open),)])
         yield from admission.admit(
-            (key for _, phase, key in rows if phase == "limited"), {*waiting}
+            (key for _, phase, key in rows if phase == "limited"), {*not_open}
         )
     return [seq for seq, phase, _ in rows if phase == "open"]
 
@@ -392,8 +393,8 @@ def cancel_children(ids: Collection[str], depth: int = 0) -> Steps[RefsByQueue]:
 
 
 def wake(ids: Collection[str]) -> Steps[bool]:
-    """Resumes each of these jobs that is parked (paused) in a wait that is now over; see `waits`.
-    Returns whether any job was resumed."""
+    """Resumes each of these jobs that is parked (paused) for a signal that has arrived, or for
+    children that have all ended. Returns whether any job was resumed."""
     if seqs := (yield from waits.lock_resumable(ids)):
         yield from _start(dict.fromkeys(seqs, "blocked"))
     return bool(seqs)
@@ -432,16 +433,16 @@ def _cancel_followers(reasons: Mapping[str, str]) -> Steps[RefsByQueue]:
 
 def _cancel(reasons: Mapping[int, str]) -> Steps[dict[str, str]]:
     """Cancels waiting jobs; `reasons` maps their sequence numbers to their errors. Returns the
-    input for the next level: the error of each canceled job that has followers, by job id."""
+    errors of those that have followers, by job id, as `_cancel_followers` takes them."""
     by_reason: dict[str, list[int]] = defaultdict(list)
     for seq, reason in reasons.items():
         by_reason[reason].append(seq)
     # `_mark_ended` takes a single error. So end all the jobs with the first reason, and then
     # correct the error of the jobs that have another reason.
-    first, *others = by_reason
-    ended = yield from _mark_ended([*reasons], "canceled", first)
-    if others:
-        yield Many(SET_ERROR, [(reason, json.dumps(by_reason[reason])) for reason in others])
+    first_reason, *other_reasons = by_reason
+    ended = yield from _mark_ended([*reasons], "canceled", first_reason)
+    if other_reasons:
+        yield Many(SET_ERROR, [(reason, json.dumps(by_reason[reason])) for reason in other_reasons])
     return {job.job_id: reasons[job.seq] for job in ended if job.followed}
 
 
@@ -475,23 +476,29 @@ def recount(seqs: Sequence[int]) -> Steps[tuple[RefsByQueue, set[int]]]:
     # Keyed by sequence number.
     messages = {ref[0]: (queue_id, MessageRef(*ref)) for queue_id, *ref in rows}
     predecessor_states = yield Statement(SELECT_PREDECESSOR_STATES, (json.dumps([*messages]),))
-    # A job is canceled if it has a `cause`, which names a failed or canceled predecessor. The other
-    # jobs subtract their newly ended predecessors from `waiting_for`.
+    # A job with a failed or canceled predecessor (`bad_predecessor` is "<phase> <id>") is canceled.
+    # The other jobs subtract their newly ended predecessors from `waiting_for`.
     to_cancel = {
-        seq: _cancel_reason(*cause.split(" ", 1)) for seq, _, cause in predecessor_states if cause
+        seq: _cancel_reason(*bad_predecessor.split(" ", 1))
+        for seq, _, bad_predecessor in predecessor_states
+        if bad_predecessor
     }
     updated_jobs = yield from _count_down(
-        {seq: ended for seq, ended, cause in predecessor_states if ended and not cause}
+        {
+            seq: ended_count
+            for seq, ended_count, bad_predecessor in predecessor_states
+            if ended_count and not bad_predecessor
+        }
     )
-    # `reasons` gets the canceled jobs that have followers of their own, which are canceled in turn.
-    reasons = (yield from _cancel(to_cancel)) if to_cancel else {}
+    # The followers of the canceled jobs are canceled in turn.
+    follower_reasons = (yield from _cancel(to_cancel)) if to_cancel else {}
     canceled: RefsByQueue = defaultdict(list)
     for queue_id, ref in map(messages.__getitem__, to_cancel):
         canceled[queue_id].append(ref)
     if (yield IN_CALLER):
-        yield from follow_ups.record("followers", reasons)
+        yield from follow_ups.record("followers", follower_reasons)
     else:
-        _merge_into(canceled, (yield from _cancel_followers(reasons)))
+        _merge_into(canceled, (yield from _cancel_followers(follower_reasons)))
     _merge_into(canceled, (yield from _start_unblocked(updated_jobs)))
     return canceled, {seq for (seq,) in waiting} - messages.keys()
 

@@ -4,7 +4,7 @@ queue that it does not serve.
 Jobs with the same limit key share a number of *slots*, and a job needs one to run; see `admission`.
 If such jobs are in several queues, the best waiting job of each queue is a *standby*: its message
 is active although it has no slot. Standbys, and the unstarted jobs that hold the slots, are
-*marked* in the `standby` column. A claim that meets a mark takes nothing, and calls `take_over`.
+*marked* in the `standby` column. On finding a marked message, a claim calls `take_over`.
 
 Terms:
 - `seq`: the sequence number of a job's message, which is also the key of the job's row.
@@ -49,8 +49,8 @@ class Claimant(NamedTuple):
 
 
 def take_over(queue: Queue, seqs: Sequence[int], limit: int, claimant: Claimant) -> Steps[None]:
-    """Decides which jobs get the slots, after a claim for up to `limit` messages has met and locked
-    the marked messages `seqs`.
+    """Decides which jobs get the slots, after a claim on `queue` has found and locked the marked
+    messages `seqs`. `limit` is the most messages that the claim wants, not a job's limit.
 
     Afterwards each of these messages is unmarked, and either has a slot or is deferred. Other
     waiting jobs of the same keys may get slots too.
@@ -59,7 +59,7 @@ def take_over(queue: Queue, seqs: Sequence[int], limit: int, claimant: Claimant)
     key_names = {name for _, name, _ in (yield Statement(SELECT_KEYS, (json.dumps(seqs),)))}
     keys = yield from admission.lock_keys(sorted(key_names))
     target_queues = yield from _target_queues(keys, queue, claimant)
-    # Find the jobs that should get the slots: the best ones in each key's target queue.
+    # The slots should go to the best waiting jobs (by priority, then age) of each target queue.
     parameters = [(key.name, target_queues[key].id, limit) for key in keys]
     row_lists = yield from admission.select_each(admission.SELECT_WAITING_IN_QUEUE, parameters)
     waiting = {
@@ -88,8 +88,8 @@ def take_over(queue: Queue, seqs: Sequence[int], limit: int, claimant: Claimant)
     keys_without_slot = yield from _unmark(seqs, missed=claimant.worker)
     # Try again shortly for the keys that have a job whose message could not be locked.
     yield from follow_ups.retry("limit", [key.name for key in keys if key.skipped])
-    # A slot that this claim could not take stays unused if no worker claims from the other queue,
-    # so check it again when its reservation ends.
+    # A slot can be reserved for the queue of its unstarted job for `RESERVED_MS`. If this claim
+    # could not take a slot, check again after that time, in case no worker has used it.
     yield from follow_ups.record(
         "limit", keys_without_slot & keys_with_unstarted, at=now + admission.RESERVED_MS
     )
@@ -98,7 +98,8 @@ def take_over(queue: Queue, seqs: Sequence[int], limit: int, claimant: Claimant)
 def _target_queues(
     keys: Sequence[KeyState], own_queue: Queue, claimant: Claimant
 ) -> Steps[dict[KeyState, Queue]]:
-    """Returns, for each key, the queue whose jobs should get its slots."""
+    """Returns each key's *target queue*, whose jobs should get its slots. That is `own_queue`,
+    which is being claimed from, unless the claimant prefers another queue with a waiting job."""
     targets = dict.fromkeys(keys, own_queue)
     if claimant.strict_order:
         for key, job in (yield from admission.best_of_queues(keys)):
@@ -125,7 +126,7 @@ def _evictable_jobs(
 
 def _unmark(seqs: Sequence[int], *, missed: bool) -> Steps[set[str]]:
     """Removes the marks, defers the jobs that got no slot, and returns their limit keys. With
-    `missed`, the next slot that such a job gets is reserved for it; see `admission.RESERVED_MS`."""
+    `missed`, the next slot that such a job gets is reserved for its queue."""
     rows = yield Statement(SELECT_KEYS, (json.dumps(seqs),))
     yield Many(admission.SET_STANDBY, [(0, json.dumps(seqs))])
     if without_slot := {seq: key for seq, key, phase in rows if phase == "limited"}:

@@ -1,8 +1,8 @@
 """Cancels *superseded* jobs: those for which a later job with the same debounce key exists.
 
-Debouncing merges a call into the unstarted job with the same key. If it cannot, the call becomes a
-new job. The older job must then not be retried, because it could overwrite the new job's work using
-old arguments.
+Debouncing merges an enqueue into the unstarted job with the same key. If it cannot, it creates a
+new job, the older job's *successor*. The older job must then not be retried, because it could
+overwrite the successor's work using old arguments.
 
 Terms:
 - `seq`: the sequence number of a job's message, which is also the key of the job's row.
@@ -37,8 +37,8 @@ SELECT_SUCCESSORS: Final = Sql.no_lock("""
       FROM mqlite_jobs AS j
      WHERE j.seq IN (SELECT value FROM json_each(?)) AND j.debounce_key || j.unique_key <> ''
 """)
-"""Selects each given job's id with the id of its *successor*, the next job in its queue with the
-same debounce key, or NULL. A job without a debounce key is compared by its unique key."""
+"""Selects each given job's id with the id of its successor, or NULL. For a given job without a
+debounce key, its unique key is compared with the debounce keys of the later jobs."""
 SELECT_UNFINISHED: Final = Sql.no_lock("""
     SELECT seq, job_id FROM mqlite_jobs
      WHERE job_id IN (SELECT value FROM json_each(?)) AND forget_at + 0 = 0
@@ -58,15 +58,18 @@ def successors(seqs: Sequence[int]) -> Steps[dict[str, str]]:
 
 
 def cancel_if_superseded(seqs: Sequence[int]) -> Steps[None]:
-    """Takes jobs that have just ended an attempt and wait for another, and cancels any that are
-    superseded."""
+    """Cancels each of these jobs that is superseded. Call it when their attempts have just ended
+    without finishing them."""
     yield from cancel((yield from successors(seqs)))
 
 
 def cancel_after_enqueue(ids: Collection[str]) -> Steps[None]:
-    """Cancels each of these jobs that a newly enqueued job supersedes, with two exceptions. A
-    running job finishes its attempt. A job that has never started still gets its first: the new
-    call was not merged into it, for example because it has reached its maximum debounce wait."""
+    """Cancels each of these jobs that a newly enqueued job supersedes, with two exceptions:
+
+    - A running job finishes its attempt.
+    - A job that has never started still gets its first attempt. It can have a successor because,
+      for example, it had reached its maximum debounce wait, which prevented merging.
+    """
     if not ids:
         return
     if (yield IN_CALLER):
@@ -77,7 +80,7 @@ def cancel_after_enqueue(ids: Collection[str]) -> Steps[None]:
 
 
 def cancel(successor_ids: Mapping[str, str], *, include_unstarted: bool = True) -> Steps[None]:
-    """Cancels the waiting jobs in a result of `successors`. Jobs that have had no attempt are
+    """Cancels the superseded jobs in a result of `successors`. Jobs that have never started are
     canceled only if `include_unstarted` is set.
 
     A running job is not canceled, but its message stays locked until the commit. The transaction
@@ -92,11 +95,11 @@ def cancel(successor_ids: Mapping[str, str], *, include_unstarted: bool = True) 
         ref = MessageRef(*row)
         del ids_by_seq[ref.seq]
         queue: Queue | None = yield QueueById(queue_id)
-        is_waiting = state not in ("locked", "dead_lettered")
-        # A redriven job has started too, although its delivery count was reset.
+        awaits_attempt = state not in ("locked", "dead_lettered")
+        # A requeued dead letter has started too, although its delivery count was reset.
         if (
             queue is not None
-            and is_waiting
+            and awaits_attempt
             and (include_unstarted or started or ref.dead_lettered_at)
         ):
             reason = (

@@ -1,15 +1,16 @@
 """Finds the parked jobs whose wait is over, and the children of canceled jobs.
 
-A *parked* job has paused to wait for a time, a signal, or the end of its child jobs (a *gather*).
-The wait is a row of `mqlite_checkpoints`, to which the job's `parked_in` column points. If the wait
-has a deadline, the job's message is scheduled for that time. Otherwise the message is deferred and
-the job's phase is "blocked". Parking thus uses only states that version 0.2 understands, because a
-process of that version may share the database.
+A *checkpoint* is a row of `mqlite_checkpoints`: progress that a job has saved, a *signal* that an
+application has sent to the job, or a *wait*. A wait is for a time, for a signal, or for the end of
+child jobs (a *gather*).
 
-A row of `mqlite_dependencies` links a parent (`job_id`) to each child (`after_id`). Its `place` is
-negative, unlike that of an ordinary dependency. The link keeps the child from being deleted for as
-long as its parent can run, but unlike a dependency, it does not cancel the parent if the child
-fails.
+A *parked* job has paused in a wait, whose id is in its `parked_in` column. If the wait has a
+deadline, the job's message is scheduled for that time. Otherwise the message is deferred and the
+job's phase is "blocked". Version 0.2, which may share the database, understands these states.
+
+A row of `mqlite_dependencies` links a parent (`job_id`) to each child (`after_id`). Its `place`
+column, which orders a job's links, is negative only for children. The link keeps the child from
+being deleted while its parent can run. A child that fails does not cancel its parent.
 
 An operation that parks or wakes a job locks its message before it checks the wait. So if the two
 race, one always sees the other's change.
@@ -20,10 +21,10 @@ Terms:
 - follow-up: work that is recorded now and run after the commit; see `state/follow_ups.py`.
 - `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
 
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `IN_CALLER` is true inside an application's own PostgreSQL transaction, which may
-stay open for long and so must not lock rows that others need. In SQL, no-ops such as `+ 0` and `||
-''` keep the planner from choosing a worse index.
+The generators here yield SQL for the store to run; see `engine/steps.py`. `IN_CALLER` is true
+inside an application's own PostgreSQL transaction, which may stay open for long and so must not
+lock rows that others need. In SQL, no-ops such as `+ 0` keep the planner from choosing a worse
+index.
 """
 
 from __future__ import annotations
@@ -62,8 +63,7 @@ usually ends last, so searching backwards finds an unfinished child quickly."""
 HAS_STEPS: Final = """(
     SELECT c.id FROM mqlite_checkpoints AS c
      WHERE c.job_id = mqlite_messages.job_id AND c.kind <> 'signal' LIMIT 1) IS NOT NULL"""
-"""SQL for whether a message's job has stored a checkpoint of its own: a wait, or the result of a
-*step*, which here is a part of a resumable job's work. If so, the job has started, even if its
+"""SQL for whether a message's job has stored a checkpoint. If so, the job has started, even if its
 delivery count is 0. Signals do not count, because they come from outside the job."""
 
 SELECT_UNFINISHED: Final = Sql.no_lock(
@@ -90,7 +90,7 @@ UNSCHEDULE: Final = Sql.write(
 CLEAR_TTL: Final = Sql.write(f"""
     UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE {_SEQ_IN_LIST} AND {HAS_STEPS}
 """)
-"""Clears the time to live of jobs that have stored a step or wait. Such a job no longer expires."""
+"""Clears the time to live of jobs that have stored a checkpoint. Such a job no longer expires."""
 SELECT_PARENTS: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_dependencies
      WHERE after_id IN (SELECT value FROM json_each(?)) AND place + 0 < 0
@@ -104,9 +104,11 @@ SELECT_ABANDONED_CHILDREN: Final = Sql.no_lock("""
         SELECT o.seq FROM mqlite_dependencies AS e CROSS JOIN mqlite_jobs AS o ON o.job_id = e.job_id
          WHERE e.after_id = a.job_id AND e.place + 0 < 0 AND o.forget_at + 0 = 0 LIMIT 1) IS NULL
 """)
-"""Selects the unfinished children of canceled parents, each with its parent's id. With a unique
-key, a gather can get an existing job as its child. So this excludes a child that the application
-enqueued itself (its `parent_id` is empty), or that another unfinished parent still needs."""
+"""Selects the unfinished children of canceled parents, each with its parent's id.
+
+A child can be a job that already existed with the same unique key. So this excludes a child that
+the application enqueued itself (its `parent_id` is empty), or that has another unfinished parent.
+"""
 DELETE_ORPHANS: Final = Sql.write(f"""
     DELETE FROM mqlite_checkpoints WHERE {_ID_IN_LIST} AND (
         SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = mqlite_checkpoints.job_id) IS NULL
@@ -136,8 +138,8 @@ def lock_resumable(ids: Collection[str]) -> Steps[list[int]]:
     if not (messages := (yield from _lock_messages(ids_by_seq))):
         return []
     if seqs_with_ttl := [ref.seq for _, expires_at, ref in messages if expires_at]:
-        # An application's transaction that stored a step could not clear the time to live, and left
-        # that to this follow-up.
+        # An application's transaction that stores a checkpoint cannot clear the time to live. It
+        # records a "waits" follow-up instead, which calls this function.
         yield Many(CLEAR_TTL, [(json.dumps(seqs_with_ttl),)])
     rows = yield Statement(SELECT_WITH_ENDED_WAIT, (json.dumps([ref.seq for *_, ref in messages]),))
     if seqs := [seq for (seq,) in rows]:
@@ -162,13 +164,13 @@ def delete_orphans(ids: Collection[str]) -> Steps[None]:
         yield Many(DELETE_ORPHANS, [(json.dumps([*ids]),)])
 
 
-def _lock_messages(retry_ids: dict[int, str]) -> Steps[list[tuple[int, int, MessageRef]]]:
-    """Locks messages, and returns the queue id, expiry time and reference of each.
-
-    `retry_ids` maps each message's sequence number to a job id. If another transaction has locked
-    the message, it is skipped, and a follow-up is recorded for that job.
-    """
-    rows = (yield Statement(LOCK_MESSAGES, (json.dumps([*retry_ids]),))) if retry_ids else []
-    skipped = retry_ids.keys() - {row[2] for row in rows}  # `row[2]` is the sequence number
-    yield from follow_ups.retry("waits", [retry_ids[seq] for seq in sorted(skipped)])
+def _lock_messages(job_ids_by_seq: dict[int, str]) -> Steps[list[tuple[int, int, MessageRef]]]:
+    """Locks the messages with these sequence numbers, and returns the queue id, expiry time and
+    `MessageRef` of each. If another transaction has locked a message, it is skipped, and a
+    follow-up is recorded for the job id that it maps to."""
+    rows = (
+        (yield Statement(LOCK_MESSAGES, (json.dumps([*job_ids_by_seq]),))) if job_ids_by_seq else []
+    )
+    skipped = job_ids_by_seq.keys() - {row[2] for row in rows}  # `row[2]` is the sequence number
+    yield from follow_ups.retry("waits", [job_ids_by_seq[seq] for seq in sorted(skipped)])
     return [(queue_id, expires_at, MessageRef(*ref)) for queue_id, expires_at, *ref in rows]
