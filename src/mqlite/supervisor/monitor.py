@@ -208,6 +208,7 @@ class Monitor:
                         pool.put_back([each.batch], isolated=child.isolated)
                     child.slots.free(ticket)
                 case protocol.SettlingFrame(ticket, token) if each := child.assignments.get(ticket):
+                    # The handler is ending the message's delivery itself.
                     for claim in each.batch.claims:
                         if claim.lease[1] == token and claim.hold():  # `lease[1]` is the lock token
                             child.settling[token] = claim
@@ -298,7 +299,7 @@ class Monitor:
             self.main = None
         self._update_claim_pause()  # pause first, because starting a process takes a while
         self._check_starts(now)
-        self._pool.judge_overdue(now)
+        self._pool.judge_overdue(now)  # decides the failures that no child has decided in time
         if not self.stopped and now >= self._start_watch.next_at:
             self._spawn_missing(now)
 

@@ -83,7 +83,8 @@ class Checkpointer:
       complete checkpoint, so there is nothing to copy while the two are equal.
     - `presence` detects files that were moved or overwritten.
     - `reserve` is disk space that is set aside, so that consumers can still write on a full disk.
-      Its `release` frees that space, and its `keep` sets it aside again.
+      Its `release` frees that space, and its `keep` sets it aside again. Its `watch` records how
+      much the file will grow at the next checkpoint.
     - `board` is the memory that all processes of the file share.
     """
 

@@ -50,7 +50,7 @@ class FileUpkeep:
         logger: logging.Logger,
     ) -> None:
         self.due_at = float("inf")
-        """When (monotonic) a caller should next call `run`. Infinite while threads do the work."""
+        """When (monotonic) a caller should next call `run`. Infinite unless callers do the work."""
         self._location = location
         self._presence = presence
         self._membership = membership

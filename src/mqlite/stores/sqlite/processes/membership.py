@@ -132,7 +132,7 @@ class Membership:
         return self.access is None or self.access.is_last()
 
     def dead_holders(self, *, thorough: bool) -> Iterable[str]:
-        """Yields the `hold_leases` text of each process that has ended."""
+        """Yields the `hold_leases` text of each lease holder that has died."""
         return () if self.access is None else self.access.registry.dead_holders(thorough=thorough)
 
     def report_running(self, running: bool = True) -> None:
