@@ -28,9 +28,9 @@ from mqlite.stores.waiters import TaskWaiter, ThreadWaiter
 from mqlite.types.limits import MAX_WAIT_MS
 
 
-class _Watch:
-    """Describes a watch: `query` runs once, and again after each wake-up on `channels`, until
-    `is_satisfied` accepts its result."""
+class _Condition:
+    """What a watch waits for: a result of `query` that `is_satisfied` accepts. The query runs once,
+    and again after each wake-up on `channels`."""
 
     def __init__(
         self, query: Operation[Any], signals: Iterable[Signal], is_satisfied: Callable[[Any], bool]
@@ -46,17 +46,16 @@ class _Watch:
         return result
 
 
-class _QueueWatch(_Watch):
-    """Watches queues for claimable messages. Its channels are the queue ids, which the first query
-    finds."""
+class _QueueCondition(_Condition):
+    """Waits for claimable messages. Its channels are the queue ids, which the first query finds."""
 
     def __init__(self, request: WaitForMessages) -> None:
         super().__init__(readiness.queue_states(request.queues), (), self._has_changed)
         self._request = request
 
     def _has_changed(self, states: list[readiness.QueueState]) -> bool:
-        """Whether the queues differ from what the caller already knows: a queue has a next message
-        that is not in `request.known`, or a queue is newly missing. Also sets `channels`."""
+        """Whether the queues differ from the client's previous response: a queue's next message is
+        not the one in `request.known`, or a queue is newly missing. Also sets `channels`."""
         # To `watch`, an empty list means that the channels are not known yet. So if none of the
         # queues exists, use 0, which is no queue's id.
         self.channels = [state.id for state in states] or [0]
@@ -77,19 +76,20 @@ class _QueueWatch(_Watch):
         )
 
 
-def _watch_for(request: WatchRequest[Any]) -> _Watch:
+def _condition_of(request: WatchRequest[Any]) -> _Condition:
     if isinstance(request, GetJob):
+        # `alone` means that the query is not part of another operation.
         query = job_tracking.get_job(request.id, alone=True)
-        return _Watch(query, [job_state.end_signal(request.id)], lambda job: job.finished)
+        return _Condition(query, [job_state.end_signal(request.id)], lambda job: job.finished)
     if isinstance(request, GetValues):
         read = stored_values.get_values(request.keys, request.known)
         # The result is empty while the values equal `request.known`, so `bool` detects a change.
-        return _Watch(read, [stored_values.change_of(request.keys)], bool)
+        return _Condition(read, [stored_values.change_of(request.keys)], bool)
     if isinstance(request, WaitForMessages):
-        return _QueueWatch(request)
+        return _QueueCondition(request)
     assert isinstance(request, CanceledJobs)
     queues = request.queues
-    return _Watch(
+    return _Condition(
         job_tracking.interrupted_in(queues) if queues else job_tracking.interrupted(request.queue),
         map(job_state.interruption_signal, queues or [request.queue]),
         lambda ids: not {*request.known}.issuperset(ids),  # Another job has been canceled.
@@ -98,8 +98,8 @@ def _watch_for(request: WatchRequest[Any]) -> _Watch:
 
 def watch(store: Store, request: WatchRequest[Any], waits: LongPolls) -> Any:
     """Returns the response once the awaited condition holds or the time is up. Raises the query's
-    errors, and Closed if `waits` is ended."""
-    spec, clock = _watch_for(request), store.clock
+    errors, and Closed if the handle has ended its long polls."""
+    condition, clock = _condition_of(request), store.clock
     deadline = clock.elapsed() + min(request.wait_time_ms, MAX_WAIT_MS)
     if request.wait_time_ms > 0:
         store.start()  # Start the threads that deliver wake-ups and run maintenance.
@@ -114,45 +114,44 @@ def watch(store: Store, request: WatchRequest[Any], waits: LongPolls) -> Any:
 
     try:
         waits.add(waiter.event)
-        store.waiters.watch(waiter, spec.channels)
-        while not spec.is_satisfied(result := store.run(spec.query)) and (
+        store.waiters.watch(waiter, condition.channels)
+        while not condition.is_satisfied(result := store.run(condition.query)) and (
             wake_time := _next_wake_time(store, deadline, waits)
         ):
             if waiter.channels:
                 waiter.wait(wake_time)
-                spec.woken = True
+                condition.woken = True
             else:
-                # A `_QueueWatch` has only now learned its channels. Register, and query again.
-                store.waiters.watch(waiter, spec.channels)
+                # A `_QueueCondition` has only now learned its channels. Register, and query again.
+                store.waiters.watch(waiter, condition.channels)
         leave()
     except BaseException:
-        # Clean up in another thread, because a second interrupt could stop a `with` or `finally`
-        # block here.
+        # `detach` runs `leave` in another thread, where a second KeyboardInterrupt cannot stop it.
         _thread.start_new_thread(detach, (leave,))
         raise
-    return spec.response(result)
+    return condition.response(result)
 
 
 async def watch_async(store: Store, request: WatchRequest[Any], waits: LongPolls) -> Any:
     """The async version of `watch`."""
-    spec = _watch_for(request)
+    condition = _condition_of(request)
     deadline = store.clock.elapsed() + min(request.wait_time_ms, MAX_WAIT_MS)
     with TaskWaiter(store.waiters, store.clock, 0) as waiter, waits.waiting(waiter.event):
-        store.waiters.watch(waiter, spec.channels)
-        while not spec.is_satisfied(result := await store.run_async(spec.query)) and (
+        store.waiters.watch(waiter, condition.channels)
+        while not condition.is_satisfied(result := await store.run_async(condition.query)) and (
             wake_time := _next_wake_time(store, deadline, waits)
         ):
             if waiter.channels:
                 await waiter.wait(wake_time)
-                spec.woken = True
+                condition.woken = True
             else:
-                store.waiters.watch(waiter, spec.channels)
-    return spec.response(result)
+                store.waiters.watch(waiter, condition.channels)
+    return condition.response(result)
 
 
 def _next_wake_time(store: Store, deadline: int, waits: LongPolls) -> int:
     """Returns the deadline of the next wait in epoch milliseconds, or 0 if the time is up. Raises
-    Closed if `waits` is ended."""
+    Closed if the handle has ended its long polls."""
     now = store.clock.now()
     remaining_ms = deadline - store.clock.elapsed()
     if remaining_ms <= 0:

@@ -5,8 +5,8 @@ messages with the search of `peek`, and finished jobs with the search of `find_j
 applies to exactly the items that those two list. Queues are visited in id order and messages oldest
 first (by `seq`, their sequence number), which preserves the order of FIFO groups.
 
-The *dependents* of a failed job are the jobs that were to run after it, and that its failure has
-canceled.
+A failed job's *dependents* are the jobs that were to run after it, and that its failure has
+canceled. A *workflow* is a set of jobs that are linked by such dependencies.
 
 A generator of type `Steps` yields SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction. In
@@ -40,9 +40,9 @@ from mqlite.types.messages import STATES, PeekedMessage, PeekedMessages
 T = TypeVar("T")
 
 CHUNK: Final = 500
-_QUEUES_PER_STEP: Final = 50
-_REASON: Final = "canceled by a bulk action"
-_APPLIES_TO: Final[dict[str, Sequence[str]]] = {
+_QUEUES_PER_CALL: Final = 50
+_CANCEL_REASON: Final = "canceled by a bulk action"
+_STATES_BY_ACTION: Final[dict[str, Sequence[str]]] = {
     "retry": ("dead_lettered", "scheduled"),
     "cancel": ("active", "locked", "deferred", "scheduled"),
     "delete": STATES,
@@ -88,9 +88,9 @@ SELECT_LIVE: Final = Sql.no_lock("""
 class Selection(msgspec.Struct, frozen=True, kw_only=True):
     """The filter of a bulk action.
 
-    `states` can mix job states and message states; if it is empty, all states match. `wanted` has
-    the search conditions of `peek`, such as the subject (a job's task) and the error. With
-    `restore`, a retry also restores the dependents.
+    `states` can mix job states and message states; if it is empty, all states match. `workflow` is
+    the id of any job in the workflow. `wanted` has the search conditions of `peek`, such as the
+    subject (a job's task) and the error. With `restore`, a retry also restores the dependents.
     """
 
     queue: str
@@ -117,13 +117,14 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
     def finished_states(self) -> Sequence[str]:
         """Returns the selected states in which a job has finished and may have no message left."""
         wanted = self.wanted
-        # Without its message, a job can be matched only by task and error. So a filter with any
-        # other search condition matches no such job.
+        # Without its message, a job can be matched only by task and error. If `searched` is still
+        # true without these two, the filter has another condition, which no such job can meet.
         if replace(wanted, subject="", error="").searched:
             return ()
         states = [STATE_OF_JOB.get(state, state) for state in self.states]
         if self.jobs_only:
             return [state for state in _FINISHED_STATES if state in states or not states]
+        # Without `jobs_only`, a failed job is reached only through its dead letter.
         return [state for state in ("completed", "canceled") if state in states]
 
 
@@ -162,7 +163,7 @@ class _BulkCursor(NamedTuple):
 def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[BulkProgress]:
     """Applies the action to the next page after `cursor`, and returns the progress. Raises
     InvalidArgument, NotFound."""
-    check_choice("action", action, tuple(_APPLIES_TO))
+    check_choice("action", action, tuple(_STATES_BY_ACTION))
     for state in selection.states:
         check_choice("state", state, tuple(dict.fromkeys((*JOB_STATES, *STATES))))
     if not (
@@ -175,7 +176,7 @@ def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[
     position = (
         _BulkCursor.parse(cursor)
         if cursor
-        else _BulkCursor((yield _newest()), -len(_FINISHED_STATES), 0)
+        else _BulkCursor((yield _highest_seq()), -len(_FINISHED_STATES), 0)
     )
     # Delete finished jobs before messages. Deleting a message can cancel other jobs, and in the
     # opposite order those would be deleted too, although they did not match at the start.
@@ -189,19 +190,22 @@ def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[
             )
     position = position if position.place > 0 else _BulkCursor(position.newest, 0, 0)
     queues: list[tuple[int, str]] = yield _queues_from(position.place, selection.queue)
-    requested_states = {
+    message_states = {
         each for state in selection.states for each in _STATES_OF_MESSAGE.get(state, [state])
     }
     states = [
-        state for state in _APPLIES_TO[action] if state in requested_states or not requested_states
+        state
+        for state in _STATES_BY_ACTION[action]
+        if state in message_states or not message_states
     ]
-    # `explained` makes `peek` fill in each message's `hold` and `failure_group`.
+    # `explained` makes `peek` fill in each message's `hold` and `failure_group` (the id of its kind
+    # of failure).
     wanted = replace(selection.wanted, states=states, explained=True)
     examined = count = 0
     outcomes: list[dependents.Dependents] = []
     for index, (queue_id, name) in enumerate(queues if states else ()):
         # Go on to another queue only if this call has found nothing and done little work so far.
-        if count or examined >= CHUNK or index == _QUEUES_PER_STEP:
+        if count or examined >= CHUNK or index == _QUEUES_PER_CALL:
             next_position = _BulkCursor(position.newest, queue_id, 0)
             return _progress(examined, count, outcomes, str(next_position))
         from_seq = position.seq if queue_id == position.place else 0
@@ -223,8 +227,8 @@ def step(action: str, selection: Selection, cursor: str, dry_run: bool) -> Plan[
                 outcomes.append((yield _preview_dependents(seqs, selection.restore)))
         else:
             if seqs and selection.restore:
-                # Earlier commits may have left dependents to cancel. Finish that work first, so
-                # that the retry finds them.
+                # A failure can leave the canceling of its dependents until after its commit. Run
+                # such pending work first, so that the retry finds them.
                 yield job_retry.settle_follow_ups()
             apply = partial(_apply, action, queue_id, states, restore=selection.restore)
             for changed, outcome in (yield from _in_chunks(apply, seqs)):
@@ -287,8 +291,9 @@ def _delete_finished(
 
 
 def _in_chunks(change: Callable[[list[int]], Steps[T]], seqs: list[int]) -> Plan[list[T]]:
-    """Applies `change` to all `seqs`, in as many transactions as needed, and returns the result of
-    each."""
+    """Applies `change` to all `seqs`, and returns the result of each transaction. A *chunk* is the
+    part of a page that one transaction handles; `run_shrinking` makes it smaller if the disk is too
+    full."""
 
     def chunk(size: int) -> Operation[tuple[int, T]]:
         return bulk_chunk(change, seqs[:size])
@@ -310,7 +315,7 @@ def bulk_chunk(change: Callable[[list[int]], Steps[T]], seqs: list[int]) -> Step
 
 
 @operation(reads=True)
-def _newest() -> Steps[int]:
+def _highest_seq() -> Steps[int]:
     [row] = yield Statement(SELECT_NEWEST)
     return max(seq or 0 for seq in row)
 
@@ -323,7 +328,7 @@ def _queues_from(first: int, name: str) -> Steps[list[tuple[int, str]]]:
     if name:
         queue = yield from existing_queue(name)
         return [(queue.id, name)] if queue.id >= first else []
-    return [*(yield Statement(SELECT_QUEUES_FROM, (first, _QUEUES_PER_STEP + 1)))]
+    return [*(yield Statement(SELECT_QUEUES_FROM, (first, _QUEUES_PER_CALL + 1)))]
 
 
 @operation(reads=True)
@@ -336,8 +341,8 @@ def _delete_jobs(
     ids: Mapping[int, str], dry_run: bool, spare_steps: bool, seqs: Sequence[int]
 ) -> Steps[int]:
     """Deletes the jobs that have no message, and returns how many. A job that still has a dead
-    letter is deleted later, together with it. With `spare_steps`, a job is kept if the retry of a
-    failed job might restore it or need its result."""
+    letter is deleted later, together with it. With `spare_steps`, a job is kept if the retry of
+    a failed job might restore it or need its result."""
     with_message = {seq for (seq,) in (yield Statement(SELECT_LIVE, (json.dumps(seqs),)))}
     ids_without_message = [ids[seq] for seq in seqs if seq not in with_message]
     if dry_run:
@@ -357,23 +362,27 @@ def _apply(
     rows = yield Statement(LOCK_MESSAGES, (json.dumps(seqs), queue_id))
     rows = [row for row in rows if row[-1] in states]
     dead = [fifo.ref(row) for row in rows if row[-1] == "dead_lettered"]
-    live = [fifo.ref(row) for row in rows if row[-1] != "dead_lettered"]
+    not_dead = [fifo.ref(row) for row in rows if row[-1] != "dead_lettered"]
     if action == "retry":
         revived = yield from deadletters.revive(queue, [ref.seq for ref in dead])
         if jobs := {ref.job_id: ref.seq for ref in dead if ref.job_id and ref.seq in revived}:
             outcome = yield from (
                 job_retry.resume(jobs) if restore else dependents.leave_canceled(jobs)
             )
-        yield from delayed.deliver_now(queue.name, [ref.seq for ref in live]).start()
-        return len(revived) + len(live), outcome
-    if live:
+        yield from delayed.deliver_now(queue.name, [ref.seq for ref in not_dead]).start()
+        return len(revived) + len(not_dead), outcome
+    if not_dead:
         # A queue may retain copies of canceled messages. For a delete, `keys_only` limits that to
         # the messages that have an idempotency key.
-        yield from removal.finish(queue, live, "canceled", _REASON, keys_only=action == "delete")
-        yield Event("canceled", queue_id, len(live))
+        yield from removal.finish(
+            queue, not_dead, "canceled", _CANCEL_REASON, keys_only=action == "delete"
+        )
+        yield Event("canceled", queue_id, len(not_dead))
     if dead:
         yield from removal.remove(queue_id, dead)
         yield Event("purged", queue_id, len(dead))
     if action == "delete":
-        yield from job_retention.delete_finished([ref.job_id for ref in live + dead if ref.job_id])
+        yield from job_retention.delete_finished(
+            [ref.job_id for ref in not_dead + dead if ref.job_id]
+        )
     return len(rows), outcome

@@ -1,7 +1,7 @@
 """Counts the jobs and messages of each task by state, and combines that with their recent attempts.
 
-A task is identified by a `TaskKey`: a queue name and the subject of its messages. Messages that
-have no job are counted too.
+A task is identified by a `TaskKey`: a queue name and the subject of its messages. A *plain*
+message, one that has no job, is counted too.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction.
@@ -39,9 +39,9 @@ COUNT_JOBS: Final = Sql.no_lock("""
           FROM mqlite_jobs AS j WHERE j.seq > ? ORDER BY j.seq LIMIT ?) AS chunk
      GROUP BY queue_name, subject, state
 """)
-"""Counts the next chunk of jobs by queue, task and state. A job in the phase "open" has the state
-of its message. Each row starts with its highest sequence number, from which the next chunk's start
-is found. Parameters: the sequence number to start after, and the chunk size."""
+"""Counts the next chunk of jobs by queue, task and state. A job's state is its `phase`, unless that
+is "open"; then it is the state of its message. Each row starts with the highest sequence number
+that it counts. Parameters: the sequence number to start after, and the chunk size."""
 COUNT_MESSAGES: Final = Sql.no_lock(f"""
     SELECT max(seq), count(*), queue_id, subject, state FROM (
         SELECT m.seq, m.queue_id, substr(m.subject, 1, {MAX_TASK_CHARS}) AS subject,
@@ -56,9 +56,7 @@ state, because `COUNT_JOBS` has counted it."""
 def count() -> Plan[tuple[StateCounts, int]]:
     """Returns the counts and the number of rows read. Each chunk is read in a separate
     transaction."""
-    queue_names = {
-        queue_name_or_id.id: queue_name_or_id.name for queue_name_or_id in (yield all_queues())
-    }
+    queue_names = {queue.id: queue.name for queue in (yield all_queues())}
     counts: StateCounts = defaultdict(Counter)
     task_limit, examined = TaskLimit(), 0
     for sql in (COUNT_JOBS, COUNT_MESSAGES):
@@ -70,10 +68,9 @@ def count() -> Plan[tuple[StateCounts, int]]:
                 sum(row[1] for row in rows),
             )
             examined += rows_in_chunk
-            for _, number, queue_name_or_id, task, state in rows:
-                queue_name = (
-                    queue_name_or_id if sql is COUNT_JOBS else queue_names.get(queue_name_or_id)
-                )
+            for _, number, queue, task, state in rows:
+                # `queue` is a name in the rows of jobs, and an id in the rows of messages.
+                queue_name = queue if sql is COUNT_JOBS else queue_names.get(queue)
                 # A deleted queue's message has no queue name here, and a job's message has no
                 # state. Skip both.
                 if queue_name and state:
@@ -101,12 +98,12 @@ def combine(
 ) -> list[TaskStats]:
     """Returns the statistics of each task, sorted by queue and task.
 
-    `counts` was taken at the time `counted_at`. `recent` has each task's attempts in the last
-    `window_ms`, and for how many milliseconds of that window the task has existed.
+    `counts` was taken at the time `counted_at`. `recent` has a pair for each task: the statistics
+    of its attempts in the last `window_ms`, and how many milliseconds they cover.
     """
     stats = []
     for key in sorted({*counts, *recent}):
-        sample, active_ms = recent.get(key) or (TaskSample(), window_ms)
+        sample, covered_ms = recent.get(key) or (TaskSample(), window_ms)
         by_state = counts.get(key) or Counter()
         stats.append(
             TaskStats(
@@ -118,7 +115,7 @@ def combine(
                 window_ms=window_ms,
                 succeeded=sample.succeeded,
                 failed=sample.failed,
-                per_second=1000 * sample.succeeded / active_ms,
+                per_second=1000 * sample.succeeded / covered_ms,
                 failure_rate=sample.failed / max(sample.succeeded + sample.failed, 1),
                 waiting=sample.waiting.percentiles(),
                 running=sample.running.percentiles(),

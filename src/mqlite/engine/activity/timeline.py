@@ -1,7 +1,7 @@
 """Lists the attempts of a job or message: the failed ones, followed by the running or final one.
 
-A *report* is what a worker reported about an attempt, such as its number and timing. A job and its
-message share one sequence number, `seq`.
+A *report* has a worker's details of an attempt, such as its number and timing. A message's
+*history* is its rows in `mqlite_failures`. A job and its message share one sequence number, `seq`.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. `start()` runs another operation within the current transaction.
@@ -23,7 +23,7 @@ from mqlite.engine.steps import NOW, QueueById, Statement, Steps, operation
 from mqlite.errors import InvalidArgument, NotFound
 from mqlite.types.activity import AttemptOutcome, AttemptReport, JobAttempt
 
-_NO_REJECTION: Final = (None, removal.MAX_DELIVERIES, removal.TTL_EXPIRED)
+_NON_REJECTION_REASONS: Final = (None, removal.MAX_DELIVERIES, removal.TTL_EXPIRED)
 """The dead-letter reasons that do not come from a rejection."""
 _JOB: Final = """
     SELECT seq, queue_id, subject, phase, attempts, finished_at, lease_until, last_attempt
@@ -45,8 +45,8 @@ SELECT_FAILURES: Final = Sql.no_lock("""
       FROM mqlite_failures WHERE seq = ? ORDER BY id
 """)
 """Selects a message's history, oldest first. The `rejected` column is the kind of the row: 0 for a
-failure, 1 for a rejection (which dead-letters the message), and a key of `OUTCOMES` for a start
-that did not count as an attempt. The `attempt` column is the worker's report as JSON."""
+failure, 1 for a rejection (which dead-letters the message), and a key of `OUTCOMES` for a run that
+did not count as an attempt, such as a snooze. The `attempt` column is the report as JSON."""
 
 
 class _Timeline:
@@ -55,10 +55,10 @@ class _Timeline:
 
     def __init__(self, queue: Queue | None, of_task: bool, reported_max: int) -> None:
         """`reported_max` is the maximum number of attempts that a worker reported, or 0 if none
-        did. The queue's delivery limit is the fallback, except with `of_task`: a job that runs a
-        task has the task's own maximum, which only the workers know."""
+        did. In that case the queue's delivery limit is used, unless `of_task` says that the job
+        may run a task. A task has its own maximum, which only the workers know."""
         self.attempts: list[JobAttempt] = []
-        self._by_failures = queue is not None and queue.config.max_counts == "failures"
+        self._limit_counts_failures = queue is not None and queue.config.max_counts == "failures"
         self._max_attempts = reported_max or (
             queue.config.max_delivery_count if queue and not of_task else 0
         )
@@ -74,10 +74,10 @@ class _Timeline:
         """Adds an attempt that ended at the time `at`. `failures` is the number of failures before
         it."""
         self._max_attempts = report.max_attempts or self._max_attempts
-        number = report.number or (failures + 1 if self._by_failures else deliveries)
-        # When a task's last attempt fails, the worker rejects the message. So the outcome "failed"
-        # means that another attempt follows. After a crash, a job may get more attempts than its
-        # maximum. If this attempt or the next exceeds the maximum, we show 0, meaning no maximum.
+        number = report.number or (failures + 1 if self._limit_counts_failures else deliveries)
+        # After a crash, a job may get more attempts than its maximum. So show 0, meaning no
+        # maximum, if this attempt or the next exceeds it. A task's "failed" attempt always has a
+        # next one, because the worker reports the last failure as a rejection.
         has_next_attempt = bool(report.max_attempts) and outcome == "failed"
         attempt = JobAttempt(
             number=number,
@@ -100,7 +100,7 @@ def attempts(
     job_id: str, queue_name: str, seq: int, uncounted: bool = False
 ) -> Steps[list[JobAttempt]]:
     """Returns the attempts of a job or message, oldest first. With `uncounted`, it includes the
-    starts that did not count as attempts. Raises InvalidArgument, NotFound."""
+    runs that did not count as attempts. Raises InvalidArgument, NotFound."""
     if bool(job_id) == bool(queue_name or seq):
         raise InvalidArgument("give either a job's id, or a queue and a seq_number")
     queue: Queue | None
@@ -114,27 +114,27 @@ def attempts(
         queue = yield from existing_queue(queue_name)
         queue_id = queue.id
         jobs = yield Statement(SELECT_JOB_OF_MESSAGE, (seq, queue_id))
-    messages, failure_rows = yield (
+    messages, history_rows = yield (
         Statement(SELECT_MESSAGE, (seq, queue_id)),
         Statement(SELECT_FAILURES, (seq,)),
     )
     if not (jobs or messages):
         raise NotFound(f"queue {queue_name!r} has no message {seq}")
-    # Decode the `attempt` column of each failure, and the job's `last_attempt`.
+    # Decode the `attempt` column of each history row, and the job's `last_attempt`.
     reports = [
         *map(
             failure_history.report_from_json,
-            [row[4] for row in failure_rows] + [row[-1] for row in jobs],
+            [row[4] for row in history_rows] + [row[-1] for row in jobs],
         )
     ]
     max_attempts = next((report.max_attempts for report in reports if report.max_attempts), 0)
-    # A job with a subject may belong to a task, because a task stores its name there. We need this
-    # guess only if no worker has reported an attempt, because a report carries the task's maximum.
+    # If no worker has reported an attempt, guess that a job with a subject (`row[2]`) runs a task,
+    # because a task stores its name there.
     maybe_task = any(row[2] for row in jobs) and not any(report.worker for report in reports)
     timeline, failures, last_rejection = _Timeline(queue, maybe_task, max_attempts), 0, None
-    # First the recorded failures, then the job's final attempt or else the message's current state.
-    # `jobs` and `messages` have at most one row each.
-    for kind, deliveries, failures, at, report_json, *error_fields in failure_rows:
+    # Add the history, and then the job's final attempt or else the message's current state. `jobs`
+    # and `messages` have at most one row each.
+    for kind, deliveries, failures, at, report_json, *error_fields in history_rows:
         if kind in OUTCOMES:
             if uncounted:
                 report = failure_history.report_from_json(report_json)
@@ -153,8 +153,8 @@ def attempts(
     for _, _, _, phase, deliveries, at, lease_until, report_json in jobs:
         # `lease_until` is above 0 only if the job was canceled while it was running.
         if phase == "completed" or (phase == "canceled" and lease_until):
-            # `failures` comes from the last history row. A redrive may have reset the message's
-            # counts since then, so cap it at the number of earlier deliveries.
+            # `failures` comes from the last history row. Retrying a dead letter resets the
+            # message's counts, so cap it at the number of earlier deliveries.
             failures = min(failures, deliveries - 1)
             timeline.add(
                 phase, deliveries, failures, at, failure_history.report_from_json(report_json)
@@ -172,7 +172,7 @@ def attempts(
             )
         elif state == "completed":
             timeline.add("completed", deliveries, failures, at, AttemptReport())
-        elif reason not in _NO_REJECTION:
+        elif reason not in _NON_REJECTION_REASONS:
             error = f"{reason}: {description}" if description else reason
             # A rejection without a report leaves no row in the history. Add this one, unless the
             # history already ends with it.

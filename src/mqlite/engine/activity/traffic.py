@@ -1,11 +1,11 @@
 """Counts recent sends, completions and failures of all processes, from the rows that they leave
 behind.
 
-These counts cost no extra write. A job's row and a waiting message record when they were sent, and
-each completion leaves a receipt for 30 minutes. Only the newest rows are read, so the counts are
-lower bounds.
+These counts cost no extra write. The row of a job or of a *plain* message (one without a job)
+records when it was sent. Each completion leaves a *receipt*, a row that is kept for 30 minutes.
+Only the newest rows are read, so the counts are lower bounds.
 
-A *receipt* is the record of a settlement. A *reading* is one call of `since`.
+A *reading* is one call of `since`.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. `start()` runs another operation within the current transaction.
@@ -51,9 +51,9 @@ SELECT_FAILURES: Final = Sql.no_lock(f"""
 """)
 """`rejected` is 0 for a failure and 1 for a rejection; higher values mark runs that did not count
 as attempts. The queue id is 0 if neither the message nor its job still exists."""
-# Extracts the queue id from a completion's receipt, whose digest is the id, a space (parameter ?5)
-# and the lock token. The digests of other settlements are hashes of 16 bytes, so
-# `length(digest) > 16` below selects the completions.
+# SQL that extracts the queue id from the `digest` column of a completion's receipt. That column has
+# the id, a space (parameter ?5) and the lock token. Other receipts have a hash of 16 bytes there,
+# so `length(digest) > 16` below selects the completions.
 _QUEUE_ID_CASES: Final = " ".join(
     f"WHEN substr(digest, {digits + 1}, 1) = ?5 THEN substr(digest, 1, {digits})"
     for digits in range(1, 13)
@@ -69,12 +69,12 @@ SELECT_RECEIPTS: Final = Sql.no_lock(f"""
          WHERE expires_at BETWEEN ?1 AND ?2 AND length(digest) > 16) AS completions
      GROUP BY 1, 2
 """)
-"""Counts completions by queue and minute. Its further columns are: the completions in the very last
-millisecond, the completions of plain messages that no reading has seen, and the highest sequence
-number.
+"""Counts completions by queue and minute. Each row has the queue id as digits, the minute, the
+count, how many of these fall into the last millisecond of the range, how many are of plain messages
+that no reading has counted as sent, and the highest sequence number.
 
-Parameters: `?1` and `?2` bound the receipts' expiry times, `?3` is the last sequence number already
-seen, `?4` is a row limit, and `?5` is a space as bytes.
+Parameters: `?1` and `?2` are the range of the receipts' expiry times, `?3` is the highest sequence
+number already counted, `?4` is a row limit, and `?5` is a space as bytes.
 """
 
 ByMinute = defaultdict[int, Counter[int]]
@@ -85,6 +85,7 @@ class TrafficPosition(NamedTuple):
     """Where one reading ended, so that the next reading counts only new rows."""
 
     at: int
+    """The time of the reading."""
     seq: int
     """The highest sequence number that has been counted."""
     failure_id: int
@@ -105,39 +106,39 @@ class Traffic(NamedTuple):
 
 @operation(reads=True)
 def since(last: TrafficPosition | None, start: int, now: int) -> Steps[Traffic]:
-    """Returns the traffic after the `last` reading. Without one, it returns the traffic since
-    `start`, as far as its rows still exist."""
-    last_seq, failure_id = (last.seq, last.failure_id) if last else (0, 0)
+    """Returns the traffic after `last`, the position of the previous reading. Without one, it
+    returns the traffic since `start`, as far as its rows still exist."""
+    highest_seq, failure_id = (last.seq, last.failure_id) if last else (0, 0)
     # A receipt stores only its expiry time, which is `LIFETIME_MS` after the completion.
     expiry_range = (last.at if last else start) + LIFETIME_MS, now + LIFETIME_MS
     # Receipts are read first, so that a message that is completed between two statements is not
     # counted twice.
     receipts, failures, *sent_rows = yield (
-        Statement(SELECT_RECEIPTS, (*expiry_range, last_seq, MAX_ROWS, b" ")),
+        Statement(SELECT_RECEIPTS, (*expiry_range, highest_seq, MAX_ROWS, b" ")),
         Statement(SELECT_FAILURES, (failure_id, MAX_ROWS)),
-        Statement(SELECT_JOBS, (last_seq, MAX_ROWS)),
-        Statement(SELECT_MESSAGES, (last_seq, MAX_ROWS)),
+        Statement(SELECT_JOBS, (highest_seq, MAX_ROWS)),
+        Statement(SELECT_MESSAGES, (highest_seq, MAX_ROWS)),
     )
     sent: ByMinute = defaultdict(Counter)
     completed: ByMinute = defaultdict(Counter)
-    completed_now: Counter[int] = Counter()
+    completed_in_last_ms: Counter[int] = Counter()
     for queue_digits, minute, count, in_last_millisecond, unseen_messages, seq in receipts:
         if queue_digits is not None and bytes(queue_digits).isdigit():
-            queue_id, last_seq = int(bytes(queue_digits)), max(last_seq, seq)
+            queue_id, highest_seq = int(bytes(queue_digits)), max(highest_seq, seq)
             completed[minute * MINUTE][queue_id] += count
-            completed_now[queue_id] += in_last_millisecond
+            completed_in_last_ms[queue_id] += in_last_millisecond
             # A plain message's send time is deleted with it, so use its completion time instead.
             sent[minute * MINUTE][queue_id] += unseen_messages
     if last:
-        # The two readings overlap by one millisecond, so subtract what the last one counted there.
+        # The two readings overlap by one millisecond, so subtract what the previous one counted.
         completed[last.at - last.at % MINUTE] -= last.completed_then
     for queue_id, minute, count, seq in (row for rows in sent_rows for row in rows):
         sent[minute * MINUTE][queue_id] += count
-        last_seq = max(last_seq, seq)
+        highest_seq = max(highest_seq, seq)
     failed: ByMinute = defaultdict(Counter)
-    for queue_id, minute, count, newest in failures:
+    for queue_id, minute, count, highest_id in failures:
         failed[minute * MINUTE][queue_id] += count
-        failure_id = max(failure_id, newest)
+        failure_id = max(failure_id, highest_id)
     totals = {
         (each.queue, each.task): (each.succeeded, each.failed)
         for each in (yield from task_history.totals().start())
@@ -146,14 +147,14 @@ def since(last: TrafficPosition | None, start: int, now: int) -> Steps[Traffic]:
         attempts = [_new_attempts(key, now, total, last) for key, total in totals.items()]
     else:
         attempts = yield from task_history.by_minute(start, now)
-    position = TrafficPosition(now, last_seq, failure_id, completed_now, totals)
+    position = TrafficPosition(now, highest_seq, failure_id, completed_in_last_ms, totals)
     return Traffic(sent, completed, failed, attempts, position)
 
 
 def _new_attempts(
     key: task_history.TaskKey, now: int, total: tuple[int, int], last: TrafficPosition
 ) -> task_history.MinuteAttempts:
-    """Returns the attempts that a task has added to its total since the last reading."""
+    """Returns the attempts that a task has added to its total since the previous reading."""
     succeeded, failed = last.attempts.get(key, (0, 0))
     return task_history.MinuteAttempts(
         now, key[0], max(total[0] - succeeded, 0), max(total[1] - failed, 0)

@@ -1,7 +1,7 @@
 """Records job runs that end without counting as an attempt, such as a snooze or an interruption.
 
-They are stored in `mqlite_failures`. Its `rejected` column is 0 for a failure and 1 for a
-rejection; these runs have the higher codes in `OUTCOMES`. Only `timeline` lists them.
+Each such run gets a *record*: a row of `mqlite_failures` whose `rejected` column is one of the
+codes in `OUTCOMES`. (A failure has the code 0, and a rejection has 1.) Only `timeline` lists them.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -39,8 +39,8 @@ SELECT_WITH_LATEST_RECORD: Final = Sql.no_lock("""
         SELECT l.id FROM mqlite_failures AS l WHERE l.seq = m.seq ORDER BY l.id DESC LIMIT 1)
      WHERE m.seq IN (SELECT value FROM json_each(?)) AND m.queue_id = ? AND m.job_id <> ''
 """)
-"""Selects the given messages of jobs, each with the kind, reason and timing of its latest
-record."""
+"""Selects the given messages of jobs, each with the code, reason and timing of its latest row in
+`mqlite_failures`."""
 DELETE_OLDEST: Final = Sql.write("""
     DELETE FROM mqlite_failures WHERE seq = ? AND rejected > 1 AND id <= (
         SELECT id FROM mqlite_failures WHERE seq = ? AND rejected > 1 ORDER BY id DESC LIMIT 1 OFFSET ?)
@@ -55,8 +55,8 @@ def recorded_with(
     outcome: AttemptOutcome,
     reports: Mapping[Lease, AttemptReport | None],
 ) -> Operation[T]:
-    """Wraps an operation on these leases, so that it first records the reported run of each lease
-    that is still held."""
+    """Wraps an operation on the leases in `reports`. For each lease that is still held, the wrapper
+    first records the run that the worker reported."""
     # A lease is a pair of sequence number and lock token. Skip those without a report or a token.
     reported = {lease: report for lease, report in reports.items() if report and lease[1]}
     if not reported:
@@ -71,7 +71,7 @@ def recorded_with(
             yield from _record(rows, outcome, reported)
         return (yield from operation.start())
 
-    # The wrapped operation does more work, so it is neither brief nor batched with others.
+    # The wrapper does more work, so it is neither `brief` nor batched with others (`merge`).
     return replace(operation, start=start, brief=False, merge=None)
 
 
@@ -82,21 +82,21 @@ def _record(
     a lease in `reports`."""
     now: int = yield NOW
     rows = []
-    for seq, token, failures, deliveries, last_kind, last_reason, last_timing in message_rows:
+    for seq, token, failures, deliveries, last_code, last_reason, last_timing in message_rows:
         if (report := reports.get((seq, token))) is None:
             continue
         reason = yield from failure_history.fit_to_disk(report.reason)
         timing = json.dumps(failure_history.timing(report))
         # This prefix means that the worker returned the job because it does not know the task.
         if reason.startswith(UNKNOWN_TASK):
-            if (last_reason or "").startswith(UNKNOWN_TASK) and last_kind == _CODES[outcome]:
-                # Keep only the first such record, from which the wait for a worker that knows the
-                # task is measured.
+            if (last_reason or "").startswith(UNKNOWN_TASK) and last_code == _CODES[outcome]:
+                # The previous run ended the same way. Keep only its record, whose time shows how
+                # long the job has waited for a worker that knows the task.
                 continue
             yield Many(job_state.SET_ERROR, [(reason, json.dumps([seq]))])
         elif outcome == "interrupted" and timing == last_timing:
-            # An interruption is reported with a renewal. That keeps the lease, so a retried request
-            # gets here again and must not add a second record.
+            # A worker reports an interruption when it renews the lease. The lease stays valid, so a
+            # retry of that request gets here again, and must not add a second record.
             continue
         # The empty strings are the error type, location and traceback, which only failures have.
         rows.append((seq, failures, deliveries, now, reason, _CODES[outcome], timing, "", "", ""))

@@ -1,10 +1,10 @@
 """Stores and lists the checkpoints of resumable jobs.
 
-A row of `mqlite_checkpoints` is one of these:
-- the saved result of a *step*, a part of a job that a later run can then skip;
-- a value that a later run can restore (the kind "checkpoint"), which each save replaces;
-- a *wait* for a time, for a signal, or for child jobs (a *gather*);
-- a signal that was sent to the job.
+A *checkpoint* is a row of `mqlite_checkpoints`. Its `kind` says which of these it is:
+- "step": the result of a *step*, a part of a job that a later run can then skip;
+- "checkpoint": a value that a later run can restore, which each save replaces;
+- "signal": a named value that was sent to the job from outside;
+- "sleep", "wait" or "gather": a *wait* for a time, for a signal, or for child jobs.
 
 A job that is paused in a wait is *parked*, and its `parked_in` column has the wait's id. `parking`
 starts waits, and `state/waits.py` ends them. A checkpoint is `fatal` if it made the job's attempt
@@ -54,12 +54,12 @@ _SAVED_STATES: Final = {
     "wait": "timed_out",
     "gather": "failed",
 }
-"""The state that `save` stores for each kind of checkpoint. A worker saves a wait only to record
-that it timed out, and a gather only to record that it failed."""
+"""The state that `save` stores for each kind of checkpoint. A worker saves the kind "wait" only to
+record a timeout, and "gather" only to record a failure."""
 
 _SELECT_LEASED: Final = f"SELECT job_id, expires_at, {{}} FROM mqlite_messages WHERE {settle.FENCE}"
-"""Selects a message's job id and expiry time, if the worker still holds its lease, which is the
-condition `settle.FENCE`. No code reads the third column; it exists for `CHECK_LEASED`."""
+"""Selects a message's job id and expiry time, if the worker still holds its lease (`settle.FENCE`).
+No code reads the third column; it only lets `CHECK_LEASED` call `set_config`."""
 LOCK_LEASED: Final = Sql.keep(_SELECT_LEASED.format("0"))
 """Checks the lease. Its row lock allows renewals, but stops the message from being claimed again
 before the commit."""
@@ -67,9 +67,9 @@ CHECK_LEASED: Final = Sql.no_lock(
     _SELECT_LEASED.format("0"),
     postgres=_SELECT_LEASED.format("set_config('mqlite.lease', seq || ' ' || lock_token, true)"),
 )
-"""Checks the lease without a lock, because an application's transaction must not lock the message.
-`set_config` records the lease for a trigger, which checks it again at the commit; see
-`stores/postgres/schema.py`."""
+"""Checks the lease without a lock, for use in an application's own PostgreSQL transaction. That may
+stay open for long, so it must not lock the message. `set_config` records the lease for a trigger,
+which checks it again at the commit; see `stores/postgres/schema.py`."""
 _SAVE: Final = """
     INSERT INTO mqlite_checkpoints (kind, name, state, saved_at, fatal, value, job_id) {}
     ON CONFLICT (job_id, name, kind) DO UPDATE
@@ -85,14 +85,14 @@ A worker saves a signal only to change its `fatal` flag. The signal's stored val
 because a sender may just have replaced it.
 """
 SAVE: Final = Sql.write(_SAVE.format("VALUES (?, ?, ?, ?, ?, ?, ?)"))
-_IF_HELD: Final = f"""
+_ROW_IF_LEASED: Final = f"""
     SELECT ?, ?, ?, ?, ?, ?, job_id FROM mqlite_messages
      WHERE {settle.FENCE} AND expires_at = 0 AND job_id <> ''
 """
 SAVE_IF_HELD: Final = Sql.write(
-    _SAVE.format(_IF_HELD),
+    _SAVE.format(_ROW_IF_LEASED),
     postgres=_SAVE.format(
-        f"{_IF_HELD} AND set_config('lock_timeout', '50', true) = '50ms' FOR KEY SHARE SKIP LOCKED"
+        f"{_ROW_IF_LEASED} AND set_config('lock_timeout', '50', true) = '50ms' FOR KEY SHARE SKIP LOCKED"
     ),
 )
 """Checks the lease and saves the checkpoint in one round trip, which covers the usual case. On
@@ -121,11 +121,13 @@ SELECT_JOB: Final = Sql.no_lock("""
       FROM mqlite_jobs AS j WHERE job_id = ?
 """)
 """Selects the id of the wait that the job was last parked in, and the id of any one of its
-checkpoints. The wait's id is 0 if the job has finished, which a nonzero `forget_at` shows."""
+checkpoints. The first is 0 if the job has finished (`forget_at` is not 0)."""
 _SIZES: Final = """
     SELECT id, coalesce(length(value), 0) FROM mqlite_checkpoints
      WHERE job_id = ? {} AND id + 0 > ? ORDER BY id + 0 LIMIT ?
 """
+"""Selects the ids and value sizes of a job's checkpoints, so that a page can be limited in
+bytes."""
 SELECT_SIZES: Final = Sql.no_lock(_SIZES.format(""))
 SELECT_NAMED_SIZES: Final = Sql.no_lock(_SIZES.format("AND name = ?"))
 SELECT_STEPS: Final = Sql.no_lock(f"""
@@ -142,8 +144,8 @@ SELECT_CHILD_SIZES: Final = Sql.no_lock("""
       FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE d.job_id = ? AND d.place >= ? AND d.place < ? ORDER BY d.place LIMIT ?
 """)
-"""Selects the sequence number, result size and `place` of a gather's children. Each child is stored
-as a dependency of the job. Their `place` column counts up from `waits.first_place`."""
+"""Selects the sequence number, result size and `place` of a gather's children. Each child has a row
+in `mqlite_dependencies`, whose `place` is `waits.first_place` plus the child's index."""
 SELECT_CHILDREN: Final = Sql.no_lock(f"""
     SELECT j.seq, j.result, {job_tracking.COLUMNS} FROM {job_tracking.JOBS}
      WHERE j.seq IN (SELECT value FROM json_each(?))
@@ -171,11 +173,11 @@ def save(
         (kind, name, _SAVED_STATES[kind], now, int(fatal), value),
         (seq, queue.id, token, now),
     )
-    # This is true inside an application's own PostgreSQL transaction, which may stay open for long
-    # and so must not lock rows that others need.
+    # This is true inside an application's own PostgreSQL transaction; see `CHECK_LEASED`.
     in_app_transaction = yield IN_CALLER
-    # Try the fast path. It stores nothing if the lease is lost, the message is locked or has a time
-    # to live or no job, or the step exists. `Last` lets the store commit with the statement.
+    # Try the fast path. It stores nothing if the lease is lost or the step exists. It also stores
+    # nothing if another transaction has locked the message, or if the message has a time to live or
+    # no job. `Last` lets the store commit with the statement.
     if not in_app_transaction and (yield Last(Statement(SAVE_IF_HELD, (*row, *lease)))):
         return True
     if not (
@@ -230,8 +232,8 @@ def signal(job_id: str, name: str, value: bytes | None, call_id: int) -> Steps[J
 
 @operation(reads=True)
 def list_steps(job_id: str, name: str, after: int, limit: int) -> Steps[StepPage]:
-    """Returns a page of a job's checkpoints, and the wait in which it is parked. Raises
-    InvalidArgument, NotFound."""
+    """Returns a page of a job's checkpoints of all kinds, which the API calls steps, and the wait
+    in which the job is parked. Raises InvalidArgument, NotFound."""
     check_name(job_id, "id")
     if name:
         check_name(name)
@@ -246,7 +248,7 @@ def list_steps(job_id: str, name: str, after: int, limit: int) -> Steps[StepPage
         sizes = yield Statement(SELECT_NAMED_SIZES, (job_id, name, after, limit + 1))
     else:
         sizes = yield Statement(SELECT_SIZES, (job_id, after, limit + 1))
-    ids = _keys_on_page(sizes, limit)
+    ids = _ids_on_page(sizes, limit)
     rows = yield Statement(SELECT_STEPS, (json.dumps([*ids, parked_in]),))
     steps = {row[0]: _step_from_row(row, parked_in, now) for row in rows}
     current_wait = steps.get(parked_in)
@@ -295,7 +297,7 @@ def list_children(job_id: str, name: str, offset: int, limit: int) -> Steps[Chil
     sizes = yield Statement(
         SELECT_CHILD_SIZES, (job_id, first_place + offset, first_place + child_count, limit + 1)
     )
-    seqs = _keys_on_page(sizes, limit)
+    seqs = _ids_on_page(sizes, limit)
     jobs = {}
     for seq, result, *row in (yield Statement(SELECT_CHILDREN, (json.dumps(seqs),))):
         jobs[seq] = job = job_tracking.job_from_row(tuple(row))
@@ -310,12 +312,12 @@ def _page_size(limit: int) -> int:
     return min(limit, MAX_LISTED) if limit > 0 else MAX_LISTED
 
 
-def _keys_on_page(sizes: Sequence[Row], limit: int) -> list[int]:
-    """Returns the keys of the first rows that fit on a page. Each row starts with its key and size.
+def _ids_on_page(sizes: Sequence[Row], limit: int) -> list[int]:
+    """Returns the ids of the first rows that fit on a page. Each row starts with its id and size.
     Callers read one row beyond `limit`, so a leftover row shows that another page follows."""
-    keys, total = [], 0
-    for key, size, *_ in sizes[:limit]:
-        keys.append(key)
+    ids, total = [], 0
+    for id_, size, *_ in sizes[:limit]:
+        ids.append(id_)
         if (total := total + size) >= _PAGE_BYTES:
             break
-    return keys
+    return ids

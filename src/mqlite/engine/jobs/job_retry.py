@@ -1,9 +1,12 @@
 """Retries failed jobs, and restores the steps that their failures canceled.
 
-A *step* is a job that was enqueued to run after other jobs, its predecessors. When a job fails, the
-steps after it are canceled, but their messages are kept; see `state/canceled_steps.py`. To
-*redrive* a failed job is to make its dead letter active again. A job and its message share one
-sequence number, `seq`.
+A *step*, or *dependent*, is a job that runs after other jobs, its *predecessors*. When a job fails,
+the steps after it are canceled, but their messages are kept; see `state/canceled_steps.py`. A
+*failure handler* is a step that instead runs only if a predecessor failed.
+
+To *redrive* a failed job is to make its dead letter active again; a *retry* also restores its
+steps. A job's *phase* is its own state, such as "blocked" or "failed". A job and its message share
+one sequence number, `seq`.
 
 A generator of type `Steps` (unrelated to the steps above) yields SQL to the store, which runs it
 and sends back the rows; see `engine/steps.py`. A `Plan` yields whole operations instead, each of
@@ -80,8 +83,8 @@ RESTORE_MESSAGES: Final = Sql.write(f"""
 """Copies kept messages back into their queue. Parameters: the queue id, the current time, whether
 the queue is strict (twice), and the sequence numbers.
 
-`line` names the message's FIFO group; a strict queue is the single group ''. Only a message with
-`head = 1` can be claimed. An ungrouped message gets 1. A grouped one gets 0, and
+`line` names the message's FIFO group; in a *strict* queue, all messages form the group ''. Only a
+message with `head = 1` can be claimed. An ungrouped message gets 1. A grouped one gets 0, and
 `fifo.correct_heads` then marks the first message of each group.
 """
 RESTORE_JOBS: Final = Sql.write(f"""
@@ -98,8 +101,8 @@ RESTORE_JOBS: Final = Sql.write(f"""
 
 
 def retry_job(job_id: str) -> Plan[Job]:
-    """Retries a failed job together with its dependents, or restores a canceled step whose
-    predecessors were redriven. Raises InvalidArgument for any other job, and NotFound."""
+    """Retries a failed job, or restores a canceled step whose predecessors were redriven. Raises
+    InvalidArgument for any other job, and NotFound."""
     check_name(job_id, "id")
     yield settle_follow_ups()
     job: Job = yield _retry_job(job_id)
@@ -109,8 +112,8 @@ def retry_job(job_id: str) -> Plan[Job]:
 @operation(optimistic=True)
 def settle_follow_ups() -> Steps[None]:
     """Runs pending follow-ups: work that earlier transactions recorded, to be run after their
-    commit. This must precede a retry, because that work can cancel steps or merge workflows. If
-    another process is running them, this waits for it."""
+    commit. This must precede a retry, because that work can cancel steps or merge workflows (sets
+    of linked jobs). If another process is running them, this waits for it."""
     yield from follow_up_runner.run_due(waits=True).start()
 
 
@@ -149,12 +152,11 @@ def _refusal(job: Job) -> InvalidArgument | NotFound:
 
 
 def resume(jobs: dict[str, int]) -> Steps[Dependents]:
-    """Completes the retry of jobs that were just redriven or are canceled steps. `jobs` maps their
-    ids to their sequence numbers.
+    """Finishes a retry. `jobs` maps the ids of redriven jobs or canceled steps to sequence numbers.
 
-    It restores the steps that a failure canceled, starting from these jobs, and gives the jobs
-    their unique keys back. If a job failed because of a wait, that wait starts again, and its
-    failed children are retried in the same way.
+    It restores the canceled steps among and after these jobs, and gives the jobs their unique keys
+    back. If a job failed while waiting for a signal or for child jobs, that wait starts again, and
+    the failed children are retried in the same way.
     """
     outcome = yield from _restore_dependents(jobs)
     while failed_children := (yield from parking.clear_fatal_waits(jobs)):
@@ -183,13 +185,15 @@ def _restore_dependents(jobs: dict[str, int]) -> Steps[Dependents]:
         phases = {id_: phase for id_, phase, *_ in rows}
         # Read the steps again, because they may have changed before they were locked.
         steps = yield from dependents.find_canceled_steps(jobs)
-    chosen, key_holders = _choose_restorable(steps, phases, queues, former_keys, {*jobs.values()})
+    chosen, key_holder_seqs = _choose_restorable(
+        steps, phases, queues, former_keys, {*jobs.values()}
+    )
     yield from _restore(chosen, queues)
-    if key_holders:
-        yield Many(RETAKE_KEYS, [(json.dumps(key_holders),)])
+    if key_holder_seqs:
+        yield Many(RETAKE_KEYS, [(json.dumps(key_holder_seqs),)])
     yield from _recount(chosen)
     restored = dict.fromkeys(step.id for step in chosen)
-    # `is_missed` excludes failure handlers, and steps that the application has enqueued anew.
+    # Report only undone work (`is_missed`): no failure handlers, and no steps enqueued anew.
     still_canceled = [step.id for step in steps if step.is_missed and step.id not in restored]
     return Dependents([*restored], still_canceled)
 
@@ -251,8 +255,8 @@ def _choose_restorable(
     for step in steps:
         queue = queues.get(step.queue_id)
         # Skip a step if its message or queue is gone, or the application has enqueued it anew. Also
-        # skip a step with a limit if its queue is now strict, because a strict queue allows no
-        # limits.
+        # skip it if it has a concurrency or rate limit, and its queue has since become strict,
+        # which forbids such limits.
         if not step.kept or step.replaced or queue is None or (step.limit_key and queue.strict):
             continue
         predecessor_phases = {phases.get(id_, "deleted") for id_ in step.after}
@@ -268,9 +272,9 @@ def _choose_restorable(
             continue
         key = former_keys.get(step.seq)
         has_key = key is not None and holders.setdefault(key, step.seq) == step.seq
-        # A step's key ends in a newline and a digest of its predecessors. Another job with that key
-        # is thus an equal step, and runs instead. Version 0.2 stored keys without the digest, so
-        # their holder might be unrelated, and such a step is restored without its key.
+        # A step's unique key ends in a newline and a digest of its predecessors. If another job
+        # holds that key, it is an equal step, and runs instead. Version 0.2 stored keys without the
+        # digest. The holder of such a key may be unrelated, so the step is restored without it.
         if not has_key and "\n" in step.former_key:
             continue
         phases[step.id] = "blocked"

@@ -59,6 +59,7 @@ SELECT_WAIT: Final = Sql.no_lock(f"""
 PARK_JOB: Final = Sql.write(
     "UPDATE mqlite_jobs SET parked_in = ?, phase = ? WHERE seq = ? RETURNING seq, limit_key"
 )
+"""Records the wait's id. `phase` becomes "blocked", or stays "open" if the wait has a deadline."""
 PARK_MESSAGE: Final = Sql.write("""
     UPDATE mqlite_messages
        SET state = ?1, visible_at = ?2, sort_at = ?2, enqueued_at = ?2, ttl_ms = 0, expires_at = 0,
@@ -77,26 +78,28 @@ ADOPT: Final = Sql.write("""
        SET awaited = max(awaited, 1), parent_id = CASE WHEN parent_id = '' THEN ? ELSE parent_id END
      WHERE job_id IN (SELECT value FROM json_each(?))
 """)
-"""Marks jobs as awaited, so that their end wakes their parents, and sets `parent_id` unless they
-have one."""
+"""Marks child jobs as `awaited`, so that their end wakes their parents. It also sets `parent_id`
+where that is empty."""
 SELECT_ANCESTOR: Final = Sql.no_lock("""
     SELECT j.parent_id, m.queue_id, m.line
       FROM mqlite_jobs AS j CROSS JOIN mqlite_messages AS m ON m.seq = j.seq WHERE j.job_id = ?
 """)
 """Selects a job's parent, and the queue and FIFO group (`line`) of the job's own message."""
-_FATAL_OF_LISTED_JOBS: Final = "job_id IN (SELECT value FROM json_each(?)) AND fatal = 1"
+_IS_FATAL_WAIT_OF_JOBS: Final = "job_id IN (SELECT value FROM json_each(?)) AND fatal = 1"
 CLEAR_TIMEOUTS: Final = Sql.write(
-    f"DELETE FROM mqlite_checkpoints WHERE {_FATAL_OF_LISTED_JOBS} AND kind = 'wait' RETURNING job_id, name, saved_at, value"
+    f"DELETE FROM mqlite_checkpoints WHERE {_IS_FATAL_WAIT_OF_JOBS} AND kind = 'wait' RETURNING job_id, name, saved_at, value"
 )
 CLEAR_GATHERS: Final = Sql.write(f"""
     UPDATE mqlite_checkpoints SET state = 'waiting', fatal = 0, value = NULL
-     WHERE {_FATAL_OF_LISTED_JOBS} AND kind = 'gather' RETURNING job_id, id, children
+     WHERE {_IS_FATAL_WAIT_OF_JOBS} AND kind = 'gather' RETURNING job_id, id, children
 """)
 SELECT_FAILED_CHILDREN: Final = Sql.no_lock("""
     SELECT a.queue_id, a.job_id, a.seq
       FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE d.job_id = ?1 AND d.place >= ?2 AND d.place < ?3 AND a.phase || '' = 'failed'
 """)
+"""Selects a gather's failed children. Each child has a row in `mqlite_dependencies`, whose `place`
+is `waits.first_place` plus the child's index."""
 
 
 @operation(settles=True)
@@ -128,15 +131,15 @@ def _park(
     children: Sequence[OutJob],
     max_bytes: int,
 ) -> Steps[None]:
-    """Implements `park` and `gather`. It stores the wait unless it exists, and then suspends the
-    job. If the wait is already over, the job is requeued immediately."""
+    """Implements `park` and `gather`. It stores the wait unless it exists, and then parks the job.
+    If the wait is already over, the job is requeued immediately."""
     if kind:
         check_name(name)
     yield REPEATABLE  # the store may rerun this if the outcome of its commit is unknown
     queue = yield from settle.settlement_queue(queue_name, seq, token)
     now: int = yield NOW
-    # This function ends by storing the request's digest in a receipt, a row that records its
-    # success. If the request is a retry, `lock_leased` finds that receipt and returns None.
+    # On success, this function stores the request's digest in a row called a receipt. If the
+    # request is a retry, `lock_leased` finds that receipt and returns None.
     request_digest = receipts.digest(queue.id, seq, token, "parked", kind, name)
     if (row := (yield from settle.lock_leased(queue, seq, token, now, request_digest))) is None:
         return
@@ -154,7 +157,7 @@ def _park(
         yield Many(CLEAR_TTL, [(seq,)])
         yield from lease_expiry.release(queue, [(seq, token)], now)
     else:
-        yield from _suspend(queue, seq, wait_id, due_at, now)
+        yield from _park_job_and_message(queue, seq, wait_id, due_at, now)
     yield receipts.insert_step(seq, request_digest, now)
 
 
@@ -184,14 +187,17 @@ def _timeouts_in(value: bytes) -> int:
     return count if isinstance(count, int) else 1
 
 
-def _suspend(queue: Queue, seq: int, wait_id: int, due_at: int, now: int) -> Steps[None]:
+def _park_job_and_message(
+    queue: Queue, seq: int, wait_id: int, due_at: int, now: int
+) -> Steps[None]:
     """Schedules the job's message for the wait's deadline, or defers it if there is none."""
     limit_keys = yield Statement(PARK_JOB, (wait_id, "open" if due_at else "blocked", seq))
-    # Free the job's slot, its share of a concurrency or rate limit, before `PARK_MESSAGE` lowers
-    # the delivery count. Otherwise `vacate` would conclude from the count that this run never
-    # started, and would not charge it to a rate limit.
+    # Free the job's share of its concurrency or rate limit before `PARK_MESSAGE` lowers the
+    # delivery count. Otherwise `vacate` would conclude from the count that this run never started,
+    # and would not charge it to the rate limit.
     yield from job_limits.vacate(dict(limit_keys))
     yield Many(PARK_MESSAGE, [("scheduled" if due_at else "deferred", due_at or now, seq)])
+    # Cancel the job if a later job with the same debounce key has replaced it.
     yield from superseded.cancel_if_superseded([seq])
     yield Event("released", queue.id)
     if due_at:
@@ -217,8 +223,9 @@ def _refuse_deadlock(
 ) -> Steps[None]:
     """Raises InvalidArgument if a child could only end after its parent or another ancestor has
     ended."""
-    awaited_ids = {child.id for child in children if child.duplicate}
-    awaited_ids.update(id_ for job in requested for id_ in job.after)
+    # Collect the existing jobs that are children, or that a child must run after.
+    prerequisite_ids = {child.id for child in children if child.duplicate}
+    prerequisite_ids.update(id_ for job in requested for id_ in job.after)
     child_groups = set()
     for name, group_id in {(job.queue, job.message.group_id) for job in requested}:
         queue = yield from existing_queue(name)
@@ -226,9 +233,9 @@ def _refuse_deadlock(
             child_groups.add((queue.id, line))
     # Walk up through the ancestors. The topmost job has the parent id "".
     seen = {""}
-    while (awaited_ids or child_groups) and job_id not in seen:
+    while (prerequisite_ids or child_groups) and job_id not in seen:
         seen.add(job_id)
-        if job_id in awaited_ids:
+        if job_id in prerequisite_ids:
             raise InvalidArgument(
                 f"gather would wait forever: a child comes after job {job_id!r}, which waits for it,"
                 " or has its id or unique key"

@@ -3,7 +3,8 @@
 The application gives such a job a *plain key*, which the job *holds* until it ends. A later job
 with the same key is a duplicate and is not inserted. The application gets its *stand-in* instead:
 the earlier job that holds the key. If the duplicate is *debounced*, it also replaces the stand-in's
-content and postpones the stand-in.
+content and postpones the stand-in. If that is too late, it is inserted and *supersedes* the earlier
+job, which is then not retried; see `state/superseded.py`.
 
 The column `mqlite_jobs.unique_key` is unique within a queue, but several jobs sometimes need the
 same plain key. A plain key has no control characters, so the column can hold it in three *stored
@@ -36,7 +37,7 @@ from mqlite.runtime.lazy_imports import hashlib
 from mqlite.types.jobs import OutJob
 
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
-_SELECT_KEY_RANGE: Final = """
+_SELECT_HOLDERS_IN_RANGE: Final = """
     SELECT seq, job_id, unique_key, enqueued_at, waiting_for = 0 AND (
             SELECT n.seq FROM mqlite_jobs AS n
              WHERE n.debounce_key = ?2 AND n.debounce_key <> '' AND n.queue_id = ?1 AND n.seq > j.seq
@@ -45,19 +46,18 @@ _SELECT_KEY_RANGE: Final = """
      WHERE queue_id = ?1 AND unique_key >= ?2 AND unique_key < ?3 AND unique_key <> ''
 """
 """Selects a `_KeyHolder` for each job of the queue `?1` whose stored key is at least `?2` and less
-than `?3`. The last column is `will_run`; its subquery looks for a later job `n` whose debounce key
-is `?2`.
+than `?3`. The last column is `will_run`; its subquery looks for a superseding job `n`.
 
-Tab, newline and vertical tab are consecutive characters. So the range from `key` to `key <newline>`
-has the usual form and the tab forms of a key, and the range from there to `key <vertical tab>` has
-its steps.
+Tab, newline and vertical tab are consecutive characters, so two ranges separate the stored forms:
+- from `key` to `key <newline>`: the usual form and the tab form;
+- from `key <newline>` to `key <vertical tab>`: the steps.
 """
 LOCK_KEYS: Final = Sql.advisory(
     "SELECT length(CAST(? AS TEXT))", key=LockKey((), each=0, kind="unique")
 )
 """On PostgreSQL, takes a lock for each key in a JSON list. The SELECT itself does nothing."""
-SELECT_HOLDERS: Final = Sql.no_lock(_SELECT_KEY_RANGE)
-SELECT_READY_STEP: Final = Sql.no_lock(f"{_SELECT_KEY_RANGE} AND waiting_for = 0 LIMIT 1")
+SELECT_HOLDERS: Final = Sql.no_lock(_SELECT_HOLDERS_IN_RANGE)
+SELECT_READY_STEP: Final = Sql.no_lock(f"{_SELECT_HOLDERS_IN_RANGE} AND waiting_for = 0 LIMIT 1")
 SELECT_LAST_DEBOUNCED: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_jobs WHERE queue_id = ?1 AND debounce_key = ?2 AND debounce_key <> ''
      ORDER BY seq DESC LIMIT 1
@@ -66,8 +66,9 @@ LOCK_UNSTARTED: Final = Sql.for_update(f"""
     SELECT seq, payload_id FROM mqlite_messages
      WHERE {_SEQ_IN_LIST} AND delivery_count = 0 AND state <> 'dead_lettered' AND NOT {waits.HAS_STEPS}
 """)
-"""Locks each given message whose job has never run, and returns its sequence number and payload
-id."""
+"""Locks each given message whose job has never run, and returns its sequence number and the id of
+its *payload*, the separate row for a large body. `HAS_STEPS` detects a job that has saved a
+checkpoint, and so has run even if its delivery count is 0."""
 REPLACE_CONTENT: Final = Sql.write("""
     UPDATE mqlite_messages
        SET content_type = ?, body_size = ?, payload_id = ?, properties = ?, body = ? WHERE seq = ?
@@ -99,7 +100,7 @@ class _KeyHolder(NamedTuple):
     unique_key: str
     enqueued_at: int
     will_run: bool
-    """True if the job is not waiting for other jobs, and no debounced job has replaced it."""
+    """True if the job is not waiting for other jobs, and no debounced job has superseded it."""
 
 
 class ScreenedJobs(NamedTuple):
@@ -108,8 +109,7 @@ class ScreenedJobs(NamedTuple):
     - `new`: the jobs to insert, with their keys in stored form, and with duplicates in `after`
       replaced by their stand-ins.
     - `stand_ins`: maps the id of each duplicate to the id of its stand-in.
-    - `replaced`: the ids of stored jobs that the new debounced jobs might supersede. A superseded
-      job gets no further attempt; see `state/superseded.py`.
+    - `replaced`: the ids of stored jobs that the new debounced jobs might supersede.
     """
 
     new: list[OutJob]
@@ -172,7 +172,7 @@ def screen(jobs: Sequence[OutJob], queues: Mapping[str, Queue], now: int) -> Ste
     for job in jobs:
         if job.id in stand_ins:
             yield Event("deduplicated", queues[job.queue].id)
-    yield from _apply_debounced_calls(debounced_duplicates, stored_keys.unstarted, now)
+    yield from _update_stand_ins(debounced_duplicates, stored_keys.unstarted, now)
     new_debounced_keys = [key for key, id_ in first_in_batch.items() if new_jobs[id_].debounce_ms]
     return ScreenedJobs(
         [*new_jobs.values()], stand_ins, (yield from stored_keys.earlier_jobs(new_debounced_keys))
@@ -186,8 +186,8 @@ class _StoredKeys:
         self.in_use: set[_Key] = set()
         """The keys that a stored job holds in exactly this form."""
         self.unstarted: dict[int, int | None] = {}
-        """Maps the sequence number of each holder that a debounced call can still change to its
-        payload id. These messages are locked."""
+        """The payload id, by sequence number, of each holder that a debounced duplicate can still
+        change. These holders' messages are locked."""
         self._queues = queues
         self._now = now
         self._holders: dict[_Key, list[_KeyHolder]] = {}
@@ -251,7 +251,7 @@ class _StoredKeys:
 
     def _read_and_lock(self, jobs_with_keys: Sequence[tuple[OutJob, _Key]]) -> Steps[None]:
         """Reads the holders of these keys, and locks only the keys that will be written. A
-        duplicate that is not debounced writes nothing, so it does not block other calls."""
+        duplicate that is not debounced writes nothing, so it blocks no other transaction."""
         yield from self._read_holders([key for job, key in jobs_with_keys if not job.debounce_ms])
         to_write = [
             key for job, key in jobs_with_keys if job.debounce_ms or not self.stand_in(job, key)
@@ -299,9 +299,9 @@ class _StoredKeys:
     def earlier_jobs(self, keys: Sequence[_Key]) -> Steps[set[str]]:
         """Returns the ids of the stored jobs that new debounced jobs with these keys can supersede.
 
-        These are the keys' holders, and the latest job that has each key as its debounce key. The
-        second lookup finds a job that failed and was redriven: it is unfinished again, but gave up
-        its unique key when it failed.
+        These are the keys' holders, and the latest debounced job with each key. The second lookup
+        finds a job that gave up its unique key when it failed, and has been made to run again
+        since.
         """
         row_lists = (
             (yield tuple(Statement(SELECT_LAST_DEBOUNCED, key) for key in keys)) if keys else []
@@ -311,7 +311,7 @@ class _StoredKeys:
 
 
 def _with_later_content(earlier: OutJob, later: OutJob) -> OutJob:
-    """Returns the `earlier` job with the content and the delay of a `later` call in the same
+    """Returns the `earlier` job with the content and the delay of its `later` duplicate in the same
     batch."""
     new_content = later.message
     message = replace(
@@ -324,7 +324,7 @@ def _with_later_content(earlier: OutJob, later: OutJob) -> OutJob:
     return replace(earlier, message=message, scheduled_at_ms=0, delay_ms=0, **times)
 
 
-def _apply_debounced_calls(
+def _update_stand_ins(
     updates: Mapping[_KeyHolder, OutJob], unstarted: Mapping[int, int | None], now: int
 ) -> Steps[None]:
     """Gives each stored job in `updates` the content and the due time of its debounced duplicate.

@@ -1,15 +1,16 @@
 """Claims messages for receivers, and fetches deferred messages by sequence number.
 
-A claim takes active messages that have `head = 1`: those that are first in their FIFO group (the
-column `line`), or are in no group. Two things can make a claim take nothing at first:
+A message is *ready* if it is active, unexpired, and has `head = 1`: it is first in its FIFO group
+(the column `line`), or is in no group. A *claim* leases or deletes ready messages. Two *obstacles*
+can make it take nothing at first:
 
 - A *standby* (`standby = 1`) is among the next messages. This is a job that competes with jobs in
   other queues for a *slot*, a share of their concurrency or rate limit. Whether or not it has a
   slot now, the claim must first decide which job gets it; see `state/standbys.py`.
 - A *follow-up* has not run yet. This is work that an earlier transaction postponed, and that can
-  make messages claimable; see `state/follow_ups.py`.
+  make messages ready; see `state/follow_ups.py`.
 
-A *locked* message is one with a lease. That is distinct from a database lock on its row.
+A leased message has the state "locked". That is distinct from a database lock on its row.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`. `Last` marks the final statement, so that the store can commit with it. After the
@@ -72,14 +73,14 @@ _READY: Final = """
     queue_id = ? AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > ?)
     ORDER BY priority DESC, sort_at, seq
 """
-"""A queue's claimable messages, in claim order. Parameters: the queue id and the current time."""
+"""A queue's ready messages, in claim order. Parameters: the queue id and the current time."""
 ANY_READY: Final = Sql.no_lock(f"SELECT 1 FROM mqlite_messages WHERE {_READY} LIMIT 1")
 _MORE_READY: Final = """
     EXISTS (SELECT 1 FROM mqlite_messages AS other INDEXED BY mqlite_messages_ready
              WHERE other.queue_id = mqlite_messages.queue_id AND other.state = 'active'
                AND other.head = 1 AND other.seq <> mqlite_messages.seq)
 """
-"""SQL for a RETURNING clause: whether other claimable messages remain. For all rows but the last,
+"""SQL for a RETURNING clause: whether other ready messages remain. For all rows but the last,
 it can see messages that the same statement goes on to take. So more messages remain only if it is
 true in every returned row."""
 _RETURNED_COLUMNS: Final = f"{columns.CLAIMED}, sort_at, visible_at"
@@ -94,7 +95,7 @@ _PG_READY: Final = """
 """
 """`_READY` for PostgreSQL. This checks for a pause in SQL, because the claiming process's cached
 settings may be out of date."""
-_PG_MORE: Final = """
+_PG_MORE_READY: Final = """
     (SELECT count(*) FROM (
         SELECT 1 FROM mqlite_messages WHERE {queue} AND state = 'active' AND head = 1
          ORDER BY priority DESC, sort_at, seq LIMIT {limit} + 1) AS ready)
@@ -102,17 +103,17 @@ _PG_MORE: Final = """
 """
 """Whether more messages were ready than this statement takes. The ORDER BY only makes the planner
 use the index."""
-_PG_FIT: Final = """
+_PG_FIT_TABLE: Final = """
     fit AS MATERIALIZED (
         SELECT place FROM (
             SELECT seq AS place, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS before
               FROM next) AS summed
          WHERE before < {budget} AND NOT EXISTS (SELECT FROM next WHERE standby = 1))
 """
-"""Defines the table `fit`, which has the candidates in `next` that fit into one response, or none
-if any candidate is a standby. `place` is a candidate's sequence number, and `before` is the total
-size of the candidates ahead of it."""
-_PG_IS_FIT: Final = "seq = ANY (ARRAY(SELECT place FROM fit))"
+"""Defines the table `fit` from the table `next`, which has the *candidates*: the next ready
+messages. `fit` has those that fit into one response, or none if any is a standby. `place` is a
+candidate's sequence number, and `before` is the total size of the candidates ahead of it."""
+_PG_IN_FIT_TABLE: Final = "seq = ANY (ARRAY(SELECT place FROM fit))"
 """The SQL condition that a message is in `fit`. It uses an array instead of a join: the planner
 cannot know how few rows `fit` has, so a join might scan the whole table."""
 CLAIM_ONE: Final = Sql.write(
@@ -127,8 +128,8 @@ CLAIM_ONE: Final = Sql.write(
         SELECT seq AS place FROM mqlite_messages WHERE {_PG_READY} LIMIT 1 FOR UPDATE SKIP LOCKED)
     UPDATE mqlite_messages
        SET state = 'locked', locked_until = $1, lock_token = $2, delivery_count = delivery_count + 1
-     WHERE {_PG_IS_FIT} AND standby = 0
-    RETURNING {_RETURNED_COLUMNS}, {_PG_MORE.format(queue="queue_id = $3", limit="1")}
+     WHERE {_PG_IN_FIT_TABLE} AND standby = 0
+    RETURNING {_RETURNED_COLUMNS}, {_PG_MORE_READY.format(queue="queue_id = $3", limit="1")}
     """,
     lease=True,
 )
@@ -165,12 +166,12 @@ CLAIM: Final = Sql.write(
     WITH next AS MATERIALIZED (
         SELECT seq, {SIZE} AS size, priority, sort_at, standby FROM mqlite_messages
          WHERE {_PG_READY} LIMIT $5 FOR UPDATE SKIP LOCKED),
-    {_PG_FIT.format(budget="$6")}
+    {_PG_FIT_TABLE.format(budget="$6")}
     UPDATE mqlite_messages
        SET state = 'locked', locked_until = $1, lock_token = $2 || lpad(to_hex(seq & 4294967295), 8, '0'),
            delivery_count = delivery_count + 1
-     WHERE {_PG_IS_FIT}
-    RETURNING {_RETURNED_COLUMNS}, {_PG_MORE.format(queue="queue_id = $3", limit="$5")}
+     WHERE {_PG_IN_FIT_TABLE}
+    RETURNING {_RETURNED_COLUMNS}, {_PG_MORE_READY.format(queue="queue_id = $3", limit="$5")}
     """,
     lease=True,
 )
@@ -193,7 +194,7 @@ SIZE_OR_END: Final = f"""
 """
 """SQL for a message's size, or for a huge number if another message follows it in its FIFO group.
 The huge number ends the batch after this message. That is needed because deleting the message makes
-its follower claimable, and the follower might precede the remaining candidates in claim order."""
+its follower ready, and the follower might precede the remaining candidates in claim order."""
 TAKE: Final = Sql.write(
     f"""
     DELETE FROM mqlite_messages
@@ -204,9 +205,9 @@ TAKE: Final = Sql.write(
     WITH next AS MATERIALIZED (
         SELECT seq, {SIZE_OR_END} AS size, priority, sort_at, standby FROM mqlite_messages AS this
          WHERE {_PG_READY.replace("$3", "$1").replace("$4", "$2")} LIMIT $3 FOR UPDATE SKIP LOCKED),
-    {_PG_FIT.format(budget="$4")}
-    DELETE FROM mqlite_messages WHERE {_PG_IS_FIT}
-    RETURNING {restoring.TAKEN}, {REF}, {_PG_MORE.format(queue="queue_id = $1", limit="$3")}
+    {_PG_FIT_TABLE.format(budget="$4")}
+    DELETE FROM mqlite_messages WHERE {_PG_IN_FIT_TABLE}
+    RETURNING {restoring.TAKEN}, {REF}, {_PG_MORE_READY.format(queue="queue_id = $1", limit="$3")}
     """,
 )
 """Deletes and returns a batch, for receive-and-delete. It has the parameters of `SELECT_BATCH_BYTES`."""
@@ -227,6 +228,7 @@ SELECT_DEFERRED: Final = Sql.for_update(f"""
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'deferred'
        AND coalesce({job_state.PHASE}, 'open') = 'open'
 """)
+"""Locks deferred messages, except those of jobs that are blocked or wait for a slot."""
 _PRIORITY_INDEX: Final = MessageData.__struct_fields__.index("priority")
 UNLIMITED_DELIVERIES: Final = 1_000_000
 """`claim` ignores `max_last` for a queue whose delivery limit is this high, such as a task queue.
@@ -285,7 +287,7 @@ def claim(
     if attempt_id and (yield from receive_attempts.replay(queue, claimed, attempt_id, mode, now)):
         if reserve is not None:
             reserve(sum(map(size_of, claimed)))
-        # This receiver might have been woken for a message that it leaves, so wake another.
+        # A replay takes no new message. This receiver may have been woken for one, so wake another.
         yield Ready(queue.id, 1)
         return claimed
     # If every delivery is a last one, `max_last` is simply a limit on the batch.
@@ -295,6 +297,7 @@ def claim(
         max_last = None
     if queue.held_back or not limit:  # `held_back`: the queue or its topic is paused
         return claimed
+    # The store remembers the earliest time at which a time to live can run out.
     if (yield Earliest(EXPIRY_DUE)) <= now:
         yield from expire_active(queue, now)
     # While the store tries this operation without the database's write lock, check first, so that
@@ -305,24 +308,27 @@ def claim(
         # An application's transaction has recently recorded follow-ups. Run them now, because a
         # program that commits and then claims must see all effects of its commit.
         yield from follow_up_runner.run_due(waits=True).start()
-    until = now + (lease_ms or queue.config.lock_duration_ms)
+    lease_deadline = now + (lease_ms or queue.config.lock_duration_ms)
+    # `HOLDER` identifies this process, so that its leases can be reclaimed when it ends.
     token = lease_expiry.new_token(None if remote else (yield HOLDER))
     token = worker_leases.marked(token) if worker else token
-    # `final` means that no statement follows a successful claim, so the store can commit with it.
-    final = not attempt_id and max_last is None
-    lock = _lock_one if limit == 1 else partial(_lock_several, limit=limit)
+    # If no statement follows a successful claim, the store can commit with the claim's statement.
+    ends_operation = not attempt_id and max_last is None
+    lease = _lease_one if limit == 1 else partial(_lease_several, limit=limit)
     for try_number in range(_MAX_TRIES):
         if mode == "receive_and_delete":
             yield from _receive_and_delete(queue, claimed, limit, now, reserve)
         else:
-            yield from lock(queue, claimed, now, until, reserve, token, final)
+            yield from lease(queue, claimed, now, lease_deadline, reserve, token, ends_operation)
         if claimed:
             break
         claimant = standbys.Claimant(worker, served_queues, strict_order)
-        if not (yield from _resolve_obstacles(queue, limit, now, claimant, try_number, final)):
+        if not (
+            yield from _resolve_obstacles(queue, limit, now, claimant, try_number, ends_operation)
+        ):
             break
     else:
-        # The tries are used up, but claimable messages might remain.
+        # The tries are used up, but ready messages might remain.
         claimed.more = True
     if max_last is not None and mode == "peek_lock":
         yield from _limit_last_deliveries(queue, claimed, max_last, now)
@@ -336,16 +342,22 @@ def claim(
 
 
 def _resolve_obstacles(
-    queue: Queue, limit: int, now: int, claimant: standbys.Claimant, try_number: int, final: bool
+    queue: Queue,
+    limit: int,
+    now: int,
+    claimant: standbys.Claimant,
+    try_number: int,
+    ends_operation: bool,
 ) -> Steps[bool]:
-    """Deals with what might have made a claim take nothing, and returns whether to try the claim
-    again.
+    """Deals with the obstacles after a claim took nothing, and returns whether to try it again.
 
-    If there are standbys among the next messages, it resolves them. Otherwise it runs any due
-    follow-ups, but only after the first try, for which `try_number` is 0.
+    If there are standbys among the next messages, it decides which jobs get their slots. Otherwise
+    it runs any due follow-ups, but only if this was the first try (`try_number` is 0).
     """
     check = Statement(SELECT_OBSTACLES, (queue.id, now, limit, now))
-    [(any_standby, follow_up_id)] = yield Last(check) if final and not try_number else check
+    [(any_standby, follow_up_id)] = (
+        yield Last(check) if ends_operation and not try_number else check
+    )
     if any_standby:
         rows = yield Statement(LOCK_FIRST, (queue.id, now, limit))
         if seqs := [seq for seq, is_standby in rows if is_standby]:
@@ -377,57 +389,56 @@ def _limit_last_deliveries(
         del claimed[last_indexes[max_last] :]
 
 
-def _lock_one(
+def _lease_one(
     queue: Queue,
     claimed: ClaimedMessages,
     now: int,
-    until: int,
+    lease_deadline: int,
     reserve: ReserveMemory | None,
     token: str,
-    final: bool,
+    ends_operation: bool,
 ) -> Steps[None]:
-    """Leases one message until the time `until`, and adds it to `claimed`. It calls `reserve` only
-    after reading the body, because one body is small enough. `final` means that no statement
-    follows in the operation."""
-    claim = Statement(CLAIM_ONE, (until, token, queue.id, now))
+    """Leases one message, and adds it to `claimed`. It calls `reserve` only after reading the body,
+    because one body is small enough. `ends_operation` means that no statement follows."""
+    claim = Statement(CLAIM_ONE, (lease_deadline, token, queue.id, now))
     # If `reserve` raises, the claim must be rolled back, so it must not commit before that call.
-    rows: list[Row] = yield Last(claim) if final and reserve is None else claim
+    rows: list[Row] = yield Last(claim) if ends_operation and reserve is None else claim
     if rows:
         claimed.more = bool(rows[0][-1])
         claimed.append(columns.message(rows[0]))
         claimed.visible_at[rows[0][0]] = rows[0][_VISIBLE_AT_INDEX]
         if reserve is not None:
             reserve(size_of(claimed[0]))
-        yield Due(LOCK_DUE, until)
+        yield Due(LOCK_DUE, lease_deadline)
         yield Event("delivered", queue.id)
         if claimed[0].delivery_count > 1:
             yield Event("redelivered", queue.id)
 
 
-def _lock_several(
+def _lease_several(
     queue: Queue,
     claimed: ClaimedMessages,
     now: int,
-    until: int,
+    lease_deadline: int,
     reserve: ReserveMemory | None,
     token: str,
-    final: bool,
+    ends_operation: bool,
     *,
     limit: int,
 ) -> Steps[None]:
-    """Like `_lock_one`, for up to `limit` messages. It calls `reserve` before reading them."""
+    """Like `_lease_one`, for up to `limit` messages. It calls `reserve` before reading them."""
     batch_parameters = (queue.id, now, limit, RESPONSE_BODY_BYTES)
     if reserve is not None:
         reserve(int((yield Statement(SELECT_BATCH_BYTES, batch_parameters))[0][0]))
     # SQL replaces the token's last eight characters with the sequence number.
-    claim = Statement(CLAIM, (until, token[:-8], *batch_parameters))
-    rows: list[Row] = yield Last(claim) if final else claim
+    claim = Statement(CLAIM, (lease_deadline, token[:-8], *batch_parameters))
+    rows: list[Row] = yield Last(claim) if ends_operation else claim
     if rows:
         _sort_in_claim_order(rows)
         claimed.more = all(map(itemgetter(-1), rows))
         claimed.extend(map(columns.message, rows))
         claimed.visible_at = {row[0]: row[_VISIBLE_AT_INDEX] for row in rows}
-        yield Due(LOCK_DUE, until)
+        yield Due(LOCK_DUE, lease_deadline)
         yield from _count_deliveries(queue, claimed)
 
 
@@ -439,19 +450,19 @@ def _sort_in_claim_order(rows: list[Row]) -> None:
     rows.sort(key=itemgetter(_PRIORITY_INDEX), reverse=True)
 
 
-def _lock_by_seq(
-    queue: Queue, claimed: ClaimedMessages, seqs: Sequence[int], until: int, remote: bool
+def _lease_by_seq(
+    queue: Queue, claimed: ClaimedMessages, seqs: Sequence[int], lease_deadline: int, remote: bool
 ) -> Steps[None]:
     """Leases these messages, and adds them to `claimed` in the given order."""
     if not seqs:
         return
     # SQL replaces the token's last eight characters with the sequence number.
     token = lease_expiry.new_token(None if remote else (yield HOLDER))[:-8]
-    rows = yield Statement(LOCK, (until, token, json.dumps(seqs)))
+    rows = yield Statement(LOCK, (lease_deadline, token, json.dumps(seqs)))
     locked = {message.seq_number: message for message in map(columns.message, rows)}
     claimed.extend(locked[seq] for seq in seqs)
     claimed.visible_at = {row[0]: row[_VISIBLE_AT_INDEX] for row in rows}
-    yield Due(LOCK_DUE, until)
+    yield Due(LOCK_DUE, lease_deadline)
     yield from _count_deliveries(queue, claimed)
 
 
@@ -534,8 +545,8 @@ def receive_deferred(
         reserve(total)
     claimed = ClaimedMessages(queue_id=queue.id)
     claimed.deferred = True
-    until = now + queue.config.lock_duration_ms
+    lease_deadline = now + queue.config.lock_duration_ms
     for portion in portions(deferred[:fitting]):
-        yield from _lock_by_seq(queue, claimed, portion, until, remote)
+        yield from _lease_by_seq(queue, claimed, portion, lease_deadline, remote)
     claimed.truncated = fitting < len(deferred)
     return claimed
