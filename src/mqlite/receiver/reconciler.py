@@ -1,5 +1,7 @@
-"""Makes the stored schedules match those that the code declares: cron functions and periodic
-tasks."""
+"""Makes the stored schedules match the cron functions and periodic tasks in the code.
+
+A `RequestSteps` generator yields database requests, and is sent their results.
+"""
 
 from __future__ import annotations
 
@@ -19,19 +21,18 @@ _suspended = False
 
 
 def suspend(suspended: bool) -> None:
-    """Turns reconciliation off or on for the whole process.
+    """Turns `reconcile` off or on for the whole process.
 
-    A child process that joins a running worker suspends it, because its code may be older than the
-    stored schedules. The flag is global because the application may call `App.prepare` while it is
-    being imported.
+    A child process that joins a running worker turns it off, because its code may be older than the
+    stored schedules. The flag is global because the application may call `App.prepare` during its
+    import.
     """
     global _suspended
     _suspended = suspended
 
 
 class DeclaredSchedules(ABC):
-    """The declared (`wanted`) schedules of one kind, and the rules for updating and deleting
-    them."""
+    """The declared (`wanted`) schedules of one kind, with rules to update and delete them."""
 
     wanted: Schedules
 
@@ -40,6 +41,7 @@ class DeclaredSchedules(ABC):
         yield from ()  # a generator, so that an override can yield requests
 
     def is_outdated(self, existing: Schedule) -> RequestSteps[bool]:
+        """Returns whether to update this stored schedule."""
         yield from ()
         return not same(existing, self.wanted[existing.queue, existing.name])
 
@@ -49,8 +51,7 @@ class DeclaredSchedules(ABC):
 
     @abstractmethod
     def is_obsolete(self, undeclared: Schedule) -> bool:
-        """Returns whether to delete a stored schedule that is not declared. May log a warning for
-        the operator."""
+        """Returns whether to delete a stored schedule that is not declared. May log a warning."""
 
 
 def reconcile(declared: DeclaredSchedules) -> RequestSteps[None]:

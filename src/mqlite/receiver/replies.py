@@ -1,4 +1,7 @@
-"""Sends a handler's return value as a reply to the queue in the message's `reply_to`."""
+"""Sends a handler's return value as a reply to the queue in the message's `reply_to`.
+
+One kind of sender is `mq.call`, which sends a message and waits for its reply.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +29,11 @@ _MAX_ERROR_CHARS: Final = 500
 
 
 def reply_of(request: BaseMessage, outcome: Complete) -> OutMessage | None:
-    """Builds the reply from the handler's return value.
+    """Builds the reply to the message `request` from the handler's return value.
 
-    A result of None is sent only to `mq.call`, because for other senders the handler may have
-    replied itself. A value that cannot be encoded as JSON does not fail the finished work: the
-    error is logged, and `mq.call` receives it.
+    A value of None is sent only to `mq.call`; for other senders, the handler may have replied
+    itself. If the value cannot be encoded as JSON, the error is logged and sent to `mq.call`, but
+    the message still completes.
     """
     if outcome.answer is None and not request.reply_to.startswith(PREFIX):
         return None
@@ -50,11 +53,10 @@ def failure_of(request: BaseMessage, why: str) -> OutMessage | None:
 
 
 def send_replies(mq: BaseMQ, claims: Iterable[Claim]) -> None:
-    """Sends the replies of finished messages (`claims`), in one batch for each reply queue.
+    """Sends the replies to finished messages (`claims`), in one batch for each reply queue.
 
-    Replies to a queue that no longer exists are dropped. If the queue refuses a reply, the caller
-    gets an error reply instead. Raises Unavailable and OutcomeUnknown, so that the settlement is
-    retried.
+    Replies to a missing queue are dropped. If the queue refuses a reply, `mq.call` gets an error
+    reply instead. Raises Unavailable and OutcomeUnknown, so that settling the messages is retried.
     """
     by_queue: dict[str, list[Claim]] = {}
     for claim in claims:

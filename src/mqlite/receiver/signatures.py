@@ -81,8 +81,8 @@ def signature_of(handler: Any, *, lenient: bool = False) -> Signature:
     """Returns the signature with which the handler must be called, allowing for arguments that its
     decorators supply or consume.
 
-    With `lenient`, if it is unclear which arguments a decorator supplies, the parameters that it
-    passes through become optional. Raises TypeError and ValueError, as `inspect.signature` does.
+    With `lenient`, if a wrapper might supply unknown arguments, the parameters behind its `*args`
+    and `**kwargs` become optional. Raises TypeError and ValueError, as `inspect.signature` does.
     """
     declared = declared_signature(handler)
     if not is_wrapped(handler):
@@ -111,8 +111,8 @@ def signature_of(handler: Any, *, lenient: bool = False) -> Signature:
 
 
 def _wrapper_signature(wrapper: Any, inner: Signature, lenient: bool) -> Signature:
-    """Returns the effective signature of a wrapper whose `__wrapped__` has the signature
-    `inner`."""
+    """Returns the signature with which a wrapper must be called. `inner` is the signature of its
+    inner function."""
     from mqlite.receiver.wrappers import Forwarding, code_of, forwarding
 
     wrapper_function = code_of(wrapper)
@@ -138,17 +138,20 @@ def _wrapper_signature(wrapper: Any, inner: Signature, lenient: bool) -> Signatu
     # `functools.wraps` has overwritten the wrapper's annotations, so each of its parameters takes
     # the annotation of the inner parameter to which it is passed.
     inner_name_by_source = {variable: name for name, variable in source_by_inner_name.items()}
-    effective: dict[str, Parameter] = {}
+    accepted: dict[str, Parameter] = {}
     for each in named_parameters:
-        target = inner.parameters.get(inner_name_by_source.get(each.name, each.name))
-        effective[each.name] = each.replace(annotation=target.annotation if target else each.empty)
+        inner_parameter = inner.parameters.get(inner_name_by_source.get(each.name, each.name))
+        accepted[each.name] = each.replace(
+            annotation=inner_parameter.annotation if inner_parameter else each.empty
+        )
 
     # The remaining inner parameters are reachable through the wrapper's `*args` and `**kwargs`.
     takes_args, takes_kwargs = Parameter.VAR_POSITIONAL in kinds, Parameter.VAR_KEYWORD in kinds
     for each in inner.parameters.values():
-        if each.name in source_by_inner_name or each.name in effective:
-            # The wrapper handles this parameter itself. If it is positional but is not passed by
-            # position, `*args` cannot skip it, so later parameters must be passed by keyword.
+        if each.name in source_by_inner_name or each.name in accepted:
+            # The wrapper passes or declares this parameter itself. If it is positional and the
+            # wrapper does not pass it by position, the next value in `*args` would land on it.
+            # Later parameters are then reachable only by keyword.
             takes_args &= (
                 each.name in inner_positional[: len(forwarded.positional)]
                 or each.name not in inner_positional
@@ -160,14 +163,14 @@ def _wrapper_signature(wrapper: Any, inner: Signature, lenient: bool) -> Signatu
         # Kinds are ordered as in a signature, so `>=` means keyword-only or `**kwargs`.
         is_reachable = takes_kwargs if kind >= Parameter.KEYWORD_ONLY else takes_args
         if is_reachable:
-            supplied = each.name in forwarded.optional or (lenient and not forwarded.certain)
-            effective[each.name] = (_optional(each) if supplied else each).replace(kind=kind)
+            may_be_supplied = each.name in forwarded.optional or (lenient and not forwarded.certain)
+            accepted[each.name] = (_optional(each) if may_be_supplied else each).replace(kind=kind)
     # Add the keywords that the wrapper takes out of `kwargs` for its own use.
     for name in forwarded.consumed:
         with suppress(ValueError):  # the key is not a valid identifier
-            effective.setdefault(name, Parameter(name, Parameter.KEYWORD_ONLY, default=SUPPLIED))
+            accepted.setdefault(name, Parameter(name, Parameter.KEYWORD_ONLY, default=SUPPLIED))
 
-    ordered = sorted(effective.values(), key=lambda each: each.kind)
+    ordered = sorted(accepted.values(), key=lambda each: each.kind)
     for index, each in enumerate(ordered[1:], 1):
         if each.kind in POSITIONAL and ordered[index - 1].default is not each.empty:
             # Python allows no required parameter after one with a default.
@@ -223,12 +226,11 @@ def returned(handler: Handler) -> Any:
 
 
 def may_be_message(kind: Any, *, batch: bool = False) -> bool:
-    """Returns whether a parameter that is annotated with the type `kind` accepts a message or, with
-    `batch`, a list of messages. If that cannot be determined, as for a protocol, it returns
-    True."""
-    origin, arguments = get_origin(kind) or kind, get_args(kind)
+    """Returns whether a parameter with the type annotation `kind` accepts a message or, with
+    `batch`, a list of messages. Returns True if that cannot be determined, as for a protocol."""
+    origin, type_arguments = get_origin(kind) or kind, get_args(kind)
     if origin in (Union, UnionType):
-        return any(may_be_message(each, batch=batch) for each in arguments)
+        return any(may_be_message(each, batch=batch) for each in type_arguments)
     if supertype := getattr(origin, "__supertype__", None):  # NewType
         return may_be_message(supertype, batch=batch)
     if getattr(origin, "_name", "") == "Literal":
@@ -240,5 +242,7 @@ def may_be_message(kind: Any, *, batch: bool = False) -> bool:
     if batch:
         # Accept subclasses of `Sequence`, and also its base classes, such as `Iterable`.
         holds_list = issubclass(origin, Sequence) or origin in Sequence.__mro__
-        return holds_list and origin not in (str, bytes) and all(map(may_be_message, arguments))
+        return (
+            holds_list and origin not in (str, bytes) and all(map(may_be_message, type_arguments))
+        )
     return issubclass(origin, BaseMessage) or origin in BaseMessage.__mro__

@@ -41,7 +41,7 @@ _NO_MESSAGE: Final = BaseMessage()
 
 class ClaimState(StrEnum):
     HELD = "held"
-    """The lease is held, and the message can be settled."""
+    """The message is leased, and no thread is settling it."""
     SETTLING = "settling"
     """One thread has the exclusive right to settle the message."""
     SETTLED = "settled"
@@ -77,9 +77,9 @@ class Blocked(NamedTuple):
 class Claim:
     """One leased message. Deadlines are milliseconds of `clock.elapsed()`.
 
-    A message must be settled only once, and never after its lease was lost. So a thread first calls
-    `hold`, which moves the claim from `HELD` (only the lease is held) to `SETTLING`, and gives that
-    thread the exclusive right to settle. Only this class's methods change the state and the flags.
+    A message must be settled only once, and never after its lease was lost. So a thread must first
+    acquire the exclusive right to settle it, by calling `hold`. Despite its name, `hold` leaves the
+    state `HELD` and enters `SETTLING`. Only this class's methods change the state and the flags.
     """
 
     lane: QueueLane
@@ -138,6 +138,7 @@ class Claim:
         return self.batch is not None and self.batch.lane.draining
 
     def lost_at(self, now: int) -> bool:
+        """Returns the value of `lost` at the time `now`."""
         state = self.state
         return self.forfeited or state is _LOST or (state is _HELD and now >= self.deadline)
 
@@ -221,8 +222,7 @@ class Claim:
 
     @property
     def completes(self) -> bool:
-        """False if the handler has already settled the message with an outcome other than
-        `Complete`."""
+        """True unless the message is already settled with an outcome other than `Complete`."""
         return not self.settled or isinstance(self.outcome, Complete)
 
     def after_settling(self, callback: Callable[[], object]) -> bool:
@@ -378,8 +378,8 @@ class QueueLane:
         self.unsettled = 0
         """The number of messages whose handlers have ended, but which are not settled yet."""
         self.recent_ends: deque[int] = deque(maxlen=self.concurrency + settings.prefetch)
-        """When the most recent handlers ended. The more have ended recently, the more messages the
-        lane prefetches, that is, receives before a handler is free."""
+        """The times at which the latest handlers ended. The more handlers have ended recently, the
+        more messages the lane prefetches (receives before a handler is free)."""
         self.refill_at = 0
         """The lane receives more messages when `taken` has fallen to this number."""
         self.no_backlog = False
@@ -389,19 +389,20 @@ class QueueLane:
         """Whether the last receive returned a message that had been delivered before. The lane then
         does not prefetch."""
         self.rank = 0.0
-        """Among the lanes that have messages and free slots, the one with the lowest rank receives
-        next. With `strict_order`, the rank is the lane's position. Otherwise it grows by `1 /
-        weight` for each batch received, so a lane with a higher weight is chosen more often."""
+        """Decides which lane receives next: of those with messages and free slots, the one with the
+        lowest rank. With `strict_order`, the rank is the lane's index in its group. Otherwise each
+        received batch adds `1 / weight`, so a higher weight gets more turns."""
         self.filling: Batch | None = None
         """A partial batch that waits for more messages."""
         self.must_start: Batch | None = None
-        """The last batch of a response that might contain a message's final allowed delivery. The
-        lane receives nothing until this batch has started, because another handler could crash the
-        process first."""
+        """A batch that must start before the lane receives again. It is the last batch of a receive
+        that may have used up a message's final delivery. A handler for a newer message could
+        otherwise crash the process before that message has run."""
 
 
 class LaneGroup:
-    """The lanes of one process, which share its executor and its `max_running`."""
+    """The lanes of one process. They share its executor, and `max_running`, the limit on handlers
+    that run at once."""
 
     def __init__(self, lanes: Sequence[QueueLane], pool: PoolSettings, executor: Executor) -> None:
         self.lanes = {lane.queue: lane for lane in lanes}

@@ -1,4 +1,7 @@
-"""Requests that receive messages, and that inspect them without a lease.
+"""Requests that receive messages, or only inspect them.
+
+To *claim* a message is to receive it. In peek-lock mode, that locks it for a limited time, the
+*lease*.
 
 Each `Request` subclass defines a request and its JSON form. A request function validates its
 arguments and returns a request, or yields requests and receives their results. `base` turns these
@@ -33,8 +36,8 @@ class Receive(Request[Received]):
     - `max_last_deliveries`: the batch may contain at most this many messages that are on their
       last allowed delivery.
     - `served_queues`: all queues that the worker receives from.
-    - `strict_order`: the worker tries the `served_queues` in their order. When jobs in several
-      queues share a concurrency limit, these last two fields decide which queue's job runs next.
+    - `strict_order`: the worker tries the `served_queues` in their order. Both fields help to
+      decide which queue's job runs next when jobs in several queues share a concurrency limit.
     """
 
     queue: str = ""
@@ -63,11 +66,11 @@ class Readiness(msgspec.Struct, omit_defaults=True):
 
 
 class WaitForMessages(WatchRequest[Readiness]):
-    """Waits until the result would differ from the `Readiness` that the client received last.
+    """Waits until the `Readiness` differs from the one that the client received last.
 
-    `known` is the `ready` of that result, and `missing` is its `missing`. The request returns when
-    a queue's next delivery is not the one in `known`, or when a queue that is not in `missing`
-    turns out not to exist.
+    The client passes that result's `ready` as `known`, and its `missing` as `missing`. The request
+    returns when a queue's next delivery is not the one in `known`, or when a queue that is not in
+    `missing` turns out not to exist.
     """
 
     queues: list[str] = []
@@ -78,9 +81,8 @@ class WaitForMessages(WatchRequest[Readiness]):
 class CancelReceive(Request[None]):
     """Undoes a receive whose response the client will not read.
 
-    Normally the receive is not undone if a retry with the same attempt id has returned the batch
-    again. With `repeated`, it is undone even then. A client may set `repeated` only if no other
-    client uses that attempt id.
+    If a retry with the same attempt id has fetched the batch again, the batch may be in use, so it
+    is undone only if `repeated` is true. A client may set that only if no other client uses the id.
     """
 
     queue: str = ""

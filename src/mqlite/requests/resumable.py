@@ -1,8 +1,9 @@
 """Requests for resumable jobs, which save their progress and can wait for a time, a signal or child
 jobs.
 
-A job's saved results and waits are its *steps*. To wait, a job *parks*: it releases its lease, and
-is run again when the wait is over. To *gather* is to enqueue child jobs and wait for them.
+A job's saved results and waits are its *steps* (unrelated to `RequestSteps`, a generator of
+requests). To wait, a job *parks*: it releases its lease, and is run again when the wait is over.
+To *gather* is to enqueue child jobs and wait for them.
 
 Each `Request` subclass defines a request and its JSON form. A request function validates its
 arguments and returns a request, or yields requests and receives their results. `base` turns these
@@ -32,7 +33,7 @@ class SaveCheckpoint(Request[bool]):
     - "gather": records that a child job did not complete.
     - "signal": updates a signal's `fatal` mark, and keeps its value.
 
-    `fatal` marks an entry whose error caused the attempt to fail.
+    `fatal` marks a timeout, failed child or signal that made the job's attempt fail.
     """
 
     queue: str = ""
@@ -45,10 +46,10 @@ class SaveCheckpoint(Request[bool]):
 
 
 class Park(Release):
-    """Releases a job until the wait with this `name` is over. The `kind` is "sleep" to wait for a
-    time, or "wait" to wait for a signal. If `kind` is empty, the job can continue immediately.
+    """Releases a job until the wait with this `name` is over. `kind` is "sleep" to wait for a time,
+    "wait" to wait for a signal, or empty to let the job continue immediately.
 
-    The inherited `after_ms` sets the deadline when the wait first starts. For a signal, 0 means no
+    `after_ms` is the time from the start of the wait to its deadline. For a signal, 0 means no
     deadline.
     """
 
@@ -95,10 +96,10 @@ def signal_job(job: JobRef, name: str, value: Any = None) -> Request[Job]:
     """Send a signal to a job, before or during its `wait_signal(name)`, which then returns the
     `value`. The value is up to 64 KiB of JSON.
 
-    Returns the job. The job's `duplicate` is true if it already has a signal with this name. The
-    earlier signal is kept, unless it made the task fail because its value did not fit the expected
-    `type`. The job's `finished` is true if it had already ended; a failed job keeps the signal for
-    `retry_job`. Raises NotFound, MessageTooLarge.
+    Returns the job. If the job already has a signal with this name, that signal is kept and
+    `duplicate` is true. The exception is a signal that failed the task by not fitting the expected
+    `type`: it is replaced. If the job had already ended, `finished` is true; a failed job keeps the
+    signal for `retry_job`. Raises NotFound, MessageTooLarge.
     """
     return SignalJob(
         id=id_of(job, "job"),

@@ -49,9 +49,9 @@ def try_acquire(lock: threading.Lock, timeout: float = 0) -> bool:
 
 
 def reraise_if_interrupt(error: OSError) -> None:
-    """Ignores an error from a system call, but re-raises one from a signal handler.
+    """Re-raises the error if a signal handler raised it, and ignores one from a system call.
 
-    A handler may raise TimeoutError, which is an OSError too, but has no `errno`.
+    A signal handler may raise TimeoutError, which is an OSError too, but has no `errno`.
     """
     if error.errno is None:
         raise error
@@ -93,10 +93,10 @@ class InterruptibleEvent(threading.Event):
 
 
 def detach(call: Callable[[], object]) -> None:
-    """Run `call` in a thread of its own, which no signal handler interrupts.
+    """Runs `call` in a new thread. Signal handlers interrupt only the main thread.
 
-    Use it as `_thread.start_new_thread(detach, (call,))`. That is one call into C, so as the first
-    call of a `finally` or an `except`, no further interrupt can prevent it.
+    Use it as `_thread.start_new_thread(detach, (call,))`. That is a single C call, so no interrupt
+    can prevent it if it comes first in a `finally` or an `except`.
     """
     try:
         # Use a `Thread`, because a raw thread that logs stays in `threading.enumerate()` forever.
@@ -197,8 +197,7 @@ class Log(logging.Logger):
 
 
 class _Exit:
-    """The descriptor for `Block.__exit__`. A `with` statement looks it up before it calls
-    `__enter__`, and gets a callable that holds the only strong reference to the generator."""
+    """The descriptor for `Block.__exit__`; `Block` below explains the design."""
 
     def __get__(self, block: Block[Any] | None, _: type) -> Callable[..., None]:
         if block is None:  # Looked up on the class, as ExitStack does.
@@ -206,8 +205,8 @@ class _Exit:
         if block._explicitly_entered:  # `__enter__` was called by hand, and has already run.
             return partial(_leave, block._explicitly_entered.pop)
         generator = block._block()
-        block._entered = ref(generator)
-        leave: Any = partial(_leave, block._entered)
+        block._pending_generator = ref(generator)
+        leave: Any = partial(_leave, block._pending_generator)
         leave.generator = generator  # the only strong reference
         return leave  # type: ignore[no-any-return]
 
@@ -218,8 +217,8 @@ def _leave(
     error: BaseException | None,
     traceback: TracebackType | None,
 ) -> None:
-    """Resumes the block's generator after its `yield`, throwing in the block's exception, if
-    any."""
+    """Resumes a `Block`'s generator after its `yield`. If the `with` body has raised an exception,
+    that is thrown into the generator."""
     generator = get_generator()
     assert generator is not None
     try:
@@ -230,7 +229,7 @@ def _leave(
     except BaseException as raised:
         if raised is not error:
             raise
-        # The generator has re-raised the block's own exception. The `with` statement raises it
+        # The generator has re-raised the `with` body's exception. The `with` statement raises it
         # again when this returns, so restore its original traceback.
         raised.__traceback__ = traceback
     finally:
@@ -238,7 +237,7 @@ def _leave(
 
 
 class Block(ABC, Generic[T]):
-    """A context manager written as a generator, whose cleanup runs however the block is left.
+    """A context manager written as a generator, whose cleanup runs however the `with` body ends.
 
     An ordinary `__exit__` cannot guarantee that, because an interrupt can arrive before its first
     instruction. This class relies on reference counting instead:
@@ -253,7 +252,7 @@ class Block(ABC, Generic[T]):
     traceback would keep that frame, and so the generator, alive.
     """
 
-    _entered: Callable[[], Generator[T] | None] | None = None
+    _pending_generator: Callable[[], Generator[T] | None] | None = None
     """A weak reference to the generator of the `with` statement that is being entered."""
 
     @cached_property
@@ -263,10 +262,10 @@ class Block(ABC, Generic[T]):
 
     @abstractmethod
     def _block(self) -> Generator[T]:
-        """Sets up, yields the block's value once, and cleans up, as with `contextmanager`."""
+        """Sets up, yields the value for `as` once, and cleans up, as with `contextmanager`."""
 
     def __enter__(self) -> T:
-        get_generator, self._entered = self._entered, None
+        get_generator, self._pending_generator = self._pending_generator, None
         # There is no generator yet if `__enter__` is called by hand or by an ExitStack.
         generator = get_generator and get_generator()
         if generator is None:

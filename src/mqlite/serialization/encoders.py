@@ -1,4 +1,4 @@
-"""Encodes Python values as JSON."""
+"""Encodes Python values as JSON, and checks that a handler would receive them unchanged."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ it."""
 
 
 def to_json(value: Any, field: str = "json") -> bytes:
-    """The value as JSON. Raises InvalidArgument naming `field`."""
+    """Encodes the value as JSON. Raises InvalidArgument, whose message names `field`."""
     try:
         return encode_json(value)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
@@ -40,9 +40,9 @@ def check_size(size: int, limit: int) -> None:
 
 
 def refuse_oversized(values: Iterable[Any], limit: Callable[[], int]) -> None:
-    """Raises MessageTooLarge if the first few strings and bytes in these values already exceed both
-    `MAX_MESSAGE_BYTES` and `limit()`. Call it before `to_json`, because the JSON can be six times
-    as large as the values."""
+    """Raises MessageTooLarge if the first few strings and bytes in these values already exceed
+    `limit()`. Sizes up to `MAX_MESSAGE_BYTES` pass without a call of `limit`. Call this before
+    `to_json`, because the JSON can be six times as large as the values."""
     size, pending = 0, [*values]
     for value in islice(pending, _SAMPLED_VALUES):  # the loop appends to `pending`
         if isinstance(value, (str, bytes, bytearray)):
@@ -122,11 +122,11 @@ def _has_secret(dumped: Any) -> bool:
 
 
 def _first_difference(sent: Any, received: Any, path: str, exact: bool) -> str:
-    """Returns the path of the first value that is lost or changed, or "" if there is none.
+    """Returns the path, such as `$.items[0]`, of the first value that is lost or changed, or "" if
+    there is none.
 
-    A conversion that follows from the handler's type is not a change. Examples are a dict that
-    becomes a model, and a datetime that arrives as text because its field is declared as `Any`.
-    With `exact`, a lost type is a change too.
+    A value that only arrives as another type does not count, such as a dict that becomes a model,
+    or a datetime that arrives as text. With `exact`, it does count if `_loses_type` is true.
     """
     if _equal(sent, received):
         return ""
@@ -134,12 +134,18 @@ def _first_difference(sent: Any, received: Any, path: str, exact: bool) -> str:
         return path
     parts = _paired_parts(sent, received)
     if parts is None:
-        # An unequal value counts as changed only if it vanished, or if it kept its type and that
-        # type defines equality. Otherwise the handler's type has converted it.
-        comparable = type(sent) is type(received) and _has_equality(type(sent))
-        return path if received is None or received is _MISSING or comparable else ""
+        # Report a value that has vanished. Otherwise, `!=` proves a change only between values
+        # of the same type, and only if that type defines equality.
+        is_reliably_unequal = type(sent) is type(received) and _has_equality(type(sent))
+        return path if received is None or received is _MISSING or is_reliably_unequal else ""
     return next(
-        filter(None, (_first_difference(a, b, path + segment, exact) for segment, a, b in parts)),
+        filter(
+            None,
+            (
+                _first_difference(sent_part, received_part, path + segment, exact)
+                for segment, sent_part, received_part in parts
+            ),
+        ),
         "",
     )
 

@@ -89,22 +89,22 @@ class Driver(ABC):
         self.repeatable = False
         """Whether the operation has declared that it is safe to run again."""
         self.has_space: Callable[[int], bool] = lambda size: True
-        """Returns whether this many more bytes fit on the disk. A store that sets the last free
-        space aside replaces the default."""
+        """Returns whether this many more bytes fit on the disk. A store that keeps a reserve of
+        free space replaces the default."""
         self.unlocked = False
         """Whether the operation is running outside a transaction, without the write lock."""
         self.in_caller = False
-        """Whether the operation runs inside an application's own transaction, on a store that
-        allows concurrent writers. It must then avoid locking rows that those writers need."""
+        """Whether the operation runs inside an application's own transaction, on a store with
+        concurrent writers. It must then not lock rows that those writers need, and records such
+        work as a *follow-up*, to be run after the commit."""
         self.expects_follow_ups: Callable[[], bool] = bool
-        """Returns whether an application's transaction has recently left work for after its commit.
-        The default, `bool`, returns False."""
+        """Returns whether a follow-up was recorded recently. The default, `bool`, returns False."""
         self.holder = ""
-        """The mark that this process puts into its lease tokens to identify them, or "" if the
-        store does not track processes."""
+        """The text that identifies this process in its lease tokens, or "" if the store cannot
+        detect that a process has died."""
         self.postponed: Callable[[], int] = int
-        """Returns the time before which workers' leases must not expire, because a locked database
-        has prevented their renewal. The default, `int`, returns 0, which postpones nothing."""
+        """Returns the time before which no worker's lease may expire. The store sets such a time
+        when a locked database has prevented renewals. The default, `int`, returns 0."""
         self._clock = clock
         self._names = names
         self._earliest = earliest
@@ -182,8 +182,8 @@ class Driver(ABC):
         return len(self._statement(Statement(_returning(step.sql), step.params)))
 
     def _recorded(self, step: Recorded) -> int:
-        """Runs `step.record`, which writes a receipt for each matching row so that a retry can be
-        recognized. Then deletes the matching rows, and returns their number."""
+        """Deletes messages with `step.sql`, and returns their number. First, `step.record` writes a
+        receipt row for each, by which a retry of the request is recognized."""
         self._statement(Statement(step.record, step.params))
         return self._counted(Counted(step.sql, step.params))
 

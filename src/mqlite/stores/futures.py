@@ -1,7 +1,8 @@
-"""Futures by which threads and tasks wait for a store's thread to run their operation.
+"""Futures by which threads and tasks wait for a store's thread to run their database operation.
 
 A *ticket* is such a future, together with its request. The thread or task that waits for it is its
-*caller*. Tickets that have not started wait in the *backlog*.
+*caller*, and its *outcome* is a result or an error. Tickets that have not started wait in the
+*backlog*.
 
 Callers enforce their own deadlines, so that a wait ends even if the store's thread is stuck. A
 thread does that in `SyncTicket.wait`. The tasks of an event loop share one timer in `WaitingTasks`.
@@ -31,8 +32,8 @@ MAX_PENDING: Final = 16_384
 MAX_PENDING_BYTES: Final = 64 * 1024 * 1024
 _SEND_SHARE: Final = 0.75
 """The share of the backlog that ordinary operations, such as sends, can fill. The rest is kept for
-those marked `settles`: mainly lease renewals and *settlements*, which end the delivery of a
-message. Refusing those would make finished work run again."""
+operations marked `settles`, which mainly renew leases or end the delivery of a message. Refusing
+those would make finished work run again."""
 
 
 class Waiter(Protocol):
@@ -53,12 +54,11 @@ there, normally because it has started."""
 
 
 class LockHandle:
-    """One holder's handle on a lock. One thread can acquire the lock and pass the handle to
-    another.
+    """Records whether one caller holds a lock. Another thread can acquire it for that caller.
 
-    The lock must be released exactly once, so no interrupt must come between changing the lock and
-    changing `held`. CPython checks for interrupts after a direct call of `acquire`, but not when
-    `acquire` is called by unpacking a `map`.
+    The lock must be released exactly once, so no interrupt may come between changing the lock and
+    changing `held`. CPython checks for interrupts after a direct call of `acquire`, so the methods
+    call it by unpacking a `map`, which has no such check.
     """
 
     __slots__ = ("held", "lock")
@@ -88,9 +88,9 @@ class LockHandle:
 class TransactionLockHandle(LockHandle):
     """A transaction's handle on a lock.
 
-    If the lock is held, `give_back()` calls `undo` and releases the lock. `give_back` is the
-    `close` method of a generator that does this cleanup. Unlike a Python method, `close` is a C
-    function, so no interrupt can prevent it when it is the first call in a `finally`.
+    If the lock is held, `give_back()` calls `undo` and releases the lock. An interrupt could stop a
+    Python method before its first line, even in a `finally`. So `give_back` is a C function: the
+    `close` method of a generator that does this cleanup.
     """
 
     __slots__ = ("give_back",)
@@ -250,8 +250,8 @@ class AsyncTicket(Ticket):
         self.loop = asyncio.get_running_loop()
         self.waiter: Any = waiter or self.loop.create_future()
         self.watched: dict[AsyncTicket, None] = {}
-        """The ordered set of tickets whose deadlines `WaitingTasks` checks. `WaitingTasks.watch`
-        assigns its own set here, so that `deliver` can remove this ticket from it."""
+        """The ordered set from which `deliver` removes this ticket. `WaitingTasks.watch` replaces
+        it with the set of tickets whose deadlines it checks."""
 
     @property
     def wanted(self) -> bool:
@@ -399,8 +399,7 @@ class Admission:
 
 
 class Backlog:
-    """The FIFO queue of tickets that wait for the store's thread, here called the writer thread.
-    Thread-safe."""
+    """The FIFO queue of tickets that wait for the store's thread. Thread-safe."""
 
     def __init__(self, max_pending: int = MAX_PENDING, max_bytes: int = MAX_PENDING_BYTES) -> None:
         self._admission = Admission(max_pending, max_bytes)
@@ -416,13 +415,13 @@ class Backlog:
         self._bytes = 0
         self._closed = False
         self._drained = False
-        """Whether the writer thread has found the backlog empty after `close`. That thread then
+        """Whether the store's thread has found the backlog empty after `close`. That thread then
         ends, so no further ticket could run."""
         self._idle = False
-        """Whether the writer thread is blocked on `_wakeup`."""
+        """Whether the store's thread is blocked on `_wakeup`."""
         self._lock = new_lock()
         self._wakeup = new_lock()
-        """Used as a semaphore: releasing it wakes the idle writer thread."""
+        """Used as a semaphore: releasing it wakes the store's thread."""
         self._wakeup.acquire()
 
     def join(self, ticket: Ticket) -> None:
@@ -453,7 +452,7 @@ class Backlog:
             return True
 
     def wait(self) -> bool:
-        """Blocks the writer thread until there is a ticket. Returns False once closed and empty."""
+        """Blocks the store's thread until there is a ticket. Returns False if closed and empty."""
         while True:
             with self._lock:
                 if self._tickets:
@@ -482,7 +481,7 @@ class Backlog:
             return ticket
 
     def take_handover(self) -> Ticket | None:
-        """Removes and returns the next ticket if it requests the writer lock itself."""
+        """Removes and returns the first ticket if it asks for the writer lock; otherwise None."""
         with self._lock:
             ticket = next(iter(self._tickets), None)
             if ticket is None or ticket.operation is not None:
@@ -500,7 +499,7 @@ class Backlog:
 
     def _append(self, ticket: Ticket) -> None:
         now = monotonic()
-        # Make no call between adding the ticket and waking the writer thread: an interrupt there
+        # Make no call between adding the ticket and waking the store's thread: an interrupt there
         # would leave that thread asleep.
         self._tickets[ticket] = now
         self._bytes += ticket.size

@@ -34,8 +34,8 @@ class OutdatedNames(Exception):
 
 
 class NamesAtVersion(NameCache):
-    """The cached queues and topics of one catalog version, which is held in `catalog`. A cache
-    whose version is None is an empty placeholder, used until the version has been read."""
+    """The cached queues and topics of the catalog version `catalog`. Until a version has been read,
+    an empty cache with the version None is used."""
 
     def __init__(self, catalog: str | None) -> None:
         super().__init__()
@@ -94,9 +94,9 @@ class TransactionNames:
         self._cache = shared.latest if cached else NamesAtVersion(None)
         # `_used_cache`: the transaction has read or added an entry, so it depends on the version.
         # `_version_checked`: the server has confirmed or reported the version.
-        # `_changed_names`: the transaction has changed a queue or topic, so `_cache` is now a
+        # `_changed_catalog`: the transaction has changed a queue or topic, so `_cache` is now a
         # private copy with a new version.
-        self._used_cache = self._version_checked = self._changed_names = False
+        self._used_cache = self._version_checked = self._changed_catalog = False
 
     def known(self, name: str) -> Queue | Topic | None:
         found = self._cache.known(name)
@@ -116,30 +116,32 @@ class TransactionNames:
             self._used_cache = True
 
     def changed(self, name: str) -> None:
-        if not self._changed_names:
-            self._cache, self._changed_names = self._cache.successor(), True
+        if not self._changed_catalog:
+            self._cache, self._changed_catalog = self._cache.successor(), True
         self._cache.changed(name)
 
     def undone(self) -> None:
-        """Discards cached changes after a rollback to a savepoint, which may have undone them."""
-        if self._changed_names:
+        """Call after a rollback to a savepoint. If this transaction has changed a queue or topic,
+        the change may have been undone, so the cache is emptied."""
+        if self._changed_catalog:
             self._cache.clear()
 
     @property
     def unchecked(self) -> bool:
-        """Whether a cached name was used, and the server has not confirmed the version yet."""
+        """Whether an entry was used, and the server has not confirmed the version yet."""
         return self._used_cache and not self._version_checked
 
     def check(self, *, begins: bool, commits: bool) -> list[Query]:
         """Returns the query, if any, that must precede the next statements. Pass its result row to
         `checked`.
 
-        If cached names were used, the query verifies their version. Otherwise a writing transaction
-        reads the version, to choose the cache that it may use later. `begins` and `commits` say
-        whether the next request starts or ends the transaction.
+        If an entry was used, the query verifies the cache's version. Otherwise, a writing
+        transaction that will continue reads the version, so that it can switch to the cache for
+        that version. `begins` and `commits` say whether the next request starts or ends the
+        transaction.
         """
-        # An operation that settles messages may commit and then begin a second transaction. The
-        # version can change in between, so the earlier check no longer counts.
+        # An operation may commit and then begin a second transaction. The version can change in
+        # between, so the earlier check no longer counts.
         if begins and not self._read_only:
             self._version_checked = False
         if self.unchecked:
@@ -156,12 +158,12 @@ class TransactionNames:
         self._version_checked = True
 
     def before_commit(self) -> list[Query]:
-        """Returns the statement that stores the new catalog version, if names were changed."""
-        if not self._changed_names:
+        """Returns the statement that stores the new catalog version, if there is one."""
+        if not self._changed_catalog:
             return []
         return [Query(SET_VERSION.text, (self._cache.catalog,), rows=False)]
 
     def committed(self) -> None:
         """Shares the changed cache with the rest of the process."""
-        if self._changed_names:
+        if self._changed_catalog:
             self._shared.latest = self._cache

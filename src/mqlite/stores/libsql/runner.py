@@ -85,11 +85,10 @@ separate payload row, and the body fit into one response."""
 
 class LibsqlRunner(Driver):
     """Runs one operation, or all operations of a transaction that the application holds open.
-    Identifiers call the latter the "caller's transaction".
 
     A statement whose result is not needed is buffered, and sent with the next request. BEGIN is
     sent with the first request, and COMMIT with the last. A read-only operation normally keeps no
-    transaction open between requests.
+    transaction open between requests. A *stream* is a session on the server.
     """
 
     def __init__(
@@ -117,21 +116,22 @@ class LibsqlRunner(Driver):
         """Whether the operation has tried to claim several messages."""
         self._row_limit = row_limit
         self._messages_taken = 0
-        """How many messages `receive.TAKE` has removed so far. They count against the row limit."""
+        """How many messages `receive.TAKE`, the claim that deletes messages instead of leasing
+        them, has returned so far. They count against the row limit."""
         self.largest_row_limit = 0
-        """The most rows that a claim, or a query that can be read in pages, has requested at a
-        time. If a response is too large, the store retries with half of this as the row limit."""
+        """The most rows that a claim or a pageable query has requested at a time. If a response is
+        too large, the store retries with half of this as the row limit."""
         self._read_only = operation is not None and operation.reads
         self.names = TransactionNames(names, reads=self._read_only, cached=cached)
         super().__init__(clock, self.names, earliest)
         self._handlers[Holder] = lambda _: holder()
         self.repeatable = operation is not None and operation.repeatable
-        self._is_callers_transaction = operation is None
+        self._is_app_transaction = operation is None
         self._has_sent = False
         self._effects_at_commit = 0
-        """How many effects had been collected when COMMIT was sent. Some effects are *signals*,
-        such as the end of a job, which are stored in the database so that other processes see them.
-        The commit has stored those so far, and `finish` stores any later ones."""
+        """How many effects had been collected when COMMIT was sent. Effects that other processes
+        must see, such as the end of a job, are *signals*, and are stored in the database. The
+        commit stores the signals up to this index, and `finish` stores the rest."""
         self._deadline = deadline
         self._stream = Stream(server)
         self._buffered: list[Query] = []
@@ -159,7 +159,7 @@ class LibsqlRunner(Driver):
         """Asks the server to confirm the cache's version, if no request has done so yet.
 
         This is skipped once a writing operation has sent a request. That request might have
-        committed, and OutdatedNames would make the store run it a second time.
+        committed, and OutdatedNames would make the store run the operation a second time.
         """
         if self.names.unchecked and (self._read_only or not self._has_sent):
             self._send([], [], last=True)
@@ -244,7 +244,7 @@ class LibsqlRunner(Driver):
             return self._send([_BEGIN_READ], [*queries, _COMMIT], undo=_ROLLBACK, last=True)[:-1]
         begin = (
             []
-            if self._is_callers_transaction or self._stream.open
+            if self._is_app_transaction or self._stream.open
             else [_BEGIN_READ if self._read_only else _BEGIN_WRITE]
         )
         if not commit:
@@ -288,8 +288,8 @@ class LibsqlRunner(Driver):
             return Query(
                 step.sql.text, (*other_params, max_messages, min(max_bytes, PORTION_BYTES))
             )
-        if _is_divisible(step.sql):
-            # The store halves this value for a retry, so start at twice the first page size.
+        if _can_be_paged(step.sql):
+            # Without a row limit, record twice the first page size, since a retry halves it.
             self.largest_row_limit = max(
                 self.largest_row_limit, self._row_limit or 2 * _FIRST_PAGE_ROWS
             )
@@ -297,20 +297,20 @@ class LibsqlRunner(Driver):
 
     def _statement(self, step: Statement) -> list[Row]:
         query = self._to_query(step)
-        if self._row_limit and step.sql not in _CLAIM_STATEMENTS and _is_divisible(step.sql):
+        if self._row_limit and step.sql not in _CLAIM_STATEMENTS and _can_be_paged(step.sql):
             return self._in_pages(query)
         [result] = self._flush([query])
         rows = result.rows()
         if step.sql is receive.TAKE:
-            # TAKE deletes the messages, and the operation saves them all in one row in case the
-            # receive is retried. That row must fit too, so the row limit applies to their total.
+            # In case the receive is retried, the operation saves all deleted messages in one row.
+            # That row's size is limited too, so the row limit applies to all TAKEs together.
             self._messages_taken += len(rows)
         return rows
 
     def _in_pages(self, query: Query) -> list[Row]:
         """Fetches a statement's rows in pages. The transaction keeps the pages consistent."""
         rows: list[Row] = []
-        # `receive.LOCK` is an UPDATE, which has no OFFSET, so split its list of sequence numbers.
+        # `receive.LOCK` leases a list of messages. An UPDATE has no OFFSET, so split the list.
         if query.sql == receive.LOCK.text:
             *lease_params, seqs_json = query.params
             seqs = msgspec.json.decode(seqs_json)
@@ -340,9 +340,7 @@ class LibsqlRunner(Driver):
         recognized. If this one request begins the transaction, it also commits, which saves a round
         trip."""
         queries = [Query(sql.text, step.params, rows=False) for sql in (step.record, step.sql)]
-        _, result = self._flush(
-            queries, commit=not (self._is_callers_transaction or self._stream.open)
-        )
+        _, result = self._flush(queries, commit=not (self._is_app_transaction or self._stream.open))
         return result.affected_row_count
 
     def _insert(self, step: Insert) -> list[int]:
@@ -350,16 +348,16 @@ class LibsqlRunner(Driver):
 
     def _last(self, step: Last) -> list[Row] | list[int]:
         """Sends the operation's final statement together with COMMIT, where that is possible."""
-        last = step.step
-        if self._is_callers_transaction or self._read_only or isinstance(last, Many):
+        final_step = step.step
+        if self._is_app_transaction or self._read_only or isinstance(final_step, Many):
             return super()._last(step)
-        if isinstance(last, Insert):
-            return _new_keys(self._flush(_insert_queries(last), commit=True))
-        [result] = self._flush([self._to_query(last)], commit=True)
+        if isinstance(final_step, Insert):
+            return _new_keys(self._flush(_insert_queries(final_step), commit=True))
+        [result] = self._flush([self._to_query(final_step)], commit=True)
         return result.rows()
 
 
-def _is_divisible(sql: Sql) -> bool:
+def _can_be_paged(sql: Sql) -> bool:
     """Whether the statement's result can be fetched in several smaller parts."""
     return sql is receive.LOCK or sql.text.lstrip().startswith("SELECT")
 
