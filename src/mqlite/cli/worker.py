@@ -1,7 +1,8 @@
-"""`mqlite worker`: runs the handlers that a module declares, in supervised child processes.
+"""`mqlite worker`: runs an application's handlers (the functions that process its messages) in
+supervised child processes.
 
 This process is the *supervisor*. It normally does not import the application. Instead it starts a
-first child, whose `hello` message describes the application's queues and how to open its database
+first child, whose `hello` message lists the application's queues and says how to open its database
 (a `StoreAddress`). If only one process can use that database, the handlers run in this process.
 """
 
@@ -118,8 +119,8 @@ def worker(session: Session, module: str | None, app: str | None, **flags: Any) 
         _parse_size(flags["max_memory_per_child"]),
     )
     processes = flags["processes"]
-    # The object that ran the handlers, and whether they all finished in time. It stays None if
-    # child processes cannot or must not be used; the handlers then run in this process.
+    # The object that ran the handlers (a `Workers` runs them in this process), and whether they
+    # all finished in time. It is None as long as the handlers have not run.
     outcome: tuple[Workers | Supervisor, bool] | None = None
     # An application in `__main__` runs in this process, because a child could not import it.
     if not (flags["in_process"] or app.startswith("__main__:")):
@@ -229,64 +230,66 @@ def _supervise(
     """Runs the supervisor, and returns it together with whether all handlers finished in time.
     Returns None if the application's database cannot be shared with child processes."""
     arguments, supervisor = options.arguments, Supervisor(options, processes, relay)
-    # The address and error of the last refused login. If a new child has the same address, the
-    # credentials have not changed, so the error is final.
+    # The address and error of the last refused login. An address includes the credentials, so if
+    # a new child reports the same address, another try would fail too.
     last_refusal: tuple[StoreAddress, MqliteError] | None = None
     while True:
-        # With `joins`, the child leaves the stored schedules unchanged. That is right after a
-        # refused login, because a newer release of the application may have written them meanwhile.
-        # After `Redeclared`, the child is itself the new release, so it does write its schedules.
+        # The first child normally writes the application's schedules to the database, and `joins`
+        # tells it not to. A restart that only reads new credentials must not write them, because
+        # it could overwrite the schedules of a newer release of the application.
         child = start_child(options, relay, joins=last_refusal is not None)
         assert child.hello is not None
-        store = msgspec.convert(child.hello.store, StoreAddress)
-        if not store.shared:
+        address = msgspec.convert(child.hello.store, StoreAddress)
+        if not address.shared:  # Only one process can use the database.
             dismiss(child)
             return None
-        if last_refusal is not None and last_refusal[0] == store:
+        if last_refusal is not None and last_refusal[0] == address:
             dismiss(child)
             raise last_refusal[1]
-        # Without a location, this process must import the application to open the database. It then
-        # has the application's logging configuration, and no longer needs the relay.
-        if not store.location:
+        # If the address has no path or URL, this process must import the application to open the
+        # database. That also loads its logging configuration, so the relay is no longer needed.
+        if not address.location:
             logging.root.removeHandler(relay)
         try:
             with (
-                _supervisor_handle(store, arguments, child) as mq,
-                _live_counters(supervisor, arguments) as show,
+                _open_for_supervisor(address, arguments, child) as mq,
+                _live_counters(supervisor, arguments) as draw_counters,
             ):
                 queues = child.hello.queues
                 handlers = [(q.queue, q.name, q.settings["concurrency"]) for q in queues]
                 _log_start(mq, handlers, child.hello.pool.max_running)
-                return supervisor, supervisor.run(mq, child, partial(store.follow, mq), show)
-        # A later child declared different handlers, options or a different database than the first
-        # child, as happens after a deployment.
+                return supervisor, supervisor.run(
+                    mq, child, partial(address.follow, mq), draw_counters
+                )
+        # A later child's handlers, options or database differ from the first child's, as happens
+        # after a deployment.
         except Redeclared as change:
             last_refusal = None
             _log.warning("the application now %s; starting again", change)
         except MqliteError as error:
             if not is_refusal(error):
                 raise
-            last_refusal = store, error
+            last_refusal = address, error
             _log.warning("%s; starting again to read new credentials", error)
 
 
 @contextmanager
-def _supervisor_handle(
-    store: StoreAddress, arguments: WorkerArguments, child: ChildHandle
+def _open_for_supervisor(
+    address: StoreAddress, arguments: WorkerArguments, child: ChildHandle
 ) -> Iterator[MQ]:
-    """Opens the supervisor's own handle on the database or broker that `child` uses. At the end of
-    the block, or if opening fails, it ends `child` if that is still running."""
+    """Opens the database or broker that `child` uses, for the supervisor's own requests. Ends
+    `child`, if it is still running, when the block ends or if opening fails."""
     try:
         opening: AbstractContextManager[MQ]
-        if store.location:
-            opening = store.opened()
+        if address.location:
+            opening = address.opened()
         else:
             application = load(arguments)
             set_up_logging(arguments)
             opening = open_queue(application, arguments).blocking()
         with opening as mq:
             if isinstance(mq, mqlite.Embedded):
-                # Like a broker, the supervisor has priority for running maintenance.
+                # `broker=True` gives this process priority for running the database's maintenance.
                 mq.core.store.start(broker=True)
             yield mq
     finally:
@@ -301,15 +304,18 @@ def _run_in_process(arguments: WorkerArguments) -> tuple[Workers, bool]:
     set_up_logging(arguments)
     workers, mq = application.workers, open_queue(application, arguments)
     _log.info("running handlers in this process, without a supervisor")
-    names = [(w.queue, getattr(w, "__qualname__", "a handler"), w.options) for w in workers]
-    handlers = [(queue, name, settings.get("concurrency", 1)) for queue, name, settings in names]
+    declared = [(w.queue, getattr(w, "__qualname__", "a handler"), w.options) for w in workers]
+    handlers = [(queue, name, settings.get("concurrency", 1)) for queue, name, settings in declared]
     _log_start(mq, handlers, workers.pool.max_running)
 
     async def run(mq: AsyncMQ) -> bool:
         async with mq:
             return await workers.run_here_async(mq, handle_signals=True, wait_for_queues=True)
 
-    with _live_counters(workers, arguments) as show, _redrawing_in_background(show):
+    with (
+        _live_counters(workers, arguments) as draw_counters,
+        _redrawing_in_background(draw_counters),
+    ):
         if isinstance(mq, AsyncMQ):
             return workers, asyncio.run(run(mq))
         with mq:
@@ -344,10 +350,12 @@ def _run_again(words: list[str]) -> None:
 def _log_start(mq: MQ | AsyncMQ, handlers: list[tuple[str, str, int]], max_running: int) -> None:
     """Logs what the worker will run. Each item of `handlers` is a queue, the name of its handler,
     and its concurrency. `max_running` is the limit over all queues, or 0 for none."""
-    shared = f" ({max_running} in total, over all queues)" if max_running and handlers[1:] else ""
+    total_note = (
+        f" ({max_running} in total, over all queues)" if max_running and handlers[1:] else ""
+    )
     for position, handler in enumerate(handlers):
         level = logging.INFO if position < _MAX_LOGGED_HANDLERS else logging.DEBUG
-        _log.log(level, "working on %s: %s, concurrency %d%s", *handler, shared)
+        _log.log(level, "working on %s: %s, concurrency %d%s", *handler, total_note)
     # Log the location, which reveals a worker that uses the wrong database because MQLITE_DB was
     # not set.
     if opened := getattr(mq, "opened", None):
@@ -361,25 +369,25 @@ def _live_counters(
     """Yields a function that draws a line of counters below the log and returns the seconds until
     the next redraw. Yields None if standard error is not a terminal, or the log is JSON."""
 
-    def show() -> float:
+    def draw() -> float:
         line = _counters_line(runner)[: shutil.get_terminal_size().columns - 1]
         print(CLEAR_LINE + line, end="", file=sys.stderr, flush=True)
         return _REDRAW_S
 
     try:
-        yield show if arguments.live else None
+        yield draw if arguments.live else None
     finally:
         if arguments.live:
             print(CLEAR_LINE, end="", file=sys.stderr, flush=True)
 
 
 @contextmanager
-def _redrawing_in_background(show: Callable[[], float] | None) -> Iterator[None]:
-    """Calls `show` repeatedly in a thread during the block. `show` returns the seconds to wait
+def _redrawing_in_background(draw: Callable[[], float] | None) -> Iterator[None]:
+    """Calls `draw` repeatedly in a thread during the block. `draw` returns the seconds to wait
     before the next call."""
 
     def repeat() -> None:
-        while show is not None and not ended.wait(show()):
+        while draw is not None and not ended.wait(draw()):
             pass
 
     ended, thread = threading.Event(), threading.Thread(target=repeat, daemon=True)
@@ -405,10 +413,12 @@ def _counters_line(runner: Workers | Supervisor) -> str:
 
 def _print_counts(session: Session, runner: Workers | Supervisor) -> None:
     """Prints each queue's final counts."""
-    tally = {queue: msgspec.structs.asdict(counts) for queue, counts in runner.counts.items()}
+    counts_by_queue = {
+        queue: msgspec.structs.asdict(counts) for queue, counts in runner.counts.items()
+    }
     if session.out.json:
-        session.out.document(tally)
+        session.out.document(counts_by_queue)
         return
-    for queue, counts in tally.items():
+    for queue, counts in counts_by_queue.items():
         texts = " ".join(f"{name}={number}" for name, number in counts.items() if number)
         session.out.line(f"{queue}: {texts or 'nothing to do'}")

@@ -1,9 +1,10 @@
 """Loads the application of `mqlite worker` or of `--app`, and opens its database or broker.
 
-An *application* is a `mqlite.Workers`, a handle (`MQ` or `AsyncMQ`) with handlers, or an object
-with a `_worker_setup` method, such as `mqlite.App`. That method returns the handlers and a function
-that opens a handle. The *supervisor* is the main process of `mqlite worker`; its child processes
-import the application.
+- A *handle* (`MQ` or `AsyncMQ`) is an open database or a broker's client.
+- A *handler* is a function that processes a queue's messages. `mqlite.Workers` is a set of them.
+- An *application* is a `Workers`, a handle with its own `workers`, or an object such as
+  `mqlite.App` whose `_worker_setup` method returns a `Workers` and a function that opens a handle.
+- The *supervisor* is the main process of `mqlite worker`. Its children import the application.
 """
 
 from __future__ import annotations
@@ -35,11 +36,11 @@ _PACKAGE_DIR: Final = os.path.dirname(mqlite.__file__)
 CLEAR_LINE: Final = "\r\x1b[K"
 """Erases the terminal's current line, on which the supervisor shows its counters."""
 _DURATION_OPTIONS: Final = ("dlq_max_age", "retain_runs", "timeout", "connect_timeout", "retry_for")
-_CANARY: Final = logging.getLogger(__name__)
-"""Reveals whether the application has called `dictConfig` or `fileConfig`, which by default disable
-all existing loggers. This command imports mqlite before the application, so such a call also
-disables mqlite's loggers. `set_up_logging` then enables them again."""
-_DRIVER_VARIABLE: Final = re.compile(r"(MQLITE_|PG|SSL_|KRB5).*|\w+_PROXY", re.IGNORECASE)
+_PROBE_LOGGER: Final = logging.getLogger(__name__)
+"""By default, `dictConfig` and `fileConfig` disable all existing loggers, including mqlite's. If
+this logger is disabled, the application has made such a call, and `set_up_logging` enables mqlite's
+loggers again."""
+_DRIVER_VARIABLE_NAME: Final = re.compile(r"(MQLITE_|PG|SSL_|KRB5).*|\w+_PROXY", re.IGNORECASE)
 
 
 class WorkerArguments(msgspec.Struct):
@@ -107,8 +108,8 @@ def load(arguments: WorkerArguments) -> Application:
     elif isinstance(declared_app, mqlite.App):
         if database:
             declared_app._connection = declared_app._connection.relocated(database)
-        target = Address("", "") if database else arguments.target()
-        application = Application(*declared_app._worker_setup(*target))
+        broker = Address("", "") if database else arguments.target()
+        application = Application(*declared_app._worker_setup(*broker))
         hint = "; list the modules with its tasks in App(include=[...])"
     elif database:
         raise CommandError(f"--db cannot be used with {arguments.app}, which opens its own queue")
@@ -184,8 +185,8 @@ def _is_application(value: object) -> bool:
 def _only_application(module: ModuleType) -> Any:
     """Returns a module's only application. Raises CommandError if it has none or several.
 
-    A handle without handlers counts only if the module has no other application and no task. The
-    `App` of a task in the module counts only if the module has no application except such handles.
+    The candidates are the first of these groups that is not empty: the applications other than
+    handles without handlers; the `App` objects of the module's tasks; the handles without handlers.
     """
     values = vars(module)
     applications = {name: value for name, value in values.items() if _is_application(value)}
@@ -194,8 +195,8 @@ def _only_application(module: ModuleType) -> Any:
         for name, value in applications.items()
         if not isinstance(value, MQ | AsyncMQ) or list(value.workers)
     }
-    tasks = {name: each._app for name, each in values.items() if type(each) is mqlite.Task}
-    candidates = runnable or tasks or applications
+    apps_of_tasks = {name: each._app for name, each in values.items() if type(each) is mqlite.Task}
+    candidates = runnable or apps_of_tasks or applications
     if len({*map(id, candidates.values())}) == 1:
         return next(iter(candidates.values()))
     if not (runnable or applications):
@@ -225,18 +226,20 @@ def variables_of(app: str) -> dict[str, str | None]:
 
 
 def _variables_of_handle(mq: MQ | AsyncMQ, app: str) -> dict[str, str | None]:
-    store = StoreAddress.of(mq, ambient=False)
-    if not store.location:
+    address = StoreAddress.of(mq, ambient=False)
+    if not address.location:
         raise CommandError(f"the queue of {app} can be opened only by the application itself")
-    options = {
+    variable_by_option = {
         "synchronous": "MQLITE_SYNC",
         "max_message_bytes": "MQLITE_MAX_MESSAGE_BYTES",
         "max_result_bytes": "MQLITE_MAX_RESULT_BYTES",
     }
     option_variables = {
-        name: str(store.options[key]) for key, name in options.items() if key in store.options
+        name: str(address.options[key])
+        for key, name in variable_by_option.items()
+        if key in address.options
     }
-    return _variables(store.location, store.token) | option_variables
+    return _variables(address.location, address.token) | option_variables
 
 
 def _variables(location: str, token: str | None) -> dict[str, str | None]:
@@ -266,7 +269,8 @@ def open_queue(application: Application, arguments: WorkerArguments) -> MQ | Asy
         mq = mqlite.connect(broker.endpoint, token=broker.token)
     else:
         mq = open_embedded()
-    # If the handlers were declared on this very handle, it is not replaced by an async one.
+    # Keep the handle if the handlers were declared on it. Otherwise, replace a sync handle with an
+    # async one if the handlers need an event loop.
     has_own_workers = mq.__dict__.get("workers") is application.workers
     if has_own_workers or isinstance(mq, AsyncMQ) or not application.workers.needs_loop:
         return mq
@@ -285,9 +289,9 @@ class StoreAddress(msgspec.Struct):
     - `token`: the broker's token, or None if `location` is a database.
     - `options`: the keyword arguments for `mqlite.open` or `mqlite.connect`.
     - `shared`: false if no other process can use the database at all.
-    - `place`: what `follow` compares to recognize the same database or broker. It is `location`,
-      but without the credentials if an open handle can change them.
-    - `variables`: the environment variables that drivers read, such as PGPASSWORD.
+    - `place`: identifies the database or broker. It equals `location`, except that it omits the
+      credentials if they can be changed on an open handle.
+    - `variables`: the environment variables that database drivers read, such as PGPASSWORD.
     - `ambient`: true if the flags and the environment chose the location, not the application.
     """
 
@@ -306,8 +310,11 @@ class StoreAddress(msgspec.Struct):
         target, opened = getattr(mq, "_target", None), getattr(mq, "opened", None)
         if target is None and (opened is None or opened.database is None):
             return cls(shared=False)
-        source: Any = target or opened
-        options = {name: value for name, value in source.options.items() if value is not None}
+        configuration: Any = target or opened
+        options = {
+            name: value for name, value in configuration.options.items() if value is not None
+        }
+        # Other processes can use neither a custom clock nor a database opened with `share=False`.
         if "clock" in options or options.get("share") is False:
             return cls(shared=False)
         # An SSL context cannot be sent to another process, so return an address without a
@@ -320,8 +327,8 @@ class StoreAddress(msgspec.Struct):
         if target is not None:
             location, token = target.base_url, target.token
         else:
-            location, token = os.fspath(source.database), None
-        place = str(source.location) if _can_change_credentials(mq) else location
+            location, token = os.fspath(configuration.database), None
+        place = str(configuration.location) if _can_change_credentials(mq) else location
         variables = _driver_variables()
         return cls(location, token, options, place=place, variables=variables, ambient=ambient)
 
@@ -345,9 +352,12 @@ class StoreAddress(msgspec.Struct):
             _set_driver_variables(before)
 
     def follow(self, mq: Any, store: Any) -> bool:
-        """Updates the credentials of `mq`, a handle opened from this address, to those of a child
-        that started later, if the handle can change them. `store` is that child's `StoreAddress` as
-        plain data. Returns False, and changes nothing, if the child uses a different database."""
+        """Adopts the credentials of a child that started later, and returns True. If that child
+        uses a different database, returns False and changes nothing.
+
+        `store` is the child's `StoreAddress` as plain data. `mq` is a handle opened from this
+        address; it gets the new credentials only if it can change them while open.
+        """
         newer_address = msgspec.convert(store, StoreAddress)
         if newer_address.place != self.place:
             return False
@@ -365,7 +375,7 @@ def _can_change_credentials(mq: Any) -> bool:
 def _driver_variables() -> dict[bytes, bytes]:
     """Returns the environment variables that drivers read. They are bytes, because a value need not
     be valid Unicode."""
-    names = filter(_DRIVER_VARIABLE.fullmatch, [*os.environ])
+    names = filter(_DRIVER_VARIABLE_NAME.fullmatch, [*os.environ])
     return {os.fsencode(name): os.fsencode(os.environ[name]) for name in names}
 
 
@@ -392,14 +402,14 @@ def set_up_logging(arguments: WorkerArguments) -> None:
     """Sets up logging to standard error, unless the application has configured logging. Call it
     after importing the application.
 
-    `--log-format json` also applies to the application's own handlers for the standard streams.
+    `--log-format json` also applies to the application's log handlers for the standard streams.
     """
     handler = stderr_handler(arguments)
     logging.basicConfig(level=arguments.level.upper(), handlers=[handler])
     for each in logging.root.handlers if arguments.json_log else ():
         if getattr(each, "stream", None) in (sys.stdout, sys.stderr):
             each.setFormatter(handler.formatter)
-    if _CANARY.disabled:
+    if _PROBE_LOGGER.disabled:
         for logger in own_loggers():
             logger.disabled = False
     annotate_all_records()

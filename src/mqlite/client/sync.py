@@ -94,28 +94,30 @@ class Client(BrokerHandle, MQ):
 
     def _claim(self, request: Request[T], deliver: Callable[[T], R]) -> R:
         """Runs a receive and passes its result to `deliver`. If an interrupt or `close` stops
-        either of the two, tells the broker to release the messages that it may have leased."""
+        either of the two, sends a cleanup request, which releases any messages that the broker
+        leased."""
         call = ClientCall(request)
         if call.undo is None:
             return deliver(self._exchange(call))
         failure: BaseException | None = None
         cleanup = cleanup_attempt(call.undo)
 
-        def undo() -> None:
-            # `failure` is None here only if `_claim` has stopped waiting for this thread and has
-            # cleared it. The error is then unknown, so undo the receive to be safe.
+        def clean_up() -> None:
+            # If `_claim` has stopped waiting for this thread, its `finally` has reset `failure` to
+            # None. The error is then unknown, so clean up to be safe.
             if failure is None or is_result_lost(failure):
                 self._connections.send_cleanup(cleanup)
 
-        undo_call = ThreadCall(undo)
+        cleanup_call = ThreadCall(clean_up)  # Lets this thread wait for `clean_up`.
         try:
             return deliver(self._exchange(call))
         except BaseException as error:
-            # Run `undo` in another thread, where a second interrupt cannot stop it. For the same
-            # reason, `undo` rather than this block decides whether the error needs a cleanup.
+            # `detach` runs `clean_up` in another thread, which interrupts cannot reach. Starting it
+            # must be the first call here, or a second interrupt could prevent the cleanup. That is
+            # why `clean_up`, and not this block, checks the kind of error.
             failure = error
-            _thread.start_new_thread(detach, (undo_call,))
-            undo_call.wait()
+            _thread.start_new_thread(detach, (cleanup_call,))
+            cleanup_call.wait()
             raise
         finally:
             failure = None  # Break the reference cycle through the traceback.
@@ -140,7 +142,7 @@ class Client(BrokerHandle, MQ):
             return done.value  # type: ignore[no-any-return]
 
     def close(self) -> None:
-        self._end_calls()  # Stop waiting for replies to `call`, the request-reply helper.
+        self._end_calls()  # Stop waiting for replies in `MQ.call`, the request-reply helper.
         self._end_runs()  # Notify this client's running receivers that it is closing.
         self._connections.close()
 
@@ -171,8 +173,8 @@ class Connections:
     """
 
     def __init__(self, target: Target) -> None:
-        # After a fork or gevent's monkey patching, `current_pid` runs the reset functions at the
-        # end of this module. `attempt` and `close` call it for the same purpose.
+        # Here and below, `current_pid` is called for its side effect: after a fork or gevent's
+        # monkey patching, it runs the reset functions at the end of this module.
         forks.current_pid()
         self._target = target
         self._origin = target.origin()
@@ -238,13 +240,13 @@ class Connections:
                 _shut_down_socket(each.connection)
         this_thread = threading.get_ident()
         for each in running:
-            # Skip an unfinished attempt of this very thread, because waiting for it would deadlock.
-            # There is one if a signal handler has called `close` in the middle of an attempt.
+            # A signal handler may have called `close` in the middle of this thread's own attempt.
+            # Skip that attempt, because waiting for it would deadlock.
             if each.thread != this_thread or not each.ended.locked():
                 with each.ended:
                     pass
                 if each.connection is not None:
-                    each.connection.close()  # The attempt's own cleanup may have been interrupted.
+                    each.connection.close()  # An interrupt may have left it open.
 
     def forget(self) -> None:
         """Drops the connections and locks from before a fork or gevent's monkey patching."""

@@ -84,16 +84,19 @@ class Core:
         visit: bool = False,
         max_result_bytes: int = MAX_RESULT_BYTES,
     ) -> None:
-        """`buffer_limits` is the capacity for `publish(wait=False)`. `visit` marks a short-lived
-        process, such as a CLI command. If the store supports that (only libSQL does), the process
-        runs no maintenance, and its leases expire normally instead of ending at `close`."""
+        """`buffer_limits` is the capacity for `publish(wait=False)`.
+
+        `visit` marks a short-lived process, such as a CLI command. On libSQL, such a process runs
+        no maintenance, and `close` lets its leases run out instead of ending them. Other stores
+        ignore `visit`.
+        """
         self.store = store
         self.clock = store.clock
         self.max_message_bytes = max_message_bytes
         self.sender = Sender(self.clock, max_message_bytes, max_result_bytes)
         self.batcher = SendBatcher(store, self.sender)
         self.background = BackgroundPublisher(store, max_message_bytes, buffer_limits)
-        """The buffer for `publish(wait=False)`."""
+        """The buffer for `publish(wait=False)`, which a background thread writes."""
         self.receiving = Receiving(store)
         self.observer = Observer(store)
         self.recent = RecentCounts(self.clock, self.drive)
@@ -174,12 +177,12 @@ class Core:
         self.store.check_present()
 
     def submit_send(self, request: Send, waiter: Waiter, alone: bool) -> bool:
-        """Starts a send without an asyncio task, and passes its result to `waiter`. `alone` means
-        that the caller expects no other request in this iteration of the event loop, so the send is
-        not batched.
+        """Starts a send without an asyncio task, and returns True. `waiter` gets the result.
+        `alone` means that the caller expects no other request in this iteration of the event loop,
+        so the send is not batched.
 
-        Returns False and does nothing unless the request has one message, names a queue that is in
-        the store's cache, and does not ask for per-message `results`.
+        Returns False and does nothing if the request asks for per-message `results`, does not have
+        exactly one message, or names anything but a queue in the store's cache.
         """
         store = self.store
         if (
@@ -217,7 +220,7 @@ class Core:
         if isinstance(request, Publish) and not (request.wait or self.background.exiting):
             return self._publish_buffered(request, target, routes)
         operation = self.sender.operation(request, request.messages, routes)
-        # A store on a database server (`merges`) can batch this send with those of other threads.
+        # A store that `merges` can run this send in one transaction with those of other threads.
         if self.store.merges and len(request.messages) == 1 and target is not None:
             operation.merge = self.batcher.merge(request, routes)
         try:
@@ -228,7 +231,7 @@ class Core:
     def _publish_buffered(
         self, request: Publish, topic: catalog.Queue | catalog.Topic | None, routes: Routes | None
     ) -> list[Published]:
-        """Adds the messages to the publish buffer, and returns before they are written."""
+        """Adds the messages to the buffer `background`, and returns before they are written."""
         if not isinstance(topic, catalog.Topic):
             raise catalog.no_topic(request.topic, topic)
         return self.background.admit(topic, request.messages, routes if topic.filtered else None)
@@ -238,9 +241,8 @@ class Core:
         name = target_of(request)
         target = self.store.names.known(name) or await self.store.run_async(catalog.look_up(name))
         if isinstance(target, catalog.Topic):
-            # `admit` raises if the store is closed or was inherited through a fork. Check that now:
-            # `routes_async` might wait for the threads that run the topic's filters, and would hang
-            # in a forked child, which does not have those threads.
+            # `routes_async` may wait for the threads that run filters. A forked child lacks those
+            # threads and would hang, so check first: `store.admit` raises WrongProcess there.
             self.store.admit()
         routes = await self.sender.routes_async(request, target)
         if isinstance(request, Publish) and not (request.wait or self.background.exiting):
@@ -280,25 +282,25 @@ class Core:
             return
         self._history_started = True
 
-        def plan() -> Plan[None]:
+        def sample_every_minute() -> Plan[None]:
             while True:
                 yield Pause(INTERVAL_MS - self.clock.now() % INTERVAL_MS)
                 yield Work(self.observer.sample)
 
         def sample_until_closed() -> None:
             with suppress(MqliteError):
-                self.drive(plan())
+                self.drive(sample_every_minute())
 
         daemon(sample_until_closed, "mqlite-past").start()
 
     @contextmanager
-    def _stopped_by_close(self, stop: Callable[[], object]) -> Generator[None]:
-        """Makes `close` call `stop` if the database is closed during the `with` block."""
-        self._stop_callbacks.add(stop)
+    def _stopped_by_close(self, stop_plan: Callable[[], object]) -> Generator[None]:
+        """Makes `close` call `stop_plan` if the database is closed during the `with` block."""
+        self._stop_callbacks.add(stop_plan)
         try:
             yield
         finally:
-            self._stop_callbacks.discard(stop)
+            self._stop_callbacks.discard(stop_plan)
 
     def close(self) -> None:
         """Refuses new work, wakes long polls, waits for work in progress and releases the database.
@@ -306,8 +308,8 @@ class Core:
         run_uninterrupted(self._close)
 
     def _close(self) -> None:
-        for stop in list(self._stop_callbacks):
-            stop()
+        for stop_plan in list(self._stop_callbacks):
+            stop_plan()
         self.background.finish()
         self.store.close()
 

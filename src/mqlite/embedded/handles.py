@@ -93,8 +93,9 @@ class _Handle:
         return BorrowedHandle(self.opened)
 
     def _with_deadlines(self, result: Any) -> Any:
-        """Returns the engine's result with its lease deadlines converted to the monotonic clock."""
-        # Only the results of claims and renewals contain leases, and only they have `recheck`.
+        """Returns a request's result, with the end of each lease in it converted to the monotonic
+        clock."""
+        # The method `recheck` marks the results that contain leases: those of claims and renewals.
         if not hasattr(result, "recheck"):
             return result
         if isinstance(result, RenewResult):  # A single renewal returns None, as it does over HTTP.
@@ -125,6 +126,7 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
     def __init__(self, opened: SharedCore) -> None:
         super().__init__(opened)
         self._background_close = ThreadCall(self._end)
+        """A call of `_end`, which `_block` can run in another thread and wait for."""
 
     def do(self, request: Request[T], /) -> T:
         """Run a request and return its result."""
@@ -142,13 +144,14 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
 
     @property
     def _on_server(self) -> bool:
-        """Whether the database is on a server. Only the stores for servers set `merges`."""
+        """Whether the database is on a server. Only the stores for servers merge concurrent
+        operations into one, so `merges` gives the answer."""
         return self.core.store.merges
 
     def _subscribe(self, wake: Callable[[], object]) -> tuple[Embedded, StoreSubscription]:
-        """Returns a handle for a worker's claims, and a `StoreSubscription`, which is unrelated to
-        topics: it calls `wake` whenever a queue from which the worker has claimed might have new
-        messages."""
+        """Returns a handle for a worker's claims, and a `StoreSubscription`. The latter calls
+        `wake` whenever a queue that the worker has claimed from might have new messages. It is
+        unrelated to a topic's subscriptions."""
         from mqlite.embedded.subscriptions import StoreSubscription  # only workers need it
 
         subscription = StoreSubscription(self.core.store, wake)
@@ -164,8 +167,8 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
                 self.close()
             except MqliteError:
                 raise
-            # An interrupt such as Ctrl-C might have come before `close` began. Close in another
-            # thread, where a second interrupt cannot stop it.
+            # An interrupt such as Ctrl-C might have come before `close` began. Close again through
+            # `detach`, which uses another thread, where a second interrupt cannot stop it.
             except BaseException:
                 _thread.start_new_thread(detach, (self._background_close,))
                 self._background_close.wait()
@@ -218,7 +221,7 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
         return serving(self, addr, tokens=tokens, **options)
 
     def close(self) -> None:
-        self._end_calls()  # Stop waiting for replies to `call`, the request-reply helper.
+        self._end_calls()  # Stop waiting for replies in `MQ.call`, the request-reply helper.
         self._end()
 
     def _end(self) -> None:
@@ -252,8 +255,8 @@ class _WorkerHandle(BorrowedHandle):
         return super()._claim(request, deliver)
 
     def _with_deadlines(self, result: Any) -> Any:
-        """Also tells the subscription the id of the queue that was claimed from. This handle runs
-        only claims, so `result` is always a claim's result."""
+        """Also reports the queue's id to the subscription. This handle runs only claims, so every
+        `result` has a `queue_id`."""
         self._subscription.after_claim(self._queue, result.queue_id)
         return super()._with_deadlines(result)
 

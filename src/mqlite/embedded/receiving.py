@@ -1,9 +1,8 @@
 """Receives messages from a database that this process has opened.
 
-To claim messages is to lease them to a receiver. A receive can wait for messages (a long poll): it
-adds a registration to `store.waiters`, and a commit of new messages wakes that registration. If the
-receiver is interrupted before it gets the claimed messages, for example by Ctrl-C, the claim is
-undone.
+To *claim* messages is to lease them to a receiver. To *give back* a claim is to undo it, because
+its messages will not reach the receiver, for example after Ctrl-C. A *long poll* is a receive that
+waits: it adds a *registration* to `store.waiters`, which a commit of new messages wakes.
 
 Several methods share two parameters. `reserve` charges a response's size to the broker's memory
 budget. `remote` means that the receiver is an HTTP client, whose leases outlive this process.
@@ -94,12 +93,15 @@ class Receiving:
         on_claimed: ClaimCallback | None = None,
     ) -> Operation[ClaimedMessages]:
         limit = min(max(request.max_messages, 1), MAX_BATCH)
-        max_last = request.max_last_deliveries
+        max_last_deliveries = request.max_last_deliveries
         deletes = request.receive_mode == RECEIVE_AND_DELETE
         can_batch = not (
-            deletes or request.receive_attempt_id or request.worker or max_last is not None
+            deletes
+            or request.receive_attempt_id
+            or request.worker
+            or max_last_deliveries is not None
         )
-        # A store on a database server combines concurrent claims of one message each.
+        # A store that `merges` can batch concurrent claims of one message each.
         if self.store.merges and limit == 1 and can_batch:
             return batching.claim_one(request.queue, remote=remote, on_claimed=on_claimed)
         claim = receive.claim(
@@ -111,7 +113,7 @@ class Receiving:
             remote=remote,
             on_claimed=on_claimed,
             worker=request.worker,
-            max_last=None if max_last is None else max(max_last, 0),
+            max_last=None if max_last_deliveries is None else max(max_last_deliveries, 0),
             served_queues=request.served_queues,
             strict_order=request.strict_order,
         )
@@ -125,7 +127,7 @@ class Receiving:
         """Claims messages and returns the result of passing them to `deliver`. Waits for the first
         message until the request's time is up or `waits` is ended. Raises Closed.
 
-        If the call is interrupted at any point, the claim is undone and does not count as a
+        If the call is interrupted at any point, the claim is given back and does not count as a
         delivery.
         """
         self.store.start()
@@ -133,19 +135,17 @@ class Receiving:
         operation = self._claim_operation(request, on_claimed=cleanup.record_claim)
         try:
             deadline = self._deadline(min(request.wait_time_ms, MAX_WAIT_MS))
+            # A long poll normally claims once before it registers. If the previous long poll left
+            # this queue empty, that claim would probably find nothing, so it is skipped.
             drained_queue_id = self._last_drained.pop(request.queue, 0) if deadline else 0
-            # `deadline` is 0 if this receive does not wait. If it waits, and the previous long poll
-            # left this queue empty, a first claim would probably find nothing. So assume an empty
-            # result, and register right away.
             if drained_queue_id:
                 claimed = receive.ClaimedMessages(queue_id=drained_queue_id)
             else:
-                # The store calls `abandoned` with a result that this thread no longer waits for.
+                # If this thread is interrupted, the store passes the result to `abandoned`.
                 claimed = self.store.run(operation, abandoned=cleanup.give_back)
-            # The outer loop registers under the queue's id, and the inner loop alternates between
-            # waiting and claiming. The outer loop repeats only if the queue was deleted and created
-            # again, which changes its id. If the first claim was skipped, the outer loop runs even
-            # when there is no time left to wait, because it makes the only claim.
+            # Each round of this loop registers under the queue's id. A second round is needed only
+            # if the queue is deleted and created again, which changes its id. After a skipped
+            # claim, one round runs even if no time is left, so that there is at least one claim.
             while drained_queue_id or (
                 deadline and self._remaining_ms(claimed, deadline) > 0 and not waits.ended
             ):
@@ -157,6 +157,7 @@ class Receiving:
                 waits.add(registration.event)
                 # Claim again after registering, so that a message sent in between is not missed.
                 claimed = self.store.run(operation, abandoned=cleanup.give_back)
+                # Wait and claim in turn.
                 while (
                     remaining_ms := self._remaining_ms(claimed, deadline)
                 ) > 0 and claimed.queue_id == registration.queue_id:
@@ -171,8 +172,8 @@ class Receiving:
             return deliver(with_due_times(request, claimed))
         except BaseException:
             if cleanup.registration is not None or cleanup.claimed:
-                # Clean up in another thread, where a second interrupt cannot stop it, and wait for
-                # that thread for at most `UNDOING_S`.
+                # `detach` runs the cleanup in another thread, where a second interrupt cannot stop
+                # it. Wait for that thread for at most `UNDOING_S` seconds.
                 _thread.start_new_thread(detach, (cleanup.undo,))
                 try_acquire(cleanup.undone, UNDOING_S)
             if cleanup.registration is not None:
@@ -187,7 +188,7 @@ class Receiving:
         *,
         remote: bool = False,
     ) -> ClaimedMessages:
-        """The async version of `receive`. Canceling the task undoes the claim."""
+        """The async version of `receive`. Canceling the task gives the claim back."""
         wait_ms = min(request.wait_time_ms, MAX_WAIT_MS)
         operation = self._claim_operation(request, reserve, remote=remote)
         claimed = await self.claim_async(operation, wait_ms, waits)
@@ -261,8 +262,8 @@ def with_due_times(request: Receive, claimed: ClaimedMessages) -> ClaimedMessage
 class _ReceiveCleanup:
     """What an interrupted receive must release: its claimed messages, and its registration.
 
-    The claim's operation refers to this object, but not the reverse. A reference cycle would keep
-    the messages in memory until the next garbage collection.
+    The claim's operation refers to this object, so this object must not refer to the operation.
+    Such a cycle would keep the messages in memory until the next garbage collection.
     """
 
     __slots__ = (
@@ -286,22 +287,22 @@ class _ReceiveCleanup:
         self._receiving = receiving
 
     def record_claim(self, claimed: ClaimedMessages) -> None:
-        """Records a claim just before its commit, so that it can be undone even if the receiver
+        """Records a claim just before its commit, so that it can be given back even if the receiver
         never gets the result."""
         self.claimed = claimed
 
     def give_back(self, claimed: ClaimedMessages) -> None:
-        """Undoes the claim, at most once. After an interrupt, both the store and `undo` might call
-        this."""
+        """Gives the claim back, at most once. After an interrupt, both the store and `undo` might
+        call this."""
         # On the receiver's own thread, do nothing and leave the work to `undo`. A second interrupt
-        # could arrive there between the `pop` and the call, and the claim would never be undone.
+        # could arrive there between the `pop` and the call, and the claim would stay leased.
         if claimed and threading.get_ident() != self._receiver_thread:
             with suppress(IndexError):
                 self._give_back_once.pop()(claimed)
 
     def undo(self) -> None:
-        """Removes the registration from `store.waiters`, and undoes the claim. Runs on another
-        thread than the receiver's, where interrupts cannot reach it."""
+        """Removes the registration from `store.waiters`, and gives the claim back. Runs in a thread
+        of its own, where interrupts cannot reach it."""
         try:
             if self.registration is not None:
                 self._receiving.store.waiters.leave(self.registration, failed=True)

@@ -1,11 +1,12 @@
-"""Batches the concurrent single sends of an event loop into one engine operation.
+"""Batches an event loop's concurrent sends of one message each into one operation (transaction).
 
-An operation is one transaction. Its overhead is then paid only once; with 64 connections, it is a
-third of an HTTP request's cost. Each send still succeeds or fails independently.
+The overhead of an operation, which is a third of an HTTP request's cost at 64 connections, is then
+paid only once. Each send still succeeds or fails independently.
 
-Terms: a `Waiter` receives a result like a future. Routes say which of a topic's subscriptions
-accept a message. A conflict is the error of a message whose deduplication id or idempotency key
-belongs to a different message; it fails only that send.
+- A `Waiter` receives a result like a future.
+- Routes say which of a topic's subscriptions accept a message.
+- A conflict is the error of a message whose deduplication id or idempotency key belongs to a
+  different message. It fails only that send.
 """
 
 from __future__ import annotations
@@ -35,9 +36,11 @@ MAX_BATCH_BYTES: Final = 1024 * 1024
 
 
 class BatchKey(msgspec.Struct, frozen=True):
-    """What sends must have in common to share a batch. `name` is their queue or topic.
-    `topic_identity` is the `id()` of the cached topic whose filters routed them, or 0 if they have
-    no routes."""
+    """What sends must have in common to share a batch.
+
+    `name` is their queue or topic. `topic_identity` is `id(routes.topic)`, or 0 without routes. It
+    keeps apart routes that were computed from different cached copies of a topic.
+    """
 
     loop: asyncio.AbstractEventLoop | None
     kind: type[Outgoing]
@@ -96,9 +99,9 @@ class SendBatch:
         """Submits the batch to the store. Sends that are canceled before the operation starts are
         left out. `alone` means that no other batch is expected in this loop iteration."""
         messages = [pending.message for pending in self.sends]
-        size = weight(messages)
-        # `several` allows the store to report Contended rather than make all the sends wait for a
-        # lock that only one of them needs. `set_exception` then retries them separately.
+        size = weight(messages)  # Their estimated bytes.
+        # One send may need a lock that another transaction holds. With `several`, the store may
+        # then report Contended instead of waiting, and `set_exception` retries each send alone.
         several = len(self.sends) > 1
         # `optimistic` says that one insert probably suffices, so SQLite first tries it without an
         # explicit transaction. `brief` allows the operation to run on the event loop's thread.
@@ -113,6 +116,7 @@ class SendBatch:
             self._fail_all(error)
 
     def _start(self) -> Steps[Any]:
+        """Returns the operation's generator. The store calls this for each try."""
         self._started_sends = [pending for pending in self.sends if not pending.waiter.done()]
         sends = [(pending.message, pending.routes) for pending in self._started_sends]
         return self._batcher.operation(self._request, sends).start()
@@ -196,15 +200,17 @@ class SendBatcher:
         batch.free_bytes -= len(message.body) + metadata_length(message)
 
     def _begin(self, key: BatchKey, batch: SendBatch) -> None:
+        """Stops collecting sends for the batch, and submits it unless all its sends were
+        canceled."""
         if self._batches.get(key) is batch:
             del self._batches[key]
         if not batch.done():
             batch.begin(alone=not self._batches)
 
     def merge(self, request: Outgoing, routes: Routes | None) -> Merge:
-        """Returns the `Merge` with which a store can batch this send with concurrent sends from
-        other threads. It consists of the batch key, this send, and a function that builds the
-        operation for a list of sends."""
+        """Returns a `Merge`, with which a store can batch this send with those of other threads.
+        Its parts are the batch key, this send, and a function that builds the operation for a list
+        of sends."""
         build_operation = partial(self._operation_with_separate_results, request)
         return Merge(
             BatchKey.of(None, request, routes), (request.messages[0], routes), build_operation

@@ -1,8 +1,8 @@
 """Notifies a worker's loop of new messages and canceled jobs, without a thread that waits for them.
 
 The store keeps a list of waiters for each queue, and wakes one waiter for each new message. The
-worker is then expected to claim (lease) a message. If it does not, it leaves the list, and the
-store passes the unused wake-up to the next waiter.
+worker *uses* that wake-up by claiming (leasing) from the queue. If the worker cannot claim, it
+removes its waiter from the list, and the store passes the unused wake-up to the next waiter.
 
 "Subscription" here has nothing to do with a topic's subscriptions.
 """
@@ -39,9 +39,9 @@ class StoreSubscription:
         self._wake = wake
         self._waiter_by_queue: dict[str, ThreadWaiter] = {}
         self._woken_queues: dict[str, None] = {}
-        """An ordered set of the queues that `take_woken` has not returned yet."""
+        """The queues that have had a wake-up that `take_woken` has not reported. Used as a set."""
         self._unused_wakeups: dict[str, ThreadWaiter] = {}
-        """The waiters of the queues that `take_woken` has returned, until a claim follows."""
+        """The waiters, by queue, whose wake-up the worker has been told about but has not used."""
         self._cancellation_waiter: ThreadWaiter | None = None
 
     def is_notified(self) -> bool:
@@ -65,32 +65,31 @@ class StoreSubscription:
             self._store.waiters.leave(self._unused_wakeups.popitem()[1])
 
     def before_claim(self, queue: str) -> None:
-        """Registers as a waiter before a claim, so that a message that arrives right after the
-        claim is not missed."""
+        """Registers a new waiter before a claim, so that a message that arrives right after the
+        claim is not missed. Does nothing if the queue's id is not known yet."""
         if (waiter := self._waiter_by_queue.get(queue)) is not None:
-            self._wait_on(queue, waiter.queue_id)
+            self._replace_waiter(queue, waiter.queue_id)
 
     def after_claim(self, queue: str, queue_id: int) -> None:
-        """Registers a waiter unless one is already registered for this queue id.
+        """Registers a waiter if the queue has none, or if its id has changed.
 
-        Waiters are registered by id, and the worker learns a queue's id only from a claim. A
-        message may have arrived between that claim and this registration, so the queue is also
-        marked as woken.
+        A waiter needs the queue's id, which the worker learns only from a claim. A message may have
+        arrived between that claim and this registration, so the queue is also marked as woken.
         """
         if (waiter := self._waiter_by_queue.get(queue)) is None or waiter.queue_id != queue_id:
-            self._wait_on(queue, queue_id)
+            self._replace_waiter(queue, queue_id)
             self._mark_woken(queue)
 
     def states(self, queues: Collection[str]) -> dict[str, bool]:
         """Returns whether each queue has a claimable message, using one statement. Queues that do
         not exist are omitted."""
+        # As around a claim, register waiters so that no later message is missed.
         for queue in queues:
             self.before_claim(queue)
         states = self._store.run(readiness.queue_states([*queues]))
         for state in states:
             self.after_claim(state.name, state.id)
-            # `state.next` is set if the queue has a claimable message. Treat that as an unused
-            # wake-up, so that `pass_on` can forward it.
+            # A claimable message (`state.next`) counts as a wake-up, which `pass_on` can forward.
             if state.next:
                 waiter = self._unused_wakeups[state.name] = self._waiter_by_queue[state.name]
                 waiter.woken = True
@@ -119,7 +118,7 @@ class StoreSubscription:
         if self._cancellation_waiter is not None:
             self._store.waiters.leave(self._cancellation_waiter)
 
-    def _wait_on(self, queue: str, queue_id: int) -> None:
+    def _replace_waiter(self, queue: str, queue_id: int) -> None:
         """Replaces the queue's waiter with a new one at the end of the store's list, so that a
         process's receivers are woken round-robin."""
         waiters = self._store.waiters

@@ -1,14 +1,15 @@
 """Estimates how many messages were enqueued, delivered, completed and failed in each minute.
 
-There are three sources:
+A *sample* holds one minute's counts, for each queue and *column* (such as "completed"). The counts
+have three sources:
 
 - "counters": this process's event counters. They are exact, but begin when the database is opened,
   and on a database server they miss other processes.
 - "rows": the recent rows that `engine/activity/traffic.py` counts in the database.
-- "workers": the numbers of attempts that workers have reported to the database.
+- "workers": the outcomes of jobs that workers have reported to the database.
 
-The last two, together called the traffic, cover all processes but not every message. Each source is
-therefore a lower bound, and a queue's count is the largest of them.
+The last two, together called the *traffic*, cover all processes but not every message. Each source
+is therefore a lower bound, and a sample takes the largest of them.
 """
 
 from __future__ import annotations
@@ -37,15 +38,14 @@ class Throughput:
         self.position: TrafficPosition | None = None
         """Where the last read of the traffic ended, and the next one starts."""
         self._counters_started_at = counters_started_at
-        self._previous_counters: Counter[_QueueColumn] | None = None
+        self._counter_totals: Counter[_QueueColumn] | None = None
         """The totals of this process's counters at the last sample, or None before the first."""
-        self._unreported: _CountsBySource = {}
-        """For each source, the events that the last sample included but that the source had not
-        reported yet."""
+        self._shortfall: _CountsBySource = {}
+        """How far a source fell short of the last sample. Only "workers" has an entry."""
 
     @property
     def has_begun(self) -> bool:
-        return self._previous_counters is not None
+        return self._counter_totals is not None
 
     def samples(
         self,
@@ -63,9 +63,9 @@ class Throughput:
         is_first_call = not self.has_begun
         traffic_by_time = {}
         if traffic:
-            # If the first read of the traffic failed, a later read has no position to start from
-            # and covers a whole day. A day's events must not go into one sample, so we discard
-            # that read's counts and keep only its position.
+            # A read of the traffic without a position covers a whole day. Only the first call can
+            # spread that over earlier samples. A later call gets such a read if the earlier reads
+            # failed, and keeps only its position.
             if is_first_call or self.position:
                 traffic_by_time = _by_time(traffic, queue_ids, now, by_minute=is_first_call)
             self.position = traffic.position
@@ -74,15 +74,15 @@ class Throughput:
             sample_time: self._largest_counts(traffic_by_time.get(sample_time, {}))
             for sample_time in earlier_times
         }
-        own_counts = self._counter_growth(events)
+        counter_growth = self._counter_growth(events)
         if is_first_call and now - self._counters_started_at > 2 * INTERVAL_MS:
-            own_counts.clear()  # The counters span several minutes, too long for one sample.
-        # Events that an earlier sample already shows must not be counted again for `now`.
+            counter_growth.clear()  # It spans several minutes, too long for one sample.
+        # Earlier samples already show some of the events that the counters saw. Subtract those.
         for sample_time, counts in counts_by_time.items():
             if sample_time > self._counters_started_at:
-                own_counts -= counts
+                counter_growth -= counts
         counts_by_time[now] = self._largest_counts(
-            {**traffic_by_time.get(now, {}), "counters": own_counts}
+            {**traffic_by_time.get(now, {}), "counters": counter_growth}
         )
         return {sample_time: _by_queue(counts) for sample_time, counts in counts_by_time.items()}
 
@@ -90,36 +90,36 @@ class Throughput:
         """Returns how much this process's counters have grown since the last call."""
         # The counters of a deleted queue move to `_DELETED_QUEUE`, so its previous values do too.
         previous: Counter[_QueueColumn] = Counter()
-        for (queue_id, column), number in (self._previous_counters or {}).items():
+        for (queue_id, column), number in (self._counter_totals or {}).items():
             previous[queue_id if queue_id in events else _DELETED_QUEUE, column] += number
-        self._previous_counters = Counter(
+        self._counter_totals = Counter(
             {
                 (queue_id, column): sum(counts[event] for event in column_events)
                 for queue_id, counts in events.items()
                 for column, column_events in EVENTS.items()
             }
         )
-        return self._previous_counters - previous
+        return self._counter_totals - previous
 
     def _largest_counts(self, sources: _CountsBySource) -> Counter[_QueueColumn]:
         """Returns the largest count among the sources, for each queue and column.
 
-        A worker reports a completion slightly after it happens, possibly in the next minute. By
-        then a sample may already include that completion, from another source. To avoid counting it
-        twice, we remember how far the "workers" source fell short of each sample, and subtract that
-        amount from the same source in the next sample.
+        Workers report late, so one sample may get a completion from another source, and the next
+        sample the same completion from "workers". To count it only once, this method subtracts the
+        previous sample's `_shortfall`, and then records the new one.
         """
         adjusted = {
-            source: counts - self._unreported.get(source, Counter())
+            source: counts - self._shortfall.get(source, Counter())
             for source, counts in sources.items()
         }
         largest: Counter[_QueueColumn] = Counter()
         for counts in adjusted.values():
             largest |= counts  # The union of two Counters keeps the maximum of each key.
-        self._unreported = {"workers": largest - adjusted.get("workers", Counter())}
-        # The traffic has no deliveries. If the counters have none either, estimate them.
+        self._shortfall = {"workers": largest - adjusted.get("workers", Counter())}
+        # The traffic has no deliveries. If the counters have none for a queue either, assume one
+        # delivery for each completion or failure.
         for queue_id in {queue_id for queue_id, _ in largest}:
-            if not (self._previous_counters and self._previous_counters[queue_id, "delivered"]):
+            if not (self._counter_totals and self._counter_totals[queue_id, "delivered"]):
                 finished = largest[queue_id, "completed"] + largest[queue_id, "failed"]
                 largest[queue_id, "delivered"] = finished
         return largest
@@ -140,8 +140,12 @@ def _by_time(
                 queue_id if queue_id in existing_ids else _DELETED_QUEUE, column
             ] += number
 
-    rows = {"enqueued": traffic.sent, "completed": traffic.completed, "failed": traffic.failed}
-    for column, minutes in rows.items():
+    row_counts = {
+        "enqueued": traffic.sent,
+        "completed": traffic.completed,
+        "failed": traffic.failed,
+    }
+    for column, minutes in row_counts.items():
         for minute_start, counts in minutes.items():
             for queue_id, number in counts.items():
                 add(minute_start, "rows", queue_id, column, number)
