@@ -45,6 +45,7 @@ class Hints(NamedTuple):
 
 
 async def forward(broker: BrokerClient, tool: Tool, request: JsonObject) -> str:
+    """The default `Tool.run`: sends the request unchanged."""
     return await broker.post(tool.rpc, request)
 
 
@@ -77,15 +78,16 @@ def tool(
 ) -> Tool:
     """Defines the tool for a request type, and names it after that type.
 
-    `required` and `optional` map argument names to descriptions. An argument's JSON type comes from
-    `kinds`, or else from the request's field, and defaults to a string. `shown` names the
-    arguments that the tool takes to control how much of the response is shown: "section", "offset"
-    or "full". `tool_fields` are further fields of the `Tool`.
+    - `required` and `optional` map argument names to descriptions.
+    - `kinds` maps argument names to JSON types. By default an argument has the type of the
+      request's field, or is a string if there is no such field.
+    - `shown` lists the `_DISPLAY_ARGUMENTS` that the tool takes.
+    - `tool_fields` are further fields of the `Tool`.
     """
-    info: Any = type_info(request_type)
-    kind_by_name = {field.name: kind_of(field.type) for field in info.fields} | {**kinds}
+    request_info: Any = type_info(request_type)
+    json_types = {field.name: kind_of(field.type) for field in request_info.fields} | {**kinds}
     arguments = (
-        Argument(name, kind_by_name.get(name, TEXT), text, required=descriptions is required)
+        Argument(name, json_types.get(name, TEXT), text, required=descriptions is required)
         for descriptions in (required, optional)
         for name, text in descriptions.items()
     )
@@ -123,19 +125,20 @@ async def call(broker: BrokerClient, tool: Tool, tool_arguments: ToolArguments) 
 
 
 def _normalized(expected: Sequence[Argument], tool_arguments: ToolArguments) -> ToolArguments:
-    """Undoes two habits of MCP hosts.
+    """Undoes two habits of MCP hosts:
 
-    Many hosts send null for an omitted argument, or "" if it is an enum, so such optional arguments
-    are dropped. Some hosts write every number as a float, so a whole float becomes an int where an
-    integer is expected, if it is small enough to be exact.
+    - Many send null for an omitted optional argument, or "" if it is an enum. Such arguments are
+      dropped.
+    - Some write every number as a float. Where an integer is expected, a whole float becomes an
+      int, if it is small enough to be exact.
     """
     normalized = dict(tool_arguments)
-    for name, kind, _, required in expected:
+    for name, json_type, _, required in expected:
         value = tool_arguments.get(name)
-        if not required and (value is None or (value == "" and kind.accepted)):
+        if not required and (value is None or (value == "" and json_type.accepted)):
             normalized.pop(name, None)
         elif isinstance(value, float) and value.is_integer() and abs(value) < 2**53:
-            normalized[name] = int(value) if kind is INTEGER else value
+            normalized[name] = int(value) if json_type is INTEGER else value
     return normalized
 
 
@@ -170,15 +173,16 @@ async def create_named_key(broker: BrokerClient, tool: Tool, request: JsonObject
     try:
         return await forward(broker, tool, request)
     except ToolError as failure:
-        # The error quotes the id only if it is well-formed.
+        # Do not quote a malformed id.
         if not _KEY_ID.fullmatch(request["id"]):
             raise
         raise ToolError(f"{failure}; key id {request['id']}") from None
 
 
 async def with_uncounted(broker: BrokerClient, tool: Tool, request: JsonObject) -> str:
-    """Sends ListAttempts, and asks it to include the starts that did not count as attempts. If the
-    broker does not know the `uncounted` field, the request is repeated without it."""
+    """Sends ListAttempts, and asks it to include the runs that did not count as attempts, such as
+    snoozes. If the broker does not know the `uncounted` field, the request is repeated without
+    it."""
     try:
         return await forward(broker, tool, request | {"uncounted": True})
     except ToolError as failure:
@@ -240,8 +244,9 @@ def with_reason(tool_arguments: ToolArguments) -> JsonObject:
 
 
 def bounded(tool_arguments: ToolArguments) -> JsonObject:
-    """Builds the request of a purge, which must have either a positive `max` or `all`. The broker
-    deletes every dead letter if `max` is missing or zero, and that must not happen by accident."""
+    """Builds the request of the `purge` tool, which requires either a positive `max` or `all`. The
+    broker deletes every dead letter if `max` is missing or zero, and that must not happen by
+    accident."""
     everything, maximum = tool_arguments.get("all", False), tool_arguments.get("max")
     if everything and maximum is not None:
         raise InvalidArgument("max and all are mutually exclusive")
@@ -337,21 +342,21 @@ def check(expected: Sequence[Argument], tool_arguments: Mapping[str, Any]) -> No
         if name not in expected_by_name:
             accepted = ", ".join(expected_by_name) or "none"
             raise InvalidArgument(f"unknown argument {name!r}; this tool takes {accepted}")
-        _check_kind(name, expected_by_name[name].kind, value)
+        _check_json_type(name, expected_by_name[name].kind, value)
     for name, argument in expected_by_name.items():
         if argument.required and name not in tool_arguments:
             raise InvalidArgument(f"{name} is missing; it must be {argument.kind.description}")
 
 
-def _check_kind(name: str, kind: JsonType, value: object) -> None:
+def _check_json_type(name: str, expected: JsonType, value: object) -> None:
     actual_type = _type_of(value)
-    if actual_type != kind.type:
-        raise InvalidArgument(f"{name} must be {kind.description}, got {actual_type}")
-    if kind.accepted and value not in kind.accepted:
-        raise InvalidArgument(f"{name} must be {kind.description}")
-    if kind.items and isinstance(value, list):
+    if actual_type != expected.type:
+        raise InvalidArgument(f"{name} must be {expected.description}, got {actual_type}")
+    if expected.accepted and value not in expected.accepted:
+        raise InvalidArgument(f"{name} must be {expected.description}")
+    if expected.items and isinstance(value, list):
         for position, item in enumerate(value):
-            _check_kind(f"{name}[{position}]", kind.items, item)
+            _check_json_type(f"{name}[{position}]", expected.items, item)
 
 
 def _type_of(value: object) -> str:

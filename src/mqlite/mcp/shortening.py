@@ -1,9 +1,8 @@
-"""Shortens an MCP tool's result so that it fits into an agent's context, and says what was left
-out.
+"""Shortens an MCP tool's result so that it fits into an agent's context.
 
 It drops uninformative values first, then truncates long fields, and finally drops items from the
-result's main list. Each measure adds a note to the result's `omitted` list, which tells the agent
-how to get the rest.
+result's main list, which is normally its longest. Each measure adds a note to the result's
+`omitted` list, which tells the agent how to get the rest.
 """
 
 from __future__ import annotations
@@ -20,6 +19,7 @@ from mqlite.types.queues import QueueConfig
 MAX_RESULT: Final = 48_000
 """The size limit in characters. Common hosts refuse a result of more than 25,000 tokens."""
 SECTIONS: Final = ("queues", "messages", "storage", "maintenance", "http")
+"""The parts of the metrics snapshot that the `observe` tool returns."""
 
 JsonObject = dict[str, Any]
 
@@ -30,6 +30,7 @@ truncated base64 body can be decoded."""
 _SINGLE_ITEM_TOOLS: Final = ("get_job", "cancel_job", "retry_job", "signal_job")
 """The tools whose response is a single item, rather than an object with a list of items."""
 _LOCKING_TOOLS: Final = ("receive", "receive_deferred")
+"""The tools that lock messages. The agent needs a message's `_LEASE_FIELDS` to settle it."""
 _LEASE_FIELDS: Final = ("seq_number", "lock_token", "locked_until_ms")
 _MAX_DEFERRED: Final = 256
 """The most messages that one `receive_deferred` call may lock, which is also the limit of
@@ -96,17 +97,19 @@ def shortened(
     result: JsonObject = json.loads(text)
     notes = [*omitted]
     if section:
+        # "collection" is always kept, because it says whether the counts are available.
         result = {name: result.get(name) for name in ("collection", section)}
     if tool == "observe" and not full:
         result = _without_zeros(result)
         notes.append("counters that are zero, and histogram buckets; give a section and full: true")
-    list_name = (section or "queues") if tool == "observe" else _longest_list(result)
-    if offset and isinstance(result.get(list_name), list):
-        result[list_name] = result[list_name][offset:]
+    main_list = (section or "queues") if tool == "observe" else _longest_list(result)
+    if offset and isinstance(result.get(main_list), list):
+        result[main_list] = result[main_list][offset:]
     if full:
         return _to_json(result)
+    # Apply one measure after another, until the result fits.
     if tool == "list_queues" and not _fits(result):
-        result[list_name] = [*map(_without_defaults, result[list_name])]
+        result[main_list] = [*map(_without_defaults, result[main_list])]
         notes.append(f"settings that have their default; {_FULL_HINT}")
     if tool == "observe" and not section and not _fits(result) and result.get("messages"):
         _drop_items(result, "messages", minimum=0)
@@ -121,9 +124,10 @@ def shortened(
         reads
         and tool not in _SINGLE_ITEM_TOOLS
         and not _fits(result)
-        and isinstance(result.get(list_name), list)
+        and isinstance(result.get(main_list), list)
     ):
-        notes += _drop_page_items(tool, result, list_name, display_arguments.get("start", offset))
+        # `list_children` pages with its own argument, `start`, instead of `offset`.
+        notes += _drop_page_items(tool, result, main_list, display_arguments.get("start", offset))
     return _to_json(result | {"omitted": notes} if notes else result)
 
 
@@ -183,16 +187,16 @@ def _cut_fields(tool: str, result: JsonObject, notes: list[str]) -> JsonObject:
                 item[name] = field
                 continue
             truncated_names.add(name)
-            start = text[:length]
+            prefix = text[:length]
             # JSON escapes can make the text up to six times longer, so halve it until its encoded
             # form fits. The 2 is for the quotes.
-            while len(_to_json(start)) > length + 2:
-                start = start[: len(start) // 2]
-            item[f"{name}_truncated"] = start
+            while len(_to_json(prefix)) > length + 2:
+                prefix = prefix[: len(prefix) // 2]
+            item[f"{name}_truncated"] = prefix
         return item
 
-    # In `observe`, the long fields are lists of counters. They matter more than listing additional
-    # queues, so they are never cut below 16,000 characters.
+    # In `observe`, the long fields are lists of counters. Never cut those below 16,000 characters:
+    # it is better to drop items from the main list afterwards.
     for length in (16_000,) if tool == "observe" else _FIELD_LENGTHS:
         if tool in _SINGLE_ITEM_TOOLS:
             shorter: JsonObject = cut(result, length)

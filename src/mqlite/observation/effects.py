@@ -1,4 +1,5 @@
-"""Counts message events, such as "enqueued" and "completed", for each queue after their commit."""
+"""Counts message events, such as "enqueued" and "completed", for each queue. The events are the
+effects of a transaction, and are counted after it has committed."""
 
 from __future__ import annotations
 
@@ -12,8 +13,8 @@ from mqlite.observation.vocabulary import EVENTS, FILTER_EVENTS, FILTER_STAGES, 
 from mqlite.runtime.locks import new_lock
 
 MAX_DELETED_QUEUES: Final = 1_000
-"""How many deleted queues keep their counts by name. The limit is needed because a program may
-create and delete queues indefinitely."""
+"""How many deleted queues keep their counts by name; older ones are evicted. The limit is needed
+because a program may create and delete queues indefinitely."""
 
 _EVICTION_BATCH: Final = 100
 """How many deleted queues are evicted together, because each eviction scans the names of all
@@ -35,7 +36,10 @@ class EventCount(Protocol):
 
 
 class EffectMeter:
-    """Counts committed events by queue. Thread-safe."""
+    """Counts committed events by queue. Thread-safe.
+
+    The counts of a live (existing) queue are kept by id, and those of a deleted queue by name.
+    """
 
     def __init__(self, name_of: Callable[[int], str | None]) -> None:
         """`name_of` returns a queue's name from a cache, or None if that would need a database
@@ -49,8 +53,8 @@ class EffectMeter:
         """The names of the queues in `_counts_by_queue` by id, except those in `_unnamed_ids`."""
         self._unnamed_ids: set[int] = set()
         """The ids of queues that have counts but whose names are not known yet."""
-        self._existing_queue_names: Mapping[int, str] = {}
-        """The names of all existing queues by id, as passed to the latest call of `snapshot`."""
+        self._live_names: Mapping[int, str] = {}
+        """The names of all live queues by id, as of the latest `snapshot`."""
         self._deleted_counts_by_name: dict[str, _EventCounts] = {}
         """The counts of deleted queues by name, oldest first. Keeping them prevents a metric from
         dropping when its queue is deleted."""
@@ -58,7 +62,7 @@ class EffectMeter:
         """The total for all deleted queues, including evicted ones."""
         self._evict_above = MAX_DELETED_QUEUES
         """Eviction starts when more deleted queues than this are kept."""
-        self._deleted_names: dict[int, str] = {}
+        self._deleted_names_by_id: dict[int, str] = {}
         """The names of recently deleted queues by id. An event that another process committed may
         be noticed only after the queue's deletion, and is then counted under this name."""
         self._filter_failures: dict[FilterStage, int] = dict.fromkeys(FILTER_STAGES, 0)
@@ -74,23 +78,23 @@ class EffectMeter:
         """Records that a queue was deleted. Its counts are kept, under its name if that is given or
         known."""
         with self._lock:
-            name = self._names.pop(queue_id, name) or self._deleted_names.get(queue_id, "")
+            name = self._names.pop(queue_id, name) or self._deleted_names_by_id.get(queue_id, "")
             self._unnamed_ids.discard(queue_id)
-            self._deleted_names[queue_id] = name
-            if len(self._deleted_names) > MAX_DELETED_QUEUES:
-                del self._deleted_names[next(iter(self._deleted_names))]
+            self._deleted_names_by_id[queue_id] = name
+            if len(self._deleted_names_by_id) > MAX_DELETED_QUEUES:
+                del self._deleted_names_by_id[next(iter(self._deleted_names_by_id))]
             counts = self._counts_by_queue.pop(queue_id, None)
             if counts is not None:
                 self._add_deleted(name, counts)
 
     def snapshot(self, live: Mapping[int, str]) -> list[MessageEvents]:
-        """Returns the counts by queue name and event. `live` maps the ids of existing queues to
+        """Returns the counts by queue name and event. `live` maps the ids of all live queues to
         their names; each of them gets every event, even with a count of zero."""
         totals: dict[str, _EventCounts] = {}
         with self._lock:
-            self._existing_queue_names = live
-            # Remember the names that `live` reveals. A concurrent call may arrive later with an
-            # older `live` that lacks these queues, and it must still report their counts.
+            self._live_names = live
+            # Take the missing names from `live`, and keep them. Another thread may call next with
+            # an outdated `live` that lacks these queues, and must still report their counts.
             newly_named = self._unnamed_ids & live.keys()
             self._names |= {queue_id: live[queue_id] for queue_id in newly_named}
             self._unnamed_ids -= newly_named
@@ -139,7 +143,7 @@ class EffectMeter:
         counts that are kept by name."""
         counts = dict.fromkeys(EVENTS, 0)
         with self._lock:
-            deleted_name = self._deleted_names.get(effect.queue_id)
+            deleted_name = self._deleted_names_by_id.get(effect.queue_id)
             if deleted_name is not None:
                 self._add_deleted(deleted_name, counts | {effect.event: effect.number})
                 return
@@ -149,8 +153,8 @@ class EffectMeter:
             else:
                 self._names[effect.queue_id] = name
             counts = self._counts_by_queue.setdefault(effect.queue_id, counts)
-        # Increment last and without a function call, which a signal could interrupt. An interrupted
-        # count is retried, and must not be counted twice.
+        # If a signal interrupts this method, it is called again. So increment last, with no
+        # function call at which the signal could strike, to avoid counting the event twice.
         counts[effect.event] += effect.number
 
     def _add_deleted(self, name: str, counts: _EventCounts) -> None:
@@ -170,12 +174,14 @@ class EffectMeter:
         if len(self._deleted_counts_by_name) > self._evict_above:
             names_in_use = {
                 *self._names.values(),
-                *self._existing_queue_names.values(),
+                *self._live_names.values(),
             }
-            unused = (name for name in self._deleted_counts_by_name if name not in names_in_use)
+            evictable = (name for name in self._deleted_counts_by_name if name not in names_in_use)
+            # Evict down to `_EVICTION_BATCH` below the limit.
             for oldest in list(
                 islice(
-                    unused, len(self._deleted_counts_by_name) - MAX_DELETED_QUEUES + _EVICTION_BATCH
+                    evictable,
+                    len(self._deleted_counts_by_name) - MAX_DELETED_QUEUES + _EVICTION_BATCH,
                 )
             ):
                 del self._deleted_counts_by_name[oldest]

@@ -42,7 +42,7 @@ class Measurable(Protocol):
 
 
 class ResultReceiver(Protocol):
-    """A future-like object that receives an operation's result."""
+    """A waiter: a future-like object that receives an operation's result."""
 
     @property
     def done(self) -> Callable[[], bool]: ...
@@ -80,8 +80,7 @@ class Measured:
 
 
 class MeasuredWaiter:
-    """Wraps `waiter`, the future-like object that will receive an operation's result, and measures
-    the time until the result or error arrives."""
+    """Wraps a waiter, and measures the time until it receives the result or error."""
 
     __slots__ = ("_measured", "_waiter", "done")
 
@@ -101,8 +100,8 @@ class MeasuredWaiter:
 
 
 class _Cell:
-    """The statistics of operations with the same kind and outcome. `number` identifies the cell
-    across processes."""
+    """The statistics of operations with the same kind, outcome and error code. `number` identifies
+    the cell across processes."""
 
     __slots__ = ("buffered", "durations", "last_error", "number", "retries")
 
@@ -135,16 +134,14 @@ class StorageMeter:
         self._pending_retries = 0
         """The retries that are not attributed to a cell yet; see `retried`."""
         self._cells: dict[tuple[OperationKind, StorageOutcome, str], _Cell] = {
-            (operation, *result): _Cell(number)
-            for number, (operation, result) in enumerate(product(OPERATIONS, STORAGE_RESULTS))
+            (kind, *outcome_and_code): _Cell(number)
+            for number, (kind, outcome_and_code) in enumerate(product(OPERATIONS, STORAGE_RESULTS))
         }
-        self._success_cells = {
-            operation: self._cells[operation, "ok", ""] for operation in OPERATIONS
-        }
+        self._success_cells = {kind: self._cells[kind, "ok", ""] for kind in OPERATIONS}
 
     def succeeded(self, operation: OperationKind, started: float) -> None:
-        """Counts a successful operation. `started` is the `perf_counter` time at which it was
-        requested."""
+        """Counts a successful operation. `operation` is only its kind, and `started` is the
+        `perf_counter` time at which it was requested."""
         cell = self._success_cells[operation]
         buffered = cell.buffered
         seconds = perf_counter() - started
@@ -156,8 +153,7 @@ class StorageMeter:
     def failed(
         self, operation: OperationKind, step: str, started: float, error: BaseException
     ) -> None:
-        """Counts and logs a failed operation. `step` is its name, and `started` is as in
-        `succeeded`."""
+        """Like `succeeded`, but counts and logs a failure. `step` is the operation's name."""
         fault = fault_of(error)
         error_detail = detail(error, fault, step, self._now())
         cell = self._cells[operation, fault.outcome, fault.code]
@@ -172,8 +168,8 @@ class StorageMeter:
             self._log.failed("storage.failure", error_detail, error, operation=operation)
 
     def add(self, cell_number: int, buckets: Sequence[int], seconds: float) -> None:
-        """Adds another process's operations to the cell with the number `cell_number`: their counts by
-        bucket, and their total duration."""
+        """Adds another process's operations to a cell: their counts by bucket, and their total
+        duration."""
         with self._lock:
             for cell in self._cells.values():
                 if cell.number == cell_number:
@@ -199,7 +195,7 @@ class StorageMeter:
                 cell.flush_buffer()
             return [
                 StorageOperation(
-                    operation=operation,
+                    operation=kind,
                     outcome=outcome,
                     error_code=code,
                     count=cell.durations.count,
@@ -207,7 +203,7 @@ class StorageMeter:
                     duration_seconds=cell.durations.snapshot(),
                     last_error=cell.last_error,
                 )
-                for (operation, outcome, code), cell in self._cells.items()
+                for (kind, outcome, code), cell in self._cells.items()
             ]
 
     def _flush_and_assign_retries(self, operation: OperationKind, cell: _Cell) -> None:

@@ -4,6 +4,7 @@ message. This code runs in the process that has the handlers.
 Terms:
 - A claim is one leased message. A batch is the claims of one handler call, usually just one.
 - A lane holds one queue's settings, and its reporter, which logs errors and calls `on_error`.
+- A `Route` is the handler and rules for one message, in a queue that has several handlers.
 - An `Outcome` says how to settle a message, such as to complete or retry it. A `HandlerResult` is
   what the handler produced for a message: an outcome or an exception.
 - A job is parked (suspended, without a lease) when its task has to wait for something. A `Parking`
@@ -122,6 +123,7 @@ class QueueHandler:
         are returned, not raised."""
         # A `once` job must never start twice, so first ensure that a database crash cannot undo
         # its lease. If that fails, `secure_claim` returns an outcome that releases the job.
+        # `run` sends the requests that a generator such as `secure_claim` yields.
         if batch.once:
             message: Any = batch.claims[0].message
             if release := run(message._runner, secure_claim(message)):
@@ -129,23 +131,23 @@ class QueueHandler:
         handler, messages = self._begin(batch)
         args, results_of = self._prepare_call(messages)
         try:
-            result = None
+            returned = None
             if not self._around:
-                result = handler(*args) if args else None
+                returned = handler(*args) if args else None
             else:
                 try:
                     with self._enter_hooks(batch, messages):
-                        result = handler(*args) if args else None
+                        returned = handler(*args) if args else None
                 # Only a hook raises `Parked` here. A task's handler returns its `Parking` instead.
                 except Parked as stop:
-                    result = stop.parking
-            if type(result) is Parking:
+                    returned = stop.parking
+            if type(returned) is Parking:
                 message = messages[0]
-                for roll_back in result.rollbacks:
+                for roll_back in returned.rollbacks:
                     if iscoroutine(pending := roll_back()):
                         pending.close()  # it cannot be awaited: the task's event loop has ended
-                result = run(message._runner, _park(batch.claims[0], result))
-            return results_of(result)
+                returned = run(message._runner, _park(batch.claims[0], returned))
+            return results_of(returned)
         except BaseException as error:
             return results_of(error)
 
@@ -164,22 +166,22 @@ class QueueHandler:
         handler, messages = self._begin(batch)
         args, results_of = self._prepare_call(messages)
         try:
-            result = None
+            returned = None
             if not self._around:
-                result = (await handler(*args)) if args else None
+                returned = (await handler(*args)) if args else None
             else:
                 try:
                     with self._enter_hooks(batch, messages):
-                        result = (await handler(*args)) if args else None
+                        returned = (await handler(*args)) if args else None
                 except Parked as stop:
-                    result = stop.parking
-            if type(result) is Parking:
+                    returned = stop.parking
+            if type(returned) is Parking:
                 message = messages[0]
-                for roll_back in result.rollbacks:
+                for roll_back in returned.rollbacks:
                     if isawaitable(pending := roll_back()):
                         await pending
-                result = await run_async(message._runner, _park(batch.claims[0], result))
-            return results_of(result)
+                returned = await run_async(message._runner, _park(batch.claims[0], returned))
+            return results_of(returned)
         except BaseException as error:
             return results_of(map_error(error))
 
@@ -198,8 +200,8 @@ class QueueHandler:
         return self._handler if route is None else route.handler, messages
 
     def _enter_hooks(self, batch: Batch, messages: list[BaseMessage]) -> ExitStack:
-        """Enters the route's scope and the `around_job` hooks, and returns the stack that exits
-        them."""
+        """Enters the route's own context manager (`scope`) and then the `around_job` hooks. Returns
+        the stack that exits them."""
         with ExitStack() as stack:
             if (route := batch.claims[0].route) is not None and route.scope is not None:
                 stack.enter_context(route.scope(messages[0]))
@@ -210,8 +212,8 @@ class QueueHandler:
     def outcomes(
         self, batch: Batch, decided: Sequence[HandlerResult]
     ) -> list[tuple[Claim, Outcome]]:
-        """Returns the outcome of each message, and reports failures. `decided` is what `call` or
-        `call_async` returned for the batch."""
+        """Returns the outcome of each message, and reports failures. `decided` has the results that
+        `call` or `call_async` returned for the batch."""
         outcomes = self._outcome_resolver.outcomes(batch.claims, decided)
         if batch.began is not None and outcomes and _is_logged(batch):
             duration = batch.claims[0].now() - batch.began
@@ -282,16 +284,16 @@ class OutcomeResolver:
         A failure is not reported if it is `already_reported`, or if the lease was lost: a handler
         that learns of the loss is expected to fail.
         """
-        # `blocked` is set if the handler tried to settle the message itself while the database was
-        # locked. If only that made it fail, its work is done, so use the outcome that it requested.
+        # `blocked` is set if the handler tried to settle the message, but the database was locked.
+        # If the handler failed with that same error, its work is done, so use the outcome it chose.
         if claim.blocked is not None and result is claim.blocked.error:
             result = claim.blocked.outcome
         if claim.message.job_id and isinstance(result, Complete):
             try:
                 claim.result = encode_result(claim.message, result.answer)
-            except Unavailable as error:  # the result may be fine, so the job is retried
+            except Unavailable as error:  # transient, so the job is retried
                 result = error
-            except Exception as error:  # of any kind: encoding runs the result's own code
+            except Exception as error:  # any type: encoding can run application code
                 result = Reject("InvalidResult", str(error))  # a retry would fail the same way
         if claim.message.reply_to and isinstance(result, Complete) and claim.completes:
             claim.reply = reply_of(claim.message, result)

@@ -28,8 +28,8 @@ _log: Final = get_logger("mqlite.receiver")
 
 
 def run_task(backend: Any, retry: RetryPolicy, message: mqlite.Delivery) -> None:
-    """Runs a task. Old database connections are closed before and after it, as Django does for a
-    request."""
+    """Runs one attempt of a task. Old database connections are closed before and after it, as
+    Django does for a request."""
     reset_queries()
     close_old_connections()
     _ProgressAfterCommit(backend.config.database, message).install(mqlite.current_task())
@@ -56,7 +56,7 @@ class _ProgressAfterCommit:
         if not database.blocks_writers(self._alias):
             message.report_progress(progress, note)
             return
-        # This function only builds a request, which checks the arguments. Nothing is sent.
+        # Only validate the arguments: unlike the method above, this function sends nothing.
         report_progress(message.queue, *message.lease, progress, note)
         if message.lost:
             raise mqlite.LockLost("the task was canceled, has timed out, or has lost its lease")
@@ -90,7 +90,8 @@ class _Execution:
             subject=message.subject,
             attempts=message.delivery_count,
             enqueued_at_ms=message.enqueued_at_ms,
-            # The note holds the attempt's worker and start time, for Django's `TaskResult`.
+            # We keep the attempt's worker and start time in the job's progress note, from which
+            # `results.task_result` reads them.
             note=msgspec.json.encode(self._attempt).decode(),
         )
         self._record = TaskRecord()
@@ -101,11 +102,13 @@ class _Execution:
         A task *parks* when it gives up its worker to wait for a time, a signal or child jobs. It
         does so by raising an internal exception, and is run again later.
         """
-        result, pid, mqlite_context = self._start(), os.getpid(), mqlite.current_task()
-        context_args = [base.TaskContext(task_result=result)] if result.task.takes_context else []
+        task_result, pid, mqlite_context = self._start(), os.getpid(), mqlite.current_task()
+        context_args = (
+            [base.TaskContext(task_result=task_result)] if task_result.task.takes_context else []
+        )
         try:
-            task_return_value = _call_as_job(result.task)(
-                *context_args, *result.args, **result.kwargs
+            task_return_value = _original_call_method(task_result.task)(
+                *context_args, *task_result.args, **task_result.kwargs
             )
             if mqlite_context._parking:  # the task caught the exception that parks it
                 return
@@ -118,11 +121,11 @@ class _Execution:
             # parking.
             if os.getpid() != pid or (mqlite_context._parking and only_parked(error)):
                 raise
-            # Record which timed-out waits or failed child jobs caused the error, so that
-            # `retry_job` can reset them.
+            # If a timed-out wait, a signal or failed child jobs caused the error, mark them, so
+            # that a retry of the job or a new signal can replace them.
             mqlite_context._blame(error)
-            # `_rejection` returns a `Reject`, which prevents a retry, if the error means that the
-            # result of one of the task's recorded steps cannot be stored.
+            # A step is a call whose result is saved for later attempts. If that result could not be
+            # stored, a retry would fail too, so `_rejection` returns a `Reject` to prevent it.
             raise self._fail(mqlite_context._rejection(error) or error) from error
         if os.getpid() == pid:  # if the task forked, only the original process settles
             self._message.complete(result=encoded_result)
@@ -139,19 +142,20 @@ class _Execution:
             self._record.errors = results.errors_of(earlier_attempts)
         try:
             self._record.call = results.call_of(message)
-            result = results.task_result(self._backend.alias, self._job, self._record)
+            task_result = results.task_result(self._backend.alias, self._job, self._record)
         except Exception as error:
             raise InvalidPayload(": ".join(describe(error))) from error
         # Store the note, so that Django shows the task as running.
         message.report_progress(0, self._job.note)
-        signals.task_started.send_robust(type(self._backend), task_result=result)
-        return result
+        signals.task_started.send_robust(type(self._backend), task_result=task_result)
+        return task_result
 
     def _fail(self, error: BaseException) -> mqlite.Outcome:
-        """Settles a failed attempt, and returns its outcome.
+        """Settles a failed attempt, and returns its outcome: `Abandon` retries the task, and
+        `Reject` fails it permanently.
 
-        Call this inside the `except` block, because the attempt report and Django's logging read
-        the current exception.
+        Call this inside the `except` block, because mqlite's attempt history and Django's logging
+        read the current exception.
         """
         message = self._message
         outcome: mqlite.Abandon | mqlite.Reject
@@ -175,11 +179,11 @@ class _Execution:
 
     def _finish(self, state: JobState) -> None:
         self._job.state, self._job.finished_at_ms = state, self._message.mq.clock.now()
-        result = results.task_result(self._backend.alias, self._job, self._record)
-        signals.task_finished.send_robust(type(self._backend), task_result=result)
+        task_result = results.task_result(self._backend.alias, self._job, self._record)
+        signals.task_finished.send_robust(type(self._backend), task_result=task_result)
 
 
-def _call_as_job(task: Any) -> Any:
+def _original_call_method(task: Any) -> Any:
     """Returns Django's original `call` method. `DjangoTask.call` would treat this run as a direct
     call from another task."""
     return super(DjangoTask, task).call if isinstance(task, DjangoTask) else task.call

@@ -58,7 +58,7 @@ class _PendingReceive:
         batch_size, idle = lane.settings.batch, reservation.idle
         self.singly = lane.group.executor.dies_with_handlers and not batch_size
         """Whether to claim at most one final delivery at a time. That is needed if handlers run in
-        the dispatcher's process, where one could crash the process before the next has started."""
+        the dispatcher's process, where one handler could crash it before the next has started."""
         if self.filling is None:
             self.max_messages = min(batch_size or reservation.slots, MAX_BATCH)
             self.wait_ms = lane.settings.wait_ms if idle else 0
@@ -112,9 +112,9 @@ class Claimer:
         """The worker's queues if there are several, which each request lists. If their jobs share a
         concurrency limit, the store uses the list to decide which queue's job runs next."""
         self._pending: _PendingReceive | None = None
-        # `_old_broker` is set once the broker has rejected the newer fields of `Receive`.
+        # `_is_old_broker` is set once the broker has rejected the newer fields of `Receive`.
         # `_in_outage` is set from a reported failure until the next successful request.
-        self._old_broker = self._in_outage = self._stopped = False
+        self._is_old_broker = self._in_outage = self._stopped = False
         self._request_began_s = 0.0
         self._responded = threading.Event()
         """Cleared while a request to a broker is in progress, which began at `_request_began_s`."""
@@ -134,7 +134,7 @@ class Claimer:
             daemon(self._interrupt_poll, "mqlite closing").start()
 
     def _interrupt_poll(self) -> None:
-        """Interrupts the long poll by closing `hints.claims`, the client that sent it.
+        """Interrupts the long poll by closing `hints.claims`, the handle that sent it.
 
         This runs in its own thread, because closing may wait for a connection attempt. It first
         gives the poll time to reach the broker. Otherwise the request in `_recover_claimed` could
@@ -147,15 +147,17 @@ class Claimer:
         """Sends or retries one receive request. Returns when to run again; 0 means immediately."""
         if self._pending is None and (reservation := self._inflight.reserve()):
             self._pending = _PendingReceive(reservation, now, remote=self._remote)
-        claimed = False
+        request_finished = False
         if (pending := self._pending) is not None and (self._stopped or pending.retry_at <= now):
-            claimed = self._claim(pending)
+            request_finished = self._claim(pending)
         self._hints.pass_on()  # give unused hints to other receivers
         if self._pending is not None:
             return 0 if self._stopped else self._pending.retry_at
         if self._stopped:
             self._begin(self._inflight.take_unfilled())  # `begin` releases them, as we are stopping
-        return 0 if claimed and self._inflight.has_ready else self._inflight.fill_deadline()
+        return (
+            0 if request_finished and self._inflight.has_ready else self._inflight.fill_deadline()
+        )
 
     def _claim(self, pending: _PendingReceive) -> bool:
         """Receives messages for the reserved slots. Returns False if the request must be
@@ -171,10 +173,10 @@ class Claimer:
         for claim in claims:
             claim.lane = lane
         self._pending = None
-        self._admit(pending, claims)
+        self._batch_and_start(pending, claims)
         return True
 
-    def _admit(self, pending: _PendingReceive, claims: list[Claim]) -> None:
+    def _batch_and_start(self, pending: _PendingReceive, claims: list[Claim]) -> None:
         """Puts new claims into batches and starts them. A partial batch is kept until it is full or
         its `batch_wait` has passed."""
         lane, batch, now = pending.lane, pending.filling, self._now()
@@ -189,13 +191,13 @@ class Claimer:
         self._track_claims(claims)
         if batch_size:
             if batch is not None and len(batch.claims) < batch_size:
-                # The batch is not full. Keep filling it if the queue returned all that was
-                # requested, or if there is still time to wait.
+                # The batch is not full. Make it the lane's partial batch (`fill`) if the queue
+                # returned all that was requested, or if there is still time to wait.
                 may_have_more = len(claims) == pending.max_messages
                 if may_have_more or now < batch.claimed + lane.settings.batch_wait_ms:
                     self._inflight.fill(lane, batch)
                     return
-            self._inflight.fill(lane, None)
+            self._inflight.fill(lane, None)  # the lane has no partial batch any more
             batches = [batch] if batch else []
         self._begin(batches)
 
@@ -225,8 +227,8 @@ class Claimer:
         self._hints.found(lane)
         # Send another request without waiting for a hint in three cases:
         # - The requests are long polls, which take the place of hints.
-        # - The response was full, so more messages are likely. But if a store was asked for just
-        #   one, rely on the hint that it sends if any are left, and save an empty request.
+        # - The response was full, so more messages are likely. A request to a store for a single
+        #   message is exempt: the store sends a hint if any are left.
         # - The request excluded final deliveries, so such messages might have been left behind.
         got_full_response = len(messages) == pending.max_messages and (
             self._remote or pending.max_messages > 1
@@ -248,21 +250,22 @@ class Claimer:
             wait_time_ms=pending.wait_ms if self._long_polls and not self._in_outage else 0,
             receive_attempt_id=pending.id,
         )
-        if not self._old_broker:
-            request.report_due = True
+        if not self._is_old_broker:
+            request.report_due = True  # include when each message became due
             request.served_queues = self._served_queues
             request.strict_order = bool(self._served_queues) and self._inflight.strict_order
+            # The field `worker` says whether we will renew the leases.
             request.worker = pending.lane.settings.auto_renew
             request.max_last_deliveries = (
                 pending.max_final if pending.max_final < pending.max_messages else None
             )
         try:
-            # `hints.claims` is a separate `BaseMQ` handle, only for these requests.
+            # `hints.claims` is a second handle like `mq`, only for receive requests.
             return self._hints.claims._receive(request)
         except Unsupported:
-            if self._old_broker:
+            if self._is_old_broker:
                 raise
-            self._old_broker = True
+            self._is_old_broker = True
             return self._request(pending)
 
     def _on_failure(self, pending: _PendingReceive, error: MqliteError) -> None:

@@ -89,6 +89,8 @@ class Heartbeats:
         self._clock = clock = mq.clock
         self._host = socket.gethostname().encode(errors="replace").decode()
         self._worker = WorkerStamp(self._new_id(), clock.now() - clock.elapsed())
+        """Has the worker's `id`, and the offset `epoch_ms` from `clock.elapsed()` to the store's
+        time."""
         for group in run.groups:
             for lane in group.lanes.values():
                 lane.worker = self._worker
@@ -101,13 +103,13 @@ class Heartbeats:
         it failed, the milliseconds that it waited, and the milliseconds that it ran."""
         self._samples: dict[tuple[str, str], TaskSample] = {}
         """The statistics that have not been sent yet, by queue and task."""
-        self._unconfirmed: list[TaskSample] = []
+        self._unconfirmed_samples: list[TaskSample] = []
         """The samples that were sent, but not confirmed by a response."""
-        self._samples_number = 0
-        """The serial number of `_unconfirmed`, by which the store recognizes a resend."""
+        self._samples_serial = 0
+        """The serial number of `_unconfirmed_samples`, by which the store recognizes a resend."""
         self._last_sent_status: object = None
-        """The running jobs, draining flag and problem of the last successful heartbeat. None makes
-        the next check send a heartbeat."""
+        """The status in the last successful heartbeat: the running jobs, whether the worker is
+        draining, and `_problem()`. None makes the next check send a heartbeat."""
         self._heartbeat_due_s = self._samples_due_s = 0.0
         self._failing = False
         self._timer = scheduler.add(self._check)
@@ -157,6 +159,7 @@ class Heartbeats:
             draining,
             self._problem(),
         )
+        # Shorten the period by one check interval, because a check may come that late.
         now_s, period_s = time.monotonic(), HEARTBEAT_MS / 1000 - _CHECK_INTERVAL_S
         # Storing samples takes a dozen SQL statements, and a heartbeat without them only one. So
         # samples are sent once per period, and not with every change of the status.
@@ -172,13 +175,13 @@ class Heartbeats:
         try:
             # A heartbeat carries only one set of samples. Send the unconfirmed set first, so that
             # the last heartbeat can carry the new one.
-            if last and self._unconfirmed:
+            if last and self._unconfirmed_samples:
                 self._send(running, draining=True, stopped=False)
             # Take new samples only once the previous ones are confirmed. Until then, those are
             # resent under the same number, so that the store counts them only once.
-            if sends_samples and not self._unconfirmed:
-                self._unconfirmed, self._samples = [*self._samples.values()], {}
-                self._samples_number += 1
+            if sends_samples and not self._unconfirmed_samples:
+                self._unconfirmed_samples, self._samples = [*self._samples.values()], {}
+                self._samples_serial += 1
             self._send(running, draining=draining, stopped=last)
         except (Unsupported, Closed):  # an older broker, or the handle was closed
             self._enabled = False
@@ -221,15 +224,15 @@ class Heartbeats:
                 worker=worker,
                 draining=draining,
                 stopped=stopped,
-                batch=self._samples_number,
-                samples=self._unconfirmed,
+                batch=self._samples_serial,  # a batch of samples, not of claims
+                samples=self._unconfirmed_samples,
             )
         )
-        self._unconfirmed = []
-        # Adding `epoch_ms` to `clock.elapsed()` gives the store's time. The store read `now_ms`
-        # between the request and the response, which bounds that offset on both sides.
-        earliest, latest = reply.now_ms - self._clock.elapsed(), reply.now_ms - requested_at
-        self._worker.epoch_ms = min(max(self._worker.epoch_ms, earliest), latest)
+        self._unconfirmed_samples = []
+        # Correct `epoch_ms`. The store read its clock (`now_ms`) after we sent the request and
+        # before we got the response, which gives a lower and an upper bound.
+        lowest, highest = reply.now_ms - self._clock.elapsed(), reply.now_ms - requested_at
+        self._worker.epoch_ms = min(max(self._worker.epoch_ms, lowest), highest)
         if reply.drain and not draining:
             log.info("stopping: a drain of this worker was requested")
             self._run.stop()

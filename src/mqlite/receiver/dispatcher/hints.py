@@ -1,11 +1,14 @@
 """Gives the dispatcher hints: which queues might have messages, and which jobs were canceled.
 
-A store in this process sends them through a callback, so no extra thread is needed. A broker is
-long-polled from background threads.
+The hints come from the notifications of a store in this process, or from background threads that
+long-poll a broker.
 
-To claim is to receive and lease messages; a `Claim` object is one leased message, and `InFlight`
-tracks those that are held. A lane is the dispatcher's state for one queue. A handle, such as
-`mq`, is an open connection to the database or the broker.
+Terms:
+- To claim is to receive and lease messages; a `Claim` object is one leased message.
+- `InFlight` tracks the held claims, and chooses the queue to claim from next.
+- A lane is the dispatcher's state for one queue.
+- A handle, such as `mq`, is an open connection to the database or the broker.
+- A queue is ready if it has a message that can be claimed.
 """
 
 from __future__ import annotations
@@ -32,9 +35,8 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _RECHECK_MS: Final = 1000
-"""The polling interval for two changes that would otherwise go unnoticed. Creating a missing queue
-wakes no receiver. And a broker reports no change if a released message becomes ready in a queue
-that it has already reported as ready."""
+"""The polling interval for two changes that wake no receiver: a missing queue is created, or a
+message is released in a queue that the broker has already reported as ready."""
 _POLL_MS: Final = 50
 """The polling interval if the store cannot send notifications, or if a broker's ready queues have
 no free handler."""
@@ -53,7 +55,7 @@ class QueueHints(ABC):
     """
 
     claims: BaseMQ
-    """The handle through which the dispatcher sends its receive requests."""
+    """Not a list of claims, but the handle for claiming: it sends the receive requests."""
 
     def __init__(self, mq: BaseMQ, inflight: InFlight) -> None:
         self._mq = mq
@@ -142,15 +144,14 @@ class StoreHints(QueueHints):
             self._fallback_timer.due(now + _POLL_MS)
         if self._stopped:
             self._subscription.leave_queues()
-        elif woken := self._subscription.take_woken():
-            self._mark_ready(woken)
+        elif notified_queues := self._subscription.take_woken():
+            self._mark_ready(notified_queues)
         if self._has_jobs:
             with suppress(MqliteError):
                 self._must_read_cancellations |= self._subscription.take_cancellations(self._lanes)
                 if self._must_read_cancellations:
-                    # Messages are received on this thread too, so no job is on its way here, and a
-                    # cancellation can only concern a held claim. So forget the old ids, and read
-                    # new ones only if a claim is held.
+                    # This thread also sends the receive requests, so none is in progress. Only a
+                    # held claim can therefore be affected, and the old ids are not needed.
                     self._canceled_job_ids = frozenset()
                     if held := self._inflight.held():
                         self._read_cancellations(self._mq, 0)
@@ -158,17 +159,18 @@ class StoreHints(QueueHints):
                     self._must_read_cancellations = False
 
     def _mark_ready(self, queues: Collection[str], max_unchecked: int = _MAX_UNCHECKED) -> None:
-        """Tells `InFlight` which of these queues might have messages."""
+        """Tells `InFlight` that these queues might have messages. If there are more than
+        `max_unchecked`, a query first filters out the empty ones."""
         if len(queues) > max_unchecked:
             with suppress(MqliteError):  # the receive requests will report the error
-                # Maps each queue that exists to whether it has messages.
-                states = self._subscription.states(queues)
+                # The result lacks the queues that do not exist.
+                has_messages = self._subscription.states(queues)
                 # Find the queues that are recorded as missing but exist, or the other way round.
                 # Receive from those too, because the receive request logs that change.
                 existence_changed = {
-                    q for q in queues if (q in states) == (q in self._missing_queues)
+                    q for q in queues if (q in has_messages) == (q in self._missing_queues)
                 }
-                queues = [q for q in queues if states.get(q) or q in existence_changed]
+                queues = [q for q in queues if has_messages.get(q) or q in existence_changed]
         self._inflight.may_have_messages(queues)
 
     def _check_missing(self, now: int) -> None:
@@ -289,8 +291,11 @@ class BrokerHints(QueueHints):
                 wait_time_ms=min(self._wait_ms, _RECHECK_MS) if needs_recheck else self._wait_ms,
             )
         )
-        changed = self._missing_queues.symmetric_difference(readiness.missing)
-        if not self._inflight.may_have_messages([*readiness.ready, *changed]) and readiness.ready:
+        existence_changed = self._missing_queues.symmetric_difference(readiness.missing)
+        if (
+            not self._inflight.may_have_messages([*readiness.ready, *existence_changed])
+            and readiness.ready
+        ):
             self._emptied.wait(_POLL_MS / 1000)  # all handlers of those queues are busy
 
     def _on_failure(self, error: MqliteError) -> None:

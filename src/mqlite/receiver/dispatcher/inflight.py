@@ -6,8 +6,8 @@ Terms:
 - A lane is the state of one queue in one process, and a group has all lanes of a process.
 - A slot is a lane's capacity for one batch. `taken` counts the slots in use.
 - To prefetch is to claim messages for which no handler is free yet.
-
-`QueueLane` in `state.py` documents the fields of a lane.
+- A queue is ready if it might have messages. It has a backlog if it has more than the idle
+  handlers can take.
 """
 
 from __future__ import annotations
@@ -77,7 +77,6 @@ class InFlight:
         self._on_change_while_stopped = on_change_while_stopped
         self._lock = new_lock()
         self._ready_queues = dict.fromkeys(groups[0].lanes)
-        """The queues that might have messages."""
         self._filling_lanes: dict[QueueLane, None] = {}
         """The lanes with a partial batch that waits for more messages."""
         self._unsettled: dict[Claim, None] = {}
@@ -110,13 +109,11 @@ class InFlight:
         return min(map(fill_deadline, self._filling_lanes), default=NEVER)
 
     def _reserve_in_group(self, group: LaneGroup) -> SlotReservation | None:
-        """Reserves slots in the group's lowest-ranked lane that might have messages and has free
-        slots."""
+        """Reserves slots in the group's lowest-ranked lane that is ready and has free slots."""
         for lane in sorted([group.lanes[queue] for queue in self._ready_queues], key=_BY_RANK):
             if slots := min(self._free_slots(lane), 1 if lane.settings.batch else MAX_BATCH):
                 idle = min(self._idle_handlers(lane), slots)
-                # Unmark the queue before the request rather than after it, so that a notification
-                # that arrives during the request is not lost.
+                # Clear the ready mark now, so that a mark set during the request is not lost.
                 del self._ready_queues[lane.queue]
                 group.rank = lane.rank
                 self._add_taken_slots(lane, slots)
@@ -132,26 +129,27 @@ class InFlight:
         return max(min(lane.concurrency - lane.taken, lane.group.max_running - lane.group.taken), 0)
 
     def _free_slots(self, lane: QueueLane) -> int:
-        """Returns how many slots the lane can reserve now, including those for prefetching. Also
-        updates its `refill_at`."""
-        slots, idle = lane.concurrency, self._idle_handlers(lane)
+        """Returns how many slots the lane can reserve now, including those for prefetching."""
+        total_slots, idle = lane.concurrency, self._idle_handlers(lane)
         # Prefetch only if the last request returned no redelivery, no queue has priority over
-        # another (`ordered`), and there is a backlog.
+        # another (`ordered`), and there is a backlog. `recent_ends` has the times at which the
+        # latest handler calls ended.
         if not (lane.redelivered or lane.group.ordered) and not lane.no_backlog:
             window_start = self._clock.elapsed() - PREFETCH_WINDOW_MS
             while lane.recent_ends and lane.recent_ends[0] <= window_start:
                 lane.recent_ends.popleft()
-            slots = max(slots, len(lane.recent_ends))
-        # Receive again once half of the slots are free, or as soon as a handler would be idle.
-        lane.refill_at = max(slots // 2, lane.concurrency - 1)
-        must_start = lane.must_start
+            total_slots = max(total_slots, len(lane.recent_ends))
+        # The lane receives again when `taken` has fallen to `refill_at`: once half of the slots are
+        # free, or as soon as a handler would be idle.
+        lane.refill_at = max(total_slots // 2, lane.concurrency - 1)
+        must_start = lane.must_start  # no claims until this batch has started; see `admit`
         if lane.taken > lane.refill_at or (must_start and must_start.began is None):
             return 0
         # Finished messages that are not settled yet also count toward the limit.
         max_held = lane.concurrency + (0 if lane.redelivered else MAX_UNSETTLED)
-        free = max(min(slots, max_held - lane.unsettled) - lane.taken, 0)
+        free = max(min(total_slots, max_held - lane.unsettled) - lane.taken, 0)
         # Without prefetch slots, claim only for handlers that can start immediately.
-        return free if slots > lane.concurrency else min(free, idle)
+        return free if total_slots > lane.concurrency else min(free, idle)
 
     def _add_taken_slots(self, lane: QueueLane, slots: int) -> None:
         lane.taken += slots
@@ -163,16 +161,14 @@ class InFlight:
         """Assigns the reserved slots to these batches, and frees the remaining slots.
 
         Set `singly` if a crashing handler would kill the dispatcher too. A message that might be on
-        its final delivery must then start before the lane claims again. Otherwise another message
-        could crash the process first, and this one would become a dead letter without having
-        started.
+        its last allowed (final) delivery must then start before the lane claims again. Otherwise
+        another handler could crash the process first, and make it a dead letter that never ran.
         """
         lane, slots, idle = reservation
         with self._lock:
             lane.group.batches.update(dict.fromkeys(batches))
             self._add_taken_slots(lane, len(batches) - slots)
-            # A backlog is proven only if the request filled all its slots, and those were more than
-            # the idle handlers.
+            # Assume a backlog only if the request had prefetch slots, and filled all its slots.
             lane.no_backlog = len(batches) < slots or slots <= idle
             delivery_counts = [c.message.delivery_count for b in batches for c in b.claims]
             lane.redelivered = max(delivery_counts, default=0) > 1
@@ -215,15 +211,15 @@ class InFlight:
             return held
 
     def may_have_messages(self, queues: Iterable[str]) -> bool:
-        """Marks the queues as worth a receive request. Returns whether any was newly marked."""
+        """Marks the queues as ready. Returns whether any was not ready before."""
         with self._lock:
             new = [queue for queue in queues if queue not in self._ready_queues]
             for queue in new:
                 self._ready_queues[queue] = None
                 for group in () if self.strict_order else self.groups:
                     lane = group.lanes[queue]
-                    # An empty queue's rank falls behind the others. Let it catch up, or the queue
-                    # would now be preferred for a long time.
+                    # A rank does not grow while its queue is empty. Raise it to that of the lane
+                    # chosen last (`group.rank`), or the queue would be preferred for a long time.
                     lane.rank = max(lane.rank, group.rank)
             if self._ready_queues:
                 self.may_claim()

@@ -11,10 +11,13 @@ A dispatcher has three threads, however many queues and child processes there ar
 With a database server or a broker, each request costs a round trip and requests can overlap.
 Claiming and heartbeats then get threads of their own, as do a broker's long polls.
 
-Terms: a `Claim` is one leased message, and a `Batch` is the claims of one handler call. A lane is the
-state of one queue in one process, and a `LaneGroup` has a process's lanes and the executor that runs
-its handlers. A hint is a notification that a queue might have messages. To settle a message is to
-store its outcome. A `Scheduler` runs the timers of one thread, which sleeps on the event `bell`.
+Terms:
+- A `Claim` is one leased message, and a `Batch` is the claims of one handler call.
+- A lane is the state of one queue in one process. A `LaneGroup` has a process's lanes, and the
+  executor that runs its handlers.
+- A hint is a notification that a queue might have messages.
+- To settle a message is to store its outcome. To release it is to return it to its queue.
+- A `Scheduler` runs the timers of one thread, which sleeps on the event `bell`.
 """
 
 from __future__ import annotations
@@ -45,8 +48,7 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 HARD_STOP_MS: Final = 1000
-"""At a shutdown, interrupted handlers get this long to end. The last settlements then get as
-long."""
+"""How long a shutdown waits for interrupted handlers, and again for the last settlements."""
 _KILL_WAIT_S: Final = 10
 """How long the shutdown waits for killed processes to end."""
 _INTERRUPTED: Final = Reject("Interrupted", "the worker stopped, and the job has only one attempt")
@@ -83,7 +85,7 @@ class Run:
         self._error_lock = new_lock()
         self.loop = loop = Scheduler(clock, self._on_dispatcher_error, bell)
         self.watchdog = Scheduler(clock, self._on_dispatcher_error)
-        self._wake_timer = self.watchdog.add(lambda now: None)
+        self._shutdown_timer = self.watchdog.add(lambda now: None)
         """A timer that does nothing but wake the watchdog at a deadline of the shutdown."""
         self._inflight = inflight = InFlight(groups, clock, self.watchdog.bell.set)
         # With a local file, the loop also claims and sends heartbeats. With a database server or a
@@ -260,13 +262,14 @@ class Run:
 
     def hand_back(self, batches: Sequence[Batch], release: Outcome = CUT_OFF) -> None:
         """Takes the messages away from handlers that have not started, or will not end in time, and
-        settles them with the outcome `release`.
+        settles them with the outcome `release`. The default, `CUT_OFF`, gives the shutdown as the
+        reason.
 
         A job that has started and must never start twice (`once`) is rejected instead.
         """
         for batch in self._inflight.ended(batches):
             outcome = _INTERRUPTED if batch.once and batch.began is not None else release
-            # `forfeit` fails for a message that is already lost, settled or being settled.
+            # Like `hold`, `forfeit` acquires the right to settle, and fails in the same cases.
             forfeited = [claim for claim in batch.claims if claim.forfeit(outcome)]
             for claim in batch.claims:
                 if claim in forfeited:
@@ -278,7 +281,7 @@ class Run:
     def _report_lost(self, claims: Sequence[Claim], how: str) -> None:
         """Marks the claims as lost, and reports them.
 
-        All are marked before any is reported, because `on_error` may be slow.
+        All are marked before any is reported, because the application's `on_error` may be slow.
         """
         # Keep the messages now, because a claim drops its message when its handler ends.
         messages = {claim: claim.message for claim in claims}
@@ -298,8 +301,8 @@ class Run:
         if expiring_soon := [
             claim for claim in claims if claim.deadline - now < claim.lease_ms // 4
         ]:
-            # To be safe, a lease is counted from the start of the request, so after a long poll
-            # little of it is certain to remain. Renew such leases now, even without `auto_renew`.
+            # `deadline` assumes that the lease began when the request was sent, so after a long
+            # poll it can be close. Renew such leases now, even without `auto_renew`.
             self.renewer.renew(expiring_soon)
         if claims[0].lane.settings.auto_renew:
             self.renewer.keep(claims)
@@ -326,7 +329,7 @@ class Run:
             self._take_back(batches)
 
     def _take_back(self, batches: Sequence[Batch]) -> None:
-        """Releases the batches whose handlers have not started, and leaves the others running."""
+        """Withdraws the unstarted batches from their executors, and releases their messages."""
         for group in {batch.lane.group for batch in batches}:
             self.hand_back(group.executor.take_back([b for b in batches if b.lane.group is group]))
 
@@ -341,12 +344,12 @@ class Run:
             self.clean = False
             interrupted = [group.executor.cut_off([*group.batches]) for group in self.groups]
             if any(interrupted):
-                self._wait_briefly()
+                self._wait_hard_stop_period()
             for group in self.groups:
                 group.executor.kill()
             self.watchdog.run_until(self._processes_have_ended, _KILL_WAIT_S)
             self.hand_back(self._inflight.batches())
-        self._wait_briefly()
+        self._wait_hard_stop_period()
 
     def _drain_deadline(self) -> int:
         """Returns when the drain ends, according to the longest `drain_timeout` of the queues whose
@@ -356,7 +359,7 @@ class Run:
         queues = {claim.queue for claim in self._inflight.held()} or self.lanes
         return self._stopped_at + max(self.lanes[queue].settings.drain_ms for queue in queues)
 
-    def _wait_briefly(self) -> None:
+    def _wait_hard_stop_period(self) -> None:
         until = self._clock.elapsed() + HARD_STOP_MS
         self._wait_until_empty(lambda: until)
 
@@ -364,7 +367,7 @@ class Run:
         """Waits until no message is held, or until the deadline."""
 
         def done() -> bool:
-            self._wake_timer.due(until := deadline())
+            self._shutdown_timer.due(until := deadline())
             return self._inflight.empty or self._clock.elapsed() >= until
 
         self.watchdog.run_until(done)
