@@ -1,9 +1,9 @@
 """The base classes of handles, with a sync and an async method for each operation. A handle is the
 `mq` object that `mqlite.open` or `mqlite.connect` returns.
 
-The helper functions `blocking` and `awaited` generate these methods from the functions in
-`mqlite.requests`. The subclasses in `mqlite.queue` add the methods that create receivers and
-workers; `mqlite.receiver` itself depends only on the classes here.
+Each function in `mqlite.requests` builds a request. `blocking(function)` makes a sync method that
+runs that request, and `awaited(function)` makes an async one. The methods that create receivers and
+workers are in the subclasses in `mqlite.queue`, because `mqlite.receiver` imports this module.
 """
 
 from __future__ import annotations
@@ -81,8 +81,8 @@ def _async_receive_method(
 
 
 class Sending:
-    """The operations that need no lease. An outbox, which writes through the application's own
-    database connection, offers only these."""
+    """The operations that an outbox offers. An outbox writes through the application's own database
+    connection."""
 
     send = blocking(sending.send)
     send_batch = blocking(sending.send_batch)
@@ -98,8 +98,9 @@ class Sending:
 
 
 class Settling(Sending):
-    """All operations that are available inside a transaction: those of `Sending`, and also
-    publishing, canceling and settling."""
+    """The operations that are available inside a transaction: those of `Sending`, and also
+    publishing, canceling and settling. To settle a received message is to end its lease, for
+    example by completing it."""
 
     publish = blocking(publishing.publish)
     publish_batch = blocking(publishing.publish_batch)
@@ -148,26 +149,30 @@ class AsyncSettling(AsyncSending):
     defer = awaited(settling.defer)
 
 
-class _Run(Protocol):
-    """A running receiver, which must be notified when its handle closes."""
+class _RunningReceiver(Protocol):
+    """A loop that receives messages through a handle. The handle calls `closed` when it closes."""
 
     def closed(self) -> None: ...
 
 
 class QueueSubscription(Protocol):
-    """Notifies a worker's loop of new messages, so that the worker needs no long polls. It is
-    unrelated to a topic's subscriptions. `embedded/subscriptions.py` implements it."""
+    """Tells a worker's loop about new messages, so that the worker needs no long polls. It is
+    unrelated to a topic's subscriptions. `embedded/subscriptions.py` implements it.
+
+    The store wakes only one waiting receiver for each new message. So a worker that is woken must
+    either claim (take) messages from that queue, or call `pass_on`.
+    """
 
     def is_notified(self) -> bool:
         """Whether the store is notified of other processes' commits, instead of polling."""
         ...
 
     def take_woken(self) -> list[str]:
-        """Returns the queues that may have new messages. Claim from each, or call `pass_on`."""
+        """Returns the queues for which the worker was woken since the last call."""
         ...
 
     def pass_on(self) -> None:
-        """Passes the wake-ups that no claim has used to other receivers."""
+        """Wakes other receivers for the queues that this worker has not claimed from."""
         ...
 
     def states(self, queues: Collection[str]) -> dict[str, bool]:
@@ -205,14 +210,14 @@ class BaseHandle(ABC):
         """Return a sync handle on the same database, for use in threads. Close it separately."""
 
     @cached_property
-    def _runs(self) -> WeakSet[_Run]:
+    def _runs(self) -> WeakSet[_RunningReceiver]:
         """The receivers that are running on this handle."""
         return WeakSet()
 
     def _end_runs(self) -> None:
-        """Notifies this handle's running receivers that it is being closed."""
-        for run in list(self._runs):
-            run.closed()
+        """Tells the running receivers that this handle is closing."""
+        for receiver in list(self._runs):
+            receiver.closed()
 
 
 class BaseMQ(Settling, BaseHandle):
@@ -293,11 +298,11 @@ class BaseMQ(Settling, BaseHandle):
 
     def _receive(self, request: Any) -> list[Message]:
         """Runs a receive request, notifies any tracing hooks, and wraps the messages."""
-        deliver = partial(wrap_messages, Message, request.queue, mq=self)
+        wrap = partial(wrap_messages, Message, request.queue, mq=self)
         if not hooks.installed:
-            return self._claim(request, deliver)
+            return self._claim(request, wrap)
         with hooks.requesting(request) as call:
-            call.result = messages = self._claim(call.request, deliver)
+            call.result = messages = self._claim(call.request, wrap)
         return messages
 
     def _claim(self, request: Request[T], deliver: Callable[[T], R]) -> R:

@@ -1,11 +1,12 @@
 """The broker as a plain ASGI 3 application, to serve on its own or to mount under a prefix.
 
-A contract is one of the HTTP APIs that the broker serves: mqlite's own, or BlockQueue's `/v1`. The
-fast path (`server/fast_path.py`) serves common requests without an asyncio task; it bypasses
-`__call__`, and calls methods such as `admit`, `hold` and `record` itself.
+A contract is one of the HTTP APIs that the broker serves: mqlite's own, or `/v1`, the API of the
+queue server BlockQueue. The budget limits the number and size of the requests and responses in
+progress. The fast path (`server/fast_path.py`) serves common requests without an asyncio task; it
+bypasses `__call__`, and calls methods such as `admit`, `hold` and `record` itself.
 
-Clients can rely on the order of checks: CORS preflight, authentication, path and method, admission
-(whether the broker has capacity), size, decoding, and then the engine.
+Clients can rely on the order of checks: CORS preflight, authentication, path and method, room in
+the budget, size, decoding, and then the operation's own checks.
 """
 
 from __future__ import annotations
@@ -66,8 +67,7 @@ class Broker:
 
     `cors` is the allowed origin, or None to allow none. The first of the `contracts` is the
     default: it gets every path that does not start with another contract's prefix. `core` is the
-    open database. A forked process has a different `Core`, so the broker calls `current` to get the
-    one that belongs to the running process.
+    open database. A forked process needs its own `Core`, which `current` returns.
     """
 
     def __init__(
@@ -87,7 +87,7 @@ class Broker:
     ) -> None:
         """Raises InvalidArgument for invalid tokens, origin or hosts, and for metrics without
         authentication."""
-        self._current = current or (lambda: core)
+        self._get_current_core = current or (lambda: core)
         self.cors = Cors(cors)
         origin_check = CrossOriginProtection(self.cors, allowed_hosts)
         self.auth = Authenticator(tokens, monitor_tokens, origin_check)
@@ -135,11 +135,11 @@ class Broker:
         core.start_history()
         self.core = core
 
-    def _follow_fork(self) -> None:
+    def _reattach_after_fork(self) -> None:
         """After a fork, switches to this process's own `Core`. If the database cannot be reopened,
         the current request fails, and the next request tries to open it again."""
         try:
-            if (core := self._current()) is not self.core:
+            if (core := self._get_current_core()) is not self.core:
                 self._attach(core)
         except MqliteError as error:
             LOGGER.error("could not open the queue after a fork: %s", error)
@@ -162,7 +162,7 @@ class Broker:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if RESPOND not in scope:  # The built-in server sets RESPOND, and it never forks.
-            self._follow_fork()
+            self._reattach_after_fork()
         if scope["type"] == "http":
             await self._http(scope, receive, send)
         elif scope["type"] == "lifespan":
@@ -201,6 +201,7 @@ class Broker:
         # because only the database can tell whether that access key is valid.
         if isinstance(rights, bytes):
             rights, call.key_id = await self.keys.look_up(rights)
+        # `call.admitted` is the time of authentication; `admit` does not set it.
         call.rights, call.admitted = rights, time.perf_counter()
         route = call.route
         if route is None:
@@ -248,8 +249,8 @@ class Broker:
             try:
                 response = await pending_response
                 self.hold(response, call)
-            except Exception as problem:
-                response = self.error_response(problem, call)
+            except Exception as error:
+                response = self.error_response(error, call)
             delivered = await self._deliver(response, call.scope, send)
         finally:
             call.end(delivered=delivered)
@@ -257,25 +258,25 @@ class Broker:
 
     def hold(self, response: HttpResponse, call: ServerCall) -> None:
         """Removes the request from the budget, and counts its response instead until the client has
-        received it. A small response is counted only if its handler has made a reservation.
+        received it. A small response is counted only if its handler has already reserved bytes for
+        it.
 
         Raises Unavailable if the budget is full.
         """
         call.leave()
         if len(response.body) > _LARGE_RESPONSE_BYTES or call.reserved is not None:
-            # The `undo` operation stays in memory until the response is delivered, so it counts
-            # too.
+            # `undo` returns the claimed messages to their queue if the response is lost. It is kept
+            # in memory as long as the response, so its size counts too.
             call.reservation.hold(len(response.body) + (call.undo.size if call.undo else 0))
 
     def error_response(self, error: BaseException, call: ServerCall) -> HttpResponse:
         """Returns the response for an error. An unexpected error is logged, and the client gets
         only a generic message."""
-        if not call.admitted:  # `admitted` is the time when authentication succeeded, or 0.
+        if not call.admitted:  # Authentication has not succeeded.
             self.monitoring.count_auth_failure(error)
         call.end(delivered=False)
         if not isinstance(error, MqliteError) or error.status == _INTERNAL_ERROR.status:
-            # An error that is not an Exception means that the loop's tasks are being canceled, so
-            # it is not logged.
+            # Anything but an Exception means that the task was canceled, which is not logged.
             if isinstance(error, Exception):
                 LOGGER.error("unexpected failure of %r", call.path, exc_info=error)
             error = _INTERNAL_ERROR

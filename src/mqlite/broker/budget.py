@@ -1,4 +1,8 @@
-"""Limits the requests and responses in progress, so that memory stays bounded under any load."""
+"""The budget: limits on the requests and responses in progress, which keep memory bounded.
+
+A request is pending until its handler has finished. A settlement is a request that acts on a
+received message, for example to complete it.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +16,8 @@ from mqlite.runtime.locks import new_lock
 
 T = TypeVar("T")
 
-# One eighth of the budget is reserved for settlements and small responses.
-_RESERVE_DIVISOR: Final = 8
+# One eighth of the budget is kept free for settlements and small responses.
+_HEADROOM_DIVISOR: Final = 8
 _RETRY_AFTER_SECONDS: Final = 1
 _SMALL_RESPONSE_BYTES: Final = 64 * 1024
 _MAX_WAIT_SECONDS: Final = 5.0
@@ -21,13 +25,13 @@ _MAX_WAITING: Final = 256
 
 
 class BudgetFull(MqliteError):
-    """The budget has no capacity for this response at the moment. This is not a database error:
-    nothing was read or claimed, so the request can be retried."""
+    """The budget has no room for this response now. No message was read or claimed, so the request
+    can be retried."""
 
 
 class Share(NamedTuple):
-    """The limits that apply to one kind of request: it is admitted only while fewer requests and
-    bytes than these are pending in total."""
+    """The part of the budget that one kind of request may use. The two limits are compared with the
+    totals of all pending requests, of whatever kind."""
 
     requests: int
     bytes: int
@@ -60,16 +64,16 @@ class RequestBudget:
         self._release_event = asyncio.Event()
         self._full_share = Share(limits.requests, limits.pending_bytes)
         """The limits for settlements and small responses."""
-        self._unreserved_share = Share(
-            limits.requests - limits.requests // _RESERVE_DIVISOR,
-            limits.pending_bytes - limits.pending_bytes // _RESERVE_DIVISOR,
+        self._reduced_share = Share(
+            limits.requests - limits.requests // _HEADROOM_DIVISOR,
+            limits.pending_bytes - limits.pending_bytes // _HEADROOM_DIVISOR,
         )
         """The lower limits for all other requests and responses."""
 
     def enter(self, *, settles: bool) -> Share:
-        """Counts one more request, and returns the share that applies to it. Raises Unavailable if
-        that share is full."""
-        share = self._full_share if settles else self._unreserved_share
+        """Counts one more request, which is a settlement if `settles` is true. Returns its share,
+        or raises Unavailable if that share is full."""
+        share = self._full_share if settles else self._reduced_share
         if self.requests >= share.requests:
             raise overloaded("too many requests are pending")
         self.requests += 1
@@ -88,12 +92,12 @@ class RequestBudget:
 
     def response_limit(self, size: int) -> int:
         """Returns the limit on total response bytes that applies to a response of this size."""
-        return (self._full_share if size <= _SMALL_RESPONSE_BYTES else self._unreserved_share).bytes
+        return (self._full_share if size <= _SMALL_RESPONSE_BYTES else self._reduced_share).bytes
 
     async def retry_when_full(self, attempt: Callable[[], Awaitable[T]]) -> T:
-        """Returns the result of `attempt`. If that raises `BudgetFull`, retries it whenever a large response
-        is released. Raises Unavailable after a timeout, or if too many requests are waiting
-        already."""
+        """Returns the result of `attempt`, and retries it after `BudgetFull` whenever a large
+        response is released. Raises Unavailable after a timeout, or if too many requests are
+        waiting already."""
         deadline = asyncio.get_running_loop().time() + _MAX_WAIT_SECONDS
         while True:
             seen_release_count = self._release_count
@@ -106,8 +110,8 @@ class RequestBudget:
                     raise _too_many_responses() from None
 
     async def _wait_for_release(self, seen_release_count: int, deadline: float) -> bool:
-        """Waits until more than `seen_release_count` large responses have been released in total, and returns
-        False if the deadline passes first. The request does not count as pending meanwhile."""
+        """Waits until `_release_count` changes. Returns False if the deadline passes first. The
+        request does not count as pending meanwhile."""
         self.requests -= 1
         self._waiting += 1
         try:
@@ -123,8 +127,7 @@ class RequestBudget:
         return asyncio.get_running_loop().time() < deadline
 
     def response_released(self) -> None:
-        """Wakes the requests that wait in `retry_when_full`, after a large response has been
-        released."""
+        """Wakes the requests in `retry_when_full`. Call it after releasing a large response."""
         self._release_count += 1
         self._release_event.set()
 
@@ -143,8 +146,8 @@ class Reservation:
         """Whether `leave` has been called."""
 
     def reserve(self, body_bytes: int) -> None:
-        """Reserves memory for `body_bytes` more bytes of message bodies. Raises `BudgetFull`, or Canceled
-        after `leave`.
+        """Adds room for `body_bytes` of message bodies. Raises `BudgetFull`, or Canceled after
+        `leave`.
 
         While the response is built, each body exists both raw and as base64, which together take
         7/3 of its size.
@@ -158,7 +161,8 @@ class Reservation:
         """Changes the reservation to `size` bytes.
 
         If the reservation would grow beyond the budget, this releases all of it and raises
-        Unavailable. A response always fits if no other is pending. Raises Canceled after `leave`.
+        Unavailable. A response always fits if no other holds any bytes. Raises Canceled after
+        `leave`.
         """
         budget = self._budget
         with budget.lock:

@@ -1,12 +1,10 @@
-"""Restricts writes to Celery's results, routes and command queues.
+"""Restricts writes to the data that mqlite's Celery integration stores.
 
-Workers have the permission `manage`, and may write all of these. A producer, which is a client that
-submits tasks, has the permission `send`, and may write only what it needs for that. The permission
-`listen` allows none of these writes.
+Workers have the permission `manage`, and may write all of it. A producer, which submits tasks, has
+the permission `send`, and may write only what it needs for that. `listen` allows no such writes.
 
 In this module, a key is the name of a stored value, not an access key. Celery's data is recognized
-by its key or queue name alone, so that it is also protected before it exists, and whichever release
-of the integration writes it.
+by its key or queue name alone, so that it is protected even before it exists.
 """
 
 from __future__ import annotations
@@ -38,9 +36,11 @@ from mqlite.wire.celery import (
     ExchangeBinding,
 )
 
-_Kind = Literal["result", "group", "chord", "routing"]
+_DataKind = Literal["result", "group", "chord", "routing"]
+"""What a key holds: a task's result, a group of tasks, the state of a chord (a group with a
+callback), or routing data."""
 
-_BACKEND_KEYS: Final[dict[_Kind, re.Pattern[str]]] = {
+_KEY_PATTERNS: Final[dict[_DataKind, re.Pattern[str]]] = {
     # Each pattern matches at the start of the key, or after one of the characters `:_.-`, because
     # Celery ends a `global_keyprefix` with one of those.
     "result": re.compile(r"(?<![^:_.-])celery-task-meta-"),
@@ -48,8 +48,7 @@ _BACKEND_KEYS: Final[dict[_Kind, re.Pattern[str]]] = {
     "chord": re.compile(r"(?<![^:_.-])chord-unlock-"),
 }
 _DIGEST_KEY: Final = re.compile(DIGEST_PREFIX + "[0-9a-f]{64}")
-"""Matches the digest that the integration stores in place of a key that it cannot store as is. Such
-a key does not show which kind of data it holds."""
+"""Matches the digest that replaces a long or unprintable key, and so hides the kind of data."""
 _ROUTING_DATA_KEY: Final = re.compile(f"{ROUTES_KEY}|{IN_USE_PREFIX}[0-9a-f]{{32}}")
 """Matches the key of the routing table, and the keys of the expiring markers that show that a
 temporary queue is still in use."""
@@ -60,8 +59,8 @@ _DECODERS: Final[dict[tuple[str, str], Callable[[bytes], Any]]] = {
     ("application/json", "utf-8"): msgspec.json.decode,
     ("application/x-msgpack", "binary"): msgspec.msgpack.decode,
 }
-"""The decoders, by kombu's content type and encoding."""
-_UNREADABLE: Final = (msgspec.DecodeError, ValueError, TypeError, RecursionError)
+"""The decoders, by a message's content type and encoding."""
+_DECODING_ERRORS: Final = (msgspec.DecodeError, ValueError, TypeError, RecursionError)
 
 
 def check(request: Request[Any], rights: Rights) -> None:
@@ -73,25 +72,26 @@ def check(request: Request[Any], rights: Rights) -> None:
         case Send() if _COMMAND_QUEUE.search(request.queue):
             for message in request.messages:
                 _check_command(request.queue, message)
+        # `Gather` enqueues the children of a job.
         case Enqueue() | Gather():
             for job in request.jobs:
                 if _COMMAND_QUEUE.search(job.queue):
                     _check_command(job.queue, job.message)
-        case SetValue() if kinds := _kinds(request.key):
+        case SetValue() if kinds := _possible_kinds(request.key):
             _check_write(
                 request.key, rights, allowed_for_producer=_producer_may_store(kinds, request.data)
             )
-        case AppendItem() if _kinds(request.key):
+        case AppendItem() if _possible_kinds(request.key):
             _check_write(request.key, rights, allowed_for_producer=False)
         case DeleteValues():
             for key in request.keys:
-                if kinds := _kinds(key):
+                if kinds := _possible_kinds(key):
                     _check_write(
                         key, rights, allowed_for_producer=not kinds.isdisjoint(("result", "group"))
                     )
 
 
-def _kinds(key: str) -> set[_Kind]:
+def _possible_kinds(key: str) -> set[_DataKind]:
     """Returns the kinds of Celery data that a key may hold; the set is empty for a user's own key.
 
     There are several kinds if the key is a digest, or if it contains more than one of Celery's
@@ -100,11 +100,11 @@ def _kinds(key: str) -> set[_Kind]:
     if _ROUTING_DATA_KEY.fullmatch(key):
         return {"routing"}
     if _DIGEST_KEY.fullmatch(key):
-        return {*_BACKEND_KEYS}
-    return {kind for kind, pattern in _BACKEND_KEYS.items() if pattern.search(key)}
+        return {*_KEY_PATTERNS}
+    return {kind for kind, pattern in _KEY_PATTERNS.items() if pattern.search(key)}
 
 
-def _producer_may_store(kinds: set[_Kind], data: bytes) -> bool:
+def _producer_may_store(kinds: set[_DataKind], data: bytes) -> bool:
     """Whether a producer may store this data under a key of these `kinds`. A producer stores
     groups, routes and the sizes of chords.
 
@@ -119,7 +119,7 @@ def _producer_may_store(kinds: set[_Kind], data: bytes) -> bool:
 def _is_group(data: bytes) -> bool:
     """Whether the data has the form in which Celery saves a group: `{"result": ...}`."""
     for decode in _DECODERS.values():
-        with suppress(*_UNREADABLE):
+        with suppress(*_DECODING_ERRORS):
             if isinstance(value := decode(data), dict) and value.keys() == {"result"}:
                 return True
     return False
@@ -135,7 +135,7 @@ def _check_write(key: str, rights: Rights, *, allowed_for_producer: bool) -> Non
 
 def _reserved_key_error(key: str, needed: str) -> PermissionDenied:
     text = f"the key {key[:255]!r} is reserved for Celery; this write needs the permission {needed}"
-    if needed == "manage" and len(_kinds(key)) > 1:
+    if needed == "manage" and len(_possible_kinds(key)) > 1:
         text += " (to save a group with send, use a short, plain global_keyprefix)"
     return PermissionDenied(text)
 
@@ -145,7 +145,8 @@ def _check_command(queue: str, message: OutMessage) -> None:
     # A worker that accepts pickle runs any sender's code, so there is nothing left to protect.
     if message.content_type == "application/x-python-serialize":
         return
-    with suppress(KeyError, *_UNREADABLE):
+    with suppress(KeyError, *_DECODING_ERRORS):
+        # `ENVELOPE` is the property in which Celery's transport stores its metadata.
         encoding, headers, _ = msgspec.json.decode(message.properties[ENVELOPE])
         command = _DECODERS[message.content_type, encoding](message.body)
         if "compression" not in headers and command["method"] in _PRODUCER_COMMANDS:
@@ -160,7 +161,7 @@ def is_shared_with_workers(request: SetValue, rights: Rights) -> bool:
     """Whether a producer is writing to a key that workers may write too. Such a write must go
     through `set_for_producer`, because its permission depends on the value that is stored now."""
     return "manage" not in rights and (
-        "routing" in (kinds := _kinds(request.key)) or len(kinds) > 1
+        "routing" in (kinds := _possible_kinds(request.key)) or len(kinds) > 1
     )
 
 
@@ -187,7 +188,7 @@ async def set_for_producer(core: Core, request: SetValue) -> int:
             if stored.expires_at_ms > core.clock.now() + request.ttl_ms:
                 # Skip the write: an earlier expiry could delete a queue that is still in use.
                 return stored.version
-        elif stored.data and not _producer_may_store(_kinds(key), stored.data):
+        elif stored.data and not _producer_may_store(_possible_kinds(key), stored.data):
             # A producer could not have stored this value, so it may not replace it either.
             raise _reserved_key_error(key, "manage")
         # Write only if the value is still the one that was checked. Otherwise check again.
@@ -199,11 +200,11 @@ async def set_for_producer(core: Core, request: SetValue) -> int:
 
 def _check_routes(request: SetValue, stored: bytes, max_bytes: int) -> None:
     """Raises PermissionDenied unless the write adds exactly one permitted binding to the `stored`
-    routes."""
+    routing table. A binding routes the matching messages of an exchange to a queue."""
     # A producer may fill only half of the maximum size. The rest is reserved for workers, which
     # cannot start without their own bindings.
     if not request.ttl_ms and len(request.data) <= max_bytes // 2:
-        with suppress(*_UNREADABLE):
+        with suppress(*_DECODING_ERRORS):
             old = msgspec.json.decode(stored, type=CeleryRoutes)
             new = msgspec.json.decode(request.data, type=CeleryRoutes)
             # The unpacking raises ValueError unless exactly one binding is new.
@@ -217,11 +218,11 @@ def _check_routes(request: SetValue, stored: bytes, max_bytes: int) -> None:
 
 
 def _check_binding(added: ExchangeBinding, routes: CeleryRoutes) -> None:
-    """Raises PermissionDenied if the binding would copy another queue's messages. Copying them
-    needs `manage`, as creating a subscription does.
+    """Raises PermissionDenied if the binding would copy another queue's messages, which needs
+    `manage`.
 
-    Direct bindings may overlap, because by default Celery gives all queues the same direct binding,
-    and sends to each queue by its name.
+    Bindings of the type "direct" may overlap, because by default Celery gives all queues the same
+    such binding, and sends to each queue by its name.
     """
     for other in routes.bindings:
         if (

@@ -34,7 +34,7 @@ NO_CONTENT: Final = int(HTTPStatus.NO_CONTENT)
 """A plain int, because every response is compared with it and an enum member is four times slower
 to look up."""
 RETAINED_MS: Final = 7 * 24 * 3600 * 1000
-"""The default of `retain_completed`: one week."""
+"""The default of `ServerCall.retain_completed_ms`: one week."""
 
 
 class HttpRoute(msgspec.Struct, frozen=True):
@@ -45,7 +45,8 @@ class HttpRoute(msgspec.Struct, frozen=True):
     - `read`: decodes the body, which is empty unless `takes_body` is set.
     - `handle`: runs the decoded request and returns the response.
     - `method`: the HTTP method that it accepts, or an empty string to accept any.
-    - `settles`: whether it may use the part of the budget that is reserved for settlements.
+    - `settles`: whether it acts on received messages, as completing does. The broker keeps some
+      capacity free for such requests.
     """
 
     label: str
@@ -58,13 +59,12 @@ class HttpRoute(msgspec.Struct, frozen=True):
 
 
 class DirectRoute(HttpRoute, frozen=True, kw_only=True):
-    """A route that can serve most requests on the fast path, without an asyncio task.
+    """A route that supports the fast path, which uses callbacks instead of an asyncio task.
 
-    `begin` submits a request to the store, which passes the result to the `Waiter`. If the request
-    needs a task, `begin` returns False and has no side effects.
-
-    `to_response` takes the call, the request and that result, and builds the response. It returns
-    None if a task is needed after all.
+    - `begin`: submits the decoded request to the store, which passes the result to the `Waiter`, an
+      object like a future. It returns False, and submits nothing, if the request needs a task.
+    - `to_response`: builds the response from the call, the request and that result. It returns None
+      if a task is needed after all.
     """
 
     begin: Callable[[ServerCall, Any, Waiter], bool]
@@ -95,10 +95,11 @@ class HttpResponse(msgspec.Struct, frozen=True, gc=False):
 class ServerCall(msgspec.Struct):
     """The state of one HTTP request, and the services that its handler may use.
 
-    - `budget`: limits the number and bytes of all pending requests and responses.
+    - `core`: the open database.
+    - `budget`: limits the number and bytes of all requests and responses in progress.
     - `route`: None if the contract has no route for the path, as for the console's files.
-    - `started`: the `perf_counter` time at which the broker began to handle the request.
-    - `admitted`: the `perf_counter` time at which authentication succeeded, or 0 until then.
+    - `started`, `admitted`: the `perf_counter` times at which handling began and authentication
+      succeeded. `admitted` is 0 until then.
     - `undo`: an operation to run if the client does not get the response.
     - `notes`, `quiet`: details for the request log, and whether to log a success at DEBUG level.
     - `alone`: no concurrent request is expected, so the store need not wait to commit several
@@ -106,6 +107,8 @@ class ServerCall(msgspec.Struct):
     - `pending`, `held`: whether the budget counts the request, and how many of its bytes.
     - `rights`, `key_id`: what the credential allows, and the id of its access key, if any.
     - `retain_completed_ms`: how long subscribers created over `/v1` keep finished deliveries.
+
+    `waits`, `reserve`, `remote` and `claimed` implement `CallContext` in `embedded/dispatch.py`.
     """
 
     core: Core
@@ -140,10 +143,7 @@ class ServerCall(msgspec.Struct):
 
     @property
     def waits(self) -> LongPolls:
-        """The registry through which long polls are ended at shutdown.
-
-        This and the next three members implement `CallContext` in `embedded/dispatch.py`.
-        """
+        """The registry through which long polls are ended at shutdown."""
         return self.polls.waits
 
     @property
@@ -153,6 +153,7 @@ class ServerCall(msgspec.Struct):
 
     @property
     def remote(self) -> bool:
+        """The request came over the network, so its leases must outlive this process."""
         return True
 
     def claimed(self, messages: claims.ClaimedMessages) -> None:

@@ -1,9 +1,8 @@
 """The handlers of mqlite's own HTTP API, `/mqlite.v1.<Service>/<Method>`. An `Rpc` describes one of
 its methods.
 
-Most requests are passed to the engine, whose result becomes the response. The engine validates
-requests, whether they are local or remote. This module checks only what depends on the client's
-credential.
+`dispatch_async` validates and runs most requests, just as it does for local calls. This module
+checks only what depends on the client's credential.
 """
 
 from __future__ import annotations
@@ -53,17 +52,18 @@ from mqlite.wire.contract import PREFIX, TABLE, Rpc
 
 
 async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec.Struct:
-    """Runs a request and returns its response struct. Raises the engine's errors, and `BudgetFull`.
+    """Runs a request and returns its response struct. Raises the operation's errors, and
+    `BudgetFull` if the broker has no memory to spare for the response.
 
-    It also adds details for the request log to `call.notes`, as alternating names and values. For a
-    poll that found nothing it sets `call.quiet`, so that the request is logged only at DEBUG level.
+    It also sets `call.notes`, the details for the request log. For a poll that found nothing it
+    sets `call.quiet`, so that the request is logged only at DEBUG level.
     """
     call.notes = notes(request)
     celery_access.check(request, call.rights)
     match request:
         case Receive():
             return await _receive(call, request)
-        case WatchRequest():
+        case WatchRequest():  # A read that can wait for its result to change.
             watch_result = await _poll(call, request)
             call.quiet = not watch_result
             if isinstance(watch_result, Job):
@@ -81,6 +81,7 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
             return await call.monitoring.observe(call.rights, request)
         case Observe():
             return await call.monitoring.observe(call.rights)
+    # `work_ms` limits how long a redrive or purge works before it responds.
     result = await dispatch_async(call.core, request, call, rpc.work_ms or None)
     if isinstance(request, Peek | ReceiveDeferred):
         call.notes += ("msgs", len(result))
@@ -91,7 +92,7 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
         call.notes = ("key", request.id)
     elif isinstance(result, Job):
         _hide_arguments(result, call)
-    if isinstance(result, ClaimedMessages):
+    if isinstance(result, ClaimedMessages):  # The result of `ReceiveDeferred`.
         return responses.Undeferred(result, result.truncated)
     return rpc.build_response(result)
 
@@ -143,7 +144,7 @@ async def _send_each(core: Core, request: Send) -> responses.Sent:
 
 async def _receive(call: ServerCall, request: Receive) -> responses.Claimed:
     clock, is_long_poll = call.core.clock, request.wait_time_ms > 0
-    began = clock.elapsed()
+    began_ms = clock.elapsed()
     claimed = ClaimedMessages()
     try:
         claimed = await _poll(call, request)
@@ -152,10 +153,10 @@ async def _receive(call: ServerCall, request: Receive) -> responses.Claimed:
             raise
     waited_ms = 0
     if claimed and is_long_poll:
-        waited_ms = clock.elapsed() - began
-        # The client computes a lease's end as the start of its request, plus `waited_ms`, plus the
-        # remaining lease time. `recheck` updates the remaining time. It runs after `waited_ms` is
-        # measured, so that the client's estimate can only be too early.
+        waited_ms = clock.elapsed() - began_ms
+        # The client expects a lease to end at: start of its request + `waited_ms` + time left.
+        # `recheck` computes the time left, and drops expired messages. It runs after `waited_ms` is
+        # measured, so that the client's estimate can be too early but never too late.
         claimed.recheck(clock.now())
     call.notes += ("msgs", len(claimed))
     call.quiet = not claimed
@@ -163,12 +164,12 @@ async def _receive(call: ServerCall, request: Receive) -> responses.Claimed:
 
 
 def notes(request: Any) -> Notes:
-    """Returns the details of a request for the request log, before the request runs."""
+    """Returns a request's details for the request log, as alternating names and values."""
     if isinstance(request, Send):
         messages = request.messages
         details: Notes = ("queue", request.queue, "n", len(messages))
-        single_id = len(messages) == 1 and messages[0].message_id
-        return (*details, "msg_id", single_id) if single_id else details
+        message_id = len(messages) == 1 and messages[0].message_id
+        return (*details, "msg_id", message_id) if message_id else details
     if isinstance(request, Settlement):
         return ("queue", request.queue, "seq", request.seq_number)
     if isinstance(request, Receive):
@@ -187,15 +188,15 @@ def notes(request: Any) -> Notes:
     if not hasattr(request, "queue"):
         names_a_queue = hasattr(request, "name") and not hasattr(request, "id")
         return ("queue", request.name) if names_a_queue else ()
-    name = request.queue
+    queue = request.queue
     if hasattr(request, "seq_number"):
-        return ("queue", name, "seq", request.seq_number)
+        return ("queue", queue, "seq", request.seq_number)
     if hasattr(request, "messages"):
-        return ("queue", name, "n", len(request.messages))
-    return ("queue", name)
+        return ("queue", queue, "n", len(request.messages))
+    return ("queue", queue)
 
 
-def _begin(call: ServerCall, request: Request[Any], waiter: Waiter) -> bool:
+def _begin_on_fast_path(call: ServerCall, request: Request[Any], waiter: Waiter) -> bool:
     """Submits a request on the fast path, which uses callbacks instead of an asyncio task. The
     result goes to `waiter`. Returns False if the request needs a task."""
     call.notes = notes(request)
@@ -212,7 +213,8 @@ def _receive_response(
 ) -> HttpResponse | None:
     """Builds a receive's response on the fast path. Returns None if the request is a long poll that
     has to wait for messages."""
-    # A replayed result repeats the response to an earlier try, so it is final even if it is empty.
+    # `replayed` means that the client is retrying a receive, and gets its earlier result again.
+    # That result is final even if it is empty.
     if request.wait_time_ms > 0 and not (claimed or claimed.replayed):
         return None
     call.claimed(claimed)
@@ -236,7 +238,8 @@ def _error_response(problem: MqliteError, path: str) -> HttpResponse:
 
 
 def _route(rpc: Rpc) -> HttpRoute:
-    """Returns the route of a method. Sends, receives and settlements can take the fast path."""
+    """Returns the route of a method. Sends, receives and settlements (such as Complete) can take
+    the fast path."""
     options: dict[str, Any] = {"takes_body": rpc.takes_fields, "settles": rpc.settles}
     read, handle = partial(_read, rpc), partial(_handle, rpc)
     if rpc.request is Receive:
@@ -246,7 +249,7 @@ def _route(rpc: Rpc) -> HttpRoute:
             read,
             handle,
             **options,
-            begin=_begin,
+            begin=_begin_on_fast_path,
             to_response=_receive_response,
         )
     if rpc.settles or rpc.request is Send:
@@ -256,7 +259,7 @@ def _route(rpc: Rpc) -> HttpRoute:
             read,
             handle,
             **options,
-            begin=_begin,
+            begin=_begin_on_fast_path,
             to_response=partial(_to_response, rpc),
         )
     return HttpRoute(rpc.name, rpc.permission, read, handle, **options)

@@ -49,10 +49,10 @@ def _duration(minimum: str) -> Rule:
     """Returns a rule for a duration with a minimum. The parsed value is in seconds."""
 
     def read(text: str) -> float:
-        exact = parse_duration(text)
-        if not parse_duration(minimum) <= exact <= _MAX_DURATION_MS:
+        duration_ms = parse_duration(text)
+        if not parse_duration(minimum) <= duration_ms <= _MAX_DURATION_MS:
             raise ValueError(text)
-        return float(exact / 1000)
+        return float(duration_ms / 1000)
 
     return Rule(f"a duration of {minimum} or more, such as 90s or 1h30m", read)
 
@@ -87,7 +87,8 @@ def _tokens(text: str) -> str:
     return "off"
 
 
-# Each of these types carries the `Rule` that parses its values. Durations are in seconds.
+# Each of these types carries the `Rule` that parses its values. `Timeout` and `Period` are in
+# seconds; a file may set only `Timeout` to 0.
 NonNegative = Annotated[int, _integer(0)]
 Size = Annotated[int, _integer(-MAX_INT64)]
 Port = Annotated[int, _integer(1, 65535)]
@@ -188,7 +189,7 @@ class Configuration(Section, frozen=True):
     def database(self) -> str:
         """The name of the section that `http.driver` selects. All three spellings of the PostgreSQL
         driver select `pgsql`."""
-        return self.http.driver if self.http.driver in _DATABASES else "pgsql"
+        return self.http.driver if self.http.driver in _DATABASE_SECTIONS else "pgsql"
 
 
 def rules(section: type[Section]) -> dict[str, Rule]:
@@ -208,14 +209,15 @@ SECTIONS: Final[Mapping[str, type[Section]]] = {
     if isinstance(section, Section)
 }
 
-_DATABASES: Final = ("sqlite", "turso", "pgsql")
-_CREDENTIALS: Final = ("http.tokens", "pgsql.password", "turso.url")
+_DATABASE_SECTIONS: Final = ("sqlite", "turso", "pgsql")
+_SECRET_KEYS: Final = ("http.tokens", "pgsql.password", "turso.url")
 """The keys whose values are or contain secrets."""
 _REFERENCE: Final = re.compile(r"\$\{([A-Za-z_][A-Za-z0-9_]*)(?:(:?)([-?])([^{}]*))?\}")
 """Matches a reference to an environment variable: `${NAME}`, `${NAME-default}` or `${NAME?}`, the
 last two also with a colon after the name. The groups are (1) the name, (2) the colon, (3) the
 operator `-` or `?`, and (4) the word after the operator."""
 _BARE_REFERENCE: Final = re.compile(r"\$([A-Z_][A-Z0-9_]*)")
+"""Matches `$NAME`, without braces."""
 _UNSUPPORTED_REFERENCE: Final = (
     r"\$\{.*\}|^\$\{|^(?:\$[A-Z_][A-Z0-9_]*|\$\(\w+\)|\{\{.*\}\}|%[A-Z_][A-Z0-9_]*%)$"
 )
@@ -235,16 +237,16 @@ class _ConfigurationFile(NamedTuple):
     path: str
 
     def read(self) -> Configuration:
-        sections = dict(self._pairs(self._compose(), "the file", SECTIONS))
-        given = {
+        sections = dict(self._pairs(self._parse_yaml(), "the file", SECTIONS))
+        pairs_by_section = {
             name: [*self._pairs(node, name, rules(SECTIONS[name]))]
             for name, node in sections.items()
         }
         # Parse `http` first, because `http.driver` selects the database section.
-        config = self._with_section(Configuration(), "http", given.get("http", []))
-        for name, pairs in given.items():
+        config = self._with_section(Configuration(), "http", pairs_by_section.get("http", []))
+        for name, pairs in pairs_by_section.items():
             # For an unused database, only record which keys were given; do not parse the values.
-            if name in _DATABASES and name != config.database:
+            if name in _DATABASE_SECTIONS and name != config.database:
                 config = replace(
                     config, given=(*config.given, *(f"{name}.{key}" for key, _ in pairs))
                 )
@@ -256,15 +258,15 @@ class _ConfigurationFile(NamedTuple):
         self, config: Configuration, name: str, pairs: list[tuple[str, Node]]
     ) -> Configuration:
         """Parses one section, and returns a copy of the configuration that includes it."""
-        accepted, values = rules(SECTIONS[name]), {}
+        rule_by_key, values = rules(SECTIONS[name]), {}
         for key, node in pairs:
-            text = self._text(node, f"{name}.{key}", accepted[key])
+            text = self._expanded_text(node, f"{name}.{key}", rule_by_key[key])
             if text:  # An empty value, as from an unset variable, counts as omitted.
-                values[key] = self._value(node, text, f"{name}.{key}", accepted[key])
+                values[key] = self._parse_value(node, text, f"{name}.{key}", rule_by_key[key])
         given = (*config.given, *(f"{name}.{key}" for key in values))
         return replace(config, **{name: SECTIONS[name](**values)}, given=given)
 
-    def _compose(self) -> Node:
+    def _parse_yaml(self) -> Node:
         """Parses the file into YAML nodes, which keep each value's text and line number."""
         try:
             import yaml
@@ -291,28 +293,28 @@ class _ConfigurationFile(NamedTuple):
         return root
 
     def _pairs(
-        self, node: Node, context: str, known: Collection[str]
+        self, node: Node, mapping_name: str, known_keys: Collection[str]
     ) -> Iterator[tuple[str, Node]]:
         """Yields the keys and values of a mapping, and skips null values. Raises CommandError for
         an unknown or duplicate key."""
         if node.tag == f"{_YAML_TAG_PREFIX}null":
             return
         if node.tag != f"{_YAML_TAG_PREFIX}map":
-            raise self._error_at(node, f"{context} must have keys: {', '.join(known)}")
+            raise self._error_at(node, f"{mapping_name} must have keys: {', '.join(known_keys)}")
         seen = []
         for key, value in node.value:
-            if key.value not in tuple(known):
+            if key.value not in tuple(known_keys):
                 shown = repr(key.value) if isinstance(key.value, str) else "of this kind"
                 raise self._error_at(
-                    key, f"{context} has no key {shown}; its keys are {', '.join(known)}"
+                    key, f"{mapping_name} has no key {shown}; its keys are {', '.join(known_keys)}"
                 )
             if key.value in seen:
-                raise self._error_at(key, f"{context} has the key {key.value!r} twice")
+                raise self._error_at(key, f"{mapping_name} has the key {key.value!r} twice")
             seen.append(key.value)
             if value.tag != f"{_YAML_TAG_PREFIX}null":
                 yield key.value, value
 
-    def _text(self, node: Node, key: str, rule: Rule) -> str:
+    def _expanded_text(self, node: Node, key: str, rule: Rule) -> str:
         """Returns the text of a scalar, with its environment variables expanded."""
         if not isinstance(node.value, str) or not node.tag.startswith(_YAML_TAG_PREFIX):
             raise self._error_at(node, f"{key} must be {rule.accepted}")
@@ -322,23 +324,23 @@ class _ConfigurationFile(NamedTuple):
         if bare_reference := _BARE_REFERENCE.fullmatch(text.strip()):
             # A value that is only `$NAME` counts as the required variable `${NAME?}`.
             text = f"${{{bare_reference[1]}?}}"
-        # Reject a credential with an unsupported reference, which would otherwise be used literally
-        # as the secret. The check sees each supported reference as its default (group 4) or as
-        # nothing. It never sees a variable's value, so a variable can hold any password.
+        # An unsupported reference such as `%NAME%` would be used literally as the secret, so reject
+        # it. To find one, first replace each supported reference with its default, or remove it.
+        # The variables' values are not checked, so that a variable can hold any password.
         without_variables = _REFERENCE.sub(
             lambda reference_match: reference_match[4] if reference_match[3] == "-" else "", text
         )
-        if key in _CREDENTIALS and re.search(_UNSUPPORTED_REFERENCE, without_variables):
+        if key in _SECRET_KEYS and re.search(_UNSUPPORTED_REFERENCE, without_variables):
             raise self._error_at(
                 node,
                 f"{key} has a variable that cannot be expanded; write ${{NAME}},"
                 " ${NAME:-default} or ${NAME:?}",
             )
         return _REFERENCE.sub(
-            lambda reference_match: self._expanded(node, key, reference_match), text
+            lambda reference_match: self._expand_reference(node, key, reference_match), text
         )
 
-    def _expanded(self, node: Node, key: str, reference: re.Match[str]) -> str:
+    def _expand_reference(self, node: Node, key: str, reference: re.Match[str]) -> str:
         """Expands a variable as a shell does: `-` gives a default, and `?` makes it required. After
         a colon, an empty variable counts as unset."""
         name, colon, operator, word = reference.groups()
@@ -346,15 +348,15 @@ class _ConfigurationFile(NamedTuple):
         if value or (value is not None and not colon):
             return value.rstrip("\r\n")  # An env file from Windows leaves a line ending.
         if operator == "?":
-            # If the reference is not in the file, `_text` made it from a bare `$NAME`. Do not print
-            # that name, because it may really be a password that starts with $.
+            # A reference that is not in the file was made from a bare `$NAME`. Do not print that
+            # name, because it may really be a password that starts with $.
             variable_label = name if reference[0] in node.value else "that it names"
             raise self._error_at(
                 node, f"{key} needs the environment variable {variable_label}, which is not set"
             )
         return word or ""
 
-    def _value(self, node: Node, text: str, key: str, rule: Rule) -> Any:
+    def _parse_value(self, node: Node, text: str, key: str, rule: Rule) -> Any:
         try:
             return rule.read(text)
         except (ValueError, KeyError):
@@ -363,5 +365,5 @@ class _ConfigurationFile(NamedTuple):
                 node, f"{key} must be {rule.accepted}, got {node.value!r}"
             ) from None
 
-    def _error_at(self, node: Node, why: str) -> CommandError:
-        return CommandError(f"{self.path}, line {node.start_mark.line + 1}: {why}")
+    def _error_at(self, node: Node, message: str) -> CommandError:
+        return CommandError(f"{self.path}, line {node.start_mark.line + 1}: {message}")

@@ -4,7 +4,8 @@ This extends uvicorn's protocol class to fix three shortcomings: uvicorn has no 
 size, creates a task for every request, and stops reading while a pipelined request waits.
 
 A cycle is uvicorn's object for one request and its response. A direct request is one that is served
-on the fast path (`fast_path.py`), without a task or a cycle of its own.
+on the fast path (`fast_path.py`), without a task or a cycle of its own. A header is the whole part
+of a request before its body, and a trailer is the fields that may follow a chunked body.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _MAX_HEADER_LINES: Final = 5000
 _MAX_PIPELINED: Final = 8  # Parsing pauses while this many pipelined requests wait.
 # The parser cannot be paused during a call, so it gets the data in chunks of this size.
 _PARSE_CHUNK_BYTES: Final = 16 * 1024
-# A worker makes four kinds of request: receive, settle, renew and send.
+# One header for each kind of request that a worker makes: receive, settle, renew and send.
 _MAX_CACHED_HEADERS: Final = 4
 # uvicorn pauses reading once it has buffered more of a request body than this, until the ASGI
 # `receive` function is called. So only bodies up to this size can bypass `receive`. The same limit
@@ -52,7 +53,7 @@ class HttpConnection(LimitedConnection):
 
     flow: Backpressure
     start_pending = False
-    """Whether the running request has yet to be started by `_start`."""
+    """Whether `running` is set to a request whose task has not been started yet."""
     direct: DirectHeader | None = None
     """The header of the direct request whose body is being read."""
     direct_cycle: RequestResponseCycle | None = None
@@ -61,16 +62,17 @@ class HttpConnection(LimitedConnection):
     """The header, cycle and body of a direct request that has arrived completely. The request
     starts once the available data is parsed."""
     can_skip_parser = False
-    """Whether the last request's header is in `cached_headers` and no data followed that request.
-    The next request can then be matched without the parser."""
+    """Whether the parser is between two requests, and the last one had a cached header. Only then
+    may new data be compared with `cached_headers` instead of being parsed."""
     at_boundary = False
-    """Whether the data being parsed starts between two requests, and the parser has not yet found
-    the start of a request in it."""
+    """True if the current `data_received` call began between two requests, until the parser finds
+    the start of one. It is used only to compute `single_request`."""
     single_request = False
-    """Whether exactly one request has begun in the data being parsed, at the start of that data.
-    Only the header of such a request can be cached."""
+    """Whether the data of the current `data_received` call starts with a request, and no second
+    request begins in it. Only then can the header be cut from that data and cached."""
     delivery: asyncio.Future[bool] | None = None
-    """While a response is not fully written, the future that says whether it was delivered."""
+    """Set while part of a response is still buffered. The future's result is True once the
+    operating system has accepted the rest, and False if the connection is lost."""
     request_began_at = 0.0
     header_bytes = 0
     """The bytes received since the request began or since the last piece of its body. This
@@ -87,11 +89,11 @@ class HttpConnection(LimitedConnection):
         # response.
         transport.set_write_buffer_limits(0)
         self.due = self.loop.time() + self.timeouts.header
-        peer = transport.get_extra_info("socket")
-        if peer is not None:
+        client_socket = transport.get_extra_info("socket")
+        if client_socket is not None:
             # Some responses take two writes, and Nagle's algorithm would delay the second.
             with suppress(OSError):
-                peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                client_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def data_received(self, data: bytes) -> None:
         if self.ignoring_input:
@@ -103,10 +105,9 @@ class HttpConnection(LimitedConnection):
                 body = cached.body_of(data)
                 if body is not None:
                     closes_after = self.config.closing_connections or cached.broker.stopping
-                    cycle = self._activate_direct(cached, not closes_after)
-                    # If the broker's previous direct request also came from this connection, there
-                    # is probably no other client. The last argument, `alone`, then tells the store
-                    # not to wait for other requests to commit together with this one.
+                    cycle = self._make_direct_running(cached, not closes_after)
+                    # The last argument is `alone`: if the broker's previous direct request also
+                    # came from this connection, there is probably no other client.
                     self._run_direct(cached, cycle, body, cached.broker.last_caller == id(self))
                     return
         self.can_skip_parser = False
@@ -160,6 +161,7 @@ class HttpConnection(LimitedConnection):
 
     def on_message_begin(self) -> None:
         super().on_message_begin()
+        # A second request in the same data finds `at_boundary` false.
         self.single_request, self.at_boundary = self.at_boundary, False
         self.reading_header = True
         self.header_bytes = 0
@@ -174,19 +176,19 @@ class HttpConnection(LimitedConnection):
         idle = self.cycle is None or self.cycle.response_complete
         scope: Any = self.scope
         scope["method"] = self.parser.get_method().decode()
-        # The fast path uses the raw URL as the path. For other requests, `_open_cycle` decodes it.
+        # The fast path keeps the raw URL as the path; `_create_normal_cycle` decodes it.
         scope["path"] = self.url.decode("latin-1")
         scope[RESPOND] = self._respond
         if idle and not self.expect_100_continue:
             self.direct = DirectHeader.of(self.config.broker, scope)
         if self.direct is None:
-            self._open_cycle()
+            self._create_normal_cycle()
         # Trailers go into a new list, so that they cannot add credentials to the request.
         self.headers = []
 
-    def _open_cycle(self) -> None:
-        """Creates the cycle for a request that does not take the fast path, or queues it in the
-        pipeline."""
+    def _create_normal_cycle(self) -> None:
+        """Creates the cycle for a request that does not take the fast path. If an earlier request
+        is still running, the new one waits in the pipeline."""
         scope: Any = self.scope
         url = httptools.parse_url(self.url)
         scope["http_version"] = self.parser.get_http_version()
@@ -197,7 +199,7 @@ class HttpConnection(LimitedConnection):
         previous_cycle, cycle = self.cycle, self._new_cycle()
         self.cycle = cycle
         if previous_cycle is None or previous_cycle.response_complete:
-            self._activate(cycle)
+            self._make_running(cycle)
             return
         self.pipeline.appendleft((cycle, self.app))
         self.flow.resume_reading()  # A disconnect goes unnoticed while reading is paused.
@@ -206,7 +208,7 @@ class HttpConnection(LimitedConnection):
         """Moves a request that was meant for the fast path to a normal cycle."""
         if self.direct is not None:
             self.direct = None
-            self._open_cycle()
+            self._create_normal_cycle()
             body, self.direct_body = self.direct_body, bytearray()
             if body:
                 super().on_body(bytes(body))
@@ -226,14 +228,18 @@ class HttpConnection(LimitedConnection):
         if self.direct is not None:
             header, self.direct = self.direct, None
             body, self.direct_body = self.direct_body, bytearray()
-            self.completed_direct = header, self._activate_direct(header, self._stays_open()), body
+            self.completed_direct = (
+                header,
+                self._make_direct_running(header, self._stays_open()),
+                body,
+            )
             return
         super().on_message_complete()
         responded = self.cycle.response_complete
         # The request has arrived, so the client has no deadline until it gets the response.
         self.due = self.loop.time() + self.timeouts.idle if responded else 0.0
 
-    def _activate_direct(self, header: DirectHeader, stays_open: bool) -> RequestResponseCycle:
+    def _make_direct_running(self, header: DirectHeader, stays_open: bool) -> RequestResponseCycle:
         """Makes a direct request the running one, and returns its cycle. The cycle is reused,
         because creating a cycle and a scope would be a tenth of the request's work."""
         cycle = self.direct_cycle
@@ -255,6 +261,7 @@ class HttpConnection(LimitedConnection):
         """Starts a direct request that has arrived completely in `data`, and caches its header if
         possible."""
         self.completed_direct = None
+        # `learn` saves the header's raw bytes, and returns False if it cannot.
         if self.single_request and cycle.keep_alive and header.learn(data, body):
             self.cached_headers.appendleft(header)
             self.can_skip_parser = True
@@ -267,6 +274,8 @@ class HttpConnection(LimitedConnection):
         body: bytes | bytearray,
         alone: bool = False,
     ) -> None:
+        """Runs a direct request. `alone` tells the store not to wait for other requests to commit
+        together with this one."""
         header.broker.last_caller = id(self)
         receive: Any = cycle.receive
         DirectCall(header, receive, self._start_task).begin(body, alone)
@@ -294,9 +303,9 @@ class HttpConnection(LimitedConnection):
             on_response=self.on_response_complete,
         )
 
-    def _activate(self, cycle: RequestResponseCycle) -> None:
-        """Makes a request the running one. `_start` starts it only after the available
-        data is parsed, because the request's body may be complete by then."""
+    def _make_running(self, cycle: RequestResponseCycle) -> None:
+        """Makes a request the running one, without starting it. `_start` does that after the
+        available data is parsed, because the request's body may be complete by then."""
         self.running = cycle
         self.start_pending = True
 
@@ -328,7 +337,7 @@ class HttpConnection(LimitedConnection):
             return
         self.flow.resume_reading()
         if self.pipeline:
-            self._activate(self.pipeline.pop()[0])
+            self._make_running(self.pipeline.pop()[0])
             self._start()
             if self.flow.unparsed and len(self.pipeline) < _MAX_PIPELINED:
                 self.data_received(self.flow.release())
@@ -396,8 +405,8 @@ class HttpConnection(LimitedConnection):
         return True
 
     def _abort_if_canceled(self, delivery: asyncio.Future[bool]) -> None:
-        """Aborts the connection if the wait for delivery was canceled. The broker then treats the
-        response as lost, so the client must not get it."""
+        """Aborts the connection if `delivery` was canceled. The broker then treats the response as
+        lost, so the client must not get it."""
         if delivery.cancelled():
             self.transport.abort()
 

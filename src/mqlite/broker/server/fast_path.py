@@ -1,12 +1,12 @@
 """The fast path: serves requests with callbacks, without an asyncio task. The code calls such
 requests direct.
 
-A send, a settlement or a claim of available messages waits for only one result. With a callback it
-needs no task, future or coroutine, which saves 12 of a send's 70 us of processor time with 64
-connections. A request that turns out to need a task continues in one.
+A request to send, settle (such as complete) or receive messages usually needs only one result from
+the store, so a callback suffices. That saves 12 of a send's 70 microseconds of processor time with
+64 connections. A request that turns out to need a task continues in one.
 
 A client's requests of one kind have identical headers, except for Content-Length. So the header is
-parsed once and then matched as bytes, which saves another 15 us.
+parsed once and then matched as bytes, which saves another 15 microseconds.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ StartTask = Callable[[Callable[[Scope, Receive, Send], Awaitable[None]]], None]
 """Starts a task in which the given ASGI application finishes the request."""
 
 
-_LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d+)(?=\r\n)", re.IGNORECASE)
+_CONTENT_LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d+)(?=\r\n)", re.IGNORECASE)
 _MAX_LENGTH_DIGITS: Final = 5
 _MAX_CACHED_HEADER_BYTES: Final = 8 * 1024
 """The size limit of a cached header, which stays in memory as long as its connection."""
@@ -76,12 +76,16 @@ class DirectHeader:
         header_end = request.find(b"\r\n\r\n") + 4
         if header_end > _MAX_CACHED_HEADER_BYTES:
             return False
-        length = _LENGTH.search(request, 0, header_end)
-        if length is None or int(length[1]) != len(body) or header_end + len(body) != len(request):
+        length_match = _CONTENT_LENGTH.search(request, 0, header_end)
+        if (
+            length_match is None
+            or int(length_match[1]) != len(body)
+            or header_end + len(body) != len(request)
+        ):
             return False
         self._before_length, self._after_length = (
-            request[: length.start(1)],
-            request[length.end(1) : header_end],
+            request[: length_match.start(1)],
+            request[length_match.end(1) : header_end],
         )
         return True
 
@@ -101,10 +105,10 @@ class DirectHeader:
 
 
 class DirectCall:
-    """A completely received request on the fast path. Use it only on the broker's event loop.
+    """Runs one completely received request on the fast path. Use it only on the event loop.
 
-    It acts as a future for the store (a `Waiter`): the store reports the outcome by calling
-    `set_result` or `set_exception`.
+    The store treats this object as a future, and reports the outcome by calling `set_result` or
+    `set_exception`. The request's state is in `_call`, a `ServerCall`, as it is for any request.
     """
 
     __slots__ = ("_broker", "_call", "_done", "_header", "_request", "_route", "_start")
@@ -119,7 +123,7 @@ class DirectCall:
 
     def begin(self, body: bytes | bytearray, alone: bool) -> None:
         """Authenticates and submits the request. The response may be sent before this returns, so
-        call it only after the available data is parsed.
+        the connection must have finished parsing its data.
 
         `alone` means that no concurrent request is expected, so the store need not wait to commit
         several requests together.
@@ -175,11 +179,11 @@ class DirectCall:
             elif self._call.undo is None:
                 self._send_response(response)
             else:
-                # The response carries leased messages. Delay it until the loop has handled the
-                # pending socket events, so that a disconnect is noticed and the messages are
-                # released. With `alone`, this may be running inside the socket's read callback. A
-                # callback scheduled from there would run before the socket's next event is handled,
-                # so `call_soon` is applied twice.
+                # The response carries leased messages, which `undo` releases if the client is gone.
+                # So let the event loop check the socket for a disconnect before responding.
+                #
+                # With `alone`, this code may run inside the socket's read callback. One `call_soon`
+                # would then respond before the loop handles the socket again, so it takes two.
                 soon = asyncio.get_running_loop().call_soon
                 if self._call.alone:
                     soon(soon, partial(self._send_response, response))
@@ -187,7 +191,7 @@ class DirectCall:
                     soon(self._send_response, response)
 
     def set_exception(self, error: BaseException, /) -> None:
-        if isinstance(error, BudgetFull):  # A task can wait for capacity and retry.
+        if isinstance(error, BudgetFull):  # No memory for the response; a task can wait and retry.
             self._continue_in_task()
         else:
             self._send_response(self._broker.error_response(error, self._call))

@@ -42,16 +42,16 @@ def console(database: str | None, addr: str | None, no_browser: bool | None) -> 
     from mqlite.broker.serve import serve
 
     token = generate_token()
-    # `visited` opens the database alongside the application that uses it.
     with connect.open_existing(database) as mq:
 
         def ready(url: str) -> None:
             streams.note(f"console for {mq.opened.location}; Ctrl-C stops it")
             streams.note(f"console: {url}/ui/\ntoken:   {token}")
             if sys.stderr.isatty() and not no_browser:
-                # The token stays out of the URL: other users can read a browser's command line.
+                # The URL omits the token, because other users can read a browser's command line.
                 daemon(partial(webbrowser.open, f"{url}/ui/"), "mqlite-browser").start()
 
+        # Without `--addr`, fall back to a free port (0) if the default one is in use.
         for address in [addr] if addr else [DEFAULT_ADDR, "127.0.0.1:0"]:
             try:
                 return serve(mq, address, tokens=[token], ready=ready)

@@ -1,9 +1,4 @@
-"""`mqlite task-stats`: counts, throughput, failure rate and times of each task.
-
-`session.connect_existing()` opens the queue of a running application. For text output, `format_value` quotes a value
-if needed, and `format_fields` formats the non-empty values of a dict as ` key=value`. `span` formats a
-duration.
-"""
+"""`mqlite task-stats`: counts, throughput, failure rate and times of each task."""
 
 from __future__ import annotations
 
@@ -24,24 +19,27 @@ from mqlite.types.activity import Percentiles, TaskStats
 )
 def task_stats(session: Session, queue: str, window: str) -> None:
     with session.connect_existing() as mq:
+        # Without `fresh`, large counts may be up to a minute old.
         all_stats = mq.task_stats(queue, window=window, fresh=True)
     session.out.rows(all_stats, _stats_line, none="(no tasks)")
 
 
 def _stats_line(stats: TaskStats) -> str:
-    facts = {"queue": stats.queue, **{state: str(n or "") for state, n in stats.counts.items()}}
+    """Returns the task's name and its `key=value` fields. Counts of 0 are left out."""
+    fields = {"queue": stats.queue, **{state: str(n or "") for state, n in stats.counts.items()}}
     if attempts := stats.succeeded + stats.failed:
-        facts |= {
+        fields |= {
             "attempts": str(attempts),
             "per-minute": f"{60 * stats.per_second:.1f}",
             "failure-rate": f"{stats.failure_rate:.1%}",
             "waited": _percentiles_text(stats.waiting),
             "ran": _percentiles_text(stats.running),
         }
-    return f"{format_value(stats.task or '-')}{format_fields(facts)}"
+    return f"{format_value(stats.task or '-')}{format_fields(fields)}"
 
 
 def _percentiles_text(percentiles: Percentiles | None) -> str:
+    """Formats the three durations as in `5ms/80ms/1.2s`."""
     return (
         "/".join(map(span, (percentiles.p50_ms, percentiles.p95_ms, percentiles.p99_ms)))
         if percentiles
