@@ -43,12 +43,12 @@ def check(tree: Node, env: Env, source: str) -> Type:
 
 
 @dataclass(slots=True)
-class _Scope:
-    """The types of the variables inside a predicate.
+class _LoopScope:
+    """The types of the variables inside a loop's body.
 
-    A *predicate*, or *body*, is the argument that a loop such as `filter(xs, # > 1)` evaluates for
-    each element. Its variables are called *pointers*. `element` is the type of `#`, and `pointers`
-    holds the types of `#index` and `#acc`, if the loop provides them.
+    The *body* (a `Predicate` node) is the argument that a loop such as `filter(xs, # > 1)`
+    evaluates for each element. `element` is the type of `#`. `pointers` holds the types of `#index`
+    and `#acc`, if the loop provides them; expr-lang calls such variables *pointers*.
     """
 
     element: Type
@@ -61,8 +61,8 @@ class _Checker(nodes.Visitor[Type]):
         self.source = source
         self.lets: list[tuple[str, Type]] = []
         """The name and type of each `let` variable in scope, innermost last."""
-        self.scopes: list[_Scope] = []
-        """The enclosing predicates, innermost last."""
+        self.scopes: list[_LoopScope] = []
+        """The enclosing loop bodies, innermost last."""
 
     def visit(self, node: Node) -> Walk[Type]:
         node_type: Type = yield super().visit(node)
@@ -79,7 +79,7 @@ class _Checker(nodes.Visitor[Type]):
         *rule_arguments: Any,
         key_node_at_fault: Node | None = None,
     ) -> Type:
-        """Calls a type rule, and returns the type that it gives.
+        """Calls a *type rule*, a function that computes a result type from operand types.
 
         If the rule fails, the error is reported at `node`. But if the rule rejects the key of an
         access such as `base[key]`, the error is reported at `key_node_at_fault`.
@@ -187,15 +187,15 @@ class _Checker(nodes.Visitor[Type]):
             return self.env_member(node)
         base: Type = yield self.visit(node.base)
         key: Type = yield self.visit(node.key)
-        name = node.key.value if isinstance(node.key, nodes.Literal) else None
-        if isinstance(name, str):
+        literal_key = node.key.value if isinstance(node.key, nodes.Literal) else None
+        if isinstance(literal_key, str):
             if base.is_unknown:
                 return UNKNOWN
-            method = method_signature(base, name)
+            method = method_signature(base, literal_key)
             if method is not None:
                 return types.function_type(method, receiver=base)
         rule = partial(types.member_type, method=node.method)
-        return self.apply_rule(node, rule, base, key, name, key_node_at_fault=node.key)
+        return self.apply_rule(node, rule, base, key, literal_key, key_node_at_fault=node.key)
 
     def env_member(self, node: nodes.Member) -> Type:
         """Returns the type of `$env.name` or `$env[key]`."""
@@ -238,7 +238,7 @@ class _Checker(nodes.Visitor[Type]):
         if callee.signature is None:
             yield self.visit_all(node.arguments)
             return UNKNOWN
-        # `results` is the number of values that the method returns in Go.
+        # `results` is the number of values that the function returns in Go.
         if callee.signature.results > 2:
             raise self.error(node, f"func {name} returns more then two values")
         result_type: Type = yield self.match_signatures(node, name, (callee.signature,))
@@ -250,9 +250,9 @@ class _Checker(nodes.Visitor[Type]):
         """Returns the result type of the first signature that matches the call. If none does,
         raises the error for the last signature.
 
-        Each argument is visited at most once, from left to right, when a signature first needs its
-        type. So an argument of the wrong type is reported before an error inside a later argument.
-        A signature with the wrong number of parameters causes all arguments to be visited.
+        Arguments are visited lazily, from left to right, so that an argument of the wrong type is
+        reported before an error inside a later argument. But a wrong number of arguments is
+        reported only after all of them have been visited.
         """
         # The types of the arguments that have been visited so far.
         argument_types: list[Type] = []
@@ -333,7 +333,7 @@ class _Checker(nodes.Visitor[Type]):
             raise self.error(node.arguments[0], message)
         body: Type | None = None
         if len(node.arguments) > 1:
-            self.scopes.append(_Scope(collection.item, rule.pointers))
+            self.scopes.append(_LoopScope(collection.item, rule.pointers))
             body = yield self.visit(node.arguments[1])
             self.scopes.pop()
             if body.is_nil:

@@ -1,11 +1,11 @@
-"""Rewrites a syntax tree with those optimisations of expr-lang's Go implementation that have
-observable effects.
+"""Optimises a syntax tree in the same way as expr-lang's Go implementation.
 
-The rewrites are needed for compatibility: a subexpression that is optimised away cannot fail, and a
-value that is never built does not count against the memory budget.
+Only the rewrites with observable effects are made, for compatibility: a subexpression that is
+optimised away cannot fail, and a value that is never built does not count against the memory
+budget.
 
-In a loop such as `filter(xs, p)`, the *body* `p` is evaluated for each element. The source calls
-the element `#`, and the tree represents it as `Pointer("")`.
+In a loop such as `filter(xs, p)`, the *body* `p` is evaluated for each element. In the tree, a body
+is wrapped in a `Predicate`, and the element, written `#`, is `Pointer("")`.
 """
 
 from __future__ import annotations
@@ -83,8 +83,8 @@ def _in_list_becomes_set(node: Node) -> None:
     """
     match node:
         case Binary("in", needle, Array([_, *_] as items)):
-            kinds = (str, int) if needle.type == INT else (str,)
-            if any(all(is_literal(item, kind) for item in items) for kind in kinds):
+            item_types = (str, int) if needle.type == INT else (str,)
+            if any(all(is_literal(item, item_type) for item in items) for item_type in item_types):
                 values = frozenset(item.value for item in items if isinstance(item, Literal))
                 node.right = in_place_of(node.right, nodes.Folded(values))
 
@@ -140,7 +140,7 @@ def _end_becomes_find(node: Node, index: int, end_builtin: str, find_builtin: st
     "find" or "findLast".
 
     The access is either `filter(...)[index]` or a call of `end_builtin`, which is "first" or
-    "last". Indexing an empty result is an error, so the rewrite of the indexed form sets
+    "last". Indexing an empty result is an error, so the rewrite of an index access sets
     `required`, which makes the search fail if nothing matches.
     """
     match node:
@@ -154,7 +154,7 @@ def _end_becomes_find(node: Node, index: int, end_builtin: str, find_builtin: st
 
 
 def _len_of_filter_becomes_count(node: Node) -> Node | None:
-    """Rewrites `len(filter(xs, p))` to `count(xs, p)`. A fused `map` body is dropped."""
+    """Rewrites `len(filter(xs, p))` to `count(xs, p)`. The filter's `then_map` is dropped."""
     match node:
         case Builtin("len", [Builtin("filter", arguments)]):
             return Builtin("count", arguments)
@@ -201,8 +201,8 @@ def _merge_loops(node: Node) -> Node | None:
         case Binary(
             op, Builtin(name, [one, Predicate(first)]), Builtin(other, [two, Predicate(second)])
         ) if name == other and (name, op) in _BODY_OPERATORS and nodes.alike(one, two):
-            # `one` and `two` are the collections of the two loops; `first` and `second` are their
-            # bodies.
+            # Both sides call the same builtin, and their collections (`one` and `two`) are the same
+            # expression. Join their bodies, `first` and `second`.
             both = Binary(_BODY_OPERATORS[name, op], first, second, type=BOOL)
             # The joined bodies may themselves be two loops over the same collection.
             joined = in_place_of(both, _merge_loops(both) or both)
@@ -215,7 +215,7 @@ def _merge_loops(node: Node) -> Node | None:
 
 def _sum_of_range_is_computed(node: Node) -> Node | None:
     """Computes a sum over a literal range, such as `sum(1..9)`, at compile time. `_sum_of` lists
-    the forms that are recognised."""
+    the calls that are recognised."""
     match node:
         case Builtin(name, [Binary("..", Literal(first), Literal(last)), *arguments]) if (
             type(first) is int and type(last) is int and first <= last
@@ -231,8 +231,8 @@ def _sum_of_range_is_computed(node: Node) -> Node | None:
 
 
 def _sum_of(name: str, arguments: Sequence[Node], total: int, count: int) -> int | None:
-    """Returns the result of a call of the builtin `name` on a range, or None if the call has none
-    of these forms:
+    """Returns the result of a call of the builtin `name` on a range, or None unless the call is one
+    of these:
 
     - `sum` without a body, or with the body `#`, `# * k`, `# + k` or `# - k`.
     - `reduce` with the body `# + #acc`, and optionally the initial value `k`.
@@ -249,9 +249,9 @@ def _sum_of(name: str, arguments: Sequence[Node], total: int, count: int) -> int
         case "sum", [Predicate(Binary(op, Literal(k), Pointer("")))] if type(k) is int:
             return {"*": total * k, "+": total + count * k, "-": count * k - total}.get(op)
         case "reduce", [Predicate(Binary("+", Pointer(one), Pointer(other))), *start]:
-            if {one, other} != {"", "acc"}:
+            if {one, other} != {"", "acc"}:  # the operands must be `#` and `#acc`
                 return None
-            match start:
+            match start:  # holds the initial value, if there is one
                 case []:
                     return total
                 case [Literal(k)] if type(k) is int:

@@ -50,7 +50,8 @@ class Activity(NamedTuple):
     """The operation that a span describes.
 
     `destination` is the queue or topic, or empty if there are several. `messages` holds the
-    operation's messages; for a settlement, their leases.
+    operation's messages. For a *settlement*, an operation such as "complete" that ends the leases
+    of messages, it holds those leases.
     """
 
     type: Literal["send", "receive", "process", "settle"]
@@ -67,19 +68,19 @@ class Activity(NamedTuple):
 
     @property
     def attributes(self) -> SpanAttributes:
-        base_attributes: SpanAttributes = {
+        common: SpanAttributes = {
             "messaging.system.name": "mqlite",
             "messaging.system": "mqlite",  # the attribute's former name, which Sentry still uses
             "messaging.operation.type": self.type,
             "messaging.operation.name": self.name,
         }
         if self.destination:
-            base_attributes["messaging.destination.name"] = self.destination
+            common["messaging.destination.name"] = self.destination
         if self.destination.startswith(REPLIES):
-            base_attributes["messaging.destination.temporary"] = True
+            common["messaging.destination.temporary"] = True
         if len(self.messages) == 1:
-            return base_attributes | identify(self.messages[0])
-        return base_attributes | {"messaging.batch.message_count": len(self.messages)}
+            return common | identify(self.messages[0])
+        return common | {"messaging.batch.message_count": len(self.messages)}
 
 
 def of_request(request: Request[Any]) -> Activity | None:
@@ -90,6 +91,7 @@ def of_request(request: Request[Any]) -> Activity | None:
             return Activity("send", "send", queue, request.messages)
         case Publish(topic=str(topic)):
             return Activity("send", "publish", topic, request.messages)
+        # `Gather` makes a job wait for child jobs, and may also enqueue them.
         case Enqueue(jobs=jobs) | Gather(jobs=[_, *_] as jobs):
             queue = jobs[0].queue if len({job.queue for job in jobs}) == 1 else ""
             return Activity("send", "enqueue", queue, [job.message for job in jobs])
@@ -103,11 +105,12 @@ def of_request(request: Request[Any]) -> Activity | None:
 
 
 def of_handling(call: Handling) -> Activity:
+    """Describes a call of a message handler."""
     return Activity("process", "process", call.queue, call.messages)
 
 
 def identify(message: OutMessage | MessageData | settling.LeaseItem) -> SpanAttributes:
-    """Returns the attributes that identify a message, as far as it has them."""
+    """Returns the attributes that identify a message, omitting missing and empty ones."""
     return {
         name: value
         for field, name in _ATTRIBUTE_BY_FIELD.items()
@@ -155,8 +158,8 @@ def _with_trace_context(message: M, context: Mapping[str, str]) -> M:
         # trace context. Keep it. "baggage" alone does not count: another tracer may have set it.
         return message
     if isinstance(message, Publication) and message.idempotency_key:
-        # A repeated publish has a different trace context. The idempotency check tolerates a
-        # difference only in the standard trace properties, so add no others.
+        # A repeated publish has a different trace context, but its properties may differ only in
+        # the standard `TRACE_PROPERTIES`. So add no other properties.
         context = {name: value for name, value in context.items() if name in TRACE_PROPERTIES}
     return replace(message, properties={**context, **message.properties})
 
@@ -180,5 +183,5 @@ def failures(call: Handling) -> list[BaseException]:
 
 
 def error_type(error: BaseException) -> str:
-    kind = type(error)
-    return f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
+    error_class = type(error)
+    return f"{error_class.__module__}.{error_class.__qualname__}".removeprefix("builtins.")

@@ -58,13 +58,13 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         transport_options = conf.result_backend_transport_options or {}
         self.options = redis_options.for_backend(self._address, transport_options)
         settings.check_backend_options(self._address, self.options)
-        broker = str(conf.broker_write_url)
+        broker_url = str(conf.broker_write_url)
         self._shares_broker_database = (
-            broker.startswith("mqlite") and settings.parse_url(broker) == self._address
+            broker_url.startswith("mqlite") and settings.parse_url(broker_url) == self._address
         )
         if self._shares_broker_database:
             # Inherit the options with which Celery's broker opens the database. With equal options,
-            # `shared_database` gives the broker and the backend the same handle.
+            # `shared_database` gives the broker and the backend the same object.
             inherited = settings.handle_options(self._address, conf.broker_transport_options)
             self.options = inherited | self.options
         self.retry_policy: dict[str, Any] = self.retry_policy | self.options.get("retry_policy", {})
@@ -87,17 +87,17 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         return shared_database(self._address, self.options)
 
     def retrying(self, call: Callable[[MQ | Outbox], T]) -> T:
-        """Calls `call` with the mqlite handle, and retries transient errors according to the retry
-        policy.
+        """Calls `call` with the *handle* (the result of `mqlite.open` or `mqlite.connect`), and
+        retries transient errors according to the retry policy.
 
         Inside an application's transaction, `call` instead gets an `Outbox` that writes in that
         transaction, and is not retried.
         """
         database = self._database
-        # The connection that an application passes to `mqlite.integrations.celery.transaction`
-        # belongs to the broker's database, so we use it only if the results are stored there too.
-        # Otherwise we join only a Django transaction that holds the write lock of the results'
-        # SQLite file, because a separate connection would wait for that lock.
+        # `lock_holder` finds a Django transaction that holds the write lock of the results' SQLite
+        # file. We must join it, because a separate connection would wait for that lock.
+        # `app_connection` also finds a connection that was passed to this package's `transaction`.
+        # That one belongs to the broker's database, so it is usable only if the results are there.
         connection = (
             database.app_connection() if self._shares_broker_database else database.lock_holder()
         )
@@ -137,7 +137,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def mget(self, keys: list[str]) -> list[bytes | None]:
         stored_values = self.retrying(
-            lambda mq: {k: v for part in _chunks(keys) for k, v in mq.get_values(part).items()}
+            lambda mq: {k: v for chunk in _chunks(keys) for k, v in mq.get_values(chunk).items()}
         )
         return [stored_values[key].data if key in stored_values else None for key in keys]
 
@@ -159,8 +159,8 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
     ) -> None:
         """Stores a state unless SUCCESS is already stored.
 
-        Celery checks this too, but not atomically: a task sends its retry before it stores RETRY,
-        and the retry might succeed in between.
+        Celery checks this too, but not atomically: a task enqueues its next attempt before it
+        stores RETRY, and that attempt might succeed in between.
         """
         while True:
             stored = mq.get_values([key]).get(key)
@@ -202,8 +202,8 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         for _id, meta in self.get_many([result.id], timeout, 0, True, on_message, on_interval):
             result._maybe_set_cache(meta)
         if on_interval is not None:
-            # Celery's `on_interval` raises the error of a failed parent task. Call it first, so
-            # that this error takes precedence over a ChordError, as with Redis.
+            # Celery's `on_interval` raises the error of a failed parent task. Call it before
+            # `maybe_throw`, so that this error takes precedence over a ChordError, as with Redis.
             on_interval()
         return result.maybe_throw(propagate=propagate, callback=callback)
 
@@ -248,11 +248,11 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         pending = {self.get_key_for_task(task_id): task_id for task_id in task_ids}
         seen_versions: dict[str, int] = {}
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
-        read_all_at, rounds = 0.0, 0
+        next_full_read_at, rounds = 0.0, 0
         while pending:
             now, wait = time.monotonic(), 0.0
-            if now >= read_all_at:
-                keys, read_all_at = [*pending], now + _READ_ALL_INTERVAL_S
+            if now >= next_full_read_at:
+                keys, next_full_read_at = [*pending], now + _READ_ALL_INTERVAL_S
             else:
                 keys = [*islice(pending, _MAX_POLLED_KEYS)]
                 # Keep the poll short if a full read or a call of `on_interval` is needed soon.
@@ -294,8 +294,8 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         """
         stored_values: dict[str, Any] = {}
         try:
-            for part in _chunks(keys):
-                stored_values |= self._database.mq.get_values(part, known=known, wait=wait)
+            for chunk in _chunks(keys):
+                stored_values |= self._database.mq.get_values(chunk, known=known, wait=wait)
         except MqliteError as error:
             if not is_transient(error):
                 raise

@@ -1,9 +1,10 @@
-"""A kombu channel: declares queues and bindings, publishes, consumes and settles.
+"""A kombu channel: declares queues and bindings, and publishes, consumes and acknowledges messages.
 
-A `Fetcher` thread receives messages into the channel's `PrefetchWindow`, and rings the `Doorbell`
-to wake Celery's thread, which calls `deliver_next`. A message is `undelivered` until that call, and
-then `unsettled` until Celery acknowledges or rejects it. The `LeaseKeeper` renews the leases
-meanwhile, and then settles the message: it stores the outcome, a `Verdict`.
+A `Fetcher` thread receives messages into the channel's buffer, the `PrefetchWindow`. It then rings
+the `Doorbell` to wake Celery's thread, which calls `deliver_next`. A message is `undelivered` until
+that call, and then `unsettled` until the channel *settles* it: chooses a `Verdict` for it, such as
+"complete", or "release" (return it to its queue). The `LeaseKeeper` stores each verdict in the
+database, and until then renews the message's lease.
 
 Besides tasks, Celery sends events, replies and *commands*, which are remote-control messages such
 as `revoke`. Only a task has a `subject`, which is the task's name.
@@ -92,6 +93,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         """The process that created the channel. A forked child must not release the messages or
         delete the queues of that process."""
 
+    # `service` returns the one instance of a class that all channels of the database share.
+
     @property
     def _admin(self) -> QueueAdmin:
         return self._transport.database.service(QueueAdmin)
@@ -156,7 +159,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         )
         declaration.bindings = self._declaration_of(queue).bindings
         self._transport.declarations[queue] = declaration
-        if declaration.expiring:
+        if declaration.expiring:  # it is exclusive, or has `x-expires`
             self._mark(declaration)
         backlog = 0
         # In an application's transaction, do not create the queue now. If it is missing, `_send`
@@ -207,11 +210,13 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
     def _binding(self, queue: str, exchange: str, routing_key: str | None) -> ExchangeBinding:
         """Builds a binding. The exchange's type comes from this connection's declaration, or else
         from a stored binding of the exchange, and defaults to "direct"."""
-        kind = self._transport.exchange_types.get(exchange) or next(
+        exchange_type = self._transport.exchange_types.get(exchange) or next(
             (each.exchange_type for each in self._routing.bindings() if each.exchange == exchange),
             "direct",
         )
-        return ExchangeBinding(exchange, kind, routing_key or "", self._declaration_of(queue).name)
+        return ExchangeBinding(
+            exchange, exchange_type, routing_key or "", self._declaration_of(queue).name
+        )
 
     def queue_purge(self, queue: str, **_: Any) -> int:
         return self._admin.purge(self._declaration_of(queue).name)
@@ -274,9 +279,9 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         try:
             sender.send(queue, **arguments)
         except NotFound:
-            # Create the missing queue for a task, or if this connection declared it as permanent.
-            # Otherwise drop the message, such as a reply or event whose temporary queue is gone.
-            # A message that an exchange routed to a temporary queue is always dropped.
+            # The queue is missing. Create it if the message is a task, or if this connection has
+            # declared the queue as permanent. But never recreate a temporary queue that an
+            # exchange selected. If the queue is not created, the message is dropped.
             declaration = self._transport.declarations.get(queue)
             worth_creating = arguments["subject"] or (declaration and not declaration.temporary)
             if worth_creating and not (routed and queue in self._routing.temporary_queues()):
@@ -302,7 +307,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
     ) -> str:
         declaration = self._declaration_of(queue)
         if declaration.temporary:
-            self._admin.keep(declaration)  # keeps refreshing its mark
+            self._admin.keep(declaration)  # refreshes the queue's mark from now on
         elif self._transport.options.lease_ms:
             self._admin.set_lease(declaration)
         if queue.endswith(".pidbox") and ".reply." not in queue:
@@ -359,7 +364,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         """Takes newly received messages. Runs in the fetcher's thread."""
         self._leases.hold(messages)
         # Before delivering tasks, let earlier commands such as a revoke take effect. That costs a
-        # read, so a busy worker skips it; only a busy one fetches `ahead` of its prefetch limit.
+        # read, so skip it while the worker is busy, which is when `_window.ahead` is not 0.
         if messages[0].subject and not self._window.ahead:
             self._commands.wait_for_commands()
         if messages[0].queue in self._consumers_by_queue:
@@ -392,8 +397,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         window.unsettled[tag] = message
         if consumer.no_ack:
             self._settle("complete", [tag], now=False)
-        # The fetcher pauses at `MAX_BATCH` undelivered messages. If the prefetch limit is higher or
-        # absent (0), a delivery can therefore let it continue, even before anything is settled.
+        # If the prefetch limit is above `MAX_BATCH` or absent (0), the fetcher may have paused
+        # because too many messages were undelivered. This delivery has made room for another.
         elif not 0 < window.limit <= MAX_BATCH:
             window.notify()
         consumer.callback(envelope.to_kombu(message, self, tag))
@@ -425,7 +430,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             if multiple
             else [delivery_tag]
         )
-        # If Celery runs without an event loop, settle on this thread: the task that starts next
+        # If Celery runs without an event loop, store the verdict from this thread: the next task
         # might keep the `LeaseKeeper` thread from running.
         self._settle("complete", tags, now=not self._transport.has_event_loop)
 

@@ -4,9 +4,9 @@ A Celery chord is a group of tasks (the *header*; each task is a *part*) and a c
 their results. In mqlite's key-value store, a key has both a value and a list. The value of a
 chord's key is the number of parts, and its list holds the results of the finished parts.
 
-A part that runs twice is appended only once, and gets the same position in the list both times. So
-a rerun does not send the callback early, and the callback is still sent if the last part is rerun
-after its worker died.
+The part whose result gets the last position in the list sends the callback. If a part runs again,
+its result keeps the same position. So a rerun cannot send the callback early, but a rerun of the
+last part does send it if the first run died before doing so.
 """
 
 from __future__ import annotations
@@ -56,8 +56,8 @@ class ChordCounter:
         self._backend = backend
 
     def _keys(self, group_id: str) -> tuple[str, str]:
-        """Returns two keys: the chord's own key, and the key whose list has one item for each part
-        that `add_member` has added later."""
+        """Returns the chord's key, and a second key whose list has one item for each part that was
+        added to the running chord."""
         key_for = self._backend.get_key_for_chord
         return key_for(group_id), key_for(group_id, ".added")
 
@@ -77,26 +77,27 @@ class ChordCounter:
             self._backend.retrying(lambda mq: mq.set_value(key, data, ttl=self._ttl))
 
     def set_size(self, group_id: str, size: int) -> None:
-        key = self._keys(group_id)[0]
-        self._backend.retrying(lambda mq: mq.set_value(key, str(size), ttl=self._ttl))
+        chord_key = self._keys(group_id)[0]
+        self._backend.retrying(lambda mq: mq.set_value(chord_key, str(size), ttl=self._ttl))
 
     def add_member(self, group_id: str) -> None:
-        key, member = self._keys(group_id)[1], str(uuid4())
-        self._backend.retrying(lambda mq: mq.append_item(key, b"", id=member, ttl=self._ttl))
+        """Counts a part that was added to the running chord."""
+        added_key, item_id = self._keys(group_id)[1], str(uuid4())
+        self._backend.retrying(lambda mq: mq.append_item(added_key, b"", id=item_id, ttl=self._ttl))
 
     def finish_part(self, request: Any, state: str, result: Any) -> None:
         """Records a part's result, and sends the callback if this part is the last."""
         if not request.group or not request.id:
             return
         backend = self._backend
-        parts_key, added_key = keys = self._keys(request.group)
-        position = self._append(parts_key, request, state, result)
+        chord_key, added_key = keys = self._keys(request.group)
+        position = self._append(chord_key, request, state, result)
         values = backend.retrying(lambda mq: mq.get_values(keys))
-        if parts_key not in values or not values[parts_key].data:
+        if chord_key not in values or not values[chord_key].data:
             return  # the header is still being sent, or the chord has finished
         # This part is the last if its position equals the header's size plus the number of parts
         # that were added later.
-        if position == int(values[parts_key].data) + (
+        if position == int(values[chord_key].data) + (
             values[added_key].item_count if added_key in values else 0
         ):
             self._send_callback(request.group, maybe_signature(request.chord, app=backend.app))
@@ -107,7 +108,7 @@ class ChordCounter:
         counted from 1."""
         backend, index = self._backend, request.group_index
         data = backend.encode([index, request.id, state, backend.encode_result(result, state)])
-        # The id includes the index, because a header may contain the same frozen signature twice.
+        # The item's id includes the part's index, because a header may contain a task id twice.
         item_id = backend.get_key_for_task(request.id, f".{index}")
         try:
             return backend.retrying(lambda mq: mq.append_item(key, data, id=item_id, ttl=self._ttl))
@@ -139,14 +140,16 @@ class ChordCounter:
         if (header := backend.restore_group(group_id, cache=False)) is not None:
             with allow_join_result():
                 return header.get(timeout=backend.app.conf.result_chord_join_timeout)
-        key = self._keys(group_id)[0]
-        parts = [backend.decode(item) for item in backend.retrying(lambda mq: mq.list_items(key))]
+        chord_key = self._keys(group_id)[0]
+        parts = [
+            backend.decode(item) for item in backend.retrying(lambda mq: mq.list_items(chord_key))
+        ]
         if backend.options.get("result_chord_ordered", True):
             # Each part is `[index, task id, state, result]`. Parts without an index go last.
             parts.sort(key=lambda part: float("inf") if part[0] is None else part[0])
-        return [self._value(*part[1:]) for part in parts]
+        return [self._result_or_raise(*part[1:]) for part in parts]
 
-    def _value(self, task_id: str, state: str, value: Any) -> Any:
+    def _result_or_raise(self, task_id: str, state: str, value: Any) -> Any:
         if state in states.EXCEPTION_STATES:
             value = self._backend.exception_to_python(value)
         if state in states.PROPAGATE_STATES:

@@ -1,7 +1,8 @@
 """Resolves a relative SQLite path against the directory in which the Celery app was created.
 
-Celery parses its URLs again for each new connection and thread, when the program may have changed
-its directory. No extension point passes the app to a transport, so this module patches `Celery`.
+Celery parses its URLs again for each new connection and thread, and by then the current directory
+may have changed. Celery does not tell a transport which app it serves, so `anchor_paths` patches
+the class `Celery` instead.
 """
 
 from __future__ import annotations
@@ -18,23 +19,23 @@ from mqlite.stores.urls import current_directory, relative_to
 
 
 def directory_of(app: Any) -> str:
-    """Returns the app's directory. For an app that was created before this module was loaded, that
-    is the directory in which Celery was imported."""
+    """Returns the directory in which the app was created. If the app is older than the patch,
+    returns the directory in which Celery was imported."""
     return str(vars(app).get("_mqlite_directory", celery_plugin.start_directory))
 
 
 def default_directory() -> str:
-    """Returns the directory for a connection that `anchor_paths` has not handled.
+    """Returns the directory for a URL that the patch has not resolved.
 
-    It belongs either to an app that was created before this module was loaded, or to a program that
-    uses kombu without Celery.
+    Such a URL comes from an app that is older than the patch, or from a program that uses kombu
+    without Celery.
     """
     has_unpatched_app = any("_mqlite_directory" not in vars(app) for app in [*_get_active_apps()])
     return celery_plugin.start_directory if has_unpatched_app else current_directory()
 
 
 def anchor_paths() -> None:
-    """Patches `Celery` to record each app's directory, and to resolve its URLs against it."""
+    """Patches `Celery` to record each app's directory, and to resolve the app's URLs against it."""
     init, connection, backend = Celery.__init__, Celery._connection, Celery._get_backend
 
     @wraps(init)

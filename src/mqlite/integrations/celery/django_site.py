@@ -1,9 +1,9 @@
 """Lets a Django site share its SQLite file with Celery's queues and results.
 
-SQLite fails a transaction that writes after another connection has committed since the
-transaction's first read. Workers commit constantly, so the site's transactions would often fail. To
-prevent that, this module *prepares* the site's connections: it gives them the same locking as
-mqlite's Django app does, which takes the write lock early.
+SQLite refuses a transaction's write if another connection has committed since the transaction's
+first read. Workers commit constantly, so the site's transactions would often fail. To prevent that,
+this module *prepares* the site's connections: it makes their transactions take the write lock
+early, as mqlite's Django app does.
 
 An `atomic` block that holds the write lock would deadlock if it sent a task on another connection.
 So `lock_holder` finds the block's connection, and the task is sent in its transaction.
@@ -35,8 +35,8 @@ _celery_files: Final[set[str]] = set()
 
 
 def adopt(path: str) -> None:
-    """Registers a file that Celery uses. Django's connections to it get mqlite's locking: this
-    thread's open ones now, and others when they connect."""
+    """Registers a file that Celery uses, and prepares this thread's open Django connections to it.
+    Later connections are prepared when they connect."""
     _celery_files.add(os.path.realpath(path))
     for connection in _open_connections():
         if connection.vendor == "sqlite":
@@ -44,31 +44,31 @@ def adopt(path: str) -> None:
 
 
 def prepare_if_shared(connection: Any) -> None:
-    """Sets up mqlite's locking on a Django connection, if Celery uses the same SQLite file."""
+    """Prepares a Django connection if Celery uses the same SQLite file."""
     from mqlite.stores.sqlite.caller_connections import main_file
     from mqlite.stores.transactions.orm import unproxied
 
     if connection.is_in_memory_db():
         return
-    driver = unproxied(connection.connection)
+    raw_connection = unproxied(connection.connection)
     try:
-        file = os.path.realpath(main_file(driver))
+        file = os.path.realpath(main_file(raw_connection))
     except InvalidArgument:  # a temporary database has no path
         return
     if file in _celery_files or any(
-        file in _files_of(app, driver) for app in [*_get_active_apps()]
+        file in _files_of(app, raw_connection) for app in [*_get_active_apps()]
     ):
         _prepare(connection, file)
 
 
-def _files_of(app: Any, driver: sqlite3.Connection) -> set[str]:
+def _files_of(app: Any, raw_connection: sqlite3.Connection) -> set[str]:
     """Returns the SQLite files that a Celery app uses.
 
     Reading an app's settings runs its configuration hooks. To avoid that side effect, an
     unconfigured app is skipped unless this database has mqlite's tables.
     """
     files: set[str] = set()
-    if app.configured or _has_mqlite_tables(driver):
+    if app.configured or _has_mqlite_tables(raw_connection):
         for url in (app.conf.broker_read_url, app.conf.broker_write_url, app.conf.result_backend):
             if isinstance(url, str) and url.startswith("mqlite+sqlite:"):
                 with suppress(ImproperlyConfigured), relative_to(directory_of(app)):
@@ -76,10 +76,10 @@ def _files_of(app: Any, driver: sqlite3.Connection) -> set[str]:
     return files
 
 
-def _has_mqlite_tables(driver: sqlite3.Connection) -> bool:
+def _has_mqlite_tables(raw_connection: sqlite3.Connection) -> bool:
     with suppress(sqlite3.Error):  # the site's own first query will report the error
         query = "SELECT 1 FROM sqlite_master WHERE name = 'mqlite_ledger'"
-        return bool(sqlite3.Cursor(driver).execute(query).fetchall())
+        return bool(sqlite3.Cursor(raw_connection).execute(query).fetchall())
     return False
 
 
@@ -88,15 +88,15 @@ def _prepare(connection: Any, file: str) -> None:
     from mqlite.stores.sqlite.transactions import connection_setup, django_setup
 
     connections = sys.modules["django.db"].connections
-    # Record that this process prepares its connections, even while none of them is open.
+    # Record Django as a source of prepared connections, even while none of them is open.
     remember_engine(connections)
     setattr(connection, _FILE_ATTRIBUTE, file)
-    # `Aliases` relates this connection to the project's other connections to the file. False means
-    # that mqlite does not store tasks through this alias. If mqlite's Django app has already set a
-    # lock mode and aliases, `current_or` keeps them.
+    # The locking needs an `Aliases`: the file, whether mqlite's queues use this connection's
+    # alias in DATABASES (False), and a function that lists the thread's connections.
     aliases = django_setup.Aliases(
         Path(file), False, partial(connections.all, initialized_only=True)
     )
+    # `current_or` keeps any lock mode and `Aliases` that mqlite's Django app has already set.
     connection_setup.configure_for_app(connection, *django_setup.current_or(connection, aliases))
 
 

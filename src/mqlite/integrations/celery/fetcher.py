@@ -1,7 +1,8 @@
-"""Receives messages for the consumers of one Celery channel, in a thread.
+"""Claims messages for the consumers of one Celery channel, in a thread.
 
-A message is first *claimed* from the database, then *delivered* to Celery under a delivery tag, and
-finally *settled*, when Celery acknowledges or rejects it.
+A message is first *claimed*: `receive` takes it from its queue, under a lease. It is then
+*delivered* to Celery under a delivery tag, and finally *settled*, when Celery acknowledges or
+rejects it. A channel's *capacity* is the number of further messages that it may claim.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ class PrefetchWindow:
         self.changed = threading.Event()
         """Wakes the fetcher while it waits for capacity."""
         self.exhausted = False
-        """Whether the fetcher has no capacity, and must be woken by the next settlement."""
+        """Whether the next settlement must wake the fetcher, because there is no capacity."""
         self._sample_start = (monotonic(), 0)
         """The time and the total `settled` count at the start of the sample period."""
 
@@ -63,9 +64,9 @@ class PrefetchWindow:
 
     @property
     def free(self) -> int:
-        """How many more messages to claim; negative if the channel holds too many."""
-        capacity = min(self.limit - len(self.unsettled), MAX_BATCH) if self.limit else MAX_BATCH
-        return max(capacity, 0) + self.ahead - len(self.undelivered)
+        """The capacity; negative if the channel holds too many messages."""
+        below_limit = min(self.limit - len(self.unsettled), MAX_BATCH) if self.limit else MAX_BATCH
+        return max(below_limit, 0) + self.ahead - len(self.undelivered)
 
     @property
     def batch(self) -> int:
@@ -80,11 +81,10 @@ class PrefetchWindow:
 
     def measure(self) -> None:
         """Sets `ahead` from the settlement rate, once per sample period."""
-        now, (began, settled) = monotonic(), self._sample_start
+        now, (began, settled_before) = monotonic(), self._sample_start
         if now - began >= _SAMPLE_S:
-            settled_per_period = int((self.settled - settled) * _SAMPLE_S / (now - began))
-            # Claim ahead only if there is a limit, and the channel settles more messages than that
-            # in one period.
+            settled_per_period = int((self.settled - settled_before) * _SAMPLE_S / (now - began))
+            # Claim ahead only if `limit` is set, and one period's settlements exceed it.
             busy = 0 < self.limit < settled_per_period and settled_per_period >= _MIN_BUSY_RATE
             self.ahead = min(settled_per_period, _MAX_AHEAD) if busy else 0
             self._sample_start = (now, self.settled)
@@ -99,11 +99,11 @@ class PrefetchWindow:
 
 
 class Fetcher:
-    """The thread that receives from a fixed set of queues. The channel replaces it when its queues
-    change.
+    """The thread that claims from a fixed set of queues. The channel replaces the fetcher when that
+    set changes. `deliver` passes claimed messages to the channel, and `fail` reports a fatal error.
 
-    It retries during a database outage, so that Celery keeps its connection and running tasks keep
-    their leases.
+    The thread retries during a database outage, so that Celery keeps its connection and running
+    tasks keep their leases.
     """
 
     def __init__(
@@ -116,14 +116,14 @@ class Fetcher:
         *,
         strict_order: bool,
     ) -> None:
-        # A separate handle, whose `close` ends only this fetcher's long poll.
+        # A separate handle on the database, whose `close` ends only this fetcher's long poll.
         self._mq = database.mq.blocking()
         self._admin = database.service(QueueAdmin)
         self._leases = database.service(LeaseKeeper)
         self._queues = {queue.name: queue for queue in queues}
         self._window = window
-        self._deliver = deliver
-        self._fail = fail
+        self._on_claimed = deliver
+        self._on_error = fail
         self._strict_order = strict_order
         self._ready_queues: deque[str] = deque()
         """The queues that had messages at the last check, and have not had their turn since."""
@@ -139,7 +139,7 @@ class Fetcher:
             self._thread.join(_JOIN_TIMEOUT_S)
 
     def _run(self) -> None:
-        """Receives until stopped. `pause` is the current backoff, and 0 unless the last round
+        """Claims until stopped. `pause` is the current backoff, and 0 unless the last round
         failed with a transient error."""
         pause, queue_missing = 0.0, False
         while count := self._wait_for_capacity():
@@ -148,7 +148,7 @@ class Fetcher:
                     self._admin.restore(queue)
                 queue_missing = False
                 if messages := self._receive(count):
-                    self._deliver(messages)
+                    self._on_claimed(messages)
                 pause = 0.0
             except NotFound:  # a queue was deleted; the next round recreates it
                 queue_missing = True
@@ -158,7 +158,7 @@ class Fetcher:
                 if self._stopped.is_set() or isinstance(error, Closed):
                     return
                 if not is_transient(error):
-                    self._fail(error)
+                    self._on_error(error)
                     return
                 if not pause:
                     logger.warning("cannot receive messages; retrying: %s", error)

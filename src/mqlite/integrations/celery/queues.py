@@ -39,8 +39,9 @@ _SUPPORTED_ARGUMENTS: Final = (
 class QueueDeclaration:
     """A connection's declaration of a queue, kept so that the queue can be recreated.
 
-    An `expiring` queue is temporary as soon as it is declared, and an `auto_delete` queue once it
-    has a consumer. An `exclusive` queue is deleted when its consumer stops.
+    A `temporary` queue is deleted when its mark expires (see `QueueAdmin`). An `expiring` one gets
+    its mark when it is declared, and any other when it gets a consumer or a fanout binding. An
+    `exclusive` queue is also deleted as soon as its consumer stops.
     """
 
     name: str
@@ -87,8 +88,8 @@ class QueueAdmin:
     """Manages Celery's queues.
 
     A temporary queue has a *mark*: a stored value with a TTL, which shows that the queue is in use.
-    Each consuming process has a thread that refreshes its own marks, and deletes the queues whose
-    marks have expired, unless `_has_direct_tasks` applies.
+    A process that consumes temporary queues refreshes their marks in a thread. That thread also
+    deletes any queue whose mark has expired, unless it holds tasks for one particular worker.
     """
 
     def __init__(self, database: SharedDatabase) -> None:
@@ -106,11 +107,12 @@ class QueueAdmin:
         if queue.ttl_ms:
             settings["default_ttl"] = f"{queue.ttl_ms}ms"
         settings["dead_letter_on_expire"] = not queue.temporary
+        # `sender()` makes the request part of the application's transaction, if there is one.
         run(self._database.sender(), create_queue(queue.name, **settings))
 
     def ensure(self, queue: QueueDeclaration) -> int:
-        """Creates the queue if it is missing, and returns its backlog. An existing queue keeps its
-        settings."""
+        """Creates the queue if it is missing, and returns its number of ready messages. An
+        existing queue keeps its settings."""
         try:
             return self._database.mq.stats(queue.name).active
         except NotFound:
@@ -192,21 +194,21 @@ class QueueAdmin:
             self._thread.join(1)
 
     def _run(self, lease_ms: int) -> None:
-        healthy_rounds = 0
+        successful_rounds = 0
         # A mark lasts at least one lease. Wait a quarter of the shortest lease, in seconds.
         while not self._closed.wait(min([lease_ms, *(q.lease_ms for q in self._in_use)]) / 4000):
             try:
                 for queue in self._in_use.copy():
                     self.mark(queue)
-                healthy_rounds += 1
+                successful_rounds += 1
                 # Marks also expire during an outage. So delete queues only from the third
-                # successful round in a row, when other processes have had time to refresh theirs.
-                if self._in_use and healthy_rounds > 2:
+                # successful round in a row, when other processes have had time to refresh marks.
+                if self._in_use and successful_rounds > 2:
                     self._delete_unmarked()
             except Exception as error:
-                if healthy_rounds and not self._closed.is_set():
+                if successful_rounds and not self._closed.is_set():
                     logger.warning("cannot refresh temporary queues; retrying: %s", error)
-                healthy_rounds = 0
+                successful_rounds = 0
 
     def _delete_unmarked(self) -> None:
         names = sorted(self._routing.temporary_queues())

@@ -1,5 +1,8 @@
 """The Django app's configuration. It sets up locking on connections to the SQLite files that hold
-tasks, and makes `migrate` create mqlite's tables and queues."""
+tasks, and makes `migrate` create mqlite's tables and queues.
+
+A *backend* is an mqlite entry in the setting TASKS, and an *alias* is a key of DATABASES.
+"""
 
 from __future__ import annotations
 
@@ -32,22 +35,22 @@ class MqliteConfig(AppConfig):  # type: ignore[misc]  # Django has no types
 
     def ready(self) -> None:
         connection_created.connect(_configure_connection)
-        # Record that this process configures all of Django's connections. Otherwise an idle worker
-        # would treat the commits of web requests as coming from unconfigured connections.
+        # Record that Django's connections have mqlite's locking, even while none is open. Otherwise
+        # an idle worker would assume that the commits of web requests are made without it.
         remember_engine(self)
         # `pre_migrate` is needed because migrations and other apps' `post_migrate` receivers may
         # enqueue tasks. `post_migrate` is needed because Django's `flush` sends only that signal.
         pre_migrate.connect(_migrate, sender=self)
         post_migrate.connect(_migrate, sender=self)
         checks.register(check_settings)
-        # If an app that is listed earlier also has a `migrate` command, Django would use that one.
-        # Our `migrate` extends that command, so make Django use ours.
+        # Django would prefer the `migrate` command of an earlier app in INSTALLED_APPS. Make it use
+        # ours, which extends that app's command.
         get_commands()["migrate"] = self.name
         with suppress(ImproperlyConfigured):  # the system checks and the first use will report it
-            _adopt_databases()
+            _configure_existing_databases()
 
 
-def _adopt_databases() -> None:
+def _configure_existing_databases() -> None:
     """Makes the paths of existing SQLite files absolute, and configures connections that are
     already open.
 
@@ -86,8 +89,8 @@ def _configure_connection(connection: Any, **_: Any) -> None:
         ):
             make_absolute(connection.settings_dict)
             thread_connections = partial(connections.all, initialized_only=True)
-            # `Aliases` relates this connection to the project's other connections to the file.
-            # Its second argument says whether a backend stores its tasks through this alias.
+            # The locking needs the file, whether a backend stores its tasks through this alias,
+            # and a function that lists the thread's connections.
             aliases = Aliases(file, bool(backends_in(connection)), thread_connections)
             configure_for_app(connection, backend.config.sqlite_lock, aliases)
             return

@@ -49,7 +49,7 @@ from mqlite.types.limits import MAX_MESSAGE_BYTES
 from mqlite.types.queues import QueueInfo
 
 _APP: Final = "mqlite.integrations.django"
-_SPARE_DELIVERIES: Final = 2
+_SPARE_CRASHES: Final = 2
 """By default, a task that does not set `retries` survives this many worker crashes."""
 _log: Final = get_logger("mqlite.receiver")
 
@@ -134,8 +134,8 @@ class MqliteBackend(BaseTaskBackend):
     def _prepare(
         self, task: base.Task[..., Any], args: Any, kwargs: Any
     ) -> tuple[mqlite.OutJob, TaskCall]:
-        """Validates a call of a task, and returns the job to enqueue and the call that it
-        stores."""
+        """Validates a task and its arguments. Returns the job to enqueue, and the `TaskCall` that
+        is encoded in the job's body."""
         self.validate_task(task)
         if not _is_same_function(results.find_task(task.module_path).func, task.func):
             raise mqlite.InvalidArgument(
@@ -145,15 +145,17 @@ class MqliteBackend(BaseTaskBackend):
         _refuse_oversized(args, kwargs)
         due = task.run_after
         call = TaskCall(results.as_json(args), results.as_json(kwargs), int(task.priority), due)
-        at = timezone.make_aware(due) if due and timezone.is_naive(due) else due
+        aware_due = timezone.make_aware(due) if due and timezone.is_naive(due) else due
+        # The template holds the job's options, and `fill` adds the body to make the job.
         template = self._rules_of(task).template(
-            {"queue": task.queue_name, "priority": call.priority, "at": at}
+            {"queue": task.queue_name, "priority": call.priority, "at": aware_due}
         )
         return template.fill(msgspec.json.encode(call), call.args, call.kwargs), call
 
     @contextmanager
     def _outbox(self) -> Iterator[mqlite.Outbox]:
-        """Yields an `Outbox`, which enqueues jobs in a transaction of Django's connection."""
+        """Yields an `Outbox`, which enqueues jobs in a transaction of Django's connection. If a
+        table or queue is missing, the error gets a note that recommends `migrate`."""
         with (
             database.advising_migrate(self.config.database, mqlite.NotFound, mqlite.SchemaMismatch),
             database.in_transaction(self.config.database) as connection,
@@ -171,8 +173,8 @@ class MqliteBackend(BaseTaskBackend):
             raise exceptions.TaskResultDoesNotExist(result_id) from error
 
     def open(self) -> mqlite.Embedded:
-        """Opens the database and returns a handle, with a worker declared for each of QUEUES. The
-        caller must close the handle.
+        """Opens the database and returns mqlite's handle for it, with a worker declared for each of
+        QUEUES. The caller must close the handle.
 
         This creates or updates the tables and queues, so call it outside of transactions.
         """
@@ -182,6 +184,7 @@ class MqliteBackend(BaseTaskBackend):
         # Do not prefetch by default: short and long tasks share a queue, so a prefetched task could
         # wait behind a long one.
         run_options: Any = {"prefetch": 0} | config.worker
+        # Inside `atomic`, `advising_commit` adds advice to the error for a lock timeout.
         with database.advising_commit(config.database), ExitStack() as on_failure:
             mq = mqlite.open(database.location(config.database, config.schema), **size_limits())
             on_failure.callback(mq.close)
@@ -226,10 +229,10 @@ class MqliteBackend(BaseTaskBackend):
             merged: Any = {"retries": config.attempts - 1, "retain": config.retain, **task_options}
             if "retries" not in task_options or "retry_initial_delay" in config.queue:
                 merged.setdefault("backoff", 0)  # the queue's retry policy decides
-            # Deliveries beyond ATTEMPTS are reserved for reruns after a worker crash
-            # (`spare_crashes`). A task that sets its own `retries` gets none of these.
+            # Each attempt is one delivery. If the queue allows more than ATTEMPTS, the extra ones
+            # (`spare_crashes`) are only for crashes. A task with its own `retries` gets no extras.
             max_deliveries = config.queue.get(
-                "max_delivery_count", config.attempts + _SPARE_DELIVERIES
+                "max_delivery_count", config.attempts + _SPARE_CRASHES
             )
             self._rules[task.func] = TaskRules(
                 task.module_path,
@@ -255,8 +258,8 @@ class MqliteBackend(BaseTaskBackend):
                 partial(execution.run_task, self, retry),
                 decode=lambda job: msgspec.convert(job.result, TaskRecord).return_value,
                 # Only timeouts and crashes reach this callback; `execution.run_task` handles the
-                # task's own exceptions. If the task has extra attempts for crashes (see
-                # `_rules_of`), `lost` lets a timeout use them too.
+                # task's own exceptions. `max_starts` exceeds `attempts` if the task has extra
+                # attempts for crashes. `lost` then counts a timeout as a crash, so it can use them.
                 failed=partial(retry.failed, lost=retry.max_starts > retry.attempts),
             )
         return self._routes[path]
@@ -317,8 +320,10 @@ def _is_same_function(imported: Any, enqueued: Any) -> bool:
     """Returns whether two functions are the same, allowing for a module reload, which creates new
     functions with equal code. Equal code is not enough for a closure, which may have captured
     different values."""
-    imported_code, code = (getattr(each, "__code__", each) for each in (imported, enqueued))
-    return imported is enqueued or (imported_code == code and not enqueued.__closure__)
+    imported_code, enqueued_code = (
+        getattr(each, "__code__", each) for each in (imported, enqueued)
+    )
+    return imported is enqueued or (imported_code == enqueued_code and not enqueued.__closure__)
 
 
 def _reject(problem: str, _: object) -> mqlite.Reject:
