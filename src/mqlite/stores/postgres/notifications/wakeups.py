@@ -217,6 +217,8 @@ class Wakeups:
             connection.execute(NOTIFY, notifications(self._common_channel, words, *extra_channels))
         except BaseException:
             self._unsent_words |= words
+            if extra_channels:
+                self._must_interrupt_listener = True
             raise
 
     def _pause_after(self, error: Exception, thread: str) -> bool:
