@@ -33,7 +33,8 @@ T = TypeVar("T")
 
 
 class Transaction(Settling):
-    """An open transaction. Nothing else can write until it ends, so keep it short.
+    """An open transaction. On SQLite and libSQL nothing else can write until it ends, so keep it
+    short.
 
     After its end every call raises TransactionClosed.
     """
