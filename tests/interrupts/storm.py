@@ -14,6 +14,7 @@ from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 from time import monotonic
+from types import FrameType
 from typing import Any
 
 import mqlite
@@ -47,8 +48,10 @@ class Alarms:
         except Interrupt:
             signal.setitimer(signal.ITIMER_REAL, 0)
 
-    def _handle(self, *_: object) -> None:
-        if not self._left:
+    def _handle(self, _: int, frame: FrameType | None) -> None:
+        # The test suite's audit hook is Python code that runs inside C calls such as
+        # `start_new_thread`. Without that hook, no signal handler could run there.
+        if not self._left or (frame is not None and frame.f_code.co_name == "_audited"):
             return
         self._left -= 1
         self.raised += 1
