@@ -58,3 +58,18 @@ def test_short_lived_queues_do_not_fill_the_disk(mq, path, monkeypatch):
             assert counts(observer, f"q{number}") == {"enqueued": 2}
             mq.delete_queue(f"q{number}", discard_messages=True)
     assert path.with_name("mq.db-p0").stat().st_size == 64 * 256
+
+
+def test_a_call_survives_a_close_while_its_counter_is_created(mq, monkeypatch):
+    map_file = counters.SharedCounters._map
+
+    def map_and_detach(self, *arguments):
+        map_file(self, *arguments)
+        self.detach()
+
+    monkeypatch.setattr(counters.SharedCounters, "_map", map_and_detach)
+    monkeypatch.setattr(counters, "_INITIAL_RECORDS", 2)
+    for number in range(80):
+        mq.create_queue(f"q{number}")
+        mq.send(f"q{number}", "x")
+    assert mq.stats("q79").total == 1

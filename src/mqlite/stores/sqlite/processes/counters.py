@@ -94,10 +94,13 @@ class SharedCounters:
         """Returns the record for this key, taking a new one if needed. If the file cannot grow, the
         record is in private memory."""
         with self._lock:
-            if key not in self._records:
+            if (record := self._records.get(key)) is None:
                 try:
                     record = self._next_record()
                 except (OSError, ValueError):
+                    record = None
+                # `detach` takes no lock, so a concurrent `close` can leave the record empty.
+                if not record:
                     record = memoryview(bytearray(_RECORD_BYTES)).cast("q")
                 self._records.pop(record[0], None)
                 # Clear the key first and set it last, so that no reader sees old counts under the
@@ -106,7 +109,7 @@ class SharedCounters:
                 record[:] = memoryview(bytes(_RECORD_BYTES)).cast("q")
                 record[0] = key
                 self._records[key] = record
-            return self._records[key]
+            return record
 
     def _next_record(self) -> memoryview:
         if self._next_free_record >= _MAX_RECORDS:
