@@ -66,6 +66,11 @@ def test_a_moved_module_keeps_its_released_path(module: str, name: str) -> None:
     assert getattr(mqlite.__getattr__(module), name) is getattr(mqlite, name)
 
 
+@pytest.mark.parametrize("name", ["Delivery", "AsyncDelivery"])
+def test_deliveries_keep_their_released_module(name: str) -> None:
+    assert pkgutil.resolve_name(f"mqlite.receiver.claims:{name}") is getattr(mqlite, name)
+
+
 def test_the_classes_that_public_methods_return_are_exported() -> None:
     public = [getattr(mqlite, name) for name in mqlite.__all__]
     returned = {

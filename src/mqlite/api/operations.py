@@ -156,7 +156,7 @@ class _RunningReceiver(Protocol):
 
 
 class QueueSubscription(Protocol):
-    """Tells a worker's loop about new messages, so that the worker needs no long polls. It is
+    """Notifies a worker's loop of new messages, so that the worker needs no long polls. It is
     unrelated to a topic's subscriptions. `embedded/subscriptions.py` implements it.
 
     The store wakes only one waiting receiver for each new message. So a worker that is woken must
@@ -215,7 +215,7 @@ class BaseHandle(ABC):
         return WeakSet()
 
     def _end_runs(self) -> None:
-        """Tells the running receivers that this handle is closing."""
+        """Notifies the running receivers that this handle is closing."""
         for receiver in list(self._runs):
             receiver.closed()
 

@@ -102,8 +102,9 @@ def migrate(connection: sqlite3.Connection, now: int) -> tuple[Migration, ...]:
 def _script(missing: tuple[Migration, ...]) -> str:
     """Returns the SQL that applies these migrations.
 
-    A new database gets the final tables directly. That is four times as fast as altering them step
-    by step, which matters to test suites that create a database for each test.
+    A new database gets the final tables directly. A process derives them once, by running the
+    migrations in memory, and then creates databases about three times as fast. That matters to test
+    suites that create a database for each test.
     """
     if missing[0].version == 1:
         # Leave out the tables of `LEDGER_TABLES`, which `migrate` creates itself.
