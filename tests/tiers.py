@@ -1,7 +1,8 @@
 """A pytest plugin that splits the suite: `make test` runs `-m "not slow"`, `make test-slow` the rest.
 
 A case is slow if it is marked so, lies under one of `SLOW_PATHS`, has a parameter that names a
-database server, or repeats a case of the `sync` handle on another handle.
+database server, or repeats a case of the `sync` handle on another handle. Of a test whose cases each
+need a database or a broker, the fast tier runs only a sample.
 """
 
 from __future__ import annotations
@@ -49,6 +50,8 @@ SLOW_PATHS = (
     "rest/test_openapi.py",
 )
 _SERVERS = ("postgres", "libsql", "server")
+_COSTLY_FIXTURES = {"tmp_path", "gate", "open_gate", "stub_agent"}
+_FAST_CASES = 3
 _TESTS = Path(__file__).parent
 
 
@@ -66,6 +69,24 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    _mark_servers_and_other_handles(items)
+    _mark_all_but_a_sample(items)
+
+
+def _mark_all_but_a_sample(items: list[pytest.Item]) -> None:
+    """Keeps `_FAST_CASES` evenly spaced cases of each costly test in the fast tier."""
+    cases_by_test: dict[str, list[pytest.Item]] = {}
+    for item in items:
+        if _COSTLY_FIXTURES.intersection(item.fixturenames) and not item.get_closest_marker("slow"):
+            cases_by_test.setdefault(_function(item), []).append(item)
+    for cases in cases_by_test.values():
+        sample = {index * len(cases) // _FAST_CASES for index in range(_FAST_CASES)}
+        for index, item in enumerate(cases):
+            if index not in sample:
+                item.add_marker("slow")
+
+
+def _mark_servers_and_other_handles(items: list[pytest.Item]) -> None:
     """Of the repeats on other handles, the first case of each file and handle stays fast."""
     on_sync = {_function(item) for item in items if _parameters(item).get("way") == "sync"}
     sampled: set[tuple[Path, object]] = set()

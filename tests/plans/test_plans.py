@@ -30,6 +30,7 @@ DIGESTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", HOT)
 def test_a_hot_statement_touches_only_what_it_may(name: str, beside_many: Database) -> None:
     found = accesses(beside_many.connection, statements()[name])
