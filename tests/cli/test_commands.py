@@ -510,6 +510,12 @@ def test_commands_work_on_a_database_that_is_open_elsewhere(cli: Run, mq: mqlite
     assert cli("vacuum").out.startswith("ok")
 
 
+def test_list_says_that_it_does_not_watch_json(cli: Run, mq: mqlite.Embedded) -> None:
+    listing = cli("list", "--watch", "--output=json")
+    assert json.loads(listing.out) == []
+    assert "--watch has no effect" in listing.err
+
+
 @pytest.mark.slow
 def test_list_watch_shows_new_queues(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "mqlite", "list", "--watch"]

@@ -83,6 +83,11 @@ def test_app_names_a_broker_and_its_token(cli, ok, project):
     [
         ("", "list --app located", "has no mqlite.App"),
         ("a, b = mqlite.App(), mqlite.App()", "list --app located", "give located:a or located:b"),
+        (
+            "a, b = (mqlite.App().task(name='t')(lambda: 1) for _ in 'ab')",
+            "list --app located",
+            "has tasks of several apps",
+        ),
         ("app = 5", "list --app located:app", "is of type int"),
         ("1 / 0", "list --app located", "ZeroDivisionError"),
         ("app = mqlite.App('jobs.db')", "jobs list --app located", "no database at"),

@@ -100,6 +100,24 @@ def test_an_idle_connection_that_the_broker_closed_is_replaced(connect: Connect)
     assert len(peer.bodies) == 2
 
 
+def test_the_client_closes_a_connection_that_was_idle_too_long(connect, monkeypatch) -> None:
+    received = []
+
+    def script(peer: Peer) -> None:
+        first = peer.serve(SENT)
+        first.settimeout(30)
+        received.append(first.recv(1))
+        peer.serve(SENT)
+
+    with scripted(script) as peer:
+        mq = connect(peer.url)
+        mq.send("q", b"one")
+        monkeypatch.setattr("mqlite.client.asynchronous.IDLE_SECONDS", 0)
+        monkeypatch.setattr("mqlite.transport.http.IDLE_SECONDS", 0)
+        mq.send("q", b"two")
+    assert received == [b""]
+
+
 @pytest.mark.parametrize("cut", CUTS)
 @pytest.mark.parametrize("call", ONCE)
 def test_a_request_that_is_not_idempotent_is_not_retried(

@@ -69,3 +69,9 @@ def test_a_call_reads_a_bounded_amount_of_arguments(mq: MQ, monkeypatch) -> None
         pages.append(mq.find_jobs(arguments="order", before_seq=pages[-1].next_before_seq))
     assert [page.examined for page in pages] == [2, 2, 1]
     assert [each.id for page in pages for each in page.jobs] == [each.id for each in jobs[::-1]]
+
+
+def test_a_search_ignores_the_case_of_escaped_letters(mq: MQ) -> None:
+    ids = [mq.enqueue("q", json.dumps(text)).id for text in ('CAFÉ "ölÜ" 🙂', 'café "ÖLü" 🙂')]
+    for text in ("café", "CAFÉ", '"ölü" 🙂'):
+        assert [each.id for each in mq.find_jobs(arguments=text).jobs] == ids[::-1]

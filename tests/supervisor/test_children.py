@@ -202,6 +202,27 @@ def test_a_shutdown_does_not_release_a_task_with_one_attempt(site):
     assert [site.finished(name).state for name in ("charge", "refund")] == ["failed"] * 2
 
 
+STOPS_ITSELF = """
+import mqlite
+app = mqlite.App()
+
+@app.task
+def last():
+    app.stop()
+
+@app.on_child_start
+def enqueue():
+    last.using(id="last").enqueue()
+"""
+
+
+@pytest.mark.parametrize("flags", [(), ("--in-process",)])
+def test_a_task_can_stop_the_worker_command(site, flags):
+    (site.folder / "tasks.py").write_text(STOPS_ITSELF)
+    assert site.start(*flags, app="tasks:app").wait(PATIENCE_S) == 0
+    assert site.finished("last").state == "completed"
+
+
 OWN_QUEUE = """
 import os, mqlite
 mq = mqlite.open({arguments})

@@ -83,6 +83,7 @@ def test_a_killed_worker_fails_the_check_immediately(site):
     for health in (as_zombie, command(site, "health")):
         assert health.returncode == 1
         assert "its process has ended" in health.stderr
+    assert "workers=0" in command(site, "workers", "drain", "--all").stdout
 
 
 @pytest.mark.parametrize("mark", ["", "another-container:1"])

@@ -170,6 +170,8 @@ resume = method_command("resume", MQ.resume_queue, _QUEUE, "Resume deliveries fr
 def list_queues(session: Session, watch: bool | None) -> None:
     with session.connect() as mq:
         if session.out.json:
+            if watch:
+                streams.note("--watch has no effect with --output json")
             counts = {each.queue: asdict(each) for each in mq.list_stats()}
             try:
                 rows = [listed(queue) | counts.get(queue.name, {}) for queue in mq.list_queues()]

@@ -199,11 +199,15 @@ def _only_application(module: ModuleType) -> Any:
     candidates = runnable or apps_of_tasks or applications
     if len({*map(id, candidates.values())}) == 1:
         return next(iter(candidates.values()))
-    if not (runnable or applications):
+    if apps_of_tasks and not runnable:
+        raise CommandError(
+            f"{module.__name__} has tasks of several apps; name the module that has the app to use"
+        )
+    if not candidates:
         raise CommandError(
             f"{module.__name__} has no mqlite.App or mqlite.Workers; name the module that has one"
         )
-    choices = " or ".join(f"{module.__name__}:{name}" for name in runnable or applications)
+    choices = " or ".join(f"{module.__name__}:{name}" for name in candidates)
     raise CommandError(f"{module.__name__} has several applications; give {choices}")
 
 

@@ -284,10 +284,8 @@ class AsyncConnections:
 
     async def _post(self, attempt: Attempt) -> AttemptResult:
         """Sends an attempt over an idle connection, or over a new one if none is usable."""
-        connection = None
-        while self._idle and (connection is None or not connection.is_usable):
-            connection = self._idle.pop()
-        if connection is None or not connection.is_usable:
+        connection = self._take_idle_connection()
+        if connection is None:
             connection = HttpAsyncConnection(self._origin)
             try:
                 async with asyncio.timeout(self._connect_seconds):
@@ -303,6 +301,15 @@ class AsyncConnections:
                 self._idle.append(connection)
             else:
                 connection.abort()
+
+    def _take_idle_connection(self) -> HttpAsyncConnection | None:
+        """Removes a usable connection from the pool, and closes the unusable ones before it."""
+        while self._idle:
+            connection = self._idle.pop()
+            if connection.is_usable:
+                return connection
+            connection.abort()
+        return None
 
     async def _post_interruptible(self, attempt: Attempt) -> AttemptResult:
         """Runs `_post` in a task of its own, which `drain` can cancel."""

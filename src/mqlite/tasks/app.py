@@ -268,7 +268,8 @@ class App:
         return await workers.run_async(mq, handle_signals=handle_signals)
 
     def stop(self) -> None:
-        """Make `run` or `arun` return once the running tasks have finished."""
+        """Make `run` or `arun` return, or `mqlite worker` exit, once the running tasks have
+        finished."""
         if self._running is not None:
             self._running.stop()
 
@@ -392,7 +393,8 @@ class App:
         """Returns what `mqlite worker` needs: the workers, and the function that opens a handle
         (None if the command should open one itself). `endpoint` and `token` come from that
         command's flags and environment."""
-        return self._workers(), self._connection.opener(endpoint, token)
+        self._running = self._workers()
+        return self._running, self._connection.opener(endpoint, token)
 
     def _start(self, mq: MQ | AsyncMQ) -> RequestSteps[None]:
         """Yields the requests that a worker makes when it starts."""

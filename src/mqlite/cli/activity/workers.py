@@ -14,6 +14,7 @@ from mqlite.queue import MQ
 from mqlite.receiver.process_marks import has_ended
 from mqlite.types.activity import MAX_WORKERS, RunningJob, WorkerInfo
 
+_PROCESS_ENDED = "its process has ended"
 _MIB = 1024 * 1024
 _MAX_SHOWN_QUEUES = 10
 
@@ -41,8 +42,13 @@ def _checked_workers(mq: MQ) -> list[WorkerInfo]:
     # worker's own machine, this command can tell sooner by checking the process.
     for worker in workers:
         if worker.process_mark and has_ended(worker.pid, worker.process_mark):
-            worker.state, worker.problem = "dead", "its process has ended"
+            worker.state, worker.problem = "dead", _PROCESS_ENDED
     return workers
+
+
+def _may_be_running(worker: WorkerInfo) -> bool:
+    """A worker that reports a problem is listed as dead, although its process may still run."""
+    return worker.state != "dead" or worker.problem not in ("", _PROCESS_ENDED)
 
 
 def _worker_line(worker: WorkerInfo) -> str:
@@ -90,9 +96,8 @@ def drain(session: Session, ids: tuple[str, ...], host: str, everyone: bool | No
         worker_ids = [*dict.fromkeys(ids)] or [
             worker.id
             for worker in workers
-            # A worker that is listed as dead because of a problem may still be running, so it is
-            # drained too. With `--all`, `host` is empty and matches every worker.
-            if (worker.state != "dead" or worker.problem) and host in ("", worker.host)
+            # With `--all`, `host` is empty and matches every worker.
+            if _may_be_running(worker) and host in ("", worker.host)
         ]
         if host and not worker_ids:
             raise CommandError(f"no worker runs on host {host!r}")

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import codecs
 import json
+import re
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
@@ -57,17 +58,23 @@ def read(jobs: Sequence[Job]) -> Steps[None]:
 
 def contain(job: Job, text: str) -> bool:
     """Whether the job's arguments contain the text, plain or JSON-escaped, ignoring case."""
-    arguments = job.arguments.casefold()
+    arguments = job.arguments
+    if not text.isascii():
+        # A letter has different escapes in upper and lower case, so decode them before comparing.
+        arguments = _UNICODE_ESCAPES.sub(_decode_escapes, arguments)
+    arguments = arguments.casefold()
     return any(form in arguments for form in _spellings(text))
+
+
+_UNICODE_ESCAPES: Final = re.compile(r"(?:\\u[0-9a-fA-F]{4})+")
+
+
+def _decode_escapes(match: re.Match[str]) -> str:
+    return str(json.loads(f'"{match[0]}"'))
 
 
 @lru_cache(maxsize=8)
 def _spellings(text: str) -> set[str]:
-    """Returns the case-folded forms in which the search text may appear in JSON. A non-ASCII letter
-    has different escapes in upper and lower case, which case folding cannot unify. So we also
-    escape the text in lower case and in title case."""
-    escaped = [
-        json.dumps(text, ensure_ascii=False),
-        *map(json.dumps, (text, text.lower(), text.title())),
-    ]
-    return {text.casefold(), *(form[1:-1].casefold() for form in escaped)}
+    """Returns the search text in case-folded form, both as it is and with its quotes, backslashes
+    and control characters escaped as in JSON."""
+    return {text.casefold(), json.dumps(text, ensure_ascii=False)[1:-1].casefold()}
