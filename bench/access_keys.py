@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 
 import mqlite
 from bench.harness import Result, print_table, queue_on_disk
-from mqlite.broker.auth import ManagedKeys
+from mqlite.broker.auth import AccessKeyVerifier
 from mqlite.engine.admin import keys
 
 TASKS = 64
@@ -35,11 +35,11 @@ async def microseconds_each(look_up: LookUp, digest: bytes, tasks: int) -> float
 
 async def compare(mq: mqlite.Embedded) -> list[Result]:
     created = mq.create_key(mqlite.generate_key_id(), name="bench", permissions=["send"])
-    digest = keys.digest_of(created.token.encode())
-    managed = ManagedKeys(mq.core)
+    digest = keys.hash_token(created.token.encode())
+    managed = AccessKeyVerifier(mq.core)
 
     async def alone(digest: bytes) -> object:
-        return await mq.core.store.seek_async(keys.look_up([digest]))
+        return await mq.core.store.run_small_read_async(keys.look_up([digest]))
 
     took: dict[str, list[float]] = {}
     for _ in range(ROUNDS):

@@ -35,7 +35,7 @@ UNRECORDED = """
 import sys
 from mqlite.cli import main
 from mqlite.receiver.dispatcher.heartbeats import Heartbeats
-Heartbeats.record = Heartbeats._report = lambda *_: None
+Heartbeats.record_attempt = Heartbeats._report = lambda *_: None
 sys.exit(main())
 """
 
@@ -71,7 +71,7 @@ def page_times(store: str, size: int) -> dict[str, tuple[float, float]]:
             connection.execute("VACUUM ANALYZE")
         with mqlite.open(location, clock=mqlite.ManualClock(time.time_ns() // 1_000_000)) as mq:
             for name, requests in pages(mq.receive("q")[0].job_id).items():
-                mq.core.recent.clear()
+                mq.core.recent_counts.clear()
                 times = []
                 for _ in range(10):
                     started = time.perf_counter()

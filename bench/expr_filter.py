@@ -53,7 +53,7 @@ def contenders() -> dict[str, Callable[[], object]]:
     compiled = compile_filter(FILTER)
     program = compiled.program
     assert program is not None
-    values = SAMPLE.values(0)
+    values = SAMPLE.variable_values(0)
     budget = Budget()
     found: dict[str, Callable[[], object]] = {
         "python, by hand": lambda: by_hand(values),
@@ -114,7 +114,7 @@ def main() -> None:
     others = {source: _matching(source) for source in OTHERS}
     figures |= measured(others, options.seconds / 2)
     figures["a new message's values"] = measured(
-        {"": lambda: FilterInput(subject="a.b").values(0)}, 1
+        {"": lambda: FilterInput(subject="a.b").variable_values(0)}, 1
     )[""]
     if options.json:
         print(json.dumps({name: round(figure, 1) for name, figure in figures.items()}))

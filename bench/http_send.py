@@ -36,10 +36,10 @@ import mqlite
 from mqlite.broker.requestlog import LineFormatter
 from mqlite.requests.sending import Send
 from mqlite.wire import responses
-from mqlite.wire.contract import BY_REQUEST
+from mqlite.wire.contract import RPC_BY_REQUEST_TYPE
 
 TOKEN = "mqk_" + "0" * 64
-PATH = BY_REQUEST[Send].path
+PATH = RPC_BY_REQUEST_TYPE[Send].path
 BODY = msgspec.json.encode(
     {"queue": "bench", "messages": [{"body": b"x" * 200, "content_type": "text/plain"}]}
 )
@@ -81,7 +81,7 @@ def run_broker(database: str) -> None:
 def run_bare() -> None:
     import uvicorn
 
-    from mqlite.broker.server.lifecycle import bind, url_of
+    from mqlite.broker.server.lifecycle import bind, local_url_for_listener
 
     decoder = msgspec.json.Decoder(Send)
     encoder = msgspec.json.Encoder()
@@ -95,7 +95,7 @@ def run_bare() -> None:
         await send({"type": "http.response.body", "body": body})
 
     with bind("127.0.0.1:0") as listener:
-        print(url_of(listener), flush=True)
+        print(local_url_for_listener(listener), flush=True)
         config = uvicorn.Config(
             app, http="httptools", ws="none", lifespan="off", log_config=None, proxy_headers=False
         )

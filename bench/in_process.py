@@ -22,24 +22,33 @@ from pathlib import Path
 import mqlite
 from bench.harness import Result, print_table, queue_on_disk, ratio_of_rates, seconds_each
 from mqlite.clock import SystemClock
-from mqlite.engine.columns import sent
+from mqlite.engine.columns import sender_column_values
 from mqlite.engine.messages import settle_batch
-from mqlite.engine.messages.receive import CLAIM, CLAIM_ONE
-from mqlite.engine.messages.send import INTO_MESSAGES, OUTSIDE_LINES
+from mqlite.engine.messages.receive import LEASE_BATCH, LEASE_ONE
+from mqlite.engine.messages.send import INSERT_MESSAGES_PREFIX, UNGROUPED_PLACEHOLDERS
 from mqlite.engine.messages.settle import COMPLETE
 from mqlite.engine.state.receipts import INSERT_RECEIPT
 from mqlite.stores.sqlite.connection import LOG_LIMIT_BYTES
 from mqlite.stores.sqlite.maintenance.checkpoints import CHECKPOINT_BYTES
-from mqlite.types.limits import RESPONSE_BODY_BYTES
+from mqlite.types.limits import MAX_RESPONSE_BYTES
 from mqlite.types.messages import OutMessage
 
 BODY = b"x" * 256
-INSERT_ONE = INTO_MESSAGES.text + OUTSIDE_LINES
-INSERT_64 = INTO_MESSAGES.text + ", ".join([OUTSIDE_LINES] * 64)
+INSERT_ONE = INSERT_MESSAGES_PREFIX.text + UNGROUPED_PLACEHOLDERS
+INSERT_64 = INSERT_MESSAGES_PREFIX.text + ", ".join([UNGROUPED_PLACEHOLDERS] * 64)
 THREADS = 4
 NOW = 1_700_000_000_000
 LATER = NOW * 2
-ROW = (1, "active", 0, NOW, NOW, 0, 0, *sent(OutMessage(body=BODY), (None, "", BODY)))
+ROW = (
+    1,
+    "active",
+    0,
+    NOW,
+    NOW,
+    0,
+    0,
+    *sender_column_values(OutMessage(body=BODY), (None, "", BODY)),
+)
 
 
 class Bare:
@@ -68,7 +77,7 @@ class Bare:
         execute, fetchall = self._cursor.execute, self._cursor.fetchall
         for _ in range(times):
             execute("BEGIN IMMEDIATE")
-            execute(CLAIM_ONE.text, (LATER, secrets.token_hex(16), 1, NOW))
+            execute(LEASE_ONE.text, (LATER, secrets.token_hex(16), 1, NOW))
             row = fetchall()[0]
             execute("COMMIT")
             execute("BEGIN IMMEDIATE")
@@ -85,13 +94,13 @@ class Bare:
         execute = self._cursor.execute
         for _ in range(times):
             execute("BEGIN IMMEDIATE")
-            claim = (LATER, secrets.token_hex(12), 1, NOW, 100, RESPONSE_BODY_BYTES)
-            rows = execute(CLAIM.text, claim).fetchall()
+            claim = (LATER, secrets.token_hex(12), 1, NOW, 100, MAX_RESPONSE_BYTES)
+            rows = execute(LEASE_BATCH.text, claim).fetchall()
             execute("COMMIT")
             held = (json.dumps({row[0]: row[6] for row in rows}), 1, NOW)
             execute("BEGIN IMMEDIATE")
-            execute(settle_batch.RECORD.text, held)
-            execute(settle_batch.COMPLETE.text, held)
+            execute(settle_batch.INSERT_COMPLETION_RECEIPTS.text, held)
+            execute(settle_batch.DELETE_SIMPLE_MESSAGES.text, held)
             execute("COMMIT")
 
 

@@ -29,7 +29,7 @@ from bench.harness import Result, print_table
 from bench.http_send import TOKEN, Load, run_wrk, with_wrk
 from mqlite.requests.receiving import Receive
 from mqlite.requests.settling import Complete
-from mqlite.wire.contract import BY_REQUEST
+from mqlite.wire.contract import RPC_BY_REQUEST_TYPE
 
 BATCH = [b"x" * 1024] * 256
 LOCKED_S = 0.03
@@ -37,14 +37,14 @@ DRAIN = f"""
 wrk.method = "POST"
 wrk.headers["Authorization"] = "Bearer $token"
 wrk.headers["Content-Type"] = "application/json"
-local receive = wrk.format(nil, "{BY_REQUEST[Receive].path}", nil, '{{"queue":"bench"}}')
+local receive = wrk.format(nil, "{RPC_BY_REQUEST_TYPE[Receive].path}", nil, '{{"queue":"bench"}}')
 local following = receive
 request = function() return following end
 response = function(status, headers, body)
   local number, token = string.match(body, '"seq_number":(%d+).-"lock_token":"([^"]+)"')
   following = receive
   if number then
-    following = wrk.format(nil, "{BY_REQUEST[Complete].path}", nil,
+    following = wrk.format(nil, "{RPC_BY_REQUEST_TYPE[Complete].path}", nil,
       '{{"queue":"bench","seq_number":' .. number .. ',"lock_token":"' .. token .. '"}}')
   end
 end

@@ -26,13 +26,13 @@ import mqlite
 from bench.harness import Result, print_table, ratio_of_rates
 from bench.http_send import BODY, PATH, Load, process, with_asyncio, with_wrk
 from bench.in_process import LATER, NOW, Bare
-from mqlite.broker.rest.topics import settings
+from mqlite.broker.rest.topics import queue_config_from_options
 from mqlite.engine.admin import topics
 from mqlite.engine.messages import deliveries, receive
-from mqlite.engine.messages.deliveries import Item
+from mqlite.engine.messages.deliveries import SettlementItem
 from mqlite.engine.state import finished, removal
 from mqlite.requests.publishing import Publish
-from mqlite.types.limits import RESPONSE_BODY_BYTES
+from mqlite.types.limits import MAX_RESPONSE_BYTES
 from mqlite.types.messages import MessageData, Publication
 from mqlite.wire.blockqueue.inputs import SubscriberOptions
 
@@ -94,7 +94,7 @@ def over_http(rounds: int, seconds: float, connections: int) -> list[Result]:
 
 
 def _found(mq: mqlite.MQ) -> None:
-    config = settings(SubscriberOptions())
+    config = queue_config_from_options(SubscriberOptions())
     mq.core.store.run(topics.create_with_subscribers("bench-topic", {"worker": config}))  # type: ignore[attr-defined]
 
 
@@ -117,9 +117,9 @@ def in_the_program() -> Result:
         def with_sqlite(times: int) -> None:
             for _ in range(times):
                 bare.execute("BEGIN IMMEDIATE")
-                first = (1, NOW, BATCH, RESPONSE_BODY_BYTES)
+                first = (1, NOW, BATCH, MAX_RESPONSE_BYTES)
                 claimed = bare.execute(
-                    receive.CLAIM.text, (LATER, token_hex(12), *first)
+                    receive.LEASE_BATCH.text, (LATER, token_hex(12), *first)
                 ).fetchall()
                 bare.execute("COMMIT")
                 bare.execute("BEGIN IMMEDIATE")
@@ -134,7 +134,7 @@ def in_the_program() -> Result:
         def with_ours(times: int) -> None:
             for _ in range(times):
                 claimed = store.run(deliveries.claim("bench-topic", "worker", BATCH))
-                items = [Item(each.message_id, each.lock_token) for each in claimed]
+                items = [SettlementItem(each.message_id, each.lock_token) for each in claimed]
                 done = store.run(deliveries.acknowledge_batch("bench-topic", "worker", items))
                 assert done == [None] * BATCH
 

@@ -16,7 +16,7 @@ def in_line(store: Any) -> int:
 
 def held_up(store: Any) -> bool:
     """Whether another connection keeps the store from writing."""
-    contended: bool = store._committer.contended
+    contended: bool = store._committer.is_write_lock_contended
     return contended
 
 
@@ -28,7 +28,7 @@ def gathered(store: Any) -> int:
 def merging(store: Any) -> bool:
     """Whether such operations wait, or are under way."""
     caller = getattr(store, "_caller", None)
-    busy: bool = store._thread_pool.busy or (caller is not None and caller.locked())
+    busy: bool = store._thread_pool.is_busy or (caller is not None and caller.locked())
     return busy
 
 
@@ -76,4 +76,4 @@ def hanging(receiver: Any) -> int:
 
 def held(receiver: Any) -> list[Any]:
     """The claims whose answers have arrived at a running receiver."""
-    return receiver._run._inflight.held()
+    return receiver._run._inflight.held_claims()

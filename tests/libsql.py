@@ -27,7 +27,7 @@ from typing import Any, Protocol
 import scratch
 from external import free_port, program
 from mqlite.engine.steps import Row
-from mqlite.stores.libsql.hrana import Query, Server, Stream
+from mqlite.stores.libsql.hrana import HranaClient, Query, Stream
 from mqlite.stores.libsql.location import parse_location
 from patience import PATIENCE_S, eventually
 
@@ -394,6 +394,6 @@ def turso_server(path: Path) -> Iterator[HranaServer]:
 
 def rows(url: str, sql: str, *parameters: Any) -> list[Row]:
     """What another connection sees."""
-    with closing(Server(parse_location(url))) as server:
+    with closing(HranaClient(parse_location(url))) as server:
         asked, deadline = Query(sql, parameters), time.monotonic() + PATIENCE_S
-        return Stream(server).execute([asked], deadline, last=True)[0].rows()
+        return Stream(server).execute([asked], deadline, close_stream=True)[0].rows()

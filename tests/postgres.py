@@ -17,7 +17,7 @@ import external
 from mqlite.engine.steps import Row
 from mqlite.stores.postgres import translation
 from mqlite.stores.postgres.connections import connect, parse_location
-from mqlite.stores.postgres.statements import qualified
+from mqlite.stores.postgres.statements import qualify_tables
 
 _schemas = count(1)
 
@@ -76,6 +76,6 @@ def rows(url: str, sql: str, *parameters: Any) -> list[Row]:
     """What another connection sees, asked in the engine's words."""
     location = parse_location(url)
     with connect(location) as connection:
-        text = qualified(location.schema, translation.statement(sql))
+        text = qualify_tables(location.schema, translation.translate_statement(sql))
         cursor = connection.execute(text, parameters)
         return cursor.fetchall() if cursor.description else []

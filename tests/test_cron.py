@@ -33,7 +33,7 @@ def due(expression: str, zone: str, after: str, count: int) -> list[str]:
     at: int | None = ms(after)
     for _ in range(count):
         assert at is not None
-        at = cron.after(at)
+        at = cron.next_due_after(at)
         assert at is not None
         found.append(f"{datetime.fromtimestamp(at / 1000, UTC):%Y-%m-%d %H:%M}")
     return found
@@ -111,19 +111,19 @@ def test_equivalent_expressions_have_the_same_times(expression: str, zone: str, 
 def test_the_next_time_is_strictly_later() -> None:
     cron = Cron.parse("0 3 * * *")
     three = ms("2026-05-01T03:00")
-    assert cron.after(three - 1) == three
-    assert cron.after(three) == three + DAY
+    assert cron.next_due_after(three - 1) == three
+    assert cron.next_due_after(three) == three + DAY
 
 
 def test_there_is_no_next_time_if_none_falls_within_five_years() -> None:
-    assert Cron.parse("0 0 29 2 *").after(ms("2096-03-01")) is None
+    assert Cron.parse("0 0 29 2 *").next_due_after(ms("2096-03-01")) is None
 
 
 @pytest.mark.parametrize("zone", ["UTC", "Asia/Tokyo", "America/New_York"])
 def test_there_is_no_next_time_after_the_year_9999(zone: str) -> None:
     cron = Cron.parse("0 0 1 1 *", zone)
-    assert cron.after(ms("9999-12-30")) is None
-    assert cron.after(2**63 - 1) is None
+    assert cron.next_due_after(ms("9999-12-30")) is None
+    assert cron.next_due_after(2**63 - 1) is None
 
 
 class Field(NamedTuple):
@@ -227,7 +227,7 @@ def test_due_when_a_naive_walk_through_the_year_says_so(zone: str, year: int) ->
             starts += [change + rng.randint(-1500, 1500) * MINUTE for _ in range(50)]
         cron = Cron.parse(expression, zone)
         for start in starts:
-            got = cron.after(start)
+            got = cron.next_due_after(start)
             later = bisect_right(times, start)
             if later < len(times):
                 assert got == times[later], (expression, start)
@@ -271,7 +271,7 @@ def test_due_when_a_naive_walk_through_the_year_says_so(zone: str, year: int) ->
 )
 def test_strict_parsing_refuses_unsupported_syntax(expression: str, named: str) -> None:
     with pytest.raises(InvalidArgument, match=rf"^cron\b.*{named}"):
-        Cron.parse(expression, strict=True)
+        Cron.parse(expression, blockqueue_dialect=True)
 
 
 @pytest.mark.parametrize(
@@ -296,7 +296,7 @@ def test_strict_parsing_refuses_unsupported_syntax(expression: str, named: str) 
 )
 def test_only_iana_names_are_zones(zone: str) -> None:
     with pytest.raises(InvalidArgument, match=r"^timezone must be an IANA name"):
-        Cron.parse("0 3 * * *", zone, strict=True)
+        Cron.parse("0 3 * * *", zone, blockqueue_dialect=True)
 
 
 @pytest.fixture
@@ -330,7 +330,7 @@ def test_a_machine_without_zone_data_knows_utc_and_says_what_is_missing() -> Non
 def test_with_once_a_skipped_or_repeated_local_time_runs_once(expression, zone, start, times):
     cron, at = Cron.parse(expression, zone), int(datetime.fromisoformat(start).timestamp()) * 1000
     for expected in times:
-        at = cron.after(at, once=True)
+        at = cron.next_due_after(at, once_at_dst_change=True)
         assert f"{datetime.fromtimestamp(at / 1000, UTC):%m-%d %H:%M}" == expected
 
 

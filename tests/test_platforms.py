@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import mqlite
-from mqlite.stores.sqlite.companion_files import Companion
+from mqlite.stores.sqlite.companion_files import CompanionFile
 from patience import PATIENCE_S
 
 WINDOWS = sys.platform == "win32"
@@ -55,7 +55,10 @@ def test_receiving_into_the_null_device_keeps_the_message(tmp_path):
 
 
 def test_a_lock_changes_between_exclusive_and_shared(tmp_path):
-    with Companion(tmp_path / "a", "-state") as one, Companion(tmp_path / "a", "-state") as other:
+    with (
+        CompanionFile(tmp_path / "a", "-state") as one,
+        CompanionFile(tmp_path / "a", "-state") as other,
+    ):
         assert one.try_lock()
         assert not other.try_lock(shared=True)
         assert one.try_lock(shared=True)
@@ -63,7 +66,7 @@ def test_a_lock_changes_between_exclusive_and_shared(tmp_path):
         assert other.try_lock(shared=True)
         one.unlock()
         assert other.try_lock()
-        assert one.in_place
+        assert one.is_still_at_path
 
 
 def test_an_outbox_send_does_not_keep_companion_files_from_being_removed(tmp_path):

@@ -24,7 +24,7 @@ OPERATIONS = {
     for name, ask in vars(import_module(module.name)).items()
     if inspect.isfunction(ask)
     and ask.__module__ == module.name
-    and str(inspect.signature(ask).return_annotation).startswith(("RequestSteps[", "Request["))
+    and str(inspect.signature(ask).return_annotation).startswith(("RequestGenerator[", "Request["))
     and not name.startswith("_")
 }
 HANDLES = (mqlite.Embedded, mqlite.AsyncEmbedded, mqlite.Client, mqlite.AsyncClient)
@@ -55,7 +55,7 @@ def test_every_handle_has_the_signature_and_docstring_of_each_operation(
     assert shape(method, skip=1) == shape(ask)
     assert method.__name__ == name
     assert method.__doc__ == ask.__doc__ != None  # noqa: E711
-    assert "RequestSteps" not in str(inspect.signature(method))
+    assert "RequestGenerator" not in str(inspect.signature(method))
 
 
 @pytest.mark.parametrize("kind", [mqlite.Message, mqlite.AsyncMessage, mqlite.Delivery])

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from mqlite.broker.rest.openapi import PROBLEMS, described
+from mqlite.broker.rest.openapi import ERROR_STATUS_DESCRIPTIONS, build_openapi_document
 
 PAGE = Path(__file__).resolve().parent.parent / "docs" / "rest-reference.md"
 _HEAD = """\
@@ -36,7 +36,7 @@ def page() -> str:
 
 
 def _lines() -> Iterator[str]:
-    document = described()
+    document = build_openapi_document()
     for tag in document["tags"]:
         yield from ("", f"## Operations: {tag['name']}", "")
         yield from ("| Operation | Request | `data` | Effect |", "|---|---|---|---|")
@@ -45,7 +45,7 @@ def _lines() -> Iterator[str]:
                 if about["tags"] == [tag["name"]]:
                     yield _operation(f"{method.upper()} {path}", about)
     yield from ("", "## Statuses", "", "| Status | Meaning |", "|---|---|")
-    yield from (f"| {status} | {text} |" for status, text in PROBLEMS.items())
+    yield from (f"| {status} | {text} |" for status, text in ERROR_STATUS_DESCRIPTIONS.items())
     yield from ("", "## Objects")
     for name, schema in sorted(document["components"]["schemas"].items()):
         yield from ("", f"### {name}", "")

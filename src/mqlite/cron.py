@@ -4,7 +4,7 @@ A schedule is due at each instant at which the local time in its zone is a minut
 expression matches. So a time that daylight saving skips in spring does not run, a time that is
 repeated in autumn runs twice, and `30 * * * *` runs every hour.
 
-The `once` option of `Cron.after` changes that for expressions that do not match every hour. A
+The `once` option of `Cron.next_due_after` changes that for expressions that do not match every hour. A
 skipped time then runs when the clocks jump over it, and a repeated time runs only the first time.
 
 `@every 90m` is due at the multiples of its interval since the epoch, regardless of local time.
@@ -26,7 +26,7 @@ import msgspec
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.lazy_imports import calendar, zoneinfo
-from mqlite.runtime.text_input import unwrapped
+from mqlite.runtime.text_input import strip_quotes_and_whitespace
 from mqlite.types.times import from_epoch_ms
 
 _MAX_TEXT_LENGTH: Final = 1000
@@ -61,8 +61,8 @@ class Cron(msgspec.Struct, frozen=True):
         expression: str,
         timezone: str = "UTC",
         *,
-        strict: bool = False,
-        short_steps: bool = False,
+        blockqueue_dialect: bool = False,
+        reject_oversized_steps: bool = False,
     ) -> Cron:
         """Parses five fields: minute, hour, day of month, month and day of week (0 is Sunday).
 
@@ -78,19 +78,21 @@ class Cron(msgspec.Struct, frozen=True):
                 raise InvalidArgument(f"{name} must be text, got {type(value).__name__}")
             if len(value) > _MAX_TEXT_LENGTH:
                 raise InvalidArgument(f"{name} must be at most {_MAX_TEXT_LENGTH} characters long")
-        if not strict and (text := unwrapped(expression)).lower().startswith(_EVERY):
+        if not blockqueue_dialect and (
+            text := strip_quotes_and_whitespace(expression)
+        ).lower().startswith(_EVERY):
             zone = _zone(_zone_name(timezone))
             return cls(
                 (), (), frozenset(), (), frozenset(), False, zone, _interval_ms(text[len(_EVERY) :])
             )
-        texts = (expression if strict else _expanded(expression)).split()
+        texts = (expression if blockqueue_dialect else _expanded(expression)).split()
         if len(texts) != len(_FIELDS):
             raise InvalidArgument(
                 f"cron must have five fields ({', '.join(field.name for field in _FIELDS)}),"
                 f" got {expression!r}"
             )
         minutes, hours, days, months, weekdays = (
-            field.parse(text, strict, short_steps)
+            field.parse(text, blockqueue_dialect, reject_oversized_steps)
             for field, text in zip(_FIELDS, texts, strict=True)
         )
         either_day = not (days.star or weekdays.star)
@@ -106,10 +108,10 @@ class Cron(msgspec.Struct, frozen=True):
             months=months.values,
             weekdays=frozenset(weekdays.values),
             either_day=either_day,
-            zone=_zone(timezone if strict else _zone_name(timezone)),
+            zone=_zone(timezone if blockqueue_dialect else _zone_name(timezone)),
         )
 
-    def after(self, instant: int, *, once: bool = False) -> int | None:
+    def next_due_after(self, instant: int, *, once_at_dst_change: bool = False) -> int | None:
         """Returns the first due time after `instant`; both are epoch milliseconds.
 
         With `once`, a local time that daylight saving skips or repeats is due exactly once, unless
@@ -122,7 +124,7 @@ class Cron(msgspec.Struct, frozen=True):
             next_ms = (instant // self.every_ms + 1) * self.every_ms
             return next_ms if next_ms <= _LAST_MS else None
         try:
-            due = self._after(from_epoch_ms(instant), once and len(self.hours) < 24)
+            due = self._after(from_epoch_ms(instant), once_at_dst_change and len(self.hours) < 24)
         except OverflowError:  # the calendar ends with the year 9999
             return None
         return None if due is None else int(due.timestamp()) * 1000
@@ -326,7 +328,7 @@ def _interval_ms(text: str) -> int:
 def _expanded(expression: str) -> str:
     """Expands a macro such as `@daily` to five fields; other text is returned as it is. Raises
     InvalidArgument."""
-    text = unwrapped(expression)
+    text = strip_quotes_and_whitespace(expression)
     if text.startswith(("TZ=", "CRON_TZ=")):
         raise InvalidArgument("cron takes no time zone; give it as timezone")
     if not text.startswith("@"):
@@ -346,7 +348,7 @@ _NOT_IANA: Final = frozenset({"local", "localtime", "posix", "posixrules", "righ
 
 def _zone_name(given_name: str) -> str:
     """Corrects the letter case and spaces in a zone's name, if that gives a known zone."""
-    name = unwrapped(given_name).replace(" ", "_")
+    name = strip_quotes_and_whitespace(given_name).replace(" ", "_")
     if name.upper() in ("UTC", "Z"):
         return "UTC"
     try:

@@ -20,10 +20,10 @@ from typing import Any, Final
 import msgspec
 
 from mqlite.errors import InvalidArgument
-from mqlite.observation.reporting import ATTRIBUTE
+from mqlite.observation.reporting import DIAGNOSTIC_ATTRIBUTE
 from mqlite.runtime.quoting import safe_json
 from mqlite.stores.sqlite.location import parse_location
-from mqlite.stores.urls import on_server
+from mqlite.stores.urls import is_server_url
 
 MAX_BYTES: Final = 4 * 1024 * 1024
 ARCHIVES: Final = 3
@@ -123,7 +123,7 @@ class DiagnosticHandler(logging.Handler):
         self._failing = False
 
     def emit(self, record: logging.LogRecord) -> None:
-        fields: dict[str, Any] = getattr(record, ATTRIBUTE)
+        fields: dict[str, Any] = getattr(record, DIAGNOSTIC_ATTRIBUTE)
         line = safe_json(msgspec.json.encode(fields)).encode() + b"\n"
         try:
             self.file.write(line)
@@ -148,7 +148,7 @@ def diagnostic_log(
     belongs to the database or holds anything other than diagnostic records.
     """
     database_path = (
-        None if database is None or on_server(database) else parse_location(database).path
+        None if database is None or is_server_url(database) else parse_location(database).path
     )
     try:
         file = RotatingFile(_checked_path(path, database_path))
@@ -156,7 +156,7 @@ def diagnostic_log(
         raise _path_error(path, error.strerror or str(error)) from None
     records: queue.SimpleQueue[logging.LogRecord] = queue.SimpleQueue()
     handler = QueueHandler(records)
-    handler.addFilter(lambda record: hasattr(record, ATTRIBUTE))
+    handler.addFilter(lambda record: hasattr(record, DIAGNOSTIC_ATTRIBUTE))
     listener = QueueListener(records, DiagnosticHandler(file))
     listener.start()
     logger.addHandler(handler)

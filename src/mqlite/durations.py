@@ -194,7 +194,7 @@ def to_epoch_ms(value: When, field: str, now: int) -> int:
 
 
 @lru_cache(maxsize=1024)
-def rfc3339(ms: int) -> str:
+def format_rfc3339(ms: int) -> str:
     """Formats epoch milliseconds as RFC 3339 in UTC, without trailing zeros in the fraction. Times
     outside the years 1 to 9999 are clamped."""
     seconds, rest = divmod(min(max(ms, _FIRST_MS), _LAST_MS), 1000)
@@ -208,7 +208,7 @@ def _format_seconds(seconds: int) -> str:
     return (EPOCH + timedelta(seconds=seconds)).strftime("%Y-%m-%dT%H:%M:%S").zfill(19)
 
 
-def read_rfc3339(text: str) -> datetime | None:
+def parse_rfc3339(text: str) -> datetime | None:
     """Parses an RFC 3339 time to UTC. Returns None if it is malformed or outside the range of
     `datetime`."""
     if not _RFC3339.fullmatch(text):

@@ -249,7 +249,7 @@ class WrongProcess(MqliteError):
         super().__init__(message)
 
 
-def refused_with(code: str, message: str, status: int = 0) -> MqliteError:
+def error_from_code(code: str, message: str, status: int = 0) -> MqliteError:
     """Returns the exception for a broker's error response with this code and HTTP status."""
     if code in _BY_CODE:
         return _BY_CODE[code](message)

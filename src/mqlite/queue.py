@@ -32,9 +32,13 @@ from mqlite.types.times import Duration
 
 if TYPE_CHECKING:
     from mqlite.receiver.deliveries import AsyncDelivery, Delivery
-    from mqlite.receiver.frontend.declared import Declare, DeclareAny, DeclareBatch
+    from mqlite.receiver.frontend.declared import (
+        BatchHandlerDecorator,
+        HandlerDecorator,
+        RawHandlerDecorator,
+    )
     from mqlite.receiver.frontend.receivers import AsyncReceiver, Receiver
-    from mqlite.receiver.frontend.request_reply import Inbox
+    from mqlite.receiver.frontend.request_reply import ReplyInbox
     from mqlite.receiver.frontend.workers import Workers
     from mqlite.receiver.options import ReceiverOptions, RunOptions
     from mqlite.receiver.reports import OnError
@@ -50,12 +54,12 @@ class Handle(BaseHandle):
         """A sync handle on the same database or broker, for threads. Close it separately."""
 
     @cached_property
-    def _inbox(self) -> Inbox:
+    def _inbox(self) -> ReplyInbox:
         """Receives the replies to `call`. It is created on first use, and only then appears in
         `vars(self)`."""
-        from mqlite.receiver.frontend.request_reply import Inbox
+        from mqlite.receiver.frontend.request_reply import ReplyInbox
 
-        return Inbox(self)
+        return ReplyInbox(self)
 
     @cached_property
     def workers(self) -> Workers:
@@ -67,13 +71,15 @@ class Handle(BaseHandle):
     @overload
     def worker(
         self, queue: str, *, type: type[T], batch: int, **options: Unpack[RunOptions]
-    ) -> DeclareBatch[T]: ...
+    ) -> BatchHandlerDecorator[T]: ...
 
     @overload
-    def worker(self, queue: str, *, type: type[T], **options: Unpack[RunOptions]) -> Declare[T]: ...
+    def worker(
+        self, queue: str, *, type: type[T], **options: Unpack[RunOptions]
+    ) -> HandlerDecorator[T]: ...
 
     @overload
-    def worker(self, queue: str, **options: Unpack[ReceiverOptions]) -> DeclareAny: ...
+    def worker(self, queue: str, **options: Unpack[ReceiverOptions]) -> RawHandlerDecorator: ...
 
     def worker(self, queue: str, **options: Unpack[ReceiverOptions]) -> Any:
         """Declare the decorated function as the handler of a queue; the options are those of
@@ -88,7 +94,7 @@ class MQ(BaseMQ, Handle):
     its other errors.
     """
 
-    def _end_calls(self) -> None:
+    def _stop_waiting_for_replies(self) -> None:
         """Stops waiting for the replies to `call`, before the handle is closed."""
         if "_inbox" in vars(self):
             self._inbox.close()
@@ -166,7 +172,7 @@ class AsyncMQ(AsyncBaseMQ, Handle):
     """A handle on a database or broker, for async code. It has the operations of `MQ`, as
     coroutines."""
 
-    async def _end_calls(self) -> None:
+    async def _stop_waiting_for_replies(self) -> None:
         """Stops waiting for the replies to `call`, before the handle is closed."""
         if "_inbox" in vars(self):
             await asyncio.to_thread(self._inbox.close)

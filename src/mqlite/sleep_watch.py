@@ -5,11 +5,11 @@ from __future__ import annotations
 from mqlite.clock import Clock, SystemClock
 
 
-class SleepWatch:
+class SuspendDetector:
     """Detects a suspension by comparing wall time with monotonic time, which stands still while the
     machine sleeps.
 
-    `offset` is wall time minus monotonic time, in milliseconds. Only the system clock is watched; a
+    `clock_offset_ms` is wall time minus monotonic time, in milliseconds. Only the system clock is watched; a
     test's clock never counts as having slept.
     """
 
@@ -17,8 +17,8 @@ class SleepWatch:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self.applies = type(clock) is SystemClock
-        self.offset = self._bounds()[1] if self.applies else 0
+        self.is_enabled = type(clock) is SystemClock
+        self.clock_offset_ms = self._bounds()[1] if self.is_enabled else 0
 
     def _bounds(self) -> tuple[int, int]:
         """Returns a lower and an upper bound of the current offset. It cannot be read exactly,
@@ -26,11 +26,11 @@ class SleepWatch:
         before, now, after = self._clock.elapsed(), self._clock.now(), self._clock.elapsed()
         return now - after, now - before
 
-    def has_slept(self, known: int = 0) -> bool:
+    def detect_suspension(self, shared_offset_ms: int = 0) -> bool:
         """Whether the machine has slept since the last call, or since another process measured the
-        offset `known`. A `known` of 0 means that there is no such measurement."""
-        if not self.applies:
+        offset `shared_offset_ms`. A `shared_offset_ms` of 0 means that there is no such measurement."""
+        if not self.is_enabled:
             return False
-        previous_offset = min(self.offset, known or self.offset)
-        lower_bound, self.offset = self._bounds()
+        previous_offset = min(self.clock_offset_ms, shared_offset_ms or self.clock_offset_ms)
+        lower_bound, self.clock_offset_ms = self._bounds()
         return lower_bound - previous_offset > self._MIN_SLEEP_MS

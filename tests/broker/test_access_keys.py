@@ -79,7 +79,7 @@ def test_a_poll_survives_the_revocation_of_its_key_but_settling_does_not(
     poll = threading.Thread(target=lambda: received.extend(api.receive("q", wait_time_ms=20_000)))
     poll.start()
     waiters = any_mq.core.store.waiters
-    eventually(lambda: waiters.waiting(1) == 1)
+    eventually(lambda: waiters.count_waiters(1) == 1)
     any_mq.revoke_key(made.key.id)
     any_mq.send("q", "x")
     poll.join(PATIENCE_S)
@@ -150,7 +150,7 @@ def test_keys_are_refused_when_the_database_is_unavailable(
         raise Unavailable("the storage failed", reason="storage")
 
     with monkeypatch.context() as broken:
-        broken.setattr(mq.core.store, "seek_async", fail)
+        broken.setattr(mq.core.store, "run_small_read_async", fail)
         reply = Api(url, made.token).post("ListQueues", b"")
         assert reply.status == 503
         assert reply.json == {

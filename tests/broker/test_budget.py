@@ -12,7 +12,7 @@ import insight
 from broker.support import TOKEN, Api, address, connect, post_bytes
 from mqlite.broker import budget as budgets
 from mqlite.broker.app import Broker
-from mqlite.broker.budget import BudgetFull, RequestBudget, Reservation
+from mqlite.broker.budget import BudgetFull, RequestBudget, ResponseReservation
 from mqlite.broker.limits import Limits
 from mqlite.broker.serve import serving
 from mqlite.embedded import Embedded
@@ -91,13 +91,13 @@ def test_unread_responses_count_against_the_budget_but_block_no_small_ones(
 def test_a_large_response_waits_until_the_budget_is_free(mq: Embedded, broker: Broker) -> None:
     mq.create_queue("q")
     mq.send("q", b"a" * 100_000)
-    other = Reservation(broker.budget)
-    other.reserve(10**9)
+    other = ResponseReservation(broker.budget)
+    other.reserve_for_bodies(10**9)
     with serving(mq, tokens=[TOKEN]) as url:
         receiving = start(Api(url).receive, "q")
         eventually(lambda: insight.short_of_memory(broker.budget))
-        assert broker.budget.requests == 0  # it is not pending work
-        other.leave()
+        assert broker.budget.pending_requests == 0  # it is not pending work
+        other.release()
         assert len(receiving.result()) == 1
 
 
@@ -110,30 +110,30 @@ def test_a_response_larger_than_the_whole_budget_is_still_sent(mq: Embedded) -> 
 
 def test_response_reservations_are_bounded_and_released() -> None:
     budget = RequestBudget(Limits(pending_bytes=800_000))
-    first, second = Reservation(budget), Reservation(budget)
-    first.reserve(300_000)
+    first, second = ResponseReservation(budget), ResponseReservation(budget)
+    first.reserve_for_bodies(300_000)
     with pytest.raises(BudgetFull):
-        second.reserve(100_000)
-    second.reserve(10)
+        second.reserve_for_bodies(100_000)
+    second.reserve_for_bodies(10)
     with pytest.raises(Unavailable, match="responses"):
-        first.hold(900_000)
-    first.hold(400_000)
-    second.reserve(100_000)
+        first.resize(900_000)
+    first.resize(400_000)
+    second.reserve_for_bodies(100_000)
     for room in (first, second):
-        room.leave()
+        room.release()
         with pytest.raises(Canceled):
-            room.reserve(1)
+            room.reserve_for_bodies(1)
     assert budget.response_bytes == 0
 
 
 def test_the_budget_is_released_when_requests_end() -> None:
     budget = RequestBudget(Limits(requests=8, pending_bytes=80))
-    share = budget.enter(settles=False)
-    budget.hold(70, share)
+    share = budget.add_request(is_settlement=False)
+    budget.add_request_bytes(70, share)
     with pytest.raises(Unavailable, match="bytes"):
-        budget.hold(1, share)
-    settling = budget.enter(settles=True)
-    budget.hold(10, settling)
-    budget.leave(10)
-    budget.leave(70)
-    assert (budget.requests, budget.bytes) == (0, 0)
+        budget.add_request_bytes(1, share)
+    settling = budget.add_request(is_settlement=True)
+    budget.add_request_bytes(10, settling)
+    budget.remove_request(10)
+    budget.remove_request(70)
+    assert (budget.pending_requests, budget.pending_bytes) == (0, 0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker.support import TOKEN, Api, exchange, path_of
-from mqlite.broker.crossorigin import Cors, origin_setting
+from mqlite.broker.crossorigin import Cors, parse_cors_setting
 from mqlite.broker.serve import serving
 from mqlite.embedded import Embedded
 from mqlite.errors import InvalidArgument
@@ -64,7 +64,7 @@ def test_off_by_default(shared_api: Api) -> None:
     ],
 )
 def test_the_documented_setting(value: str | None, auth: bool, origin: str | None) -> None:
-    assert origin_setting(value, auth=auth) == origin
+    assert parse_cors_setting(value, auth=auth) == origin
 
 
 @pytest.mark.parametrize("origin", ["", "a\r\nset-cookie: x", "é", "a\x00"])

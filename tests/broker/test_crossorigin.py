@@ -9,7 +9,7 @@ import pytest
 
 import mqlite
 from broker.support import TOKEN, Api, exchange, path_of
-from mqlite.broker.crossorigin import host_name
+from mqlite.broker.crossorigin import normalize_allowed_host
 from mqlite.broker.serve import serving
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
@@ -170,7 +170,7 @@ def test_a_refusal_is_counted_as_a_request_and_not_as_a_login(url: str) -> None:
 )
 def test_an_invalid_allowed_host_is_refused(name: str) -> None:
     with pytest.raises(InvalidArgument, match="allowed_hosts takes host names"):
-        host_name(name)
+        normalize_allowed_host(name)
 
 
 @pytest.mark.parametrize(

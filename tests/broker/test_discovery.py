@@ -5,7 +5,7 @@ from __future__ import annotations
 import mqlite
 from broker.support import Api, Reply
 from mqlite.runtime.links import DOCS_URL
-from mqlite.wire.contract import BY_PATH
+from mqlite.wire.contract import RPC_BY_PATH
 
 ENDPOINTS = [
     *(
@@ -140,7 +140,7 @@ def test_the_discovery_card_has_the_documented_fields(shared_url: str) -> None:
 
 
 def test_the_card_lists_exactly_what_is_served() -> None:
-    assert list(BY_PATH) == ENDPOINTS
+    assert list(RPC_BY_PATH) == ENDPOINTS
 
 
 def test_healthz_returns_ok_without_a_token(shared_url: str) -> None:

@@ -16,7 +16,7 @@ import pytest
 import insight
 from broker.keying import ADMIN, QUEUE, create, status
 from broker.support import TOKEN, TOKENS, Api
-from mqlite.broker.auth import ADMINISTRATOR, ManagedKeys, rights_of
+from mqlite.broker.auth import ADMINISTRATOR_RIGHTS, AccessKeyVerifier, rights_of
 from mqlite.broker.serve import serving
 from mqlite.embedded import Embedded
 from mqlite.engine.admin import keys
@@ -55,9 +55,9 @@ class Slow:
         self.failing = False
         self.read = asyncio.Event()
         self.gate = asyncio.Event()
-        self._seek = mq.core.store.seek_async
+        self._seek = mq.core.store.run_small_read_async
 
-    async def seek_async(self, operation: Any) -> Any:
+    async def run_small_read_async(self, operation: Any) -> Any:
         self.lookups += 1
         found = await self._seek(operation)
         self.read.set()
@@ -68,7 +68,7 @@ class Slow:
 
 
 def looked_up(slow: Any) -> Callable[[str], asyncio.Task[Any]]:
-    managed = ManagedKeys(slow)
+    managed = AccessKeyVerifier(slow)
 
     async def rights(token: str) -> object:
         found, _ = await managed.look_up(hashlib.sha256(token.encode()).digest())
@@ -107,7 +107,7 @@ def test_concurrent_requests_share_a_lookup_and_each_gets_its_own_result(mq: Emb
         assert answers[0] == rights_of(["send"])
         for at in range(1, 151, 3):
             assert answers[at] == rights_of(["send"])
-            assert answers[at + 1] == ADMINISTRATOR
+            assert answers[at + 1] == ADMINISTRATOR_RIGHTS
             assert isinstance(answers[at + 2], Unauthenticated)
 
     asyncio.run(run())

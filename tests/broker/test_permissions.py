@@ -13,7 +13,7 @@ from broker.keying import ADMIN, AUTH, HOLDERS, KNOWN, MONITOR, NOBODY, QUEUE, c
 from broker.support import TOKENS, Api, Reply
 from mqlite.broker.serve import serving
 from mqlite.clock import ManualClock
-from mqlite.wire.contract import BY_PATH
+from mqlite.wire.contract import RPC_BY_PATH
 
 NEEDED: Final = {
     "send": (
@@ -93,7 +93,7 @@ class Gate:
         reply = self.answer(credential, path, method)
         if reply.status in (401, 403):
             return reply.code
-        return "let in" if path in BY_PATH else reply.status
+        return "let in" if path in RPC_BY_PATH else reply.status
 
 
 @pytest.fixture(scope="module")
@@ -119,7 +119,7 @@ def test_the_credentials_are_those_of_the_table(gate: Gate) -> None:
     assert set(gate.known) == {*NOBODY, *KNOWN}
 
 
-@pytest.mark.parametrize("path", BY_PATH)
+@pytest.mark.parametrize("path", RPC_BY_PATH)
 def test_every_route_with_every_credential(gate: Gate, path: str) -> None:
     holders = {who for permission in needed(path).split(" or ") for who in HOLDERS[permission]}
     expected: dict[str, str | int] = dict.fromkeys(NOBODY, "unauthenticated")
@@ -140,7 +140,7 @@ def test_a_refusal_names_what_is_missing(gate: Gate, open_gate: Gate) -> None:
         assert open_gate.answer(who, keys).json["message"] == off
 
 
-@pytest.mark.parametrize("path", BY_PATH)
+@pytest.mark.parametrize("path", RPC_BY_PATH)
 def test_without_authentication_all_is_open_but_the_keys(open_gate: Gate, path: str) -> None:
     expected = "permission_denied" if path.startswith(AUTH) else "let in"
     assert {open_gate.outcome(who, path) for who in open_gate.known} == {expected}

@@ -18,7 +18,7 @@ from mqlite.broker.serve import serving
 from mqlite.broker.server.connection import HttpConnection
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
-from mqlite.engine.steps import Event
+from mqlite.engine.steps import CountMessageEvent
 from patience import PATIENCE_S, eventually
 
 BOTH_MODES = pytest.mark.parametrize("mode", [0, 1])
@@ -108,12 +108,12 @@ def test_closing_the_queue_ends_polls_with_nothing_and_the_broker(clock: ManualC
 def when_claimed(mq: Embedded, act: Callable[[], object]) -> None:
     """Do something when the next claim is committed, and nobody has been told yet."""
 
-    def tell(events: Sequence[Event]) -> None:
+    def tell(events: Sequence[CountMessageEvent]) -> None:
         if any(event.event == "delivered" for event in events):
-            mq.core.store.events.remove(tell)
+            mq.core.store.event_listeners.remove(tell)
             act()
 
-    mq.core.store.events.append(tell)
+    mq.core.store.event_listeners.append(tell)
 
 
 @BOTH_MODES

@@ -20,7 +20,7 @@ from mqlite.broker.requestlog import (
     LineFormatter,
     RequestLog,
     RequestRecord,
-    duration_text,
+    format_go_duration,
 )
 from mqlite.broker.serve import asgi, serving
 from mqlite.clock import ManualClock
@@ -346,7 +346,7 @@ def test_the_formatter_gives_every_request_its_line(
     ],
 )
 def test_durations_are_formatted(seconds: float, text: str) -> None:
-    assert duration_text(seconds) == text
+    assert format_go_duration(seconds) == text
 
 
 def test_a_name_cannot_forge_a_line() -> None:

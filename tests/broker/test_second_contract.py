@@ -11,8 +11,8 @@ import pytest
 from broker.support import TOKENS, Api
 from mqlite.broker import rpc, serve
 from mqlite.broker.app import Broker
-from mqlite.broker.asgi import TEXT
-from mqlite.broker.routes import Contract, HttpResponse, HttpRoute, ServerCall
+from mqlite.broker.asgi import TEXT_CONTENT_TYPE
+from mqlite.broker.routes import HttpApi, HttpResponse, HttpRoute, ServerCall
 from mqlite.embedded import Embedded
 from mqlite.embedded.dispatch import dispatch_async
 from mqlite.requests.receiving import Stats
@@ -20,17 +20,21 @@ from mqlite.requests.receiving import Stats
 
 async def answer(call: ServerCall, queue: Any) -> HttpResponse:
     found = await dispatch_async(call.core, Stats(queue))
-    return HttpResponse(202, b"%d" % found.active, TEXT, ((b"location", call.path.encode()),))
+    return HttpResponse(
+        202, b"%d" % found.active, TEXT_CONTENT_TYPE, ((b"location", call.path.encode()),)
+    )
 
 
 COUNT = HttpRoute(
     "GET count", "listen", lambda body: json.loads(body or b'"q"'), answer, method="GET"
 )
-OTHER = Contract(
+OTHER = HttpApi(
     "/other/",
     [COUNT.label],
     lambda method, path, target: COUNT if path.endswith("/count") else None,
-    lambda problem, path: HttpResponse(problem.status, b"problem: " + problem.code.encode(), TEXT),
+    lambda problem, path: HttpResponse(
+        problem.status, b"problem: " + problem.code.encode(), TEXT_CONTENT_TYPE
+    ),
 )
 
 

@@ -128,7 +128,9 @@ def test_the_budget_is_fully_released_after_the_storm(
     # What the clients have left in their connections may still be on its way to the broker.
     send = {"queue": "q", "messages": [{"body": "eA=="}]}
     eventually(lambda: Api(url).post("Send", send).status == 200)
-    eventually(lambda: (budget.requests, budget.bytes, budget.response_bytes) == (0, 0, 0))
+    eventually(
+        lambda: (budget.pending_requests, budget.pending_bytes, budget.response_bytes) == (0, 0, 0)
+    )
 
 
 def test_every_send_is_in_the_log(url: str, monkeypatch: pytest.MonkeyPatch) -> None:

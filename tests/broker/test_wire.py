@@ -16,10 +16,10 @@ from mqlite.types.messages import MoveResult, OutMessage
 from mqlite.types.queues import QueueConfig, QueueInfo
 from mqlite.wire import responses
 from mqlite.wire.codec import decode, encode
-from mqlite.wire.contract import BY_REQUEST
+from mqlite.wire.contract import RPC_BY_REQUEST_TYPE
 from mqlite.wire.lease_deadlines import Arrival
 
-REQUESTS = pytest.mark.parametrize("kind", BY_REQUEST, ids=lambda kind: kind.__name__)
+REQUESTS = pytest.mark.parametrize("kind", RPC_BY_REQUEST_TYPE, ids=lambda kind: kind.__name__)
 NOW = Arrival(0, "")
 
 
@@ -150,13 +150,13 @@ INFO = QueueInfo(
 def test_a_result_survives_encoding_and_decoding(
     kind: type[responses.ResponseBody[Any]], result: Any
 ) -> None:
-    again = msgspec.json.decode(encode(kind.of(result)), type=kind)
-    assert again.result(NOW) == result
+    again = msgspec.json.decode(encode(kind.from_result(result)), type=kind)
+    assert again.to_result(NOW) == result
 
 
 def test_a_refused_batch_item_is_an_error_at_its_position() -> None:
     slots = [responses.SlotResult(4), responses.SlotResult(code="already_exists", message="no")]
-    first, second = responses.Sent([4, 0], slots).result(NOW)
+    first, second = responses.Sent([4, 0], slots).to_result(NOW)
     assert first == 4
     assert isinstance(second, MqliteError)
     assert (second.code, str(second)) == ("already_exists", "no")
@@ -168,7 +168,7 @@ def test_a_listing_of_a_broker_that_reports_six_fields_can_be_read() -> None:
         b'"default_ttl_ms":3,"dedup_window_ms":4}]}',
         type=responses.Queues,
     )
-    [info] = listing.result(NOW)
+    [info] = listing.to_result(NOW)
     assert info.config == QueueConfig(
         lock_duration_ms=1, max_delivery_count=2, default_ttl_ms=3, dedup_window_ms=4
     )

@@ -112,7 +112,7 @@ def test_a_worker_of_the_previous_release_belongs_to_the_next_key_that_reports(t
 
 def test_a_running_worker_registers_again_when_its_key_is_rotated(monkeypatch):
     monkeypatch.setattr(heartbeats, "_CHECK_INTERVAL_S", 0.01)
-    monkeypatch.setattr(heartbeats, "HEARTBEAT_MS", 50)
+    monkeypatch.setattr(heartbeats, "HEARTBEAT_INTERVAL_MS", 50)
     with ExitStack() as stack:
         site = Site(stack, ":memory:")
         site.mq.create_queue("q")

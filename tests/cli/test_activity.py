@@ -100,7 +100,10 @@ def test_the_console_runs_while_an_application_has_the_database_open(store: str,
                     _, url, token = (console.stderr.readline().split()[1] for _ in range(3))
                     url = url.removesuffix("/ui/")
                     assert Api(url, None).request("GET", "/ui/").status == 200
-                    with mqlite.connect(url) as nobody, pytest.raises(mqlite.Unauthenticated):
+                    with (
+                        mqlite.connect(url) as nobody,
+                        pytest.raises(mqlite.Unauthenticated),
+                    ):
                         nobody.list_workers()
                     with mqlite.connect(url, token=token) as client:
                         assert client.retry_matching(queue="q") == 1

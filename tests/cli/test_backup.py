@@ -320,7 +320,7 @@ def test_ctrl_c_ends_a_statement_that_takes_long(tmp_path: Path) -> None:
     """Without the look for signals it would run to its end, which is in some hours."""
     program = (
         "import signal, sys; from mqlite.stores.sqlite.admin import integrity_check\n"
-        "with integrity_check.reading(sys.argv[1], '') as connection:\n"
+        "with integrity_check.open_interruptible(sys.argv[1], '') as connection:\n"
         "    print('running', flush=True)\n"
         "    connection.execute('WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n"
         " WHERE i < 1e12) SELECT count(*) FROM n').fetchone()\n"

@@ -19,7 +19,7 @@ import pytest
 import mqlite
 from mqlite.cli import messages
 from mqlite.cli.streams import CommandError
-from mqlite.cli.times import read_time
+from mqlite.cli.times import parse_future_time
 
 from .conftest import Run
 
@@ -434,8 +434,8 @@ def test_a_schedule_time_has_to_be_in_the_future(cli: Run, ok: Ok, at: str) -> N
 
 def test_a_schedule_time_is_a_time_or_a_duration_from_now() -> None:
     now = 1_700_000_000_000
-    assert read_time("1d12h", "--at", now).timestamp() == now / 1000 + 36 * 3600
-    assert read_time("2027-01-02t15:04:05z", "--at", now).isoformat() == (
+    assert parse_future_time("1d12h", "--at", now).timestamp() == now / 1000 + 36 * 3600
+    assert parse_future_time("2027-01-02t15:04:05z", "--at", now).isoformat() == (
         "2027-01-02T15:04:05+00:00"
     )
 

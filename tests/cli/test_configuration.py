@@ -25,7 +25,7 @@ from docs import pages
 from mqlite.broker.limits import Timeouts
 from mqlite.broker.serve import serving
 from mqlite.cli import configuration, connect, serve
-from mqlite.cli.settings import NO_EFFECT, LoadedConfiguration, read_settings
+from mqlite.cli.settings import IGNORED_KEYS, LoadedConfiguration, load_configuration
 from mqlite.cli.streams import CommandError
 from mqlite.durations import to_ms
 from mqlite.stores.postgres.connections import parse_location
@@ -58,12 +58,12 @@ def example() -> str:
 
 
 def settings(write: Write, text: str) -> LoadedConfiguration:
-    return read_settings(write(f"sqlite: {{db_name: q.db}}\n{text}"))
+    return load_configuration(write(f"sqlite: {{db_name: q.db}}\n{text}"))
 
 
 def test_the_example_has_every_key_with_its_default(write: Write) -> None:
     text = example()
-    said = configuration.read(write(text.replace("# dead_letter", "dead_letter")))
+    said = configuration.read_configuration(write(text.replace("# dead_letter", "dead_letter")))
     every = {
         f"{name}.{key}"
         for name, section in configuration.SECTIONS.items()
@@ -71,7 +71,7 @@ def test_the_example_has_every_key_with_its_default(write: Write) -> None:
         if name not in ("turso", "pgsql")
     }
     assert {*said.given, "http.tokens"} == every  # whose variable is not set
-    said = configuration.read(write(text))
+    said = configuration.read_configuration(write(text))
     defaults = configuration.Configuration()
     assert said.sqlite.db_name == "queue.db"
     for name in configuration.SECTIONS:
@@ -99,7 +99,7 @@ def test_the_example_starts_a_broker(write: Write, monkeypatch: pytest.MonkeyPat
     assert Path("queue.db").exists()
     lines = [json.loads(line) for line in log.splitlines()]
     [idle] = [line["msg"] for line in lines if "no effect" in line["msg"]]
-    without = [key for key in NO_EFFECT if not key.startswith("pgsql.")]
+    without = [key for key in IGNORED_KEYS if not key.startswith("pgsql.")]
     assert idle.partition("no effect: ")[2].split(", ") == sorted(without, key=example_order)
     [request] = [line for line in lines if line["msg"] == "request"]
     assert (request["path"], request["status"], request["level"]) == ("list_topics", 200, "INFO")
@@ -112,7 +112,7 @@ def example_order(key: str) -> int:
 def test_the_page_says_why_a_key_has_no_effect() -> None:
     table = pages.rows(pages.section(PAGE, "Configuration file"))
     named = [name for row in table for name in pages.quoted(row[0])]
-    assert sorted(named) == sorted(NO_EFFECT)
+    assert sorted(named) == sorted(IGNORED_KEYS)
 
 
 @pytest.mark.parametrize(
@@ -175,7 +175,7 @@ def test_an_invalid_setting_is_reported_with_its_line_number(
 ) -> None:
     line += "\nhttp: {driver: pgsql}" if line.startswith("pgsql") else ""
     with pytest.raises(CommandError, match=f"^mqlite.yaml, line 2: {re.escape(refused)}"):
-        configuration.read(write(f"# the first line\n{line}"))
+        configuration.read_configuration(write(f"# the first line\n{line}"))
 
 
 @pytest.mark.parametrize(
@@ -212,7 +212,7 @@ def test_variables_stand_for_text_and_nothing_else(
 ) -> None:
     monkeypatch.setenv("NAME", "a: ${PORT} # b\nhttp: {}")
     monkeypatch.setenv("PORT", "9000")
-    said = configuration.read(
+    said = configuration.read_configuration(
         write(
             "pgsql:\n  password: $NAME-$$-${NAME}-${NOT_SET}-pa$$w0rd$\n"
             "http:\n  driver: pgsql\n  port: ${PORT}\n  host: ${NOT_SET}"
@@ -233,7 +233,7 @@ def test_a_secret_is_not_shown(write: Write, monkeypatch: pytest.MonkeyPatch) ->
 
 def test_string_settings_are_not_converted_by_yaml(write: Write) -> None:
     text = "http: {driver: pgsql}\npgsql: {password: 0123, username: no, name: 2024-01-01}"
-    said = configuration.read(write(text))
+    said = configuration.read_configuration(write(text))
     assert (said.pgsql.password, said.pgsql.username, said.pgsql.name) == (
         "0123",
         "no",
@@ -267,16 +267,16 @@ def test_the_file_applies_where_the_environment_sets_nothing(
 ) -> None:
     found = settings(write, "maintenance: {dead_letter_retention: 36h}")
     before = dict(os.environ)
-    with found.in_environment():
-        assert (connect.database(), connect.synchronous()) == ("q.db", "FULL")
-        assert to_ms(connect.retention()["dlq_max_age"] or 0, "") == 36 * 3600 * 1000
+    with found.applied_to_environment():
+        assert (connect.database_from_env(), connect.sync_level_from_env()) == ("q.db", "FULL")
+        assert to_ms(connect.dlq_limits_from_env()["dlq_max_age"] or 0, "") == 36 * 3600 * 1000
     assert os.environ == before
     monkeypatch.setenv("MQLITE_DB", "other.db")
     monkeypatch.setenv("MQLITE_SYNC", " ")
     monkeypatch.setenv("MQLITE_DLQ_MAX_AGE", "1h")
-    with found.in_environment():
-        assert (connect.database(), connect.synchronous()) == ("other.db", "FULL")
-        assert connect.retention()["dlq_max_age"] == "1h"
+    with found.applied_to_environment():
+        assert (connect.database_from_env(), connect.sync_level_from_env()) == ("other.db", "FULL")
+        assert connect.dlq_limits_from_env()["dlq_max_age"] == "1h"
 
 
 @pytest.mark.parametrize(
@@ -284,7 +284,7 @@ def test_the_file_applies_where_the_environment_sets_nothing(
     [("localhost", "localhost:8080"), ("::1", "[::1]:8080"), ("[::1]", "[::1]:8080")],
 )
 def test_the_host_setting_becomes_the_listen_address(write: Write, host: str, address: str) -> None:
-    with settings(write, f"http: {{host: '{host}'}}").in_environment():
+    with settings(write, f"http: {{host: '{host}'}}").applied_to_environment():
         assert os.environ["MQLITE_ADDR"] == address
 
 
@@ -299,7 +299,7 @@ turso: {{url: "{remote.url}?authToken={remote.token}"}}
 """)
         done = cli("migrate", "--config", file)
         assert done.out.startswith("ok: http://***.0.0.1: applied 0001_queue"), done
-        with read_settings(file).in_environment():
+        with load_configuration(file).applied_to_environment():
             assert cli("create-queue", "q").code == 0
             assert cli("send", "q", "hello").code == 0
             assert "remote libSQL/Turso" in cli("status").out
@@ -324,10 +324,10 @@ pgsql:
   max_open_conns: 5
   durability: balanced
 """)
-    with read_settings(file).in_environment():
-        location = parse_location(connect.database())
-        assert connect.synchronous() == "NORMAL"
-    assert location.connections == 5
+    with load_configuration(file).applied_to_environment():
+        location = parse_location(connect.database_from_env())
+        assert connect.sync_level_from_env() == "NORMAL"
+    assert location.pool_size == 5
     told = {name: location.parameters[name] for name in ("host", "user", "dbname", "password")}
     assert told == {
         **{name: where[name] for name in told if name in where},
@@ -341,37 +341,39 @@ pgsql:
 def test_a_missing_postgresql_setting_is_named(write: Write, missing: str) -> None:
     said = {"host": "h", "username": "u", "name": "n"} | {missing: ""}
     with pytest.raises(CommandError, match=f"pgsql.{missing} is missing"):
-        read_settings(write(json.dumps({"http": {"driver": "pgsql"}, "pgsql": said})))
+        load_configuration(write(json.dumps({"http": {"driver": "pgsql"}, "pgsql": said})))
 
 
 def test_balanced_durability_is_normal_and_dead_letters_are_kept(write: Write) -> None:
-    with read_settings(write("sqlite: {db_name: q, durability: balanced}")).in_environment():
-        assert connect.synchronous() == "NORMAL"
-        assert set(connect.retention().values()) == {None}
+    with load_configuration(
+        write("sqlite: {db_name: q, durability: balanced}")
+    ).applied_to_environment():
+        assert connect.sync_level_from_env() == "NORMAL"
+        assert set(connect.dlq_limits_from_env().values()) == {None}
 
 
 def test_an_empty_tokens_variable_does_not_turn_authentication_off(
     write: Write, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     found = settings(write, "http: {tokens: off}")
-    with found.in_environment():
-        assert serve.broker_auth(os.environ.get("MQLITE_TOKENS")).tokens == "off"
+    with found.applied_to_environment():
+        assert serve.parse_auth_tokens(os.environ.get("MQLITE_TOKENS")).tokens == "off"
     monkeypatch.setenv("MQLITE_TOKENS", "")
-    with found.in_environment():
-        assert serve.broker_auth(os.environ.get("MQLITE_TOKENS")).generated
+    with found.applied_to_environment():
+        assert serve.parse_auth_tokens(os.environ.get("MQLITE_TOKENS")).generated_token
 
 
 def test_timeouts_of_connections(write: Write) -> None:
     found = settings(
         write, "http: {shutdown: 1s, read_header_timeout: 0s, idle_timeout: 3m, write_timeout: 66s}"
     )
-    assert found.serving["timeouts"] == Timeouts(header=inf, idle=180, stall=66, grace=1)
+    assert found.serve_options["timeouts"] == Timeouts(header=inf, idle=180, stall=66, grace=1)
 
 
 def test_subscribers_keep_finished_deliveries_as_long_as_the_file_says(write: Write) -> None:
     found = settings(write, "maintenance: {processed_retention: 36h}")
     topic = {"name": "orders", "subscribers": [{"name": "mail"}]}
-    with mqlite.open(":memory:") as mq, serving(mq, tokens="off", **found.serving) as url:
+    with mqlite.open(":memory:") as mq, serving(mq, tokens="off", **found.serve_options) as url:
         assert Api(url, None).post_to("/v1/topics", topic).status == 201
         [queue] = mq.list_queues()
         assert queue.config.retain_completed_ms == 36 * 3600 * 1000
@@ -380,7 +382,7 @@ def test_subscribers_keep_finished_deliveries_as_long_as_the_file_says(write: Wr
 def test_finished_runs_of_schedules_are_kept_as_long_as_the_file_says(write: Write) -> None:
     found = settings(write, "maintenance: {schedule_run_retention: 36h}")
     clock = mqlite.ManualClock()
-    with mqlite.open(":memory:", clock=clock, **found.options) as mq:
+    with mqlite.open(":memory:", clock=clock, **found.open_options) as mq:
         mq.create_queue("reports")
         mq.create_schedule("nightly", queue="reports", cron="0 0 1 1 *", body="x")
         mq.run_schedule("nightly")
@@ -395,7 +397,7 @@ def test_finished_runs_of_schedules_are_kept_as_long_as_the_file_says(write: Wri
 @pytest.mark.parametrize("bound", ["max_pending_messages: 2", "max_pending_bytes: 1300"])
 def test_the_file_limits_the_publish_buffer(write: Write, bound: str) -> None:
     found = settings(write, f"writer: {{{bound}}}")
-    with mqlite.open(":memory:", **found.options) as mq:
+    with mqlite.open(":memory:", **found.open_options) as mq:
         mq.subscribe("orders", "mail")
         mq.publish("orders", "first")
         elsewhere = Context()  # here only the transaction's own methods may be used
@@ -409,7 +411,7 @@ def test_the_file_limits_the_publish_buffer(write: Write, bound: str) -> None:
 
 def test_bounds_of_zero_are_the_defaults(write: Write) -> None:
     found = settings(write, "writer: {max_pending_messages: 0, max_pending_bytes: 0}")
-    assert not {"max_pending_messages", "max_pending_bytes"} & found.options.keys()
+    assert not {"max_pending_messages", "max_pending_bytes"} & found.open_options.keys()
 
 
 def test_migrate_reports_the_applied_migrations(cli: Run, write: Write) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from client import stub
-from mqlite.cli.connect import choose_target
+from mqlite.cli.connect import choose_broker_address
 
 from .conftest import Run
 
@@ -74,15 +74,15 @@ def test_the_token_a_command_sends(
 ) -> None:
     monkeypatch.setenv("MQLITE_ENDPOINT", HOME)
     monkeypatch.setenv("MQLITE_TOKEN", "ambient")
-    assert choose_target(endpoint, token).token == sent
+    assert choose_broker_address(endpoint, token).token == sent
 
 
 def test_an_empty_token_also_drops_the_one_in_the_endpoint() -> None:
-    assert choose_target("mqlite://secret@h", "").endpoint == "mqlite://h"
+    assert choose_broker_address("mqlite://secret@h", "").endpoint == "mqlite://h"
 
 
 def test_a_target_does_not_show_its_credentials() -> None:
-    shown = repr(choose_target("mqlite://secret@h", "hidden"))
+    shown = repr(choose_broker_address("mqlite://secret@h", "hidden"))
     assert "secret" not in shown
     assert "hidden" not in shown
 

@@ -9,7 +9,7 @@ import pytest
 
 import mqlite
 from client import stub
-from mqlite.cli.deadletters import CHUNK, in_chunks
+from mqlite.cli.deadletters import MESSAGES_PER_CHUNK, process_in_chunks
 from mqlite.types.messages import MoveResult
 
 from .conftest import Run
@@ -83,17 +83,20 @@ def test_a_long_run_goes_in_chunks() -> None:
         asked.append(count)
         return MoveResult(count)
 
-    assert in_chunks("moving", move, limit=2 * CHUNK + 5) == 2 * CHUNK + 5
-    assert asked == [CHUNK, CHUNK, 5]
+    assert (
+        process_in_chunks("moving", move, limit=2 * MESSAGES_PER_CHUNK + 5)
+        == 2 * MESSAGES_PER_CHUNK + 5
+    )
+    assert asked == [MESSAGES_PER_CHUNK, MESSAGES_PER_CHUNK, 5]
 
 
 def test_an_incomplete_call_is_repeated_for_the_rest() -> None:
     answers = iter([MoveResult(3, complete=False), MoveResult(4)])
-    assert in_chunks("moving", lambda count: next(answers), limit=10) == 7
+    assert process_in_chunks("moving", lambda count: next(answers), limit=10) == 7
 
 
 def test_messages_that_die_again_do_not_make_it_endless() -> None:
-    assert in_chunks("moving", lambda count: MoveResult(count), limit=7) == 7
+    assert process_in_chunks("moving", lambda count: MoveResult(count), limit=7) == 7
 
 
 def test_redrive_sends_only_documented_fields_and_the_remaining_count(

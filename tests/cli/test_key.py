@@ -203,7 +203,7 @@ def test_no_key_is_made_for_an_output_that_goes_nowhere(
 ) -> None:
     mq.close()
     with monkeypatch.context() as closed:
-        closed.setattr(streams, "deliverable", lambda: False)
+        closed.setattr(streams, "is_stdout_connected", lambda: False)
         result = cli("key", "create", "--name", "n", "--permissions", "send")
     assert result.code == 1
     assert "no key was created" in result.err
@@ -304,13 +304,13 @@ AUTH = serve.Auth(["admin"])
 
 @pytest.mark.parametrize("setting", [None, "", "  ", "off", " OFF "])
 def test_a_blank_setting_means_no_monitor_tokens(setting: str | None) -> None:
-    assert serve.monitor_tokens(setting, AUTH) == []
-    assert serve.monitor_tokens(setting, serve.Auth("off")) == []
+    assert serve.parse_monitor_tokens(setting, AUTH) == []
+    assert serve.parse_monitor_tokens(setting, serve.Auth("off")) == []
 
 
 def test_monitor_tokens_are_split_and_trimmed() -> None:
-    assert serve.monitor_tokens(" a, ,b ", AUTH) == ["a", "b"]
-    assert serve.monitor_tokens("a", serve.broker_auth(None)) == ["a"]
+    assert serve.parse_monitor_tokens(" a, ,b ", AUTH) == ["a", "b"]
+    assert serve.parse_monitor_tokens("a", serve.parse_auth_tokens(None)) == ["a"]
 
 
 @pytest.mark.parametrize(
@@ -325,7 +325,7 @@ def test_invalid_monitor_tokens_are_refused_without_being_shown(
     setting: str, auth: serve.Auth, problem: str
 ) -> None:
     with pytest.raises(CommandError, match=problem) as refused:
-        serve.monitor_tokens(setting, auth)
+        serve.parse_monitor_tokens(setting, auth)
     assert "secret" not in str(refused.value)
 
 

@@ -26,12 +26,12 @@ def test_a_file_over_the_limit_is_refused(cli, tmp_path, words, limit):
 
 @pytest.mark.skipif(not os.path.exists("/dev/zero"), reason="needs an endless device")
 def test_an_endless_file_is_refused_at_the_limit(cli, monkeypatch):
-    monkeypatch.setattr(files, "PIPE_BYTES", 1000)
+    monkeypatch.setattr(files, "MAX_PIPE_BYTES", 1000)
     assert "over the limit of 1000 bytes" in cli("send", "q", "--batch", "/dev/zero").err
 
 
 def test_a_batch_of_too_many_messages(cli, ok, tmp_path, monkeypatch):
-    monkeypatch.setattr(messages, "MAX_SEND", 2)
+    monkeypatch.setattr(messages, "MAX_SEND_MESSAGES", 2)
     ok("create-queue", "q")
     path = tmp_path / "batch"
     path.write_bytes(b"{}\r\n\n{}\r{}")

@@ -12,8 +12,8 @@ import pytest
 import mqlite
 import postgres
 from docs import pages
-from mqlite.cli.serve import Auth, metrics_setting
-from mqlite.cli.settings import read_settings
+from mqlite.cli.serve import Auth, choose_metrics_setting
+from mqlite.cli.settings import load_configuration
 from mqlite.cli.streams import CommandError
 from mqlite.stores import factory
 from stores.sqlite.test_upstream_import import Upstream
@@ -28,11 +28,11 @@ def test_blockqueues_command_gets_a_hint(cli: Run) -> None:
 def test_a_configuration_allows_metrics_without_authentication(tmp_path: Path) -> None:
     file = tmp_path / "config.yaml"
     file.write_text("http: {driver: sqlite}\nsqlite: {db_name: a.db}\nmetric: {enable: anonymous}")
-    with read_settings(str(file)).in_environment():
-        assert metrics_setting(None, Auth("off")) == "anonymous"
-        assert metrics_setting(False, Auth("off")) is False
+    with load_configuration(str(file)).applied_to_environment():
+        assert choose_metrics_setting(None, Auth("off")) == "anonymous"
+        assert choose_metrics_setting(False, Auth("off")) is False
         with pytest.raises(CommandError, match="monitor token"):
-            metrics_setting(None, Auth(["secret"]))
+            choose_metrics_setting(None, Auth(["secret"]))
 
 
 def test_the_documented_runbook_query_returns_the_schema_version(database: Path) -> None:
@@ -46,7 +46,9 @@ def test_the_documented_runbook_query_returns_the_schema_version(database: Path)
 def test_copy_names_the_outbox_tables_of_a_go_file(tmp_path: Path) -> None:
     with closing(Upstream(tmp_path / "old.db")._connection) as db:
         db.execute("CREATE TABLE orders (n)")
-    copied = factory.copy(str(tmp_path / "old.db"), str(tmp_path / "new.db"), lambda _: None)
+    copied = factory.copy_database(
+        str(tmp_path / "old.db"), str(tmp_path / "new.db"), lambda _: None
+    )
     assert copied.left_behind == ["orders"]
 
 
@@ -55,7 +57,7 @@ def test_copy_names_the_other_tables_of_a_server(tmp_path: Path) -> None:
     url = postgres.fresh_schema()
     mqlite.open(url).close()
     postgres.rows(url, f"CREATE TABLE {url.rpartition('=')[2]}.orders (n int)")
-    copied = factory.copy(url, str(tmp_path / "new.db"), lambda _: None)
+    copied = factory.copy_database(url, str(tmp_path / "new.db"), lambda _: None)
     assert [name for name in copied.left_behind if "." not in name] == ["orders"]
 
 

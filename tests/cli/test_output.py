@@ -9,8 +9,8 @@ from contextlib import contextmanager, redirect_stderr, redirect_stdout
 import pytest
 
 from mqlite.cli import streams
-from mqlite.cli.deadletters import in_chunks
-from mqlite.cli.output import Output, format_value, quoted
+from mqlite.cli.deadletters import process_in_chunks
+from mqlite.cli.output import Output, format_value, quote_bytes
 from mqlite.types.messages import MoveResult
 
 
@@ -30,8 +30,8 @@ def terminal() -> Iterator[Terminal]:
 def test_colour_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("NO_COLOR", raising=False)
     with terminal() as screen:
-        Output("text").done(action="pause", queue="q")
-        streams.error("bad")
+        Output("text").print_confirmation(action="pause", queue="q")
+        streams.print_error("bad")
         monkeypatch.setenv("NO_COLOR", "1")
         streams.warn("plain")
     assert screen.getvalue() == (
@@ -41,7 +41,7 @@ def test_colour_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_progress_on_a_terminal_is_gone_at_the_end() -> None:
     with terminal() as screen:
-        in_chunks("redriving", MoveResult, limit=2500)
+        process_in_chunks("redriving", MoveResult, limit=2500)
     assert screen.getvalue().split("\r\x1b[K") == [
         "",
         "redriving 1,000 of 2,500",
@@ -52,9 +52,9 @@ def test_progress_on_a_terminal_is_gone_at_the_end() -> None:
 
 
 def test_no_colour_and_no_progress_elsewhere(capsys: pytest.CaptureFixture[str]) -> None:
-    Output("text").done(queue="q")
-    in_chunks("redriving", MoveResult, limit=2500)
-    streams.error("bad")
+    Output("text").print_confirmation(queue="q")
+    process_in_chunks("redriving", MoveResult, limit=2500)
+    streams.print_error("bad")
     assert capsys.readouterr() == ("ok: queue=q\n", "error: bad\n")
 
 
@@ -72,7 +72,7 @@ def test_no_colour_and_no_progress_elsewhere(capsys: pytest.CaptureFixture[str])
     ],
 )
 def test_bodies_are_quoted_as_go_quotes_them(body: bytes, text: str) -> None:
-    assert quoted(body) == text
+    assert quote_bytes(body) == text
 
 
 @pytest.mark.parametrize(

@@ -95,13 +95,13 @@ def test_pipes_and_files_are_deliverable_and_the_null_device_is_not(
     read, write = os.pipe()
     with os.fdopen(read), os.fdopen(write, "w") as pipe:
         monkeypatch.setattr(sys, "stdout", pipe)
-        assert streams.deliverable()
+        assert streams.is_stdout_connected()
     with (tmp_path / "file").open("w") as file:
         monkeypatch.setattr(sys, "stdout", file)
-        assert streams.deliverable()
+        assert streams.is_stdout_connected()
     with open(os.devnull, "w") as null:
         monkeypatch.setattr(sys, "stdout", null)
-        assert not streams.deliverable()
+        assert not streams.is_stdout_connected()
 
 
 def test_a_closed_standard_output_is_not_taken_by_the_database(

@@ -33,7 +33,7 @@ from .conftest import Run
     ],
 )
 def test_the_listen_address(flag: str | None, setting: str | None, address: str) -> None:
-    assert serve.listen_address(flag, setting) == address
+    assert serve.choose_listen_address(flag, setting) == address
 
 
 @pytest.mark.parametrize(
@@ -41,24 +41,24 @@ def test_the_listen_address(flag: str | None, setting: str | None, address: str)
 )
 def test_a_blank_address_is_refused(flag: str | None, setting: str | None, named: str) -> None:
     with pytest.raises(CommandError, match=f"{named} is blank"):
-        serve.listen_address(flag, setting)
+        serve.choose_listen_address(flag, setting)
 
 
 @pytest.mark.parametrize("setting", [None, "", "  "])
 def test_a_token_is_made_where_none_is_set(setting: str | None) -> None:
-    one, other = serve.broker_auth(setting), serve.broker_auth(setting)
-    assert re.fullmatch(r"mqk_[0-9a-f]{64}", one.generated)
-    assert one.tokens == [one.generated]
-    assert one.generated != other.generated
-    assert one.generated not in repr(one)
+    one, other = serve.parse_auth_tokens(setting), serve.parse_auth_tokens(setting)
+    assert re.fullmatch(r"mqk_[0-9a-f]{64}", one.generated_token)
+    assert one.tokens == [one.generated_token]
+    assert one.generated_token != other.generated_token
+    assert one.generated_token not in repr(one)
 
 
 def test_tokens_that_are_set_but_empty_are_warned_about(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    serve.broker_auth("")
+    serve.parse_auth_tokens("")
     assert capsys.readouterr().err.startswith("warning: MQLITE_TOKENS is set, but empty")
-    serve.broker_auth(None)
+    serve.parse_auth_tokens(None)
     assert capsys.readouterr().err == ""
 
 
@@ -74,12 +74,12 @@ def test_the_error_for_an_invalid_token_names_its_variable(
 
 
 def test_the_tokens_setting_is_parsed_and_validated() -> None:
-    assert serve.broker_auth(" a, ,b ") == (["a", "b"], "")
-    assert serve.broker_auth(" OFF ") == ("off", "")
+    assert serve.parse_auth_tokens(" a, ,b ") == (["a", "b"], "")
+    assert serve.parse_auth_tokens(" OFF ") == ("off", "")
     with pytest.raises(CommandError, match="MQLITE_TOKENS holds no token"):
-        serve.broker_auth(" , ")
+        serve.parse_auth_tokens(" , ")
     with pytest.raises(CommandError, match="MQLITE_TOKENS is either 'off' or a list"):
-        serve.broker_auth("mqk_a,Off")
+        serve.parse_auth_tokens("mqk_a,Off")
 
 
 @pytest.mark.parametrize(
@@ -165,17 +165,17 @@ def test_the_metrics_flag_overrides_the_environment(monkeypatch: pytest.MonkeyPa
     auth = serve.Auth(["token"])
     for value in ("", " ", "off", "OFF", "false", "0"):
         monkeypatch.setenv("MQLITE_METRICS", value)
-        assert not serve.metrics_setting(None, auth)
-        assert serve.metrics_setting(True, auth)
+        assert not serve.choose_metrics_setting(None, auth)
+        assert serve.choose_metrics_setting(True, auth)
     for value in ("on", "True", "1"):
         monkeypatch.setenv("MQLITE_METRICS", value)
-        assert serve.metrics_setting(None, auth)
-        assert not serve.metrics_setting(False, auth)
+        assert serve.choose_metrics_setting(None, auth)
+        assert not serve.choose_metrics_setting(False, auth)
 
 
 def bounds() -> tuple[object, ...]:
     """Age, count and bytes."""
-    return tuple(connect.retention().values())
+    return tuple(connect.dlq_limits_from_env().values())
 
 
 def test_retention_of_dead_letters(
@@ -319,10 +319,10 @@ def test_a_broker_without_auth(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_flag_for_hosts_is_before_the_environment() -> None:
-    assert serve.host_names("A.example,", "b.example") == ["a.example"]
-    assert serve.host_names("", "b.example") == []
-    assert serve.host_names(None, " b.example , *") == ["b.example", "*"]
-    assert serve.host_names(None, None) == []
+    assert serve.parse_allowed_hosts("A.example,", "b.example") == ["a.example"]
+    assert serve.parse_allowed_hosts("", "b.example") == []
+    assert serve.parse_allowed_hosts(None, " b.example , *") == ["b.example", "*"]
+    assert serve.parse_allowed_hosts(None, None) == []
 
 
 def test_an_address_that_is_in_use(cli: Run) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from mqlite.cli import Sigterm
+from mqlite.cli import SigtermAsInterrupt
 
 pytestmark = pytest.mark.skipif(os.name == "nt", reason="a signal of POSIX")
 
@@ -34,7 +34,7 @@ def run(program: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_sigterm_raises_keyboard_interrupt_only_inside_the_block() -> None:
-    with Sigterm() as sigterm:
+    with SigtermAsInterrupt() as sigterm:
         assert not sigterm.received
         with pytest.raises(KeyboardInterrupt):
             terminate()
@@ -43,7 +43,7 @@ def test_sigterm_raises_keyboard_interrupt_only_inside_the_block() -> None:
 
 
 def test_a_second_sigterm_is_ignored_and_a_third_interrupts() -> None:
-    with Sigterm():
+    with SigtermAsInterrupt():
         with pytest.raises(KeyboardInterrupt):
             terminate()
         terminate()
@@ -54,7 +54,7 @@ def test_a_second_sigterm_is_ignored_and_a_third_interrupts() -> None:
 @pytest.mark.parametrize("chosen", [signal.SIG_IGN, lambda number, frame: None])
 def test_an_existing_sigterm_handler_is_kept(chosen: signal.Handlers) -> None:
     signal.signal(signal.SIGTERM, chosen)
-    with Sigterm() as sigterm:
+    with SigtermAsInterrupt() as sigterm:
         terminate()
         assert not sigterm.received
     assert signal.getsignal(signal.SIGTERM) == chosen
@@ -64,7 +64,7 @@ def test_no_handler_is_installed_outside_the_main_thread() -> None:
     found: list[object] = []
 
     def enter() -> None:
-        with Sigterm():
+        with SigtermAsInterrupt():
             found.append(signal.getsignal(signal.SIGTERM))
 
     thread = threading.Thread(target=enter)
@@ -75,8 +75,8 @@ def test_no_handler_is_installed_outside_the_main_thread() -> None:
 
 def test_a_forked_child_dies_of_sigterm_as_usual() -> None:
     program = (
-        "import os, signal, sys; from mqlite.cli import Sigterm\n"
-        "with Sigterm():\n"
+        "import os, signal, sys; from mqlite.cli import SigtermAsInterrupt\n"
+        "with SigtermAsInterrupt():\n"
         "    child = os.fork()\n"
         "    if not child:\n"
         "        signal.raise_signal(signal.SIGTERM)\n"

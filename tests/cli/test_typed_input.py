@@ -80,21 +80,27 @@ def test_a_file_that_has_the_odd_name_stays_in_use():
     ],
 )
 def test_the_url_of_a_server(typed, meant):
-    assert urls.on_server(typed)
-    assert urls.normalized(typed) == meant
+    assert urls.is_server_url(typed)
+    assert urls.normalize_server_url(typed) == meant
 
 
 @pytest.mark.parametrize("password", ["$PASSWORD", "${PASSWORD:?}"])
 def test_an_unexpanded_password_is_not_sent(password):
     with pytest.raises(InvalidArgument, match="not expanded"):
-        urls.normalized(f"postgresql://u:{password}@h/d")
+        urls.normalize_server_url(f"postgresql://u:{password}@h/d")
 
 
 @pytest.mark.parametrize("token", PLACEHOLDERS)
 def test_an_unexpanded_variable_is_no_token(cli, mq, monkeypatch, token):
-    with pytest.raises(InvalidArgument, match="not expanded"), mq.serving(tokens=["real", token]):
+    with (
+        pytest.raises(InvalidArgument, match="not expanded"),
+        mq.serving(tokens=["real", token]),
+    ):
         pass
-    with mq.serving(tokens=["real"]) as url, pytest.raises(mqlite.Unauthenticated, match="expand"):
+    with (
+        mq.serving(tokens=["real"]) as url,
+        pytest.raises(mqlite.Unauthenticated, match="expand"),
+    ):
         mqlite.connect(url, token=token)
     monkeypatch.setenv("MQLITE_TOKENS", "real")
     for name in ("MQLITE_MONITOR_TOKENS", "MQLITE_TOKENS"):
@@ -112,7 +118,7 @@ def test_quotes_and_line_ends_are_no_part_of_a_token_or_an_endpoint(ok, mq, monk
 
 def configured(text, encoding="utf-8"):
     Path("c.yaml").write_text(text, encoding=encoding)
-    return configuration.read("~/c.yaml")
+    return configuration.read_configuration("~/c.yaml")
 
 
 @pytest.mark.parametrize(

@@ -101,7 +101,7 @@ def test_closing_waits_for_other_requests_in_flight(connect: Connect) -> None:
 def test_closing_ends_the_pause_before_a_retry(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mqlite.client.retries, "FIRST_PAUSE", 60.0)
+    monkeypatch.setattr(mqlite.client.retries, "FIRST_PAUSE_S", 60.0)
     cut = threading.Event()
 
     def script(peer: Peer) -> None:

@@ -112,8 +112,8 @@ def test_the_client_closes_a_connection_that_was_idle_too_long(connect, monkeypa
     with scripted(script) as peer:
         mq = connect(peer.url)
         mq.send("q", b"one")
-        monkeypatch.setattr("mqlite.client.asynchronous.IDLE_SECONDS", 0)
-        monkeypatch.setattr("mqlite.transport.http.IDLE_SECONDS", 0)
+        monkeypatch.setattr("mqlite.client.asynchronous.MAX_IDLE_SECONDS", 0)
+        monkeypatch.setattr("mqlite.transport.http.MAX_IDLE_SECONDS", 0)
         mq.send("q", b"two")
     assert received == [b""]
 
@@ -147,14 +147,14 @@ def test_a_settlement_is_retried_with_the_identical_request(connect: Connect, ca
 
 def test_a_settlement_without_any_response_has_an_unknown_outcome(connect: Connect) -> None:
     def script(peer: Peer) -> None:
-        for _ in range(retries.ATTEMPTS):
+        for _ in range(retries.MAX_ATTEMPTS_AFTER_LOSS):
             peer.cut()
 
     with scripted(script) as peer:
         mq = connect(peer.url)
         with pytest.raises(OutcomeUnknown):
             mq.complete("q", 1, "t")
-    assert len(peer.bodies) == retries.ATTEMPTS
+    assert len(peer.bodies) == retries.MAX_ATTEMPTS_AFTER_LOSS
 
 
 def test_retry_for_zero_disables_retries(connect: Connect) -> None:
@@ -181,7 +181,7 @@ def test_a_read_is_retried(connect: Connect, call: str) -> None:
 
 def test_a_read_without_any_response_raises_unavailable(connect: Connect) -> None:
     def script(peer: Peer) -> None:
-        for _ in range(retries.ATTEMPTS):
+        for _ in range(retries.MAX_ATTEMPTS_AFTER_LOSS):
             peer.cut()
 
     with scripted(script) as peer:

@@ -10,16 +10,16 @@ import pytest
 
 from mqlite.client import retries
 from mqlite.client.call import ClientCall
-from mqlite.client.retries import Attempt, ClientTimeouts, Sleep, closed, exchange
+from mqlite.client.retries import Attempt, ClientTimeouts, Sleep, client_closed_error, plan_attempts
 from mqlite.clock import ManualClock
 from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.requests import deadletters, jobs, receiving, sending, settling
 from mqlite.requests.base import Request
-from mqlite.transport.http import Lost, Response, Unreached
+from mqlite.transport.http import RequestNotSent, Response, ResponseNotReceived
 
 OK = Response(200, {}, b'{"ok":true}')
-LOST = Lost("cut off")
-UNREACHED = Unreached("refused")
+LOST = ResponseNotReceived("cut off")
+UNREACHED = RequestNotSent("refused")
 PATIENCE = ClientTimeouts(response_ms=30_000, retry_ms=10_000, connect_ms=5_000)
 
 
@@ -28,7 +28,7 @@ class Exchange:
 
     def __init__(self, ask: Callable[[], Request[Any]], **patience: int) -> None:
         self.clock = ManualClock()
-        self._steps = exchange(
+        self._steps = plan_attempts(
             ClientCall(ask()), PATIENCE._replace(**patience), self.clock, "http://h", set()
         )
         self.step = next(self._steps)
@@ -78,7 +78,7 @@ CALLS = pytest.mark.parametrize("call", [complete, send, stats, poll])
 @CALLS
 def test_a_failed_connection_is_retried_a_few_times(call: Any) -> None:
     tried = Exchange(call)
-    for _ in range(retries.CONNECT_ATTEMPTS - 1):
+    for _ in range(retries.MAX_CONNECT_ATTEMPTS - 1):
         tried.again(UNREACHED)
     with pytest.raises(Unavailable, match="http://h: refused") as caught:
         tried.go(UNREACHED)
@@ -104,7 +104,7 @@ def test_a_request_succeeds_after_a_retried_connection() -> None:
 )
 def test_retries_are_bounded_in_number(call: Any, error: type[MqliteError]) -> None:
     tried = Exchange(call)
-    for _ in range(retries.ATTEMPTS - 1):
+    for _ in range(retries.MAX_ATTEMPTS_AFTER_LOSS - 1):
         tried.again(LOST)
     with pytest.raises(error, match="cut off"):
         tried.go(LOST)
@@ -142,13 +142,13 @@ def test_a_send_is_not_retried_once_it_may_have_arrived() -> None:
 
 
 def test_pauses_grow_and_spread(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retries, "FIRST_PAUSE", 0.1)
+    monkeypatch.setattr(retries, "FIRST_PAUSE_S", 0.1)
     spread = set()
     for _ in range(20):
         tried = Exchange(complete)
-        pauses = [tried.again(LOST) for _ in range(retries.ATTEMPTS - 1)]
+        pauses = [tried.again(LOST) for _ in range(retries.MAX_ATTEMPTS_AFTER_LOSS - 1)]
         for number, pause in enumerate(pauses):
-            whole = min(0.1 * 2**number, retries.LONGEST_PAUSE)
+            whole = min(0.1 * 2**number, retries.LONGEST_PAUSE_S)
             assert whole / 2 <= pause <= whole
         spread.add(tuple(pauses))
     assert len(spread) > 1
@@ -177,25 +177,25 @@ def test_a_retried_long_poll_waits_only_for_the_remaining_time() -> None:
     ids=["complete", "poll", "redrive", "purge"],
 )
 def test_the_response_timeout_covers_how_long_the_broker_may_take(call: Any, seconds: int) -> None:
-    assert Exchange(call).attempt.timeout == seconds
+    assert Exchange(call).attempt.timeout_s == seconds
 
 
 def test_only_long_polls_and_renewals_are_aborted_by_closing() -> None:
-    assert Exchange(poll).attempt.interruptible
-    assert Exchange(lambda: settling.renew_batch("q", [(1, "t")])).attempt.interruptible
-    assert not Exchange(complete).attempt.interruptible
-    assert not Exchange(lambda: receiving.receive("q")).attempt.interruptible
+    assert Exchange(poll).attempt.aborted_on_close
+    assert Exchange(lambda: settling.renew_batch("q", [(1, "t")])).attempt.aborted_on_close
+    assert not Exchange(complete).attempt.aborted_on_close
+    assert not Exchange(lambda: receiving.receive("q")).attempt.aborted_on_close
 
 
 def test_closing_ends_retries_with_closed_or_outcome_unknown() -> None:
     tried = Exchange(complete)
     tried.go(UNREACHED)
     with pytest.raises(Closed):
-        tried.go(closed())
+        tried.go(client_closed_error())
     tried = Exchange(complete)
     tried.go(LOST)
     with pytest.raises(OutcomeUnknown):
-        tried.go(closed())
+        tried.go(client_closed_error())
 
 
 def test_an_error_response_is_not_retried() -> None:
@@ -241,7 +241,7 @@ def test_a_broker_that_is_too_old_for_call_ids_gets_none() -> None:
 
     def enqueue():
         call = ClientCall(jobs.enqueue_batch([jobs.job("q")]))
-        return exchange(call, PATIENCE, ManualClock(), "http://h", unknown)
+        return plan_attempts(call, PATIENCE, ManualClock(), "http://h", unknown)
 
     refusal = b'{"code":"invalid_argument","message":"Object contains unknown field `call_id`"}'
     steps = enqueue()

@@ -151,7 +151,7 @@ def test_sends_are_batched_while_the_most_requests_are_in_flight() -> None:
     gathered = threading.Event()
 
     def script(peer: Peer) -> None:
-        connections = [peer.accept() for _ in range(send_batching.MAX_REQUESTS)]
+        connections = [peer.accept() for _ in range(send_batching.MAX_REQUESTS_PER_DESTINATION)]
         for connection in connections:
             peer.read(connection)
         assert gathered.wait(30)
@@ -167,7 +167,7 @@ def test_sends_are_batched_while_the_most_requests_are_in_flight() -> None:
     async def main(peer: Peer) -> None:
         async with await mqlite.connect_async(peer.url) as mq:
             sends = []
-            for begun in range(send_batching.MAX_REQUESTS):
+            for begun in range(send_batching.MAX_REQUESTS_PER_DESTINATION):
                 sends.append(asyncio.create_task(mq.send("q", b"early")))
                 await asyncio.to_thread(eventually, lambda n=begun: len(peer.connections) > n)
             sends += [asyncio.create_task(mq.send("q", text(n))) for n in range(300)]

@@ -55,7 +55,7 @@ def beat(mq: Embedded) -> bool:
 
 
 def test_one_kind_of_failure_is_found_read_and_retried(tab, mq, failed, monkeypatch):
-    monkeypatch.setattr(bulk_actions, "CHUNK", 30)
+    monkeypatch.setattr(bulk_actions, "PAGE_SIZE", 30)
     tab.renew()
     row = tab.page.get_by_role("listitem").filter(has_text="149 failed")
     expect(row).to_contain_text("100 × KeyError, 49 × OSError")  # noqa: RUF001

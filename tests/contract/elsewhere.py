@@ -72,7 +72,7 @@ class Spread(mqlite.Embedded):
             return super().do(request)
         if role in self.own_roles:
             return super().do(request)
-        self.core.store.admit()
+        self.core.store.check_usable()
         return _process(role).call("do", str(self.opened.location), self.clock.now(), request)
 
 

@@ -10,7 +10,7 @@ import mqlite
 from contract.ways import World
 from mqlite import MQ, AttemptReport, InvalidArgument, ManualClock, NotFound, RunningJob
 from mqlite.requests.activity import Heartbeat
-from mqlite.types.activity import BOUNDS_MS, TaskSample, TimeHistogram, WorkerReport
+from mqlite.types.activity import HISTOGRAM_BOUNDS_MS, TaskSample, TimeHistogram, WorkerReport
 
 TRACEBACK = 'Traceback (most recent call last):\n  File "shop.py", line 3\nKeyError: «é»'
 
@@ -25,7 +25,7 @@ def beat(mq: MQ, id_: str = "w1", running=(), **more):
 def durations(*all_ms: int) -> TimeHistogram:
     found = TimeHistogram()
     for ms in all_ms:
-        found.add(TimeHistogram({bisect_left(BOUNDS_MS, ms): 1}, ms))
+        found.add(TimeHistogram({bisect_left(HISTOGRAM_BOUNDS_MS, ms): 1}, ms))
     return found
 
 

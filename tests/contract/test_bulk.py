@@ -16,8 +16,8 @@ from mqlite.types.jobs import JOB_STATES
 
 @pytest.fixture
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bulk_actions, "CHUNK", 2)
-    monkeypatch.setattr(failure_groups, "CHUNK", 2)
+    monkeypatch.setattr(bulk_actions, "PAGE_SIZE", 2)
+    monkeypatch.setattr(failure_groups, "ROWS_PER_READ", 2)
 
 
 def fail(mq: MQ, queue: str, number: int, task: str, error: str, location: str = "") -> list[str]:
@@ -41,7 +41,7 @@ def failing(mq: MQ, clock: ManualClock) -> None:
 
 
 def test_groups_beyond_the_listed_ones_are_summed_up(mq, failing, monkeypatch):
-    monkeypatch.setattr(failure_groups, "MAX_LISTED", 2)
+    monkeypatch.setattr(failure_groups, "MAX_LISTED_GROUPS", 2)
     *first, rest = mq.failure_groups()
     assert [group.count for group in first] == [5, 4]
     assert (rest.id, rest.queue, rest.task) == ("", "(other)", "(other)")
@@ -199,7 +199,7 @@ def test_a_bad_filter_changes_nothing(mq: MQ, failing, options, problem):
 
 
 def test_a_search_of_jobs_is_bounded_and_continues(mq: MQ, monkeypatch):
-    monkeypatch.setattr(job_search, "MAX_EXAMINED", 5)
+    monkeypatch.setattr(job_search, "MAX_EXAMINED_JOBS", 5)
     mq.create_queue("q")
     rare = mq.enqueue("q", "x", subject="rare", delay="1h")
     mq.enqueue_batch([mqlite.job("q", "x") for _ in range(30)])

@@ -11,7 +11,7 @@ import mqlite
 from contract.looks import MINUTE, NOBODY, SECOND, dead_letter, info, one
 from contract.ways import World
 from mqlite import OutMessage
-from mqlite.engine.steps import Event
+from mqlite.engine.steps import CountMessageEvent
 
 Counted = Counter[tuple[str, str]]
 
@@ -22,14 +22,14 @@ def counted(world: World) -> Counted:
     seen: Counted = Counter()
     names: dict[int, str] = {}
 
-    def listen(events: Sequence[Event]) -> None:
+    def listen(events: Sequence[CountMessageEvent]) -> None:
         for event in events:
-            seen[names.get(event.queue_id, ""), event.event] += event.number
+            seen[names.get(event.queue_id, ""), event.event] += event.count
 
     for name in ("q", "other"):
         world.mq.create_queue(name)
         names[int(info(world.mq, name).generation)] = name
-    world.core.store.events.append(listen)
+    world.core.store.event_listeners.append(listen)
     return seen
 
 

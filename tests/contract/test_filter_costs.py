@@ -70,13 +70,13 @@ class Gate:
             self.begun += 1
             self.entered.set()
             assert self.open.wait(PATIENCE_S)
-        return routing.route(topic, *args)
+        return routing.compute_routes(topic, *args)
 
 
 @pytest.fixture
 def gate(monkeypatch: pytest.MonkeyPatch) -> Gate:
     gate = Gate()
-    monkeypatch.setattr(sending, "route", gate.route)
+    monkeypatch.setattr(sending, "compute_routes", gate.route)
     return gate
 
 
@@ -111,7 +111,7 @@ def test_a_slow_filter_does_not_delay_a_publish_to_another_topic(
 def test_the_wait_for_filters_is_bounded(
     tmp_path: Path, gate: Gate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sending, "WAIT_S", 0.01)
+    monkeypatch.setattr(sending, "DEFAULT_LOCK_TIMEOUT_S", 0.01)
 
     async def publish() -> None:
         async with topics(tmp_path) as mq:

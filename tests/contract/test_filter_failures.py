@@ -21,10 +21,10 @@ from contract.looks import bodies, counts
 from contract.ways import World
 from mqlite import OutMessage
 from mqlite.embedded import sending
-from mqlite.embedded.dispatch import in_transaction
+from mqlite.embedded.dispatch import operation_for_transaction
 from mqlite.embedded.transaction import transaction, transaction_async
 from mqlite.engine.messages import routing
-from mqlite.engine.steps import Event
+from mqlite.engine.steps import CountMessageEvent
 from mqlite.expr import Budget
 from mqlite.expr.message import Filter
 from mqlite.queue import MQ
@@ -44,12 +44,12 @@ def failed(world: World) -> Counter[int]:
     """How many messages failed filters, by the id of the queue that did not get them."""
     seen: Counter[int] = Counter()
 
-    def listen(events: Sequence[Event]) -> None:
+    def listen(events: Sequence[CountMessageEvent]) -> None:
         for event in events:
             if event.event == "filter_failed":
-                seen[event.queue_id] += event.number
+                seen[event.queue_id] += event.count
 
-    world.core.store.events.append(listen)
+    world.core.store.event_listeners.append(listen)
     return seen
 
 
@@ -153,7 +153,9 @@ def test_the_work_of_a_call_is_bounded(
     logged: list[logging.LogRecord],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("mqlite.engine.messages.routing.budget_of", lambda *_: Budget(20_000))
+    monkeypatch.setattr(
+        "mqlite.engine.messages.routing.build_filter_budget", lambda *_: Budget(20_000)
+    )
     mq = world.mq
     for name in ("h1", "h2", "h3"):
         mq.subscribe("t", name, expr=HOSTILE)
@@ -199,7 +201,7 @@ def test_routes_are_worked_out_anew_when_the_topic_has_changed_meanwhile(
     mq.subscribe("t", "s", expr='subject == "a"')
     mq.send("t", b"1", subject="a")
     request = Send(queue="t", messages=[OutMessage(body=b"2", subject="a")])
-    operation = in_transaction(request, core.sender, core.store.names)
+    operation = operation_for_transaction(request, core.sender, core.store.name_cache)
     mq.subscribe("t", "s", expr='subject == "b"')
     mq.subscribe("t", "r", expr='subject == "a"')
     core.store.run(operation)
@@ -220,9 +222,9 @@ def test_the_event_loop_does_not_wait_for_long_filters(
         threads.append(threading.current_thread())
         with pytest.raises(RuntimeError):
             asyncio.get_running_loop()
-        return routing.route(*args)
+        return routing.compute_routes(*args)
 
-    monkeypatch.setattr(sending, "route", watched)
+    monkeypatch.setattr(sending, "compute_routes", watched)
     world.mq.subscribe("t", "s", expr=expr)
     assert world.mq.send_batch("t", [message])[0] > 0
     assert len(threads) == 1
@@ -240,14 +242,14 @@ def test_concurrent_publishes_are_routed_independently(tmp_path: Path) -> None:
             await mq.create_queue("a", kind="subscription", dedup_window="1m")
             await mq.send("t", b"first", subject="a", message_id="1")
             seen: Counter[str] = Counter()
-            commits: list[Sequence[Event]] = []
+            commits: list[Sequence[CountMessageEvent]] = []
 
-            def listen(events: Sequence[Event]) -> None:
+            def listen(events: Sequence[CountMessageEvent]) -> None:
                 commits.append(events)
                 for event in events:
-                    seen[event.event] += event.number
+                    seen[event.event] += event.count
 
-            mq.core.store.events.append(listen)
+            mq.core.store.event_listeners.append(listen)
             results = await asyncio.gather(
                 mq.send("t", b"1", subject="a"),
                 mq.send("t", b"2", subject="c"),

@@ -61,7 +61,7 @@ def test_jobs_are_found_by_their_arguments(mq: MQ) -> None:
 
 
 def test_a_call_reads_a_bounded_amount_of_arguments(mq: MQ, monkeypatch) -> None:
-    monkeypatch.setattr(job_arguments, "READ_BYTES", 20_000)
+    monkeypatch.setattr(job_arguments, "MAX_BYTES_PER_LISTING", 20_000)
     jobs = mq.enqueue_batch(job("q", f"order {n} ".ljust(10_000)) for n in range(5))
     assert [each.arguments[:7] for each in mq.list_jobs()] == ["order 4", "order 3", "", "", ""]
     pages = [mq.find_jobs(arguments="order")]

@@ -12,7 +12,7 @@ import pytest
 import mqlite
 from contract.looks import DAY, HOUR, MINUTE, NOBODY, SECOND, counts, info, one, states
 from contract.ways import World, together
-from mqlite.engine.state.job_state import end_signal
+from mqlite.engine.state.job_state import job_ended_signal
 from mqlite.queue import MQ
 from mqlite.requests.receiving import CancelReceive
 from patience import eventually, start
@@ -28,7 +28,7 @@ def _(mq: MQ) -> None:
 
 
 def until_awaited(world: World, job: mqlite.Job) -> None:
-    eventually(lambda: world.core.store.waiters.waiting(end_signal(job.id).channel))
+    eventually(lambda: world.core.store.waiters.count_waiters(job_ended_signal(job.id).channel))
 
 
 def test_a_job_reports_its_progress_and_keeps_its_result(world: World, mq: MQ) -> None:

@@ -11,7 +11,7 @@ from mqlite.engine import sizes
 from mqlite.engine.admin import topics
 from mqlite.engine.messages import browse, receive, send
 from mqlite.types.limits import MAX_PROPERTIES, MAX_PROPERTIES_BYTES, MAX_TEXT_BYTES
-from mqlite.types.messages import MESSAGE_TEXTS
+from mqlite.types.messages import MESSAGE_TEXT_FIELDS
 
 PAGE_BYTES = 10_000
 WIDE = "€" * 1000  # three bytes a character: four fill a page
@@ -20,7 +20,7 @@ WIDE = "€" * 1000  # three bytes a character: four fill a page
 @pytest.fixture
 def small_pages(monkeypatch):
     for module in (browse, receive, sizes):
-        monkeypatch.setattr(module, "RESPONSE_BODY_BYTES", PAGE_BYTES)
+        monkeypatch.setattr(module, "MAX_RESPONSE_BYTES", PAGE_BYTES)
 
 
 def pages(mq, **wanted):
@@ -35,12 +35,12 @@ def pages(mq, **wanted):
 def test_text_fields_are_limited_in_bytes(mq):
     mq.create_queue("q")
     largest = "é" * (MAX_TEXT_BYTES // 2)
-    for field in MESSAGE_TEXTS:
+    for field in MESSAGE_TEXT_FIELDS:
         with pytest.raises(mqlite.MessageTooLarge, match=f"{field} is over the limit of 65536"):
             mq.send("q", **{field: largest + "x"})
-    mq.send("q", **dict.fromkeys(MESSAGE_TEXTS, largest))
+    mq.send("q", **dict.fromkeys(MESSAGE_TEXT_FIELDS, largest))
     [message] = mq.receive("q")
-    assert {getattr(message, field) for field in MESSAGE_TEXTS} == {largest}
+    assert {getattr(message, field) for field in MESSAGE_TEXT_FIELDS} == {largest}
 
 
 @pytest.mark.parametrize(

@@ -142,7 +142,7 @@ def test_a_filter_that_cannot_be_used_is_refused_with_the_place(mq: MQ) -> None:
 def test_a_bounded_search_reports_where_to_continue(
     mq: MQ, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(browse, "MAX_EXAMINED", 60)
+    monkeypatch.setattr(browse, "MAX_EXAMINED_MESSAGES", 60)
     mq.create_queue("q")
     mq.send_batch("q", [OutMessage(subject="x" if n in (10, 190) else "") for n in range(1, 201)])
     first = mq.peek("q", subject="x", max_messages=20)

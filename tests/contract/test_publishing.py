@@ -284,7 +284,7 @@ def busy(world: World) -> Iterator[None]:
         yield
     finally:
         held.rollback()
-        held.give_back()
+        held.release_resources()
 
 
 def publish_soon(mq: MQ, *messages: Any) -> list[mqlite.Published]:
@@ -314,7 +314,7 @@ def test_closing_writes_all_that_is_left_however_long_it_takes(
     with busy(world):
         for _ in range(30):
             publish_soon(mq, b"x")
-    start(world.core.background.finish).result()
+    start(world.core.publish_buffer.flush_and_close).result()
     assert counts(mq, "a") == {"active": 30}
 
 
@@ -332,7 +332,7 @@ def test_closing_ends_where_nothing_can_be_written(
     monkeypatch.setattr(world.core.store, "run", full)
     for _ in range(3):
         publish_soon(mq, b"x")
-    start(world.core.background.finish).result()
+    start(world.core.publish_buffer.flush_and_close).result()
     assert "3 published messages could not be written" in caplog.text
 
 
@@ -355,7 +355,7 @@ def test_deleting_a_topic_drops_its_buffered_messages(
 
 def test_publish_without_wait_is_refused_while_closing(world: World, mq: MQ) -> None:
     mq.publish("t", b"known")
-    world.core.background.finish()
+    world.core.publish_buffer.flush_and_close()
     with pytest.raises(mqlite.Unavailable) as refused:
         mq.publish("t", b"too late", wait=False)
     assert refused.value.reason == "closing"

@@ -9,8 +9,8 @@ import pytest
 import mqlite
 from contract.looks import DAY, HOUR, MINUTE, SECOND
 from contract.ways import World
-from mqlite.durations import rfc3339
-from mqlite.engine.ids import message_id_of
+from mqlite.durations import format_rfc3339
+from mqlite.engine.ids import message_id_for_idempotency_key
 from mqlite.queue import MQ
 from mqlite.requests.schedules import CreateSchedule
 from mqlite.types.schedules import RunJob, ScheduleConfig
@@ -255,9 +255,9 @@ def test_a_producer_cannot_suppress_a_run_by_taking_its_id(world: World, mq: MQ)
         mq.create_schedule("messages", queue="deduplicated", cron=HOURLY),
         mq.create_schedule("publications", queue="events", cron=HOURLY),
     ]
-    keys = [f"{each.id}:{rfc3339(each.next_run_at_ms)}" for each in made]
-    mq.enqueue("reports", id=message_id_of(made[0].id, keys[0]))
-    mq.send("deduplicated", message_id=message_id_of(made[1].id, keys[1]))
+    keys = [f"{each.id}:{format_rfc3339(each.next_run_at_ms)}" for each in made]
+    mq.enqueue("reports", id=message_id_for_idempotency_key(made[0].id, keys[0]))
+    mq.send("deduplicated", message_id=message_id_for_idempotency_key(made[1].id, keys[1]))
     mq.publish("events", "other", idempotency_key=keys[2])
     world.later(HOUR)
     assert [mq.stats(name).total for name in ("reports", "deduplicated", "a")] == [2, 2, 2]

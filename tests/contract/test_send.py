@@ -16,7 +16,7 @@ from contract.looks import SECOND, bodies, counts, one, peeked, seqs
 from contract.ways import World
 from mqlite import OutMessage
 from mqlite.queue import MQ
-from mqlite.types.limits import MAX_MESSAGE_BYTES
+from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
 
 FIELDS = {
     "message_id": "id-1",
@@ -134,9 +134,9 @@ def test_strange_text_in_metadata_comes_back_unchanged(mq: MQ, nul: str) -> None
 
 
 def test_a_body_of_the_default_limit_passes_and_one_byte_more_does_not(mq: MQ) -> None:
-    assert MAX_MESSAGE_BYTES == 1024 * 1024
+    assert DEFAULT_MAX_MESSAGE_BYTES == 1024 * 1024
     mq.create_queue("q")
-    body = b"\xa5" * MAX_MESSAGE_BYTES
+    body = b"\xa5" * DEFAULT_MAX_MESSAGE_BYTES
     mq.send("q", body)
     with pytest.raises(mqlite.MessageTooLarge):
         mq.send("q", body + b"x")

@@ -11,7 +11,7 @@ import pytest
 
 import mqlite
 from mqlite.engine.steps import Operation
-from mqlite.stores.futures import Waiter
+from mqlite.stores.futures import ResultSink
 from mqlite.stores.sqlite import SqliteStore
 
 SENDERS = 10
@@ -22,12 +22,12 @@ def test_the_sends_of_a_refused_batch_are_retried_concurrently(
 ) -> None:
     """Each is sent again by itself, and none after another: a wait for the writer, which is
     bounded, would be as many waits."""
-    waiting: list[Waiter] = []
+    waiting: list[ResultSink] = []
     at_once: list[int] = []
     submit = SqliteStore.submit
 
     def count(
-        store: SqliteStore, operation: Operation[Any], waiter: Waiter, **options: bool
+        store: SqliteStore, operation: Operation[Any], waiter: ResultSink, **options: bool
     ) -> None:
         waiting.append(waiter)
         at_once.append(sum(not each.done() for each in waiting[1:]))

@@ -53,7 +53,7 @@ def test_only_the_holder_of_the_lease_stores_a_checkpoint(world: World, mq: MQ) 
 def test_stored_dicts_keep_their_order(mq: MQ) -> None:
     parent, value = mq.enqueue("q"), {"z": 1, "a": 2}
     message = one(mq, "q")
-    ask(mq, SaveCheckpoint, message, kind="step", name="plan", value=checks.result(value))
+    ask(mq, SaveCheckpoint, message, kind="step", name="plan", value=checks.encode_result(value))
     mq.signal_job(parent, "go", value)
     ask(mq, Gather, message, name="all", jobs=[job("kids")])
     one(mq, "kids").complete(result=value)

@@ -7,7 +7,7 @@ import pytest
 import mqlite
 from contract.looks import HOUR, MINUTE
 from contract.ways import World
-from mqlite.engine.state.stored_values import change_of, delete_expired
+from mqlite.engine.state.stored_values import change_signal_for_keys, delete_expired
 from mqlite.queue import MQ
 from patience import eventually, start
 
@@ -67,7 +67,7 @@ def test_maintenance_deletes_expired_keys(world: World, mq: MQ) -> None:
 def test_a_reader_waits_for_a_new_version(world: World, mq: MQ, keys: list[str]) -> None:
     known = {"k": mq.set_value("k", "old")}
     reader = start(lambda: mq.get_values(keys, known=known, wait=20))
-    eventually(lambda: world.core.store.waiters.waiting(change_of(keys).channel))
+    eventually(lambda: world.core.store.waiters.count_waiters(change_signal_for_keys(keys).channel))
     mq.set_value("k", "new")
     assert reader.result()["k"].data == b"new"
 

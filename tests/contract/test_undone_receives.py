@@ -12,7 +12,7 @@ import pytest
 from contract.looks import MINUTE, bodies, counts, one
 from contract.ways import World
 from mqlite.engine.messages import receive as engine, undo_claims
-from mqlite.engine.steps import Event
+from mqlite.engine.steps import CountMessageEvent
 from mqlite.errors import Canceled
 from patience import eventually
 
@@ -23,13 +23,13 @@ MODES = pytest.mark.parametrize("mode", ["peek_lock", "receive_and_delete"])
 def leave(world: World, call: Callable[[Any], Awaitable[object]]) -> None:
     """Cancel a call of the async handle in the moment when its claim is committed."""
     mq: Any = world.mq
-    listeners = world.core.store.events
+    listeners = world.core.store.event_listeners
 
     async def calling() -> None:
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
         assert task is not None
 
-        def cancel(events: Sequence[Event]) -> None:
+        def cancel(events: Sequence[CountMessageEvent]) -> None:
             if any(each.event == "delivered" for each in events):
                 loop.call_soon_threadsafe(task.cancel)
 
@@ -89,7 +89,7 @@ def test_an_undone_receive_deferred_defers_its_messages_again(world: World) -> N
     mq.send("q", b"a")
     held = one(mq, "q")
     held.defer()
-    world.core.receiving.give_back(
+    world.core.receiving.undo_claim(
         world.core.store.run(engine.receive_deferred("q", [held.seq_number]))
     )
     eventually(lambda: counts(mq, "q") == {"deferred": 1})
@@ -102,7 +102,7 @@ def take(world: World, **how: Any) -> engine.ClaimedMessages:
 
 
 def undo(world: World, claimed: engine.ClaimedMessages) -> int:
-    undoing = undo_claims.undo(claimed)
+    undoing = undo_claims.make_undo_operation(claimed)
     assert undoing is not None
     return world.core.store.run(undoing)
 
@@ -115,7 +115,7 @@ def test_an_undone_receive_and_delete_restores_the_fifo_order(world: World) -> N
     taken = take(world)
     mq.send("q", b"2")
     follower = one(mq, "q")
-    world.core.receiving.give_back(taken)
+    world.core.receiving.undo_claim(taken)
     assert one(mq, "q", wait="20s").body == b"1"
     follower.abandon()
     assert mq.receive("q") == []
@@ -162,7 +162,7 @@ def test_canceling_a_replay_does_not_undo_the_original_receive(world: World, mod
     one(mq, "q", attempt_id="x", mode=mode)
     again = world.core.store.run(engine.claim("q", 1, mode=mode, attempt_id="x"))  # type: ignore[arg-type]
     assert again.replayed
-    assert undo_claims.undo(again) is None
+    assert undo_claims.make_undo_operation(again) is None
     assert world.core.store.run(undo_claims.cancel_receive("q", "x", repeated=False)) == 0
     assert mq.stats("q").active == 0
     assert world.core.store.run(undo_claims.cancel_receive("q", "x", repeated=True)) == 1
@@ -189,5 +189,5 @@ def test_a_claim_without_response_budget_claims_nothing(world: World) -> None:
     mq.send_batch("q", [b"a", b"bc"])
     for mode in ("peek_lock", "receive_and_delete"):
         with pytest.raises(Canceled):
-            world.core.store.run(engine.claim("q", 2, mode=mode, reserve=full))  # type: ignore[arg-type]
+            world.core.store.run(engine.claim("q", 2, mode=mode, reserve_memory=full))  # type: ignore[arg-type]
     assert counts(mq, "q") == {"active": 2}

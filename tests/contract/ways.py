@@ -27,10 +27,10 @@ import postgres
 from contract.elsewhere import spread
 from mqlite.api.messages import AsyncMessage, Message
 from mqlite.clock import ManualClock
-from mqlite.embedded.core import Core
+from mqlite.embedded.core import OpenDatabase
 from mqlite.engine import doctor
 from mqlite.queue import MQ
-from mqlite.stores.name_cache import NoNames
+from mqlite.stores.name_cache import NullNameCache
 from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.types.messages import RenewResult
 from patience import PATIENCE_S, eventually, start
@@ -72,7 +72,7 @@ class World:
         opened = _OPENERS[self.way](self.database, clock=self.clock, **self.options)
         self.mq, self.owner, self.connect = self._stack.enter_context(opened)
         self.handle = self.owner.inner if self.way == "async" else self.owner
-        self.core: Core = self.handle.core
+        self.core: OpenDatabase = self.handle.core
         self.keep_roles()
         return self.mq
 
@@ -129,10 +129,12 @@ class World:
             with mqlite.open(self.database, clock=self.clock) as mq:
                 return mq.examine()
         with closing(sqlite3.connect(self.path)) as connection:
-            return SqliteRunner(connection.cursor(), self.clock, NoNames()).run(doctor.examine())
+            return SqliteRunner(connection.cursor(), self.clock, NullNameCache()).run(
+                doctor.examine()
+            )
 
     def waiting(self, queue: str) -> int:
-        return self.core.store.waiters.waiting(self._id(queue))
+        return self.core.store.waiters.count_waiters(self._id(queue))
 
     def until_waiting(self, queue: str, number: int = 1) -> None:
         """Until so many long polls of the queue are asleep."""
@@ -140,7 +142,7 @@ class World:
         store: Any = self.core.store
         # Who has taken its place looks once more before it sleeps; on a server beside the caller.
         looking = (lambda: insight.merging(store)) if self.way in SERVERS else (lambda: False)
-        eventually(lambda: store.waiters.waiting(queue_id) == number and not looking())
+        eventually(lambda: store.waiters.count_waiters(queue_id) == number and not looking())
 
     @contextmanager
     def wakes(self, queue: str) -> Iterator[list[int]]:
@@ -148,18 +150,18 @@ class World:
         queue_id = self._id(queue)
         self.keep_roles("sender")
         waiters = self.core.store.waiters
-        ready, seen = waiters.ready, []
+        ready, seen = waiters.wake_for_new_messages, []
 
         def watched(id_: int, messages: int) -> None:
             if id_ == queue_id:
                 seen.append(messages)
             ready(id_, messages)
 
-        waiters.ready = watched  # type: ignore[method-assign]
+        waiters.wake_for_new_messages = watched  # type: ignore[method-assign]
         try:
             yield seen
         finally:
-            del waiters.ready
+            del waiters.wake_for_new_messages
 
     def _id(self, queue: str) -> int:
         sql = "SELECT id FROM mqlite_queues WHERE name = ? AND deleted_at IS NULL"

@@ -10,10 +10,10 @@ import pytest
 
 import mqlite
 from mqlite.broker.rest import contract as rest
-from mqlite.cli import GROUPS, main
+from mqlite.cli import COMMAND_GROUPS, main
 from mqlite.requests.activity import Heartbeat
 from mqlite.types.activity import WorkerReport
-from mqlite.wire.contract import TABLE
+from mqlite.wire.contract import RPCS
 
 from . import pages
 
@@ -60,19 +60,23 @@ def documented(column: int) -> list[tuple[str, str]]:
 
 def test_every_operation_is_listed_once_under_its_permission():
     operations = [
-        (rpc.name.split("/")[1], rpc.permission.replace("keys", "manage")) for rpc in TABLE
+        (rpc.name.split("/")[1], rpc.permission.replace("keys", "manage")) for rpc in RPCS
     ]
     assert documented(1) == sorted([*operations, ("/metrics", "observe")])
 
 
 def test_every_endpoint_that_needs_less_than_manage_is_listed():
-    endpoints = [(each.name, each.right) for each in rest.TABLE.endpoints if each.right != "manage"]
+    endpoints = [
+        (each.name, each.required_permission)
+        for each in rest.TABLE.endpoints
+        if each.required_permission != "manage"
+    ]
     assert documented(2) == sorted(endpoints)
 
 
 def test_every_listed_command_has_an_example():
     """`worker` does not return; tests/broker/test_worker_keys.py runs a worker with `listen`."""
-    commands = {entry.name for entries in GROUPS.values() for entry in entries}
+    commands = {entry.name for entries in COMMAND_GROUPS.values() for entry in entries}
     assert {name for name, _ in documented(3)} == {*EXAMPLES, "worker"} <= commands
 
 

@@ -12,7 +12,7 @@ from mqlite.requests.settling import Abandon, Reject, Settlement
 from mqlite.types.jobs import Job, Limit, OutJob
 from mqlite.types.keys import AccessKey
 from mqlite.types.messages import PeekedMessage
-from mqlite.wire.contract import BY_PATH
+from mqlite.wire.contract import RPC_BY_PATH
 
 from . import pages
 
@@ -33,7 +33,7 @@ def documented() -> dict[str, tuple[list[str], list[str]]]:
 
 
 def test_every_route_is_documented_and_no_other() -> None:
-    assert set(documented()) == set(BY_PATH)
+    assert set(documented()) == set(RPC_BY_PATH)
 
 
 def test_every_path_of_the_page_exists() -> None:
@@ -44,7 +44,7 @@ def test_every_path_of_the_page_exists() -> None:
             r"(?<!mqlite\.v1\.)\b((?:Queue|Admin|Auth)Service/\w+)", pages.text(PAGE)
         )
     }
-    assert named == set(BY_PATH)
+    assert named == set(RPC_BY_PATH)
 
 
 MATTERS: dict[type, set[str]] = {
@@ -55,19 +55,19 @@ MATTERS: dict[type, set[str]] = {
 OF_OTHERS = set().union(*MATTERS.values())
 
 
-@pytest.mark.parametrize("path", BY_PATH)
+@pytest.mark.parametrize("path", RPC_BY_PATH)
 def test_request_fields(path: str) -> None:
-    request = BY_PATH[path].request
+    request = RPC_BY_PATH[path].request
     ignored = OF_OTHERS - MATTERS.get(request, set()) if issubclass(request, Settlement) else set()
     expected = [name for name in request.__struct_fields__ if name not in ignored]
     assert documented()[path][0] == expected
 
 
-@pytest.mark.parametrize("path", BY_PATH)
+@pytest.mark.parametrize("path", RPC_BY_PATH)
 def test_response_fields(path: str) -> None:
     answer = [name for name in documented()[path][1] if name != "{}"]
     assert not answer or sorted(answer) == sorted(
-        BY_PATH[path].response_type.__struct_encode_fields__
+        RPC_BY_PATH[path].response_type.__struct_encode_fields__
     )
 
 

@@ -6,18 +6,18 @@ import re
 from typing import get_args
 
 import mqlite
-from mqlite.broker.metrics import exposition
+from mqlite.broker.metrics import render_metrics
 from mqlite.clock import ManualClock
 from mqlite.observation.schema import Observation
 from mqlite.observation.vocabulary import (
-    AUTHENTICATION,
+    AUTHENTICATION_OUTCOMES,
     ERROR_CODES,
-    EVENTS,
-    REQUEST_BOUNDS,
-    STORAGE_BOUNDS,
+    MAINTENANCE_TASKS,
+    MESSAGE_EVENTS,
+    REQUEST_BUCKET_BOUNDS_S,
+    STORAGE_BUCKET_BOUNDS_S,
     STORAGE_RESULTS,
-    TASKS,
-    Category,
+    FailureCategory,
 )
 from observation.test_blockqueue_metrics import OF_PROCESS
 from observation.test_metrics import DOCUMENTED, OURS
@@ -39,7 +39,7 @@ def test_every_field_is_named() -> None:
 
 
 def test_every_event_is_named() -> None:
-    assert sorted(named("Events")) == sorted(EVENTS)
+    assert sorted(named("Events")) == sorted(MESSAGE_EVENTS)
 
 
 def test_every_outcome_and_code_is_named() -> None:
@@ -48,17 +48,17 @@ def test_every_outcome_and_code_is_named() -> None:
 
 
 def test_every_outcome_of_authentication_is_named() -> None:
-    assert sorted(named("Requests")) == sorted(AUTHENTICATION)
+    assert sorted(named("Requests")) == sorted(AUTHENTICATION_OUTCOMES)
 
 
 def test_every_category_is_named() -> None:
-    assert sorted(named("Errors")) == sorted(get_args(Category))
+    assert sorted(named("Errors")) == sorted(get_args(FailureCategory))
 
 
 def test_the_bounds_of_the_histograms_are_named() -> None:
     page = pages.section(PAGE, "Snapshot fields")
-    requests = ", ".join(map(str, REQUEST_BOUNDS))
-    before = ", ".join(f"{bound:f}".rstrip("0") for bound in STORAGE_BOUNDS[:3])
+    requests = ", ".join(map(str, REQUEST_BUCKET_BOUNDS_S))
+    before = ", ".join(f"{bound:f}".rstrip("0") for bound in STORAGE_BUCKET_BOUNDS_S[:3])
     assert f"seconds, are {requests}; for storage and maintenance {before} before" in " ".join(
         page.split()
     )
@@ -67,7 +67,12 @@ def test_the_bounds_of_the_histograms_are_named() -> None:
 def test_every_task_is_named() -> None:
     with mqlite.open(":memory:", clock=ManualClock()) as mq:
         here = {each.task for each in mq.observe().maintenance}
-    assert set(named("Maintenance")) == here | {*TASKS, "checkpoint", "reserve", "transactions"}
+    assert set(named("Maintenance")) == here | {
+        *MAINTENANCE_TASKS,
+        "checkpoint",
+        "reserve",
+        "transactions",
+    }
 
 
 def test_every_family_is_named_with_its_labels() -> None:
@@ -89,7 +94,7 @@ def test_every_field_of_the_request_log_is_explained() -> None:
     source = "".join(file.read_text() for file in folder.rglob("*.py"))
     told = {
         name
-        for notes in re.findall(r"[Nn]otes \+?= \((.*)\)", source)
+        for notes in re.findall(r"log_fields \+?= \((.*)\)", source)
         for name in re.findall(r'"(\w+)"', notes)
     }
     assert len(told) > 5
@@ -107,6 +112,6 @@ def test_every_log_event_is_named() -> None:
 
 def test_every_family_has_help_text() -> None:
     with mqlite.open(":memory:", clock=ManualClock()) as mq:
-        text = exposition(mq.observe()).decode()
+        text = render_metrics(mq.observe()).decode()
     assert text.count("# HELP") == text.count("# TYPE")
     assert not re.search(r"# HELP \S+ *\n", text)

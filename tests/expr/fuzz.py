@@ -125,7 +125,7 @@ def try_one(source: str) -> str:
         kind = type(error).__name__
     try:
         # A filter must be a boolean; as a plain expression more of them run.
-        compile(source, MESSAGE_ENV).run(SAMPLE.values(), Budget(WORK))
+        compile(source, MESSAGE_ENV).run(SAMPLE.variable_values(), Budget(WORK))
     except ExprError:
         return kind
     return "ran"

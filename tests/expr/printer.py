@@ -32,8 +32,8 @@ from mqlite.expr.nodes import (
     Slice,
     Unary,
 )
-from mqlite.expr.text import is_identifier_char, replace_broken
-from mqlite.expr.trampoline import Walk, done
+from mqlite.expr.text import is_identifier_char, replace_invalid_utf8
+from mqlite.expr.trampoline import Walk, completed_walk
 
 
 def print_tree(tree: Node) -> str:
@@ -53,7 +53,7 @@ def _all(nodes: list[Any], separator: str = ", ") -> Walk[str]:
 
 
 def _literal(node: Literal) -> Walk[str]:
-    return done(literal_text(node.value))
+    return completed_walk(literal_text(node.value))
 
 
 def literal_text(value: bool | int | float | str | bytes | None) -> str:
@@ -71,7 +71,7 @@ def literal_text(value: bool | int | float | str | bytes | None) -> str:
         case bytes():
             return 'b"' + "".join(f"\\x{byte:02x}" for byte in value) + '"'
         case str():
-            return f'"{"".join(map(_escape, replace_broken(value)))}"'
+            return f'"{"".join(map(_escape, replace_invalid_utf8(value)))}"'
 
 
 def _escape(char: str) -> str:
@@ -81,16 +81,16 @@ def _escape(char: str) -> str:
 
 
 def _folded(node: Folded) -> Walk[str]:
-    return done(repr(node.value))
+    return completed_walk(repr(node.value))
 
 
 def _name(node: Name) -> Walk[str]:
-    return done(node.name)
+    return completed_walk(node.name)
 
 
 def _pointer(node: Pointer) -> Walk[str]:
     # In brackets, lest a name that follows be taken for the pointer's own.
-    return done(f"#{node.name}" if node.name else "(#)")
+    return completed_walk(f"#{node.name}" if node.name else "(#)")
 
 
 def _unary(node: Unary) -> Walk[str]:
@@ -116,7 +116,7 @@ def _remember(node: Remember) -> Walk[str]:
 
 
 def _recall(node: Recall) -> Walk[str]:
-    return done("_")
+    return completed_walk("_")
 
 
 def _conditional(node: Conditional) -> Walk[str]:
@@ -165,9 +165,9 @@ def _call(node: Call) -> Walk[str]:
 
 def _builtin(node: Builtin) -> Walk[str]:
     arguments: str = yield _all(node.arguments)
-    if node.then_map is None:
+    if node.merged_map_body is None:
         return f"{node.name}({arguments})"
-    mapped: str = yield _print(node.then_map)
+    mapped: str = yield _print(node.merged_map_body)
     return f"map({node.name}({arguments}), {{{mapped}}})"
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from mqlite.expr import Env, ExprError, ExprRuntimeError, ExprSyntaxError, ExprTypeError, compile
-from mqlite.expr.errors import nearest
+from mqlite.expr.errors import suggest_name
 from mqlite.expr.message import MESSAGE_ENV, FilterInput, compile_filter
 from mqlite.expr.types import STRING
 
@@ -54,8 +54,8 @@ def test_a_mistyped_name_gets_the_nearest_as_a_last_line(source: str, meant: str
 
 
 def test_a_very_short_name_gets_no_suggestion() -> None:
-    assert nearest("ab", ["abc", "b"]) is None
-    assert nearest("LEN", ["len"]) == "len"
+    assert suggest_name("ab", ["abc", "b"]) is None
+    assert suggest_name("LEN", ["len"]) == "len"
 
 
 @pytest.mark.parametrize(
@@ -124,7 +124,7 @@ def test_the_first_argument_error_is_reported_at_its_position(
 def test_unchecked_calls_fail_at_run_time_as_in_the_reference(source: str) -> None:
     """Nothing is known of what is called, so its arguments are not looked at."""
     with pytest.raises(ExprRuntimeError):
-        compile(source, MESSAGE_ENV).run(FilterInput(body=b'{"l": [1]}').values())
+        compile(source, MESSAGE_ENV).run(FilterInput(body=b'{"l": [1]}').variable_values())
 
 
 def test_messages_can_be_logged_whatever_they_quote() -> None:

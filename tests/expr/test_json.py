@@ -10,7 +10,7 @@ from hypothesis import given, settings, strategies as st
 
 from mqlite.expr import Budget
 from mqlite.expr.errors import EvaluationError
-from mqlite.expr.jsontext import from_json, read_strictly
+from mqlite.expr.jsontext import parse_json_with_go_errors, parse_json_without_recursion
 
 VALUES = st.recursive(
     st.none() | st.booleans() | st.floats(allow_nan=False, allow_infinity=False) | st.text(),
@@ -38,14 +38,21 @@ def outcome(read: Any, text: str) -> Any:
 @given(VALUES)
 def test_values_come_back(value: Any) -> None:
     text = json.dumps(value)
-    assert from_json(Budget(), text) == read_strictly(Budget(), text) == value
-    assert from_json(Budget(), json.dumps(value, ensure_ascii=False, indent=1)) == value
+    assert (
+        parse_json_with_go_errors(Budget(), text)
+        == parse_json_without_recursion(Budget(), text)
+        == value
+    )
+    assert (
+        parse_json_with_go_errors(Budget(), json.dumps(value, ensure_ascii=False, indent=1))
+        == value
+    )
 
 
 @settings(deadline=None)
 @given(TEXTS)
 def test_both_readers_agree(text: str) -> None:
-    assert outcome(from_json, text) == outcome(read_strictly, text)
+    assert outcome(parse_json_with_go_errors, text) == outcome(parse_json_without_recursion, text)
 
 
 @pytest.mark.parametrize(
@@ -66,5 +73,5 @@ def test_both_readers_agree(text: str) -> None:
 )
 def test_refusals_are_worded_as_the_reference_does(text: str, message: str) -> None:
     with pytest.raises(EvaluationError) as caught:
-        from_json(Budget(), text)
+        parse_json_with_go_errors(Budget(), text)
     assert caught.value.message == message

@@ -10,32 +10,32 @@ import pytest
 
 from mqlite.expr import Budget, Env, ExprRuntimeError, ExprTypeError, Program, compile
 from mqlite.expr.builtins import BUILTINS
-from mqlite.expr.gotime.clock import UTC, Duration, Month, Time, Weekday
+from mqlite.expr.gotime.time_types import UTC, Duration, Month, Time, Weekday
 from mqlite.expr.message import MESSAGE_ENV
-from mqlite.expr.parser import BINARY
+from mqlite.expr.parser import BINARY_PRECEDENCE
 from mqlite.expr.types import ANY
 from mqlite.expr.values import (
-    NIL_ANYS,
+    NIL_ARRAY,
     AnyMap,
-    Environment,
+    EnvValue,
     Int64,
-    Ints,
     Pair,
     Pairs,
     StringMap,
     Uint8,
+    WrappedIntRange,
 )
 
 LOOPS = [name for name, builtin in BUILTINS.items() if builtin.loop]
 
-GROUPS = AnyMap("map[interface {}][]interface {}", NIL_ANYS)
+GROUPS = AnyMap("map[interface {}][]interface {}", NIL_ARRAY)
 GROUPS.put(1, [1])
 
 KINDS = (
     None, True, 3, -(2**63), Int64(4), Uint8(5), 2.5, math.nan, math.inf, "", "ab.c", "é\udcff", b"ab",
-    [], [1, "a", None], [[1], {}], ("a", "b"), range(1, 4), Ints([1, 2]), NIL_ANYS, Pair(("a", 1)),
+    [], [1, "a", None], [[1], {}], ("a", "b"), range(1, 4), WrappedIntRange([1, 2]), NIL_ARRAY, Pair(("a", 1)),
     Pairs([Pair(("a", 1))]), {}, {"a": 1}, StringMap(a="b"), GROUPS, Time(0), Duration(1), Month(1),
-    Weekday(0), UTC, Environment("env", {}, {"a": 1}),
+    Weekday(0), UTC, EnvValue("env", {}, {"a": 1}),
 )  # fmt: skip
 
 ENV = Env(dict.fromkeys("abc", ANY), MESSAGE_ENV.functions, type_name="env")
@@ -61,7 +61,7 @@ def run_on_all_kinds(program: Program, variables: int) -> None:
             program.run(bound, Budget(10_000))
 
 
-@pytest.mark.parametrize("op", [op for op in BINARY if op != "|"])
+@pytest.mark.parametrize("op", [op for op in BINARY_PRECEDENCE if op != "|"])
 def test_binary_operators(op: str) -> None:
     run_on_all_kinds(compile(f"a {op} b", ENV), 2)
     run_on_all_kinds(compile(f"string([a]) != toJSON(a {op} b)", ENV), 2)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from mqlite.expr import Env, ExprRuntimeError, ExprTypeError, compile, regex
-from mqlite.expr.gotime.clock import Duration
+from mqlite.expr.gotime.time_types import Duration
 from mqlite.expr.message import MESSAGE_ENV, FilterInput
 from mqlite.expr.values import MAX_INT, MIN_INT, AnyMap
 
@@ -15,7 +15,7 @@ SAMPLE = FilterInput(subject="a.b", body=b'{"a": [1, 2], "s": "h\xc3\xa9", "m": 
 
 
 def run(source: str, env: Env = MESSAGE_ENV) -> Any:
-    return compile(source, env).run(SAMPLE.values())
+    return compile(source, env).run(SAMPLE.variable_values())
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ LONG = {"s": "é" * 100_000, "d": "1s" * 100_000, "j": "[1,2]" + " " * 100_000}
 
 
 def run(source: str, budget: Budget | None = None, **limits: int) -> Any:
-    values = {**FilterInput(subject="a", body=b"x" * 100_000).values(), "body_json": LONG}
+    values = {**FilterInput(subject="a", body=b"x" * 100_000).variable_values(), "body_json": LONG}
     return compile(source, MESSAGE_ENV, **limits).run(values, budget)
 
 
@@ -137,14 +137,14 @@ def test_each_evaluation_has_its_own_memory_budget() -> None:
     budget = Budget()
     program = compile(f"len(1..{MEMORY_BUDGET - 1})", MESSAGE_ENV)
     for _ in range(3):
-        assert program.run(FilterInput().values(), budget) == MEMORY_BUDGET - 1
+        assert program.run(FilterInput().variable_values(), budget) == MEMORY_BUDGET - 1
     with pytest.raises(ExprRuntimeError, match="memory budget exceeded"):
         run(f"len(1..{MEMORY_BUDGET})")
 
 
 def test_the_work_budget_is_shared() -> None:
     budget = Budget(work=250)
-    values = FilterInput().values()
+    values = FilterInput().variable_values()
     program = compile("all(1..100, # > 0)", MESSAGE_ENV)
     assert program.run(values, budget) is True
     assert program.run(values, budget) is True

@@ -55,7 +55,7 @@ def test_the_body_is_read_only_for_filters_that_mention_it(monkeypatch: Any) -> 
         decoded.append(text)
         return {"a": 1.0}
 
-    monkeypatch.setattr("mqlite.expr.message.decoded", counting)
+    monkeypatch.setattr("mqlite.expr.message.parse_json", counting)
     sample = FilterInput(body=b"{}")
     filters = [compile_filter("body_size == 2"), compile_filter("$env.body_json.a == nil")]
     assert all(each.matches(sample) for each in filters)

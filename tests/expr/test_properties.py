@@ -12,15 +12,15 @@ from mqlite.expr import Budget, ExprError, ExprRuntimeError, ExprSyntaxError, co
 from mqlite.expr.builtins import BUILTINS
 from mqlite.expr.errors import EvaluationError
 from mqlite.expr.message import MESSAGE_ENV, FilterInput, compile_filter
-from mqlite.expr.nodes import Node, alike, children
+from mqlite.expr.nodes import Node, are_structurally_equal, children
 from mqlite.expr.parser import parse
-from mqlite.expr.values import AnyMap, go_name
+from mqlite.expr.values import AnyMap, go_type_name
 
 from . import treewalk
 from .printer import print_tree
 from .programs import SAMPLE_VALUES, soup, well_typed
 
-VALUES = FilterInput(**SAMPLE_VALUES).values()
+VALUES = FilterInput(**SAMPLE_VALUES).variable_values()
 QUIET = settings(
     max_examples=400, deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True
 )
@@ -54,12 +54,12 @@ def outcome(value: Any) -> Any:
     if isinstance(value, float):
         return ("float64", struct.pack(">d", value) if value == value else b"nan")
     if isinstance(value, (list, tuple, range)):
-        return (go_name(value), [outcome(item) for item in value])
+        return (go_type_name(value), [outcome(item) for item in value])
     if isinstance(value, dict):
-        return (go_name(value), {key: outcome(held) for key, held in value.items()})
+        return (go_type_name(value), {key: outcome(held) for key, held in value.items()})
     if isinstance(value, AnyMap):
-        return (go_name(value), [(outcome(k), outcome(v)) for k, v in value.entries.values()])
-    return (go_name(value), str(value))
+        return (go_type_name(value), [(outcome(k), outcome(v)) for k, v in value.entries.values()])
+    return (go_type_name(value), str(value))
 
 
 @QUIET
@@ -78,7 +78,7 @@ def test_printed_trees_parse_back(source: str) -> None:
     printed = print_tree(tree)
     again = tree_of(printed)
     assert shape(again) == shape(tree)
-    assert alike(again, tree)
+    assert are_structurally_equal(again, tree)
     assert print_tree(again) == printed
 
 

@@ -28,7 +28,7 @@ ATTEMPTS: Final = 3
 AB: Final = "".join(random.Random(1).choices("ab", k=1_000_000))
 NUMBERS: Final = [float(number) for number in range(5_000, 0, -1)]
 VALUES: Final = {
-    **FilterInput(subject="a", body=b"\xff" * 100_000).values(),
+    **FilterInput(subject="a", body=b"\xff" * 100_000).variable_values(),
     "body_json": {
         "text": "é\n" * 50_000,
         "broken": "[" + "1," * 50_000,
@@ -146,7 +146,7 @@ def test_each_operator_is_cut_short(operation: str) -> None:
 )
 def test_a_pattern_is_cut_short(pattern: str) -> None:
     """By itself each of them takes from two seconds to two minutes."""
-    values = FilterInput(body=AB.encode()).values()
+    values = FilterInput(body=AB.encode()).variable_values()
     assert is_cut_short(f"body_text matches {pattern!r}", values)
 
 

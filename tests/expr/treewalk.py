@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from mqlite.expr import Budget, Env, arithmetic as a, regex
-from mqlite.expr.access import call_method, call_value, contains_value, fetch, slice_of
+from mqlite.expr.access import call_method, call_value, contains_value, get_member, slice_of
 from mqlite.expr.builtins import BUILTINS
-from mqlite.expr.builtins.loops import initial_locals, loop_items, readable
+from mqlite.expr.builtins.loops import initial_locals, loop_items, require_readable
 from mqlite.expr.checker import check
 from mqlite.expr.errors import EvaluationError
 from mqlite.expr.nodes import (
@@ -40,14 +40,14 @@ from mqlite.expr.nodes import (
 from mqlite.expr.operations import (
     ORDERINGS,
     contains,
-    descending,
     ends_with,
     equal,
     equal_ints,
     equal_strings,
     in_set,
+    is_descending_order,
     matches,
-    matches_pattern,
+    matches_compiled,
     new_array,
     new_map,
     sort_by_keys,
@@ -55,8 +55,8 @@ from mqlite.expr.operations import (
 )
 from mqlite.expr.optimiser import optimise
 from mqlite.expr.parser import parse
-from mqlite.expr.types import GROUPS, INT, STRING
-from mqlite.expr.values import MAX_INT, NIL_ANYS, AnyMap, Environment, is_nil, truth
+from mqlite.expr.types import GROUP_BY_MAP, INT, STRING
+from mqlite.expr.values import MAX_INT, NIL_ARRAY, AnyMap, EnvValue, is_nil, require_bool
 
 
 def evaluate(source: str, env: Env, values: Mapping[str, Any]) -> Any:
@@ -86,21 +86,21 @@ class Walker:
             case Name(name=name):
                 return self.name(name, scope)
             case Pointer(name=name):
-                return readable(scope[f"#{name}"])
+                return require_readable(scope[f"#{name}"])
             case Remember(node=inner):
                 self.remembered[id(node)] = self.walk(inner, scope)
                 return self.remembered[id(node)]
             case Recall(source=source):
                 return self.remembered[id(source)]
             case Unary(op="not" | "!", operand=operand):
-                return not truth(self.walk(operand, scope))
+                return not require_bool(self.walk(operand, scope))
             case Unary(op=op, operand=operand):
                 value = self.walk(operand, scope)
                 return a.negate(self.budget, value) if op == "-" else value
             case Binary():
                 return self.binary(node, scope)
             case Conditional(condition=condition, then=then, otherwise=otherwise):
-                if truth(self.walk(condition, scope)):
+                if require_bool(self.walk(condition, scope)):
                     return True if then is None else self.walk(then, scope)
                 return self.walk(otherwise, scope)
             case Chain(node=inner):
@@ -137,7 +137,7 @@ class Walker:
         if name in scope:
             return scope[name]
         if name == "$env":
-            return Environment(self.env.type_name, self.env.fields, self.values)
+            return EnvValue(self.env.type_name, self.env.fields, self.values)
         if name in self.env.variables:
             return self.values[name]
         raise EvaluationError(f"cannot fetch {name} from {self.env.type_name}")
@@ -146,9 +146,9 @@ class Walker:
         left = self.walk(node.left, scope)
         match node.op:
             case "and" | "&&":
-                return self.walk(node.right, scope) if truth(left) else False
+                return self.walk(node.right, scope) if require_bool(left) else False
             case "or" | "||":
-                return True if truth(left) else self.walk(node.right, scope)
+                return True if require_bool(left) else self.walk(node.right, scope)
             case "??":
                 return self.walk(node.right, scope) if is_nil(left) else left
         right = self.walk(node.right, scope)
@@ -177,7 +177,7 @@ class Walker:
             case "in":
                 return contains_value(budget, left, right)
             case "matches" if isinstance(node.right, Literal) and isinstance(right, str):
-                return matches_pattern(regex.compile(right), budget, left)
+                return matches_compiled(regex.compile(right), budget, left)
         words = {
             "matches": matches,
             "contains": contains,
@@ -197,7 +197,7 @@ class Walker:
         base = self.walk(node.base, scope)
         if node.optional and is_nil(base):
             raise EndOfChain
-        return fetch(self.budget, base, self.walk(node.key, scope))
+        return get_member(self.budget, base, self.walk(node.key, scope))
 
     def call(self, node: Call, scope: dict[str, Any]) -> Any:
         arguments = [self.walk(argument, scope) for argument in node.arguments]
@@ -217,7 +217,7 @@ class Walker:
         loop = getattr(self, f"loop_{node.name}", None)
         if loop is None:
             arguments = [self.walk(argument, scope) for argument in node.arguments]
-            if not BUILTINS[node.name].takes(len(arguments)):
+            if not BUILTINS[node.name].accepts_argument_count(len(arguments)):
                 raise EvaluationError("runtime error: index out of range")
             return BUILTINS[node.name].call(self.budget, *arguments)
         items = loop_items(self.budget, self.walk(node.arguments[0], scope))
@@ -228,21 +228,25 @@ class Walker:
     def body(self, node: Builtin, scope: dict[str, Any], item: Any, **named: Any) -> Any:
         self.budget.visit()
         inner = {**scope, "#": item, **{f"#{name}": value for name, value in named.items()}}
-        return self.walk(node.arguments[1], inner) if len(node.arguments) > 1 else readable(item)
+        return (
+            self.walk(node.arguments[1], inner)
+            if len(node.arguments) > 1
+            else require_readable(item)
+        )
 
     def hits(self, node: Builtin, items: Any, scope: dict[str, Any]) -> Any:
-        return (item for item in items if truth(self.body(node, scope, item)))
+        return (item for item in items if require_bool(self.body(node, scope, item)))
 
     def mapped(self, node: Builtin, scope: dict[str, Any], item: Any) -> Any:
-        if node.then_map is None:
-            return readable(item)
-        return self.walk(node.then_map, {**scope, "#": item})
+        if node.merged_map_body is None:
+            return require_readable(item)
+        return self.walk(node.merged_map_body, {**scope, "#": item})
 
     def loop_all(self, node: Builtin, items: Any, scope: dict[str, Any]) -> bool:
-        return all(truth(self.body(node, scope, item)) for item in items)
+        return all(require_bool(self.body(node, scope, item)) for item in items)
 
     def loop_any(self, node: Builtin, items: Any, scope: dict[str, Any]) -> bool:
-        return any(truth(self.body(node, scope, item)) for item in items)
+        return any(require_bool(self.body(node, scope, item)) for item in items)
 
     def loop_none(self, node: Builtin, items: Any, scope: dict[str, Any]) -> bool:
         return not self.loop_any(node, items, scope)
@@ -254,7 +258,7 @@ class Walker:
         found = 0
         for _ in self.hits(node, items, scope):
             found += 1
-            if found == node.threshold:
+            if found == node.stop_at_count:
                 break
         return found
 
@@ -271,7 +275,7 @@ class Walker:
     def loop_find(self, node: Builtin, items: Any, scope: dict[str, Any]) -> Any:
         for item in self.hits(node, items, scope):
             return self.mapped(node, scope, item)
-        if node.required:
+        if node.fails_if_not_found:
             raise EvaluationError("reflect: slice index out of range")
         return None
 
@@ -280,7 +284,7 @@ class Walker:
 
     def loop_findIndex(self, node: Builtin, items: Any, scope: dict[str, Any]) -> Any:
         return next(
-            (i for i, item in enumerate(items) if truth(self.body(node, scope, item))), None
+            (i for i, item in enumerate(items) if require_bool(self.body(node, scope, item))), None
         )
 
     def loop_findLastIndex(self, node: Builtin, items: Any, scope: dict[str, Any]) -> Any:
@@ -294,25 +298,27 @@ class Walker:
         return total
 
     def loop_groupBy(self, node: Builtin, items: Any, scope: dict[str, Any]) -> AnyMap:
-        groups = AnyMap(GROUPS.name, NIL_ANYS)
+        groups = AnyMap(GROUP_BY_MAP.name, NIL_ARRAY)
         for item in items:
             key = self.body(node, scope, item)
-            groups.put(key, [*groups.get(key), readable(item)])
+            groups.put(key, [*groups.get(key), require_readable(item)])
         return groups
 
     def loop_sortBy(
         self, node: Builtin, items: Any, scope: dict[str, Any], order: Any = "asc"
     ) -> Any:
-        downwards = descending(order, "unknown order, use asc or desc")
+        downwards = is_descending_order(order, "unknown order, use asc or desc")
         keys = [self.body(node, scope, item) for item in items]
         self.budget.grow(len(keys))
-        return sort_by_keys(self.budget, [readable(item) for item in items], keys, downwards)
+        return sort_by_keys(
+            self.budget, [require_readable(item) for item in items], keys, downwards
+        )
 
     def loop_reduce(self, node: Builtin, items: Any, scope: dict[str, Any], *start: Any) -> Any:
         numbered = list(enumerate(items))
         if not start and not numbered:
             raise EvaluationError("reduce of empty array with no initial value")
-        result = start[0] if start else readable(numbered.pop(0)[1])
+        result = start[0] if start else require_readable(numbered.pop(0)[1])
         for index, item in numbered:
             result = self.body(node, scope, item, index=index, acc=result)
         return result

@@ -10,14 +10,14 @@ from pathlib import Path
 from typing import Any
 
 from mqlite.expr import Budget, ExprError, ExprRuntimeError, compile
-from mqlite.expr.gotime.clock import Duration, Month, Time, Weekday
 from mqlite.expr.gotime.layout import RFC3339_NANO, parse_time
+from mqlite.expr.gotime.time_types import Duration, Month, Time, Weekday
 from mqlite.expr.message import MESSAGE_ENV, FilterInput, compile_filter
 from mqlite.expr.values import AnyMap, StringMap, is_array
 
 FOLDER = Path(__file__).resolve().parents[2].parent / "shared" / "vectors"
 
-ZERO_VALUES: dict[str, Any] = dict(FilterInput().values())
+ZERO_VALUES: dict[str, Any] = dict(FilterInput().variable_values())
 ZERO_VALUES["visible_at"] = ZERO_VALUES["enqueued_at"] = Time(0)
 
 

@@ -245,7 +245,9 @@ def test_a_job_in_progress_is_not_given_to_another_by_a_restart(
 def test_a_long_poll_rides_out_a_restart(
     broker: BrokerProcess, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(retries, "ATTEMPTS", 1000)  # a busy machine starts brokers slowly
+    monkeypatch.setattr(
+        retries, "MAX_ATTEMPTS_AFTER_LOSS", 1000
+    )  # a busy machine starts brokers slowly
     mq = connect(broker.url)
     poll = start(mq.receive, "q", wait="20s")
     with mqlite.connect(broker.url, token=TOKEN) as other:

@@ -26,10 +26,10 @@ def watch() -> None:
     when_imported("mqlite.transport.endpoint", _watch_endpoints)
     when_imported("mqlite.errors", lambda it: after(it.MqliteError, "__init__", _error))
     when_imported("mqlite.wire.codec", lambda it: after(it, "encode", _answer))
-    when_imported("mqlite.broker.metrics", lambda it: after(it, "exposition", _metrics))
+    when_imported("mqlite.broker.metrics", lambda it: after(it, "render_metrics", _metrics))
     when_imported("mqlite.broker.auth", lambda it: _watch_tokens(it.Authenticator))
     when_imported("mqlite.broker.app", lambda it: _watch_repr(it.Broker))
-    when_imported("mqlite.client.target", lambda it: _watch_target(it.Target))
+    when_imported("mqlite.client.target", lambda it: _watch_target(it.ClientConfig))
     when_imported("mqlite.client.sync", lambda it: _watch_repr(it.Client))
     when_imported("mqlite.client.asynchronous", lambda it: _watch_repr(it.AsyncClient))
     when_imported("mqlite.mcp.broker", lambda it: _watch_repr(it.BrokerClient))
@@ -66,18 +66,18 @@ def _watch_commands(cli: Any) -> None:
 
 def _watch_what_is_printed(streams: Any) -> None:
     after(streams, "write", _printed)
-    after(streams, "styled", _noted)
+    after(streams, "print_raw_to_stderr", _noted)
 
 
 def _watch_the_choice(connect: Any) -> None:
-    before(connect, "choose_target", _dialled_from_the_command_line)
-    after(connect, "choose_target", _shows)
+    before(connect, "choose_broker_address", _dialled_from_the_command_line)
+    after(connect, "choose_broker_address", _shows)
 
 
 def _watch_the_settings(serve: Any) -> None:
-    before(serve, "broker_auth", _set)
-    before(serve, "monitor_tokens", _set)
-    after(serve, "broker_auth", _shows)
+    before(serve, "parse_auth_tokens", _set)
+    before(serve, "parse_monitor_tokens", _set)
+    after(serve, "parse_auth_tokens", _shows)
 
 
 def _watch_repr(kind: type) -> None:

@@ -12,15 +12,17 @@ _REQUEST_LINE: Final = re.compile(rb"[A-Z]+ (.*) HTTP/1\.[01]\r\n")
 
 
 def watch() -> None:
-    when_imported("mqlite.client.target", lambda it: after(it.Target, "__init__", _dialled))
-    when_imported("mqlite.transport.http", lambda it: after(it.Origin, "request", _sent))
+    when_imported("mqlite.client.target", lambda it: after(it.ClientConfig, "__init__", _dialled))
+    when_imported("mqlite.transport.http", lambda it: after(it.Origin, "encode_request", _sent))
     when_imported("mqlite.transport.http", lambda it: after(it.Origin, "__init__", _aimed))
     when_imported(
         "mqlite.broker.server.connection",
         lambda it: before(it.HttpConnection, "on_headers_complete", _received),
     )
     when_imported("mqlite.broker.app", lambda it: before(it.Broker, "_http", _called))
-    when_imported("mqlite.broker.server.lifecycle", lambda it: after(it, "url_of", _named))
+    when_imported(
+        "mqlite.broker.server.lifecycle", lambda it: after(it, "local_url_for_listener", _named)
+    )
     when_audited("socket.getaddrinfo", _looked_up)
     when_audited("urllib.Request", _opened)
     when_audited("http.client.send", _written)
@@ -31,7 +33,7 @@ def _dialled(result: object, target: Any, *args: object) -> None:
 
 
 def _aimed(result: object, origin: Any, *args: object) -> None:
-    origin.request("", b"")  # as it will be asked, if anybody answers there
+    origin.encode_request("", b"")  # as it will be asked, if anybody answers there
 
 
 def _sent(pieces: tuple[bytes, ...], *args: object) -> None:

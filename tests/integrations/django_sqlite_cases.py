@@ -134,7 +134,10 @@ class Cases(SimpleTestCase):
             Group.objects.filter(name="1").update(name="changed")
             transaction.savepoint_rollback(savepoint, "same_file")
             assert mirrored.get(id=group.id).name == "1"
-            with pytest.raises(OperationalError, match="locked"), transaction.atomic("same_file"):
+            with (
+                pytest.raises(OperationalError, match="locked"),
+                transaction.atomic("same_file"),
+            ):
                 group.save()
         assert mirrored.get(id=group.id).name == "changed"
 

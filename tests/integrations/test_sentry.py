@@ -57,7 +57,7 @@ class Sentry(sentry_sdk.Transport):
 
 @pytest.fixture(autouse=True)
 def sentry(monkeypatch: pytest.MonkeyPatch, caplog: Any) -> Iterator[Sentry]:
-    monkeypatch.setattr(hooks, "installed", ())
+    monkeypatch.setattr(hooks, "installed_hooks", ())
     sentry = Sentry()
     sentry.init(MqliteIntegration())
     with sentry_sdk.isolation_scope():

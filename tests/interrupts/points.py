@@ -14,7 +14,7 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any, Final, TypeVar
 
-from mqlite.runtime.locks import WITH_CAN_LEAK
+from mqlite.runtime.locks import WITH_STATEMENT_CAN_LEAK_LOCK
 
 T = TypeVar("T")
 
@@ -79,7 +79,10 @@ class Interrupts:
 
 def _enters_with_safely(frame: FrameType) -> bool:
     """From 3.14 on, a profiler sees the call of `__enter__`. Only 3.14 checks for signals after it."""
-    return not WITH_CAN_LEAK and frame.f_code.co_code[frame.f_lasti - 2] == _LOAD_SPECIAL
+    return (
+        not WITH_STATEMENT_CAN_LEAK_LOCK
+        and frame.f_code.co_code[frame.f_lasti - 2] == _LOAD_SPECIAL
+    )
 
 
 def _cannot(frame: FrameType) -> bool:

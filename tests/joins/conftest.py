@@ -41,8 +41,8 @@ def mq(path: Path) -> Iterator[mqlite.Embedded]:
 def counted(mq: mqlite.Embedded) -> Counter[str]:
     """How many events of each kind were told."""
     seen: Counter[str] = Counter()
-    mq.core.store.events.append(
-        lambda events: [seen.update({event.event: event.number}) for event in events]
+    mq.core.store.event_listeners.append(
+        lambda events: [seen.update({event.event: event.count}) for event in events]
     )
     return seen
 

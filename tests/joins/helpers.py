@@ -23,9 +23,9 @@ def waiting_receiver(mq: mqlite.Embedded, queue: str = "q") -> Running[list[Mess
     """A long poll that has found nothing and waits."""
     [id_] = [int(info.generation) for info in mq.list_queues() if info.name == queue]
     places = mq.core.store.waiters
-    before = places.waiting(id_)
+    before = places.count_waiters(id_)
     receiver = start(mq.receive, queue, wait="20s")
-    eventually(lambda: places.waiting(id_) > before)
+    eventually(lambda: places.count_waiters(id_) > before)
     return receiver
 
 

@@ -11,10 +11,10 @@ import pytest
 import insight
 import mqlite
 from mqlite.clock import ManualClock
-from mqlite.stores.sqlite.connection import open_second
-from mqlite.stores.sqlite.location import SqliteLocation, log_of
+from mqlite.stores.sqlite.connection import open_extra_writer
+from mqlite.stores.sqlite.location import SqliteLocation, wal_path_of
 from mqlite.stores.sqlite.maintenance import checkpoints
-from mqlite.stores.sqlite.maintenance.checkpoints import checkpoint_without_lock
+from mqlite.stores.sqlite.maintenance.checkpoints import checkpoint_without_write_lock
 from mqlite.stores.sqlite.transactions import outbox
 from patience import PATIENCE_S, eventually
 
@@ -55,7 +55,7 @@ def test_transactions_that_read_first_succeed_and_the_log_stays_small(
             caller.execute("SELECT count(*) FROM rows")
             caller.execute(INSERT)
             caller.outbox().send("q", b"x")
-    assert log_of(file).stat().st_size < 2 * LIMIT
+    assert wal_path_of(file).stat().st_size < 2 * LIMIT
 
 
 def send(connection: sqlite3.Connection) -> None:
@@ -78,14 +78,14 @@ def test_a_sqlite3_loop_that_sends_succeeds_and_the_log_stays_small(
     for _ in range(15):
         for _ in connection.execute("SELECT name FROM sqlite_master LIMIT 2"):
             send(connection)
-    assert log_of(file).stat().st_size < 2 * LIMIT
+    assert wal_path_of(file).stat().st_size < 2 * LIMIT
 
 
 def test_with_a_second_writer_no_connection_checkpoints_but_the_log_is_reset(
     file: Path, resources: ExitStack
 ) -> None:
     def salt() -> bytes:
-        return log_of(file).read_bytes()[16:24]
+        return wal_path_of(file).read_bytes()[16:24]
 
     both = first, second = connect(file, resources), connect(file, resources)
     for connection in (*[first] * 10, second, first, second):
@@ -132,7 +132,7 @@ def test_a_checkpoint_without_the_lock_lets_writers_continue_but_not_reset_the_l
 ) -> None:
     """A reset during the copy is what SQLite's WAL-reset bug needs."""
     guard, second, writer = (
-        resources.enter_context(closing(open_second(SqliteLocation(file)))) for _ in range(3)
+        resources.enter_context(closing(open_extra_writer(SqliteLocation(file)))) for _ in range(3)
     )
 
     class Overtaken:
@@ -142,7 +142,7 @@ def test_a_checkpoint_without_the_lock_lets_writers_continue_but_not_reset_the_l
             return second.execute(sql)
 
     writer.execute(INSERT)
-    header = log_of(file).read_bytes()[:32]
-    frames, copied = checkpoint_without_lock(guard, Overtaken())
+    header = wal_path_of(file).read_bytes()[:32]
+    frames, copied = checkpoint_without_write_lock(guard, Overtaken())
     assert 0 < copied < frames
-    assert log_of(file).read_bytes()[:32] == header
+    assert wal_path_of(file).read_bytes()[:32] == header

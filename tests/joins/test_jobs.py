@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 import mqlite
-from mqlite.engine.state.job_state import end_signal
+from mqlite.engine.state.job_state import job_ended_signal
 from patience import eventually, start
 
 from .helpers import Undo, waiting_receiver
@@ -26,7 +26,7 @@ def test_a_workflow_begins_and_goes_on_with_the_commit(mq: mqlite.Embedded, call
     [message] = receiver.result()
 
     result = start(mq.wait_job, first)
-    eventually(lambda: mq.core.store.waiters.waiting(end_signal(first.id).channel))
+    eventually(lambda: mq.core.store.waiters.count_waiters(job_ended_signal(first.id).channel))
     with caller.transaction():
         caller.join(mq).complete("q", message.seq_number, message.lock_token, result=7)
         assert mq.get_job(second).state == "blocked"

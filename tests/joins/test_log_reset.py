@@ -29,7 +29,7 @@ def prepared_before(monkeypatch: pytest.MonkeyPatch) -> None:
     """Connections that another test has left behind are none of this test's."""
     left = caller_connections._states.copy()
     for known in left.values():
-        monkeypatch.setattr(known, "prepared", False)
+        monkeypatch.setattr(known, "is_configured", False)
 
 
 def warned(mq: mqlite.Embedded, caplog: pytest.LogCaptureFixture) -> bool:
@@ -137,5 +137,5 @@ def test_a_closed_connection_is_forgotten(path: Path, mq: mqlite.Embedded) -> No
         with closing(sqlite3.connect(path)) as connection:
             mqlite.configure(connection)
             assert len(caller_connections._states) == before + 1
-            assert caller_connections.any_prepared()
+            assert caller_connections.has_configured_connection()
         assert len(caller_connections._states) == before

@@ -69,8 +69,8 @@ def test_the_next_open_processes_the_effects_of_outbox_sends(closed: Path) -> No
         mqlite.outbox(connection).send_batch("q", [b"a", b"b"])
     with mqlite.open(closed) as mq:
         counted: Counter[str] = Counter()
-        mq.core.store.events.append(
-            lambda events: [counted.update({event.event: event.number}) for event in events]
+        mq.core.store.event_listeners.append(
+            lambda events: [counted.update({event.event: event.count}) for event in events]
         )
         [message] = mq.receive("q", wait="20s")
         assert message.body == b"a"

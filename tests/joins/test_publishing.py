@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import mqlite
-from mqlite.api.operations import Settling
+from mqlite.api.operations import TransactionOperations
 from patience import eventually
 
 from .helpers import Undo, waiting_receiver
@@ -19,7 +19,7 @@ from .modes import Caller, Mode
 
 
 @contextmanager
-def joined(mq: mqlite.Embedded, caller: Caller) -> Iterator[Settling]:
+def joined(mq: mqlite.Embedded, caller: Caller) -> Iterator[TransactionOperations]:
     with caller.transaction():
         caller.order(1)
         yield caller.join(mq)

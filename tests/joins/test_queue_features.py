@@ -191,7 +191,7 @@ def test_an_operation_that_fails_after_it_wrote_undoes_only_itself(
         joined.send("q", b"before")
         with monkeypatch.context() as patched:
             patched.setattr(effects, "encode", fail)
-            patched.setattr(postgres_joined, "notifications", fail)
+            patched.setattr(postgres_joined, "build_notify_parameters", fail)
             with pytest.raises(RuntimeError, match="last moment"):
                 joined.send_batch("q", [b"never", bytes(2000)])
         joined.send("q", b"after")

@@ -197,7 +197,7 @@ def test_commit_or_rollback_by_sql_is_detected(mq: mqlite.Embedded) -> None:
 def test_a_long_transaction_is_logged_and_shown_in_the_status(
     mq: mqlite.Embedded, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(explicit, "LONG_S", 0.0)
+    monkeypatch.setattr(explicit, "LONG_TRANSACTION_S", 0.0)
     with caplog.at_level(logging.WARNING), mq.transaction() as tx:
         shown = start(mq.core.store.status).result()
         tx.send("q", b"x")
@@ -218,8 +218,8 @@ def test_an_async_transaction_commits_or_rolls_back(path: Path | str, row: str) 
     async def scenario() -> None:
         async with opened(path) as mq:
             told: Counter[str] = Counter()
-            mq.core.store.events.append(
-                lambda events: [told.update({event.event: event.number}) for event in events]
+            mq.core.store.event_listeners.append(
+                lambda events: [told.update({event.event: event.count}) for event in events]
             )
             receiving = asyncio.ensure_future(mq.receive("q", wait="20s"))
             with suppress(Undo):

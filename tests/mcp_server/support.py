@@ -10,9 +10,9 @@ from mcp import Client
 from mcp.types import CallToolResult, TextContent
 
 from client.stub import Answer
-from mqlite.client.target import Target
+from mqlite.client.target import ClientConfig
 from mqlite.mcp.broker import BrokerClient
-from mqlite.mcp.server import server
+from mqlite.mcp.server import create_server
 
 TOKEN = "mqk_for_the_tests_of_mcp"
 
@@ -120,11 +120,11 @@ class Agent:
     """Calls tools, by the SDK's client, of a server in this process."""
 
     def __init__(self, url: str, token: str = TOKEN, **options: Any) -> None:
-        self.broker = BrokerClient(Target(url, token, options))
+        self.broker = BrokerClient(ClientConfig(url, token, options))
 
     def call(self, tool: str, /, **arguments: Any) -> Result:
         async def exchange() -> Result:
-            async with Client(server(self.broker)) as client:
+            async with Client(create_server(self.broker)) as client:
                 return result(await client.call_tool(tool, arguments))
 
         return anyio.run(exchange)

@@ -46,7 +46,7 @@ def test_a_missing_argument_is_refused(
 def test_an_argument_of_the_wrong_type_is_refused(
     stub: StubBroker, stub_agent: Agent, tool: str, argument: Argument
 ) -> None:
-    for value in WRONG[argument.kind.type]:
+    for value in WRONG[argument.json_type.type]:
         if value is None and not argument.required:
             continue
         answer = stub_agent.call(tool, **{**EXAMPLES[tool], argument.name: value})

@@ -13,9 +13,9 @@ from mcp import Client
 from mqlite.broker.serve import serving
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
-from mqlite.mcp.server import server
+from mqlite.mcp.server import create_server
 from mqlite.mcp.tools import TOOLS
-from mqlite.wire.contract import BY_PATH
+from mqlite.wire.contract import RPC_BY_PATH
 from patience import PATIENCE_S, eventually
 
 from .support import EXAMPLES, TOKEN, Agent, result
@@ -30,7 +30,7 @@ def receive(agent: Agent, queue: str = "q") -> dict[str, Any]:
 
 
 def test_every_tool_s_route_is_served() -> None:
-    assert {tool.rpc.path for tool in TOOLS} <= BY_PATH.keys()
+    assert {tool.rpc.path for tool in TOOLS} <= RPC_BY_PATH.keys()
 
 
 def test_send_receive_complete(agent: Agent) -> None:
@@ -160,7 +160,10 @@ def test_a_receive_waits_and_holds_up_no_other_call(
     received = []
 
     async def exchange() -> None:
-        async with Client(server(agent.broker)) as client, anyio.create_task_group() as tasks:
+        async with (
+            Client(create_server(agent.broker)) as client,
+            anyio.create_task_group() as tasks,
+        ):
 
             async def wait() -> None:
                 answer = await client.call_tool("receive", {"queue": "q", "wait_time_ms": 20_000})
@@ -180,7 +183,7 @@ def test_a_cancelled_receive_takes_nothing(mq: Embedded, clock: ManualClock, url
     agent = Agent(url, timeout=3 * PATIENCE_S)
 
     async def exchange() -> None:
-        async with Client(server(agent.broker)) as client:
+        async with Client(create_server(agent.broker)) as client:
             async with anyio.create_task_group() as tasks:
                 poll = {"queue": "q", "wait_time_ms": 20_000}
                 tasks.start_soon(client.call_tool, "receive", poll)

@@ -10,7 +10,7 @@ import pytest
 from client import peer as peers, stub as stubs
 from client.stub import NO_PATH, StubBroker
 from mqlite.mcp.tools import TOOLS
-from mqlite.wire.contract import Safety
+from mqlite.wire.contract import RetrySafety
 
 from .support import EXAMPLES, NOT_SENT, TOKEN, Agent
 
@@ -215,7 +215,7 @@ def test_a_long_page_is_cut(stub: StubBroker, stub_agent: Agent) -> None:
     assert len(stub_agent.call("stats", queue="q").text) < 5000
 
 
-READERS = [tool.name for tool in TOOLS if tool.rpc.safety is Safety.READ]
+READERS = [tool.name for tool in TOOLS if tool.rpc.safety is RetrySafety.READ]
 WRITERS = [tool.name for tool in TOOLS if tool.name not in {*READERS, "create_queue"}]
 
 

@@ -9,7 +9,7 @@ from mcp.types import Tool
 
 import mqlite
 from docs import pages
-from mqlite.mcp.server import server
+from mqlite.mcp.server import create_server
 from mqlite.mcp.tools import INSTRUCTIONS, TOOLS
 from mqlite.types.jobs import JOB_STATES
 
@@ -93,7 +93,7 @@ def listed() -> dict[str, Tool]:
     """The tools as a client gets them, without a broker."""
 
     async def exchange() -> dict[str, Tool]:
-        async with Client(server(Agent("http://127.0.0.1:1").broker)) as client:
+        async with Client(create_server(Agent("http://127.0.0.1:1").broker)) as client:
             assert client.server_info is not None
             assert client.server_info.name == "mqlite-mcp"
             assert client.server_info.version == mqlite.__version__

@@ -22,7 +22,7 @@ from mcp.types import INVALID_PARAMS, METHOD_NOT_FOUND
 from mqlite import cli
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
-from mqlite.mcp.broker import endpoint_setting
+from mqlite.mcp.broker import validate_endpoint_setting
 from patience import PATIENCE_S, eventually
 
 from .support import EXAMPLES, TOKEN, Agent, result
@@ -212,7 +212,7 @@ def test_invalid_requests_are_refused_and_not_logged(url: str) -> None:
     ],
 )
 def test_the_endpoint_setting_is_parsed(setting: str, endpoint: str) -> None:
-    assert endpoint_setting(setting) == endpoint
+    assert validate_endpoint_setting(setting) == endpoint
 
 
 @pytest.mark.parametrize(

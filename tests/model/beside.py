@@ -16,7 +16,7 @@ import postgres
 from mqlite.clock import ManualClock
 from mqlite.engine import doctor
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import Statement, Steps, operation
+from mqlite.engine.steps import OperationSteps, Statement, operation
 from mqlite.types.messages import MessageData
 
 from . import naming, sweeping
@@ -60,7 +60,7 @@ class Beside:
             dlq_max_count=INHERITED_COUNT,
         )
         self.woken: Counter[int] = Counter()
-        self.mq.core.store.waiters.ready = self._wake
+        self.mq.core.store.waiters.wake_for_new_messages = self._wake
 
     def _path(self, generation: int) -> Path:
         assert self.folder is not None
@@ -172,8 +172,8 @@ class Beside:
         return found
 
 
-@operation(reads=True)
-def finished_deliveries() -> Steps[set[tuple[int, int, str, int]]]:
+@operation(read_only=True)
+def finished_deliveries() -> OperationSteps[set[tuple[int, int, str, int]]]:
     sql = """
         SELECT f.queue_id, f.seq, f.outcome, f.finished_at FROM mqlite_finished AS f
           JOIN mqlite_queues AS q ON q.id = f.queue_id AND q.deleted_at IS NULL
@@ -181,8 +181,8 @@ def finished_deliveries() -> Steps[set[tuple[int, int, str, int]]]:
     return set((yield Statement(Sql.no_lock(sql))))
 
 
-@operation(reads=True)
-def failed_deliveries() -> Steps[list[tuple[int, int, int, int, str]]]:
+@operation(read_only=True)
+def failed_deliveries() -> OperationSteps[list[tuple[int, int, int, int, str]]]:
     sql = """
         SELECT seq, failure_count, delivery_count, failed_at, error FROM mqlite_failures
     """

@@ -15,7 +15,7 @@ def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Bounds so small that a handful of messages crosses them: chunks of two, answers of a
     few large bodies."""
     for module in (delayed, deadletters, finished, janitor, lease_expiry, settle_batch):
-        monkeypatch.setattr(module, "CHUNK", 2)
-    monkeypatch.setattr(failure_history, "MAX_KEPT", MAX_FAILURES)
+        monkeypatch.setattr(module, "CHUNK_ROWS", 2)
+    monkeypatch.setattr(failure_history, "MAX_FAILURES_PER_MESSAGE", MAX_FAILURES)
     for module in (browse, receive, sizes):
-        monkeypatch.setattr(module, "RESPONSE_BODY_BYTES", ANSWER_BYTES)
+        monkeypatch.setattr(module, "MAX_RESPONSE_BYTES", ANSWER_BYTES)

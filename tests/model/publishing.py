@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 from uuid import UUID, uuid5
 
-from mqlite.engine.ids import uuid_of
+from mqlite.engine.ids import encode_row_uuid
 
 from . import claiming, naming, settling
 from .claiming import holds
@@ -102,7 +102,7 @@ def _deliver(
 
 def shown_id(row: Row) -> str:
     """Published messages have a UUID; others are called by their number."""
-    return row.message_id if len(row.message_id) == 36 else uuid_of("message", row.seq)
+    return row.message_id if len(row.message_id) == 36 else encode_row_uuid("message", row.seq)
 
 
 def _find(queue: Queue, message_id: str, token: str = "") -> Row | Finished:

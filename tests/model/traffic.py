@@ -171,7 +171,7 @@ class Traffic(Acting):
         if self.unheard:
             name, claimed, answer = self.unheard.pop(-1 - pick % len(self.unheard))
             self._at_deadline(name, claimed[0].seq_number, offset)
-            undoing = undo_claims.undo(claimed)
+            undoing = undo_claims.make_undo_operation(claimed)
             messages = [{"lock_token": "", **fields(message)} for message in claimed]
             self.both(
                 lambda: self.mq.core.store.run(undoing),

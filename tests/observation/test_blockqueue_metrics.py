@@ -61,11 +61,18 @@ def test_the_publish_buffer_has_metrics(mq: mqlite.Embedded, path: Path) -> None
             db.execute("BEGIN IMMEDIATE")
             for body in b"a", b"a", b"b":
                 mq.publish("events", body, idempotency_key="k", wait=False)
-            eventually(lambda: mq.core.background.meter.oldest)
+            eventually(lambda: mq.core.publish_buffer.meter.oldest_accepted_at_s)
             waiting = scrape(url)
         assert waiting[BUFFER + "messages"] == 3
         assert waiting[BUFFER + "bytes"] > 0 < waiting[BUFFER + "lag_seconds"]
-        eventually(lambda: not (mq.core.background.messages or mq.core.background.meter.oldest))
+        eventually(
+            lambda: (
+                not (
+                    mq.core.publish_buffer.pending_messages
+                    or mq.core.publish_buffer.meter.oldest_accepted_at_s
+                )
+            )
+        )
         found = scrape(url)
     results = ("admitted", "persisted", "duplicate", "failed")
     assert [found[f"{BUFFER}events_total:{each}"] for each in results] == [3, 1, 1, 1]

@@ -11,7 +11,7 @@ import pytest
 
 import mqlite
 from contract.ways import World
-from mqlite.broker.metrics import exposition
+from mqlite.broker.metrics import render_metrics
 from mqlite.engine.admin import inventory
 from observation.looks import broken, ended, events, gauges
 
@@ -48,9 +48,9 @@ def test_the_last_success_time_is_zero_before_the_first_success(
 
 def test_a_name_that_is_met_twice_is_counted_once() -> None:
     """A queue that is deleted and made again while a long count goes on in a new snapshot."""
-    steps = inventory.count_messages().start()
+    steps = inventory.count_messages().create_steps()
     answers = [None, 1_000, [], [_page(1, "a", 5), _page(2, "b", 6)], [_page(9, "a", 7)]]
-    for answer in (*answers, *[[]] * len(inventory.NEXT_DUE)):
+    for answer in (*answers, *[[]] * len(inventory.SELECT_NEXT_DUE_BY_PASS)):
         steps.send(answer)
     with pytest.raises(StopIteration) as ended:
         steps.send([])
@@ -96,12 +96,12 @@ def test_a_read_that_fails_has_no_latency(
         error.sqlite_errorcode = sqlite3.SQLITE_IOERR
         raise error
 
-    monkeypatch.setattr("mqlite.stores.sqlite.admin.health.pragma", failing)
+    monkeypatch.setattr("mqlite.stores.sqlite.admin.health.read_pragma", failing)
     found = mq.observe()
     assert (found.runtime.read_available, found.runtime.ping_seconds) == (False, None)
     assert found.runtime.free_pages is None
     assert ended(found)["read", "error", "io"] == 1
     assert mq.status().ping_ms == -1
-    samples = exposition(found).decode()
+    samples = render_metrics(found).decode()
     assert "\nmqlite_storage_read_available 0\n" in samples
     assert "mqlite_storage_ping_seconds" not in samples

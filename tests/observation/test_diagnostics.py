@@ -24,7 +24,7 @@ from mqlite import diagnostics
 from mqlite.clock import ManualClock
 from mqlite.diagnostics import DiagnosticHandler, RotatingFile, diagnostic_log
 from mqlite.errors import InvalidArgument, Unavailable
-from mqlite.observation.faults import detail, fault_of
+from mqlite.observation.faults import classify_error, make_error_detail
 from mqlite.observation.reporting import FailureLog
 from observation.looks import broken, operation, task
 
@@ -59,7 +59,9 @@ def records(file: Path) -> list[dict[str, Any]]:
 
 
 def report(reporter: FailureLog, error: Exception, step: str = "send") -> None:
-    reporter.failed("storage.failure", detail(error, fault_of(error), step, 7), error)
+    reporter.log_failure(
+        "storage.failure", make_error_detail(error, classify_error(error), step, 7), error
+    )
 
 
 def test_a_failure_in_the_log_has_the_fingerprint_of_the_observation(

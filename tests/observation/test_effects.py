@@ -16,8 +16,8 @@ from contract.looks import NOBODY, one
 from contract.ways import World
 from mqlite import OutMessage
 from mqlite.clock import ManualClock
-from mqlite.engine.steps import Event
-from mqlite.observation.effects import MAX_DELETED_QUEUES, EffectMeter
+from mqlite.engine.steps import CountMessageEvent
+from mqlite.observation.effects import MAX_DELETED_QUEUES, MessageEventCounter
 from observation.looks import ended, events
 
 
@@ -82,7 +82,7 @@ def test_effects_of_a_joined_transaction_are_counted_with_its_commit(
 def test_every_event_of_a_queue_is_there_before_it_happens(mq: mqlite.Embedded) -> None:
     found = [each for each in mq.observe().messages if each.queue == "q"]
     assert {each.count for each in found} == {0}
-    assert [each.event for each in found] == list(mqlite.observation.vocabulary.EVENTS)
+    assert [each.event for each in found] == list(mqlite.observation.vocabulary.MESSAGE_EVENTS)
 
 
 def test_the_counts_of_a_deleted_queue_go_on_under_its_name(world: World) -> None:
@@ -192,7 +192,7 @@ def _used_and_deleted(mq: mqlite.Embedded, queue: str) -> None:
 
 
 def test_counts_never_decrease_in_snapshots_during_deletions() -> None:
-    meter = EffectMeter(dict.fromkeys(range(3000), "q").get)
+    meter = MessageEventCounter(dict.fromkeys(range(3000), "q").get)
     looks: list[int] = []
     deleting = threading.Event()
 
@@ -205,16 +205,16 @@ def test_counts_never_decrease_in_snapshots_during_deletions() -> None:
     looker.start()
     deleting.wait()
     for number in range(3_000):
-        meter.count(Event("enqueued", number))
-        meter.gone(number, "q")
+        meter.count_event(CountMessageEvent("enqueued", number))
+        meter.record_queue_deleted(number, "q")
     deleting.clear()
     looker.join()
     assert looks == sorted(looks)
 
 
 def test_a_snapshot_includes_the_counts_of_queues_that_it_does_not_list() -> None:
-    meter = EffectMeter(lambda queue_id: None)
-    meter.count(Event("enqueued", 1))
+    meter = MessageEventCounter(lambda queue_id: None)
+    meter.count_event(CountMessageEvent("enqueued", 1))
     for live in ({1: "q"}, {}):
         assert sum(each.count for each in meter.snapshot(live) if each.queue == "q") == 1
 
@@ -232,14 +232,14 @@ class Watched(dict[int, str]):
 @pytest.mark.parametrize("made_again", [True, False])
 def test_deletions_seldom_go_through_the_names_of_all_queues(made_again: bool) -> None:
     """The writer waits for it, and there may be ten thousand."""
-    meter = EffectMeter(lambda queue_id: f"q{queue_id}")
+    meter = MessageEventCounter(lambda queue_id: f"q{queue_id}")
     deleted = MAX_DELETED_QUEUES + 500
     live = Watched({-number: f"q{number}" for number in range(deleted if made_again else 1)})
     meter.snapshot(live)
     live.passes = 0
     for number in range(deleted):
-        meter.count(Event("enqueued", number))
-        meter.gone(number, f"q{number}")
+        meter.count_event(CountMessageEvent("enqueued", number))
+        meter.record_queue_deleted(number, f"q{number}")
     assert 0 < live.passes <= 5
 
 

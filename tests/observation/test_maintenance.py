@@ -95,7 +95,7 @@ def test_an_interrupted_pass_is_neither_a_success_nor_a_failure(
 ) -> None:
     caplog.set_level(logging.INFO, "mqlite")
     meter = MaintenanceMeter(clock.now, FailureLog(logging.getLogger("mqlite")))
-    with suppress(KeyboardInterrupt), meter.run("locks"):
+    with suppress(KeyboardInterrupt), meter.measure_pass("locks"):
         raise why
     [found] = [each for each in meter.snapshot({}) if each.task == "locks"]
     assert found.runs == PassCounts(success=0, error=0, interrupted=1)

@@ -19,8 +19,8 @@ import mqlite
 import scratch
 from broker.support import Api
 from external import program
-from mqlite.broker.exposition import SLICE, gauge, written
-from mqlite.broker.metrics import exposition
+from mqlite.broker.exposition import SAMPLES_PER_PAUSE, encode_families, gauge
+from mqlite.broker.metrics import render_metrics
 from mqlite.broker.serve import serving
 from mqlite.clock import ManualClock
 from mqlite.observation.decoding import decode
@@ -112,7 +112,7 @@ def _shown(sample: Sample) -> str:
 
 def test_every_documented_family_is_there_with_its_labels(mq: mqlite.Embedded) -> None:
     found: dict[str, tuple[str, set[str]]] = {}
-    for family in text_string_to_metric_families(exposition(_with_http(mq)).decode()):
+    for family in text_string_to_metric_families(render_metrics(_with_http(mq)).decode()):
         name = family.name + ("_total" if family.type == COUNTER else "")
         labels = {label for sample in family.samples for label in sample.labels} - {"le"}
         found[name] = (family.type, labels)
@@ -203,7 +203,7 @@ def test_a_failing_database_omits_gauges_and_keeps_counters(
 
 def test_sizes_that_cannot_be_measured_are_omitted() -> None:
     with mqlite.open(":memory:", clock=ManualClock()) as mq:
-        names = {sample.name for sample in _samples(exposition(mq.observe()))}
+        names = {sample.name for sample in _samples(render_metrics(mq.observe()))}
     assert "mqlite_storage_size_available" in names
     assert not {"mqlite_storage_size_bytes", "mqlite_storage_wal_size_bytes"} & names
 
@@ -236,7 +236,7 @@ def test_any_name_of_a_queue_is_read_back(mq: mqlite.Embedded, name: str) -> Non
     mq.send(name, b"x")
     found = {
         sample.labels.get("queue"): sample.value
-        for sample in _samples(exposition(mq.observe()))
+        for sample in _samples(render_metrics(mq.observe()))
         if sample.name == "mqlite_queue_total"
     }
     assert found[name] == 1
@@ -244,7 +244,7 @@ def test_any_name_of_a_queue_is_read_back(mq: mqlite.Embedded, name: str) -> Non
 
 def test_a_line_break_cannot_begin_a_sample() -> None:
     family = gauge("g", "A gauge.", ("queue",), [(("a\nb",), 1)])
-    assert written([family]) == b'# HELP g A gauge.\n# TYPE g gauge\ng{queue="a\\nb"} 1\n'
+    assert encode_families([family]) == b'# HELP g A gauge.\n# TYPE g gauge\ng{queue="a\\nb"} 1\n'
 
 
 def test_rendering_a_long_family_yields_to_other_threads(
@@ -252,14 +252,16 @@ def test_rendering_a_long_family_yields_to_other_threads(
 ) -> None:
     breaks: list[float] = []
     monkeypatch.setattr("mqlite.broker.exposition.sleep", breaks.append)
-    short = gauge("g", "A gauge.", ("n",), [((str(n),), n) for n in range(SLICE)])
+    short = gauge("g", "A gauge.", ("n",), [((str(n),), n) for n in range(SAMPLES_PER_PAUSE)])
     assert breaks == []
-    long = gauge("g", "A gauge.", ("n",), [((str(n),), n) for n in range(3 * SLICE + 1)])
+    long = gauge(
+        "g", "A gauge.", ("n",), [((str(n),), n) for n in range(3 * SAMPLES_PER_PAUSE + 1)]
+    )
     assert len(breaks) == 3
     assert min(breaks) > 0
     assert long[: len(short)] == short
-    assert long[-1] == f'g{{n="{3 * SLICE}"}} {3 * SLICE}'
-    assert len(long) == 2 + 3 * SLICE + 1
+    assert long[-1] == f'g{{n="{3 * SAMPLES_PER_PAUSE}"}} {3 * SAMPLES_PER_PAUSE}'
+    assert len(long) == 2 + 3 * SAMPLES_PER_PAUSE + 1
 
 
 def test_only_administrators_and_monitors_may_scrape(mq: mqlite.Embedded, url: str) -> None:
@@ -296,7 +298,7 @@ def test_the_discovery_card_names_the_metrics_path(url: str) -> None:
 def test_promtool_finds_fault_with_two_old_names_only(mq: mqlite.Embedded) -> None:
     promtool = program("promtool")
     checked = subprocess.run(
-        [promtool, "check", "metrics"], input=exposition(_with_http(mq)), capture_output=True
+        [promtool, "check", "metrics"], input=render_metrics(_with_http(mq)), capture_output=True
     )
     assert checked.stderr.decode().splitlines() == [
         "mqlite_queue_oldest_message_age_ms metric names should not contain abbreviated units",

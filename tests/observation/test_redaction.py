@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from mqlite.observation.reporting import MAX_CHARS, redacted
+from mqlite.observation.reporting import MAX_ERROR_CHARS, redact_secrets
 
 
 @pytest.mark.parametrize(
@@ -35,15 +35,15 @@ from mqlite.observation.reporting import MAX_CHARS, redacted
     ],
 )
 def test_secrets_are_redacted(text: str, kept: str) -> None:
-    assert redacted(text) == kept
+    assert redact_secrets(text) == kept
 
 
 def test_a_long_text_is_gone_through_once() -> None:
     """From each of its words on it took a second or more, and a sender may wait for it. So many
     texts would not end before a test is taken to hang."""
     for number in range(500):
-        redacted(f"{number}-" + "a-" * 4000)
+        redact_secrets(f"{number}-" + "a-" * 4000)
 
 
 def test_a_text_of_any_length_is_kept_short() -> None:
-    assert len(redacted("word " * 1_000_000)) == MAX_CHARS
+    assert len(redact_secrets("word " * 1_000_000)) == MAX_ERROR_CHARS

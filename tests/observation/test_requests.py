@@ -16,8 +16,8 @@ from mqlite.clock import ManualClock
 from mqlite.errors import InvalidArgument, MqliteError
 from mqlite.observation.decoding import decode
 from mqlite.observation.schema import Http, Observation
-from mqlite.observation.vocabulary import AUTHENTICATION
-from mqlite.wire.contract import BY_PATH
+from mqlite.observation.vocabulary import AUTHENTICATION_OUTCOMES
+from mqlite.wire.contract import RPC_BY_PATH
 from observation.looks import broken, events
 from patience import eventually, start
 
@@ -74,7 +74,7 @@ def test_unknown_paths_add_no_labels(api: Api) -> None:
     http = observed(api).http
     assert answered(http) == {}
     assert {each.rpc for each in http.requests} == {
-        path.removeprefix("/mqlite.v1.") for path in BY_PATH
+        path.removeprefix("/mqlite.v1.") for path in RPC_BY_PATH
     }
 
 
@@ -82,8 +82,8 @@ def test_every_operation_and_code_is_there_from_the_start(api: Api) -> None:
     http = observed(api).http
     codes = {each.code for each in http.requests}
     assert {"ok", "internal", "lock_lost", "queue_not_empty", "queue_changed"} <= codes
-    assert len(http.requests) == len(BY_PATH) * len(codes)
-    assert [each.outcome for each in http.authentication] == list(AUTHENTICATION)
+    assert len(http.requests) == len(RPC_BY_PATH) * len(codes)
+    assert [each.outcome for each in http.authentication] == list(AUTHENTICATION_OUTCOMES)
 
 
 def test_an_error_class_of_a_program_is_no_code(mq: mqlite.Embedded) -> None:

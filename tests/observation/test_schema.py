@@ -19,7 +19,7 @@ from mqlite.clock import ManualClock
 from mqlite.errors import MqliteError
 from mqlite.observation import decoding
 from mqlite.observation.decoding import decode
-from mqlite.observation.vocabulary import EVENTS, FILTER_EVENTS
+from mqlite.observation.vocabulary import FILTER_EVENTS, MESSAGE_EVENTS
 from mqlite.wire.responses import Done
 from observation.golden import GOLDEN, TOKEN, golden, observed
 
@@ -200,7 +200,10 @@ def test_a_client_names_the_invalid_field_of_an_observation(
 ) -> None:
     with mqlite.open(":memory:", clock=ManualClock()) as mq, serving(mq, tokens=[TOKEN]) as url:
         monkeypatch.setattr("mqlite.broker.monitoring.Monitoring.observe", _nothing)
-        with mqlite.Client(url, token=TOKEN) as client, pytest.raises(MqliteError, match="sampled"):
+        with (
+            mqlite.Client(url, token=TOKEN) as client,
+            pytest.raises(MqliteError, match="sampled"),
+        ):
             client.observe()
 
 
@@ -212,4 +215,4 @@ def test_every_engine_event_is_in_the_list_of_events() -> None:
     sources = "".join(file.read_text() for file in ENGINE.rglob("*.py"))
     named = set(re.findall(r'Event\("(\w+)"', sources))
     assert len(named) > 15
-    assert named - {*EVENTS, *FILTER_EVENTS} == set()
+    assert named - {*MESSAGE_EVENTS, *FILTER_EVENTS} == set()

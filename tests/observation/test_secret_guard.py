@@ -43,7 +43,7 @@ LEAKS = {
         f"""
         with mqlite.open(':memory:') as mq:
             mq.create_queue({TOKEN!r})
-            metrics.exposition(mq.observe())""",
+            metrics.render_metrics(mq.observe())""",
     ),
     "printed": ("what a command prints", f"cli.main(['create-queue', {TOKEN!r}])"),
     "said": ("what a command says", f"cli.main([{TOKEN!r}])"),
@@ -108,7 +108,7 @@ LEAKS = {
         f"""
         class Listener:
             def getsockname(self): return '127.0.0.1', {TOKEN!r}
-        url_of(Listener())""",
+        local_url_for_listener(Listener())""",
     ),
     "name": (
         "a name that is looked up",
@@ -260,7 +260,7 @@ LEAKS = {
     ),
     "token of a setting": (
         "a record of x",
-        "serve.broker_auth('first-of-them, and-another'); logger.warning('and-another')",
+        "serve.parse_auth_tokens('first-of-them, and-another'); logger.warning('and-another')",
     ),
 }
 HOLDERS = {
@@ -269,11 +269,11 @@ HOLDERS = {
     "app.Broker": "mq = mqlite.open(':memory:'); mqlite.asgi(mq, tokens='off'); mq.close()",
     "mqlite.Client": "mqlite.Client('http://h')",
     "mqlite.AsyncClient": "mqlite.AsyncClient('http://h')",
-    "Target": "mqlite.Client('http://h')",
+    "ClientConfig": "mqlite.Client('http://h')",
     "endpoint.Endpoint": "endpoint.parse_endpoint('http://h')",
-    "connect.Address": "connect.choose_target('http://h', '')",
-    "serve.Auth": "serve.broker_auth('off')",
-    "broker.BrokerClient": "broker.BrokerClient(Target('http://h', '', {}))",
+    "connect.BrokerAddress": "connect.choose_broker_address('http://h', '')",
+    "serve.Auth": "serve.parse_auth_tokens('off')",
+    "broker.BrokerClient": "broker.BrokerClient(ClientConfig('http://h', '', {}))",
     "CreatedKey": "codec.encode(CreatedKey(None, KEY))",
 }
 LEAKS |= {
@@ -290,7 +290,7 @@ FINE = {
         "subprocess.run(['sh'], input=f'echo \"{ANNOUNCED}\" >&2'.encode(), capture_output=True)"
     ),
     "short": "logger.warning('short')",
-    "example": "streams.note('such as mqlite://token@host')",
+    "example": "streams.print_note('such as mqlite://token@host')",
     "child": "with python('logger.warning(KEY[:10])'): pass",
 }
 HEAD = f"""
@@ -303,9 +303,9 @@ from mqlite.transport import endpoint
 from mqlite.wire import codec, responses
 from mqlite.broker import app, metrics
 from mqlite.broker.auth import Authenticator
-from mqlite.broker.server.lifecycle import url_of
+from mqlite.broker.server.lifecycle import local_url_for_listener
 from mqlite.cli import connect, serve, streams
-from mqlite.client.target import Target
+from mqlite.client.target import ClientConfig
 from mqlite.keys import AccessKey, CreatedKey
 from mqlite.mcp import broker, server
 

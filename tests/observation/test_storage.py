@@ -63,7 +63,7 @@ def test_a_retried_group_commit_counts_once_and_reports_its_retries(path: Path) 
                     for name, subject in subjects.items()
                 ]
                 await _until(lambda: insight.in_line(mq.core.store) == 3)
-                await _until(lambda: mq.core.store.recorder.storage._pending_retries > 3)
+                await _until(lambda: mq.core.store.meters.storage._pending_retries > 3)
             results = await asyncio.gather(*sends, return_exceptions=True)
             assert isinstance(results[1], sqlite3.Error)
             return await mq.observe()
@@ -169,7 +169,9 @@ def test_a_file_that_is_taken_away_has_no_size(mq: mqlite.Embedded, path: Path) 
 
 def test_a_database_in_use_is_probed_for_a_moment_only(monkeypatch: pytest.MonkeyPatch) -> None:
     """In memory there is one connection, and somebody has a transaction open on it."""
-    monkeypatch.delattr("mqlite.stores.sqlite.store.WAIT_S")  # operations wait for longer
+    monkeypatch.delattr(
+        "mqlite.stores.sqlite.store.DEFAULT_LOCK_TIMEOUT_S"
+    )  # operations wait for longer
     monkeypatch.setattr("mqlite.stores.sqlite.admin.health.PROBE_WAIT_S", 0.0)
     with mqlite.open(":memory:", clock=ManualClock()) as mq, mq.transaction():
         assert start(mq.core.store.probe).result().ping_s is None

@@ -8,7 +8,7 @@ import mqlite
 from broker.support import Api
 from mqlite.broker.serve import serving
 from mqlite.requests.activity import Heartbeat
-from mqlite.types.activity import BOUNDS_MS, TaskSample, TimeHistogram, WorkerReport
+from mqlite.types.activity import HISTOGRAM_BOUNDS_MS, TaskSample, TimeHistogram, WorkerReport
 
 FAMILIES = {
     "mqlite_task_jobs": {"queue", "task", "state"},
@@ -37,7 +37,9 @@ def test_figures_survive_a_restart(reopen):
     mq.create_queue("q")
     mq.enqueue("q", subject='a "b"')
     mq.send("q", "x", subject="for ada@example.org")
-    times = TimeHistogram({BOUNDS_MS.index(100): 2, BOUNDS_MS.index(120): 1}, 300)
+    times = TimeHistogram(
+        {HISTOGRAM_BOUNDS_MS.index(100): 2, HISTOGRAM_BOUNDS_MS.index(120): 1}, 300
+    )
     sample = TaskSample(queue="q", task='a "b"', succeeded=2, failed=1, running=times)
     mq.do(Heartbeat(worker=WorkerReport(id="w"), batch=1, samples=[sample]))
     found, task = scrape(reopen()), ("q", 'a "b"')

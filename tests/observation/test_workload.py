@@ -14,7 +14,7 @@ from hypothesis import given, settings
 import mqlite
 from mqlite import OutMessage
 from mqlite.clock import ManualClock
-from mqlite.types.messages import STATES
+from mqlite.types.messages import MESSAGE_STATES
 from observation.looks import events, gauges
 
 SECOND = 1000
@@ -232,7 +232,9 @@ def test_event_totals_match_a_random_workload(steps: list[tuple[Any, str, int]])
 def _gauges_are_what_is_there(mq: mqlite.Embedded, queue: str, found: Any, now: int) -> None:
     stored = Counter(each.state for each in mq.peek(queue, max_messages=1000))
     shown = gauges(found, queue)
-    assert {state: getattr(shown, state) for state in STATES} == {s: stored[s] for s in STATES}
+    assert {state: getattr(shown, state) for state in MESSAGE_STATES} == {
+        s: stored[s] for s in MESSAGE_STATES
+    }
     assert (shown.retained, shown.unexpected) == (stored.total(), 0)
     stats = mq.stats(queue)
     assert shown.oldest_message_age_seconds * 1000 == stats.oldest_message_age_ms

@@ -10,10 +10,10 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from mqlite import errors
 from mqlite.broker import task_metrics
-from mqlite.broker.metrics import exposition
+from mqlite.broker.metrics import render_metrics
 from mqlite.observation import schema, vocabulary
 from mqlite.types.activity import TaskSample
-from mqlite.types.messages import STATES
+from mqlite.types.messages import MESSAGE_STATES
 
 _SELECTOR: Final = re.compile(r"\b((?:mqlite_\w+)|up|ALERTS)\b(?:\{([^}]*)\})?")
 _MATCHER: Final = re.compile(r'(\w+)\s*(?:=~|!~|!=|=)\s*"([^"]*)"')
@@ -45,8 +45,10 @@ def series() -> dict[str, dict[str, set[str]]]:
     """By the name of a sample, the values its labels can have."""
     found: dict[str, dict[str, set[str]]] = {}
     readings = task_metrics.TaskReadings([TaskSample(queue="q", task="t")], {}, [], {})
-    of_tasks = "".join(f"{line}\n" for lines in task_metrics.families(readings) for line in lines)
-    for family in text_string_to_metric_families(exposition(_complete()).decode() + of_tasks):
+    of_tasks = "".join(
+        f"{line}\n" for lines in task_metrics.format_metric_families(readings) for line in lines
+    )
+    for family in text_string_to_metric_families(render_metrics(_complete()).decode() + of_tasks):
         for sample in family.samples:
             labels = found.setdefault(sample.name, {})
             for label, value in sample.labels.items():
@@ -64,27 +66,29 @@ def _complete() -> schema.Observation:
         collection=schema.CollectionStatus("available", 1, 0.1, ""),
         queue_count=1,
         subscription_count=0,
-        queues=[schema.QueueGauges("q", "queue", *[1] * len(STATES), 0, len(STATES), 1)],
+        queues=[
+            schema.QueueGauges("q", "queue", *[1] * len(MESSAGE_STATES), 0, len(MESSAGE_STATES), 1)
+        ],
         runtime=schema.Runtime("py1", True, 0.1, True, 1, 1, 1),
-        messages=[schema.MessageEvents("q", event, 1) for event in vocabulary.EVENTS],
+        messages=[schema.MessageEvents("q", event, 1) for event in vocabulary.MESSAGE_EVENTS],
         storage=schema.Storage(
             [
                 schema.StorageOperation(operation, *result, 0, 0, _NO_DURATIONS)
-                for operation in vocabulary.OPERATIONS
+                for operation in vocabulary.OPERATION_KINDS
                 for result in vocabulary.STORAGE_RESULTS
             ],
             schema.Pool(1, 1, 1, 1, 1, 1),
         ),
         maintenance=[
             schema.MaintenanceTask(task, True, schema.PassCounts(1, 1, 1), _NO_DURATIONS, 1, 0.1)
-            for task in vocabulary.TASKS
+            for task in vocabulary.MAINTENANCE_TASKS
         ],
         filters=[schema.FilterFailures(stage, 1) for stage in vocabulary.FILTER_STAGES],
         http=schema.Http(
             "available",
             [schema.Requests("Send", code, 1, 1) for code in ("ok", *_codes())],
             [schema.HandlerDuration("Send", _NO_DURATIONS)],
-            [schema.Authentication(outcome, 1) for outcome in vocabulary.AUTHENTICATION],
+            [schema.Authentication(outcome, 1) for outcome in vocabulary.AUTHENTICATION_OUTCOMES],
         ),
     )
 

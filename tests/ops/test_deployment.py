@@ -18,12 +18,12 @@ import mqlite
 from mqlite.broker.discovery import HEALTH_PATH, READY_PATH
 from mqlite.broker.limits import Timeouts
 from mqlite.cli.serve import DEFAULT_ADDR
-from mqlite.stores.store import CLOSE_S
+from mqlite.stores.store import CLOSE_TIMEOUT_S
 
 ROOT = Path(__file__).parents[2]
 OPS = ROOT / "ops"
 PORT = int(DEFAULT_ADDR.removeprefix(":"))
-STOP_S = Timeouts().grace + CLOSE_S
+STOP_S = Timeouts().grace + CLOSE_TIMEOUT_S
 """What the broker takes at most between a signal and its end."""
 
 DEPLOYED = [

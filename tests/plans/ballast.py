@@ -13,8 +13,8 @@ from mqlite.clock import ManualClock
 from mqlite.engine.admin import queues, topics
 from mqlite.engine.messages import receive, send
 from mqlite.engine.steps import Operation
-from mqlite.stores.name_cache import NameCache
-from mqlite.stores.sqlite.file.migration_ledger import LEDGER_TABLES
+from mqlite.stores.name_cache import CatalogCache
+from mqlite.stores.sqlite.file.migration_ledger import CREATE_LEDGER_TABLES
 from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.types.messages import OutMessage
 from mqlite.types.queues import QueueConfig
@@ -91,7 +91,7 @@ class Database:
     def __init__(self, connection: sqlite3.Connection) -> None:
         self.connection = connection
         self.clock = ManualClock(NOW)
-        self.runner = SqliteRunner(connection.cursor(), self.clock, NameCache())
+        self.runner = SqliteRunner(connection.cursor(), self.clock, CatalogCache())
         weakref.finalize(self, connection.close)
 
     def run(self, operation: Operation[T]) -> T:
@@ -151,7 +151,7 @@ def build(rows: int) -> Database:
     what is done with.
     """
     connection = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
-    connection.executescript(LEDGER_TABLES + schema())
+    connection.executescript(CREATE_LEDGER_TABLES + schema())
     database = Database(connection)
     for name, settings in {
         "q": {},

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from mqlite.engine.messages import settle_batch
-from mqlite.stores.postgres import autocommit_send, floors, runner, statements
+from mqlite.stores.postgres import autocommit_send, runner, scan_floors, statements
 from plans.statements import declared
 
 FILE = Path(__file__).with_name("postgres.sql")
@@ -17,19 +17,25 @@ def variants() -> dict[str, str]:
     found = {}
     for name, sql in sorted(declared().items()):
         text = statements.render(_SCHEMA, sql, True)
-        flags = [flag for flag in ("alone", "waits", "of_jobs") if getattr(text, flag)]
-        flags += [f"locks {sql.key.kind}"] if sql.key else []
-        found[f"{name} ({', '.join([sql.lock, *flags])})"] = text.sql
-        if sql in floors.QUEUE_PARAMETER:
+        flags = [
+            flag
+            for flag in ("is_exclusive", "may_wait_for_row_lock", "uses_jobs_table")
+            if getattr(text, flag)
+        ]
+        flags += [f"locks {sql.advisory_key.kind}"] if sql.advisory_key else []
+        found[f"{name} ({', '.join([sql.lock_mode, *flags])})"] = text.sql
+        if sql in scan_floors.QUEUE_ID_INDEX_BY_STATEMENT:
             last = max(number for number in range(1, 10) if f"${number}" in text.sql)
-            found[f"{name}, from floors"] = floors.from_floors(text.sql, last, _SCHEMA)
+            found[f"{name}, from floors"] = scan_floors.rewrite_claim_with_floors(
+                text.sql, last, _SCHEMA
+            )
     alone = statements.with_short_lock_timeout(
-        statements.render(_SCHEMA, settle_batch.COMPLETE).sql
+        statements.render(_SCHEMA, settle_batch.DELETE_SIMPLE_MESSAGES).sql
     )
-    found["settle_batch.COMPLETE, without a transaction"] = alone
+    found["settle_batch.DELETE_SIMPLE_MESSAGES, without a transaction"] = alone
     for apart in (False, True):
-        found[f"autocommit_send, apart={apart}"] = autocommit_send.text(
-            runner.CHECK_VERSION, apart=apart
+        found[f"autocommit_send, apart={apart}"] = autocommit_send.build_sql(
+            runner.CHECK_VERSION, separate_payload=apart
         )
     return found
 

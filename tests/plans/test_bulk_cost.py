@@ -173,7 +173,7 @@ def test_ten_times_the_size_costs_about_ten_times_as_much(case: str) -> None:
 def test_a_transaction_deletes_a_bounded_amount_of_large_bodies(case: str) -> None:
     deleted = [each["payloads"] for each in cost_of(*LARGE[case], 50).transactions]
     assert sum(deleted) == 50
-    assert max(deleted) * len(MEGABYTE) <= chunks.MAX_BYTES
+    assert max(deleted) * len(MEGABYTE) <= chunks.MAX_CHUNK_BYTES
 
 
 @pytest.mark.parametrize("case", DEPENDENT)
@@ -181,4 +181,4 @@ def test_a_transaction_deletes_a_bounded_number_of_dependencies(case: str) -> No
     cost = cost_of(dependent, DEPENDENT[case], 100)
     deleted = [each["dependencies"] for each in cost.transactions]
     assert sum(deleted) == 100 * 100
-    assert max(deleted) <= chunks.MAX_RELATED
+    assert max(deleted) <= chunks.MAX_RELATED_ROWS

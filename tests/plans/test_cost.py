@@ -16,7 +16,7 @@ from mqlite.engine.admin import queues
 from mqlite.engine.catalog import Queue
 from mqlite.engine.jobs import job_enqueueing
 from mqlite.engine.maintenance import janitor, retention
-from mqlite.engine.maintenance.retention import Bounds
+from mqlite.engine.maintenance.retention import DeadLetterLimits
 from mqlite.engine.messages import (
     browse,
     deadletters,
@@ -30,7 +30,7 @@ from mqlite.engine.messages import (
     settle_batch,
     undo_claims,
 )
-from mqlite.engine.messages.browse import Wanted
+from mqlite.engine.messages.browse import PeekCriteria
 from mqlite.engine.schedules import runs
 from mqlite.engine.state import delayed, finished, lease_expiry, ttl_expiry
 from mqlite.engine.steps import Operation
@@ -41,7 +41,7 @@ from .ballast import MAX_BYTES, NOW, Database
 FACTOR = 1.2
 """How many times as many steps are allowed; a walk takes thousands of times as many."""
 SLACK = 40
-ALL = deadletters.Scope(last=2**63 - 1, before=2**63 - 1)
+ALL = deadletters.DeadLetterScope(last_seq=2**63 - 1, enqueued_before_ms=2**63 - 1)
 
 Prepare = Callable[[Database], Any]
 """Puts the messages there that the operation works on, and answers what it needs to know."""
@@ -114,7 +114,7 @@ def five_dead(database: Database) -> int:
 
 def queue_of_dead(database: Database) -> Queue:
     five_dead(database)
-    found = database.run(Operation("load", lambda: catalog.load("q")))
+    found = database.run(Operation("load", lambda: catalog.load_queue_or_topic("q")))
     assert isinstance(found, Queue)
     return found
 
@@ -233,7 +233,7 @@ CASES: dict[str, tuple[Prepare, Act]] = {
     "sweep a deleted queue": (one_deleted_queue, lambda _: janitor.clear_deleted_queue()),
     "retention by count": (
         queue_of_dead,
-        lambda queue: retention.find_excess(queue, Bounds(max_count=3)),
+        lambda queue: retention.find_excess(queue, DeadLetterLimits(max_count=3)),
     ),
     "redrive in place": (
         five_dead,
@@ -247,11 +247,11 @@ CASES: dict[str, tuple[Prepare, Act]] = {
     "purge": (five_dead, lambda first: deadletters.purge_chunk("q", ALL, first - 1, 5)),
     "peek at dead letters": (
         five_dead,
-        lambda first: browse.look("q", Wanted(states=["dead_lettered"]), first, 5),
+        lambda first: browse.look("q", PeekCriteria(states=["dead_lettered"]), first, 5),
     ),
     "peek at what was sent last": (
         ten,
-        lambda seqs: browse.look("q", Wanted(states=["active"], newest_first=True), 0, 10),
+        lambda seqs: browse.look("q", PeekCriteria(states=["active"], newest_first=True), 0, 10),
     ),
 }
 

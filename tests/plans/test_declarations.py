@@ -12,8 +12,15 @@ import pytest
 
 from mqlite import ManualClock
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import Counted, Insert, Many, Operation, Recorded, Statement
-from mqlite.stores.name_cache import NameCache
+from mqlite.engine.steps import (
+    DeleteWithReceipts,
+    ExecuteAndCount,
+    ExecuteMany,
+    Insert,
+    Operation,
+    Statement,
+)
+from mqlite.stores.name_cache import CatalogCache
 from mqlite.stores.postgres import statements
 from mqlite.stores.sqlite.runner import SqliteRunner
 
@@ -22,9 +29,9 @@ from .statements import declared, sources
 PLAIN = "DELETE FROM t"
 UNDECLARED = {
     "Statement(PLAIN)": Statement(PLAIN),
-    "Many(PLAIN, [()])": Many(PLAIN, [()]),
-    "Counted(PLAIN, ())": Counted(PLAIN, ()),
-    "Recorded(Sql.write(PLAIN), PLAIN, ())": Recorded(Sql.write(PLAIN), PLAIN, ()),
+    "Many(PLAIN, [()])": ExecuteMany(PLAIN, [()]),
+    "Counted(PLAIN, ())": ExecuteAndCount(PLAIN, ()),
+    "Recorded(Sql.write(PLAIN), PLAIN, ())": DeleteWithReceipts(Sql.write(PLAIN), PLAIN, ()),
     "Insert(PLAIN, '', [()])": Insert(PLAIN, "", [()]),
 }
 
@@ -36,7 +43,7 @@ def test_a_store_does_not_run_a_plain_string(name: str) -> None:
 
     connection = sqlite3.connect(":memory:")
     connection.executescript("CREATE TABLE t (n); INSERT INTO t VALUES (1)")
-    runner = SqliteRunner(connection.cursor(), ManualClock(), NameCache())
+    runner = SqliteRunner(connection.cursor(), ManualClock(), CatalogCache())
     with pytest.raises(AttributeError, match="'str' object"):
         runner.run(Operation("undeclared", steps))
     assert connection.execute("SELECT n FROM t").fetchall() == [(1,)]
@@ -74,16 +81,18 @@ def test_the_engine_declares_statements_only_as_constants() -> None:
 def test_each_lock_mode_fits_its_statement() -> None:
     for name, sql in declared().items():
         selects = sql.text.lstrip().startswith("SELECT")
-        if sql.lock != "advisory":
-            assert selects == (sql.lock not in ("write", "exclusive")), name
+        if sql.lock_mode != "advisory":
+            assert selects == (sql.lock_mode not in ("write", "exclusive")), name
 
 
 def test_postgresql_gets_the_declared_row_locks() -> None:
     for name, sql in declared().items():
-        text = statements.text(sql, single=True)
-        assert text.endswith(" FOR UPDATE") == (sql.lock == "for_update"), name
-        assert text.endswith(" FOR UPDATE SKIP LOCKED") == (sql.lock == "skip_locked"), name
-        assert text.endswith(" FOR NO KEY UPDATE SKIP LOCKED") == (sql.lock == "try_update"), name
-        assert text.endswith(" FOR KEY SHARE") == (sql.lock == "keep"), name
-        assert ("line IS NULL OR (pg_try_advisory_xact_lock" in text) == sql.lines, name
-        assert (statements.UNFLUSHED in text) == sql.lease, name
+        text = statements.translate_with_locks(sql, async_lease_commit=True)
+        assert text.endswith(" FOR UPDATE") == (sql.lock_mode == "for_update"), name
+        assert text.endswith(" FOR UPDATE SKIP LOCKED") == (sql.lock_mode == "skip_locked"), name
+        assert text.endswith(" FOR NO KEY UPDATE SKIP LOCKED") == (sql.lock_mode == "try_update"), (
+            name
+        )
+        assert text.endswith(" FOR KEY SHARE") == (sql.lock_mode == "keep"), name
+        assert ("line IS NULL OR (pg_try_advisory_xact_lock" in text) == sql.lock_fifo_groups, name
+        assert (statements.ASYNC_COMMIT_CONDITION in text) == sql.only_changes_leases, name

@@ -12,7 +12,7 @@ from mqlite.engine.admin import queues
 from mqlite.engine.jobs.job_enqueueing import enqueue
 from mqlite.engine.messages import receive, settle_batch
 from mqlite.engine.steps import operation
-from mqlite.stores.sqlite.file.migration_ledger import LEDGER_TABLES
+from mqlite.stores.sqlite.file.migration_ledger import CREATE_LEDGER_TABLES
 
 from .ballast import MAX_BYTES, Database
 from .statements import schema
@@ -23,7 +23,7 @@ ONE = limit("key", concurrency=1)
 
 def database(*jobs, number_of_queues: int = 1) -> Database:
     connection = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
-    connection.executescript(LEDGER_TABLES + schema())
+    connection.executescript(CREATE_LEDGER_TABLES + schema())
     made = Database(connection)
     for number in range(number_of_queues):
         made.run(queues.create_queue(f"q{number}", "queue", {}))

@@ -73,8 +73,8 @@ def queues(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[mqlite.Emb
 @pytest.fixture(autouse=True)
 def smaller_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recent_counts, "MIN_CACHED_ROWS", 1000)
-    monkeypatch.setattr(job_search, "MAX_EXAMINED", 1000)
-    monkeypatch.setattr(browse, "MAX_EXAMINED", 1000)
+    monkeypatch.setattr(job_search, "MAX_EXAMINED_JOBS", 1000)
+    monkeypatch.setattr(browse, "MAX_EXAMINED_MESSAGES", 1000)
 
 
 @pytest.mark.slow

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from mqlite.stores.postgres import floors, statements, translation
+from mqlite.stores.postgres import scan_floors, statements, translation
 
 from . import snapshot
 from .statements import declared, migrations
@@ -35,6 +35,6 @@ def test_every_rule_matches_a_migration() -> None:
 
 
 def test_every_scan_of_ready_messages_can_start_at_a_floor() -> None:
-    for sql in floors.QUEUE_PARAMETER:
-        text = floors.from_floors(statements.render("s", sql).sql, 9, "s")
+    for sql in scan_floors.QUEUE_ID_INDEX_BY_STATEMENT:
+        text = scan_floors.rewrite_claim_with_floors(statements.render("s", sql).sql, 9, "s")
         assert text.count("AS span") == text.count("state = 'active' AND head = 1") > 0

@@ -21,9 +21,17 @@ from mqlite.engine.messages import (
     undo_claims,
 )
 from mqlite.engine.state import lease_expiry
-from mqlite.engine.steps import Insert, Last, Many, Operation, Recorded, Statement, Steps
-from mqlite.stores.name_cache import NameCache
-from mqlite.stores.sqlite.file.migration_ledger import LEDGER_TABLES
+from mqlite.engine.steps import (
+    DeleteWithReceipts,
+    ExecuteMany,
+    FinalStatement,
+    Insert,
+    Operation,
+    OperationSteps,
+    Statement,
+)
+from mqlite.stores.name_cache import CatalogCache
+from mqlite.stores.sqlite.file.migration_ledger import CREATE_LEDGER_TABLES
 from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.types.messages import OutMessage
 
@@ -31,16 +39,18 @@ from .ballast import FAR, MAX_BYTES, NOW, Database
 from .statements import schema
 
 MANY = 100
-ALL = deadletters.Scope(last=2**63 - 1, before=2**63 - 1)
+ALL = deadletters.DeadLetterScope(last_seq=2**63 - 1, enqueued_before_ms=2**63 - 1)
 Held = list[tuple[int, str]]
 
 
 @pytest.fixture
 def database() -> Database:
     connection = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
-    connection.executescript(LEDGER_TABLES + schema())
+    connection.executescript(CREATE_LEDGER_TABLES + schema())
     database = Database(connection)
-    database.runner = SqliteRunner(connection.cursor(), database.clock, NameCache(), lambda _: FAR)
+    database.runner = SqliteRunner(
+        connection.cursor(), database.clock, CatalogCache(), lambda _: FAR
+    )
     database.run(queues.create_queue("q", "queue", {}))
     database.run(queues.create_queue("once", "queue", {"dedup_window_ms": 60_000}))
     return database
@@ -50,7 +60,7 @@ def count(database: Database, operation: Operation[Any]) -> int:
     """Run the operation; answers how many statements it asked for."""
     asked = 0
 
-    def counting(steps: Steps[Any]) -> Steps[Any]:
+    def counting(steps: OperationSteps[Any]) -> OperationSteps[Any]:
         nonlocal asked
         answer = None
         while True:
@@ -58,12 +68,12 @@ def count(database: Database, operation: Operation[Any]) -> int:
                 step = steps.send(answer)
             except StopIteration as stop:
                 return stop.value
-            asked += isinstance(step, Statement | Many | Insert | Last) or 2 * isinstance(
-                step, Recorded
-            )
+            asked += isinstance(
+                step, Statement | ExecuteMany | Insert | FinalStatement
+            ) or 2 * isinstance(step, DeleteWithReceipts)
             answer = yield step
 
-    assert database.run(Operation("counted", lambda: counting(operation.start())))
+    assert database.run(Operation("counted", lambda: counting(operation.create_steps())))
     return asked
 
 

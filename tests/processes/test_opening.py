@@ -97,7 +97,9 @@ def test_another_kernel_is_refused_while_its_process_lives(path, other, monkeypa
         "mq = mqlite.open(path); mq.create_queue('q'); mq.receive('q')"
     )
     with pytest.raises(mqlite.DatabaseLocked, match="another machine"):
-        mqlite.open(path) if locks_reach else announcement.refuse_other_kernel(path, in_use=False)
+        mqlite.open(path) if locks_reach else announcement.check_not_open_on_other_machine(
+            path, is_locked=False
+        )
     elsewhere.kill()
     monkeypatch.setattr(announcement, "_CHALLENGE_S", 0.1)
     mqlite.open(path).close()

@@ -64,7 +64,7 @@ def test_a_writer_polls_quickly_only_while_it_expects_a_gap(mq, path, monkeypatc
 
 def test_a_quiet_receiver_keeps_polling_for_an_announced_commit(path, monkeypatch):
     """The transaction outlasts the quick polls, and a receiver that rested would never look again."""
-    monkeypatch.setattr(process_watcher, "EXPECTED_S", 0)
+    monkeypatch.setattr(process_watcher, "FAST_POLL_DURATION_S", 0)
     monkeypatch.setattr(process_watcher, "_QUIET_S", 0)
     monkeypatch.setattr(process_watcher, "_IDLE_FACTOR", 10_000)
     with mqlite.open(path) as mq, closing(sqlite3.connect(path)) as connection:
@@ -73,7 +73,7 @@ def test_a_quiet_receiver_keeps_polling_for_an_announced_commit(path, monkeypatc
         receiving = start(mq.receive, "q", wait="20s")
         eventually(lambda: watch._idle)
         mqlite.outbox(connection).send("q", "x")
-        eventually(lambda: watch._pause() == process_watcher.POLL_S)
+        eventually(lambda: watch._pause() == process_watcher.POLL_INTERVAL_S)
         connection.commit()
         assert [message.text for message in receiving.result()] == ["x"]
-        eventually(lambda: watch._pause() > process_watcher.POLL_S)
+        eventually(lambda: watch._pause() > process_watcher.POLL_INTERVAL_S)

@@ -74,7 +74,7 @@ def test_a_commit_wakes_a_receiver(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, send: Callable[[Path, mqlite.Embedded], None]
 ) -> None:
     """It does not wait until it looks by itself."""
-    monkeypatch.setattr(process_watcher, "POLL_S", 1_000)
+    monkeypatch.setattr(process_watcher, "POLL_INTERVAL_S", 1_000)
     path = tmp_path / "mq.db"
     with mqlite.open(path) as first:
         first.create_queue("q")

@@ -18,16 +18,16 @@ def path(request, tmp_path):
 
 @pytest.fixture
 def no_polling(monkeypatch):
-    monkeypatch.setattr(process_watcher, "POLL_S", 1_000)
-    monkeypatch.setattr(process_watcher, "FALLBACK_S", 1_000)
+    monkeypatch.setattr(process_watcher, "POLL_INTERVAL_S", 1_000)
+    monkeypatch.setattr(process_watcher, "FALLBACK_WAKE_INTERVAL_S", 1_000)
 
 
 def waiting(mq, call, *arguments, **options):
     """The call, once it sleeps."""
-    before = sum(map(mq.core.store.waiters.waiting, mq.core.store.waiters.queues()))
+    before = sum(map(mq.core.store.waiters.waiting, mq.core.store.waiters.active_channels()))
     running = start(call, *arguments, **options)
     waiters = mq.core.store.waiters
-    eventually(lambda: sum(map(waiters.waiting, waiters.queues())) > before)
+    eventually(lambda: sum(map(waiters.waiting, waiters.active_channels())) > before)
     return running
 
 
@@ -71,7 +71,7 @@ def test_deleting_a_queue_wakes_all_of_its_receivers(no_polling, mq, other):
 def test_a_suspended_receiver_holds_up_neither_senders_nor_receivers(no_polling, mq, other):
     suspended, sender = other().open(), other().open()
     suspended.run("threading.Thread(target=lambda: mq.receive('q', wait=20), daemon=True).start()")
-    eventually(lambda: suspended.value("len(mq.core.store.waiters.queues())"))
+    eventually(lambda: suspended.value("len(mq.core.store.waiters.active_channels())"))
     suspended.suspend()
     receiving = waiting(mq, mq.receive, "q", wait="20s")
     sender.run("for _ in range(2000): mq.send('q', 'x')")
@@ -80,7 +80,7 @@ def test_a_suspended_receiver_holds_up_neither_senders_nor_receivers(no_polling,
 
 def test_a_receiver_gets_the_message_despite_a_lost_wake_up(mq, other):
     sender = other().open()
-    sender.run("mq.core.store.waiters.notify_others = None")
+    sender.run("mq.core.store.waiters.notify_other_processes = None")
     receiving = waiting(mq, mq.receive, "q", wait="20s")
     sender.run("mq.send('q', 'x')")
     assert len(receiving.result(15)) == 1

@@ -18,7 +18,7 @@ import mqlite
 import postgres
 from mqlite.broker.serve import serving
 from mqlite.receiver.dispatcher import heartbeats
-from mqlite.receiver.dispatcher.run_loop import Run
+from mqlite.receiver.dispatcher.run_loop import Dispatcher
 from mqlite.receiver.tracebacks import describe_failure
 from mqlite.requests.activity import Heartbeat
 from patience import PATIENCE_S, eventually, start
@@ -27,7 +27,7 @@ from patience import PATIENCE_S, eventually, start
 @pytest.fixture(autouse=True)
 def quick_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(heartbeats, "_CHECK_INTERVAL_S", 0.01)
-    monkeypatch.setattr(heartbeats, "HEARTBEAT_MS", 50)
+    monkeypatch.setattr(heartbeats, "HEARTBEAT_INTERVAL_MS", 50)
 
 
 @pytest.fixture
@@ -53,7 +53,7 @@ def finished(mq, job) -> list[mqlite.JobAttempt]:
     return mq.attempts(job)
 
 
-def address_of(text: str) -> str:
+def format_listener_address(text: str) -> str:
     password = "hunter" + "2"  # noqa: F841
     return json.loads(text)
 
@@ -70,7 +70,7 @@ def test_attempts_have_their_worker_times_and_traceback(queue: mqlite.Embedded):
     def handler(message):
         queue.clock.advance(250)
         if message.delivery_count == 1:
-            address_of("{")
+            format_listener_address("{")
 
     job = queue.enqueue("q", subject="mail", delay="1h")
     queue.clock.advance(3_600_000 + 2000)
@@ -82,8 +82,8 @@ def test_attempts_have_their_worker_times_and_traceback(queue: mqlite.Embedded):
     assert (failed.waited_ms, failed.ran_ms, completed.ran_ms) == (2000, 250, 250)
     assert completed.waited_ms == 0
     assert failed.error_type == "json.decoder.JSONDecodeError"
-    line = address_of.__code__.co_firstlineno + 2
-    assert failed.location == f"receiver/test_activity.py:{line} in address_of"
+    line = format_listener_address.__code__.co_firstlineno + 2
+    assert failed.location == f"receiver/test_activity.py:{line} in format_listener_address"
     assert failed.traceback.splitlines()[1].endswith(", in handler")
     assert "hunter" not in failed.traceback
     assert queue.list_workers() == []
@@ -96,7 +96,7 @@ def test_attempts_have_their_worker_times_and_traceback(queue: mqlite.Embedded):
 def test_tracebacks_can_be_switched_off(queue, how: str, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("MQLITE_TRACEBACKS", "Off" if how == "variable" else "")
     job = queue.enqueue("q")
-    with working(queue, lambda _: address_of("{"), tracebacks=how != "option"):
+    with working(queue, lambda _: format_listener_address("{"), tracebacks=how != "option"):
         assert {(a.traceback, bool(a.location)) for a in finished(queue, job)} == {("", True)}
     monkeypatch.setenv("MQLITE_TRACEBACKS", "of")
     with pytest.raises(mqlite.InvalidArgument, match="MQLITE_TRACEBACKS"):
@@ -106,7 +106,7 @@ def test_tracebacks_can_be_switched_off(queue, how: str, monkeypatch: pytest.Mon
 def test_an_outcome_stands_for_the_exception_that_it_was_raised_from():
     def reject():
         try:
-            address_of("{")
+            format_listener_address("{")
         except ValueError as error:
             raise mqlite.Reject("Bad") from error
 
@@ -115,7 +115,7 @@ def test_an_outcome_stands_for_the_exception_that_it_was_raised_from():
 
     found = [describe_failure(caught(each), with_traceback=True) for each in (reject, plain)]
     assert [(each.error_type, each.location.split()[-1]) for each in found] == [
-        ("json.decoder.JSONDecodeError", "address_of"),
+        ("json.decoder.JSONDecodeError", "format_listener_address"),
         ("mqlite.Reject", "plain"),
     ]
     assert describe_failure(mqlite.Reject("Bad"), with_traceback=True) is None
@@ -124,7 +124,7 @@ def test_an_outcome_stands_for_the_exception_that_it_was_raised_from():
 def test_a_handler_that_settles_by_itself_is_reported_too(queue: mqlite.Embedded):
     def handler(message):
         try:
-            address_of("{" if message.delivery_count == 1 else "1")
+            format_listener_address("{" if message.delivery_count == 1 else "1")
         except ValueError:
             message.abandon(error="bad address")
         else:
@@ -133,7 +133,7 @@ def test_a_handler_that_settles_by_itself_is_reported_too(queue: mqlite.Embedded
     job = queue.enqueue("q")
     with working(queue, handler):
         failed, completed = finished(queue, job)
-    assert "in address_of" in failed.traceback
+    assert "in format_listener_address" in failed.traceback
     assert failed.worker == completed.worker != ""
     assert [(each.succeeded, each.failed) for each in queue.task_stats()] == [(1, 1)]
 
@@ -166,8 +166,8 @@ def test_a_drained_worker_finishes_its_job_and_takes_no_other(queue: mqlite.Embe
         assert (job.job_id, job.task, job.started_at_ms) == (first.id, "slow", queue.clock.now())
         heard = threading.Event()
         with pytest.MonkeyPatch.context() as patched:
-            stop = Run.stop
-            patched.setattr(Run, "stop", lambda run: (stop(run), heard.set()))
+            stop = Dispatcher.stop
+            patched.setattr(Dispatcher, "stop", lambda run: (stop(run), heard.set()))
             queue.drain_worker(worker)
             assert heard.wait(PATIENCE_S)
         go_on.set()
@@ -209,7 +209,7 @@ def test_a_worker_does_without_a_broker_that_keeps_no_reports(queue, monkeypatch
         client = stack.enter_context(mqlite.connect(url, clock=queue.clock))
         do = client.do
         monkeypatch.setattr(client, "do", older)
-        stack.enter_context(working(client, lambda message: address_of(message.text)))
+        stack.enter_context(working(client, lambda message: format_listener_address(message.text)))
         stack.callback(failed.set)
         good, bad = queue.enqueue("q", "1"), queue.enqueue("q", "{")
         assert [each.outcome for each in finished(queue, good)] == ["completed"]
@@ -220,12 +220,12 @@ TASKS = """
 import os, time, mqlite
 app = mqlite.App()
 
-def address_of(user):
+def format_listener_address(user):
     return user["email"]
 
 @app.task(name="mail", retries=1, backoff="1ms")
 def mail(user: dict):
-    address_of(user)
+    format_listener_address(user)
 
 @app.task(name="crash", retries=0)
 def crash():
@@ -260,7 +260,7 @@ def test_a_supervised_worker_reports_for_its_children(store: str, tmp_path: Path
         first, last = finished(mq, mq.enqueue("default", json={"args": [{}]}, subject="mail"))
         assert [(a.number, a.max_attempts) for a in (first, last)] == [(1, 2), (2, 2)]
         assert (last.outcome, last.error_type) == ("rejected", "KeyError")
-        assert last.location == "tasks.py:6 in address_of"
+        assert last.location == "tasks.py:6 in format_listener_address"
         assert 'return user["email"]' in last.traceback
         crashed = finished(mq, mq.enqueue("default", json={}, subject="crash"))[-1]
         assert (crashed.error_type, crashed.worker) == ("mqlite.WorkerCrashed", last.worker)

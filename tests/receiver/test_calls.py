@@ -12,16 +12,16 @@ import pytest
 import mqlite
 from contract.ways import World, together
 from mqlite import CallFailed
-from mqlite.receiver.replies import PREFIX
+from mqlite.receiver.replies import REPLY_QUEUE_PREFIX
 from mqlite.requests import hooks
 from mqlite.requests.receiving import Peek
 from mqlite.testing import drain
-from mqlite.types.limits import MAX_MESSAGE_BYTES
+from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
 from patience import PATIENCE_S, eventually, start
 from receiver.driving import Driven, Gate, call
 
-OF_THE_DEAD = PREFIX + "dead" * 4
-OF_OTHERS = PREFIX + "0123" * 4
+OF_THE_DEAD = REPLY_QUEUE_PREFIX + "dead" * 4
+OF_OTHERS = REPLY_QUEUE_PREFIX + "0123" * 4
 
 
 class Picture(msgspec.Struct):
@@ -38,7 +38,7 @@ async def shrink(message: Any) -> Any:
         case "nothing":
             return None
         case "large":
-            return "x" * MAX_MESSAGE_BYTES
+            return "x" * DEFAULT_MAX_MESSAGE_BYTES
         case "odd":
             return object()
     raise ValueError("no picture")
@@ -51,7 +51,7 @@ def queue(world: World) -> None:
 
 def inboxes(world: World) -> list[str]:
     names = [queue.name for queue in world.handle.blocking().list_queues()]
-    return [name for name in names if name.startswith(PREFIX)]
+    return [name for name in names if name.startswith(REPLY_QUEUE_PREFIX)]
 
 
 def test_a_call_returns_the_result_of_the_handler(world: World) -> None:
@@ -179,12 +179,12 @@ def test_a_call_fails_when_drain_dead_letters_its_message(world: World, handle: 
 @pytest.mark.parametrize("way", ["sync"])
 def test_a_call_survives_the_concurrent_deletion_of_another_reply_queue(world: World) -> None:
     class OtherCaller:
-        def requesting(self, call: hooks.Requesting) -> nullcontext[None]:
+        def around_request(self, call: hooks.RequestCall) -> nullcontext[None]:
             if isinstance(call.request, Peek):
                 world.mq.delete_queue(OF_OTHERS)
             return nullcontext()
 
-        def handling(self, call: hooks.Handling) -> nullcontext[None]:
+        def around_handler(self, call: hooks.HandlerCall) -> nullcontext[None]:
             return nullcontext()
 
     world.mq.create_queue(OF_OTHERS)

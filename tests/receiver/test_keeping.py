@@ -95,7 +95,7 @@ def planned(queue: Queue, lease_ms: int) -> int:
     [message] = queue.messages(lease_ms=lease_ms)
     [job] = make_deliveries(Delivery, queue, [message])
     unused: Any = None
-    Renewer(queue, list, unused, unused, unused).keep([job])
+    Renewer(queue, list, unused, unused, unused).schedule_renewals([job])
     return job.renew_at
 
 

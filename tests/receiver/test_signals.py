@@ -51,7 +51,7 @@ def test_a_signal_drains_and_what_handled_it_before_does_so_again(
 def test_a_second_signal_abandons(mq: mqlite.Embedded) -> None:
     def handle(message: mqlite.Delivery) -> None:
         os.kill(os.getpid(), signal.SIGTERM)
-        eventually(lambda: mq.core.store.waiters.waiting(1) == 0)
+        eventually(lambda: mq.core.store.waiters.count_waiters(1) == 0)
         os.kill(os.getpid(), signal.SIGINT)
         go_on.wait(10)
 

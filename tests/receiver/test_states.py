@@ -7,8 +7,8 @@ import pytest
 
 import mqlite
 from mqlite.api.messages import BaseMessage
-from mqlite.receiver.dispatcher.run_loop import Run
-from mqlite.receiver.options import PoolSettings, read_options
+from mqlite.receiver.dispatcher.run_loop import Dispatcher
+from mqlite.receiver.options import PoolSettings, validate_receiver_options
 from mqlite.receiver.outcomes import COMPLETE, RELEASE, Abandon
 from mqlite.receiver.state import Claim, ClaimState, LaneGroup, QueueLane
 
@@ -24,25 +24,25 @@ def test_a_claim_is_settled_once_and_never_after_its_lease(seed):
         claim.on_lost, waiting = told.append, 0
         for _ in range(12):
             before, expired = claim.state, clock.elapsed() >= claim.deadline
-            could_hold = before is ClaimState.HELD and not expired and not claim.forfeited
+            could_hold = before is ClaimState.HELD and not expired and not claim.taken_from_handler
             match rng.choice(
                 [
                     "hold",
                     "hold",
                     "forfeit",
-                    "confirm",
-                    "unhold",
-                    "give_up",
-                    "lose",
+                    "confirm_settlement",
+                    "abort_settling",
+                    "give_up_settling",
+                    "mark_lost",
                     "cancel",
                     "time",
                     "wait",
                 ]
             ):
                 case "hold":
-                    assert claim.hold() == could_hold
+                    assert claim.try_begin_settlement() == could_hold
                 case "forfeit":
-                    assert claim.forfeit(RELEASE) == could_hold
+                    assert claim.take_from_handler(RELEASE) == could_hold
                     assert claim.lost or not could_hold
                 case "time":
                     clock.advance(rng.randrange(600))
@@ -50,9 +50,9 @@ def test_a_claim_is_settled_once_and_never_after_its_lease(seed):
                     waits = claim.after_settling(lambda c=claim, w=waited: w.append(c.state))
                     assert waits == (before is ClaimState.SETTLING)
                     waiting += waits
-                case "lose" | "cancel" as event:
+                case "mark_lost" | "cancel" as event:
                     assert getattr(claim, event)() == (before is ClaimState.HELD)
-                case "confirm" | "unhold" | "give_up" as event:
+                case "confirm_settlement" | "abort_settling" | "give_up_settling" as event:
                     getattr(claim, event)()
                     assert (claim.state is not before) == (before is ClaimState.SETTLING)
             assert claim.state is before or before not in FINAL
@@ -65,7 +65,7 @@ def test_a_claim_is_settled_once_and_never_after_its_lease(seed):
 class Executor:
     """Holds batches until the test begins and ends them."""
 
-    dies_with_handlers = ending = False
+    runs_in_dispatcher_process = is_awaiting_process_exit = False
 
     def __init__(self, clock):
         self.clock, self.waiting, self.running = clock, [], []
@@ -76,19 +76,19 @@ class Executor:
     def start(self, batches):
         self.waiting += batches
 
-    def take_back(self, batches):
+    def withdraw_unstarted(self, batches):
         taken = [batch for batch in batches if batch in self.waiting]
         self.waiting = [batch for batch in self.waiting if batch not in taken]
         return taken
 
     def time_out(self, batch):
-        assert self.clock.elapsed() >= batch.began + batch.timeout_ms
+        assert self.clock.elapsed() >= batch.began_at + batch.timeout_ms
         self.end(batch, Abandon())
 
     def end(self, batch, outcome):
         self.running.remove(batch)
-        assert self.run.ended(batch)
-        self.run.settle(batch, [(claim, outcome) for claim in batch.claims])
+        assert self.run.end_attempt(batch)
+        self.run.submit_outcomes(batch, [(claim, outcome) for claim in batch.claims])
 
     def begin_what_fits(self):
         for batch in [*self.waiting]:
@@ -98,9 +98,9 @@ class Executor:
             ):
                 self.waiting.remove(batch)
                 self.running.append(batch)
-                assert self.run.began(batch)
+                assert self.run.begin_attempt(batch)
 
-    def children(self):
+    def running_batches_by_pid(self):
         return {}
 
     def report_starts(self):
@@ -119,17 +119,19 @@ class Simulation:
         groups = [
             LaneGroup([QueueLane(s, pool) for s in settings], pool, e) for e in self.executors
         ]
-        self.run = Run(mq, groups)
+        self.run = Dispatcher(mq, groups)
         for executor in self.executors:
             executor.run = self.run
-        self.run.pause(groups[0], False)
+        self.run.set_paused(groups[0], False)
 
     def declare(self, queue):
         self.mq.create_queue(queue, lock_duration="3s", max_delivery_count=1000)
         options = {"concurrency": self.rng.randint(1, 3), "timeout": self.rng.choice([None, 2])}
         if self.rng.random() < 0.25:
             options |= {"batch": 3, "batch_wait": "300ms"}
-        return read_options(queue, options | {"on_error": lambda e, _: self.errors.append(e)})
+        return validate_receiver_options(
+            queue, options | {"on_error": lambda e, _: self.errors.append(e)}
+        )
 
     def settle_down(self):
         run = self.run
@@ -158,15 +160,15 @@ class Simulation:
             case "time":
                 self.mq.clock.advance(rng.randrange(900))
             case "pause":
-                self.run.pause(rng.choice(self.run.groups), rng.random() < 0.3)
+                self.run.set_paused(rng.choice(self.run.groups), rng.random() < 0.3)
         self.settle_down()
 
     def check_no_handler_is_idle_next_to_a_message(self):
         for group in self.run.groups:
             for lane in group.lanes.values():
                 idle = (
-                    not (lane.taken or lane.unsettled or group.paused)
-                    and group.taken < group.max_running
+                    not (lane.slots_in_use or lane.unsettled_count or group.paused)
+                    and group.slots_in_use < group.max_running
                 )
                 assert not (idle and self.mq.stats(lane.queue).active)
 
@@ -180,7 +182,7 @@ def test_a_dispatcher_misses_no_message_and_loses_no_lease(seed, monkeypatch):
             world.step()
             world.check_no_handler_is_idle_next_to_a_message()
         for group in world.run.groups:
-            world.run.pause(group, False)
+            world.run.set_paused(group, False)
         for _ in range(5 * len(world.sent)):
             if busy := [each for each in world.executors if each.running]:
                 world.finish(busy[0], COMPLETE)
@@ -196,9 +198,9 @@ def test_a_single_job_is_followed_by_no_empty_claim(monkeypatch):
     with mqlite.open(":memory:", clock=mqlite.ManualClock()) as mq:
         mq.create_queue("q")
         executor, pool = Executor(mq.clock), PoolSettings()
-        group = LaneGroup([QueueLane(read_options("q", {}), pool)], pool, executor)
-        executor.run = run = Run(mq, [group])
-        run.pause(group, False)
+        group = LaneGroup([QueueLane(validate_receiver_options("q", {}), pool)], pool, executor)
+        executor.run = run = Dispatcher(mq, [group])
+        run.set_paused(group, False)
         while run.loop.run_due():
             pass
         claims, claim = [], mqlite.Embedded._claim
@@ -217,17 +219,17 @@ def test_a_single_job_is_followed_by_no_empty_claim(monkeypatch):
 def test_a_worker_without_a_free_slot_passes_its_wake_ups_on(queues):
     with mqlite.open(":memory:", clock=mqlite.ManualClock()) as mq:
         pool = PoolSettings()
-        lanes = [QueueLane(read_options(queue, {}), pool) for queue in queues]
+        lanes = [QueueLane(validate_receiver_options(queue, {}), pool) for queue in queues]
         group = LaneGroup(lanes, pool, Executor(mq.clock))
         for queue in queues:
             mq.create_queue(queue)
-        run = Run(mq, [group])
-        run.pause(group, False)
+        run = Dispatcher(mq, [group])
+        run.set_paused(group, False)
         while run.loop.run_due():
             pass
-        run.pause(group, True)
+        run.set_paused(group, True)
         waiters = mq.core.store.waiters
-        others = [waiters.join(queue_id) for queue_id in waiters.queues()]
+        others = [waiters.register_thread(queue_id) for queue_id in waiters.active_channels()]
         for queue in queues:
             mq.send(queue, "work")
         assert [place.woken for place in others] == [False] * len(queues)
@@ -239,12 +241,12 @@ def test_a_store_that_cannot_listen_is_polled_every_50_ms(monkeypatch):
     with mqlite.open(":memory:", clock=mqlite.ManualClock()) as mq:
         mq.create_queue("q")
         executor, pool, waiters = Executor(mq.clock), PoolSettings(), mq.core.store.waiters
-        group = LaneGroup([QueueLane(read_options("q", {}), pool)], pool, executor)
+        group = LaneGroup([QueueLane(validate_receiver_options("q", {}), pool)], pool, executor)
         mq.core.store.start()
-        waiters.poll = mq.core.store.catch_up
-        monkeypatch.setattr(waiters, "ready", lambda *_: None)
-        run = Run(mq, [group])
-        run.pause(group, False)
+        waiters.poll_other_processes = mq.core.store.run_overdue_maintenance
+        monkeypatch.setattr(waiters, "wake_for_new_messages", lambda *_: None)
+        run = Dispatcher(mq, [group])
+        run.set_paused(group, False)
         while run.loop.run_due():
             pass
         mq.send("q", "work")

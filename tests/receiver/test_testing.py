@@ -172,7 +172,10 @@ def test_work_without_workers_is_refused(
 
 
 def test_a_queue_with_a_clock_of_its_own_is_refused() -> None:
-    with mqlite.open(":memory:") as mq, pytest.raises(InvalidArgument, match="ManualClock"):
+    with (
+        mqlite.open(":memory:") as mq,
+        pytest.raises(InvalidArgument, match="ManualClock"),
+    ):
         later(mq, "1h")
 
 

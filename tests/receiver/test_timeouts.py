@@ -61,7 +61,7 @@ def test_threads_that_hang_are_counted_until_they_come_back(
         gates[number].until_waiting()
         world.later(5000)
 
-    monkeypatch.setattr(handlers, "MAX_HANGING", 2)
+    monkeypatch.setattr(handlers, "MAX_HUNG_THREADS", 2)
     gates = [Gate(), Gate(), Gate()]
     driven = Driven(world, handle, timeout="5s")
     hang(0)

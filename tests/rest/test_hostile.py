@@ -11,7 +11,7 @@ import pytest
 from broker.support import connect, exchange
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
-from mqlite.engine.ids import uuid_of
+from mqlite.engine.ids import encode_row_uuid
 from patience import eventually
 
 from .support import Rest, subscriber_path
@@ -82,7 +82,7 @@ CURSORS: list[Any] = [
     b"\xff\xfe",
     "2026-99-99T00:00:00Z|x",
     "9999-12-31T23:59:59-01:00|x",
-    "2026-01-01T00:00:00Z|" + uuid_of("run", 1),
+    "2026-01-01T00:00:00Z|" + encode_row_uuid("run", 1),
 ]
 
 
@@ -147,10 +147,10 @@ def test_a_message_is_released_when_its_client_disconnects_after_the_claim(
 
     def leave(events: Any) -> None:
         if any(event.event == "delivered" for event in events):
-            mq.core.store.events.remove(leave)
+            mq.core.store.event_listeners.remove(leave)
             connection.close()
 
-    mq.core.store.events.append(leave)
+    mq.core.store.event_listeners.append(leave)
     connection.sendall(claiming(rest.api.url))
     eventually(lambda: connection.fileno() == -1)
     eventually(lambda: mq.stats("orders/billing").active == 1)

@@ -14,7 +14,7 @@ HEADERS = {"wide": "€" * 1000}  # three bytes a character: four fill a page
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch, rest):
     rest.create("orders", "billing")
-    monkeypatch.setattr(sizes, "RESPONSE_BODY_BYTES", 10_000)
+    monkeypatch.setattr(sizes, "MAX_RESPONSE_BYTES", 10_000)
 
 
 def page_lengths(rest, path, key):

@@ -23,7 +23,7 @@ from mqlite.errors import DatabaseLocked, InvalidArgument, MqliteError, SchemaMi
 from mqlite.requests.activity import Heartbeat
 from mqlite.requests.receiving import Receive
 from mqlite.stores import factory
-from mqlite.stores.factory import examine
+from mqlite.stores.factory import find_integrity_problems
 from mqlite.stores.postgres import copying as servers
 from mqlite.stores.postgres.connections import parse_location
 from mqlite.stores.sqlite.file import migration_ledger
@@ -41,7 +41,7 @@ def file(tmp_path: Path) -> Path:
 
 
 def copy(source: str | Path, target: str | Path) -> dict[str, int]:
-    return factory.copy(str(source), str(target), lambda said: None).rows
+    return factory.copy_database(str(source), str(target), lambda said: None).rows
 
 
 def contents(file: Path) -> dict[str, list[tuple[Any, ...]]]:
@@ -118,7 +118,7 @@ def test_a_copy_to_postgresql_and_back_keeps_every_row(file: Path, clock: Manual
     assert copy(server, back) == counts
     assert contents(back) == contents(file)
     assert file.read_bytes() == before
-    assert [examine(str(each)) for each in (server, back)] == [[], []]
+    assert [find_integrity_problems(str(each)) for each in (server, back)] == [[], []]
     for database in (server, str(back)):
         with mqlite.open(database, clock=clock) as mq:
             mq.complete("plain", held.seq_number, held.lock_token)
@@ -186,7 +186,7 @@ def break_off(source: str | Path, target: str | Path, at: str) -> None:
             raise Broken
 
     with pytest.raises(Broken):
-        factory.copy(str(source), str(target), tell)
+        factory.copy_database(str(source), str(target), tell)
 
 
 @pytest.fixture(params=["file", "server"])
@@ -206,12 +206,19 @@ def test_an_unfinished_copy_cannot_be_used_as_a_queue(
 ) -> None:
     fill(file, clock)
     break_off(file, target, "comparing mqlite_runs")
-    for use in (mqlite.open, examine, lambda queue: copy(queue, file.with_name("third.db"))):
+    for use in (
+        mqlite.open,
+        find_integrity_problems,
+        lambda queue: copy(queue, file.with_name("third.db")),
+    ):
         with pytest.raises(SchemaMismatch, match="an unfinished copy"):
             use(target)
     on_server = target.startswith("postgresql")
     schema = parse_location(target).schema if on_server else "public"
-    with closing(joinable(target)) as connection, pytest.raises(SchemaMismatch, match="unfinished"):
+    with (
+        closing(joinable(target)) as connection,
+        pytest.raises(SchemaMismatch, match="unfinished"),
+    ):
         mqlite.outbox(connection, schema=schema).send("plain", "x")
     other = file.with_name("other.db")
     mqlite.open(other).close()
@@ -280,7 +287,7 @@ def test_the_source_is_locked_against_writes_during_a_copy(
         except (sqlite3.OperationalError, psycopg.errors.LockNotAvailable) as error:
             refused.append(said + str(error))
 
-    factory.copy(source, str(file.with_name("new.db")), write)
+    factory.copy_database(source, str(file.with_name("new.db")), write)
     assert len(refused) > 2
     with mqlite.open(source, clock=clock) as mq:
         assert not mq.list_queues()[0].paused
@@ -322,10 +329,10 @@ def test_an_invalid_source_creates_no_target(
     if what == "empty":
         file.touch()
     elif what != "missing":
-        every = migration_ledger.migrations()
+        every = migration_ledger.load_migrations()
         with monkeypatch.context() as before, closing(sqlite3.connect(file)) as connection:
-            before.setattr(migration_ledger, "migrations", lambda: every[:-1])
-            migration_ledger.migrate(connection, now=0)
+            before.setattr(migration_ledger, "load_migrations", lambda: every[:-1])
+            migration_ledger.apply_missing_migrations(connection, now=0)
     with pytest.raises(MqliteError, match=r"does not exist|holds no queue|mqlite migrate"):
         copy(file, file.with_name("new.db"))
     assert not file.with_name("new.db").exists()

@@ -22,12 +22,12 @@ from mqlite import OutMessage
 from mqlite.clock import ManualClock
 from mqlite.engine.messages import deliveries, receive, undo_claims
 from mqlite.engine.messages.send import send
-from mqlite.engine.steps import Merge, Operation, Steps
-from mqlite.stores.factory import examine
+from mqlite.engine.steps import MergeSpec, Operation, OperationSteps
+from mqlite.stores.factory import find_integrity_problems
 from mqlite.stores.futures import Ticket
-from mqlite.stores.libsql.failures import LOST
-from mqlite.stores.libsql.hrana import Query, Server, Stream
-from mqlite.stores.libsql.location import TOKEN, parse_location
+from mqlite.stores.libsql.failures import TRANSACTION_LOST_ERRORS
+from mqlite.stores.libsql.hrana import HranaClient, Query, Stream
+from mqlite.stores.libsql.location import TOKEN_ENV_VAR, parse_location
 from mqlite.stores.thread_pool import OperationPool
 from patience import PATIENCE_S, start
 
@@ -97,10 +97,12 @@ def test_callers_that_arrive_during_the_pause_join_the_batch() -> None:
 
     def join(number: int) -> None:
         for _ in range(number):
-            alike = Merge("alike", None, lambda items: Operation(str(len(items)), nothing))
-            line.join(Ticket(Operation("1", nothing, merge=alike), monotonic() + PATIENCE_S))
+            alike = MergeSpec("alike", None, lambda items: Operation(str(len(items)), nothing))
+            line.enqueue(
+                Ticket(Operation("1", nothing, merge_spec=alike), monotonic() + PATIENCE_S)
+            )
 
-    def nothing() -> Steps[None]:
+    def nothing() -> OperationSteps[None]:
         yield from ()
 
     def run(operation: Operation[Any], deadline: float, patient: bool) -> list[None]:
@@ -118,7 +120,7 @@ def test_callers_that_arrive_during_the_pause_join_the_batch() -> None:
     line = OperationPool(run, 1, 0, pause)
     join(1)
     assert over.wait(PATIENCE_S)
-    assert line.finish(PATIENCE_S)
+    assert line.close_and_wait(PATIENCE_S)
     assert sizes == [1, 3, 3]
 
 
@@ -154,7 +156,9 @@ def test_a_retried_undo_restores_a_message_only_once(
 ) -> None:
     """Also where somebody else has taken it before that is said again."""
     store, others = mq.core.store, []
-    undoing = undo_claims.undo(store.run(receive.claim("q", 1, mode="receive_and_delete")))
+    undoing = undo_claims.make_undo_operation(
+        store.run(receive.claim("q", 1, mode="receive_and_delete"))
+    )
     assert undoing is not None
 
     def take(whole: bytes) -> bytes | None:
@@ -181,7 +185,7 @@ def test_operations_that_are_not_idempotent_are_not_retried(
         lambda held: deliveries.extend(*held, 1000),
         lambda held: deliveries.snooze(*held, 0),
         lambda held: deliveries.fail(*held, 0, "why"),
-        lambda held: deliveries.fail_batch("news", "me", [deliveries.Item(*held[2:], 0)]),
+        lambda held: deliveries.fail_batch("news", "me", [deliveries.SettlementItem(*held[2:], 0)]),
     ):
         [message] = store.run(deliveries.claim("news", "me", 1))
         cut_commit(server)
@@ -288,13 +292,13 @@ def test_the_token_comes_from_the_environment_and_is_never_shown(
     server: HranaServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server.token = "the-token-of-the-database"
-    with pytest.raises(mqlite.Unavailable, match=TOKEN):
+    with pytest.raises(mqlite.Unavailable, match=TOKEN_ENV_VAR):
         mqlite.open(server.url)
-    monkeypatch.setenv(TOKEN, "another-token-of-a-database")
-    with pytest.raises(mqlite.Unavailable, match=TOKEN) as refused:
+    monkeypatch.setenv(TOKEN_ENV_VAR, "another-token-of-a-database")
+    with pytest.raises(mqlite.Unavailable, match=TOKEN_ENV_VAR) as refused:
         mqlite.open(server.url)
     assert "another-token" not in str(refused.value)
-    monkeypatch.setenv(TOKEN, server.token)
+    monkeypatch.setenv(TOKEN_ENV_VAR, server.token)
     with mqlite.open(server.url, clock=ManualClock()) as mq:
         status = mq.status()
         assert server.token not in repr(mq.core.store.location)
@@ -338,17 +342,17 @@ def test_a_stream_follows_a_base_url_only_to_its_own_server(
         with other.accept()[0] as connection:
             return connection.recv(4)
 
-    monkeypatch.setenv(TOKEN, "the-token-of-the-database")
+    monkeypatch.setenv(TOKEN_ENV_VAR, "the-token-of-the-database")
     with (
         socket.create_server(("", 0)) as other,
-        closing(Server(parse_location(server.url))) as ours,
+        closing(HranaClient(parse_location(server.url))) as ours,
     ):
         listening = start(listen)
         server.base_url = f"{onward}:{other.getsockname()[1]}"
         stream = Stream(ours)
         stream.execute([Query("BEGIN")], monotonic())
         if heard:
-            with pytest.raises(LOST):
+            with pytest.raises(TRANSACTION_LOST_ERRORS):
                 stream.execute([Query("COMMIT")], monotonic())
         else:
             stream.execute([Query("COMMIT")], monotonic())
@@ -539,7 +543,10 @@ def test_a_message_that_could_never_be_received_is_refused(server: HranaServer) 
                 mq.send("q", **fields)
             with pytest.raises(mqlite.MessageTooLarge, match="libSQL"):
                 mq.publish("t", idempotency_key="key", **fields)
-            with mq.transaction() as tx, pytest.raises(mqlite.MessageTooLarge, match="libSQL"):
+            with (
+                mq.transaction() as tx,
+                pytest.raises(mqlite.MessageTooLarge, match="libSQL"),
+            ):
                 tx.enqueue("q", **fields)
         assert mq.stats("q").total == mq.stats("s").total == 0
         with pytest.raises(mqlite.MessageTooLarge, match="libSQL"):
@@ -605,7 +612,7 @@ def test_a_copy_to_libsql_and_back_keeps_every_row(
         assert 0 not in copy(old, server.url).values()
         copy(server.url, new)
         assert contents(new) == contents(old)
-        assert examine(server.url) == []
+        assert find_integrity_problems(server.url) == []
 
 
 def test_a_refused_probe_is_logged_as_a_storage_failure(
@@ -654,7 +661,7 @@ def test_receivers_wake_for_a_send_whose_response_was_lost(
     server: HranaServer, mq: mqlite.Embedded
 ) -> None:
     mq.receive("q")
-    with mq.core.store.waiters.join(1) as place:
+    with mq.core.store.waiters.register_thread(1) as place:
         cut_commit(server)
         with pytest.raises(mqlite.OutcomeUnknown):
             mq.send("q", "unacknowledged")

@@ -53,7 +53,7 @@ def test_a_restart_is_waited_for(server: HranaServer, mq: mqlite.Embedded, respo
 
 
 def test_a_long_restart_is_a_transient_error(server: HranaServer, mq: mqlite.Embedded, monkeypatch):
-    monkeypatch.setattr("mqlite.stores.libsql.store.WAIT_S", 0.1)
+    monkeypatch.setattr("mqlite.stores.libsql.store.DEFAULT_LOCK_TIMEOUT_S", 0.1)
     server.shutting_down = True
     with pytest.raises(mqlite.Unavailable, match="restarting"):
         mq.core.store.run(send("q", [mqlite.message("x")], max_bytes=9), timeout=0.1)
@@ -62,7 +62,7 @@ def test_a_long_restart_is_a_transient_error(server: HranaServer, mq: mqlite.Emb
 
 
 def test_a_wrong_address_is_no_restart(server: HranaServer, monkeypatch):
-    monkeypatch.setattr("mqlite.stores.libsql.store.WAIT_S", 0.1)
+    monkeypatch.setattr("mqlite.stores.libsql.store.DEFAULT_LOCK_TIMEOUT_S", 0.1)
     for body in (b"<html>", b"""{"error": "Namespace `shpo` doesn't exist"}"""):
         response = b"HTTP/1.1 404 Not Found\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
         server.interfere = lambda _, response=response: response
@@ -90,7 +90,10 @@ def test_a_transaction_ended_for_a_waiting_process_is_rolled_back_entirely(
             server.transaction_s = 0
             other.send("q", "kept")
 
-    with mqlite.open(server.url, clock=ManualClock()) as other, pytest.raises(mqlite.Unavailable):
+    with (
+        mqlite.open(server.url, clock=ManualClock()) as other,
+        pytest.raises(mqlite.Unavailable),
+    ):
         write()
     assert [each.text for each in mq.peek("q")] == ["kept"]
 
@@ -111,7 +114,10 @@ def test_values_that_the_protocol_lacks_leave_the_transaction_usable(mq: mqlite.
 
 
 def test_a_protocol_error_is_explained_and_releases_the_lock(server, mq, path: Path, monkeypatch):
-    with pytest.raises(mqlite.Unavailable, match="Could not deserialize"), mq.transaction() as tx:  # noqa: PT012
+    with (  # noqa: PT012
+        pytest.raises(mqlite.Unavailable, match="Could not deserialize"),
+        mq.transaction() as tx,
+    ):
         monkeypatch.setattr(libsql, "_is_valid", lambda _: False)
         tx.execute("SELECT ?", [1])
     other = sqlite3.connect(path, timeout=0)

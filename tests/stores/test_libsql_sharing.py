@@ -17,8 +17,8 @@ import libsql
 import mqlite
 from libsql import HranaServer
 from mqlite.clock import ManualClock
-from mqlite.engine.migrations import migrations
-from mqlite.engine.steps import Signal
+from mqlite.engine.migrations import load_migrations
+from mqlite.engine.steps import WakeWaiters
 from mqlite.stores.libsql import schema, signals, watcher
 from patience import PATIENCE_S, eventually, start
 
@@ -127,12 +127,12 @@ def test_processes_may_open_an_empty_database_together(server: HranaServer, proc
 
     server.interfere = migrate_first
     late = process(clock=ManualClock())
-    assert (late.core.store.migrated, late.examine()) == ((), [])
+    assert (late.core.store.applied_migrations, late.examine()) == ((), [])
 
 
 def test_a_process_stops_once_a_newer_version_has_migrated(pair, server: HranaServer):
     newer = "INSERT INTO mqlite_ledger VALUES (?, 'newer', '', 0)"
-    libsql.rows(server.url, newer, len(migrations()) + 1)
+    libsql.rows(server.url, newer, len(load_migrations()) + 1)
     for mq in pair:
         with pytest.raises(mqlite.SchemaMismatch, match="upgrade this process"):
             mq.send("q", "never")
@@ -146,12 +146,14 @@ def test_waiting_callers_are_woken_by_other_processes(started, path: Path):
     """A waiter is used directly, because a long poll would also find the change when it ends."""
 
     def wakes(channel: int, change: Callable[[], object]) -> None:
-        with one.core.store.waiters.join(channel) as place:
+        with one.core.store.waiters.register_thread(channel) as place:
             change()
             eventually(lambda: place.woken)
 
     def noticed() -> bool:
-        return one.core.store.names.latest.catalog == other.core.store.names.latest.catalog
+        return (
+            one.core.store.name_cache.latest.catalog == other.core.store.name_cache.latest.catalog
+        )
 
     with started(path) as server, mqlite.open(server.url) as other:
         other.create_queue("q")
@@ -164,17 +166,17 @@ def test_waiting_callers_are_woken_by_other_processes(started, path: Path):
             waiting = start(one.receive, "q", wait="20s")
             job = other.enqueue("q")
             [message] = waiting.result()
-            wakes(Signal.of("queue q", rare=True).channel, lambda: other.cancel_job(job))
-            wakes(Signal.of("value k").channel, lambda: other.set_value("k", "v"))
+            wakes(WakeWaiters.for_name("queue q", rare=True).channel, lambda: other.cancel_job(job))
+            wakes(WakeWaiters.for_name("value k").channel, lambda: other.set_value("k", "v"))
             job = other.enqueue("q")
             [message] = other.receive("q")
-            wakes(Signal.of(f"job {job.id}").channel, message.complete)
+            wakes(WakeWaiters.for_name(f"job {job.id}").channel, message.complete)
             wakes(1, lambda: other.send("q", "x"))
 
 
 def test_signals_that_are_no_longer_kept_wake_every_caller(pair, server: HranaServer):
     def record(channels: range) -> set[int] | None:
-        [query] = signals.recording([Signal(each) for each in channels])
+        [query] = signals.queries_to_record_signals([WakeWaiters(each) for each in channels])
         libsql.rows(server.url, query.sql, *query.params)
         query = reader.query()
         return reader.read(libsql.rows(server.url, query.sql, *query.params))
@@ -183,7 +185,7 @@ def test_signals_that_are_no_longer_kept_wake_every_caller(pair, server: HranaSe
     for first, number in enumerate(
         (1, signals.MAX_KEPT_SIGNALS, 3, signals.MAX_KEPT_SIGNALS + 1, 2)
     ):
-        channels = range(Signal.FIRST + first, Signal.FIRST + first + number)
+        channels = range(WakeWaiters.FIRST + first, WakeWaiters.FIRST + first + number)
         assert record(channels) == ({*channels} if number <= signals.MAX_KEPT_SIGNALS else None)
 
 
@@ -230,7 +232,9 @@ def test_an_idle_poll_costs_the_same_for_any_number_of_queues_and_messages(pair,
             connection.execute("SELECT 1 FROM mqlite_meta").fetchall()
             connection.set_progress_handler(lambda: counted.append(None), 1)
             ids = [*range(2, queues + 2)]
-            assert not connection.execute(watcher.SELECT_READY, (2, ids[-1], str(ids))).fetchall()
+            assert not connection.execute(
+                watcher.SELECT_READY_QUEUES, (2, ids[-1], str(ids))
+            ).fetchall()
             connection.execute(watcher.SELECT_DEADLINES.sql).fetchall()
         return len(counted)
 
@@ -272,7 +276,9 @@ def test_a_running_worker_of_an_older_version_prevents_the_upgrade(
             connection.execute("UPDATE mqlite_workers SET seen_at = seen_at + 1")
 
     with monkeypatch.context() as older:
-        older.setattr(schema, "not_applied", lambda applied, _: migrations()[len(applied) : 12])
+        older.setattr(
+            schema, "pending_migrations", lambda applied, _: load_migrations()[len(applied) : 12]
+        )
         process(visit=True).close()
     worker = "INSERT INTO mqlite_workers VALUES ('old', 0, ?, 0, 0, 0, '{}')"
     libsql.rows(server.url, worker, time.time_ns() // 1_000_000 + 25_000)
@@ -284,7 +290,7 @@ def test_a_running_worker_of_an_older_version_prevents_the_upgrade(
         monkeypatch.setattr(schema, "HEARTBEAT_WAIT_S", 0.1)
         process()
     applied = libsql.rows(server.url, "SELECT count(*) FROM mqlite_ledger")
-    assert applied == [(12 if alive else len(migrations()),)]
+    assert applied == [(12 if alive else len(load_migrations()),)]
 
 
 TASKS = """

@@ -8,11 +8,11 @@ import threading
 import pytest
 
 from mqlite.clock import SystemClock
-from mqlite.engine.steps import Pass
+from mqlite.engine.steps import MaintenancePass
 from mqlite.errors import Unavailable
 from mqlite.observation.maintenance import MaintenanceMeter
 from mqlite.observation.reporting import FailureLog
-from mqlite.stores.deadlines import NEVER, Deadlines
+from mqlite.stores.deadlines import NEVER, MaintenanceDueTimes
 from mqlite.stores.maintenance import Maintenance
 from patience import PATIENCE_S, eventually
 
@@ -26,10 +26,10 @@ def test_a_failed_pass_is_retried_long_before_its_period_ends():
             raise failures.pop()
         yield from ()
 
-    clock, deadlines = SystemClock(), Deadlines()
+    clock, deadlines = SystemClock(), MaintenanceDueTimes()
     meter = MaintenanceMeter(clock.now, FailureLog(logging.getLogger("test")))
     maintenance = Maintenance(
-        [Pass("pass", 3_600_000, plan, "run")], print, clock, deadlines, meter
+        [MaintenancePass("pass", 3_600_000, plan, "run")], print, clock, deadlines, meter
     )
     maintenance.start()
     eventually(lambda: deadlines.earliest("run") == NEVER)
@@ -49,8 +49,8 @@ def test_no_pass_starts_after_a_stop():
 
     clock = SystemClock()
     meter = MaintenanceMeter(clock.now, FailureLog(logging.getLogger("test")))
-    passes = [Pass(name, 3_600_000, plan, name) for name in ("run", "expire")]
-    maintenance = Maintenance(passes, print, clock, Deadlines(), meter)
+    passes = [MaintenancePass(name, 3_600_000, plan, name) for name in ("run", "expire")]
+    maintenance = Maintenance(passes, print, clock, MaintenanceDueTimes(), meter)
     maintenance.start()
     try:
         assert waiting.wait(PATIENCE_S)

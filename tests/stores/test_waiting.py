@@ -8,7 +8,7 @@ import threading
 import pytest
 
 from mqlite.clock import ManualClock, SystemClock
-from mqlite.engine.steps import Gone, Operation, Steps
+from mqlite.engine.steps import Operation, OperationSteps, QueueDeleted
 from mqlite.errors import Closed
 from mqlite.stores.sqlite import SqliteStore
 from mqlite.stores.waiters import ThreadWaiter, Waiters
@@ -29,74 +29,74 @@ def woken(places: list[ThreadWaiter]) -> list[bool]:
 
 
 def test_one_receiver_wakes_per_ready_message_in_order_of_waiting(waiters: Waiters) -> None:
-    places = [waiters.join(1) for _ in range(4)]
-    other = waiters.join(2)
-    waiters.ready(1, 2)
+    places = [waiters.register_thread(1) for _ in range(4)]
+    other = waiters.register_thread(2)
+    waiters.wake_for_new_messages(1, 2)
     assert woken(places) == [True, True, False, False]
-    waiters.ready(1, 1)
+    waiters.wake_for_new_messages(1, 1)
     assert woken(places) == [True, True, True, False]
     assert not other.woken
 
 
 def test_a_receiver_that_finds_nothing_keeps_its_place(waiters: Waiters) -> None:
-    places = [waiters.join(1) for _ in range(3)]
-    waiters.ready(1, 1)
+    places = [waiters.register_thread(1) for _ in range(3)]
+    waiters.wake_for_new_messages(1, 1)
     places[0].wait(FAR)
-    waiters.ready(1, 1)
+    waiters.wake_for_new_messages(1, 1)
     assert woken(places) == [True, False, False]
 
 
 def test_a_wake_up_between_claim_and_wait_is_not_lost(waiters: Waiters) -> None:
-    with waiters.join(1) as place:
-        waiters.ready(1, 1)
+    with waiters.register_thread(1) as place:
+        waiters.wake_for_new_messages(1, 1)
         place.wait(FAR)
-        assert waiters.waiting(1) == 1
-    assert waiters.waiting(1) == 0
+        assert waiters.count_waiters(1) == 1
+    assert waiters.count_waiters(1) == 0
 
 
 def test_a_receiver_that_leaves_passes_on_its_wake_up(waiters: Waiters) -> None:
-    with waiters.join(1):
-        second = waiters.join(1)
-        waiters.ready(1, 1)
+    with waiters.register_thread(1):
+        second = waiters.register_thread(1)
+        waiters.wake_for_new_messages(1, 1)
         assert not second.woken
     assert second.woken
 
 
 def test_unused_wake_ups_are_forwarded_to_other_processes(waiters: Waiters) -> None:
     told: list[int] = []
-    waiters.notify_others = told.append
-    with waiters.join(1) as place:
-        waiters.ready(1, 1)
+    waiters.notify_other_processes = told.append
+    with waiters.register_thread(1) as place:
+        waiters.wake_for_new_messages(1, 1)
         assert (place.woken, told) == (True, [])
-        waiters.ready(1, 1)
+        waiters.wake_for_new_messages(1, 1)
         assert told == [1]
     assert told == [1, 1], "a wake-up that was not used is lost"
-    waiters.wake_one(1)
+    waiters.wake_one_receiver(1)
     assert told == [1, 1], "what others have told comes back to them"
 
 
 def test_deletion_wakes_all_of_the_queue(waiters: Waiters) -> None:
-    places = [waiters.join(1) for _ in range(3)]
-    other = waiters.join(2)
-    waiters.wake_all(1)
+    places = [waiters.register_thread(1) for _ in range(3)]
+    other = waiters.register_thread(2)
+    waiters.wake_channel(1)
     assert woken(places) == [True] * 3
     assert not other.woken
     places[0].wait(FAR)
-    assert waiters.waiting(1) == 1
+    assert waiters.count_waiters(1) == 1
 
 
 def test_closing_wakes_all_receivers_and_refuses_new_ones(waiters: Waiters) -> None:
-    place = waiters.join(1)
+    place = waiters.register_thread(1)
     waiters.close()
     with pytest.raises(Closed):
         place.wait(FAR)
     with pytest.raises(Closed):
-        waiters.join(1)
+        waiters.register_thread(1)
     place.__exit__(None, None, None)
 
 
 def test_time_ends_a_wait(waiters: Waiters, clock: ManualClock) -> None:
-    with waiters.join(1) as place:
+    with waiters.register_thread(1) as place:
         waiting = start(lambda: place.wait(clock.now() + 1000))
         eventually(lambda: clock.waiting == 1)
         clock.advance(999)
@@ -108,14 +108,14 @@ def test_time_ends_a_wait(waiters: Waiters, clock: ManualClock) -> None:
 
 def test_tasks_and_threads_share_one_order_of_waiting(waiters: Waiters, clock: ManualClock) -> None:
     async def scenario() -> None:
-        with waiters.join_async(1) as first, waiters.join(1) as second:
+        with waiters.register_task(1) as first, waiters.register_thread(1) as second:
             task = asyncio.ensure_future(first.wait(FAR))
             thread = start(second.wait, FAR)
             await asyncio.sleep(0)
-            waiters.ready(1, 1)
+            waiters.wake_for_new_messages(1, 1)
             await task
             assert not thread.done()
-            waiters.ready(1, 2)
+            waiters.wake_for_new_messages(1, 2)
             await first.wait(FAR)
             await asyncio.to_thread(thread.result)
             timed = asyncio.ensure_future(first.wait(clock.now() + 10))
@@ -127,10 +127,10 @@ def test_tasks_and_threads_share_one_order_of_waiting(waiters: Waiters, clock: M
 
 
 def test_a_commit_wakes_a_receiver_and_a_deletion_too(any_store: SqliteStore) -> None:
-    def delete() -> Steps[None]:
-        yield Gone(7, "q")
+    def delete() -> OperationSteps[None]:
+        yield QueueDeleted(7, "q")
 
-    with any_store.waiters.join(7) as place:
+    with any_store.waiters.register_thread(7) as place:
         waiting = start(place.wait, FAR)
         any_store.run(put(b"x", ready=7))
         waiting.result()

@@ -10,7 +10,14 @@ from pathlib import Path
 from typing import Any
 
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import Event, Insert, Operation, Ready, Statement, Steps
+from mqlite.engine.steps import (
+    CountMessageEvent,
+    Insert,
+    MessagesReady,
+    Operation,
+    OperationSteps,
+    Statement,
+)
 from mqlite.stores.sqlite import SqliteStore
 from patience import PATIENCE_S, Running, start
 
@@ -24,7 +31,7 @@ INSERT_PAYLOAD = Sql.write(f"{INTO_PAYLOADS.text} {PAYLOAD}")
 
 
 def queue(id_: int = 1, name: str = "q") -> Operation[None]:
-    def steps() -> Steps[None]:
+    def steps() -> OperationSteps[None]:
         yield Statement(INSERT_QUEUE, (id_, name))
 
     return Operation("queue", steps)
@@ -35,23 +42,23 @@ def put(
 ) -> Operation[list[int]]:
     """Stores bodies and answers their keys."""
 
-    def steps() -> Steps[list[int]]:
+    def steps() -> OperationSteps[list[int]]:
         keys = yield Insert(INTO_PAYLOADS, PAYLOAD, [(body,) for body in bodies])
         if ready:
-            yield Ready(ready, len(bodies))
-        yield Event("put", 1, len(bodies))
+            yield MessagesReady(ready, len(bodies))
+        yield CountMessageEvent("put", 1, len(bodies))
         return keys
 
-    return Operation("put", steps, size=size, settles=settles)
+    return Operation("put", steps, estimated_bytes=size, is_settlement=settles)
 
 
 def failing(error: BaseException, *, after: bytes | None = None) -> Operation[None]:
     """Fails, after it has stored a body if one is given."""
 
-    def steps() -> Steps[None]:
+    def steps() -> OperationSteps[None]:
         if after is not None:
             yield Insert(INTO_PAYLOADS, PAYLOAD, [(after,)])
-            yield Event("put", 1)
+            yield CountMessageEvent("put", 1)
         raise error
         yield
 
@@ -59,11 +66,11 @@ def failing(error: BaseException, *, after: bytes | None = None) -> Operation[No
 
 
 def bodies(*, reads: bool = True) -> Operation[list[bytes]]:
-    def steps() -> Steps[list[bytes]]:
+    def steps() -> OperationSteps[list[bytes]]:
         rows = yield Statement(Sql.no_lock("SELECT body FROM mqlite_payloads ORDER BY id"))
         return [body for (body,) in rows]
 
-    return Operation("bodies", steps, reads=reads)
+    return Operation("bodies", steps, read_only=reads)
 
 
 class Gate:
@@ -74,7 +81,7 @@ class Gate:
         self.opened = threading.Event()
 
     def operation(self) -> Operation[str]:
-        def steps() -> Steps[str]:
+        def steps() -> OperationSteps[str]:
             self.entered.set()
             assert self.opened.wait(PATIENCE_S)
             return "through"

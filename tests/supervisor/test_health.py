@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from mqlite.requests.activity import Heartbeat
-from mqlite.supervisor.start_watch import StartWatch
+from mqlite.supervisor.start_watch import ChildStartBackoff
 from mqlite.types.activity import WorkerReport
 from patience import eventually
 from supervisor.conftest import alive
@@ -65,10 +65,14 @@ def test_a_worker_whose_child_hangs_at_start_is_unhealthy_and_can_be_drained(sit
 
 
 def test_an_application_that_starts_slowly_has_longer():
-    watch = StartWatch(20_000)
-    assert [bool(watch.problem(now)) for now in (0, 59_999, 60_000)] == [False, False, True]
-    watch.ready()
-    assert not watch.problem(70_000)
+    watch = ChildStartBackoff(20_000)
+    assert [bool(watch.check_start_problem(now)) for now in (0, 59_999, 60_000)] == [
+        False,
+        False,
+        True,
+    ]
+    watch.record_ready()
+    assert not watch.check_start_problem(70_000)
 
 
 def test_a_killed_worker_fails_the_check_immediately(site):

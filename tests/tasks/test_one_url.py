@@ -10,14 +10,14 @@ import mqlite
 import postgres
 from mqlite.integrations import alembic
 from mqlite.stores.postgres.connections import parse_location
-from mqlite.stores.urls import normalized, url_text
+from mqlite.stores.urls import normalize_server_url, url_object_to_text
 
 LOGIN = {"user": "u", "password": "p@ s/?", "host": "h", "dbname": "d"}
 TEXT = "postgresql+asyncpg://u:p%40%20s%2F%3F@h/d"
 
 
 def parameters(url):
-    return parse_location(normalized(url_text(url))).parameters
+    return parse_location(normalize_server_url(url_object_to_text(url))).parameters
 
 
 @pytest.mark.parametrize(

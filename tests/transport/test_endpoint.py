@@ -8,7 +8,7 @@ import pytest
 
 import mqlite
 from mqlite.errors import InvalidArgument
-from mqlite.transport.endpoint import parse_endpoint, same_endpoint, without_credentials
+from mqlite.transport.endpoint import is_same_endpoint, parse_endpoint, without_credentials
 
 
 @pytest.mark.parametrize(
@@ -116,7 +116,7 @@ def test_a_parsed_endpoint_does_not_show_its_token() -> None:
     ],
 )
 def test_spellings_of_one_broker_are_the_same_endpoint(one: str, other: str) -> None:
-    assert same_endpoint(one, other)
+    assert is_same_endpoint(one, other)
 
 
 @pytest.mark.parametrize(
@@ -135,7 +135,7 @@ def test_spellings_of_one_broker_are_the_same_endpoint(one: str, other: str) -> 
     ],
 )
 def test_different_brokers_are_different_endpoints(one: str, other: str) -> None:
-    assert not same_endpoint(one, other)
+    assert not is_same_endpoint(one, other)
 
 
 @pytest.mark.parametrize(
@@ -205,7 +205,10 @@ def test_a_token_that_no_header_can_carry_is_refused(token: str) -> None:
     with pytest.raises(InvalidArgument, match=r"^token\b") as caught:
         mqlite.connect("http://h", token=token)
     assert repr(token) not in str(caught.value)
-    with mqlite.open(":memory:") as mq, pytest.raises(InvalidArgument, match=r"^tokens\b"):
+    with (
+        mqlite.open(":memory:") as mq,
+        pytest.raises(InvalidArgument, match=r"^tokens\b"),
+    ):
         mqlite.asgi(mq, tokens=["good", f"a{token}b"])
 
 

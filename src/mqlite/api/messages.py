@@ -10,12 +10,12 @@ import msgspec
 from mqlite.requests import jobs, settling
 from mqlite.requests.base import (
     AsyncRequestRunner,
-    RequestOrSteps,
+    RequestGenerator,
+    RequestOrGenerator,
     RequestRunner,
-    RequestSteps,
-    described,
-    run,
-    run_async,
+    copy_function_metadata,
+    run_requests,
+    run_requests_async,
 )
 from mqlite.types.messages import Lease, MessageData, Received
 
@@ -51,28 +51,28 @@ class BaseMessage(MessageData):
 
 
 def _sync_method(
-    function: Callable[Concatenate[str, int, str, P], RequestOrSteps[T]],
+    function: Callable[Concatenate[str, int, str, P], RequestOrGenerator[T]],
 ) -> Callable[Concatenate[Message, P], T]:
     """Turns a function that builds a request into a method of `Message`. The method passes the
     message's queue and lease as the first arguments, and has the function's docstring."""
 
     def method(message: Message, /, *args: P.args, **kwargs: P.kwargs) -> T:
         request = function(message.queue, message.seq_number, message.lock_token, *args, **kwargs)
-        return run(message._runner, request)
+        return run_requests(message._runner, request)
 
-    return described(method, function, _LEASE_ARGUMENTS)
+    return copy_function_metadata(method, function, _LEASE_ARGUMENTS)
 
 
 def _async_method(
-    function: Callable[Concatenate[str, int, str, P], RequestOrSteps[T]],
+    function: Callable[Concatenate[str, int, str, P], RequestOrGenerator[T]],
 ) -> Callable[Concatenate[AsyncMessage, P], Awaitable[T]]:
     """Like `_sync_method`, for `AsyncMessage`."""
 
     async def method(message: AsyncMessage, /, *args: P.args, **kwargs: P.kwargs) -> T:
         request = function(message.queue, message.seq_number, message.lock_token, *args, **kwargs)
-        return await run_async(message._runner, request)
+        return await run_requests_async(message._runner, request)
 
-    return described(method, function, _LEASE_ARGUMENTS)
+    return copy_function_metadata(method, function, _LEASE_ARGUMENTS)
 
 
 class Message(BaseMessage):
@@ -92,7 +92,7 @@ class Message(BaseMessage):
     def inputs(self, type: Any = None) -> list[Any]:
         """Return the results of the jobs that this message's job comes `after`, in that order. Each
         is decoded to `type` if that is given."""
-        return run(self._runner, _inputs(self.job_id, type))
+        return run_requests(self._runner, _inputs(self.job_id, type))
 
     @property
     def _runner(self) -> RequestRunner:
@@ -117,7 +117,7 @@ class AsyncMessage(BaseMessage):
 
     async def inputs(self, type: Any = None) -> list[Any]:
         """The async version of `Message.inputs`."""
-        return await run_async(self._runner, _inputs(self.job_id, type))
+        return await run_requests_async(self._runner, _inputs(self.job_id, type))
 
     @property
     def _runner(self) -> AsyncRequestRunner:
@@ -126,7 +126,7 @@ class AsyncMessage(BaseMessage):
         return self.mq
 
 
-def _inputs(job_id: str, type: Any) -> RequestSteps[list[Any]]:
+def _inputs(job_id: str, type: Any) -> RequestGenerator[list[Any]]:
     """Fetches the results of the jobs that this job comes after, without waiting for them. `job_id`
     is empty for a message that is not a job, which has no inputs."""
     results = []

@@ -2,7 +2,7 @@
 `mq` object that `mqlite.open` or `mqlite.connect` returns.
 
 Each function in `mqlite.requests` builds a request. `blocking(function)` makes a sync method that
-runs that request, and `awaited(function)` makes an async one. The methods that create receivers and
+runs that request, and `make_async_method(function)` makes an async one. The methods that create receivers and
 workers are in the subclasses in `mqlite.queue`, because `mqlite.receiver` imports this module.
 """
 
@@ -42,7 +42,12 @@ from mqlite.requests import (
     topics,
     values,
 )
-from mqlite.requests.base import Request, awaited, blocking, described
+from mqlite.requests.base import (
+    Request,
+    copy_function_metadata,
+    make_async_method,
+    make_sync_method,
+)
 from mqlite.types.messages import Received
 
 P = ParamSpec("P")
@@ -59,7 +64,7 @@ def _receive_method(
     def method(mq: BaseMQ, /, *args: P.args, **kwargs: P.kwargs) -> list[Message]:
         return mq._receive(function(*args, **kwargs))
 
-    return described(method, function)
+    return copy_function_metadata(method, function)
 
 
 def _async_receive_method(
@@ -69,121 +74,121 @@ def _async_receive_method(
 
     async def method(mq: AsyncBaseMQ, /, *args: P.args, **kwargs: P.kwargs) -> list[AsyncMessage]:
         request: Any = function(*args, **kwargs)
-        if not hooks.installed:
+        if not hooks.installed_hooks:
             return wrap_messages(AsyncMessage, request.queue, await mq.do(request), mq)
         # The tracing hooks see the request as `call.request`, and the messages as `call.result`.
-        with hooks.requesting(request) as call:
+        with hooks.request_hooks(request) as call:
             received = await mq.do(call.request)
             call.result = messages = wrap_messages(AsyncMessage, request.queue, received, mq)
         return messages
 
-    return described(method, function)
+    return copy_function_metadata(method, function)
 
 
-class Sending:
+class OutboxOperations:
     """The operations that an outbox offers. An outbox writes through the application's own database
     connection."""
 
-    send = blocking(sending.send)
-    send_batch = blocking(sending.send_batch)
-    enqueue = blocking(jobs.enqueue)
-    enqueue_batch = blocking(jobs.enqueue_batch)
-    signal_job = blocking(resumable.signal_job)
+    send = make_sync_method(sending.send)
+    send_batch = make_sync_method(sending.send_batch)
+    enqueue = make_sync_method(jobs.enqueue)
+    enqueue_batch = make_sync_method(jobs.enqueue_batch)
+    signal_job = make_sync_method(resumable.signal_job)
 
-    set_value = blocking(values.set_value)
-    get_values = blocking(values.get_values)
-    delete_values = blocking(values.delete_values)
-    append_item = blocking(values.append_item)
-    list_items = blocking(values.list_items)
+    set_value = make_sync_method(values.set_value)
+    get_values = make_sync_method(values.get_values)
+    delete_values = make_sync_method(values.delete_values)
+    append_item = make_sync_method(values.append_item)
+    list_items = make_sync_method(values.list_items)
 
 
-class Settling(Sending):
-    """The operations that are available inside a transaction: those of `Sending`, and also
+class TransactionOperations(OutboxOperations):
+    """The operations that are available inside a transaction: those of `OutboxOperations`, and also
     publishing, canceling and settling. To settle a received message is to end its lease, for
     example by completing it."""
 
-    publish = blocking(publishing.publish)
-    publish_batch = blocking(publishing.publish_batch)
-    cancel_message = blocking(publishing.cancel_message)
-    cancel = blocking(sending.cancel)
-    cancel_job = blocking(jobs.cancel_job)
-    complete = blocking(settling.complete)
-    complete_batch = blocking(settling.complete_batch)
-    abandon = blocking(settling.abandon)
-    release = blocking(settling.release)
-    release_batch = blocking(settling.release_batch)
-    reject = blocking(settling.reject)
-    defer = blocking(settling.defer)
+    publish = make_sync_method(publishing.publish)
+    publish_batch = make_sync_method(publishing.publish_batch)
+    cancel_message = make_sync_method(publishing.cancel_message)
+    cancel = make_sync_method(sending.cancel)
+    cancel_job = make_sync_method(jobs.cancel_job)
+    complete = make_sync_method(settling.complete)
+    complete_batch = make_sync_method(settling.complete_batch)
+    abandon = make_sync_method(settling.abandon)
+    release = make_sync_method(settling.release)
+    release_batch = make_sync_method(settling.release_batch)
+    reject = make_sync_method(settling.reject)
+    defer = make_sync_method(settling.defer)
 
 
-class AsyncSending:
-    """`Sending` for async callers."""
+class AsyncOutboxOperations:
+    """`OutboxOperations` for async callers."""
 
-    send = awaited(sending.send)
-    send_batch = awaited(sending.send_batch)
-    enqueue = awaited(jobs.enqueue)
-    enqueue_batch = awaited(jobs.enqueue_batch)
-    signal_job = awaited(resumable.signal_job)
+    send = make_async_method(sending.send)
+    send_batch = make_async_method(sending.send_batch)
+    enqueue = make_async_method(jobs.enqueue)
+    enqueue_batch = make_async_method(jobs.enqueue_batch)
+    signal_job = make_async_method(resumable.signal_job)
 
-    set_value = awaited(values.set_value)
-    get_values = awaited(values.get_values)
-    delete_values = awaited(values.delete_values)
-    append_item = awaited(values.append_item)
-    list_items = awaited(values.list_items)
+    set_value = make_async_method(values.set_value)
+    get_values = make_async_method(values.get_values)
+    delete_values = make_async_method(values.delete_values)
+    append_item = make_async_method(values.append_item)
+    list_items = make_async_method(values.list_items)
 
 
-class AsyncSettling(AsyncSending):
-    """`Settling` for async callers."""
+class AsyncTransactionOperations(AsyncOutboxOperations):
+    """`TransactionOperations` for async callers."""
 
-    publish = awaited(publishing.publish)
-    publish_batch = awaited(publishing.publish_batch)
-    cancel_message = awaited(publishing.cancel_message)
-    cancel = awaited(sending.cancel)
-    cancel_job = awaited(jobs.cancel_job)
-    complete = awaited(settling.complete)
-    complete_batch = awaited(settling.complete_batch)
-    abandon = awaited(settling.abandon)
-    release = awaited(settling.release)
-    release_batch = awaited(settling.release_batch)
-    reject = awaited(settling.reject)
-    defer = awaited(settling.defer)
+    publish = make_async_method(publishing.publish)
+    publish_batch = make_async_method(publishing.publish_batch)
+    cancel_message = make_async_method(publishing.cancel_message)
+    cancel = make_async_method(sending.cancel)
+    cancel_job = make_async_method(jobs.cancel_job)
+    complete = make_async_method(settling.complete)
+    complete_batch = make_async_method(settling.complete_batch)
+    abandon = make_async_method(settling.abandon)
+    release = make_async_method(settling.release)
+    release_batch = make_async_method(settling.release_batch)
+    reject = make_async_method(settling.reject)
+    defer = make_async_method(settling.defer)
 
 
 class _RunningReceiver(Protocol):
-    """A loop that receives messages through a handle. The handle calls `closed` when it closes."""
+    """A loop that receives messages through a handle. The handle calls `on_handle_closed` when it closes."""
 
-    def closed(self) -> None: ...
+    def on_handle_closed(self) -> None: ...
 
 
-class QueueSubscription(Protocol):
+class QueueWatcher(Protocol):
     """Notifies a worker's loop of new messages, so that the worker needs no long polls. It is
-    unrelated to a topic's subscriptions. `embedded/subscriptions.py` implements it.
+    unrelated to a topic's subscriptions. `embedded/worker_wakeups.py` implements it.
 
     The store wakes only one waiting receiver for each new message. So a worker that is woken must
-    either claim (take) messages from that queue, or call `pass_on`.
+    either claim (take) messages from that queue, or call `pass_on_wakeups`.
     """
 
-    def is_notified(self) -> bool:
+    def receives_commit_notifications(self) -> bool:
         """Whether the store is notified of other processes' commits, instead of polling."""
         ...
 
-    def take_woken(self) -> list[str]:
+    def take_woken_queues(self) -> list[str]:
         """Returns the queues for which the worker was woken since the last call."""
         ...
 
-    def pass_on(self) -> None:
+    def pass_on_wakeups(self) -> None:
         """Wakes other receivers for the queues that this worker has not claimed from."""
         ...
 
-    def states(self, queues: Collection[str]) -> dict[str, bool]:
+    def claimable_by_queue(self, queues: Collection[str]) -> dict[str, bool]:
         """Returns whether each queue has a claimable message."""
         ...
 
-    def take_cancellations(self, queues: Collection[str]) -> bool:
+    def take_cancellation_flag(self, queues: Collection[str]) -> bool:
         """Whether a running job of these queues may have been canceled since the last call."""
         ...
 
-    def leave_queues(self) -> None:
+    def stop_watching_queues(self) -> None:
         """Stops waiting for new messages."""
         ...
 
@@ -210,87 +215,87 @@ class BaseHandle(ABC):
         """Return a sync handle on the same database, for use in threads. Close it separately."""
 
     @cached_property
-    def _runs(self) -> WeakSet[_RunningReceiver]:
+    def _running_receivers(self) -> WeakSet[_RunningReceiver]:
         """The receivers that are running on this handle."""
         return WeakSet()
 
-    def _end_runs(self) -> None:
+    def _notify_receivers_of_close(self) -> None:
         """Notifies the running receivers that this handle is closing."""
-        for receiver in list(self._runs):
-            receiver.closed()
+        for receiver in list(self._running_receivers):
+            receiver.on_handle_closed()
 
 
-class BaseMQ(Settling, BaseHandle):
+class BaseMQ(TransactionOperations, BaseHandle):
     """All operations, for sync callers."""
 
-    create_queue = blocking(queues.create_queue)
-    delete_queue = blocking(queues.delete_queue)
-    pause_queue = blocking(queues.pause_queue)
-    resume_queue = blocking(queues.resume_queue)
-    list_queues = blocking(queues.list_queues)
+    create_queue = make_sync_method(queues.create_queue)
+    delete_queue = make_sync_method(queues.delete_queue)
+    pause_queue = make_sync_method(queues.pause_queue)
+    resume_queue = make_sync_method(queues.resume_queue)
+    list_queues = make_sync_method(queues.list_queues)
 
-    create_topic = blocking(topics.create_topic)
-    delete_topic = blocking(topics.delete_topic)
-    pause_topic = blocking(topics.pause_topic)
-    resume_topic = blocking(topics.resume_topic)
-    list_topics = blocking(topics.list_topics)
-    subscribe = blocking(topics.subscribe)
-    unsubscribe = blocking(topics.unsubscribe)
-    list_subscriptions = blocking(topics.list_subscriptions)
-    test_filter = blocking(topics.test_filter)
+    create_topic = make_sync_method(topics.create_topic)
+    delete_topic = make_sync_method(topics.delete_topic)
+    pause_topic = make_sync_method(topics.pause_topic)
+    resume_topic = make_sync_method(topics.resume_topic)
+    list_topics = make_sync_method(topics.list_topics)
+    subscribe = make_sync_method(topics.subscribe)
+    unsubscribe = make_sync_method(topics.unsubscribe)
+    list_subscriptions = make_sync_method(topics.list_subscriptions)
+    test_filter = make_sync_method(topics.test_filter)
 
-    create_schedule = blocking(schedules.create_schedule)
-    update_schedule = blocking(schedules.update_schedule)
-    delete_schedule = blocking(schedules.delete_schedule)
-    pause_schedule = blocking(schedules.pause_schedule)
-    resume_schedule = blocking(schedules.resume_schedule)
-    run_schedule = blocking(schedules.run_schedule)
-    schedule_runs = blocking(schedules.schedule_runs)
-    next_runs = blocking(schedules.next_runs)
-    list_schedules = blocking(schedules.list_schedules)
+    create_schedule = make_sync_method(schedules.create_schedule)
+    update_schedule = make_sync_method(schedules.update_schedule)
+    delete_schedule = make_sync_method(schedules.delete_schedule)
+    pause_schedule = make_sync_method(schedules.pause_schedule)
+    resume_schedule = make_sync_method(schedules.resume_schedule)
+    run_schedule = make_sync_method(schedules.run_schedule)
+    schedule_runs = make_sync_method(schedules.schedule_runs)
+    next_runs = make_sync_method(schedules.next_runs)
+    list_schedules = make_sync_method(schedules.list_schedules)
 
-    get_message = blocking(publishing.get_message)
+    get_message = make_sync_method(publishing.get_message)
 
-    get_job = blocking(jobs.get_job)
-    wait_job = blocking(jobs.wait_job)
-    list_jobs = blocking(jobs.list_jobs)
-    find_jobs = blocking(jobs.find_jobs)
-    list_steps = blocking(resumable.list_steps)
-    list_children = blocking(resumable.list_children)
-    retry_job = blocking(jobs.retry_job)
-    report_progress = blocking(jobs.report_progress)
+    get_job = make_sync_method(jobs.get_job)
+    wait_job = make_sync_method(jobs.wait_job)
+    list_jobs = make_sync_method(jobs.list_jobs)
+    find_jobs = make_sync_method(jobs.find_jobs)
+    list_steps = make_sync_method(resumable.list_steps)
+    list_children = make_sync_method(resumable.list_children)
+    retry_job = make_sync_method(jobs.retry_job)
+    report_progress = make_sync_method(jobs.report_progress)
 
     receive = _receive_method(receiving.receive)
     receive_deferred = _receive_method(receiving.receive_deferred)
-    wait_for_messages = blocking(receiving.wait_for_messages)
-    peek = blocking(receiving.peek)
-    stats = blocking(receiving.stats)
-    failures = blocking(receiving.failures)
+    wait_for_messages = make_sync_method(receiving.wait_for_messages)
+    peek = make_sync_method(receiving.peek)
+    stats = make_sync_method(receiving.stats)
+    failures = make_sync_method(receiving.failures)
 
-    renew = blocking(settling.renew)
-    renew_batch = blocking(settling.renew_batch)
+    renew = make_sync_method(settling.renew)
+    renew_batch = make_sync_method(settling.renew_batch)
 
-    deliver_now = blocking(sending.deliver_now)
-    redrive = blocking(deadletters.redrive)
-    purge = blocking(deadletters.purge)
+    deliver_now = make_sync_method(sending.deliver_now)
+    redrive = make_sync_method(deadletters.redrive)
+    purge = make_sync_method(deadletters.purge)
 
-    list_workers = blocking(activity.list_workers)
-    drain_worker = blocking(activity.drain_worker)
-    attempts = blocking(activity.attempts)
-    failure_groups = blocking(activity.failure_groups)
-    task_stats = blocking(activity.task_stats)
-    retry_matching = blocking(bulk.retry_matching)
-    cancel_matching = blocking(bulk.cancel_matching)
-    delete_matching = blocking(bulk.delete_matching)
+    list_workers = make_sync_method(activity.list_workers)
+    drain_worker = make_sync_method(activity.drain_worker)
+    attempts = make_sync_method(activity.attempts)
+    failure_groups = make_sync_method(activity.failure_groups)
+    task_stats = make_sync_method(activity.task_stats)
+    retry_matching = make_sync_method(bulk.retry_matching)
+    cancel_matching = make_sync_method(bulk.cancel_matching)
+    delete_matching = make_sync_method(bulk.delete_matching)
 
-    create_key = blocking(keys.create_key)
-    list_keys = blocking(keys.list_keys)
-    revoke_key = blocking(keys.revoke_key)
+    create_key = make_sync_method(keys.create_key)
+    list_keys = make_sync_method(keys.list_keys)
+    revoke_key = make_sync_method(keys.revoke_key)
 
-    status = blocking(reports.status)
-    observe = blocking(reports.observe)
-    history = blocking(reports.history)
-    list_stats = blocking(reports.list_stats)
+    status = make_sync_method(reports.status)
+    observe = make_sync_method(reports.observe)
+    history = make_sync_method(reports.history)
+    list_stats = make_sync_method(reports.list_stats)
 
     @abstractmethod
     def do(self, request: Request[T], /) -> T:
@@ -299,9 +304,9 @@ class BaseMQ(Settling, BaseHandle):
     def _receive(self, request: Any) -> list[Message]:
         """Runs a receive request, notifies any tracing hooks, and wraps the messages."""
         wrap = partial(wrap_messages, Message, request.queue, mq=self)
-        if not hooks.installed:
+        if not hooks.installed_hooks:
             return self._claim(request, wrap)
-        with hooks.requesting(request) as call:
+        with hooks.request_hooks(request) as call:
             call.result = messages = self._claim(call.request, wrap)
         return messages
 
@@ -311,11 +316,11 @@ class BaseMQ(Settling, BaseHandle):
         return deliver(self.do(request))
 
     @property
-    def _on_server(self) -> bool:
+    def _needs_round_trips(self) -> bool:
         """Whether each request needs a network round trip."""
         return True
 
-    def _subscribe(self, wake: Callable[[], object]) -> tuple[BaseMQ, QueueSubscription]:
+    def _watch_queues(self, wake: Callable[[], object]) -> tuple[BaseMQ, QueueWatcher]:
         """Returns a handle to claim messages with, and a subscription that calls `wake` when new
         messages may have arrived. Only handles that are not `remote` support this."""
         raise NotImplementedError
@@ -336,77 +341,77 @@ class BaseMQ(Settling, BaseHandle):
         self.close()
 
 
-class AsyncBaseMQ(AsyncSettling, BaseHandle):
+class AsyncBaseMQ(AsyncTransactionOperations, BaseHandle):
     """All operations, for async callers."""
 
-    create_queue = awaited(queues.create_queue)
-    delete_queue = awaited(queues.delete_queue)
-    pause_queue = awaited(queues.pause_queue)
-    resume_queue = awaited(queues.resume_queue)
-    list_queues = awaited(queues.list_queues)
+    create_queue = make_async_method(queues.create_queue)
+    delete_queue = make_async_method(queues.delete_queue)
+    pause_queue = make_async_method(queues.pause_queue)
+    resume_queue = make_async_method(queues.resume_queue)
+    list_queues = make_async_method(queues.list_queues)
 
-    create_topic = awaited(topics.create_topic)
-    delete_topic = awaited(topics.delete_topic)
-    pause_topic = awaited(topics.pause_topic)
-    resume_topic = awaited(topics.resume_topic)
-    list_topics = awaited(topics.list_topics)
-    subscribe = awaited(topics.subscribe)
-    unsubscribe = awaited(topics.unsubscribe)
-    list_subscriptions = awaited(topics.list_subscriptions)
-    test_filter = awaited(topics.test_filter)
+    create_topic = make_async_method(topics.create_topic)
+    delete_topic = make_async_method(topics.delete_topic)
+    pause_topic = make_async_method(topics.pause_topic)
+    resume_topic = make_async_method(topics.resume_topic)
+    list_topics = make_async_method(topics.list_topics)
+    subscribe = make_async_method(topics.subscribe)
+    unsubscribe = make_async_method(topics.unsubscribe)
+    list_subscriptions = make_async_method(topics.list_subscriptions)
+    test_filter = make_async_method(topics.test_filter)
 
-    create_schedule = awaited(schedules.create_schedule)
-    update_schedule = awaited(schedules.update_schedule)
-    delete_schedule = awaited(schedules.delete_schedule)
-    pause_schedule = awaited(schedules.pause_schedule)
-    resume_schedule = awaited(schedules.resume_schedule)
-    run_schedule = awaited(schedules.run_schedule)
-    schedule_runs = awaited(schedules.schedule_runs)
-    next_runs = awaited(schedules.next_runs)
-    list_schedules = awaited(schedules.list_schedules)
+    create_schedule = make_async_method(schedules.create_schedule)
+    update_schedule = make_async_method(schedules.update_schedule)
+    delete_schedule = make_async_method(schedules.delete_schedule)
+    pause_schedule = make_async_method(schedules.pause_schedule)
+    resume_schedule = make_async_method(schedules.resume_schedule)
+    run_schedule = make_async_method(schedules.run_schedule)
+    schedule_runs = make_async_method(schedules.schedule_runs)
+    next_runs = make_async_method(schedules.next_runs)
+    list_schedules = make_async_method(schedules.list_schedules)
 
-    get_message = awaited(publishing.get_message)
+    get_message = make_async_method(publishing.get_message)
 
-    get_job = awaited(jobs.get_job)
-    wait_job = awaited(jobs.wait_job)
-    list_jobs = awaited(jobs.list_jobs)
-    find_jobs = awaited(jobs.find_jobs)
-    list_steps = awaited(resumable.list_steps)
-    list_children = awaited(resumable.list_children)
-    retry_job = awaited(jobs.retry_job)
-    report_progress = awaited(jobs.report_progress)
+    get_job = make_async_method(jobs.get_job)
+    wait_job = make_async_method(jobs.wait_job)
+    list_jobs = make_async_method(jobs.list_jobs)
+    find_jobs = make_async_method(jobs.find_jobs)
+    list_steps = make_async_method(resumable.list_steps)
+    list_children = make_async_method(resumable.list_children)
+    retry_job = make_async_method(jobs.retry_job)
+    report_progress = make_async_method(jobs.report_progress)
 
     receive = _async_receive_method(receiving.receive)
     receive_deferred = _async_receive_method(receiving.receive_deferred)
-    wait_for_messages = awaited(receiving.wait_for_messages)
-    peek = awaited(receiving.peek)
-    stats = awaited(receiving.stats)
-    failures = awaited(receiving.failures)
+    wait_for_messages = make_async_method(receiving.wait_for_messages)
+    peek = make_async_method(receiving.peek)
+    stats = make_async_method(receiving.stats)
+    failures = make_async_method(receiving.failures)
 
-    renew = awaited(settling.renew)
-    renew_batch = awaited(settling.renew_batch)
+    renew = make_async_method(settling.renew)
+    renew_batch = make_async_method(settling.renew_batch)
 
-    deliver_now = awaited(sending.deliver_now)
-    redrive = awaited(deadletters.redrive)
-    purge = awaited(deadletters.purge)
+    deliver_now = make_async_method(sending.deliver_now)
+    redrive = make_async_method(deadletters.redrive)
+    purge = make_async_method(deadletters.purge)
 
-    list_workers = awaited(activity.list_workers)
-    drain_worker = awaited(activity.drain_worker)
-    attempts = awaited(activity.attempts)
-    failure_groups = awaited(activity.failure_groups)
-    task_stats = awaited(activity.task_stats)
-    retry_matching = awaited(bulk.retry_matching)
-    cancel_matching = awaited(bulk.cancel_matching)
-    delete_matching = awaited(bulk.delete_matching)
+    list_workers = make_async_method(activity.list_workers)
+    drain_worker = make_async_method(activity.drain_worker)
+    attempts = make_async_method(activity.attempts)
+    failure_groups = make_async_method(activity.failure_groups)
+    task_stats = make_async_method(activity.task_stats)
+    retry_matching = make_async_method(bulk.retry_matching)
+    cancel_matching = make_async_method(bulk.cancel_matching)
+    delete_matching = make_async_method(bulk.delete_matching)
 
-    create_key = awaited(keys.create_key)
-    list_keys = awaited(keys.list_keys)
-    revoke_key = awaited(keys.revoke_key)
+    create_key = make_async_method(keys.create_key)
+    list_keys = make_async_method(keys.list_keys)
+    revoke_key = make_async_method(keys.revoke_key)
 
-    status = awaited(reports.status)
-    observe = awaited(reports.observe)
-    history = awaited(reports.history)
-    list_stats = awaited(reports.list_stats)
+    status = make_async_method(reports.status)
+    observe = make_async_method(reports.observe)
+    history = make_async_method(reports.history)
+    list_stats = make_async_method(reports.list_stats)
 
     @abstractmethod
     async def do(self, request: Request[T], /) -> T:

@@ -3,7 +3,7 @@
 A contract is one of the HTTP APIs that the broker serves: mqlite's own, or `/v1`, the API of the
 queue server BlockQueue. The budget limits the number and size of the requests and responses in
 progress. The fast path (`server/fast_path.py`) serves common requests without an asyncio task; it
-bypasses `__call__`, and calls methods such as `admit`, `hold` and `record` itself.
+bypasses `__call__`, and calls methods such as `admit_request`, `hold` and `record_finished_request` itself.
 
 Clients can rely on the order of checks: CORS preflight, authentication, path and method, room in
 the budget, size, decoding, and then the operation's own checks.
@@ -20,28 +20,34 @@ from typing import TYPE_CHECKING, Any, Final
 
 from mqlite.broker import console, discovery, rpc
 from mqlite.broker.asgi import (
-    RESPOND,
+    RESPOND_SCOPE_KEY,
     Header,
     Receive,
     Respond,
     Scope,
     Send,
+    client_address,
     local_path,
-    peer,
-    target_of,
+    request_target,
 )
-from mqlite.broker.auth import Authenticator, CredentialRefused, ManagedKeys, Tokens, denial_message
-from mqlite.broker.budget import RequestBudget, Share
+from mqlite.broker.auth import (
+    AccessKeyVerifier,
+    Authenticator,
+    CredentialRefused,
+    Tokens,
+    denial_message,
+)
+from mqlite.broker.budget import BudgetShare, RequestBudget
 from mqlite.broker.crossorigin import Cors, CrossOriginProtection
 from mqlite.broker.limits import Limits
-from mqlite.broker.monitoring import OK, MetricsSetting, Monitoring
-from mqlite.broker.polls import Polls
-from mqlite.broker.requestlog import Notes, RequestLog
+from mqlite.broker.monitoring import SUCCESS_CODE, MetricsSetting, Monitoring
+from mqlite.broker.polls import LongPollRunner
+from mqlite.broker.requestlog import LogFields, RequestLog
 from mqlite.broker.rest import contract as rest
 from mqlite.broker.routes import (
+    DEFAULT_RETAIN_COMPLETED_MS,
     NO_CONTENT,
-    RETAINED_MS,
-    Contract,
+    HttpApi,
     HttpResponse,
     HttpRoute,
     ServerCall,
@@ -53,7 +59,7 @@ from mqlite.types.times import Duration
 from mqlite.wire.responses import NO_SUCH_PATH
 
 if TYPE_CHECKING:
-    from mqlite.embedded.core import Core
+    from mqlite.embedded.core import OpenDatabase
 
 LOGGER: Final = get_logger("mqlite.broker")
 _LARGE_RESPONSE_BYTES: Final = 256 * 1024
@@ -67,12 +73,12 @@ class Broker:
 
     `cors` is the allowed origin, or None to allow none. The first of the `contracts` is the
     default: it gets every path that does not start with another contract's prefix. `core` is the
-    open database. A forked process needs its own `Core`, which `current` returns.
+    open database. A forked process needs its own `OpenDatabase`, which `current` returns.
     """
 
     def __init__(
         self,
-        core: Core,
+        core: OpenDatabase,
         tokens: Tokens,
         *,
         monitor_tokens: Sequence[str] = (),
@@ -81,9 +87,9 @@ class Broker:
         metrics: MetricsSetting = False,
         ui: bool = True,
         allowed_hosts: Sequence[str] = (),
-        retain_completed: Duration = RETAINED_MS / 1000,
-        contracts: Sequence[Contract] = (),
-        current: Callable[[], Core] | None = None,
+        retain_completed: Duration = DEFAULT_RETAIN_COMPLETED_MS / 1000,
+        contracts: Sequence[HttpApi] = (),
+        current: Callable[[], OpenDatabase] | None = None,
     ) -> None:
         """Raises InvalidArgument for invalid tokens, origin or hosts, and for metrics without
         authentication."""
@@ -93,7 +99,7 @@ class Broker:
         self.auth = Authenticator(tokens, monitor_tokens, origin_check)
         self.limits = limits or Limits()
         self.budget = RequestBudget(self.limits)
-        self.polls = Polls(self.budget, self.limits.polls)
+        self.polls = LongPollRunner(self.budget, self.limits.polls)
         self._default_contract, *self._other_contracts = contracts = contracts or (
             rpc.CONTRACT,
             rest.CONTRACT,
@@ -104,26 +110,26 @@ class Broker:
         self._ui = ui
         if ui:
             # Load the files now, because an upgrade may replace them while the broker runs.
-            console.pages()
+            console.responses_by_path()
         self._attach(core)
         self._draining = False
-        self.last_caller = 0
+        self.last_fast_path_connection_id = 0
         """The `id()` of the connection that most recently sent a request on the fast path. A
         connection that finds its own id here assumes that it is the only client."""
 
-    def _attach(self, core: Core) -> None:
+    def _attach(self, core: OpenDatabase) -> None:
         """Creates the parts of the broker that are bound to one open database."""
         other_labels = [label for contract in self._other_contracts for label in contract.labels]
         self.monitoring = Monitoring(
             core,
             self._default_contract.labels,
             other_labels,
-            auth=self.auth.on,
+            auth_enabled=self.auth.is_enabled,
             metrics=self._metrics,
         )
-        self.keys = ManagedKeys(core)
+        self.keys = AccessKeyVerifier(core)
         # `self.call(route, path, scope, receive, started)` creates the `ServerCall` of a request.
-        self.call = partial(
+        self.new_call = partial(
             ServerCall,
             core,
             self.budget,
@@ -131,12 +137,12 @@ class Broker:
             self.monitoring,
             retain_completed_ms=self._retain_completed_ms,
         )
-        core.store.start(broker=True)
-        core.start_history()
+        core.store.start(prefer_for_maintenance=True)
+        core.start_stats_sampling()
         self.core = core
 
     def _reattach_after_fork(self) -> None:
-        """After a fork, switches to this process's own `Core`. If the database cannot be reopened,
+        """After a fork, switches to this process's own `OpenDatabase`. If the database cannot be reopened,
         the current request fails, and the next request tries to open it again."""
         try:
             if (core := self._get_current_core()) is not self.core:
@@ -158,10 +164,10 @@ class Broker:
         """Refuses new operations and ends the long polls, which return what they have claimed. Must
         be called on the broker's event loop."""
         self._draining = True
-        self.polls.waits.end()
+        self.polls.stopper.stop_all()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if RESPOND not in scope:  # The built-in server sets RESPOND, and it never forks.
+        if RESPOND_SCOPE_KEY not in scope:  # The built-in server sets RESPOND, and it never forks.
             self._reattach_after_fork()
         if scope["type"] == "http":
             await self._http(scope, receive, send)
@@ -171,15 +177,15 @@ class Broker:
             await send({"type": "websocket.close"})
 
     async def _http(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["method"] == "OPTIONS" and self.cors.on:
-            await self.cors.preflight(send)
+        if scope["method"] == "OPTIONS" and self.cors.is_enabled:
+            await self.cors.send_preflight_response(send)
             return
         path = local_path(scope)
-        route = self.contract_of(path).route(scope["method"], path, target_of(scope))
-        call = self.call(route, path, scope, receive, time.perf_counter())
+        route = self.contract_of(path).find_route(scope["method"], path, request_target(scope))
+        call = self.new_call(route, path, scope, receive, time.perf_counter())
         await self._finish(self._handle(call), call, send)
 
-    def contract_of(self, path: str) -> Contract:
+    def contract_of(self, path: str) -> HttpApi:
         """Returns the contract that the path belongs to."""
         for contract in self._other_contracts:
             if path.startswith(contract.prefix):
@@ -188,43 +194,50 @@ class Broker:
 
     async def _handle(self, call: ServerCall) -> HttpResponse:
         # A path without a route may be a console file, or a path that `discovery` serves.
-        if call.route is None and self._ui and (page := console.page_for(call.path, call.scope)):
-            call.quiet = True
+        if (
+            call.route is None
+            and self._ui
+            and (page := console.console_response(call.path, call.scope))
+        ):
+            call.log_success_at_debug = True
             return page
         if call.route is None and console.is_page_request(call.path, call.scope):
-            call.notes += ("code", NotFound.code)
+            call.log_fields += ("code", NotFound.code)
             return self._default_contract.error_response(
                 NotFound(f"{NO_SUCH_PATH}: {call.path}"), call.path
             )
-        rights = self.auth.identify(call.path, call.scope["headers"])
-        # If the token looks like an access key, `identify` returns its digest instead of rights,
+        rights = self.auth.rights_or_key_digest(call.path, call.scope["headers"])
+        # If the token looks like an access key, `rights_or_key_digest` returns its digest instead of rights,
         # because only the database can tell whether that access key is valid.
         if isinstance(rights, bytes):
             rights, call.key_id = await self.keys.look_up(rights)
-        # `call.admitted` is the time of authentication; `admit` does not set it.
-        call.rights, call.admitted = rights, time.perf_counter()
+        # `call.authenticated_at_s` is the time of authentication; `admit_request` does not set it.
+        call.permissions, call.authenticated_at_s = rights, time.perf_counter()
         route = call.route
         if route is None:
             return await discovery.handle(
-                call, auth=self.auth.on, ui=self._ui, stopping=self.stopping
+                call, auth=self.auth.is_enabled, ui=self._ui, stopping=self.stopping
             )
-        share = self.admit(call, route)
-        body = await call.body(share, self.limits.request_bytes) if route.takes_body else b""
-        return await self._perform(call, route, route.read(body))
+        share = self.admit_request(call, route)
+        body = await call.read_body(share, self.limits.request_bytes) if route.takes_body else b""
+        return await self._perform(call, route, route.decode_body(body))
 
-    def admit(self, call: ServerCall, route: HttpRoute) -> Share:
+    def admit_request(self, call: ServerCall, route: HttpRoute) -> BudgetShare:
         """Checks a request before its body is read, and counts it in the budget.
 
         Raises if the permission or the method is wrong, or if the broker is stopping or overloaded.
         """
-        if route.right is not None and route.right not in call.rights:
-            raise PermissionDenied(denial_message(route.right, call.rights))
+        if (
+            route.required_permission is not None
+            and route.required_permission not in call.permissions
+        ):
+            raise PermissionDenied(denial_message(route.required_permission, call.permissions))
         if route.method and call.scope["method"] != route.method:
             raise Unsupported(f"this path accepts only {route.method}")
         if self.stopping:
             raise Closed("the broker is stopping")
-        share = self.budget.enter(settles=route.settles)
-        call.pending = True
+        share = self.budget.add_request(is_settlement=route.uses_reserved_capacity)
+        call.is_counted_in_budget = True
         return share
 
     async def _perform(self, call: ServerCall, route: HttpRoute, request: Any) -> HttpResponse:
@@ -232,7 +245,7 @@ class Broker:
         response."""
         return await self.budget.retry_when_full(partial(route.handle, call, request))
 
-    async def resume(
+    async def finish_fast_path_request(
         self, call: ServerCall, route: HttpRoute, request: Any, _: Scope, __: Receive, send: Send
     ) -> None:
         """Finishes a request that the fast path has already admitted and decoded. The last three
@@ -248,67 +261,72 @@ class Broker:
         try:
             try:
                 response = await pending_response
-                self.hold(response, call)
+                self.move_budget_to_response(response, call)
             except Exception as error:
                 response = self.error_response(error, call)
             delivered = await self._deliver(response, call.scope, send)
         finally:
-            call.end(delivered=delivered)
-        self.record(response, call)
+            call.release_all_budget(delivered=delivered)
+        self.record_finished_request(response, call)
 
-    def hold(self, response: HttpResponse, call: ServerCall) -> None:
+    def move_budget_to_response(self, response: HttpResponse, call: ServerCall) -> None:
         """Removes the request from the budget, and counts its response instead until the client has
         received it. A small response is counted only if its handler has already reserved bytes for
         it.
 
         Raises Unavailable if the budget is full.
         """
-        call.leave()
-        if len(response.body) > _LARGE_RESPONSE_BYTES or call.reserved is not None:
-            # `undo` returns the claimed messages to their queue if the response is lost. It is kept
+        call.release_request_budget()
+        if len(response.body) > _LARGE_RESPONSE_BYTES or call.cached_reservation is not None:
+            # `undo_if_undelivered` returns the claimed messages to their queue if the response is lost. It is kept
             # in memory as long as the response, so its size counts too.
-            call.reservation.hold(len(response.body) + (call.undo.size if call.undo else 0))
+            call.reservation.resize(
+                len(response.body)
+                + (call.undo_if_undelivered.estimated_bytes if call.undo_if_undelivered else 0)
+            )
 
     def error_response(self, error: BaseException, call: ServerCall) -> HttpResponse:
         """Returns the response for an error. An unexpected error is logged, and the client gets
         only a generic message."""
-        if not call.admitted:  # Authentication has not succeeded.
+        if not call.authenticated_at_s:  # Authentication has not succeeded.
             self.monitoring.count_auth_failure(error)
-        call.end(delivered=False)
+        call.release_all_budget(delivered=False)
         if not isinstance(error, MqliteError) or error.status == _INTERNAL_ERROR.status:
             # Anything but an Exception means that the task was canceled, which is not logged.
             if isinstance(error, Exception):
                 LOGGER.error("unexpected failure of %r", call.path, exc_info=error)
             error = _INTERNAL_ERROR
         elif error.status in _AUTH_ERROR_STATUSES:
-            call.notes += _client_notes(error, call)
-        call.notes += ("code", error.code)
+            call.log_fields += _client_notes(error, call)
+        call.log_fields += ("code", error.code)
         return self.contract_of(call.path).error_response(error, call.path)
 
-    def record(self, response: HttpResponse, call: ServerCall) -> None:
+    def record_finished_request(self, response: HttpResponse, call: ServerCall) -> None:
         """Adds a finished request to the request log and the metrics."""
         now = time.perf_counter()
         # `error_response` has put the error's code at the end of the log notes.
-        code = OK if response.status < _FIRST_ERROR_STATUS else str(call.notes[-1])
-        seconds = now - call.started
-        handler_seconds = now - call.admitted if call.admitted else None
+        code = SUCCESS_CODE if response.status < _FIRST_ERROR_STATUS else str(call.log_fields[-1])
+        seconds = now - call.started_at_s
+        handler_seconds = now - call.authenticated_at_s if call.authenticated_at_s else None
         if call.route is not None:
             label = call.route.label
         else:
             label = call.path.removeprefix(self.contract_of(call.path).prefix)
         self.monitoring.count_request(label, code, seconds, handler_seconds)
-        self.log.add(label, response.status, call.notes, seconds, call.quiet)
+        self.log.add(label, response.status, call.log_fields, seconds, call.log_success_at_debug)
 
-    def respond(self, response: HttpResponse, scope: Scope) -> bool | asyncio.Future[bool]:
+    def send_via_builtin_server(
+        self, response: HttpResponse, scope: Scope
+    ) -> bool | asyncio.Future[bool]:
         """Sends a response through the built-in server. Returns whether it was delivered, or a
         future of that result if the client has yet to read part of it."""
-        respond: Respond = scope[RESPOND]
+        respond: Respond = scope[RESPOND_SCOPE_KEY]
         return respond(response.status, self._headers(response), response.body)
 
     async def _deliver(self, response: HttpResponse, scope: Scope, send: Send) -> bool:
         """Sends a response, and returns whether it was delivered as far as the server knows."""
-        if RESPOND in scope:
-            delivered = self.respond(response, scope)
+        if RESPOND_SCOPE_KEY in scope:
+            delivered = self.send_via_builtin_server(response, scope)
             return delivered if isinstance(delivered, bool) else await delivered
         start = {"type": "http.response.start", "status": response.status}
         try:
@@ -333,11 +351,11 @@ class Broker:
         return [*headers, *self.cors.headers, *response.headers]
 
 
-def _client_notes(error: MqliteError, call: ServerCall) -> Notes:
+def _client_notes(error: MqliteError, call: ServerCall) -> LogFields:
     """Returns the client's address and key id for the request log, as far as they are known."""
-    address = peer(call.scope)
+    address = client_address(call.scope)
     key_id = error.key_id if isinstance(error, CredentialRefused) else call.key_id
-    details: Notes = ("peer", address) if address else ()
+    details: LogFields = ("peer", address) if address else ()
     return (*details, "key", key_id) if key_id else details
 
 

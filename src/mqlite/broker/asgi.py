@@ -1,7 +1,7 @@
 """ASGI 3 types and helpers that the broker's modules share.
 
-The built-in server (`broker/server/`) adds two shortcuts to the scope, under the keys `RESPOND` and
-`BODY`. Other ASGI servers do not provide them.
+The built-in server (`broker/server/`) adds two shortcuts to the scope, under the keys `RESPOND_SCOPE_KEY` and
+`BUFFERED_BODY_SCOPE_KEY`. Other ASGI servers do not provide them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ Receive = Callable[[], Awaitable[Event]]
 Send = Callable[[Event], Awaitable[None]]
 Header = tuple[bytes, bytes]
 
-RESPOND: Final = "mqlite.respond"
+RESPOND_SCOPE_KEY: Final = "mqlite.respond"
 """The scope key of a `Respond` function, to be used instead of `Send`."""
 
 Respond = Callable[[int, list[Header], bytes], "bool | asyncio.Future[bool]"]
@@ -27,14 +27,14 @@ Returns True if the operating system accepted all of it, and False if the connec
 that depends on the client reading more, it returns a future of that result.
 """
 
-BODY: Final = "mqlite.body"
+BUFFERED_BODY_SCOPE_KEY: Final = "mqlite.body"
 """The scope key of a `BufferedBody` function."""
 
 BufferedBody = Callable[[], bytes | None]
 """Returns the request body if it is small and has arrived completely. On None, use `Receive`."""
 
-JSON: Final[Header] = (b"content-type", b"application/json")
-TEXT: Final[Header] = (b"content-type", b"text/plain; charset=utf-8")
+JSON_CONTENT_TYPE: Final[Header] = (b"content-type", b"application/json")
+TEXT_CONTENT_TYPE: Final[Header] = (b"content-type", b"text/plain; charset=utf-8")
 
 
 def local_path(scope: Scope) -> str:
@@ -51,23 +51,23 @@ def local_path(scope: Scope) -> str:
     return path or "/"
 
 
-def prefix_of(scope: Scope) -> str:
+def mount_prefix(scope: Scope) -> str:
     """Returns the percent-encoded prefix that the application is mounted under, or an empty
     string."""
     return quote(scope.get("root_path", "").rstrip("/"))
 
 
-def target_of(scope: Scope) -> str:
+def request_target(scope: Scope) -> str:
     """Returns the request target: `local_path`, still percent-encoded, followed by the query."""
     raw = scope.get("raw_path")
     path = raw.decode("latin-1").partition("?")[0] if raw else quote(scope["path"])
-    prefix = prefix_of(scope)
+    prefix = mount_prefix(scope)
     path = path.removeprefix(prefix) if prefix else path
     query = scope.get("query_string", b"").decode("latin-1")
     return f"{path}?{query}" if query else path
 
 
-def peer(scope: Scope) -> str:
+def client_address(scope: Scope) -> str:
     """Returns the client's address without a port, or an empty string if it is unknown. An
     IPv4-mapped IPv6 address is returned as IPv4."""
     client = scope.get("client")
@@ -75,7 +75,7 @@ def peer(scope: Scope) -> str:
     return host.removeprefix("::ffff:") if "." in host else host
 
 
-def header(scope: Scope, name: bytes) -> bytes | None:
+def get_header(scope: Scope, name: bytes) -> bytes | None:
     """Returns the value of the first header with this lower-case name."""
     for key, value in scope["headers"]:
         if key == name:

@@ -20,26 +20,26 @@ from mqlite.engine.admin import keys
 from mqlite.engine.admin.keys import TokenLookup
 from mqlite.errors import InvalidArgument, Unauthenticated
 from mqlite.observation.vocabulary import AuthenticationOutcome
-from mqlite.requests.checks import bearer_token
+from mqlite.requests.checks import validate_bearer_token
 from mqlite.types.keys import Permission
 from mqlite.wire.contract import RequiredPermission
 
 if TYPE_CHECKING:
-    from mqlite.embedded.core import Core
+    from mqlite.embedded.core import OpenDatabase
 
 Tokens = Sequence[str] | Literal["off"]
-Rights = frozenset[RequiredPermission]
+GrantedPermissions = frozenset[RequiredPermission]
 
-ADMINISTRATOR: Final[Rights] = frozenset(get_args(RequiredPermission))
-MONITOR: Final[Rights] = frozenset({"observe", "listen or observe"})
-ANONYMOUS: Final[Rights] = ADMINISTRATOR - {"keys"}
+ADMINISTRATOR_RIGHTS: Final[GrantedPermissions] = frozenset(get_args(RequiredPermission))
+MONITOR_RIGHTS: Final[GrantedPermissions] = frozenset({"observe", "listen or observe"})
+ANONYMOUS_RIGHTS: Final[GrantedPermissions] = ADMINISTRATOR_RIGHTS - {"keys"}
 """The rights of every caller while authentication is off. They exclude managing access keys,
 because a key created now would still work once authentication is on."""
 
-_GRANTED: Final[dict[Permission, Rights]] = {
+_GRANTED: Final[dict[Permission, GrantedPermissions]] = {
     "send": frozenset({"send", "send or listen"}),
     "listen": frozenset({"listen", "send or listen", "listen or observe"}),
-    "manage": ADMINISTRATOR,
+    "manage": ADMINISTRATOR_RIGHTS,
 }
 """The requirements that each permission of an access key satisfies."""
 
@@ -93,12 +93,14 @@ class Authenticator:
             raise InvalidArgument("monitor_tokens and tokens must not share a token")
 
     @property
-    def on(self) -> bool:
+    def is_enabled(self) -> bool:
         return bool(self._administrators)
 
-    def identify(self, path: str, headers: Iterable[Header]) -> Rights | bytes:
+    def rights_or_key_digest(
+        self, path: str, headers: Iterable[Header]
+    ) -> GrantedPermissions | bytes:
         """Returns the request's rights. If the token may be an access key, returns its digest
-        instead, for `ManagedKeys` to look up.
+        instead, for `AccessKeyVerifier` to look up.
 
         Raises CredentialRefused for a missing or invalid token. With authentication off, raises
         PermissionDenied for a request from another site's page.
@@ -108,9 +110,9 @@ class Authenticator:
         """
         if not self._administrators:
             self._origin_check.check(headers)
-            return ANONYMOUS
+            return ANONYMOUS_RIGHTS
         if path in PUBLIC_PATHS:
-            return ANONYMOUS
+            return ANONYMOUS_RIGHTS
         given = b""
         for name, value in headers:
             if name == b"authorization":
@@ -127,9 +129,9 @@ class Authenticator:
         token = given[len(_SCHEME) :]
         digest = hashlib.sha256(token).digest()
         if _is_among(self._administrators, digest):
-            return ADMINISTRATOR
+            return ADMINISTRATOR_RIGHTS
         if _is_among(self._monitors, digest):
-            return MONITOR
+            return MONITOR_RIGHTS
         if not _ACCESS_KEY_TOKEN.fullmatch(token):
             raise CredentialRefused("the bearer token is not valid", "invalid")
         return digest
@@ -147,7 +149,7 @@ def _is_among(digests: tuple[bytes, ...], digest: bytes) -> bool:
 def _digests(tokens: Sequence[str], field: str) -> tuple[bytes, ...]:
     if not isinstance(tokens, list | tuple) or not all(isinstance(each, str) for each in tokens):
         raise InvalidArgument(f"{field} must be a list of strings")
-    cleaned = [bearer_token(token, field) for token in tokens if token.strip()]
+    cleaned = [validate_bearer_token(token, field) for token in tokens if token.strip()]
     if any(token.lower() == "off" for token in cleaned):
         raise InvalidArgument(
             f"{field}: 'off' is not a token; pass tokens='off' to serve without authentication"
@@ -155,14 +157,14 @@ def _digests(tokens: Sequence[str], field: str) -> tuple[bytes, ...]:
     return tuple(hashlib.sha256(token.encode()).digest() for token in cleaned)
 
 
-class KeyLookup(NamedTuple):
+class PendingKeyLookup(NamedTuple):
     """One request's pending lookup: the digest of its token, and the future for the result."""
 
     digest: bytes
     future: asyncio.Future[TokenLookup]
 
 
-class ManagedKeys:
+class AccessKeyVerifier:
     """Looks up access keys in the database, for one event loop.
 
     Nothing is cached: the database is read after each request arrives, so a revoked key is refused
@@ -171,13 +173,13 @@ class ManagedKeys:
     lookup then takes 12 us of processor time per request instead of 49 us.
     """
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: OpenDatabase) -> None:
         self._core = core
-        self._queued: list[KeyLookup] = []
+        self._queued: list[PendingKeyLookup] = []
         self._serving: asyncio.Task[None] | None = None
         """The task that runs the batches, for as long as there are queued lookups."""
 
-    async def look_up(self, digest: bytes) -> tuple[Rights, str]:
+    async def look_up(self, digest: bytes) -> tuple[GrantedPermissions, str]:
         """Returns the rights and the id of the key with this digest.
 
         Raises CredentialRefused for an invalid key. Database errors propagate, so access is denied
@@ -188,7 +190,7 @@ class ManagedKeys:
     def submit(self, digest: bytes) -> asyncio.Future[TokenLookup]:
         """Adds the digest to the next lookup. Pass the future's result to `verify_key`."""
         loop = asyncio.get_running_loop()
-        lookup = KeyLookup(digest, loop.create_future())
+        lookup = PendingKeyLookup(digest, loop.create_future())
         self._queued.append(lookup)
         if self._serving is None:
             # The task gets an empty context, so that the first request's deadline does not apply to
@@ -204,11 +206,11 @@ class ManagedKeys:
         finally:
             self._serving = None
 
-    async def _run_batch(self, lookups: list[KeyLookup]) -> None:
+    async def _run_batch(self, lookups: list[PendingKeyLookup]) -> None:
         waiting = [lookup for lookup in lookups if not lookup.future.done()]
         try:
             operation = keys.look_up([lookup.digest for lookup in waiting])
-            results = await self._core.store.seek_async(operation)
+            results = await self._core.store.run_small_read_async(operation)
         except BaseException as error:
             for lookup in waiting:
                 if not lookup.future.done():
@@ -221,7 +223,7 @@ class ManagedKeys:
                 lookup.future.set_result(result)
 
 
-def verify_key(presented: TokenLookup) -> tuple[Rights, str]:
+def verify_key(presented: TokenLookup) -> tuple[GrantedPermissions, str]:
     """Returns the rights and the id of a key that was looked up. Raises CredentialRefused if the
     key is not valid."""
     key_id, permissions_or_refusal = presented
@@ -230,16 +232,16 @@ def verify_key(presented: TokenLookup) -> tuple[Rights, str]:
     return rights_of(permissions_or_refusal), key_id
 
 
-def rights_of(permissions: Iterable[Permission]) -> Rights:
+def rights_of(permissions: Iterable[Permission]) -> GrantedPermissions:
     """Returns the rights of an access key with these permissions."""
     return frozenset[RequiredPermission]().union(
         *(_GRANTED[permission] for permission in permissions)
     )
 
 
-def denial_message(right: RequiredPermission, held: Rights) -> str:
+def denial_message(right: RequiredPermission, held: GrantedPermissions) -> str:
     """Returns the error message for a caller that has the rights `held` but needs `right`."""
-    if held == ANONYMOUS:
+    if held == ANONYMOUS_RIGHTS:
         return "access keys cannot be managed while authentication is off"
     if right == "listen or observe":
         return "this needs the permission listen, or the token of a monitor"

@@ -29,12 +29,12 @@ class BudgetFull(MqliteError):
     can be retried."""
 
 
-class Share(NamedTuple):
+class BudgetShare(NamedTuple):
     """The part of the budget that one kind of request may use. The two limits are compared with the
     totals of all pending requests, of whatever kind."""
 
-    requests: int
-    bytes: int
+    max_requests: int
+    max_bytes: int
 
 
 class RequestBudget:
@@ -48,9 +48,9 @@ class RequestBudget:
     """
 
     def __init__(self, limits: Limits) -> None:
-        self.requests = 0
+        self.pending_requests = 0
         """The number of pending requests."""
-        self.bytes = 0
+        self.pending_bytes = 0
         """The total size of the bodies of pending requests."""
         self.response_bytes = 0
         """The bytes of all responses that are being built or that clients have not read yet. Hold
@@ -62,37 +62,39 @@ class RequestBudget:
         """How many large responses have been released so far. Each release also sets
         `_release_event`."""
         self._release_event = asyncio.Event()
-        self._full_share = Share(limits.requests, limits.pending_bytes)
+        self._full_share = BudgetShare(limits.requests, limits.pending_bytes)
         """The limits for settlements and small responses."""
-        self._reduced_share = Share(
+        self._reduced_share = BudgetShare(
             limits.requests - limits.requests // _HEADROOM_DIVISOR,
             limits.pending_bytes - limits.pending_bytes // _HEADROOM_DIVISOR,
         )
         """The lower limits for all other requests and responses."""
 
-    def enter(self, *, settles: bool) -> Share:
-        """Counts one more request, which is a settlement if `settles` is true. Returns its share,
+    def add_request(self, *, is_settlement: bool) -> BudgetShare:
+        """Counts one more request, which is a settlement if `is_settlement` is true. Returns its share,
         or raises Unavailable if that share is full."""
-        share = self._full_share if settles else self._reduced_share
-        if self.requests >= share.requests:
-            raise overloaded("too many requests are pending")
-        self.requests += 1
+        share = self._full_share if is_settlement else self._reduced_share
+        if self.pending_requests >= share.max_requests:
+            raise overloaded_error("too many requests are pending")
+        self.pending_requests += 1
         return share
 
-    def leave(self, held: int) -> None:
+    def remove_request(self, held: int) -> None:
         """Stops counting a request, and the `held` bytes of its body."""
-        self.requests -= 1
-        self.bytes -= held
+        self.pending_requests -= 1
+        self.pending_bytes -= held
 
-    def hold(self, size: int, share: Share) -> None:
+    def add_request_bytes(self, size: int, share: BudgetShare) -> None:
         """Counts `size` more bytes of a request. Raises Unavailable if the share is full."""
-        if self.bytes + size > share.bytes:
-            raise overloaded("too many bytes of requests are pending")
-        self.bytes += size
+        if self.pending_bytes + size > share.max_bytes:
+            raise overloaded_error("too many bytes of requests are pending")
+        self.pending_bytes += size
 
     def response_limit(self, size: int) -> int:
         """Returns the limit on total response bytes that applies to a response of this size."""
-        return (self._full_share if size <= _SMALL_RESPONSE_BYTES else self._reduced_share).bytes
+        return (
+            self._full_share if size <= _SMALL_RESPONSE_BYTES else self._reduced_share
+        ).max_bytes
 
     async def retry_when_full(self, attempt: Callable[[], Awaitable[T]]) -> T:
         """Returns the result of `attempt`, and retries it after `BudgetFull` whenever a large
@@ -112,7 +114,7 @@ class RequestBudget:
     async def _wait_for_release(self, seen_release_count: int, deadline: float) -> bool:
         """Waits until `_release_count` changes. Returns False if the deadline passes first. The
         request does not count as pending meanwhile."""
-        self.requests -= 1
+        self.pending_requests -= 1
         self._waiting += 1
         try:
             async with asyncio.timeout_at(deadline):
@@ -123,7 +125,7 @@ class RequestBudget:
             return False
         finally:
             self._waiting -= 1
-            self.requests += 1
+            self.pending_requests += 1
         return asyncio.get_running_loop().time() < deadline
 
     def response_released(self) -> None:
@@ -132,7 +134,7 @@ class RequestBudget:
         self._release_event.set()
 
 
-class Reservation:
+class ResponseReservation:
     """The bytes that one response occupies in the budget, from before its messages are read from
     the database until the client has received it. Thread-safe."""
 
@@ -145,7 +147,7 @@ class Reservation:
         self._left = False
         """Whether `leave` has been called."""
 
-    def reserve(self, body_bytes: int) -> None:
+    def reserve_for_bodies(self, body_bytes: int) -> None:
         """Adds room for `body_bytes` of message bodies. Raises `BudgetFull`, or Canceled after
         `leave`.
 
@@ -153,11 +155,11 @@ class Reservation:
         7/3 of its size.
         """
         try:
-            self.hold(self._held + body_bytes * 7 // 3)
+            self.resize(self._held + body_bytes * 7 // 3)
         except Unavailable:
             raise BudgetFull from None
 
-    def hold(self, size: int) -> None:
+    def resize(self, size: int) -> None:
         """Changes the reservation to `size` bytes.
 
         If the reservation would grow beyond the budget, this releases all of it and raises
@@ -179,7 +181,7 @@ class Reservation:
             budget.response_bytes = other_bytes + size
             self._held = size
 
-    def leave(self) -> None:
+    def release(self) -> None:
         """Releases the reservation once the response is delivered or lost. Must be called on the
         event loop."""
         with self._budget.lock:
@@ -191,8 +193,8 @@ class Reservation:
 
 
 def _too_many_responses() -> Unavailable:
-    return overloaded("too many responses are waiting for clients to read them")
+    return overloaded_error("too many responses are waiting for clients to read them")
 
 
-def overloaded(message: str) -> Unavailable:
+def overloaded_error(message: str) -> Unavailable:
     return Unavailable(message, reason="overloaded", retry_after=_RETRY_AFTER_SECONDS)

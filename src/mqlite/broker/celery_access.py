@@ -16,8 +16,8 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from mqlite.broker.auth import Rights
-from mqlite.embedded.core import Core
+from mqlite.broker.auth import GrantedPermissions
+from mqlite.embedded.core import OpenDatabase
 from mqlite.embedded.dispatch import dispatch_async
 from mqlite.errors import PermissionDenied, VersionConflict
 from mqlite.requests.base import Request
@@ -28,9 +28,9 @@ from mqlite.requests.values import AppendItem, DeleteValues, GetValues, SetValue
 from mqlite.types.messages import OutMessage
 from mqlite.types.values import StoredValue
 from mqlite.wire.celery import (
-    DIGEST_PREFIX,
-    ENVELOPE,
-    IN_USE_PREFIX,
+    ENVELOPE_PROPERTY,
+    HASHED_RESULT_KEY_PREFIX,
+    QUEUE_IN_USE_KEY_PREFIX,
     ROUTES_KEY,
     CeleryRoutes,
     ExchangeBinding,
@@ -47,9 +47,9 @@ _KEY_PATTERNS: Final[dict[_DataKind, re.Pattern[str]]] = {
     "group": re.compile(r"(?<![^:_.-])celery-taskset-meta-"),
     "chord": re.compile(r"(?<![^:_.-])chord-unlock-"),
 }
-_DIGEST_KEY: Final = re.compile(DIGEST_PREFIX + "[0-9a-f]{64}")
+_DIGEST_KEY: Final = re.compile(HASHED_RESULT_KEY_PREFIX + "[0-9a-f]{64}")
 """Matches the digest that replaces a long or unprintable key, and so hides the kind of data."""
-_ROUTING_DATA_KEY: Final = re.compile(f"{ROUTES_KEY}|{IN_USE_PREFIX}[0-9a-f]{{32}}")
+_ROUTING_DATA_KEY: Final = re.compile(f"{ROUTES_KEY}|{QUEUE_IN_USE_KEY_PREFIX}[0-9a-f]{{32}}")
 """Matches the key of the routing table, and the keys of the expiring markers that show that a
 temporary queue is still in use."""
 _COMMAND_QUEUE: Final = re.compile(r"\.pidbox\.[0-9a-f]{8}\Z")
@@ -63,7 +63,7 @@ _DECODERS: Final[dict[tuple[str, str], Callable[[bytes], Any]]] = {
 _DECODING_ERRORS: Final = (msgspec.DecodeError, ValueError, TypeError, RecursionError)
 
 
-def check(request: Request[Any], rights: Rights) -> None:
+def check_write_permission(request: Request[Any], rights: GrantedPermissions) -> None:
     """Raises PermissionDenied if the caller may not make this write. Checks that depend on the
     stored value are in `set_for_producer`."""
     if "manage" in rights:
@@ -125,7 +125,7 @@ def _is_group(data: bytes) -> bool:
     return False
 
 
-def _check_write(key: str, rights: Rights, *, allowed_for_producer: bool) -> None:
+def _check_write(key: str, rights: GrantedPermissions, *, allowed_for_producer: bool) -> None:
     """Raises PermissionDenied unless producers may make this write and the client is a producer."""
     if not allowed_for_producer:
         raise _reserved_key_error(key, "manage")
@@ -146,8 +146,8 @@ def _check_command(queue: str, message: OutMessage) -> None:
     if message.content_type == "application/x-python-serialize":
         return
     with suppress(KeyError, *_DECODING_ERRORS):
-        # `ENVELOPE` is the property in which Celery's transport stores its metadata.
-        encoding, headers, _ = msgspec.json.decode(message.properties[ENVELOPE])
+        # `ENVELOPE_PROPERTY` is the property in which Celery's transport stores its metadata.
+        encoding, headers, _ = msgspec.json.decode(message.properties[ENVELOPE_PROPERTY])
         command = _DECODERS[message.content_type, encoding](message.body)
         if "compression" not in headers and command["method"] in _PRODUCER_COMMANDS:
             return
@@ -157,7 +157,7 @@ def _check_command(queue: str, message: OutMessage) -> None:
     )
 
 
-def is_shared_with_workers(request: SetValue, rights: Rights) -> bool:
+def is_producer_write_to_shared_key(request: SetValue, rights: GrantedPermissions) -> bool:
     """Whether a producer is writing to a key that workers may write too. Such a write must go
     through `set_for_producer`, because its permission depends on the value that is stored now."""
     return "manage" not in rights and (
@@ -165,8 +165,8 @@ def is_shared_with_workers(request: SetValue, rights: Rights) -> bool:
     )
 
 
-async def set_for_producer(core: Core, request: SetValue) -> int:
-    """Writes a value for which `is_shared_with_workers` is true, and returns its version.
+async def set_for_producer(core: OpenDatabase, request: SetValue) -> int:
+    """Writes a value for which `is_producer_write_to_shared_key` is true, and returns its version.
 
     Raises PermissionDenied if that would undo a worker's write, and the errors of `set_value`.
     """

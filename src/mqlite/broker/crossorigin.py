@@ -23,7 +23,7 @@ _PREFLIGHT: Final[tuple[Header, ...]] = (
     (b"access-control-max-age", b"86400"),
 )
 
-ANY: Final = "*"
+ANY_HOST: Final = "*"
 
 _AUTHORITY: Final = re.compile(r"(\[[^]]{1,255}\]|[^]:[]{1,255})(:[0-9]{0,5})?")
 """Matches `host` or `host:port`. Group 1 is the host, which may be an IPv6 address in brackets."""
@@ -43,11 +43,11 @@ class Cors:
     requests. `CrossOriginProtection` rejects those.
     """
 
-    __slots__ = ("_origin", "headers", "on")
+    __slots__ = ("_origin", "headers", "is_enabled")
 
     def __init__(self, origin: str | None) -> None:
         """Raises InvalidArgument if the origin is not a valid header value."""
-        self.on = origin is not None
+        self.is_enabled = origin is not None
         """Whether an origin is allowed."""
         self._origin: bytes | None = None
         self.headers: tuple[Header, ...] = ()
@@ -64,14 +64,14 @@ class Cors:
         request with a cookie, because the cookie may be the user's login to an application."""
         return self._origin == origin or (self._origin == b"*" and not has_cookie)
 
-    async def preflight(self, send: Send) -> None:
+    async def send_preflight_response(self, send: Send) -> None:
         headers = [*_PREFLIGHT, *self.headers]
         start: Event = {"type": "http.response.start", "status": 204, "headers": headers}
         await send(start)
         await send({"type": "http.response.body", "body": b""})
 
 
-def origin_setting(value: str | None, *, auth: bool) -> str | None:
+def parse_cors_setting(value: str | None, *, auth: bool) -> str | None:
     """Returns the allowed origin for a value of the CORS setting, or None to allow none.
 
     `off`, in upper or lower case, allows none. An unset or blank value means `*` with
@@ -98,7 +98,7 @@ class CrossOriginProtection:
         if not isinstance(allowed_hosts, list | tuple):
             raise InvalidArgument("allowed_hosts must be a list of host names")
         self._cors = cors
-        self._hosts = frozenset(map(host_name, allowed_hosts))
+        self._hosts = frozenset(map(normalize_allowed_host, allowed_hosts))
 
     def check(self, headers: Iterable[Header]) -> None:
         """Raises PermissionDenied for a request that is not allowed. The message names the header
@@ -146,7 +146,9 @@ class CrossOriginProtection:
         """Whether an origin's host is an allowed host. This matters behind a proxy that replaces
         the Host header, so that it no longer matches the origin."""
         match = _AUTHORITY.fullmatch(authority.decode("latin-1").lower())
-        return match is not None and not self._hosts.isdisjoint((ANY, match[1].removesuffix(".")))
+        return match is not None and not self._hosts.isdisjoint(
+            (ANY_HOST, match[1].removesuffix("."))
+        )
 
 
 @lru_cache(maxsize=256)
@@ -163,7 +165,7 @@ def _check_host(host: bytes, allowed: frozenset[str], from_page: bool) -> None:
 
 
 def _is_acceptable_host(name: str, allowed: frozenset[str], from_page: bool) -> bool:
-    if name == "localhost" or name in allowed or ANY in allowed or _is_address(name):
+    if name == "localhost" or name in allowed or ANY_HOST in allowed or _is_address(name):
         return True
     return not from_page and _PRIVATE_NAME.fullmatch(name) is not None
 
@@ -188,11 +190,11 @@ def _quoted(value: bytes) -> str:
     return repr(value[:_MAX_QUOTED_BYTES].decode("latin-1"))
 
 
-def host_name(host: str) -> str:
+def normalize_allowed_host(host: str) -> str:
     """Returns an allowed host in normalized form. Raises InvalidArgument if it is not a host
     name."""
     name = host.strip().lower().removesuffix(".") if isinstance(host, str) else ""
-    if name != ANY and not _HOST_NAME.fullmatch(name):
+    if name != ANY_HOST and not _HOST_NAME.fullmatch(name):
         raise InvalidArgument(
             "allowed_hosts takes host names without scheme and port, such as queue.example, or"
             f" '*' for all; got {host!r}"

@@ -10,23 +10,26 @@ from typing import Final
 
 from mqlite import __version__
 from mqlite.broker import console
-from mqlite.broker.asgi import TEXT, Header, prefix_of
+from mqlite.broker.asgi import TEXT_CONTENT_TYPE, Header, mount_prefix
 from mqlite.broker.auth import PUBLIC_PATHS, denial_message
-from mqlite.broker.monitoring import METRICS_PATH, METRICS_TYPE
+from mqlite.broker.monitoring import METRICS_CONTENT_TYPE_HEADER, METRICS_PATH
 from mqlite.broker.rest import openapi
 from mqlite.broker.routes import HttpResponse, ServerCall
 from mqlite.errors import Closed, NotFound, PermissionDenied, Unsupported
 from mqlite.runtime.links import DOCS_URL
 from mqlite.wire.codec import encode
-from mqlite.wire.contract import BY_PATH
+from mqlite.wire.contract import RPC_BY_PATH
 from mqlite.wire.responses import NO_SUCH_PATH, DiscoveryCard
 
 HEALTH_PATH: Final = "/healthz"
 LIVE_PATH: Final = "/livez"
 READY_PATH: Final = "/readyz"
 OPENAPI_PATH: Final = "/openapi.json"
-OPENAPI: Final[Header] = (b"content-type", b"application/vnd.oai.openapi+json;version=3.1")
-HEALTHY: Final = b"ok"
+OPENAPI_CONTENT_TYPE: Final[Header] = (
+    b"content-type",
+    b"application/vnd.oai.openapi+json;version=3.1",
+)
+HEALTHY_BODY: Final = b"ok"
 
 
 async def handle(call: ServerCall, *, auth: bool, ui: bool, stopping: bool) -> HttpResponse:
@@ -35,13 +38,17 @@ async def handle(call: ServerCall, *, auth: bool, ui: bool, stopping: bool) -> H
     monitoring = call.monitoring
     if call.path == "/":
         prefix = call.scope.get("root_path", "").rstrip("/")
-        return HttpResponse(200, _card(prefix, auth=auth, ui=ui, metrics=monitoring.metrics))
-    if call.path == METRICS_PATH and monitoring.metrics:
-        if "observe" not in call.rights:
-            raise PermissionDenied(denial_message("observe", call.rights))
-        return HttpResponse(200, await monitoring.exposition(call.rights), METRICS_TYPE)
+        return HttpResponse(200, _card(prefix, auth=auth, ui=ui, metrics=monitoring.serves_metrics))
+    if call.path == METRICS_PATH and monitoring.serves_metrics:
+        if "observe" not in call.permissions:
+            raise PermissionDenied(denial_message("observe", call.permissions))
+        return HttpResponse(
+            200,
+            await monitoring.render_prometheus_metrics(call.permissions),
+            METRICS_CONTENT_TYPE_HEADER,
+        )
     if call.path == HEALTH_PATH:
-        return HttpResponse(200, HEALTHY, TEXT)
+        return HttpResponse(200, HEALTHY_BODY, TEXT_CONTENT_TYPE)
     if call.path in PUBLIC_PATHS and call.scope["method"] not in ("GET", "HEAD"):
         raise Unsupported("this path accepts only GET")
     if call.path == LIVE_PATH:
@@ -52,7 +59,9 @@ async def handle(call: ServerCall, *, auth: bool, ui: bool, stopping: bool) -> H
         call.core.check_ready()
         return HttpResponse(200, b"", None)
     if call.path == OPENAPI_PATH:
-        return HttpResponse(200, openapi.document(prefix_of(call.scope)), OPENAPI)
+        return HttpResponse(
+            200, openapi.openapi_json(mount_prefix(call.scope)), OPENAPI_CONTENT_TYPE
+        )
     raise NotFound(f"{NO_SUCH_PATH}: {call.path}")
 
 
@@ -67,9 +76,9 @@ def _card(prefix: str, *, auth: bool, ui: bool, metrics: bool) -> bytes:
             status="ok",
             auth="bearer" if auth else "none",
             docs=DOCS_URL,
-            endpoints=[prefix + path for path in BY_PATH],
+            endpoints=[prefix + path for path in RPC_BY_PATH],
             health=prefix + HEALTH_PATH,
-            ui=prefix + console.ROOT if ui else None,
+            ui=prefix + console.CONSOLE_PATH if ui else None,
             metrics=prefix + METRICS_PATH if metrics else None,
         )
     )

@@ -15,7 +15,7 @@ from mqlite.observation.schema import Histogram
 
 CONTENT_TYPE: Final = b"text/plain; version=0.0.4; charset=utf-8"
 
-SLICE: Final = 1_000
+SAMPLES_PER_PAUSE: Final = 1_000
 """Formatting pauses after this many samples, so that other threads can run. Without the pause, a
 scrape of 10,000 queues reduced that second's sends by a third."""
 
@@ -30,7 +30,7 @@ def gauge(name: str, help_text: str, labels: Labels, samples: LabelledValues) ->
     """Returns the lines of a gauge family. `help_text` is its one-line help, `labels` are the label
     names, and each sample is a pair of label values and a number.
 
-    Sleeps after every `SLICE` samples, so do not call it on an event loop.
+    Sleeps after every `SAMPLES_PER_PAUSE` samples, so do not call it on an event loop.
     """
     return [*_header_lines("gauge", name, help_text), *_sample_lines(name, labels, samples)]
 
@@ -61,7 +61,7 @@ def histogram(
     return lines
 
 
-def written(families: Iterable[list[str]]) -> bytes:
+def encode_families(families: Iterable[list[str]]) -> bytes:
     """Joins the families into a response body."""
     return ("\n".join([line for lines in families for line in lines]) + "\n").encode()
 
@@ -75,13 +75,13 @@ def _sample_lines(name: str, labels: Labels, samples: LabelledValues) -> list[st
     # thousands of them.
     pattern = f"{name}{{{_label_format(labels)}}} %s" if labels else f"{name} %s"
     lines: list[str] = []
-    for start in range(0, len(samples), SLICE):
+    for start in range(0, len(samples), SAMPLES_PER_PAUSE):
         if start:
             sleep(_PAUSE_S)
         # The unary plus turns a bool into 0 or 1.
         lines += [
             pattern % (*map(_escaped, values), +value)
-            for values, value in samples[start : start + SLICE]
+            for values, value in samples[start : start + SAMPLES_PER_PAUSE]
         ]
     return lines
 

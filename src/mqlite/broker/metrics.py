@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from mqlite.broker import task_metrics
-from mqlite.broker.exposition import counter, gauge, histogram, written
+from mqlite.broker.exposition import counter, encode_families, gauge, histogram
 from mqlite.observation.schema import (
     CollectionStatus,
     Http,
@@ -20,21 +20,25 @@ from mqlite.observation.schema import (
     Runtime,
     StorageOperation,
 )
-from mqlite.types.messages import STATES
+from mqlite.types.messages import MESSAGE_STATES
 
 Families = Iterator[list[str]]
 """Metric families. Each is the list of text lines of one metric."""
 
 
-def exposition(
+def render_metrics(
     observation: Observation,
     tasks: task_metrics.TaskReadings | None = None,
     extra_families: Iterable[list[str]] = (),
 ) -> bytes:
     """Returns the response body in version 0.0.4 of Prometheus's text format. `extra_families` are
     appended at the end."""
-    return written(
-        [*_families(observation), *(task_metrics.families(tasks) if tasks else ()), *extra_families]
+    return encode_families(
+        [
+            *_families(observation),
+            *(task_metrics.format_metric_families(tasks) if tasks else ()),
+            *extra_families,
+        ]
     )
 
 
@@ -110,7 +114,11 @@ def _queues(queues: list[QueueGauges]) -> Families:
         "mqlite_queue_messages",
         "Messages stored in a queue, by state.",
         ("queue", "state"),
-        [((each.queue, state), getattr(each, state)) for each in queues for state in STATES],
+        [
+            ((each.queue, state), getattr(each, state))
+            for each in queues
+            for state in MESSAGE_STATES
+        ],
     )
     for name, help_text, attribute in (
         ("mqlite_queue_retained_messages", "All messages stored in a queue.", "retained"),

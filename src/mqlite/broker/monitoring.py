@@ -13,23 +13,23 @@ import msgspec
 from mqlite import __version__, errors
 from mqlite.broker import metrics as prometheus, publish_metrics, task_metrics
 from mqlite.broker.asgi import Header
-from mqlite.broker.auth import MONITOR, PUBLIC_PATHS, CredentialRefused, Rights
+from mqlite.broker.auth import MONITOR_RIGHTS, PUBLIC_PATHS, CredentialRefused, GrantedPermissions
 from mqlite.broker.exposition import CONTENT_TYPE
 from mqlite.embedded.dispatch import dispatch_async
 from mqlite.errors import InvalidArgument, MqliteError, PermissionDenied
 from mqlite.observation.requests import RequestMeter
 from mqlite.observation.schema import Observation
-from mqlite.observation.vocabulary import Access
+from mqlite.observation.vocabulary import AccessLevel
 from mqlite.requests.reports import Observe, Status
 from mqlite.types.queues import StoreStatus
 from mqlite.wire.responses import BrokerStatus
 
 if TYPE_CHECKING:
-    from mqlite.embedded.core import Core
+    from mqlite.embedded.core import OpenDatabase
 
 METRICS_PATH: Final = "/metrics"
-METRICS_TYPE: Final[Header] = (b"content-type", CONTENT_TYPE)
-OK: Final = "ok"
+METRICS_CONTENT_TYPE_HEADER: Final[Header] = (b"content-type", CONTENT_TYPE)
+SUCCESS_CODE: Final = "ok"
 """The code under which a successful request is counted. A failed one has its error's code."""
 
 MetricsSetting = bool | Literal["anonymous"]
@@ -43,11 +43,11 @@ class Monitoring:
 
     def __init__(
         self,
-        core: Core,
+        core: OpenDatabase,
         labels: Iterable[str],
         other_labels: Iterable[str],
         *,
-        auth: bool,
+        auth_enabled: bool,
         metrics: MetricsSetting,
     ) -> None:
         """`labels` names the operations of mqlite's own HTTP API, and `other_labels` those of
@@ -55,20 +55,20 @@ class Monitoring:
 
         Raises InvalidArgument if `metrics` conflicts with `auth`.
         """
-        if metrics == "anonymous" and auth:
+        if metrics == "anonymous" and auth_enabled:
             raise InvalidArgument(
                 "metrics='anonymous' is for a broker without authentication; pass metrics=True, and"
                 " scrape with a monitor token"
             )
-        if metrics and metrics != "anonymous" and not auth:
+        if metrics and metrics != "anonymous" and not auth_enabled:
             raise InvalidArgument(
                 "metrics needs authentication, which is off; to serve them to every caller, pass"
                 " metrics='anonymous'"
             )
-        self.metrics = bool(metrics)
-        self._meter = RequestMeter(labels, (OK, *_error_codes()), other_labels)
+        self.serves_metrics = bool(metrics)
+        self._meter = RequestMeter(labels, (SUCCESS_CODE, *_error_codes()), other_labels)
         self._core = core
-        self._auth = auth
+        self._auth = auth_enabled
         self._started = time.monotonic()
 
     def count_request(
@@ -79,14 +79,14 @@ class Monitoring:
         self._meter.count_request(label, code, seconds, handler_seconds)
         if self._auth and handler_seconds is not None and label not in PUBLIC_PATHS:
             denied = code == PermissionDenied.code
-            self._meter.authenticated("permission_denied" if denied else "success")
+            self._meter.count_authentication("permission_denied" if denied else "success")
 
     def count_auth_failure(self, error: BaseException) -> None:
         """Counts a request whose authentication failed."""
         if not self._auth:
             return
         outcome = error.outcome if isinstance(error, CredentialRefused) else "backend_error"
-        self._meter.authenticated(outcome)
+        self._meter.count_authentication(outcome)
 
     async def status(self) -> BrokerStatus:
         """Returns the store's status, with the broker's version and uptime."""
@@ -98,7 +98,9 @@ class Monitoring:
             auth=self._auth,
         )
 
-    async def observe(self, rights: Rights, request: Observe | None = None) -> Observation:
+    async def observe(
+        self, rights: GrantedPermissions, request: Observe | None = None
+    ) -> Observation:
         """Returns the current metrics of the database and the broker. `rights` are the client's,
         and determine the `access` field of the result."""
         observation: Observation = await dispatch_async(self._core, request or Observe())
@@ -106,22 +108,25 @@ class Monitoring:
         observation.http = self._meter.snapshot()
         return observation
 
-    async def exposition(self, rights: Rights) -> bytes:
+    async def render_prometheus_metrics(self, rights: GrantedPermissions) -> bytes:
         """Returns the metrics in Prometheus format. Formatting runs in a thread, so that it does
         not block the event loop."""
         observation, tasks = await self.observe(rights), None
         if observation.queues is not None:  # It is None if the queues could not be counted.
             # The in-memory counters must be served even if the database fails.
             with suppress(MqliteError):
-                tasks = await self._core.drive_async(task_metrics.read(self._core))
+                tasks = await self._core.run_plan_async(task_metrics.read_task_metrics(self._core))
         return await asyncio.to_thread(
-            prometheus.exposition, observation, tasks, publish_metrics.families(self._core)
+            prometheus.render_metrics,
+            observation,
+            tasks,
+            publish_metrics.render_metric_families(self._core),
         )
 
-    def _access(self, rights: Rights) -> Access:
+    def _access(self, rights: GrantedPermissions) -> AccessLevel:
         if not self._auth:
             return "anonymous"
-        return "monitor" if rights == MONITOR else "manage"
+        return "monitor" if rights == MONITOR_RIGHTS else "manage"
 
 
 def _error_codes() -> list[str]:

@@ -7,8 +7,8 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar
 
 from mqlite.broker.asgi import Receive
-from mqlite.broker.budget import RequestBudget, overloaded
-from mqlite.embedded.receiving import LongPolls
+from mqlite.broker.budget import RequestBudget, overloaded_error
+from mqlite.embedded.receiving import LongPollStopper
 from mqlite.errors import Canceled
 
 T = TypeVar("T")
@@ -17,17 +17,17 @@ _WATCH_AFTER_SECONDS: Final = 0.01
 """A poll that finishes within this time needs no task to watch for a disconnect."""
 
 
-class Polls:
+class LongPollRunner:
     """The long polls of one broker. Use it only on the event loop.
 
-    `waits.end()` makes all polls return immediately with what they have.
+    `stopper.end()` makes all polls return immediately with what they have.
     """
 
     def __init__(self, budget: RequestBudget, limit: int) -> None:
         self._budget = budget
         self._limit = limit
         self._running = 0
-        self.waits = LongPolls()
+        self.stopper = LongPollStopper()
 
     async def run(self, poll: Callable[[], Coroutine[Any, Any, T]], receive: Receive) -> T:
         """Runs a poll and returns its result.
@@ -36,7 +36,7 @@ class Polls:
         too many polls are waiting.
         """
         if self._running >= self._limit:
-            raise overloaded("too many long polls are waiting")
+            raise overloaded_error("too many long polls are waiting")
         task = asyncio.ensure_future(poll())
         self._running += 1
         try:
@@ -53,14 +53,14 @@ class Polls:
         """Waits until the poll ends or the client disconnects. An idle poll does no work, so it
         does not count against the request budget meanwhile."""
         disconnected = asyncio.ensure_future(_wait_for_disconnect(receive))
-        self._budget.requests -= 1
+        self._budget.pending_requests -= 1
         try:
             await asyncio.wait((task, disconnected), return_when=asyncio.FIRST_COMPLETED)
             if not task.done():
                 await _cancel(task)
                 raise Canceled("the client disconnected")
         finally:
-            self._budget.requests += 1
+            self._budget.pending_requests += 1
             disconnected.cancel()
 
 

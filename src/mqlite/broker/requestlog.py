@@ -30,7 +30,7 @@ _MAX_PENDING: Final = 20_000
 _MAX_VALUE_LENGTH: Final = 256
 _NEEDS_NO_QUOTES: Final = re.compile(r"[\w./:@*+~-]+", re.ASCII)
 
-Notes = tuple[str | int, ...]
+LogFields = tuple[str | int, ...]
 """Details of a request for the log, as alternating names and values."""
 
 
@@ -41,7 +41,7 @@ class RequestRecord(msgspec.Struct, frozen=True, gc=False):
     level: int
     path: str
     status: int
-    notes: Notes
+    notes: LogFields
     seconds: float
 
     def __str__(self) -> str:
@@ -59,7 +59,7 @@ class LogBatch(list[RequestRecord]):
         the part before the duration is formatted once and reused."""
         describe = cache(_describe)
         return [
-            f"{describe(entry.path, entry.status, entry.notes)} dur={duration_text(entry.seconds)}"
+            f"{describe(entry.path, entry.status, entry.notes)} dur={format_go_duration(entry.seconds)}"
             for entry in self
         ]
 
@@ -75,7 +75,7 @@ class RequestLog:
         # Write the remaining records when the log is freed or the program exits.
         weakref.finalize(self, _write, self._pending)
 
-    def add(self, path: str, status: int, notes: Notes, seconds: float, quiet: bool) -> None:
+    def add(self, path: str, status: int, notes: LogFields, seconds: float, quiet: bool) -> None:
         """Adds a record. `quiet` logs a routine success, such as an empty poll, at DEBUG level."""
         level = logging.INFO if status < 400 and not quiet else _level(status)
         if not LOGGER.isEnabledFor(level):
@@ -146,7 +146,7 @@ class LineFormatter(SafeFormatter):
         )
 
 
-def duration_text(seconds: float) -> str:
+def format_go_duration(seconds: float) -> str:
     """Formats a duration as Go does, rounded to microseconds: `350µs`, `1.234ms`, `2.5s`,
     `1m0.5s`."""
     micros = round(seconds * 1_000_000)
@@ -166,7 +166,7 @@ def _level(status: int) -> int:
     return logging.WARNING if status >= 400 else logging.DEBUG
 
 
-def _describe(path: str, status: int, notes: Notes) -> str:
+def _describe(path: str, status: int, notes: LogFields) -> str:
     text = f"{_quoted(path)} status={status}"
     for name, value in zip(notes[::2], notes[1::2], strict=True):
         text += f" {name}={_quoted(value) if isinstance(value, str) else value}"

@@ -14,19 +14,19 @@ from typing import Any, Final
 import msgspec
 
 from mqlite.broker import celery_access
-from mqlite.broker.asgi import JSON
-from mqlite.broker.requestlog import Notes
+from mqlite.broker.asgi import JSON_CONTENT_TYPE
+from mqlite.broker.requestlog import LogFields
 from mqlite.broker.routes import (
-    Contract,
-    DirectRoute,
+    FastPathRoute,
+    HttpApi,
     HttpResponse,
     HttpRoute,
     ServerCall,
     retry_after_header,
 )
-from mqlite.embedded.core import Core
-from mqlite.embedded.dispatch import dispatch_async, submit
-from mqlite.embedded.receiving import with_due_times
+from mqlite.embedded.core import OpenDatabase
+from mqlite.embedded.dispatch import dispatch_async, try_submit
+from mqlite.embedded.receiving import set_visible_times
 from mqlite.engine.activity import workers
 from mqlite.engine.messages.claimed import ClaimedMessages
 from mqlite.engine.messages.send import SequenceNumbers
@@ -42,13 +42,13 @@ from mqlite.requests.sending import Send
 from mqlite.requests.settling import Settlement
 from mqlite.requests.topics import CreateTopic, DeleteTopic, PauseTopic, ResumeTopic
 from mqlite.requests.values import SetValue
-from mqlite.stores.futures import Waiter
+from mqlite.stores.futures import ResultSink
 from mqlite.types.activity import HeartbeatReply
 from mqlite.types.jobs import Job
 from mqlite.types.messages import MoveResult
 from mqlite.wire import responses
 from mqlite.wire.codec import decode, encode
-from mqlite.wire.contract import PREFIX, TABLE, Rpc
+from mqlite.wire.contract import PREFIX, RPCS, Rpc
 
 
 async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec.Struct:
@@ -56,16 +56,16 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
     `BudgetFull` if the broker has no memory to spare for the response.
 
     It also sets `call.notes`, the details for the request log. For a poll that found nothing it
-    sets `call.quiet`, so that the request is logged only at DEBUG level.
+    sets `call.log_success_at_debug`, so that the request is logged only at DEBUG level.
     """
-    call.notes = notes(request)
-    celery_access.check(request, call.rights)
+    call.log_fields = request_log_fields(request)
+    celery_access.check_write_permission(request, call.permissions)
     match request:
         case Receive():
             return await _receive(call, request)
         case WatchRequest():  # A read that can wait for its result to change.
             watch_result = await _poll(call, request)
-            call.quiet = not watch_result
+            call.log_success_at_debug = not watch_result
             if isinstance(watch_result, Job):
                 _hide_arguments(watch_result, call)
             return rpc.build_response(watch_result)
@@ -73,23 +73,23 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
             return await _send_each(call.core, request)
         case Heartbeat():
             return await _heartbeat(call, request)
-        case SetValue() if celery_access.is_shared_with_workers(request, call.rights):
+        case SetValue() if celery_access.is_producer_write_to_shared_key(request, call.permissions):
             return rpc.build_response(await celery_access.set_for_producer(call.core, request))
         case Status():
             return await call.monitoring.status()
         case ObserveRecent():
-            return await call.monitoring.observe(call.rights, request)
+            return await call.monitoring.observe(call.permissions, request)
         case Observe():
-            return await call.monitoring.observe(call.rights)
+            return await call.monitoring.observe(call.permissions)
     # `work_ms` limits how long a redrive or purge works before it responds.
     result = await dispatch_async(call.core, request, call, rpc.work_ms or None)
     if isinstance(request, Peek | ReceiveDeferred):
-        call.notes += ("msgs", len(result))
+        call.log_fields += ("msgs", len(result))
     elif isinstance(result, MoveResult):
-        call.notes += ("n", result.count)
+        call.log_fields += ("n", result.count)
     # Log an access key's id only now that it is validated, because an invalid id might be a token.
     elif isinstance(request, CreateKey | RevokeKey):
-        call.notes = ("key", request.id)
+        call.log_fields = ("key", request.id)
     elif isinstance(result, Job):
         _hide_arguments(result, call)
     if isinstance(result, ClaimedMessages):  # The result of `ReceiveDeferred`.
@@ -100,7 +100,7 @@ async def _perform(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec
 def _hide_arguments(job: Job, call: ServerCall) -> None:
     """Removes a job's arguments unless the client has the permission `listen`. A client that can
     only send may look up other producers' jobs, but must not read their messages."""
-    if "listen" not in call.rights:
+    if "listen" not in call.permissions:
         job.arguments, job.arguments_cut = "", False
 
 
@@ -125,7 +125,7 @@ async def _heartbeat(call: ServerCall, request: Heartbeat) -> HeartbeatReply:
     return await call.core.store.run_async(report)
 
 
-async def _send_each(core: Core, request: Send) -> responses.Sent:
+async def _send_each(core: OpenDatabase, request: Send) -> responses.Sent:
     """Sends messages, and returns a result for each. A deduplication conflict is reported in its
     message's result, even if there is only one message."""
     try:
@@ -137,7 +137,7 @@ async def _send_each(core: Core, request: Send) -> responses.Sent:
         sent.conflicts = {0: dedup_error}
     results = [responses.SlotResult(seq) for seq in sent]
     for index, conflict in sent.conflicts.items():
-        error = responses.ErrorBody.of(conflict)
+        error = responses.ErrorBody.from_error(conflict)
         results[index] = responses.SlotResult(code=error.code, message=error.message)
     return responses.Sent([*sent], results)
 
@@ -155,19 +155,19 @@ async def _receive(call: ServerCall, request: Receive) -> responses.Claimed:
     if claimed and is_long_poll:
         waited_ms = clock.elapsed() - began_ms
         # The client expects a lease to end at: start of its request + `waited_ms` + time left.
-        # `recheck` computes the time left, and drops expired messages. It runs after `waited_ms` is
+        # `check_leases_after_commit` computes the time left, and drops expired messages. It runs after `waited_ms` is
         # measured, so that the client's estimate can be too early but never too late.
-        claimed.recheck(clock.now())
-    call.notes += ("msgs", len(claimed))
-    call.quiet = not claimed
+        claimed.check_leases_after_commit(clock.now())
+    call.log_fields += ("msgs", len(claimed))
+    call.log_success_at_debug = not claimed
     return responses.Claimed(claimed, waited_ms)
 
 
-def notes(request: Any) -> Notes:
+def request_log_fields(request: Any) -> LogFields:
     """Returns a request's details for the request log, as alternating names and values."""
     if isinstance(request, Send):
         messages = request.messages
-        details: Notes = ("queue", request.queue, "n", len(messages))
+        details: LogFields = ("queue", request.queue, "n", len(messages))
         message_id = len(messages) == 1 and messages[0].message_id
         return (*details, "msg_id", message_id) if message_id else details
     if isinstance(request, Settlement):
@@ -196,12 +196,12 @@ def notes(request: Any) -> Notes:
     return ("queue", queue)
 
 
-def _begin_on_fast_path(call: ServerCall, request: Request[Any], waiter: Waiter) -> bool:
+def _begin_on_fast_path(call: ServerCall, request: Request[Any], waiter: ResultSink) -> bool:
     """Submits a request on the fast path, which uses callbacks instead of an asyncio task. The
     result goes to `waiter`. Returns False if the request needs a task."""
-    call.notes = notes(request)
-    celery_access.check(request, call.rights)
-    return submit(call.core, request, call, waiter, call.alone)
+    call.log_fields = request_log_fields(request)
+    celery_access.check_write_permission(request, call.permissions)
+    return try_submit(call.core, request, call, waiter, call.is_only_request)
 
 
 def _to_response(rpc: Rpc, call: ServerCall, request: Request[Any], result: Any) -> HttpResponse:
@@ -217,11 +217,11 @@ def _receive_response(
     # That result is final even if it is empty.
     if request.wait_time_ms > 0 and not (claimed or claimed.replayed):
         return None
-    call.claimed(claimed)
-    call.notes += ("msgs", len(claimed))
-    call.quiet = not claimed
+    call.record_claim(claimed)
+    call.log_fields += ("msgs", len(claimed))
+    call.log_success_at_debug = not claimed
     # The request has not waited, so `waited_ms` is 0.
-    return HttpResponse(200, encode(responses.Claimed(with_due_times(request, claimed), 0)))
+    return HttpResponse(200, encode(responses.Claimed(set_visible_times(request, claimed), 0)))
 
 
 async def _handle(rpc: Rpc, call: ServerCall, request: Request[Any]) -> HttpResponse:
@@ -229,45 +229,48 @@ async def _handle(rpc: Rpc, call: ServerCall, request: Request[Any]) -> HttpResp
 
 
 def _read(rpc: Rpc, body: bytes | bytearray) -> Request[Any]:
-    return decode(rpc.requests, body) if rpc.takes_fields else rpc.request()
+    return decode(rpc.request_decoder, body) if rpc.takes_fields else rpc.request()
 
 
 def _error_response(problem: MqliteError, path: str) -> HttpResponse:
-    body = encode(responses.ErrorBody.of(problem))
-    return HttpResponse(problem.status, body, JSON, retry_after_header(problem))
+    body = encode(responses.ErrorBody.from_error(problem))
+    return HttpResponse(problem.status, body, JSON_CONTENT_TYPE, retry_after_header(problem))
 
 
 def _route(rpc: Rpc) -> HttpRoute:
     """Returns the route of a method. Sends, receives and settlements (such as Complete) can take
     the fast path."""
-    options: dict[str, Any] = {"takes_body": rpc.takes_fields, "settles": rpc.settles}
+    options: dict[str, Any] = {
+        "takes_body": rpc.takes_fields,
+        "uses_reserved_capacity": rpc.settles,
+    }
     read, handle = partial(_read, rpc), partial(_handle, rpc)
     if rpc.request is Receive:
-        return DirectRoute(
+        return FastPathRoute(
             rpc.name,
             rpc.permission,
             read,
             handle,
             **options,
-            begin=_begin_on_fast_path,
+            try_submit=_begin_on_fast_path,
             to_response=_receive_response,
         )
     if rpc.settles or rpc.request is Send:
-        return DirectRoute(
+        return FastPathRoute(
             rpc.name,
             rpc.permission,
             read,
             handle,
             **options,
-            begin=_begin_on_fast_path,
+            try_submit=_begin_on_fast_path,
             to_response=partial(_to_response, rpc),
         )
     return HttpRoute(rpc.name, rpc.permission, read, handle, **options)
 
 
-_ROUTES: Final = {rpc.path: _route(rpc) for rpc in TABLE}
+_ROUTES: Final = {rpc.path: _route(rpc) for rpc in RPCS}
 
-CONTRACT: Final = Contract(
+CONTRACT: Final = HttpApi(
     PREFIX,
     [route.label for route in _ROUTES.values()],
     lambda method, path, target: _ROUTES.get(path),

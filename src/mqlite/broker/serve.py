@@ -29,14 +29,14 @@ from mqlite.broker.auth import Tokens
 from mqlite.broker.limits import Limits, Timeouts
 from mqlite.broker.monitoring import MetricsSetting
 from mqlite.errors import InvalidArgument
-from mqlite.requests.checks import check_known
+from mqlite.requests.checks import check_known_keys
 from mqlite.runtime.links import install_hint
-from mqlite.runtime.threads import daemon
+from mqlite.runtime.threads import new_daemon_thread
 from mqlite.types.times import Duration
 
 if TYPE_CHECKING:
     from mqlite.broker.server.lifecycle import BrokerServer
-    from mqlite.embedded.core import Core
+    from mqlite.embedded.core import OpenDatabase
 
 
 class BrokerOptions(TypedDict, total=False):
@@ -58,19 +58,19 @@ class ServeOptions(BrokerOptions, total=False):
     timeouts: Timeouts | None
 
 
-class Open(Protocol):
+class EmbeddedHandle(Protocol):
     """A sync or async handle from `mqlite.open` or `mqlite.open_async`."""
 
     @property
-    def core(self) -> Core: ...
+    def core(self) -> OpenDatabase: ...
 
 
-def asgi(mq: Open, *, tokens: Tokens, **options: Unpack[BrokerOptions]) -> Broker:
+def asgi(mq: EmbeddedHandle, *, tokens: Tokens, **options: Unpack[BrokerOptions]) -> Broker:
     """Return an ASGI application that can be mounted under any prefix. It needs no lifespan events.
 
     Raises InvalidArgument for invalid tokens, metrics without authentication, or an unknown option.
     """
-    check_known(options, BrokerOptions, "option")
+    check_known_keys(options, BrokerOptions, "option")
     if not hasattr(mq, "core"):
         raise InvalidArgument(
             f"mq must be a queue of mqlite.open or mqlite.open_async, got {type(mq).__name__}"
@@ -79,7 +79,7 @@ def asgi(mq: Open, *, tokens: Tokens, **options: Unpack[BrokerOptions]) -> Broke
 
 
 def serve(
-    mq: Open,
+    mq: EmbeddedHandle,
     addr: str,
     *,
     tokens: Tokens,
@@ -95,7 +95,7 @@ def serve(
     cannot be bound, and InvalidArgument for invalid options. With tokens "off", an address that
     other machines can reach is invalid unless `insecure_allow_remote` is set.
     """
-    check_known(options, ServeOptions, "option")
+    check_known_keys(options, ServeOptions, "option")
     broker = asgi(mq, tokens=tokens, **options)
     with _listening(broker, addr, insecure_allow_remote) as (listener, url):
         server = _server(broker, timeouts, (lambda: ready(url)) if ready else None)
@@ -104,7 +104,7 @@ def serve(
 
 @contextmanager
 def serving(
-    mq: Open,
+    mq: EmbeddedHandle,
     addr: str = "127.0.0.1:0",
     *,
     tokens: Tokens,
@@ -116,7 +116,7 @@ def serving(
 
     Raises the same errors as `serve`.
     """
-    check_known(options, ServeOptions, "option")
+    check_known_keys(options, ServeOptions, "option")
     broker = asgi(mq, tokens=tokens, **options)
     with _listening(broker, addr, insecure_allow_remote) as (listener, url):
         ready = threading.Event()
@@ -131,7 +131,7 @@ def serving(
             finally:
                 ready.set()
 
-        thread = daemon(run, "mqlite-broker")
+        thread = new_daemon_thread(run, "mqlite-broker")
         thread.start()
         ready.wait()
         try:
@@ -150,15 +150,15 @@ def _listening(
 ) -> Iterator[tuple[socket.socket, str]]:
     """Binds the address, and yields the listening socket and its URL."""
     _require_extra()
-    from mqlite.broker.server.lifecycle import bind, is_loopback, url_of
+    from mqlite.broker.server.lifecycle import bind, is_loopback, local_url_for_listener
 
     with bind(addr) as listener:
-        if not (broker.auth.on or allow_remote or is_loopback(listener)):
+        if not (broker.auth.is_enabled or allow_remote or is_loopback(listener)):
             raise InvalidArgument(
                 f"refusing to serve on {addr} without authentication: other machines can reach it; "
                 "pass tokens, or insecure_allow_remote=True"
             )
-        yield listener, url_of(listener)
+        yield listener, local_url_for_listener(listener)
 
 
 def _server(

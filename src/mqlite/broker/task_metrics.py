@@ -9,15 +9,15 @@ from itertools import accumulate
 from typing import Final, NamedTuple, get_args
 
 from mqlite.broker.exposition import counter, gauge, histogram
-from mqlite.embedded.core import Core
+from mqlite.embedded.core import OpenDatabase
 from mqlite.engine.activity import task_counts, task_history, workers
 from mqlite.engine.activity.task_history import TaskKey
 from mqlite.engine.schedules import run_counts
-from mqlite.engine.steps import Plan
+from mqlite.engine.steps import TransactionPlan
 from mqlite.observation.schema import Bucket, Histogram
 from mqlite.types.activity import (
-    BOUNDS_MS,
-    OTHER,
+    HISTOGRAM_BOUNDS_MS,
+    OTHER_TASKS_NAME,
     TaskSample,
     TimeHistogram,
     WorkerInfo,
@@ -26,7 +26,7 @@ from mqlite.types.activity import (
 from mqlite.types.jobs import JOB_STATES
 from mqlite.types.schedules import RunStatus
 
-MAX_LABELED: Final = 100
+MAX_LABELED_TASKS: Final = 100
 """Tasks beyond this number are added up under the label `(other)`."""
 _LABELS: Final = ("queue", "task")
 _EXPORTED_BOUNDS_MS: Final = (
@@ -42,7 +42,7 @@ _EXPORTED_BOUNDS_MS: Final = (
     600_000,
     3_000_000,
 )
-"""The bucket bounds that Prometheus gets: a subset of the stored `BOUNDS_MS`."""
+"""The bucket bounds that Prometheus gets: a subset of the stored `HISTOGRAM_BOUNDS_MS`."""
 
 
 class TaskReadings(NamedTuple):
@@ -60,15 +60,15 @@ class TaskReadings(NamedTuple):
     runs: dict[str, int]
 
 
-def read(core: Core) -> Plan[TaskReadings]:
+def read_task_metrics(core: OpenDatabase) -> TransactionPlan[TaskReadings]:
     """Reads the data. This is a plan: it yields database operations, and receives their results."""
-    # `core.recent` reuses a recent count. It also returns the time of that count.
-    counts, _ = yield from core.recent.get(task_counts.count)
+    # `core.recent_counts` reuses a recent count. It also returns the time of that count.
+    counts, _ = yield from core.recent_counts.get(task_counts.count_by_task)
     totals, worker_list = (yield task_history.totals()), (yield workers.list_workers())
     return TaskReadings(totals, counts, worker_list, (yield run_counts.count_recent()))
 
 
-def families(readings: TaskReadings) -> Iterator[list[str]]:
+def format_metric_families(readings: TaskReadings) -> Iterator[list[str]]:
     """Yields the metric families.
 
     A message's subject is its task name. It becomes a label only if it belongs to a job or a worker
@@ -76,13 +76,13 @@ def families(readings: TaskReadings) -> Iterator[list[str]]:
     """
     totals_by_task = {(each.queue, each.task): each for each in readings.totals}
     tasks_with_jobs = sorted(
-        key for key, counts in readings.counts.items() if counts[task_counts.JOBS]
+        key for key, counts in readings.counts.items() if counts[task_counts.JOB_COUNT_KEY]
     )
     totals: dict[TaskKey, TaskSample] = {}
     counts: dict[TaskKey, Counter[str]] = {}
     # Each key is a pair of queue and task name. `dict.fromkeys` drops duplicates in order.
     for number, key in enumerate(dict.fromkeys([*totals_by_task, *tasks_with_jobs])):
-        label = key if number < MAX_LABELED else (OTHER, OTHER)
+        label = key if number < MAX_LABELED_TASKS else (OTHER_TASKS_NAME, OTHER_TASKS_NAME)
         counts.setdefault(label, Counter()).update(readings.counts.get(key, ()))
         totals.setdefault(label, TaskSample()).add(totals_by_task.get(key) or TaskSample())
     yield gauge(
@@ -129,10 +129,13 @@ def families(readings: TaskReadings) -> Iterator[list[str]]:
 
 
 def _histogram(times: TimeHistogram) -> Histogram:
-    """Converts a stored histogram, which has a separate count for each index of `BOUNDS_MS`, to
+    """Converts a stored histogram, which has a separate count for each index of `HISTOGRAM_BOUNDS_MS`, to
     Prometheus's cumulative buckets in seconds."""
-    cumulative = [*accumulate(times.buckets.get(index, 0) for index in range(len(BOUNDS_MS)))]
+    cumulative = [
+        *accumulate(times.buckets.get(index, 0) for index in range(len(HISTOGRAM_BOUNDS_MS)))
+    ]
     buckets = [
-        Bucket(le=ms / 1000, count=cumulative[BOUNDS_MS.index(ms)]) for ms in _EXPORTED_BOUNDS_MS
+        Bucket(le=ms / 1000, count=cumulative[HISTOGRAM_BOUNDS_MS.index(ms)])
+        for ms in _EXPORTED_BOUNDS_MS
     ]
     return Histogram(count=cumulative[-1], sum=times.sum_ms / 1000, buckets=buckets)

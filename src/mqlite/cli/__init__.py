@@ -16,13 +16,13 @@ import mqlite
 from mqlite.cli import streams
 
 OK: Final = 0
-FAILED: Final = 1
-MISUSED: Final = 2
+EXIT_FAILED: Final = 1
+USAGE_ERROR: Final = 2
 TERMINATED: Final = 143
 """The shell's convention for SIGTERM: 128 plus the signal number."""
 
 
-class Entry(NamedTuple):
+class CommandEntry(NamedTuple):
     """A command in the usage text. `target` is the command's `module.name` within `mqlite.cli`; the
     module is imported only when the command runs. `target` is empty for `version` and `help`, which
     this module handles itself."""
@@ -32,118 +32,156 @@ class Entry(NamedTuple):
     summary: str
 
 
-GROUPS: Final[dict[str, tuple[Entry, ...]]] = {
+COMMAND_GROUPS: Final[dict[str, tuple[CommandEntry, ...]]] = {
     "Messages": (
-        Entry("send", "messages.send", "send a message, or many, to a queue or topic"),
-        Entry(
+        CommandEntry("send", "messages.send", "send a message, or many, to a queue or topic"),
+        CommandEntry(
             "publish",
             "topics.publish",
             "publish a message to a topic, with an optional idempotency key",
         ),
-        Entry("message", "topics.message", "show the delivery status of a published message"),
-        Entry("cancel-message", "topics.cancel_message", "cancel a published message everywhere"),
-        Entry("receive", "receive.receive", "receive messages and complete what was printed"),
-        Entry("peek", "messages.peek", "browse messages without locking them"),
-        Entry("schedule", "messages.schedule", "send a message for later delivery"),
-        Entry(
+        CommandEntry(
+            "message", "topics.message", "show the delivery status of a published message"
+        ),
+        CommandEntry(
+            "cancel-message", "topics.cancel_message", "cancel a published message everywhere"
+        ),
+        CommandEntry(
+            "receive", "receive.receive", "receive messages and complete what was printed"
+        ),
+        CommandEntry("peek", "messages.peek", "browse messages without locking them"),
+        CommandEntry("schedule", "messages.schedule", "send a message for later delivery"),
+        CommandEntry(
             "deliver-now", "messages.deliver_now", "deliver scheduled messages before their time"
         ),
-        Entry("cancel", "messages.cancel", "delete a scheduled message; with --force, any"),
-        Entry(
+        CommandEntry("cancel", "messages.cancel", "delete a scheduled message; with --force, any"),
+        CommandEntry(
             "receive-deferred",
             "receive.receive_deferred",
             "lock deferred messages by sequence number",
         ),
     ),
     "Settling": (
-        Entry("complete", "receive.complete", "complete a locked message"),
-        Entry("abandon", "receive.abandon", "return a locked message for redelivery"),
-        Entry("release", "receive.release", "unlock a message without counting the delivery"),
-        Entry("reject", "receive.reject", "dead-letter a locked message"),
-        Entry("defer", "receive.defer", "set a locked message aside"),
-        Entry("renew", "receive.renew", "extend the lease of a locked message"),
+        CommandEntry("complete", "receive.complete", "complete a locked message"),
+        CommandEntry("abandon", "receive.abandon", "return a locked message for redelivery"),
+        CommandEntry(
+            "release", "receive.release", "unlock a message without counting the delivery"
+        ),
+        CommandEntry("reject", "receive.reject", "dead-letter a locked message"),
+        CommandEntry("defer", "receive.defer", "set a locked message aside"),
+        CommandEntry("renew", "receive.renew", "extend the lease of a locked message"),
     ),
     "Queues and topics": (
-        Entry("create-queue", "queues.create_queue", "create a queue, or change its settings"),
-        Entry("delete-queue", "queues.delete_queue", "delete a queue"),
-        Entry("pause", "queues.pause", "stop deliveries from a queue; it still accepts messages"),
-        Entry("resume", "queues.resume", "resume deliveries from a paused queue"),
-        Entry("list", "queues.list_queues", "list queues and subscriptions"),
-        Entry("metrics", "queues.metrics", "count the messages of a queue by state"),
-        Entry("subscribe", "queues.subscribe", "create a subscription, or replace its filter"),
-        Entry("create-subscription", "queues.subscribe", "the same as subscribe"),
-        Entry("unsubscribe", "queues.unsubscribe", "delete a subscription and its queue"),
-        Entry(
+        CommandEntry(
+            "create-queue", "queues.create_queue", "create a queue, or change its settings"
+        ),
+        CommandEntry("delete-queue", "queues.delete_queue", "delete a queue"),
+        CommandEntry(
+            "pause", "queues.pause", "stop deliveries from a queue; it still accepts messages"
+        ),
+        CommandEntry("resume", "queues.resume", "resume deliveries from a paused queue"),
+        CommandEntry("list", "queues.list_queues", "list queues and subscriptions"),
+        CommandEntry("metrics", "queues.metrics", "count the messages of a queue by state"),
+        CommandEntry(
+            "subscribe", "queues.subscribe", "create a subscription, or replace its filter"
+        ),
+        CommandEntry("create-subscription", "queues.subscribe", "the same as subscribe"),
+        CommandEntry("unsubscribe", "queues.unsubscribe", "delete a subscription and its queue"),
+        CommandEntry(
             "list-subscriptions",
             "queues.list_subscriptions",
             "list subscriptions with topic and filter",
         ),
-        Entry("topics create", "topics.create", "create a topic that stays until it is deleted"),
-        Entry("topics delete", "topics.delete", "delete a topic with all its messages"),
-        Entry("topics pause", "topics.pause", "stop deliveries from all its subscriptions"),
-        Entry("topics resume", "topics.resume", "resume deliveries from a paused topic"),
-        Entry("topics list", "topics.list_topics", "list topics"),
-        Entry("test-filter", "queues.test_filter", "try a filter, with or without a message"),
+        CommandEntry(
+            "topics create", "topics.create", "create a topic that stays until it is deleted"
+        ),
+        CommandEntry("topics delete", "topics.delete", "delete a topic with all its messages"),
+        CommandEntry("topics pause", "topics.pause", "stop deliveries from all its subscriptions"),
+        CommandEntry("topics resume", "topics.resume", "resume deliveries from a paused topic"),
+        CommandEntry("topics list", "topics.list_topics", "list topics"),
+        CommandEntry(
+            "test-filter", "queues.test_filter", "try a filter, with or without a message"
+        ),
     ),
     "Jobs": (
-        Entry("jobs enqueue", "jobs.enqueue", "enqueue a job and print its id"),
-        Entry("jobs list", "jobs.list_jobs", "list jobs, and what they wait for"),
-        Entry("jobs show", "jobs.show", "show a job, its steps and its workflow"),
-        Entry("jobs wait", "jobs.wait", "wait for a job, and print its result"),
-        Entry("jobs signal", "jobs.signal", "send a job the signal that it waits for"),
-        Entry("jobs retry", "jobs.retry", "retry a failed job and its canceled dependents"),
-        Entry("jobs cancel", "jobs.cancel", "cancel a job and its dependents"),
+        CommandEntry("jobs enqueue", "jobs.enqueue", "enqueue a job and print its id"),
+        CommandEntry("jobs list", "jobs.list_jobs", "list jobs, and what they wait for"),
+        CommandEntry("jobs show", "jobs.show", "show a job, its steps and its workflow"),
+        CommandEntry("jobs wait", "jobs.wait", "wait for a job, and print its result"),
+        CommandEntry("jobs signal", "jobs.signal", "send a job the signal that it waits for"),
+        CommandEntry("jobs retry", "jobs.retry", "retry a failed job and its canceled dependents"),
+        CommandEntry("jobs cancel", "jobs.cancel", "cancel a job and its dependents"),
     ),
     "Workers and failures": (
-        Entry("console", "activity.console.console", "open the web console for a database"),
-        Entry("workers list", "activity.workers.list_workers", "list workers and what they run"),
-        Entry("workers drain", "activity.workers.drain", "tell workers to finish and exit"),
-        Entry("health", "activity.workers.health", "check that a worker on this host is alive"),
-        Entry("attempts", "activity.failures.attempts", "show a job's attempts and tracebacks"),
-        Entry("failure-groups", "activity.failures.failure_groups", "group failures by cause"),
-        Entry("bulk retry", "activity.failures.retry", "retry all that match a group or filter"),
-        Entry("bulk cancel", "activity.failures.cancel", "cancel all that match"),
-        Entry("bulk delete", "activity.failures.delete", "delete all that match"),
-        Entry("task-stats", "activity.tasks.task_stats", "show counts, rates and times by task"),
+        CommandEntry("console", "activity.console.console", "open the web console for a database"),
+        CommandEntry(
+            "workers list", "activity.workers.list_workers", "list workers and what they run"
+        ),
+        CommandEntry("workers drain", "activity.workers.drain", "tell workers to finish and exit"),
+        CommandEntry(
+            "health", "activity.workers.health", "check that a worker on this host is alive"
+        ),
+        CommandEntry(
+            "attempts", "activity.failures.attempts", "show a job's attempts and tracebacks"
+        ),
+        CommandEntry(
+            "failure-groups", "activity.failures.failure_groups", "group failures by cause"
+        ),
+        CommandEntry(
+            "bulk retry", "activity.failures.retry", "retry all that match a group or filter"
+        ),
+        CommandEntry("bulk cancel", "activity.failures.cancel", "cancel all that match"),
+        CommandEntry("bulk delete", "activity.failures.delete", "delete all that match"),
+        CommandEntry(
+            "task-stats", "activity.tasks.task_stats", "show counts, rates and times by task"
+        ),
     ),
     "Schedules": (
-        Entry("schedules list", "schedules.list_schedules", "list schedules, and when they run"),
-        Entry("schedules create", "schedules.create", "send a message on a cron schedule"),
-        Entry("schedules update", "schedules.update", "replace a schedule's settings"),
-        Entry("schedules next", "schedules.next_runs", "show the next times of a cron expression"),
-        Entry("schedules delete", "schedules.delete", "delete a schedule and its history"),
-        Entry("schedules pause", "schedules.pause", "pause a schedule"),
-        Entry("schedules resume", "schedules.resume", "resume a paused schedule"),
-        Entry("schedules run", "schedules.run", "run a schedule now"),
-        Entry("schedules runs", "schedules.runs", "list a schedule's latest runs"),
+        CommandEntry(
+            "schedules list", "schedules.list_schedules", "list schedules, and when they run"
+        ),
+        CommandEntry("schedules create", "schedules.create", "send a message on a cron schedule"),
+        CommandEntry("schedules update", "schedules.update", "replace a schedule's settings"),
+        CommandEntry(
+            "schedules next", "schedules.next_runs", "show the next times of a cron expression"
+        ),
+        CommandEntry("schedules delete", "schedules.delete", "delete a schedule and its history"),
+        CommandEntry("schedules pause", "schedules.pause", "pause a schedule"),
+        CommandEntry("schedules resume", "schedules.resume", "resume a paused schedule"),
+        CommandEntry("schedules run", "schedules.run", "run a schedule now"),
+        CommandEntry("schedules runs", "schedules.runs", "list a schedule's latest runs"),
     ),
     "Dead letters": (
-        Entry("failures", "deadletters.failures", "list the failed deliveries of a message"),
-        Entry("redrive", "deadletters.redrive", "make dead letters active again"),
-        Entry("purge-dlq", "deadletters.purge_dlq", "delete dead letters"),
+        CommandEntry("failures", "deadletters.failures", "list the failed deliveries of a message"),
+        CommandEntry("redrive", "deadletters.redrive", "make dead letters active again"),
+        CommandEntry("purge-dlq", "deadletters.purge_dlq", "delete dead letters"),
     ),
     "Access keys": (
-        Entry("key create", "key.create", "create an access key and print its token"),
-        Entry("key list", "key.list_keys", "list access keys, without their tokens"),
-        Entry("key revoke", "key.revoke", "revoke an access key"),
+        CommandEntry("key create", "key.create", "create an access key and print its token"),
+        CommandEntry("key list", "key.list_keys", "list access keys, without their tokens"),
+        CommandEntry("key revoke", "key.revoke", "revoke an access key"),
     ),
     "Operation": (
-        Entry("serve", "serve.serve", "run a broker on the database"),
-        Entry("worker", "worker.worker", "run the tasks or handlers of a module"),
-        Entry("demo", "demo.demo", "fill an empty database with the queues of a small shop"),
-        Entry("mcp", "mcp.mcp", "offer a broker's operations as tools to an AI agent"),
-        Entry("status", "maintenance.status", "describe the store"),
-        Entry("observe", "observe.observe", "summarize queue contents and activity"),
-        Entry("vacuum", "maintenance.vacuum", "return the database's free space to the disk"),
-        Entry("migrate", "maintenance.migrate", "create or upgrade the database schema"),
-        Entry("backup", "maintenance.backup", "write a verified snapshot of the database file"),
-        Entry("copy", "maintenance.copy", "copy a stopped queue into another database"),
-        Entry("doctor", "maintenance.doctor", "check the integrity of the database"),
-        Entry("version", "", "print the version"),
-        Entry("help", "", "print this text"),
+        CommandEntry("serve", "serve.serve", "run a broker on the database"),
+        CommandEntry("worker", "worker.worker", "run the tasks or handlers of a module"),
+        CommandEntry("demo", "demo.demo", "fill an empty database with the queues of a small shop"),
+        CommandEntry("mcp", "mcp.mcp", "offer a broker's operations as tools to an AI agent"),
+        CommandEntry("status", "maintenance.status", "describe the store"),
+        CommandEntry("observe", "observe.observe", "summarize queue contents and activity"),
+        CommandEntry(
+            "vacuum", "maintenance.vacuum", "return the database's free space to the disk"
+        ),
+        CommandEntry("migrate", "maintenance.migrate", "create or upgrade the database schema"),
+        CommandEntry(
+            "backup", "maintenance.backup", "write a verified snapshot of the database file"
+        ),
+        CommandEntry("copy", "maintenance.copy", "copy a stopped queue into another database"),
+        CommandEntry("doctor", "maintenance.doctor", "check the integrity of the database"),
+        CommandEntry("version", "", "print the version"),
+        CommandEntry("help", "", "print this text"),
     ),
 }
-COMMANDS: Final = {entry.name: entry for group in GROUPS.values() for entry in group}
+COMMANDS: Final = {entry.name: entry for group in COMMAND_GROUPS.values() for entry in group}
 
 _VERSION_AND_HELP_WORDS: Final = {
     **dict.fromkeys(("version", "-v", "-version", "--version"), "version"),
@@ -158,7 +196,7 @@ _INTRODUCTION: Final = (
 )
 
 
-class Sigterm:
+class SigtermAsInterrupt:
     """A context manager in which SIGTERM raises KeyboardInterrupt in the main thread. `received`
     distinguishes that from Ctrl-C.
 
@@ -175,7 +213,7 @@ class Sigterm:
     def received(self) -> bool:
         return self._signal_count > 0
 
-    def __enter__(self) -> Sigterm:
+    def __enter__(self) -> SigtermAsInterrupt:
         if threading.current_thread() is threading.main_thread():
             self._installed = signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
         if self._installed:
@@ -202,14 +240,14 @@ class Sigterm:
 def main(argv: Sequence[str] | None = None) -> int:
     """Runs one command and returns its exit code: 0 for success, 1 for a failure, 2 for a usage
     error, or 143 after SIGTERM."""
-    streams.prepare()
+    streams.reopen_closed_streams()
     for name in [each for each in os.environ if each.startswith("\ufeffMQLITE_")]:
         # An env file that was saved with a byte order mark leaves it in the first variable's name.
         # Set that variable under its intended name too.
         os.environ.setdefault(name[1:], os.environ[name])
     failure: streams.CommandError | None = None
     code = OK
-    with Sigterm() as sigterm:
+    with SigtermAsInterrupt() as sigterm:
         try:
             code = _dispatch(list(sys.argv[1:] if argv is None else argv))
             streams.flush()
@@ -232,9 +270,9 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _dispatch(args: list[str]) -> int:
     if not args:
-        streams.error("no command given")
+        streams.print_error("no command given")
         streams.write(usage())
-        return MISUSED
+        return USAGE_ERROR
     name, *rest = args
     if name in _VERSION_AND_HELP_WORDS:
         return _version_or_help(_VERSION_AND_HELP_WORDS[name], rest)
@@ -245,14 +283,16 @@ def _dispatch(args: list[str]) -> int:
         if not subcommands:
             return _report_unknown_command(name)
         if rest and _VERSION_AND_HELP_WORDS.get(rest[0]) == "help":
-            streams.note(_usage_of(name))
+            streams.print_note(_usage_of(name))
             return OK
         words = "|".join(each.removeprefix(f"{name} ") for each in subcommands)
         return _report_failure(f"usage: mqlite {name} {words} [flags]")
     module, _, attribute = COMMANDS[name].target.rpartition(".")
     from mqlite.cli import command
 
-    return command.run(getattr(import_module(f"mqlite.cli.{module}"), attribute), name, rest)
+    return command.run_command(
+        getattr(import_module(f"mqlite.cli.{module}"), attribute), name, rest
+    )
 
 
 def _version_or_help(name: str, rest: list[str]) -> int:
@@ -265,19 +305,23 @@ def _version_or_help(name: str, rest: list[str]) -> int:
 
 
 def _report_failure(message: str, detail: str = "") -> int:
-    streams.error(message, detail)
-    return FAILED
+    streams.print_error(message, detail)
+    return EXIT_FAILED
 
 
 def _report_unknown_command(name: str) -> int:
     if name.startswith("-"):
-        streams.error(f"the command comes before its flags, got {name!r}")
+        streams.print_error(f"the command comes before its flags, got {name!r}")
     elif name == "http":  # BlockQueue's command for starting its server.
-        streams.error("unknown command 'http'; use 'mqlite serve --config FILE' to run a broker")
+        streams.print_error(
+            "unknown command 'http'; use 'mqlite serve --config FILE' to run a broker"
+        )
     else:
-        streams.error(f"unknown command {name!r}{streams.nearest(name, COMMANDS)}")
-    streams.note("'mqlite help' lists the commands")
-    return MISUSED
+        streams.print_error(
+            f"unknown command {name!r}{streams.format_did_you_mean(name, COMMANDS)}"
+        )
+    streams.print_note("'mqlite help' lists the commands")
+    return USAGE_ERROR
 
 
 def _subcommands(name: str) -> list[str]:
@@ -291,14 +335,14 @@ def _usage_of(name: str) -> str:
     return "\n".join([*lines, "", f"'mqlite {name} <command> -h' lists the flags of a command."])
 
 
-def _summary(entry: Entry) -> str:
+def _summary(entry: CommandEntry) -> str:
     return f"  {entry.name:<20} {entry.summary}"
 
 
 def usage() -> str:
     """Returns the text of `mqlite help`, which lists every command."""
     lines = [_INTRODUCTION]
-    for title, entries in GROUPS.items():
+    for title, entries in COMMAND_GROUPS.items():
         lines.append(f"{title}:")
         lines.extend(map(_summary, entries))
         lines.append("")

@@ -19,9 +19,9 @@ from typing import Any, Final, NamedTuple
 import click
 
 from mqlite.cli import streams
-from mqlite.cli.connect import IfMissing, Session, choose_target, overridden
-from mqlite.cli.output import FORMS, Output
-from mqlite.cli.streams import CommandError, refusal
+from mqlite.cli.connect import CommandContext, IfMissing, choose_broker_address, override_env_vars
+from mqlite.cli.output import OUTPUT_FORMATS, Output
+from mqlite.cli.streams import CommandError, command_error_from_refusal
 from mqlite.durations import MAX_MS, parse_duration
 from mqlite.errors import InvalidArgument, MqliteError
 
@@ -38,12 +38,12 @@ class Command(click.Command):
             if isinstance(param, click.Option)
             for name in param.opts
         }
-        line = parse(args, options)
+        line = parse_command_line(args, options)
         self._check_arity(ctx, line.positionals)
         return super().parse_args(ctx, line.words())
 
     def get_help_option(self, ctx: click.Context) -> None:
-        """Disables click's help option. `parse` recognizes a request for help instead, because Go's
+        """Disables click's help option. `parse_command_line` recognizes a request for help instead, because Go's
         conventions also allow `-h` and `-help`."""
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
@@ -58,7 +58,7 @@ class Command(click.Command):
         ]
         return [*super().collect_usage_pieces(ctx), *flags]
 
-    def misused(self, ctx: click.Context, problem: str) -> CommandError:
+    def usage_error(self, ctx: click.Context, problem: str) -> CommandError:
         """Returns the error for a missing flag or a wrong number of arguments. Scripts rely on its
         `usage:` format."""
         usage = " ".join([ctx.command_path, *self.collect_usage_pieces(ctx)])
@@ -76,7 +76,7 @@ class Command(click.Command):
                 if words[-1:] in _BOOLEAN_ENDINGS
                 else ""
             )
-            raise self.misused(ctx, f"got {count}{hint}")
+            raise self.usage_error(ctx, f"got {count}{hint}")
 
 
 class Integer(click.ParamType[int]):
@@ -108,7 +108,7 @@ class Integer(click.ParamType[int]):
         raise CommandError(f"{_parameter_label(param)} must be {bounds}, got {number}")
 
 
-class Clamped(Integer):
+class ClampedInteger(Integer):
     """An integer that is clamped to its range instead of rejected, because existing scripts rely on
     that."""
 
@@ -163,10 +163,10 @@ class ValueOption(click.Option):
         return self.metavar or self.type.name
 
 
-SEQ: Final = Integer(1)
+POSITIVE_INTEGER: Final = Integer(1)
 """The type of a sequence number, or of another positive integer."""
 DURATION: Final = DurationText()
-_OUTPUT_FORMAT: Final = OneOf(*FORMS)
+_OUTPUT_FORMAT: Final = OneOf(*OUTPUT_FORMATS)
 _BOOLEAN_ENDINGS: Final = (["true"], ["false"])
 """The endings of a list of positional arguments which suggest that the user wrote `--flag true`
 instead of `--flag=true`."""
@@ -196,7 +196,7 @@ def positional(
     return _declare(lambda: click.Argument([name], metavar=metavar, **settings))
 
 
-def several(
+def combine_parameters(
     *declare: Callable[[CommandFunction], CommandFunction],
 ) -> Callable[[CommandFunction], CommandFunction]:
     """Combines parameter decorators into one, so that several commands can share them."""
@@ -224,12 +224,12 @@ def with_location_options(body: CommandFunction) -> CommandFunction:
         check_one_location(app=app, db=db, endpoint=params.get("endpoint") or None)
         variables: dict[str, str | None] = {}
         if app is not None:
-            from mqlite.cli.worker_app import variables_of
+            from mqlite.cli.worker_app import connection_variables_of_app
 
-            variables = variables_of(app)
+            variables = connection_variables_of_app(app)
         elif db is not None:
             variables = {"MQLITE_DB": db, "MQLITE_ENDPOINT": None}
-        with overridden(variables):
+        with override_env_vars(variables):
             body(**params)
 
     # Click collects a function's parameters in `__click_params__`, and then reverses that list. So
@@ -260,24 +260,26 @@ def has_location_option() -> bool:
     return bool(params["app"] or params["db"])
 
 
-def store_command(
-    name: str, *, help: str, piped: str = "text", locate: bool = True
+def session_command(
+    name: str, *, help: str, piped_format: str = "text", add_location_options: bool = True
 ) -> Callable[[CommandFunction], Command]:
-    """Declares a command that works on a database or a broker. Its function gets a `Session` as the
+    """Declares a command that works on a database or a broker. Its function gets a `CommandContext` as the
     first argument.
 
     `piped` is the default of `--output` when standard output is not a terminal. With
-    `locate=False`, the command declares `--app` and `--db` itself.
+    `add_location_options=False`, the command declares `--app` and `--db` itself.
     """
 
     def decorate(body: CommandFunction) -> Command:
         @wraps(body)
         def call(*, endpoint: str | None, token: str | None, output: str, **params: Any) -> None:
-            target = choose_target(endpoint, token)
-            body(Session(target, Output(output), _if_missing(name)), **params)
+            target = choose_broker_address(endpoint, token)
+            body(CommandContext(target, Output(output), _if_missing(name)), **params)
 
-        new_command = command(name, help=help)(with_location_options(call) if locate else call)
-        new_command.params.extend(_connection_options(piped))
+        new_command = command(name, help=help)(
+            with_location_options(call) if add_location_options else call
+        )
+        new_command.params.extend(_connection_options(piped_format))
         return new_command
 
     return decorate
@@ -299,7 +301,7 @@ def _if_missing(name: str) -> IfMissing:
     return "empty" if name in _LISTING_COMMANDS else "refuse"
 
 
-def method_command(
+def command_from_method(
     name: str,
     method: Callable[..., object],
     parameters: Callable[[CommandFunction], CommandFunction],
@@ -310,14 +312,14 @@ def method_command(
     `method` gets the handle and the positional arguments that `parameters` declares.
     """
 
-    @store_command(name, help=help)
+    @session_command(name, help=help)
     @parameters
-    def act(session: Session, **argument_values: Any) -> None:
+    def act(session: CommandContext, **argument_values: Any) -> None:
         with session.connect() as mq:
             method(mq, *argument_values.values())
         # The confirmation repeats the arguments, except for the lock token.
         argument_values.pop("lock_token", None)
-        session.out.done(action=name.replace(" ", "-"), **argument_values)
+        session.out.print_confirmation(action=name.replace(" ", "-"), **argument_values)
 
     return act
 
@@ -351,24 +353,26 @@ def _parameter_label(param: click.Parameter | None) -> str:
     return param.opts[0] if isinstance(param, click.Option) else f"<{param.name}>"
 
 
-def run(chosen_command: Command, name: str, args: list[str]) -> int:
+def run_command(chosen_command: Command, name: str, args: list[str]) -> int:
     """Runs one command and returns its exit code. Raises CommandError."""
     ctx = click.Context(chosen_command, info_name=f"mqlite {name}")
     try:
         with chosen_command.make_context(ctx.info_name, args) as ctx:
             chosen_command.invoke(ctx)
     except HelpRequested:
-        streams.note(chosen_command.get_help(ctx))
+        streams.print_note(chosen_command.get_help(ctx))
     except click.MissingParameter as error:
-        raise chosen_command.misused(ctx, f"{_parameter_label(error.param)} is required") from None
+        raise chosen_command.usage_error(
+            ctx, f"{_parameter_label(error.param)} is required"
+        ) from None
     except click.UsageError as error:
         if isinstance(error, click.BadParameter) and isinstance(error.param, click.Argument):
             raise CommandError(error.format_message()) from None
-        streams.error(_usage_error_text(error, chosen_command))
-        streams.note(f"'{ctx.info_name} -h' lists the flags")
+        streams.print_error(_usage_error_text(error, chosen_command))
+        streams.print_note(f"'{ctx.info_name} -h' lists the flags")
         return 2  # The exit code for a usage error.
     except InvalidArgument as error:
-        raise refusal(str(error)) from None
+        raise command_error_from_refusal(str(error)) from None
     except MqliteError as error:
         raise CommandError(str(error)) from None
     except OSError as error:
@@ -388,7 +392,7 @@ def _usage_error_text(error: click.UsageError, chosen_command: click.Command) ->
         if name[:1] == "-"
     ]
     flag_name = error.option_name
-    return f"no such flag {flag_name!r}{streams.nearest(flag_name.lstrip('-'), flags, '--')}"
+    return f"no such flag {flag_name!r}{streams.format_did_you_mean(flag_name.lstrip('-'), flags, '--')}"
 
 
 # -- command lines ------------------------------------------------------------------------
@@ -418,7 +422,7 @@ class CommandLine(NamedTuple):
         return [*self.flags, "--", *self.positionals]
 
 
-def parse(args: Sequence[str], options: dict[str, click.Option]) -> CommandLine:
+def parse_command_line(args: Sequence[str], options: dict[str, click.Option]) -> CommandLine:
     """Splits `args` into flags and positional arguments. The keys of `options` are names without
     dashes.
 

@@ -19,7 +19,7 @@ from mqlite.cli.files import read_file
 from mqlite.cli.streams import CommandError
 from mqlite.durations import parse_duration
 from mqlite.runtime.links import install_hint
-from mqlite.runtime.text_input import decode_text, unwrapped
+from mqlite.runtime.text_input import decode_text, strip_quotes_and_whitespace
 from mqlite.types.integers import MAX_INT64
 
 if TYPE_CHECKING:
@@ -27,11 +27,11 @@ if TYPE_CHECKING:
 
 
 class Rule(NamedTuple):
-    """The values that a key accepts. `accepted` describes them for error messages. `read` parses a
+    """The values that a key accepts. `description` describes them for error messages. `read` parses a
     value, and raises ValueError or KeyError if it is invalid."""
 
-    accepted: str
-    read: Callable[[str], Any]
+    description: str
+    parse: Callable[[str], Any]
 
 
 def _integer(minimum: int, maximum: int = MAX_INT64) -> Rule:
@@ -79,7 +79,7 @@ _METRICS_RULE: Final = Rule(
 def _tokens(text: str) -> str:
     """Parses `http.tokens`. It rejects boolean words other than `off`, because a value such as
     `true` would otherwise become a token that anyone can guess."""
-    word = unwrapped(text).lower()
+    word = strip_quotes_and_whitespace(text).lower()
     if word not in _BOOLEAN_WORDS:
         return text
     if word != "off":
@@ -186,13 +186,13 @@ class Configuration(Section, frozen=True):
     given: tuple[str, ...] = ()
 
     @property
-    def database(self) -> str:
+    def database_section_name(self) -> str:
         """The name of the section that `http.driver` selects. All three spellings of the PostgreSQL
         driver select `pgsql`."""
         return self.http.driver if self.http.driver in _DATABASE_SECTIONS else "pgsql"
 
 
-def rules(section: type[Section]) -> dict[str, Rule]:
+def rules_by_key(section: type[Section]) -> dict[str, Rule]:
     """Returns the rule for each key of a section."""
     hints = get_type_hints(section, include_extras=True)
     return {
@@ -227,7 +227,7 @@ MAX_FILE_BYTES: Final = 256 * 1024
 _YAML_TAG_PREFIX: Final = "tag:yaml.org,2002:"
 
 
-def read(path: str) -> Configuration:
+def read_configuration(path: str) -> Configuration:
     """Reads a configuration file. Raises CommandError, which names the line, the key and the
     accepted values."""
     return _ConfigurationFile(path).read()
@@ -239,14 +239,14 @@ class _ConfigurationFile(NamedTuple):
     def read(self) -> Configuration:
         sections = dict(self._pairs(self._parse_yaml(), "the file", SECTIONS))
         pairs_by_section = {
-            name: [*self._pairs(node, name, rules(SECTIONS[name]))]
+            name: [*self._pairs(node, name, rules_by_key(SECTIONS[name]))]
             for name, node in sections.items()
         }
         # Parse `http` first, because `http.driver` selects the database section.
         config = self._with_section(Configuration(), "http", pairs_by_section.get("http", []))
         for name, pairs in pairs_by_section.items():
             # For an unused database, only record which keys were given; do not parse the values.
-            if name in _DATABASE_SECTIONS and name != config.database:
+            if name in _DATABASE_SECTIONS and name != config.database_section_name:
                 config = replace(
                     config, given=(*config.given, *(f"{name}.{key}" for key, _ in pairs))
                 )
@@ -258,7 +258,7 @@ class _ConfigurationFile(NamedTuple):
         self, config: Configuration, name: str, pairs: list[tuple[str, Node]]
     ) -> Configuration:
         """Parses one section, and returns a copy of the configuration that includes it."""
-        rule_by_key, values = rules(SECTIONS[name]), {}
+        rule_by_key, values = rules_by_key(SECTIONS[name]), {}
         for key, node in pairs:
             text = self._expanded_text(node, f"{name}.{key}", rule_by_key[key])
             if text:  # An empty value, as from an unset variable, counts as omitted.
@@ -317,7 +317,7 @@ class _ConfigurationFile(NamedTuple):
     def _expanded_text(self, node: Node, key: str, rule: Rule) -> str:
         """Returns the text of a scalar, with its environment variables expanded."""
         if not isinstance(node.value, str) or not node.tag.startswith(_YAML_TAG_PREFIX):
-            raise self._error_at(node, f"{key} must be {rule.accepted}")
+            raise self._error_at(node, f"{key} must be {rule.description}")
         if re.search("[\0\ud800-\udfff]", node.value):
             raise self._error_at(node, f"{key} must be valid Unicode text without NUL")
         text = node.value
@@ -358,11 +358,11 @@ class _ConfigurationFile(NamedTuple):
 
     def _parse_value(self, node: Node, text: str, key: str, rule: Rule) -> Any:
         try:
-            return rule.read(text)
+            return rule.parse(text)
         except (ValueError, KeyError):
             # Quote the unexpanded text, because the variable may hold a secret.
             raise self._error_at(
-                node, f"{key} must be {rule.accepted}, got {node.value!r}"
+                node, f"{key} must be {rule.description}, got {node.value!r}"
             ) from None
 
     def _error_at(self, node: Node, message: str) -> CommandError:

@@ -15,11 +15,11 @@ from mqlite.cli.streams import CommandError
 from mqlite.durations import parse_duration
 from mqlite.errors import Unavailable
 from mqlite.queue import MQ
-from mqlite.requests.checks import bearer_token
-from mqlite.runtime.text_input import unwrapped
-from mqlite.transport.endpoint import holds_token, same_endpoint, without_credentials
-from mqlite.types.jobs import MAX_RESULT_BYTES
-from mqlite.types.limits import MAX_MESSAGE_BYTES
+from mqlite.requests.checks import validate_bearer_token
+from mqlite.runtime.text_input import strip_quotes_and_whitespace
+from mqlite.transport.endpoint import holds_token, is_same_endpoint, without_credentials
+from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES
+from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
 
 if TYPE_CHECKING:
     from mqlite.embedded import AsyncEmbedded, Embedded
@@ -33,7 +33,7 @@ IfMissing = Literal["create", "empty", "refuse"]
 and prints a warning."""
 
 
-class Address(NamedTuple):
+class BrokerAddress(NamedTuple):
     """A broker's endpoint and token. An empty `endpoint` means that the command opens the database
     itself."""
 
@@ -44,25 +44,29 @@ class Address(NamedTuple):
         return f"Address({without_credentials(self.endpoint)!r})"
 
 
-class Session(NamedTuple):
-    """The context of a running command. `target` is its broker; if the endpoint is empty, the
+class CommandContext(NamedTuple):
+    """The context of a running command. `broker_address` is its broker; if the endpoint is empty, the
     command opens the database itself. `out` prints the command's result."""
 
-    target: Address
+    broker_address: BrokerAddress
     out: Output
     if_missing: IfMissing = "create"
 
     @contextmanager
     def connect(self) -> Iterator[MQ]:
         """Opens a handle on the broker or the database, for the duration of a `with` block."""
-        opened = closing(self.open_client()) if self.target.endpoint else embedded(self._database())
+        opened = (
+            closing(self.open_client())
+            if self.broker_address.endpoint
+            else embedded_handle(self._database())
+        )
         with opened as mq:
             yield mq
 
     def _database(self) -> str:
         """Returns the path or URL to open, and applies `if_missing` if the file does not exist."""
-        if self.if_missing == "create" or not (problem := _missing_file_error(database())):
-            return database()
+        if self.if_missing == "create" or not (problem := _missing_file_error(database_from_env())):
+            return database_from_env()
         if self.if_missing == "refuse":
             raise CommandError(problem)
         streams.warn(problem)
@@ -71,27 +75,29 @@ class Session(NamedTuple):
     def connect_existing(self) -> AbstractContextManager[MQ]:
         """Like `connect`, for a command that inspects a running application: a missing database
         file is an error."""
-        return self.connect() if self.target.endpoint else open_existing()
+        return self.connect() if self.broker_address.endpoint else open_existing_database()
 
     def connect_stateless(self) -> AbstractContextManager[MQ]:
         """Connects to the broker, or else opens an in-memory database. This is for commands that
         need no stored data."""
-        return self.connect() if self.target.endpoint else mqlite.open(":memory:")
+        return self.connect() if self.broker_address.endpoint else mqlite.open(":memory:")
 
     async def connect_async(self) -> AsyncEmbedded | mqlite.AsyncClient:
         """Opens an async handle on the broker or the database. The calling code must close it."""
-        if not self.target.endpoint:
+        if not self.broker_address.endpoint:
             from mqlite.embedded import AsyncEmbedded
 
             return AsyncEmbedded(open_embedded(self._database()).opened)
-        return await mqlite.connect_async(self.target.endpoint, token=self.target.token)
+        return await mqlite.connect_async(
+            self.broker_address.endpoint, token=self.broker_address.token
+        )
 
     def open_client(self) -> mqlite.Client:
-        """Returns a client of the broker that `target` names."""
-        return mqlite.Client(self.target.endpoint, token=self.target.token)
+        """Returns a client of the broker that `broker_address` names."""
+        return mqlite.Client(self.broker_address.endpoint, token=self.broker_address.token)
 
 
-def choose_target(endpoint: str | None, token: str | None) -> Address:
+def choose_broker_address(endpoint: str | None, token: str | None) -> BrokerAddress:
     """Chooses a command's broker and token from its flags (None if not given) and the environment.
 
     MQLITE_TOKEN belongs to MQLITE_ENDPOINT, so it is not sent to a different broker that
@@ -100,28 +106,34 @@ def choose_target(endpoint: str | None, token: str | None) -> Address:
     from_environment = os.environ.get("MQLITE_ENDPOINT", "")
     chosen_endpoint = from_environment if endpoint is None else endpoint
     if not chosen_endpoint:
-        return Address("", "")
+        return BrokerAddress("", "")
     if token is not None:
-        return Address(
+        return BrokerAddress(
             # An empty `--token` means no token at all, so also drop one that is in the URL.
             chosen_endpoint if token else without_credentials(chosen_endpoint),
-            sendable(token, "--token"),
+            validate_optional_token(token, "--token"),
         )
-    environment_token = variable("MQLITE_TOKEN") or ""
-    if environment_token and endpoint is not None and not same_endpoint(endpoint, from_environment):
+    environment_token = read_env_var("MQLITE_TOKEN") or ""
+    if (
+        environment_token
+        and endpoint is not None
+        and not is_same_endpoint(endpoint, from_environment)
+    ):
         if not holds_token(endpoint):
             streams.warn(
                 "MQLITE_TOKEN is not sent to this endpoint, which is not the one MQLITE_ENDPOINT"
                 " names; pass --token to authenticate here"
             )
         environment_token = ""
-    return Address(chosen_endpoint, sendable(environment_token, "MQLITE_TOKEN"))
+    return BrokerAddress(
+        chosen_endpoint, validate_optional_token(environment_token, "MQLITE_TOKEN")
+    )
 
 
-def sendable(token: str, name: str) -> str:
+def validate_optional_token(token: str, name: str) -> str:
     """Validates a token, which may be empty. Raises InvalidArgument with `name` as the token's
     source."""
-    return bearer_token(token, name) if token else ""
+    return validate_bearer_token(token, name) if token else ""
 
 
 # -- the environment ------------------------------------------------------------------------
@@ -140,15 +152,15 @@ _FILE_ERROR_REASONS: Final = (
 """The values of `Unavailable.reason` that concern the database file."""
 
 
-def variable(name: str) -> str | None:
+def read_env_var(name: str) -> str | None:
     """Returns an environment variable without the whitespace and quotes that env files leave around
     it."""
     value = os.environ.get(name)
-    return value and unwrapped(value)
+    return value and strip_quotes_and_whitespace(value)
 
 
 @contextmanager
-def overridden(variables: Mapping[str, str | None]) -> Iterator[None]:
+def override_env_vars(variables: Mapping[str, str | None]) -> Iterator[None]:
     """Set these environment variables until the block ends. None removes one."""
 
     def apply(values: Mapping[str, str | None]) -> None:
@@ -169,21 +181,26 @@ def overridden(variables: Mapping[str, str | None]) -> Iterator[None]:
 def open_embedded(name: str | None = None, /, **options: Unpack[OpenOptions]) -> Embedded:
     """Opens a database in this process, by default that of MQLITE_DB, with the settings from the
     environment."""
-    defaults: OpenOptions = {"synchronous": synchronous(), "max_message_bytes": max_message_bytes()}
+    defaults: OpenOptions = {
+        "synchronous": sync_level_from_env(),
+        "max_message_bytes": max_message_bytes_from_env(),
+    }
     defaults["max_result_bytes"] = _variable_or_default(
-        "MQLITE_MAX_RESULT_BYTES", MAX_RESULT_BYTES, _positive
+        "MQLITE_MAX_RESULT_BYTES", DEFAULT_MAX_RESULT_BYTES, _positive
     )
-    return mqlite.open(name or database(), **(defaults | options))
+    return mqlite.open(name or database_from_env(), **(defaults | options))
 
 
 @contextmanager
-def embedded(name: str | None = None, /, **options: Unpack[OpenOptions]) -> Iterator[Embedded]:
+def embedded_handle(
+    name: str | None = None, /, **options: Unpack[OpenOptions]
+) -> Iterator[Embedded]:
     """Like `open_embedded`, as a context manager. Errors that concern the database file are
     reported with its location."""
     with closing(open_embedded(name, **options)) as mq:
         # Closing the database must not end this process's leases, because a later command settles
         # the messages that this command has received.
-        mq.core.store.leaves_leases = True
+        mq.core.store.keeps_leases_on_close = True
         try:
             yield mq
         except Unavailable as error:
@@ -192,22 +209,22 @@ def embedded(name: str | None = None, /, **options: Unpack[OpenOptions]) -> Iter
             raise CommandError(f"{mq.opened.location}: {error}") from None
 
 
-def open_existing(name: str | None = None) -> AbstractContextManager[Embedded]:
-    """Like `embedded`, for a database that a running application uses. A missing file is an error,
+def open_existing_database(name: str | None = None) -> AbstractContextManager[Embedded]:
+    """Like `embedded_handle`, for a database that a running application uses. A missing file is an error,
     because creating an empty one would hide a wrong path."""
-    name = name or database()
+    name = name or database_from_env()
     if problem := _missing_file_error(name):
         raise CommandError(problem)
     # With `visit`, this process runs no maintenance on libSQL, so a read-only token suffices.
-    return embedded(name, visit=True)
+    return embedded_handle(name, visit=True)
 
 
 def _missing_file_error(name: str) -> str:
     """Returns an error message if the database is a file that does not exist, and otherwise an
     empty string."""
-    from mqlite.stores.urls import on_server
+    from mqlite.stores.urls import is_server_url
 
-    if on_server(name):
+    if is_server_url(name):
         return ""
     from mqlite.stores.sqlite.location import parse_location
 
@@ -217,29 +234,29 @@ def _missing_file_error(name: str) -> str:
     return f"there is no database at {path}; --app, --db or MQLITE_DB names it"
 
 
-def database() -> str:
+def database_from_env() -> str:
     """Returns the database's path or URL, from MQLITE_DB or else the default."""
     return os.environ.get("MQLITE_DB") or DEFAULT_DATABASE
 
 
-def synchronous() -> str:
+def sync_level_from_env() -> str:
     """Returns the value of MQLITE_SYNC. Raises CommandError for an unknown value, because a typo
     must not silently lower the durability."""
-    value = variable("MQLITE_SYNC") or ""
+    value = read_env_var("MQLITE_SYNC") or ""
     level = value.upper() or "NORMAL"
     if level not in SYNC_LEVELS:
         raise CommandError(f"MQLITE_SYNC must be NORMAL, FULL, OFF or EXTRA, got {value!r}")
     return level
 
 
-def max_message_bytes() -> int:
-    return _variable_or_default("MQLITE_MAX_MESSAGE_BYTES", MAX_MESSAGE_BYTES, _positive)
+def max_message_bytes_from_env() -> int:
+    return _variable_or_default("MQLITE_MAX_MESSAGE_BYTES", DEFAULT_MAX_MESSAGE_BYTES, _positive)
 
 
-def retention() -> OpenOptions:
+def dlq_limits_from_env() -> OpenOptions:
     """Returns a broker's limits on dead letters, from the MQLITE_DLQ_* variables. Zero or a
     negative value means no limit."""
-    if (variable("MQLITE_DLQ_RETENTION") or "").lower() == "off":
+    if (read_env_var("MQLITE_DLQ_RETENTION") or "").lower() == "off":
         return {}
     return {
         "dlq_max_age": _variable_or_default("MQLITE_DLQ_MAX_AGE", DEFAULT_DLQ_AGE, _optional_age),
@@ -253,7 +270,7 @@ def retention() -> OpenOptions:
 def _variable_or_default(name: str, default: T, read: Callable[[str], U]) -> T | U:
     """Parses an environment variable with `read`. For an invalid value it warns and returns the
     default, as existing deployments expect."""
-    value = variable(name)
+    value = read_env_var(name)
     if not value:
         return default
     try:

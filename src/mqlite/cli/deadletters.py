@@ -13,41 +13,41 @@ from typing import Any, Final
 from mqlite.cli import streams
 from mqlite.cli.command import (
     DURATION,
-    SEQ,
+    POSITIVE_INTEGER,
     Integer,
+    combine_parameters,
     flag,
     option,
     positional,
-    several,
-    store_command,
+    session_command,
 )
-from mqlite.cli.connect import Session
-from mqlite.cli.output import Progress, format_value
-from mqlite.cli.receive import read_numbers
+from mqlite.cli.connect import CommandContext
+from mqlite.cli.output import ProgressLine, format_value
+from mqlite.cli.receive import parse_seq_numbers
 from mqlite.cli.streams import CommandError
-from mqlite.durations import parse_duration, rfc3339
+from mqlite.durations import format_rfc3339, parse_duration
 from mqlite.errors import MqliteError, NotFound
 from mqlite.queue import MQ
 from mqlite.types.messages import Failure, MoveResult
 
-CHUNK: Final = 1000
+MESSAGES_PER_CHUNK: Final = 1000
 _MAX_LISTED_IDS: Final = 10
 _HOW_TO_RESTORE: Final = "'mqlite jobs retry <id>' restores one, and the jobs after it"
 
-_SELECTION_OPTIONS: Final = several(
+_SELECTION_OPTIONS: Final = combine_parameters(
     option("--seq", "numbers", metavar="n,n", help="only these sequence numbers"),
     flag("--dry-run", help="only count them"),
 )
 
 
-@store_command("redrive", help="Make dead letters active again, oldest first.")
+@session_command("redrive", help="Make dead letters active again, oldest first.")
 @positional("queue", "<queue>")
 @option("--to", "target", default="", metavar="queue", help="move them to this queue instead")
 @option("--max", "limit", type=Integer(0), default=0, help="at most this many (0: all)")
 @option("--older-than", type=DURATION, default="0", help="only those sent longer ago (0: any age)")
 @_SELECTION_OPTIONS
 def redrive(
-    session: Session,
+    session: CommandContext,
     queue: str,
     target: str,
     limit: int,
@@ -56,7 +56,7 @@ def redrive(
     dry_run: bool | None,
 ) -> None:
     _check_age(older_than)
-    seq_numbers = None if numbers is None else read_numbers(numbers)
+    seq_numbers = None if numbers is None else parse_seq_numbers(numbers)
     # The dependents of redriven jobs that stay canceled. The dict serves as an ordered set.
     still_canceled_ids: dict[str, None] = {}
     with session.connect() as mq, _hint_if_job_id(mq, queue):
@@ -77,12 +77,16 @@ def redrive(
             facts = {"would_move": move(limit, dry_run=True).count}
         else:
             facts = {
-                "moved": in_chunks("redriving", move, limit=_effective_limit(mq, queue, limit))
+                "moved": process_in_chunks(
+                    "redriving", move, limit=_effective_limit(mq, queue, limit)
+                )
             }
-    session.out.done(
-        action="redrive", **facts, **dependents(session, still_canceled=[*still_canceled_ids])
+    session.out.print_confirmation(
+        action="redrive",
+        **facts,
+        **dependent_job_fields(session, still_canceled=[*still_canceled_ids]),
     )
-    note_still_canceled([*still_canceled_ids])
+    print_still_canceled_note([*still_canceled_ids])
 
 
 @contextmanager
@@ -98,20 +102,22 @@ def _hint_if_job_id(mq: MQ, queue: str) -> Iterator[None]:
         raise
 
 
-def dependents(session: Session, **ids: Sequence[str]) -> dict[str, Any]:
+def dependent_job_fields(session: CommandContext, **ids: Sequence[str]) -> dict[str, Any]:
     """Returns the output fields for dependent jobs: lists of ids for JSON, and counts for text.
     Empty lists are omitted."""
-    return {name: [*each] if session.out.json else len(each) for name, each in ids.items() if each}
+    return {
+        name: [*each] if session.out.is_json else len(each) for name, each in ids.items() if each
+    }
 
 
-def note_still_canceled(ids: Sequence[str], advice: str = _HOW_TO_RESTORE) -> None:
+def print_still_canceled_note(ids: Sequence[str], advice: str = _HOW_TO_RESTORE) -> None:
     if ids:
         more = ", and more" if len(ids) > _MAX_LISTED_IDS else ""
         names = ", ".join(map(format_value, ids[:_MAX_LISTED_IDS]))
-        streams.note(f"these dependent jobs stay canceled: {names}{more}; {advice}")
+        streams.print_note(f"these dependent jobs stay canceled: {names}{more}; {advice}")
 
 
-@store_command(
+@session_command(
     "purge-dlq",
     help="Delete dead letters, oldest first. Needs --max, --older-than, --seq or --all.",
 )
@@ -121,7 +127,7 @@ def note_still_canceled(ids: Sequence[str], advice: str = _HOW_TO_RESTORE) -> No
 @flag("--all", "everything", help="delete the whole dead-letter queue")
 @_SELECTION_OPTIONS
 def purge_dlq(
-    session: Session,
+    session: CommandContext,
     queue: str,
     limit: int | None,
     older_than: str | None,
@@ -129,7 +135,7 @@ def purge_dlq(
     numbers: str | None,
     dry_run: bool | None,
 ) -> None:
-    seq_numbers = None if numbers is None else read_numbers(numbers)
+    seq_numbers = None if numbers is None else parse_seq_numbers(numbers)
     if everything and (limit is not None or older_than is not None or seq_numbers is not None):
         raise CommandError("--all deletes everything; it cannot be combined with a bound")
     age = older_than or "0"
@@ -143,34 +149,38 @@ def purge_dlq(
             return mq.purge(queue, seq_numbers, max_messages=count, older_than=age, dry_run=dry_run)
 
         if dry_run:
-            session.out.done(action="purge-dlq", would_purge=delete(limit or 0, dry_run=True).count)
+            session.out.print_confirmation(
+                action="purge-dlq", would_purge=delete(limit or 0, dry_run=True).count
+            )
             return
-        purged = in_chunks("purging", delete, limit=_effective_limit(mq, queue, limit or 0))
-    session.out.done(action="purge-dlq", purged=purged)
+        purged = process_in_chunks("purging", delete, limit=_effective_limit(mq, queue, limit or 0))
+    session.out.print_confirmation(action="purge-dlq", purged=purged)
 
 
-@store_command("failures", help="List the latest 100 failed deliveries of a message, newest first.")
+@session_command(
+    "failures", help="List the latest 100 failed deliveries of a message, newest first."
+)
 @positional("queue", "<queue>")
-@positional("seq", "<seq>", type=SEQ)
-def failures(session: Session, queue: str, seq: int) -> None:
+@positional("seq", "<seq>", type=POSITIVE_INTEGER)
+def failures(session: CommandContext, queue: str, seq: int) -> None:
     with session.connect() as mq:
         message_failures = mq.failures(queue, seq)
-    if session.out.json or not message_failures:
-        session.out.rows(message_failures, _failure_line, none="(no failures)")
+    if session.out.is_json or not message_failures:
+        session.out.print_rows(message_failures, _failure_line, empty_text="(no failures)")
         return
     for failure in message_failures:
-        session.out.line(_failure_line(failure))
-        session.out.indented(failure.traceback)
+        session.out.print_line(_failure_line(failure))
+        session.out.print_indented(failure.traceback)
 
 
 def _failure_line(failure: Failure) -> str:
     return (
-        f"at={rfc3339(failure.failed_at_ms)} failures={failure.failure_count}"
+        f"at={format_rfc3339(failure.failed_at_ms)} failures={failure.failure_count}"
         f" deliveries={failure.delivery_count} error={format_value(failure.error)}"
     )
 
 
-def in_chunks(verb: str, move: Callable[[int], MoveResult], *, limit: int) -> int:
+def process_in_chunks(verb: str, move: Callable[[int], MoveResult], *, limit: int) -> int:
     """Calls `move` with the size of each chunk, until `limit` messages are done or none are left.
     Returns the number of messages done. `verb` labels the progress line.
 
@@ -178,9 +188,9 @@ def in_chunks(verb: str, move: Callable[[int], MoveResult], *, limit: int) -> in
     again while the loop runs.
     """
     total = 0
-    with Progress() as progress:
+    with ProgressLine() as progress:
         while total < limit:
-            requested = min(CHUNK, limit - total)
+            requested = min(MESSAGES_PER_CHUNK, limit - total)
             result = move(requested)
             total += result.count
             progress.show(f"{verb} {total:,} of {limit:,}")

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 import mqlite
 from mqlite.cli import streams
-from mqlite.cli.command import flag, store_command
-from mqlite.cli.connect import Session, embedded
+from mqlite.cli.command import flag, session_command
+from mqlite.cli.connect import CommandContext, embedded_handle
 from mqlite.cli.streams import CommandError
 from mqlite.clock import ManualClock
 from mqlite.errors import DatabaseLocked
@@ -49,20 +49,20 @@ _SUBSCRIPTIONS: Final = {
 _CUSTOMERS: Final = ("ada", "ben", "chiara", "dmitri", "elif", "fatou", "goran", "hanna")
 
 
-@store_command(
+@session_command(
     "demo",
     help="Fill an empty database or broker with the sample queues, topics, schedules and jobs of"
     " a small shop.",
 )
 @flag("--live", help="keep generating traffic until Ctrl-C")
-def demo(session: Session, live: bool | None) -> None:
+def demo(session: CommandContext, live: bool | None) -> None:
     # Simulating history needs a manual clock, which is impossible through a broker or while another
     # process has the file open. In those cases, run 12 rounds at the current time instead.
-    if session.target.endpoint or not _fill_with_history():
+    if session.broker_address.endpoint or not _fill_with_history():
         with session.connect() as mq:
             if _is_empty(mq):
                 fill(mq, 12, lambda: None)
-    session.out.done(action="demo", queues=len(_QUEUES) + len(_SUBSCRIPTIONS))
+    session.out.print_confirmation(action="demo", queues=len(_QUEUES) + len(_SUBSCRIPTIONS))
     if live:
         with session.connect() as mq:
             _generate_traffic(mq)
@@ -73,7 +73,7 @@ def _fill_with_history() -> bool:
     if another process has the file open, which rules out a manual clock."""
     now = time.time_ns() // 1_000_000
     clock = ManualClock(now - _HISTORY_HOURS * 3600_000)
-    with suppress(DatabaseLocked), embedded(clock=clock) as mq:
+    with suppress(DatabaseLocked), embedded_handle(clock=clock) as mq:
 
         def pass_time() -> None:
             clock.advance(_ROUND_MS)
@@ -175,7 +175,7 @@ def _document(job_id: str, subject: str, **content: object) -> mqlite.OutJob:
 
 def _generate_traffic(mq: MQ) -> None:
     shop = _Shop(mq)
-    streams.note("a few orders a second; Ctrl-C ends it")
+    streams.print_note("a few orders a second; Ctrl-C ends it")
     while True:
         shop.sell(2)
         shop.work(4)

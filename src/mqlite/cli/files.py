@@ -8,7 +8,7 @@ from typing import Final
 
 from mqlite.cli.streams import CommandError
 
-PIPE_BYTES: Final = 64 * 1024 * 1024
+MAX_PIPE_BYTES: Final = 64 * 1024 * 1024
 """The size limit for a pipe or device, whose size is not known in advance."""
 _CHUNK: Final = 1024 * 1024
 
@@ -19,7 +19,7 @@ def read_file(path: str, limit: int) -> bytes:
     with open(os.path.expanduser(path), "rb") as file:
         status = os.fstat(file.fileno())
         if not stat.S_ISREG(status.st_mode):
-            limit = min(limit, PIPE_BYTES)
+            limit = min(limit, MAX_PIPE_BYTES)
         chunks: list[bytes] = []
         size = 0
         # A regular file that is too large is refused by its size, without being read.

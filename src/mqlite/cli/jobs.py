@@ -16,30 +16,37 @@ import msgspec
 
 import mqlite
 from mqlite.cli import streams
-from mqlite.cli.activity.steps import SavedSteps, awaited_signal
+from mqlite.cli.activity.steps import SavedSteps, get_awaited_signal_name
 from mqlite.cli.command import (
     DURATION,
-    SEQ,
+    POSITIVE_INTEGER,
     Integer,
     OneOf,
     flag,
     option,
     positional,
-    store_command,
+    session_command,
 )
-from mqlite.cli.connect import Session
-from mqlite.cli.deadletters import note_still_canceled
+from mqlite.cli.connect import CommandContext
+from mqlite.cli.deadletters import print_still_canceled_note
 from mqlite.cli.messages import content_options, read_body, read_fields
 from mqlite.cli.output import format_fields, format_value
 from mqlite.cli.streams import CommandError
-from mqlite.cli.times import moment, read_time
+from mqlite.cli.times import format_time, parse_future_time
 from mqlite.errors import PermissionDenied
 from mqlite.queue import MQ
-from mqlite.requests.checks import json_or_text
-from mqlite.types.jobs import JOB_STATES, MAX_LIMIT, MAX_LISTED, Job, JobState, Limit
+from mqlite.requests.checks import parse_json_or_text
+from mqlite.types.jobs import (
+    JOB_STATES,
+    MAX_CONCURRENCY_OR_RATE,
+    MAX_JOBS_PER_PAGE,
+    Job,
+    JobState,
+    Limit,
+)
 
 _ID: Final = positional("job_id", "<id>")
-_LIMIT_VALUE: Final = Integer(1, MAX_LIMIT)
+_LIMIT_VALUE: Final = Integer(1, MAX_CONCURRENCY_OR_RATE)
 _MAX_ARGUMENT_CHARS: Final = 80
 _MAX_JOBS_PER_STEP: Final = 10
 _DISPLAY_RANKS: Final = {"failed": -3, "running": -2, "canceled": -1, "completed": 1}
@@ -47,7 +54,7 @@ _DISPLAY_RANKS: Final = {"failed": -3, "running": -2, "canceled": -1, "completed
 rank. States that are not listed have rank 0."""
 
 
-@store_command(
+@session_command(
     "jobs enqueue",
     help="Enqueue a job and print its id. The body is given as for send.",
 )
@@ -70,13 +77,13 @@ rank. States that are not listed have rank 0."""
 @flag("--drop-arguments", help="do not show the body with the job, or keep it afterwards")
 @content_options
 def enqueue(
-    session: Session, queue: str, words: tuple[str, ...], at: str | None, **flags: Any
+    session: CommandContext, queue: str, words: tuple[str, ...], at: str | None, **flags: Any
 ) -> None:
     fields = read_fields(flags)
     fields |= {name: flags[name] for name in ("id", "after", "unique", "ttl", "retain")}
     fields |= {name: flags[name] for name in ("debounce", "max_debounce")}
     fields["keep_arguments"] = not flags["drop_arguments"]
-    due = None if at is None else read_time(at, "--at", time.time_ns() // 1_000_000)
+    due = None if at is None else parse_future_time(at, "--at", time.time_ns() // 1_000_000)
     limit, body = _read_limit(flags), read_body(words, flags)
     with session.connect() as mq:
         job = mq.enqueue(queue, body, at=due, limit=limit, **fields)
@@ -92,17 +99,19 @@ def _read_limit(flags: dict[str, Any]) -> Limit | None:
     return mqlite.limit(flags["limit_key"], **bounds) if bounds else None
 
 
-def _print_outcome(session: Session, action: str, job: Job) -> None:
-    if session.out.json:
-        session.out.document(job)
+def _print_outcome(session: CommandContext, action: str, job: Job) -> None:
+    if session.out.is_json:
+        session.out.print_json(job)
     else:
         dependent_ids = {"restored": job.restored, "still_canceled": job.still_canceled}
         details = format_fields({name: str(len(ids) or "") for name, ids in dependent_ids.items()})
         details += format_fields({"duplicate": "true" if job.duplicate else "", "error": job.error})
-        session.out.ok(f"action={action} id={format_value(job.id)} state={job.state}{details}")
+        session.out.print_ok(
+            f"action={action} id={format_value(job.id)} state={job.state}{details}"
+        )
 
 
-@store_command(
+@session_command(
     "jobs list",
     help="List the jobs that match all given flags, newest first.",
 )
@@ -112,10 +121,12 @@ def _print_outcome(session: Session, action: str, job: Job) -> None:
 @option("--task", default="", help="only this task (the subject)")
 @option("--error", default="", metavar="text", help="only if the error contains this")
 @option("--arguments", default="", metavar="text", help="only if the arguments contain this")
-@option("--before", type=SEQ, metavar="seq", help="continue below this sequence number")
-@option("--limit", type=Integer(1, MAX_LISTED), default=20, help="at most this many")
+@option(
+    "--before", type=POSITIVE_INTEGER, metavar="seq", help="continue below this sequence number"
+)
+@option("--limit", type=Integer(1, MAX_JOBS_PER_PAGE), default=20, help="at most this many")
 def list_jobs(
-    session: Session,
+    session: CommandContext,
     queue: str,
     state: JobState | None,
     workflow: str,
@@ -138,11 +149,13 @@ def list_jobs(
             if not page.next_before_seq:
                 break
             filters["before_seq"] = page.next_before_seq
-        session.out.rows(
-            jobs, lambda job: _job_line(job, awaited_signal(mq, job)), none="(no jobs)"
+        session.out.print_rows(
+            jobs,
+            lambda job: _job_line(job, get_awaited_signal_name(mq, job)),
+            empty_text="(no jobs)",
         )
     if len(jobs) == limit:
-        streams.note(f"there may be more: --before {jobs[-1].seq_number}")
+        streams.print_note(f"there may be more: --before {jobs[-1].seq_number}")
 
 
 def _job_line(job: Job, signal_name: str = "") -> str:
@@ -162,7 +175,7 @@ def _status_fields(job: Job) -> dict[str, str]:
     """Returns the output fields for a job's waits and progress. Those that do not apply are
     empty."""
     return {
-        "due": moment(job.due_at_ms) if job.due_at_ms else "",
+        "due": format_time(job.due_at_ms) if job.due_at_ms else "",
         "waiting-for": str(job.waiting_for or ""),
         "limit-key": job.limit_key,
         "attempts": str(job.attempts or ""),
@@ -171,34 +184,34 @@ def _status_fields(job: Job) -> dict[str, str]:
     }
 
 
-@store_command(
+@session_command(
     "jobs show",
     help="Show a job's arguments, state, result or error, saved steps, children and workflow.",
 )
 @_ID
-def show(session: Session, job_id: str) -> None:
+def show(session: CommandContext, job_id: str) -> None:
     with session.connect() as mq:
         job = mq.get_job(job_id)
         try:
             workflow, saved = _workflow(mq, job), SavedSteps.read(mq, job)
         except PermissionDenied:  # A `send` key may read a job by its id, but not list jobs.
             workflow, saved = [job], SavedSteps()
-            streams.note(
+            streams.print_note(
                 "its arguments, its steps and other jobs of its workflow are shown only with the permission listen"
             )
-    if session.out.json:
-        session.out.document(
+    if session.out.is_json:
+        session.out.print_json(
             msgspec.to_builtins(job) | msgspec.to_builtins(saved) | {"workflow": workflow}
         )
         return
-    for name, value in (_detail_fields(job) | {"waiting": saved.awaited()}).items():
+    for name, value in (_detail_fields(job) | {"waiting": saved.describe_wait()}).items():
         for number, line in enumerate(value.splitlines()):
-            session.out.line(f"{'' if number else name:<12} {line}")
-    for line in saved.lines(lambda children: _job_lines(children, job)):
-        session.out.line(line)
+            session.out.print_line(f"{'' if number else name:<12} {line}")
+    for line in saved.format_lines(lambda children: _job_lines(children, job)):
+        session.out.print_line(line)
     if len(workflow) > 1:
         for line in _workflow_lines(workflow, job):
-            session.out.line(line)
+            session.out.print_line(line)
 
 
 def _workflow(mq: MQ, job: Job) -> list[Job]:
@@ -206,8 +219,8 @@ def _workflow(mq: MQ, job: Job) -> list[Job]:
     jobs: list[Job] = []
     while True:
         before = jobs[-1].seq_number if jobs else 0
-        jobs += (page := mq.list_jobs(workflow=job, before_seq=before, limit=MAX_LISTED))
-        if len(page) < MAX_LISTED:
+        jobs += (page := mq.list_jobs(workflow=job, before_seq=before, limit=MAX_JOBS_PER_PAGE))
+        if len(page) < MAX_JOBS_PER_PAGE:
             return sorted(jobs, key=lambda each: (each.step, each.seq_number))
 
 
@@ -222,8 +235,8 @@ def _detail_fields(job: Job) -> dict[str, str]:
         "seq": str(job.seq_number),
         "subject": job.subject,
         "arguments": _arguments_text(job),
-        "enqueued": moment(job.enqueued_at_ms),
-        "finished": moment(job.finished_at_ms) if job.finished else "",
+        "enqueued": format_time(job.enqueued_at_ms),
+        "finished": format_time(job.finished_at_ms) if job.finished else "",
         "after": "\n".join(after),
         **_status_fields(job),
         "result": "" if job.result is None else msgspec.json.encode(job.result).decode(),
@@ -255,18 +268,18 @@ def _job_lines(jobs: list[Job], selected: Job) -> Iterator[str]:
         yield f"  and {omitted_count} more"
 
 
-@store_command(
+@session_command(
     "jobs wait",
     help="Wait for a job, and print its result as JSON. Fails if the job fails or is canceled.",
 )
 @_ID
 @option("--timeout", type=DURATION, help="stop waiting; the job continues (default: never)")
-def wait(session: Session, job_id: str, timeout: str | None) -> None:
+def wait(session: CommandContext, job_id: str, timeout: str | None) -> None:
     with session.connect() as mq:
-        session.out.document(mq.wait_job(job_id, timeout=timeout))
+        session.out.print_json(mq.wait_job(job_id, timeout=timeout))
 
 
-@store_command(
+@session_command(
     "jobs signal",
     help="Send a job the signal that it waits for, or will wait for. The value is JSON, or else a"
     " text. Fails if the job has completed.",
@@ -274,8 +287,8 @@ def wait(session: Session, job_id: str, timeout: str | None) -> None:
 @_ID
 @positional("name", "<name>")
 @positional("value", "[<value>]", required=False)
-def signal(session: Session, job_id: str, name: str, value: str | None) -> None:
-    decoded = None if value is None else json_or_text(value, "the value")
+def signal(session: CommandContext, job_id: str, name: str, value: str | None) -> None:
+    decoded = None if value is None else parse_json_or_text(value, "the value")
     with session.connect() as mq:
         job = mq.signal_job(job_id, name, decoded)
     # `duplicate` means that the job already had a signal with this name.
@@ -283,29 +296,31 @@ def signal(session: Session, job_id: str, name: str, value: str | None) -> None:
         raise CommandError(f"job {job.id} is already completed, so the signal has no effect")
     _print_outcome(session, "jobs-signal", job)
     if job.finished and not job.duplicate:
-        streams.note(f"the signal is stored, but the job is {job.state}: it needs a retry to run")
+        streams.print_note(
+            f"the signal is stored, but the job is {job.state}: it needs a retry to run"
+        )
 
 
-@store_command(
+@session_command(
     "jobs retry",
     help="Retry a failed job, and restore the dependents that its failure has canceled.",
 )
 @_ID
-def retry(session: Session, job_id: str) -> None:
+def retry(session: CommandContext, job_id: str) -> None:
     with session.connect() as mq:
         job = mq.retry_job(job_id)
     _print_outcome(session, "jobs-retry", job)
-    note_still_canceled(job.still_canceled, "'mqlite jobs show' lists their workflow")
+    print_still_canceled_note(job.still_canceled, "'mqlite jobs show' lists their workflow")
 
 
-@store_command(
+@session_command(
     "jobs cancel",
     help="Cancel a job, even a running one, and its dependents. Fails if it has already"
     " completed or failed.",
 )
 @_ID
 @option("--reason", default="", help="reason; stored as the job's error")
-def cancel(session: Session, job_id: str, reason: str) -> None:
+def cancel(session: CommandContext, job_id: str, reason: str) -> None:
     with session.connect() as mq:
         job = mq.cancel_job(job_id, reason)
     if job.state != "canceled":

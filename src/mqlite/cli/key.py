@@ -9,11 +9,11 @@ from datetime import datetime
 from typing import Final, cast
 
 from mqlite.cli import streams
-from mqlite.cli.command import Integer, OneOf, option, store_command
-from mqlite.cli.connect import Session
+from mqlite.cli.command import Integer, OneOf, option, session_command
+from mqlite.cli.connect import CommandContext
 from mqlite.cli.output import Output, format_value
 from mqlite.cli.streams import CommandError
-from mqlite.cli.times import read_time
+from mqlite.cli.times import parse_future_time
 from mqlite.errors import MqliteError, OutcomeUnknown
 from mqlite.types.keys import (
     DEFAULT_KEY_PAGE,
@@ -31,7 +31,7 @@ _LAST_MS: Final = 253_402_300_799_999
 """The end of the year 9999, the last time that `datetime` can represent."""
 
 
-@store_command(
+@session_command(
     "key create",
     help="Create an access key, and print its secret token: it cannot be shown again.",
 )
@@ -41,14 +41,14 @@ _LAST_MS: Final = 253_402_300_799_999
 @option("--expires", metavar="time", help="RFC 3339 time, or a duration from now (default: never)")
 @option("--expires-at-ms", type=Integer(0, _LAST_MS), help="the same in epoch ms (0: never)")
 def create(
-    session: Session,
+    session: CommandContext,
     name: str,
     permissions: str,
     id_: str | None,
     expires: str | None,
     expires_at_ms: int | None,
 ) -> None:
-    if not streams.deliverable():
+    if not streams.is_stdout_connected():
         raise CommandError(
             "standard output is closed or the null device, so the token would be lost; no key "
             "was created"
@@ -72,7 +72,7 @@ def _expiry(expires: str | None, expires_at_ms: int | None) -> datetime | None:
         return from_epoch_ms(expires_at_ms) if expires_at_ms else None
     if expires_at_ms is not None:
         raise CommandError("--expires and --expires-at-ms are mutually exclusive")
-    return read_time(expires, "--expires", time.time_ns() // 1_000_000)
+    return parse_future_time(expires, "--expires", time.time_ns() // 1_000_000)
 
 
 @contextmanager
@@ -97,11 +97,11 @@ def _naming_key_id(id_: str) -> Iterator[None]:
 
 def _show_created(out: Output, created: CreatedKey) -> None:
     """Prints a new key. This is the only place that prints its token."""
-    if out.json:
-        out.document(created)
+    if out.is_json:
+        out.print_json(created)
         return
     key = created.key
-    out.done(
+    out.print_confirmation(
         action="key-create",
         id=key.id,
         name=key.name,
@@ -109,10 +109,10 @@ def _show_created(out: Output, created: CreatedKey) -> None:
         expires=_time_text(key.expires_at_ms),
         token=created.token,
     )
-    streams.note("keep the token safe: it cannot be shown again")
+    streams.print_note("keep the token safe: it cannot be shown again")
 
 
-@store_command("key list", help="List access keys, without their secrets.")
+@session_command("key list", help="List access keys, without their secrets.")
 @option("--after-id", default="", metavar="id", help="continue after this key")
 @option(
     "--limit", type=Integer(1, MAX_KEY_PAGE), default=DEFAULT_KEY_PAGE, help="at most this many"
@@ -120,16 +120,16 @@ def _show_created(out: Output, created: CreatedKey) -> None:
 @option(
     "--sort", type=OneOf(*KEY_SORTS), default="id_asc", help="id_asc, or newest first: created_desc"
 )
-def list_keys(session: Session, after_id: str, limit: int, sort: KeySort | None) -> None:
+def list_keys(session: CommandContext, after_id: str, limit: int, sort: KeySort | None) -> None:
     sort = sort or "id_asc"
     with session.connect() as mq:
         page = mq.list_keys(after_id=after_id, limit=limit, sort=sort)
-    if session.out.json:
-        session.out.document(page)
+    if session.out.is_json:
+        session.out.print_json(page)
         return
-    session.out.rows(page.keys, _key_line, none="(no keys)")
+    session.out.print_rows(page.keys, _key_line, empty_text="(no keys)")
     if page.next_after_id:
-        session.out.line(
+        session.out.print_line(
             f"more: mqlite key list --sort {sort} --limit {limit} --after-id {page.next_after_id}"
         )
 
@@ -142,12 +142,12 @@ def _key_line(key: AccessKey) -> str:
     )
 
 
-@store_command("key revoke", help="Revoke an access key permanently.")
+@session_command("key revoke", help="Revoke an access key permanently.")
 @option("--id", "id_", required=True, metavar="id", help="its public id")
-def revoke(session: Session, id_: str) -> None:
+def revoke(session: CommandContext, id_: str) -> None:
     with session.connect() as mq:
         mq.revoke_key(id_)
-    session.out.done(action="key-revoke", id=id_)
+    session.out.print_confirmation(action="key-revoke", id=id_)
 
 
 def _time_text(ms: int) -> str:

@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from mqlite.broker.requestlog import LOGGER, LineFormatter, RequestRecord
-from mqlite.receiver.job_records import ATTRIBUTES
+from mqlite.receiver.job_log_attributes import JOB_LOG_ATTRIBUTES
 from mqlite.runtime.quoting import safe_json
 
 _STANDARD_ATTRIBUTES: Final = {
@@ -31,7 +31,10 @@ class JsonFormatter(logging.Formatter):
             return "\n".join(map(_request_line, requests))
         message = super().format(record)  # This includes the traceback, if there is one.
         fields = vars(record)
-        names = [*ATTRIBUTES, *(name for name in fields if name not in _STANDARD_ATTRIBUTES)]
+        names = [
+            *JOB_LOG_ATTRIBUTES,
+            *(name for name in fields if name not in _STANDARD_ATTRIBUTES),
+        ]
         extra = {
             _json_safe(str(name)): _json_safe(fields[name]) for name in names if name in fields
         }
@@ -70,12 +73,14 @@ def _json_line(seconds: float, level: int, message: str, /, **extra_fields: Any)
     return safe_json(msgspec.json.encode(entry))
 
 
-def log_to(*, stdout: bool = False, level: str = "info", form: str = "text") -> None:
-    """Set up logging for the process. `form` is text or json."""
+def configure_logging(
+    *, stdout: bool = False, level: str = "info", log_format: str = "text"
+) -> None:
+    """Set up logging for the process. `log_format` is text or json."""
     stream = sys.stdout if stdout else sys.stderr
     handler = logging.StreamHandler(stream)
     handler.setFormatter(
-        JsonFormatter() if form == "json" else LineFormatter(color=stream.isatty())
+        JsonFormatter() if log_format == "json" else LineFormatter(color=stream.isatty())
     )
     logging.basicConfig(level=level.upper(), handlers=[handler])
     logging.getLogger("uvicorn").setLevel(logging.WARNING)

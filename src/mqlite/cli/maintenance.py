@@ -19,14 +19,14 @@ from mqlite.cli.command import (
     has_location_option,
     option,
     positional,
-    store_command,
+    session_command,
     with_location_options,
 )
-from mqlite.cli.connect import Session, database, embedded, variable
-from mqlite.cli.output import FORMS, Output, Progress, format_value
-from mqlite.cli.settings import CONFIG, read_settings
+from mqlite.cli.connect import CommandContext, database_from_env, embedded_handle, read_env_var
+from mqlite.cli.output import OUTPUT_FORMATS, Output, ProgressLine, format_value
+from mqlite.cli.settings import CONFIG_OPTION, load_configuration
 from mqlite.cli.streams import CommandError
-from mqlite.stores.urls import on_server
+from mqlite.stores.urls import is_server_url
 from mqlite.wire.responses import BrokerStatus
 
 _MIB: Final = 1024 * 1024
@@ -38,29 +38,29 @@ _LOCAL_ONLY_ERROR: Final = (
 )
 
 
-@store_command("status", help="Show the database's location, size and contents.")
-def status(session: Session) -> None:
+@session_command("status", help="Show the database's location, size and contents.")
+def status(session: CommandContext) -> None:
     report = _read_status(session)
-    if session.out.json:
-        session.out.document(report)
+    if session.out.is_json:
+        session.out.print_json(report)
     else:
-        for label, value in _status_fields(report, broker=bool(session.target.endpoint)):
-            session.out.line(f"{label + ':':<15}{value}")
+        for label, value in _status_fields(report, broker=bool(session.broker_address.endpoint)):
+            session.out.print_line(f"{label + ':':<15}{value}")
     if not _responds(report):
         raise CommandError(
             f"the database {report.location} does not respond to a read; {_DOCS_HINT}"
         )
 
 
-@store_command(
+@session_command(
     "vacuum",
     help="Reclaim free space in the database of MQLITE_DB.",
 )
 @flag("--full", help="rewrite the whole file, which locks it meanwhile")
-def vacuum(session: Session, full: bool | None) -> None:
-    if session.target.endpoint:
+def vacuum(session: CommandContext, full: bool | None) -> None:
+    if session.broker_address.endpoint:
         raise CommandError(_LOCAL_ONLY_ERROR.format("vacuum"))
-    with embedded() as mq, Progress() as progress:
+    with embedded_handle() as mq, ProgressLine() as progress:
         store_status = mq.status()
         progress.show(f"vacuuming {_mib(store_status.db_size_bytes)}")
         mq.vacuum(full=bool(full))
@@ -70,8 +70,8 @@ def vacuum(session: Session, full: bool | None) -> None:
         after = _size_on_disk(store_status.location)
     before = store_status.db_size_bytes
     freed, grew = max(before - after, 0), max(after - before, 0)
-    if session.out.json:
-        session.out.document(
+    if session.out.is_json:
+        session.out.print_json(
             {
                 "action": "vacuum",
                 "before_bytes": before,
@@ -83,17 +83,17 @@ def vacuum(session: Session, full: bool | None) -> None:
         return
     change = f"grew by {_mib(grew)}" if grew else f"freed {_mib(freed)}"
     kind = "full" if full else "incremental"
-    session.out.ok(f"{kind} vacuum {_mib(before)} -> {_mib(after)} ({change})")
+    session.out.print_ok(f"{kind} vacuum {_mib(before)} -> {_mib(after)} ({change})")
 
 
-@store_command(
+@session_command(
     "migrate",
     help="Create or upgrade the schema in the database of MQLITE_DB. Opening a queue does the"
     " same.",
 )
-@CONFIG
-def migrate(session: Session, config: str | None) -> None:
-    if session.target.endpoint:
+@CONFIG_OPTION
+def migrate(session: CommandContext, config: str | None) -> None:
+    if session.broker_address.endpoint:
         raise CommandError(_LOCAL_ONLY_ERROR.format("migrate"))
     from mqlite.stores.factory import open_store
 
@@ -101,18 +101,18 @@ def migrate(session: Session, config: str | None) -> None:
     # Importing the application may have opened it, or the application may be running, as during a
     # deployment.
     with (
-        read_settings(config).in_environment(),
-        closing(open_store(database(), share=has_location_option())) as store,
+        load_configuration(config).applied_to_environment(),
+        closing(open_store(database_from_env(), share=has_location_option())) as store,
     ):
-        location, applied = str(store.location), [each.label for each in store.migrated]
-    if session.out.json:
-        session.out.document({"action": "migrate", "database": location, "applied": applied})
+        location, applied = str(store.location), [each.label for each in store.applied_migrations]
+    if session.out.is_json:
+        session.out.print_json({"action": "migrate", "database": location, "applied": applied})
     else:
         summary = f"applied {', '.join(applied)}" if applied else "nothing to do"
-        session.out.ok(f"{location}: {summary}")
+        session.out.print_ok(f"{location}: {summary}")
 
 
-@store_command(
+@session_command(
     "backup",
     help=(
         "Write a verified snapshot of the file of MQLITE_DB, and its SHA-256 next to it. "
@@ -121,13 +121,13 @@ def migrate(session: Session, config: str | None) -> None:
 )
 @flag("--verify", help="check an existing snapshot's checksum and integrity")
 @positional("file", "<file>")
-def backup(session: Session, file: str, verify: bool | None) -> None:
-    if session.target.endpoint and not verify:
+def backup(session: CommandContext, file: str, verify: bool | None) -> None:
+    if session.broker_address.endpoint and not verify:
         raise CommandError(
             "backup reads the local database file, not through an endpoint; a broker may be"
             " serving it: give --endpoint= and MQLITE_DB"
         )
-    if not verify and on_server(database()):
+    if not verify and is_server_url(database_from_env()):
         raise CommandError(
             "backup works only on a SQLite file; use the server's tools (PostgreSQL: pg_dump), "
             "or 'mqlite copy' into a file"
@@ -135,16 +135,18 @@ def backup(session: Session, file: str, verify: bool | None) -> None:
     from mqlite.stores.sqlite.admin import backup as snapshots
     from mqlite.stores.sqlite.location import parse_location
 
-    with Progress() as progress:
+    with ProgressLine() as progress:
         if verify:
             progress.show(f"verifying {file}")
-            snapshot = snapshots.verify(parse_location(file))
+            snapshot = snapshots.verify_snapshot(parse_location(file))
         else:
             progress.show(f"writing {file}")
-            snapshot = snapshots.take(parse_location(database()), parse_location(file))
+            snapshot = snapshots.take_snapshot(
+                parse_location(database_from_env()), parse_location(file)
+            )
     for table in snapshot.orphaned:
         streams.warn(f"the application's table {table} has rows that refer to missing rows")
-    session.out.done(
+    session.out.print_confirmation(
         action="verify" if verify else "backup",
         file=str(snapshot.path),
         bytes=snapshot.size,
@@ -162,34 +164,34 @@ def backup(session: Session, file: str, verify: bool | None) -> None:
 @with_location_options
 @positional("source", "<from>", required=False)
 @positional("target", "<to>", required=False)
-@option("--output", type=OneOf(*FORMS), default="text", help="text or json")
+@option("--output", type=OneOf(*OUTPUT_FORMATS), default="text", help="text or json")
 def copy(source: str | None, target: str | None, output: str) -> None:
-    from mqlite.stores.factory import copy as copy_queue
+    from mqlite.stores.factory import copy_database as copy_queue
 
     if has_location_option():
         # `--app` or `--db` names the source. So the only argument, which click has put in `source`,
         # is really the target.
         if source is None or target is not None:
             raise CommandError("with --app or --db, give only <to>")
-        if variable("MQLITE_ENDPOINT"):
+        if read_env_var("MQLITE_ENDPOINT"):
             raise CommandError("the application of --app uses a broker; give its database as --db")
-        source, target = database(), source
+        source, target = database_from_env(), source
     if source is None or target is None:
         count = "0 arguments" if source is None else "1 argument"
-        raise copy.misused(click.get_current_context(), f"got {count}")
-    with Progress() as progress:
+        raise copy.usage_error(click.get_current_context(), f"got {count}")
+    with ProgressLine() as progress:
         copy_result = copy_queue(source, target, progress.show)
     rows = {name.removeprefix("mqlite_"): count for name, count in copy_result.rows.items()}
     out = Output(output)
     left_behind_tables = copy_result.left_behind
-    if out.json:
+    if out.is_json:
         copied = {
             "action": "copy",
             "from": copy_result.source,
             "to": copy_result.target,
             "rows": rows,
         }
-        out.document(copied | ({"left_behind": left_behind_tables} if left_behind_tables else {}))
+        out.print_json(copied | ({"left_behind": left_behind_tables} if left_behind_tables else {}))
         return
     row_counts_text = ", ".join(f"{name} {count}" for name, count in rows.items() if count)
     verdict = "every row of the queue is equal" if left_behind_tables else "every row is equal"
@@ -198,47 +200,47 @@ def copy(source: str | None, target: str | None, output: str) -> None:
         if left_behind_tables
         else ""
     )
-    out.ok(
+    out.print_ok(
         f"{copy_result.source} -> {copy_result.target}: {verdict} ({row_counts_text or 'there is none'}){not_copied_text}"
     )
 
 
-@store_command(
+@session_command(
     "doctor",
     help="Check the integrity of the database of MQLITE_DB and the queue's invariants. Without"
     " --repair it only reads, and is safe while a broker runs.",
 )
 @flag("--repair", help="fix what can be fixed without data loss; stop the broker first")
-def doctor(session: Session, repair: bool | None) -> None:
-    if session.target.endpoint:
+def doctor(session: CommandContext, repair: bool | None) -> None:
+    if session.broker_address.endpoint:
         raise CommandError(_LOCAL_ONLY_ERROR.format("doctor"))
-    from mqlite.stores.factory import examine, open_store
+    from mqlite.stores.factory import find_integrity_problems, open_store
 
     mended: list[str] = []
-    with Progress() as progress:
+    with ProgressLine() as progress:
         progress.show("examining the database")
-        problems = examine(database())
+        problems = find_integrity_problems(database_from_env())
         if repair and problems:
             # Open only the store, because opening a handle would start maintenance.
-            with closing(open_store(database())) as store:
+            with closing(open_store(database_from_env())) as store:
                 store.repair()
-            before, problems = problems, examine(database())
+            before, problems = problems, find_integrity_problems(database_from_env())
             mended = [problem for problem in before if problem not in problems]
-    if session.out.json:
-        session.out.document({"problems": problems} | ({"mended": mended} if repair else {}))
+    if session.out.is_json:
+        session.out.print_json({"problems": problems} | ({"mended": mended} if repair else {}))
     else:
         for problem in mended:
-            session.out.ok(f"mended: {problem}")
+            session.out.print_ok(f"mended: {problem}")
         if not problems:
-            session.out.ok("no problems found" if not mended else "no problems left")
+            session.out.print_ok("no problems found" if not mended else "no problems left")
     if problems:
         advice = _DOCS_HINT if repair else "run 'mqlite doctor --repair' to fix what can be fixed"
         raise CommandError(f"{'; '.join(problems)}; {advice}")
 
 
-def _read_status(session: Session) -> BrokerStatus:
+def _read_status(session: CommandContext) -> BrokerStatus:
     """Returns the broker's status, or the database's status converted to the same type."""
-    if session.target.endpoint:
+    if session.broker_address.endpoint:
         with closing(session.open_client()) as client:
             report = client.status()
             assert isinstance(report, BrokerStatus)

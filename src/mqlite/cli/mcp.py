@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 from mqlite import cli
 from mqlite.cli.command import command, has_location_option, with_location_options
-from mqlite.cli.connect import open_existing, sendable, variable
+from mqlite.cli.connect import open_existing_database, read_env_var, validate_optional_token
 from mqlite.cli.streams import CommandError
 from mqlite.runtime.links import install_hint
 from mqlite.types.keys import generate_token
@@ -27,10 +27,10 @@ def main() -> int:
 )
 @with_location_options
 def mcp() -> None:
-    from mqlite.client.target import Target
+    from mqlite.client.target import ClientConfig
 
     try:
-        from mqlite.mcp.broker import BrokerClient, endpoint_setting
+        from mqlite.mcp.broker import BrokerClient, validate_endpoint_setting
         from mqlite.mcp.server import serve
     except ImportError as error:  # An SDK that is too old fails here too.
         raise CommandError(
@@ -39,12 +39,12 @@ def mcp() -> None:
 
     with ExitStack() as stack:
         # `--app` or `--db` has selected a database, which no broker serves yet.
-        if has_location_option() and not variable("MQLITE_ENDPOINT"):
+        if has_location_option() and not read_env_var("MQLITE_ENDPOINT"):
             endpoint, token = _own_broker(stack)
         else:
-            endpoint = endpoint_setting(variable("MQLITE_ENDPOINT") or "")
-            token = sendable(variable("MQLITE_TOKEN") or "", "MQLITE_TOKEN")
-        broker = BrokerClient(Target(endpoint, token, {}))
+            endpoint = validate_endpoint_setting(read_env_var("MQLITE_ENDPOINT") or "")
+            token = validate_optional_token(read_env_var("MQLITE_TOKEN") or "", "MQLITE_TOKEN")
+        broker = BrokerClient(ClientConfig(endpoint, token, {}))
         # The thread that reads standard input cannot be interrupted, so let a signal end the
         # process.
         for number in (signal.SIGINT, signal.SIGTERM):
@@ -55,7 +55,7 @@ def mcp() -> None:
 def _own_broker(stack: ExitStack) -> tuple[str, str]:
     """Starts a broker on the loopback interface, because the tools use HTTP. Returns its URL and
     token."""
-    mq, token = stack.enter_context(open_existing()), generate_token()
+    mq, token = stack.enter_context(open_existing_database()), generate_token()
     try:
         return stack.enter_context(mq.serving(tokens=[token])), token
     except ImportError as error:

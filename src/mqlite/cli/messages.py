@@ -17,27 +17,32 @@ import msgspec
 from mqlite.cli import streams
 from mqlite.cli.command import (
     DURATION,
-    SEQ,
-    Clamped,
+    POSITIVE_INTEGER,
+    ClampedInteger,
     Integer,
     OneOf,
+    combine_parameters,
     flag,
     option,
     positional,
-    several,
-    store_command,
+    session_command,
 )
-from mqlite.cli.connect import Session, max_message_bytes
-from mqlite.cli.files import PIPE_BYTES, read_file
-from mqlite.cli.output import Progress, peeked_line
-from mqlite.cli.receive import read_numbers
+from mqlite.cli.connect import CommandContext, max_message_bytes_from_env
+from mqlite.cli.files import MAX_PIPE_BYTES, read_file
+from mqlite.cli.output import ProgressLine, format_peeked_message
+from mqlite.cli.receive import parse_seq_numbers
 from mqlite.cli.streams import CommandError
-from mqlite.cli.times import read_time
-from mqlite.durations import parse_duration, rfc3339, to_epoch_ms
+from mqlite.cli.times import parse_future_time
+from mqlite.durations import format_rfc3339, parse_duration, to_epoch_ms
 from mqlite.queue import MQ
-from mqlite.runtime.text_input import decode_text, without_bom
-from mqlite.types.limits import DEFAULT_PEEK, MAX_PEEK, MAX_PRIORITY, MAX_SEND
-from mqlite.types.messages import STATES, MessageFields, OutMessage, PeekedMessage
+from mqlite.runtime.text_input import decode_text, to_utf8_without_bom
+from mqlite.types.limits import (
+    DEFAULT_PEEK_MESSAGES,
+    MAX_PEEK_MESSAGES,
+    MAX_PRIORITY,
+    MAX_SEND_MESSAGES,
+)
+from mqlite.types.messages import MESSAGE_STATES, MessageFields, OutMessage, PeekedMessage
 
 MAX_STDIN_BYTES: Final = 16 * 1024 * 1024
 MAX_BATCH_BYTES: Final = 256 * 1024 * 1024
@@ -49,7 +54,7 @@ class _BatchLine(PeekedMessage, forbid_unknown_fields=True):
     broker sets are ignored, so that the output of `peek` or `receive` can be sent again."""
 
 
-description_options: Final = several(
+file_and_metadata_options: Final = combine_parameters(
     option("--file", metavar="path", help="read the body from a file"),
     option("--group", help="group id, the ordering key"),
     option("--subject", help="subject, a routing label"),
@@ -58,18 +63,18 @@ description_options: Final = several(
     option("--content-type", help="media type of the body"),
     option("--prop", multiple=True, metavar="k=v,k=v", help="properties; may be repeated"),
 )
-content_options: Final = several(
-    description_options,
+content_options: Final = combine_parameters(
+    file_and_metadata_options,
     option("--priority", type=PRIORITY, default=0, help="-1000 to 1000, higher first"),
 )
-_message_options: Final = several(
+_message_options: Final = combine_parameters(
     content_options,
     option("--message-id", default="", help="dedup and idempotency key"),
     option("--ttl", type=DURATION, help="time to live, from when it is visible"),
 )
 
 
-@store_command(
+@session_command(
     "send",
     help="Send a message to a queue or topic. Several words are joined with spaces; a lone"
     " '-' reads the body from standard input.",
@@ -86,7 +91,7 @@ _message_options: Final = several(
     ),
 )
 def send(
-    session: Session, queue: str, words: tuple[str, ...], batch: str | None, **flags: Any
+    session: CommandContext, queue: str, words: tuple[str, ...], batch: str | None, **flags: Any
 ) -> None:
     if batch is not None:
         _send_batch(session, queue, words, batch, flags)
@@ -94,7 +99,7 @@ def send(
     body, fields = read_body(words, flags), read_fields(flags)
     with session.connect() as mq:
         seq = mq.send(queue, body, ttl=_ttl(flags), **fields)
-    session.out.done(queue=queue, seq=seq)
+    session.out.print_confirmation(queue=queue, seq=seq)
     _warn_if_dropped(queue, seq)
 
 
@@ -106,7 +111,7 @@ def _warn_if_dropped(queue: str, seq: int) -> None:
 
 
 def _send_batch(
-    session: Session, queue: str, words: tuple[str, ...], batch: str, flags: dict[str, Any]
+    session: CommandContext, queue: str, words: tuple[str, ...], batch: str, flags: dict[str, Any]
 ) -> None:
     other_flags = [name for name, value in flags.items() if value and name != "ttl"]
     if words or other_flags:
@@ -115,7 +120,7 @@ def _send_batch(
     messages = read_batch(read_stdin() if batch == "-" else read_file(batch, MAX_BATCH_BYTES))
     with session.connect() as mq:
         seqs = mq.send_batch(queue, messages, ttl=_ttl(flags))
-    session.out.done(queue=queue, seqs=seqs)
+    session.out.print_confirmation(queue=queue, seqs=seqs)
     if 0 in seqs:
         lines = ", ".join(str(position) for position, seq in enumerate(seqs, 1) if not seq)
         streams.warn(
@@ -137,11 +142,11 @@ def read_batch(data: bytes) -> list[OutMessage]:
     for number, line in enumerate(lines, 1):
         if not line.strip():
             continue
-        if len(messages) == MAX_SEND:
-            raise CommandError(f"the batch is over the limit of {MAX_SEND} messages")
+        if len(messages) == MAX_SEND_MESSAGES:
+            raise CommandError(f"the batch is over the limit of {MAX_SEND_MESSAGES} messages")
         try:
             # Concatenated files can have a byte order mark on any line.
-            decoded = decoder.decode(without_bom(line))
+            decoded = decoder.decode(to_utf8_without_bom(line))
         except (msgspec.DecodeError, RecursionError) as error:
             raise CommandError(f"line {number} of the batch is not a message: {error}") from None
         fields = OutMessage.__struct_fields__
@@ -149,55 +154,67 @@ def read_batch(data: bytes) -> list[OutMessage]:
     return messages
 
 
-@store_command("schedule", help="Send a message for later delivery; see send for the body.")
+@session_command("schedule", help="Send a message for later delivery; see send for the body.")
 @positional("queue", "<queue>")
 @positional("words", "<body>...", nargs=-1, required=False)
 @option("--at", required=True, metavar="time", help="RFC 3339 time, or a duration from now")
 @_message_options
-def schedule(session: Session, queue: str, words: tuple[str, ...], at: str, **flags: Any) -> None:
-    due = read_time(at, "--at", time.time_ns() // 1_000_000)
+def schedule(
+    session: CommandContext, queue: str, words: tuple[str, ...], at: str, **flags: Any
+) -> None:
+    due = parse_future_time(at, "--at", time.time_ns() // 1_000_000)
     body, fields = read_body(words, flags), read_fields(flags)
     with session.connect() as mq:
         seq = mq.send(queue, body, at=due, ttl=_ttl(flags), **fields)
-    session.out.done(queue=queue, seq=seq, at=rfc3339(to_epoch_ms(due, "--at", 0)))
+    session.out.print_confirmation(
+        queue=queue, seq=seq, at=format_rfc3339(to_epoch_ms(due, "--at", 0))
+    )
     _warn_if_dropped(queue, seq)
 
 
-@store_command("cancel", help="Delete a scheduled message that was never delivered.")
+@session_command("cancel", help="Delete a scheduled message that was never delivered.")
 @positional("queue", "<queue>")
-@positional("seq", "<seq>", type=SEQ)
+@positional("seq", "<seq>", type=POSITIVE_INTEGER)
 @flag("--force", help="in any state but dead-lettered, even locked")
 @option("--reason", default="", help="reason, with --force; stored if the queue retains messages")
-def cancel(session: Session, queue: str, seq: int, force: bool | None, reason: str) -> None:
+def cancel(session: CommandContext, queue: str, seq: int, force: bool | None, reason: str) -> None:
     if reason and not force:
         raise CommandError("--reason requires --force")
     with session.connect() as mq:
         mq.cancel(queue, seq, force=bool(force), reason=reason)
-    session.out.done(action="cancel", queue=queue, seq=seq)
+    session.out.print_confirmation(action="cancel", queue=queue, seq=seq)
 
 
-@store_command(
+@session_command(
     "deliver-now",
     help="Deliver scheduled messages or pending retries now.",
 )
 @positional("queue", "<queue>")
 @option("--seq", "numbers", required=True, metavar="n,n", help="their sequence numbers")
-def deliver_now(session: Session, queue: str, numbers: str) -> None:
-    seq_numbers = read_numbers(numbers)
+def deliver_now(session: CommandContext, queue: str, numbers: str) -> None:
+    seq_numbers = parse_seq_numbers(numbers)
     with session.connect() as mq:
         moved = mq.deliver_now(queue, seq_numbers)
-    session.out.done(action="deliver-now", queue=queue, moved=moved)
+    session.out.print_confirmation(action="deliver-now", queue=queue, moved=moved)
 
 
-@store_command(
+@session_command(
     "peek",
     help="List the messages that match all given flags, without locking them. Shows what holds"
     " each one back, and its last error.",
 )
 @positional("queue", "<queue>")
-@option("--state", type=OneOf(*STATES), help=f"only this state: {', '.join(STATES)}")
-@option("--from", "from_seq", type=Clamped(0), default=0, metavar="seq", help="first number")
-@option("--max", "limit", type=Clamped(0, MAX_PEEK), default=16, help=f"1 to {MAX_PEEK}")
+@option(
+    "--state", type=OneOf(*MESSAGE_STATES), help=f"only this state: {', '.join(MESSAGE_STATES)}"
+)
+@option("--from", "from_seq", type=ClampedInteger(0), default=0, metavar="seq", help="first number")
+@option(
+    "--max",
+    "limit",
+    type=ClampedInteger(0, MAX_PEEK_MESSAGES),
+    default=16,
+    help=f"1 to {MAX_PEEK_MESSAGES}",
+)
 @flag("--newest", help="the newest first")
 @option("--message-id", default="", help="only with this message id")
 @option("--group", default="", help="only in this group")
@@ -206,7 +223,7 @@ def deliver_now(session: Session, queue: str, numbers: str) -> None:
 @option("--expr", default="", help="only those that match this filter")
 @option("--error", default="", metavar="text", help="only if the latest error contains this")
 @option("--failure-group", default="", metavar="id", help="only this group of failure-groups")
-def peek(session: Session, queue: str, newest: bool | None, **flags: Any) -> None:
+def peek(session: CommandContext, queue: str, newest: bool | None, **flags: Any) -> None:
     filters = {
         "state": flags["state"],
         "newest_first": bool(newest),
@@ -220,9 +237,9 @@ def peek(session: Session, queue: str, newest: bool | None, **flags: Any) -> Non
     }
     with session.connect() as mq:
         messages = _peek_pages(
-            mq, queue, flags["from_seq"], flags["limit"] or DEFAULT_PEEK, filters
+            mq, queue, flags["from_seq"], flags["limit"] or DEFAULT_PEEK_MESSAGES, filters
         )
-        session.out.rows(messages, peeked_line, none="(empty)")
+        session.out.print_rows(messages, format_peeked_message, empty_text="(empty)")
 
 
 def _peek_pages(
@@ -231,7 +248,7 @@ def _peek_pages(
     """Yields up to `limit` matching messages, starting at the sequence number `next_seq`, and
     fetches as many pages as that takes."""
     examined = 0
-    with Progress() as progress:
+    with ProgressLine() as progress:
         while limit:
             page = mq.peek(queue, from_seq=next_seq, max_messages=limit, **filters)
             examined += page.examined
@@ -242,7 +259,7 @@ def _peek_pages(
             if not next_seq:  # This was the last page.
                 return
             progress.show(f"examined {examined:,} messages")
-    streams.note(f"there may be more: --from {next_seq}")
+    streams.print_note(f"there may be more: --from {next_seq}")
 
 
 def read_fields(flags: dict[str, Any]) -> dict[str, Any]:
@@ -269,14 +286,16 @@ def read_body(words: tuple[str, ...], flags: Mapping[str, Any]) -> bytes:
     """Returns the body from the arguments, a file or standard input. For a JSON content type it
     removes a byte order mark, which JSON does not allow."""
     body = _read_bytes(words, flags["file"])
-    return without_bom(body) if "json" in (flags.get("content_type") or "").lower() else body
+    return (
+        to_utf8_without_bom(body) if "json" in (flags.get("content_type") or "").lower() else body
+    )
 
 
 def _read_bytes(words: tuple[str, ...], file: str | None) -> bytes:
     if file is not None:
         if words:
             raise CommandError("give the body either as words or with --file, not both")
-        return read_file(file, max(PIPE_BYTES, max_message_bytes()))
+        return read_file(file, max(MAX_PIPE_BYTES, max_message_bytes_from_env()))
     if not words:
         raise CommandError("no body: give it as words, with --file, or '-' for standard input")
     if words == ("-",):

@@ -7,37 +7,37 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from mqlite.cli.command import store_command
-from mqlite.cli.connect import Session
-from mqlite.cli.output import age, format_value
-from mqlite.durations import rfc3339
+from mqlite.cli.command import session_command
+from mqlite.cli.connect import CommandContext
+from mqlite.cli.output import format_age, format_value
+from mqlite.durations import format_rfc3339
 from mqlite.observation.schema import Observation, QueueGauges, StorageOperation
-from mqlite.types.messages import STATES
+from mqlite.types.messages import MESSAGE_STATES
 
 _TOP_QUEUES: Final = 5
 """How many queues are listed as the most active, and as the oldest."""
 
 
-@store_command(
+@session_command(
     "observe",
     help="Summarize queue contents and activity. Into a pipe or file, or with --output json, it prints"
     " every measurement as JSON; there, queues is null if collection.state is unavailable.",
-    piped="json",
+    piped_format="json",
 )
-def observe(session: Session) -> None:
+def observe(session: CommandContext) -> None:
     with session.connect() as mq:
         observation = mq.observe()
-    if session.out.json:
-        session.out.document(observation)
+    if session.out.is_json:
+        session.out.print_json(observation)
         return
     for label, value in _summary(observation):
-        session.out.line(f"{label + ':':<15}{value}")
+        session.out.print_line(f"{label + ':':<15}{value}")
 
 
 def _summary(observation: Observation) -> Iterator[tuple[str, str]]:
     """Yields the label and the text of each line of the summary."""
-    since = age(observation.sampled_at_ms - observation.started_at_ms)
-    yield "observed", f"{rfc3339(observation.sampled_at_ms)}, {since} after the start"
+    since = format_age(observation.sampled_at_ms - observation.started_at_ms)
+    yield "observed", f"{format_rfc3339(observation.sampled_at_ms)}, {since} after the start"
     if observation.queues is None:
         yield "queues", f"unknown: they cannot be read ({observation.collection.error_code})"
     else:
@@ -74,7 +74,7 @@ def _queue_summary(queues: Iterable[QueueGauges]) -> Iterator[tuple[str, str]]:
     kinds = Counter(queue.kind for queue in queues)
     yield "queues", f"{kinds['queue']:,}, and {kinds['subscription']:,} of subscriptions"
     state_counts: dict[str, int] = {
-        state: sum(getattr(queue, state) for queue in queues) for state in STATES
+        state: sum(getattr(queue, state) for queue in queues) for state in MESSAGE_STATES
     }
     yield "they hold", _counts_text(state_counts) or "nothing"
     by_active_count = sorted(queues, key=lambda queue: -queue.active)[:_TOP_QUEUES]
@@ -84,7 +84,7 @@ def _queue_summary(queues: Iterable[QueueGauges]) -> Iterator[tuple[str, str]]:
         yield "most active", ", ".join(busiest)
     oldest = sorted(queues, key=lambda queue: -queue.oldest_message_age_seconds)[:_TOP_QUEUES]
     if ages := [
-        f"{format_value(queue.queue)} {age(int(1000 * queue.oldest_message_age_seconds))}"
+        f"{format_value(queue.queue)} {format_age(int(1000 * queue.oldest_message_age_seconds))}"
         for queue in oldest
         if queue.oldest_message_age_seconds
     ]:
@@ -96,7 +96,9 @@ def _operation_text(operation: StorageOperation) -> str:
     if operation.outcome == "ok":
         return f"{operation.count:,}, of {mean_ms:.1f}ms on average"
     last = operation.last_error
-    explanation_text = f", the last at {rfc3339(last.at_ms)}: {last.explanation}" if last else ""
+    explanation_text = (
+        f", the last at {format_rfc3339(last.at_ms)}: {last.explanation}" if last else ""
+    )
     return f"{operation.count:,} {operation.outcome} ({operation.error_code}){explanation_text}"
 
 

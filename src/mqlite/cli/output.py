@@ -9,76 +9,78 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from mqlite.cli import streams
-from mqlite.durations import rfc3339
-from mqlite.runtime.quoting import in_one_line, quote, safe_json
+from mqlite.durations import format_rfc3339
+from mqlite.runtime.quoting import escape_to_one_line, quote, safe_json
 from mqlite.types.messages import Hold, MessageData, PeekedMessage
 
 T = TypeVar("T")
 
-FORMS: Final = ("text", "json")
+OUTPUT_FORMATS: Final = ("text", "json")
 
 _COMPARED_CHARS: Final = 1000
-"""`peeked_line` treats a message's dead-letter description and its last error as the same if this
+"""`format_peeked_message` treats a message's dead-letter description and its last error as the same if this
 many leading characters match."""
 
 _PEEK_ONLY: Final = ("state", "visible_at_ms", "expires_at_ms")
 
 
 class Output:
-    """Prints results in one of `FORMS`."""
+    """Prints results in one of `OUTPUT_FORMATS`."""
 
     def __init__(self, form: str) -> None:
-        self.json = form == "json"
+        self.is_json = form == "json"
 
-    def done(self, **facts: str | int | list[int]) -> None:
+    def print_confirmation(self, **facts: str | int | list[int]) -> None:
         """Confirms a change, as `ok: key=value ...` or as a JSON object with the same keys."""
-        if self.json:
-            self.document(facts)
+        if self.is_json:
+            self.print_json(facts)
         else:
             pairs = " ".join(f"{key}={format_value(value)}" for key, value in facts.items())
-            self.ok(pairs)
+            self.print_ok(pairs)
 
-    def ok(self, text: str) -> None:
-        streams.write(f"{streams.colored('ok:', streams.GREEN, sys.stdout)} {in_one_line(text)}\n")
+    def print_ok(self, text: str) -> None:
+        streams.write(
+            f"{streams.colored('ok:', streams.GREEN, sys.stdout)} {escape_to_one_line(text)}\n"
+        )
 
-    def line(self, text: str) -> None:
+    def print_line(self, text: str) -> None:
         """Prints the text as one line, with control characters escaped."""
-        streams.write(in_one_line(text) + "\n")
+        streams.write(escape_to_one_line(text) + "\n")
 
-    def indented(self, text: str) -> None:
+    def print_indented(self, text: str) -> None:
         """Prints a multi-line text, such as a traceback, with indentation."""
         for line in text.splitlines():
-            self.line(f"    {line}")
+            self.print_line(f"    {line}")
 
-    def document(self, value: Any) -> None:
+    def print_json(self, value: Any) -> None:
         streams.write(_pretty(value) + "\n")
 
-    def rows(self, values: Iterable[T], line: Callable[[T], str], none: str) -> None:
+    def print_rows(self, values: Iterable[T], line: Callable[[T], str], empty_text: str) -> None:
         """Prints the values as they arrive, as a JSON array or with one line each. In text form,
-        `none` is printed if there are no values."""
+        `empty_text` is printed if there are no values."""
         separator = "[\n  "
         empty = True
         for value in values:
-            if self.json:
+            if self.is_json:
                 streams.write(separator + _pretty(value).replace("\n", "\n  "))
                 separator = ",\n  "
             else:
-                self.line(line(value))
+                self.print_line(line(value))
             empty = False
-        if self.json:
+        if self.is_json:
             streams.write("[]\n" if empty else "\n]\n")
         elif empty:
-            self.line(none)
+            self.print_line(empty_text)
 
 
-class Progress:
+class ProgressLine:
     """A progress line on standard error, which is erased at the end. It is shown only on a
     terminal."""
 
     def __init__(self) -> None:
         self._enabled = sys.stderr.isatty()
 
-    def __enter__(self) -> Progress:
+    def __enter__(self) -> ProgressLine:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -86,18 +88,18 @@ class Progress:
 
     def show(self, text: str) -> None:
         if self._enabled:
-            print(f"\r\x1b[K{in_one_line(text)}", end="", file=sys.stderr, flush=True)
+            print(f"\r\x1b[K{escape_to_one_line(text)}", end="", file=sys.stderr, flush=True)
 
 
-def received(message: MessageData, *, lock_token: bool) -> MessageData:
+def without_peek_fields(message: MessageData, *, include_lock_token: bool) -> MessageData:
     """Returns a copy of a received message without the fields that only `peek` shows. The copy
     includes the lock token only if `lock_token` is true."""
-    hidden = _PEEK_ONLY if lock_token else (*_PEEK_ONLY, "lock_token")
+    hidden = _PEEK_ONLY if include_lock_token else (*_PEEK_ONLY, "lock_token")
     fields = (name for name in MessageData.__struct_fields__ if name not in hidden)
     return MessageData(**{name: getattr(message, name) for name in fields})
 
 
-def received_line(message: MessageData) -> str:
+def format_received_message(message: MessageData) -> str:
     optional = {
         "job": message.job_id,
         "message-id": message.message_id,
@@ -107,11 +109,11 @@ def received_line(message: MessageData) -> str:
     }
     return (
         f"seq={message.seq_number} deliveries={message.delivery_count}{format_fields(optional)}"
-        f" body={quoted(message.body)}"
+        f" body={quote_bytes(message.body)}"
     )
 
 
-def peeked_line(message: PeekedMessage) -> str:
+def format_peeked_message(message: PeekedMessage) -> str:
     """Formats a peeked message, with the reason why it is not being delivered and its last
     error."""
     failure_fields = {
@@ -124,7 +126,7 @@ def peeked_line(message: PeekedMessage) -> str:
     return (
         f"seq={message.seq_number} state={message.state}{_hold_text(message.hold, message.state)}"
         f" deliveries={message.delivery_count}{format_fields({'job': message.job_id})}"
-        f" body={quoted(message.body)}{format_fields(failure_fields)}"
+        f" body={quote_bytes(message.body)}{format_fields(failure_fields)}"
     )
 
 
@@ -136,7 +138,7 @@ def _hold_text(hold: Hold | None, state: str) -> str:
     if hold.seq_number:  # That message must be delivered first.
         return f" behind={hold.seq_number}"
     if hold.until_ms:  # A scheduled message is due, or a lease expires, at that time.
-        return f" until={rfc3339(hold.until_ms)}"
+        return f" until={format_rfc3339(hold.until_ms)}"
     return "" if hold.reason == state else f" held={hold.reason}"
 
 
@@ -150,10 +152,10 @@ def format_value(value: str | int | list[int]) -> str:
     characters."""
     text = ",".join(map(str, value)) if isinstance(value, list) else str(value)
     plain = text.isprintable() and " " not in text and '"' not in text
-    return text if plain else quoted(text.encode(errors="surrogateescape"))
+    return text if plain else quote_bytes(text.encode(errors="surrogateescape"))
 
 
-def age(ms: int) -> str:
+def format_age(ms: int) -> str:
     """Formats a duration in its largest whole unit, such as `3h`."""
     for unit, size in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000)):
         if ms >= size:
@@ -161,14 +163,14 @@ def age(ms: int) -> str:
     return "0s"
 
 
-def span(ms: int | None) -> str:
+def format_measured_duration(ms: int | None) -> str:
     """Formats a measured duration, or returns an empty string for None."""
     if ms is None:
         return ""
-    return f"{ms}ms" if ms < 1000 else f"{ms / 1000:.1f}s" if ms < 120_000 else age(ms)
+    return f"{ms}ms" if ms < 1000 else f"{ms / 1000:.1f}s" if ms < 120_000 else format_age(ms)
 
 
-def quoted(body: bytes) -> str:
+def quote_bytes(body: bytes) -> str:
     """Returns `body` in double quotes with Go's escapes, so that any bytes are safe to print on one
     line."""
     return quote(body.decode(errors="surrogateescape"))

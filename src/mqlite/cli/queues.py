@@ -12,33 +12,33 @@ from msgspec.structs import asdict, fields
 from mqlite.cli import streams
 from mqlite.cli.command import (
     DURATION,
-    Clamped,
+    ClampedInteger,
     CommandFunction,
     DurationText,
     OneOf,
+    command_from_method,
     flag,
-    method_command,
     option,
     positional,
-    store_command,
+    session_command,
 )
-from mqlite.cli.connect import Session
-from mqlite.cli.messages import description_options, read_body, read_fields
-from mqlite.cli.output import age, format_value, quoted
-from mqlite.cli.streams import refusal
+from mqlite.cli.connect import CommandContext
+from mqlite.cli.messages import file_and_metadata_options, read_body, read_fields
+from mqlite.cli.output import format_age, format_value, quote_bytes
+from mqlite.cli.streams import command_error_from_refusal
 from mqlite.durations import parse_duration
 from mqlite.errors import PermissionDenied
 from mqlite.queue import MQ
 from mqlite.types.messages import OutMessage
 from mqlite.types.queues import (
-    EXTENSION_SETTINGS,
+    PYTHON_ONLY_SETTINGS,
     FilterTest,
     QueueConfig,
     QueueKind,
     QueueOverview,
     SubscriptionInfo,
 )
-from mqlite.wire.responses import listed
+from mqlite.wire.responses import flatten_queue_info
 
 _UNBOUNDED = "-1"
 _ZERO_MEANS_DEFAULT: Final = ("lock_duration", "max_delivery_count")
@@ -87,18 +87,18 @@ def _option_type(name: str, kind: Any) -> Any:
     if name.endswith("_ms"):
         return _DeadLetterAge() if is_dlq_limit else DURATION
     if kind is int:
-        return Clamped(-1 if is_dlq_limit else 0)
+        return ClampedInteger(-1 if is_dlq_limit else 0)
     return kind if kind is float else OneOf(*get_args(kind))
 
 
-@store_command(
+@session_command(
     "create-queue",
     help="Create a queue, or change the given settings of an existing one.",
 )
 @positional("name", "<name>")
 @option("--kind", type=OneOf(*get_args(QueueKind)), help="queue or subscription")
 @_setting_options
-def create_queue(session: Session, name: str, kind: QueueKind | None, **flags: Any) -> None:
+def create_queue(session: CommandContext, name: str, kind: QueueKind | None, **flags: Any) -> None:
     settings = {setting: value for setting, value in flags.items() if value is not None}
     # A negative limit means no limit, which `create_queue` takes as None.
     for setting in ("dlq_max_age", "dlq_max_count", "dlq_max_bytes"):
@@ -117,7 +117,7 @@ def create_queue(session: Session, name: str, kind: QueueKind | None, **flags: A
         for setting in reset_settings:
             del settings[setting]
         mq.create_queue(name, kind=kind or "queue", **settings)
-    session.out.done(action="create-queue", queue=name)
+    session.out.print_confirmation(action="create-queue", queue=name)
 
 
 _DISCARD: Final = flag("--discard-messages", help="delete its messages too")
@@ -129,11 +129,11 @@ def _is_zero(value: str | int | None) -> bool:
 
 def _current_settings(config: QueueConfig) -> dict[str, Any]:
     """Converts a queue's current settings to arguments of `mq.create_queue`, which resets omitted
-    settings to their defaults. That method keeps the values of omitted `EXTENSION_SETTINGS`, so
+    settings to their defaults. That method keeps the values of omitted `PYTHON_ONLY_SETTINGS`, so
     those are left out here."""
     settings: dict[str, Any] = {}
     for name, value in asdict(config).items():
-        if name in EXTENSION_SETTINGS:
+        if name in PYTHON_ONLY_SETTINGS:
             continue
         setting = name.removesuffix("_ms")
         if name.startswith("dlq_") and value == -1:  # No limit.
@@ -143,51 +143,56 @@ def _current_settings(config: QueueConfig) -> dict[str, Any]:
     return settings
 
 
-@store_command("delete-queue", help="Delete a queue that holds no messages in any state.")
+@session_command("delete-queue", help="Delete a queue that holds no messages in any state.")
 @positional("name", "<name>")
 @option("--generation", help="only this generation (see 'list --output json')")
 @_DISCARD
 def delete_queue(
-    session: Session, name: str, generation: str | None, discard_messages: bool | None
+    session: CommandContext, name: str, generation: str | None, discard_messages: bool | None
 ) -> None:
     with session.connect() as mq:
         mq.delete_queue(name, generation=generation, discard_messages=bool(discard_messages))
-    session.out.done(action="delete-queue", queue=name)
+    session.out.print_confirmation(action="delete-queue", queue=name)
 
 
-pause = method_command(
+pause = command_from_method(
     "pause", MQ.pause_queue, _QUEUE, "Stop deliveries from a queue; it still accepts messages."
 )
-resume = method_command("resume", MQ.resume_queue, _QUEUE, "Resume deliveries from a paused queue.")
+resume = command_from_method(
+    "resume", MQ.resume_queue, _QUEUE, "Resume deliveries from a paused queue."
+)
 
 
-@store_command(
+@session_command(
     "list",
     help="List queues and subscriptions with their message counts and the age of the oldest"
     " active or locked message.",
 )
 @flag("--watch", help="refresh the table every two seconds until Ctrl-C")
-def list_queues(session: Session, watch: bool | None) -> None:
+def list_queues(session: CommandContext, watch: bool | None) -> None:
     with session.connect() as mq:
-        if session.out.json:
+        if session.out.is_json:
             if watch:
-                streams.note("--watch has no effect with --output json")
+                streams.print_note("--watch has no effect with --output json")
             counts = {each.queue: asdict(each) for each in mq.list_stats()}
             try:
-                rows = [listed(queue) | counts.get(queue.name, {}) for queue in mq.list_queues()]
+                rows = [
+                    flatten_queue_info(queue) | counts.get(queue.name, {})
+                    for queue in mq.list_queues()
+                ]
             except PermissionDenied:  # A monitor token may read counts, but not settings.
                 rows = [{"name": name} | each for name, each in counts.items()]
-                streams.note("settings are shown only with the permission manage")
+                streams.print_note("settings are shown only with the permission manage")
             # The counts repeat the queue's name as "queue", but each row already has it as "name".
             for each in rows:
                 each.pop("queue", None)
-            session.out.rows(rows, str, none="")
+            session.out.print_rows(rows, str, empty_text="")
             return
         while True:
             table = _table(mq.list_stats())
             if watch and sys.stdout.isatty():
                 streams.write(_CLEAR_SCREEN)
-            session.out.rows(table, str, none="(no queues)")
+            session.out.print_rows(table, str, empty_text="(no queues)")
             if not watch:
                 return
             streams.flush()
@@ -200,7 +205,7 @@ def _table(queues: list[QueueOverview]) -> list[str]:
         (
             format_value(queue.queue),
             *(f"{getattr(queue, column):,}" for column in _COUNT_COLUMNS),
-            age(queue.oldest_message_age_ms) if queue.active or queue.locked else "-",
+            format_age(queue.oldest_message_age_ms) if queue.active or queue.locked else "-",
             _remarks(queue),
         )
         for queue in queues
@@ -229,22 +234,22 @@ def _remarks(queue: QueueOverview) -> str:
     return ", ".join(filter(None, (paused, topic_text)))
 
 
-@store_command("metrics", help="Count the messages of a queue by state.")
+@session_command("metrics", help="Count the messages of a queue by state.")
 @_QUEUE
-def metrics(session: Session, queue: str) -> None:
+def metrics(session: CommandContext, queue: str) -> None:
     with session.connect() as mq:
         stats = mq.stats(queue)
-    if session.out.json:
-        session.out.document(stats)
+    if session.out.is_json:
+        session.out.print_json(stats)
         return
-    session.out.line(
+    session.out.print_line(
         f"queue={format_value(stats.queue)} active={stats.active} locked={stats.locked}"
         f" deferred={stats.deferred} scheduled={stats.scheduled} dead={stats.dead_lettered}"
         f" total={stats.total} oldest={stats.oldest_message_age_ms}ms"
     )
 
 
-@store_command(
+@session_command(
     "subscribe",
     help=(
         "Create a subscription of a topic, with a queue of the same name to receive from; "
@@ -254,54 +259,58 @@ def metrics(session: Session, queue: str) -> None:
 @positional("topic", "<topic>")
 @positional("name", "<name>")
 @option("--expr", default="", help="filter expression; empty matches every message")
-def subscribe(session: Session, topic: str, name: str, expr: str) -> None:
+def subscribe(session: CommandContext, topic: str, name: str, expr: str) -> None:
     with session.connect() as mq:
         mq.subscribe(topic, name, expr=expr if expr.strip() else "")
-    session.out.done(action="subscribe", subscription=name, topic=topic)
+    session.out.print_confirmation(action="subscribe", subscription=name, topic=topic)
 
 
-@store_command("unsubscribe", help="Delete a subscription and its queue, which must be empty.")
+@session_command("unsubscribe", help="Delete a subscription and its queue, which must be empty.")
 @positional("topic", "<topic>")
 @positional("name", "<name>")
 @_DISCARD
-def unsubscribe(session: Session, topic: str, name: str, discard_messages: bool | None) -> None:
+def unsubscribe(
+    session: CommandContext, topic: str, name: str, discard_messages: bool | None
+) -> None:
     with session.connect() as mq:
         mq.unsubscribe(topic, name, discard_messages=bool(discard_messages))
-    session.out.done(action="unsubscribe", subscription=name, topic=topic)
+    session.out.print_confirmation(action="unsubscribe", subscription=name, topic=topic)
 
 
-@store_command("list-subscriptions", help="List subscriptions with topic and filter.")
-def list_subscriptions(session: Session) -> None:
+@session_command("list-subscriptions", help="List subscriptions with topic and filter.")
+def list_subscriptions(session: CommandContext) -> None:
     with session.connect() as mq:
         subscriptions = mq.list_subscriptions()
-    session.out.rows(subscriptions, _subscription_line, none="(no subscriptions)")
+    session.out.print_rows(subscriptions, _subscription_line, empty_text="(no subscriptions)")
 
 
 def _subscription_line(info: SubscriptionInfo) -> str:
-    expr = (info.expr if info.expr.isprintable() else quoted(info.expr.encode())) or "(match all)"
+    expr = (
+        info.expr if info.expr.isprintable() else quote_bytes(info.expr.encode())
+    ) or "(match all)"
     return f"{format_value(info.name):<20} topic={format_value(info.topic):<20} filter={expr}"
 
 
-@store_command(
+@session_command(
     "test-filter",
     help="Check a filter and, given a body or message flags, whether it matches that message."
     " Nothing is stored.",
 )
 @positional("expr", "<expr>")
 @positional("body", "[body]", required=False)
-@description_options
+@file_and_metadata_options
 @option("--message-id", help="message id")
 @option("--delay", type=DURATION, help="the message is scheduled this far ahead")
-def test_filter(session: Session, expr: str, **flags: Any) -> None:
+def test_filter(session: CommandContext, expr: str, **flags: Any) -> None:
     sample = _sample_message(flags)
     with session.connect_stateless() as mq:
         result = mq.test_filter(expr, sample, visible_at=flags["delay"])
-    if session.out.json:
-        session.out.document(result)
+    if session.out.is_json:
+        session.out.print_json(result)
     if result.error:
-        raise refusal(result.error)
-    if not session.out.json:
-        session.out.ok(_verdict(result))
+        raise command_error_from_refusal(result.error)
+    if not session.out.is_json:
+        session.out.print_ok(_verdict(result))
 
 
 def _sample_message(flags: dict[str, Any]) -> OutMessage | None:

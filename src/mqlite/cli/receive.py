@@ -12,38 +12,44 @@ from mqlite.api.messages import Message
 from mqlite.cli import streams
 from mqlite.cli.command import (
     DURATION,
-    SEQ,
-    Clamped,
+    POSITIVE_INTEGER,
+    ClampedInteger,
+    combine_parameters,
+    command_from_method,
     flag,
-    method_command,
     option,
     positional,
-    several,
-    store_command,
+    session_command,
 )
-from mqlite.cli.connect import Session
-from mqlite.cli.output import Output, received, received_line
+from mqlite.cli.connect import CommandContext
+from mqlite.cli.output import Output, format_received_message, without_peek_fields
 from mqlite.cli.streams import CommandError
 from mqlite.durations import parse_duration
 from mqlite.errors import Unsupported
 from mqlite.queue import MQ
-from mqlite.requests.checks import json_text
-from mqlite.types.limits import MAX_BATCH, MAX_WAIT_MS
+from mqlite.requests.checks import parse_json
+from mqlite.types.limits import MAX_RECEIVE_BATCH, MAX_WAIT_MS
 
 
-@store_command(
+@session_command(
     "receive",
     help="Receive messages, print them, then complete them. A message that cannot be printed is"
     " redelivered.",
 )
 @positional("queue", "<queue>")
-@option("--max", "limit", type=Clamped(1, MAX_BATCH), default=1, help=f"1 to {MAX_BATCH}")
+@option(
+    "--max",
+    "limit",
+    type=ClampedInteger(1, MAX_RECEIVE_BATCH),
+    default=1,
+    help=f"1 to {MAX_RECEIVE_BATCH}",
+)
 @option("--wait", type=DURATION, default="0", help="wait this long for a message, up to 20s")
 @flag("--no-ack", help="leave the messages locked and print their lock tokens")
 @flag("--delete", help="receive and delete: at most once, no lock")
 @option("--attempt-id", default="", help="a retry under the same id gets the same batch")
 def receive(
-    session: Session,
+    session: CommandContext,
     queue: str,
     limit: int,
     wait: str,
@@ -55,7 +61,7 @@ def receive(
         raise CommandError("--no-ack and --delete are mutually exclusive")
     wait_ms = min(max(int(parse_duration(wait)), 0), MAX_WAIT_MS)  # Clamped, like `--max`.
     complete_after_printing = not (no_ack or delete)
-    if complete_after_printing and not streams.deliverable():
+    if complete_after_printing and not streams.is_stdout_connected():
         raise CommandError(
             "standard output is closed or the null device, so the messages would be lost: "
             "nothing was received. Use --delete to drain the queue, or --no-ack to only lock "
@@ -75,19 +81,19 @@ def receive(
             _print(messages, session.out, lock_token=bool(no_ack))
 
 
-@store_command(
+@session_command(
     "receive-deferred",
     help="Lock deferred messages by sequence number and print the tokens to settle them with.",
 )
 @positional("queue", "<queue>")
 @option("--seq", "numbers", required=True, metavar="n,n", help="sequence numbers")
-def receive_deferred(session: Session, queue: str, numbers: str) -> None:
-    seqs = read_numbers(numbers)
+def receive_deferred(session: CommandContext, queue: str, numbers: str) -> None:
+    seqs = parse_seq_numbers(numbers)
     with session.connect() as mq:
         _print(mq.receive_deferred(queue, seqs), session.out, lock_token=True)
 
 
-def read_numbers(text: str) -> list[int]:
+def parse_seq_numbers(text: str) -> list[int]:
     """Parses comma-separated positive integers, skipping empty items."""
     pieces = [piece.strip() for piece in text.split(",") if piece.strip()]
     for piece in pieces:
@@ -120,42 +126,42 @@ def _warn_renewal_failed(error: BaseException, _: object) -> None:
 def _print(messages: Sequence[Message], out: Output, *, lock_token: bool) -> None:
     """Prints the messages and flushes the output, so that a write error is noticed before they are
     completed."""
-    views = (received(message, lock_token=lock_token) for message in messages)
-    out.rows(views, received_line, none="(no messages)")
+    views = (without_peek_fields(message, include_lock_token=lock_token) for message in messages)
+    out.print_rows(views, format_received_message, empty_text="(no messages)")
     streams.flush()
 
 
-_LEASE_ARGUMENTS: Final = several(
+_LEASE_ARGUMENTS: Final = combine_parameters(
     positional("queue", "<queue>"),
-    positional("seq", "<seq>", type=SEQ),
+    positional("seq", "<seq>", type=POSITIVE_INTEGER),
     positional("lock_token", "<lock-token>"),
 )
 """The positional arguments that identify a locked message."""
 
 
-@store_command("complete", help="Complete a locked message, which removes it.")
+@session_command("complete", help="Complete a locked message, which removes it.")
 @_LEASE_ARGUMENTS
 @option("--result", default="null", metavar="json", help="the result of its job, if it is one")
-def complete(session: Session, queue: str, seq: int, lock_token: str, result: str) -> None:
-    value = json_text(result, "--result")
+def complete(session: CommandContext, queue: str, seq: int, lock_token: str, result: str) -> None:
+    value = parse_json(result, "--result")
     with session.connect() as mq:
         mq.complete(queue, seq, lock_token, result=value)
-    session.out.done(action="complete", queue=queue, seq=seq)
+    session.out.print_confirmation(action="complete", queue=queue, seq=seq)
 
 
-release = method_command(
+release = command_from_method(
     "release",
     MQ.release,
     _LEASE_ARGUMENTS,
     "Unlock a message immediately, without counting the delivery.",
 )
-defer = method_command(
+defer = command_from_method(
     "defer",
     MQ.defer,
     _LEASE_ARGUMENTS,
     "Set a locked message aside; receive-deferred gets it back.",
 )
-renew = method_command(
+renew = command_from_method(
     "renew",
     MQ.renew,
     _LEASE_ARGUMENTS,
@@ -163,7 +169,7 @@ renew = method_command(
 )
 
 
-@store_command(
+@session_command(
     "abandon",
     help=(
         "Return a locked message for redelivery. Without a delay the queue's retry policy "
@@ -175,7 +181,7 @@ renew = method_command(
 @flag("--snooze", help="count no failure")
 @option("--error", default="", help="error text, shown by 'mqlite failures'")
 def abandon(
-    session: Session,
+    session: CommandContext,
     queue: str,
     seq: int,
     lock_token: str,
@@ -185,7 +191,7 @@ def abandon(
 ) -> None:
     with session.connect() as mq:
         mq.abandon(queue, seq, lock_token, delay=_delay(delay), snooze=bool(snooze), error=error)
-    session.out.done(action="abandon", queue=queue, seq=seq)
+    session.out.print_confirmation(action="abandon", queue=queue, seq=seq)
 
 
 def _delay(delay: str) -> str:
@@ -193,13 +199,13 @@ def _delay(delay: str) -> str:
     return "0" if parse_duration(delay) < 0 else delay
 
 
-@store_command("reject", help="Dead-letter a locked message.")
+@session_command("reject", help="Dead-letter a locked message.")
 @_LEASE_ARGUMENTS
 @option("--reason", default="", help="short reason (default AppRequested)")
 @option("--detail", default="", help="longer description")
 def reject(
-    session: Session, queue: str, seq: int, lock_token: str, reason: str, detail: str
+    session: CommandContext, queue: str, seq: int, lock_token: str, reason: str, detail: str
 ) -> None:
     with session.connect() as mq:
         mq.reject(queue, seq, lock_token, reason=reason, description=detail)
-    session.out.done(action="reject", queue=queue, seq=seq)
+    session.out.print_confirmation(action="reject", queue=queue, seq=seq)

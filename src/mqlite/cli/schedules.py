@@ -11,24 +11,24 @@ from mqlite.cli.command import (
     DURATION,
     Integer,
     OneOf,
+    combine_parameters,
     flag,
     option,
     positional,
-    several,
-    store_command,
+    session_command,
 )
-from mqlite.cli.connect import Session
+from mqlite.cli.connect import CommandContext
 from mqlite.cli.messages import content_options, read_body, read_fields
 from mqlite.cli.output import format_fields, format_value
-from mqlite.cli.times import moment
+from mqlite.cli.times import format_time
 from mqlite.errors import MqliteError
 from mqlite.queue import MQ
-from mqlite.requests.schedules import PAGE
+from mqlite.requests.schedules import MAX_SCHEDULES_PER_PAGE
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.schedules import (
     DEFAULT_NEXT_RUNS,
+    MAX_LISTED_RUNS,
     MAX_NEXT_RUNS,
-    MAX_RUNS,
     MisfirePolicy,
     OverlapPolicy,
     Schedule,
@@ -44,7 +44,7 @@ _TIMEZONE: Final = option(
     "--timezone", default="UTC", metavar="zone", help="such as Europe/Berlin (default: UTC)"
 )
 _BODY: Final = positional("words", "[body]...", nargs=-1, required=False)
-_SETTING_OPTIONS: Final = several(
+_SETTING_OPTIONS: Final = combine_parameters(
     option("--cron", required=True, help="minute, hour, day of month, month, day of week"),
     _TIMEZONE,
     option(
@@ -74,7 +74,7 @@ def _read_settings(words: tuple[str, ...], flags: dict[str, Any]) -> ScheduleSet
     }
 
 
-@store_command(
+@session_command(
     "schedules create",
     help="Send a message to a queue or topic at the times of a cron expression, such as"
     " '0 3 * * *'. Without a body the message is empty.",
@@ -84,17 +84,20 @@ def _read_settings(words: tuple[str, ...], flags: dict[str, Any]) -> ScheduleSet
 @option("--queue", required=True, help="the queue or topic")
 @_SETTING_OPTIONS
 def create(
-    session: Session, name: str, words: tuple[str, ...], queue: str, cron: str, **flags: Any
+    session: CommandContext, name: str, words: tuple[str, ...], queue: str, cron: str, **flags: Any
 ) -> None:
     settings = _read_settings(words, flags)
     with session.connect() as mq:
         schedule = mq.create_schedule(name, queue=queue, cron=cron, **settings)
-    session.out.done(
-        action="schedules-create", queue=queue, schedule=name, next=moment(schedule.next_run_at_ms)
+    session.out.print_confirmation(
+        action="schedules-create",
+        queue=queue,
+        schedule=name,
+        next=format_time(schedule.next_run_at_ms),
     )
 
 
-@store_command(
+@session_command(
     "schedules update",
     help="Replace a schedule's settings; omitted ones return to their defaults.",
 )
@@ -104,7 +107,7 @@ def create(
 @option("--version", type=Integer(1), help="only if this is still its version")
 @_SETTING_OPTIONS
 def update(
-    session: Session,
+    session: CommandContext,
     name: str,
     words: tuple[str, ...],
     queue: str,
@@ -115,39 +118,39 @@ def update(
     settings = _read_settings(words, flags)
     with session.connect() as mq:
         schedule = mq.update_schedule(name, queue=queue, cron=cron, version=version, **settings)
-    session.out.done(
+    session.out.print_confirmation(
         action="schedules-update",
         schedule=name,
         version=schedule.version,
-        next=moment(schedule.next_run_at_ms),
+        next=format_time(schedule.next_run_at_ms),
     )
 
 
-@store_command("schedules next", help="Show the next times of a cron expression.")
+@session_command("schedules next", help="Show the next times of a cron expression.")
 @positional("cron", "<cron>")
 @_TIMEZONE
 @option("--limit", type=Integer(1, MAX_NEXT_RUNS), default=DEFAULT_NEXT_RUNS, help="how many times")
-def next_runs(session: Session, cron: str, timezone: str, limit: int) -> None:
+def next_runs(session: CommandContext, cron: str, timezone: str, limit: int) -> None:
     with session.connect_stateless() as mq:
         times = mq.next_runs(cron, timezone=timezone, limit=limit)
-    session.out.rows(times, _time_line, none="(never)")
+    session.out.print_rows(times, _time_line, empty_text="(never)")
 
 
 def _time_line(at: datetime) -> str:
-    return moment(int(at.timestamp() * 1000))
+    return format_time(int(at.timestamp() * 1000))
 
 
-@store_command("schedules list", help="List schedules with the time of their next run.")
-def list_schedules(session: Session) -> None:
+@session_command("schedules list", help="List schedules with the time of their next run.")
+def list_schedules(session: CommandContext) -> None:
     with session.connect() as mq:
-        session.out.rows(_all_schedules(mq), _schedule_line, none="(no schedules)")
+        session.out.print_rows(_all_schedules(mq), _schedule_line, empty_text="(no schedules)")
 
 
 def _all_schedules(mq: MQ) -> Iterator[Schedule]:
     """Yields all schedules. They are fetched in pages, because each contains a message that may be
     large."""
     last = None
-    while page := mq.list_schedules(after=last, limit=PAGE):
+    while page := mq.list_schedules(after=last, limit=MAX_SCHEDULES_PER_PAGE):
         yield from page
         last = page[-1]
 
@@ -155,51 +158,51 @@ def _all_schedules(mq: MQ) -> Iterator[Schedule]:
 def _schedule_line(schedule: Schedule) -> str:
     return (
         f"{format_value(schedule.name):<20} queue={format_value(schedule.queue):<20}"
-        f" next={moment(schedule.next_run_at_ms)} cron={format_value(schedule.cron)}"
+        f" next={format_time(schedule.next_run_at_ms)} cron={format_value(schedule.cron)}"
         f" timezone={schedule.timezone}{' paused' if schedule.paused else ''}"
     )
 
 
-@store_command("schedules delete", help="Delete a schedule; messages that it has sent stay.")
+@session_command("schedules delete", help="Delete a schedule; messages that it has sent stay.")
 @_NAME
 @_QUEUE
-def delete(session: Session, name: str, queue: str) -> None:
+def delete(session: CommandContext, name: str, queue: str) -> None:
     with session.connect() as mq:
         mq.delete_schedule(name, queue=queue)
-    session.out.done(action="schedules-delete", schedule=name)
+    session.out.print_confirmation(action="schedules-delete", schedule=name)
 
 
-@store_command("schedules pause", help="Pause a schedule.")
+@session_command("schedules pause", help="Pause a schedule.")
 @_NAME
 @_QUEUE
-def pause(session: Session, name: str, queue: str) -> None:
+def pause(session: CommandContext, name: str, queue: str) -> None:
     with session.connect() as mq:
         mq.pause_schedule(name, queue=queue)
-    session.out.done(action="schedules-pause", schedule=name)
+    session.out.print_confirmation(action="schedules-pause", schedule=name)
 
 
-@store_command(
+@session_command(
     "schedules resume",
     help="Resume a paused schedule. Its misfire policy applies to the times it missed.",
 )
 @_NAME
 @_QUEUE
-def resume(session: Session, name: str, queue: str) -> None:
+def resume(session: CommandContext, name: str, queue: str) -> None:
     with session.connect() as mq:
         mq.resume_schedule(name, queue=queue)
-    session.out.done(action="schedules-resume", schedule=name)
+    session.out.print_confirmation(action="schedules-resume", schedule=name)
 
 
-@store_command("schedules run", help="Run a schedule now, without changing its regular times.")
+@session_command("schedules run", help="Run a schedule now, without changing its regular times.")
 @_NAME
 @_QUEUE
 @flag("--force", help="even if the previous run is unfinished")
-def run(session: Session, name: str, queue: str, force: bool | None) -> None:
+def run(session: CommandContext, name: str, queue: str, force: bool | None) -> None:
     with session.connect() as mq:
         schedule_run = mq.run_schedule(name, queue=queue, force=bool(force))
         # Text output labels the id as "job" if it is one. JSON output always uses "message-id".
         is_job = (
-            not session.out.json
+            not session.out.is_json
             and schedule_run.message_id
             and _is_job(mq, schedule_run.message_id)
         )
@@ -207,7 +210,7 @@ def run(session: Session, name: str, queue: str, force: bool | None) -> None:
         "job" if is_job else "message-id": schedule_run.message_id,
         "error": schedule_run.error,
     }
-    session.out.done(
+    session.out.print_confirmation(
         action="schedules-run",
         schedule=name,
         status=schedule_run.status,
@@ -224,22 +227,22 @@ def _is_job(mq: MQ, message_id: str) -> bool:
     return True
 
 
-@store_command("schedules runs", help="List a schedule's latest runs, newest first.")
+@session_command("schedules runs", help="List a schedule's latest runs, newest first.")
 @_NAME
 @_QUEUE
-@option("--limit", type=Integer(1, MAX_RUNS), default=20, help="at most this many")
+@option("--limit", type=Integer(1, MAX_LISTED_RUNS), default=20, help="at most this many")
 @option("--before", type=Integer(1, MAX_INT64), metavar="ms", help="continue below this epoch time")
-def runs(session: Session, name: str, queue: str, limit: int, before: int | None) -> None:
+def runs(session: CommandContext, name: str, queue: str, limit: int, before: int | None) -> None:
     with session.connect() as mq:
         schedule_runs = mq.schedule_runs(name, queue=queue, before_ms=before or 0, limit=limit)
-    session.out.rows(schedule_runs, _run_line, none="(no runs)")
+    session.out.print_rows(schedule_runs, _run_line, empty_text="(no runs)")
     if len(schedule_runs) == limit:
-        streams.note(f"there may be more: --before {schedule_runs[-1].scheduled_for_ms}")
+        streams.print_note(f"there may be more: --before {schedule_runs[-1].scheduled_for_ms}")
 
 
 def _run_line(run: ScheduleRun) -> str:
-    finished = moment(run.finished_at_ms) if run.finished_at_ms else ""
+    finished = format_time(run.finished_at_ms) if run.finished_at_ms else ""
     details = format_fields(
         {"finished": finished, "message-id": run.message_id, "error": run.error}
     )
-    return f"{moment(run.scheduled_for_ms)} {run.status:<9}{details}"
+    return f"{format_time(run.scheduled_for_ms)} {run.status:<9}{details}"

@@ -16,11 +16,11 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 import mqlite
 from mqlite.cli import connect, streams
 from mqlite.cli.command import command, flag, has_location_option, option, with_location_options
-from mqlite.cli.settings import CONFIG, read_settings
+from mqlite.cli.settings import CONFIG_OPTION, load_configuration
 from mqlite.cli.streams import CommandError
 from mqlite.errors import InvalidArgument
-from mqlite.requests.checks import bearer_token
-from mqlite.runtime.text_input import unwrapped
+from mqlite.requests.checks import validate_bearer_token
+from mqlite.runtime.text_input import strip_quotes_and_whitespace
 from mqlite.types.keys import generate_token
 
 if TYPE_CHECKING:
@@ -35,11 +35,11 @@ _ON: Final = ("on", "true", "1", "yes")
 
 
 class Auth(NamedTuple):
-    """The tokens to accept, or "off". `generated` is the token that was generated for this run, if
+    """The tokens to accept, or "off". `generated_token` is the token that was generated for this run, if
     any."""
 
     tokens: list[str] | Literal["off"]
-    generated: str = ""
+    generated_token: str = ""
 
     def __repr__(self) -> str:
         return f"Auth({'off' if self.tokens == 'off' else len(self.tokens)})"
@@ -47,7 +47,7 @@ class Auth(NamedTuple):
 
 @command("serve", help="Run a broker on the database of MQLITE_DB until it is stopped.")
 @with_location_options
-@CONFIG
+@CONFIG_OPTION
 @option("--addr", help="address to listen on (or MQLITE_ADDR; default :6754)")
 @flag("--insecure-allow-remote", help="without auth, accept connections from other machines")
 @option(
@@ -71,34 +71,40 @@ def serve(
     diagnostic_log: str | None,
 ) -> None:
     # `--app` sets MQLITE_ENDPOINT if the application uses a broker. `serve` needs a database.
-    if has_location_option() and connect.variable("MQLITE_ENDPOINT"):
+    if has_location_option() and connect.read_env_var("MQLITE_ENDPOINT"):
         raise CommandError("the application of --app uses a broker; give its database as --db")
-    settings = read_settings(config)
-    with settings.in_environment():
-        address = listen_address(addr, connect.variable("MQLITE_ADDR"))
-        auth = broker_auth(connect.variable("MQLITE_TOKENS"))
+    settings = load_configuration(config)
+    with settings.applied_to_environment():
+        address = choose_listen_address(addr, connect.read_env_var("MQLITE_ADDR"))
+        auth = parse_auth_tokens(connect.read_env_var("MQLITE_TOKENS"))
         if auth.tokens == "off" and not (insecure_allow_remote or is_loopback(address)):
             raise CommandError(
                 f"refusing to serve on {address} with MQLITE_TOKENS=off: other machines could reach"
                 f" it. Use --addr 127.0.0.1:{_port(address)}, or --insecure-allow-remote"
             )
-        from mqlite.broker.crossorigin import origin_setting
+        from mqlite.broker.crossorigin import parse_cors_setting
         from mqlite.broker.serve import ServeOptions
 
         options = ServeOptions(
-            monitor_tokens=monitor_tokens(connect.variable("MQLITE_MONITOR_TOKENS"), auth),
-            metrics=metrics_setting(metrics, auth),
-            ui=switch("MQLITE_UI", default=True),
-            cors=origin_setting(connect.variable("MQLITE_CORS"), auth=auth.tokens != "off"),
-            allowed_hosts=host_names(allowed_hosts, connect.variable("MQLITE_ALLOWED_HOSTS")),
+            monitor_tokens=parse_monitor_tokens(
+                connect.read_env_var("MQLITE_MONITOR_TOKENS"), auth
+            ),
+            metrics=choose_metrics_setting(metrics, auth),
+            ui=read_bool_env("MQLITE_UI", default=True),
+            cors=parse_cors_setting(connect.read_env_var("MQLITE_CORS"), auth=auth.tokens != "off"),
+            allowed_hosts=parse_allowed_hosts(
+                allowed_hosts, connect.read_env_var("MQLITE_ALLOWED_HOSTS")
+            ),
             insecure_allow_remote=bool(insecure_allow_remote),
-            **settings.serving,
+            **settings.serve_options,
         )
-        settings.log()
+        settings.configure_logging()
         with ExitStack() as stack:
             _stop_on_hang_up(stack)
             _open_diagnostic_log(stack, diagnostic_log)
-            mq = stack.enter_context(connect.embedded(**(connect.retention() | settings.options)))
+            mq = stack.enter_context(
+                connect.embedded_handle(**(connect.dlq_limits_from_env() | settings.open_options))
+            )
             _run(mq, address, auth, options, settings.path)
         logging.getLogger("mqlite.broker").info("database closed")
 
@@ -110,12 +116,12 @@ def _run(mq: Embedded, address: str, auth: Auth, options: ServeOptions, config_p
     mode = "off" if auth.tokens == "off" else "bearer tokens"
 
     def ready(url: str) -> None:
-        streams.note(f"mqlite {mqlite.__version__}, {status.backend} {status.location}")
-        streams.note(f"auth: {mode}, CORS: {options['cors'] or 'off'}")
+        streams.print_note(f"mqlite {mqlite.__version__}, {status.backend} {status.location}")
+        streams.print_note(f"auth: {mode}, CORS: {options['cors'] or 'off'}")
         for warning in status.warnings:
             streams.warn(warning)
         if options["ui"]:
-            streams.note(f"console: {url}/ui/")
+            streams.print_note(f"console: {url}/ui/")
         _announce(url, auth, config_path)
 
     try:
@@ -123,22 +129,22 @@ def _run(mq: Embedded, address: str, auth: Auth, options: ServeOptions, config_p
     except ImportError as error:
         raise CommandError(str(error)) from None
     except OSError as error:
-        raise CommandError(cannot_listen(address, error)) from None
+        raise CommandError(listen_error_message(address, error)) from None
 
 
 def _announce(url: str, auth: Auth, config_path: str) -> None:
     """Prints that the broker is ready. If its token was generated, also prints commands to try;
     this is the only place that prints that token."""
-    streams.note(f"ready: {url}")
-    if auth.generated:
-        streams.note(
+    streams.print_note(f"ready: {url}")
+    if auth.generated_token:
+        streams.print_note(
             "\nIn another terminal:\n\n"
-            f"  export MQLITE_ENDPOINT={url} MQLITE_TOKEN={auth.generated}\n"
+            f"  export MQLITE_ENDPOINT={url} MQLITE_TOKEN={auth.generated_token}\n"
             f"  {_program()} create-queue jobs && {_program()} send jobs hello\n"
             f"  {_program()} receive jobs\n"
         )
-    if auth.generated and config_path:
-        streams.note(
+    if auth.generated_token and config_path:
+        streams.print_note(
             "BlockQueue clients send no token, and are refused. To accept all local clients, "
             f"set http.tokens to off in {config_path}\n"
         )
@@ -152,7 +158,7 @@ def _program() -> str:
     return "mqlite" if shutil.which("mqlite") == path else shlex.quote(path)
 
 
-def listen_address(flag: str | None, setting: str | None) -> str:
+def choose_listen_address(flag: str | None, setting: str | None) -> str:
     """Returns the address from `--addr` (`flag`), MQLITE_ADDR (`setting`) or the default, in that
     order. A blank value is an error."""
     for name, value in (("--addr", flag), ("MQLITE_ADDR", setting)):
@@ -163,7 +169,7 @@ def listen_address(flag: str | None, setting: str | None) -> str:
     return DEFAULT_ADDR
 
 
-def broker_auth(setting: str | None) -> Auth:
+def parse_auth_tokens(setting: str | None) -> Auth:
     """Parses MQLITE_TOKENS: a comma-separated list, or `off` to disable authentication. If it is
     unset or blank, generates a token."""
     value = (setting or "").strip()
@@ -179,10 +185,10 @@ def broker_auth(setting: str | None) -> Auth:
         raise CommandError("MQLITE_TOKENS holds no token; unset it to generate one, or use 'off'")
     if "off" in map(str.lower, tokens):
         raise CommandError("MQLITE_TOKENS is either 'off' or a list of tokens, not both")
-    return Auth([bearer_token(token, "MQLITE_TOKENS") for token in tokens])
+    return Auth([validate_bearer_token(token, "MQLITE_TOKENS") for token in tokens])
 
 
-def monitor_tokens(setting: str | None, auth: Auth) -> list[str]:
+def parse_monitor_tokens(setting: str | None, auth: Auth) -> list[str]:
     """Parses MQLITE_MONITOR_TOKENS, a comma-separated list. Unset, blank or `off` means no
     tokens."""
     if not _is_set(setting):
@@ -194,21 +200,21 @@ def monitor_tokens(setting: str | None, auth: Auth) -> list[str]:
         raise CommandError("MQLITE_MONITOR_TOKENS needs authentication, but MQLITE_TOKENS is off")
     if not set(tokens).isdisjoint(auth.tokens):
         raise CommandError("MQLITE_MONITOR_TOKENS and MQLITE_TOKENS must not share a token")
-    return [bearer_token(token, "MQLITE_MONITOR_TOKENS") for token in tokens]
+    return [validate_bearer_token(token, "MQLITE_MONITOR_TOKENS") for token in tokens]
 
 
 def _split_tokens(text: str) -> list[str]:
     """Splits a comma-separated list of tokens."""
-    return [token for token in map(unwrapped, text.split(",")) if token]
+    return [token for token in map(strip_quotes_and_whitespace, text.split(",")) if token]
 
 
-def host_names(flag: str | None, setting: str | None) -> list[str]:
+def parse_allowed_hosts(flag: str | None, setting: str | None) -> list[str]:
     """Returns the comma-separated host names from `--allowed-hosts` (`flag`), or else from
     MQLITE_ALLOWED_HOSTS (`setting`)."""
-    from mqlite.broker.crossorigin import host_name
+    from mqlite.broker.crossorigin import normalize_allowed_host
 
     text = (setting if flag is None else flag) or ""
-    return [host_name(piece) for piece in text.split(",") if piece.strip()]
+    return [normalize_allowed_host(piece) for piece in text.split(",") if piece.strip()]
 
 
 def is_loopback(address: str) -> bool:
@@ -229,17 +235,17 @@ def _port(address: str) -> str:
     return port if port.isdigit() else DEFAULT_ADDR.removeprefix(":")
 
 
-def metrics_setting(flag: bool | None, auth: Auth) -> MetricsSetting:
+def choose_metrics_setting(flag: bool | None, auth: Auth) -> MetricsSetting:
     """Returns whether to serve /metrics, from `--metrics` or else MQLITE_METRICS. A broker without
     authentication serves metrics only if MQLITE_METRICS is `anonymous`."""
-    if flag is not False and (connect.variable("MQLITE_METRICS") or "").lower() == "anonymous":
+    if flag is not False and (connect.read_env_var("MQLITE_METRICS") or "").lower() == "anonymous":
         if auth.tokens != "off":
             raise CommandError(
                 "MQLITE_METRICS is anonymous, but MQLITE_TOKENS is not off; set it to true, and"
                 " scrape with a monitor token"
             )
         return "anonymous"
-    enabled = switch("MQLITE_METRICS", default=False) if flag is None else flag
+    enabled = read_bool_env("MQLITE_METRICS", default=False) if flag is None else flag
     if enabled and auth.tokens == "off":
         name = "MQLITE_METRICS" if flag is None else "--metrics"
         raise CommandError(
@@ -249,9 +255,9 @@ def metrics_setting(flag: bool | None, auth: Auth) -> MetricsSetting:
     return enabled
 
 
-def switch(name: str, *, default: bool) -> bool:
+def read_bool_env(name: str, *, default: bool) -> bool:
     """Parses a boolean environment variable. Returns `default` if it is unset or blank."""
-    value = connect.variable(name)
+    value = connect.read_env_var(name)
     if not value:
         return default
     if value.lower() not in (*_ON, *_OFF):
@@ -271,14 +277,14 @@ def _stop_on_hang_up(stack: ExitStack) -> None:
 def _open_diagnostic_log(stack: ExitStack, flag_value: str | None) -> None:
     """Opens the log file that `--diagnostic-log` or else MQLITE_DIAGNOSTIC_LOG names, and keeps it
     open until `stack` is closed. A blank value or `off` disables the log."""
-    path = connect.variable("MQLITE_DIAGNOSTIC_LOG") if flag_value is None else flag_value
+    path = connect.read_env_var("MQLITE_DIAGNOSTIC_LOG") if flag_value is None else flag_value
     if not _is_set(path):
         return
     from mqlite.diagnostics import diagnostic_log
 
     logger = logging.getLogger("mqlite")
     log_context = diagnostic_log(
-        os.path.expanduser((path or "").strip()), logger, database=connect.database()
+        os.path.expanduser((path or "").strip()), logger, database=connect.database_from_env()
     )
     try:
         stack.enter_context(log_context)
@@ -292,7 +298,7 @@ def _is_set(value: str | None) -> bool:
     return (value or "").strip().lower() not in ("", "off")
 
 
-def cannot_listen(address: str, problem: OSError) -> str:
+def listen_error_message(address: str, problem: OSError) -> str:
     """Returns the error message for a failure to listen on `address`."""
     if problem.errno == errno.EADDRINUSE:
         return f"{address} is in use; is another broker running? Choose another with --addr"

@@ -14,19 +14,21 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import quote, unquote
 
 from mqlite.cli.command import option
-from mqlite.cli.configuration import Configuration, PgsqlSection, read
+from mqlite.cli.configuration import Configuration, PgsqlSection, read_configuration
 from mqlite.cli.streams import CommandError
 from mqlite.errors import MqliteError
-from mqlite.runtime.text_input import unwrapped
+from mqlite.runtime.text_input import strip_quotes_and_whitespace
 
 if TYPE_CHECKING:
     from mqlite.broker.serve import ServeOptions
     from mqlite.embedded.core import OpenOptions
 
 LOGGER: Final = logging.getLogger("mqlite.broker")
-CONFIG: Final = option("--config", metavar="path", help="configuration file in BlockQueue's format")
+CONFIG_OPTION: Final = option(
+    "--config", metavar="path", help="configuration file in BlockQueue's format"
+)
 
-NO_EFFECT: Final = (
+IGNORED_KEYS: Final = (
     "sqlite.busy_timeout",
     "sqlite.max_open_conns",
     "sqlite.max_idle_conns",
@@ -60,7 +62,7 @@ class LoadedConfiguration(NamedTuple):
     parsed: Configuration | None = None
 
     @contextmanager
-    def in_environment(self) -> Iterator[None]:
+    def applied_to_environment(self) -> Iterator[None]:
         """Sets unset environment variables from the file, for the duration of a `with` block.
 
         All code that reads a variable then follows the same precedence: the environment first, then
@@ -90,7 +92,7 @@ class LoadedConfiguration(NamedTuple):
         if self.parsed is None:
             return {}
         http, retention = self.parsed.http, self.parsed.maintenance
-        section = self.parsed.database
+        section = self.parsed.database_section_name
         credential = ""
         if section == "sqlite":
             database, durability = self.parsed.sqlite.db_name, self.parsed.sqlite.durability
@@ -123,7 +125,7 @@ class LoadedConfiguration(NamedTuple):
         return variables | ({"MQLITE_TOKENS": ("http.tokens", http.tokens)} if http.tokens else {})
 
     @property
-    def options(self) -> OpenOptions:
+    def open_options(self) -> OpenOptions:
         """The options for opening the database. A `writer` limit of 0 selects the default."""
         if self.parsed is None:
             return {}
@@ -136,7 +138,7 @@ class LoadedConfiguration(NamedTuple):
         return open_options
 
     @property
-    def serving(self) -> ServeOptions:
+    def serve_options(self) -> ServeOptions:
         """The options for the broker. A header or idle timeout of 0 means no timeout."""
         if self.parsed is None:
             return {}
@@ -153,31 +155,33 @@ class LoadedConfiguration(NamedTuple):
             ),
         }
 
-    def log(self) -> None:
+    def configure_logging(self) -> None:
         """Sets up logging, and logs which of the file's keys have no effect."""
-        from mqlite.cli.logs import log_to
+        from mqlite.cli.logs import configure_logging
 
         if self.parsed is None:
-            log_to()
+            configure_logging()
             return
         log_section = self.parsed.logging
-        log_to(stdout=not log_section.stderr, level=log_section.level, form=log_section.type)
-        unused_databases = {"sqlite", "pgsql", "turso"} - {self.parsed.database}
+        configure_logging(
+            stdout=not log_section.stderr, level=log_section.level, log_format=log_section.type
+        )
+        unused_databases = {"sqlite", "pgsql", "turso"} - {self.parsed.database_section_name}
         ignored = [
             key
             for key in self.parsed.given
-            if key in NO_EFFECT or key.partition(".")[0] in unused_databases
+            if key in IGNORED_KEYS or key.partition(".")[0] in unused_databases
         ]
         if ignored:
             LOGGER.info("%s: these keys have no effect: %s", self.path, ", ".join(ignored))
 
 
-def read_settings(path: str | None) -> LoadedConfiguration:
+def load_configuration(path: str | None) -> LoadedConfiguration:
     """Reads the file that `--config` names, if any. Raises CommandError."""
     if path is None:
         return LoadedConfiguration()
-    parsed = read(path)
-    section = parsed.database
+    parsed = read_configuration(path)
+    section = parsed.database_section_name
     for key in _REQUIRED_KEYS[section]:
         if not getattr(getattr(parsed, section), key):
             raise CommandError(f"{path}: {section}.{key} is missing; it names the database")
@@ -186,7 +190,7 @@ def read_settings(path: str | None) -> LoadedConfiguration:
 
 def _split_token(url: str) -> tuple[str, str]:
     """Splits a libSQL URL into the URL without `authToken`, and that token."""
-    base_url, _, query = unwrapped(url).partition("?")
+    base_url, _, query = strip_quotes_and_whitespace(url).partition("?")
     options = query.split("&") if query else []
     tokens = [each for each in options if each.startswith("authToken=")]
     other_options = "&".join(each for each in options if each not in tokens)

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final, TextIO
 
-from mqlite.runtime.quoting import in_one_line
+from mqlite.runtime.quoting import escape_to_one_line
 
 RED: Final = 31
 GREEN: Final = 32
@@ -32,7 +32,7 @@ class CommandError(Exception):
         self.detail = detail
 
 
-def refusal(reason: str) -> CommandError:
+def command_error_from_refusal(reason: str) -> CommandError:
     """Converts the message of a refused request to a CommandError. If the message ends with an
     excerpt of a filter that marks the error's position, that excerpt becomes the `detail`."""
     excerpt = _EXCERPT.search(reason)
@@ -43,7 +43,7 @@ class OutputLost(CommandError):
     """Writing to standard output failed."""
 
 
-def prepare() -> None:
+def reopen_closed_streams() -> None:
     """Makes the standard streams usable, even if the parent process closed them.
 
     A closed descriptor is reopened on the null device. Otherwise a database file could get that
@@ -61,8 +61,8 @@ def prepare() -> None:
         sys.stdout.reconfigure(encoding="utf-8", errors="backslashreplace")
 
 
-def deliverable() -> bool:
-    """Whether standard output goes anywhere. It does not if it is the null device, which `prepare`
+def is_stdout_connected() -> bool:
+    """Whether standard output goes anywhere. It does not if it is the null device, which `reopen_closed_streams`
     also substitutes for a closed stream."""
     try:
         out = os.fstat(sys.stdout.fileno())
@@ -102,12 +102,12 @@ def discard_output() -> None:
     os.close(null)
 
 
-def note(text: str) -> None:
+def print_note(text: str) -> None:
     """Print the lines of `text` on standard error, without control characters."""
-    styled("\n".join(map(in_one_line, text.split("\n"))))
+    print_raw_to_stderr("\n".join(map(escape_to_one_line, text.split("\n"))))
 
 
-def styled(text: str) -> None:
+def print_raw_to_stderr(text: str) -> None:
     """Prints text on standard error, ignoring write errors. The text may have colour codes, so the
     caller must sanitize it."""
     with suppress(OSError):
@@ -116,20 +116,20 @@ def styled(text: str) -> None:
 
 def _print_labeled(kind: str, message: str, color: int) -> None:
     """Prints `kind: message` on standard error, always as one line."""
-    styled(f"{colored(f'{kind}:', color, sys.stderr)} {in_one_line(message)}")
+    print_raw_to_stderr(f"{colored(f'{kind}:', color, sys.stderr)} {escape_to_one_line(message)}")
 
 
-def error(message: str, detail: str = "") -> None:
+def print_error(message: str, detail: str = "") -> None:
     _print_labeled("error", message, RED)
     if detail:
-        note(detail)
+        print_note(detail)
 
 
 def warn(message: str) -> None:
     _print_labeled("warning", message, YELLOW)
 
 
-def nearest(word: str, known: Iterable[str], dashes: str = "") -> str:
+def format_did_you_mean(word: str, known: Iterable[str], dashes: str = "") -> str:
     """Returns a suggestion such as `, did you mean 'receive'?`, or an empty string if no known word
     is similar."""
     from difflib import get_close_matches

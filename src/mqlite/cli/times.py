@@ -5,10 +5,10 @@ from __future__ import annotations
 from datetime import UTC, datetime
 
 from mqlite.cli.streams import CommandError
-from mqlite.durations import normalize_time, parse_duration, rfc3339
+from mqlite.durations import format_rfc3339, normalize_time, parse_duration
 
 
-def read_time(text: str, flag: str, now: int) -> datetime:
+def parse_future_time(text: str, flag: str, now: int) -> datetime:
     """Parses an RFC 3339 time, or a duration from `now` (epoch milliseconds). The result must be in
     the future.
 
@@ -31,6 +31,6 @@ def _time_after_duration(text: str, flag: str, now: int) -> datetime:
         raise CommandError(f"{flag} is too far away: {text!r}") from None
 
 
-def moment(ms: int) -> str:
+def format_time(ms: int) -> str:
     """Formats epoch milliseconds as RFC 3339, or as `never` for 0."""
-    return rfc3339(ms) if ms else "never"
+    return format_rfc3339(ms) if ms else "never"

@@ -4,52 +4,52 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from mqlite.cli.command import flag, method_command, option, positional, store_command
-from mqlite.cli.connect import Session
+from mqlite.cli.command import command_from_method, flag, option, positional, session_command
+from mqlite.cli.connect import CommandContext
 from mqlite.cli.messages import content_options, read_body, read_fields
-from mqlite.cli.output import format_value, quoted
-from mqlite.durations import rfc3339
+from mqlite.cli.output import format_value, quote_bytes
+from mqlite.durations import format_rfc3339
 from mqlite.queue import MQ
 from mqlite.types.messages import DeliveryStatus
 from mqlite.types.queues import TopicInfo
 
 _TOPIC: Final = positional("topic", "<topic>")
 
-create = method_command(
+create = command_from_method(
     "topics create",
     MQ.create_topic,
     _TOPIC,
     "Create a permanent topic, which needs no subscriptions.",
 )
-delete = method_command(
+delete = command_from_method(
     "topics delete",
     MQ.delete_topic,
     _TOPIC,
     "Delete a topic with its subscriptions and all their messages.",
 )
-pause = method_command(
+pause = command_from_method(
     "topics pause",
     MQ.pause_topic,
     _TOPIC,
     "Stop deliveries from all subscriptions; it still accepts messages.",
 )
-resume = method_command(
+resume = command_from_method(
     "topics resume", MQ.resume_topic, _TOPIC, "Resume deliveries from a paused topic."
 )
 
 
-@store_command("topics list", help="List topics.")
-def list_topics(session: Session) -> None:
+@session_command("topics list", help="List topics.")
+def list_topics(session: CommandContext) -> None:
     with session.connect() as mq:
         topics = mq.list_topics()
-    session.out.rows(topics, _topic_line, none="(no topics)")
+    session.out.print_rows(topics, _topic_line, empty_text="(no topics)")
 
 
 def _topic_line(topic: TopicInfo) -> str:
     return f"{format_value(topic.name):<24} id={topic.id}{' paused' if topic.paused else ''}"
 
 
-@store_command(
+@session_command(
     "publish",
     help="Publish a message to every subscription of a topic, and print its id; see send for the"
     " body.",
@@ -61,7 +61,7 @@ def _topic_line(topic: TopicInfo) -> str:
 @flag("--no-wait", help="do not wait until it is written; a crash can lose it")
 @content_options
 def publish(
-    session: Session,
+    session: CommandContext,
     topic: str,
     words: tuple[str, ...],
     key: str,
@@ -74,41 +74,43 @@ def publish(
         published = mq.publish(
             topic, body, idempotency_key=key, at=at or None, wait=not no_wait, **fields
         )
-    if session.out.json:
-        session.out.document(published)
+    if session.out.is_json:
+        session.out.print_json(published)
         return
     duplicate_field = {"duplicate": "true"} if published.duplicate else {}
-    at = rfc3339(published.scheduled_at_ms)
-    session.out.done(topic=topic, id=published.message_id, at=at, **duplicate_field)
+    at = format_rfc3339(published.scheduled_at_ms)
+    session.out.print_confirmation(topic=topic, id=published.message_id, at=at, **duplicate_field)
 
 
-@store_command("message", help="Show a published message's status in each subscription.")
+@session_command("message", help="Show a published message's status in each subscription.")
 @_TOPIC
 @positional("message_id", "<id>")
-def message(session: Session, topic: str, message_id: str) -> None:
+def message(session: CommandContext, topic: str, message_id: str) -> None:
     with session.connect() as mq:
         status = mq.get_message(topic, message_id)
-    if session.out.json:
-        session.out.document(status)
+    if session.out.is_json:
+        session.out.print_json(status)
         return
     key = f" key={format_value(status.idempotency_key)}" if status.idempotency_key else ""
     conflicts = f" conflicts={status.conflicts}" if status.conflicts else ""
-    published = rfc3339(status.published_at_ms)
-    session.out.line(f"published={published}{key}{conflicts} body={quoted(status.message.body)}")
-    session.out.rows(status.deliveries, _delivery_line, none="")
+    published = format_rfc3339(status.published_at_ms)
+    session.out.print_line(
+        f"published={published}{key}{conflicts} body={quote_bytes(status.message.body)}"
+    )
+    session.out.print_rows(status.deliveries, _delivery_line, empty_text="")
 
 
-@store_command(
+@session_command(
     "cancel-message",
     help="Cancel all unfinished deliveries of a published message, even locked ones.",
 )
 @_TOPIC
 @positional("message_id", "<id>")
 @option("--reason", default="", help="reason; stored if subscriptions retain messages")
-def cancel_message(session: Session, topic: str, message_id: str, reason: str) -> None:
+def cancel_message(session: CommandContext, topic: str, message_id: str, reason: str) -> None:
     with session.connect() as mq:
         deliveries = mq.cancel_message(topic, message_id, reason=reason)
-    session.out.rows(deliveries, _delivery_line, none="")
+    session.out.print_rows(deliveries, _delivery_line, empty_text="")
 
 
 def _delivery_line(delivery: DeliveryStatus) -> str:

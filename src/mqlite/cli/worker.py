@@ -33,43 +33,45 @@ from mqlite.cli.command import (
     flag,
     option,
     positional,
-    store_command,
+    session_command,
 )
-from mqlite.cli.connect import Session
+from mqlite.cli.connect import CommandContext
 from mqlite.cli.streams import CommandError
 from mqlite.cli.worker_app import (
     CLEAR_LINE,
     StoreAddress,
     WorkerArguments,
-    load,
-    open_queue,
-    own_loggers,
+    create_stderr_handler,
+    list_mqlite_loggers,
+    load_application,
+    open_handle,
+    read_broker_variables,
     set_up_logging,
-    stderr_handler,
-    target_variables,
 )
 from mqlite.durations import to_ms
 from mqlite.errors import MqliteError
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.frontend.workers import Workers
-from mqlite.receiver.logins import is_refusal
-from mqlite.receiver.options import DEFAULT_DRAIN, MAX_CONCURRENCY, MAX_WEIGHT
-from mqlite.runtime.quoting import in_one_line
-from mqlite.stores.urls import on_server
+from mqlite.receiver.logins import is_login_refusal
+from mqlite.receiver.options import DEFAULT_DRAIN_TIMEOUT_S, MAX_CONCURRENCY, MAX_WEIGHT
+from mqlite.runtime.quoting import escape_to_one_line
+from mqlite.stores.urls import is_server_url
 from mqlite.supervisor.children import ChildHandle, ChildOptions
 from mqlite.supervisor.log_relay import LogRelay
-from mqlite.supervisor.monitor import Redeclared
-from mqlite.supervisor.supervise import Supervisor, dismiss, start_child
+from mqlite.supervisor.monitor import ChildConfigurationChanged
+from mqlite.supervisor.supervise import Supervisor, start_child, stop_unused_child
 
 _REDRAW_S: Final = 0.5
 _MAX_LOGGED_HANDLERS: Final = 20
 _SIZE: Final = re.compile(r"(\d+(?:\.\d+)?) ?(?:([kmg])i?b?)?", re.IGNORECASE)
-LEVELS: Final = ("debug", "info", "warning", "error")
+LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 _log: Final = logging.getLogger(__name__)
 
 
-@store_command(
-    "worker", help="Run the tasks or handlers of a module until it is stopped.", locate=False
+@session_command(
+    "worker",
+    help="Run the tasks or handlers of a module until it is stopped.",
+    add_location_options=False,
 )
 @positional("module", "<module[:name]>", required=False)
 @option("--app", metavar="module:app", help="the same as the argument")
@@ -98,15 +100,15 @@ _log: Final = logging.getLogger(__name__)
 )
 @flag("--no-tracebacks", help="do not store tracebacks (or MQLITE_TRACEBACKS=off)")
 @flag("--in-process", help="run handlers in this process, unsupervised, as for a debugger")
-@option("--log-level", type=AnyCaseOf(*LEVELS), default="info", help=", ".join(LEVELS))
+@option("--log-level", type=AnyCaseOf(*LOG_LEVELS), default="info", help=", ".join(LOG_LEVELS))
 @option("--log-format", type=OneOf("text", "json"), default="text", help="text or json")
 @flag("--reload", help="restart when a Python file changes; needs the reload extra")
-def worker(session: Session, module: str | None, app: str | None, **flags: Any) -> None:
+def worker(session: CommandContext, module: str | None, app: str | None, **flags: Any) -> None:
     context = click.get_current_context()
     if module and app:
         raise CommandError("give the application either as the argument or as --app")
     if not (app := module or app):
-        raise worker.misused(context, "got 0 arguments")
+        raise worker.usage_error(context, "got 0 arguments")
     check_one_location(db=flags["db"], endpoint=context.params["endpoint"] or None)
     if flags["reload"]:
         return _run_with_reload()
@@ -127,7 +129,7 @@ def worker(session: Session, module: str | None, app: str | None, **flags: Any) 
         with _relayed_logging(arguments) as relay:
             outcome = _supervise(options, processes, relay)
     if outcome is None:
-        if (processes or 1) > 1 or options.max_jobs or options.max_memory:
+        if (processes or 1) > 1 or options.max_jobs or options.max_memory_bytes:
             raise CommandError(
                 "--processes and --max-*-per-child need child processes, and there are none with"
                 " --in-process, or on a queue that only one process can open"
@@ -141,7 +143,7 @@ def worker(session: Session, module: str | None, app: str | None, **flags: Any) 
         raise CommandError("some handlers did not finish in time")
 
 
-def _worker_arguments(session: Session, app: str, flags: dict[str, Any]) -> WorkerArguments:
+def _worker_arguments(session: CommandContext, app: str, flags: dict[str, Any]) -> WorkerArguments:
     durations = {name: flags[name] for name in ("grace", "drain_timeout") if flags[name]}
     all_flags = click.get_current_context().params
     return WorkerArguments(
@@ -155,10 +157,10 @@ def _worker_arguments(session: Session, app: str, flags: dict[str, Any]) -> Work
         level=flags["log_level"] or "info",
         live=sys.stderr.isatty() and flags["log_format"] != "json",
         spawn=bool(flags["processes"]),
-        endpoint=session.target.endpoint,
-        token=session.target.token,
+        endpoint=session.broker_address.endpoint,
+        token=session.broker_address.token,
         target_flags=(all_flags["endpoint"], all_flags["token"]),
-        target_variables=target_variables(),
+        target_variables=read_broker_variables(),
         argv=sys.argv,
         tracebacks=not flags["no_tracebacks"],
         json_log=flags["log_format"] == "json",
@@ -169,11 +171,11 @@ def _worker_arguments(session: Session, app: str, flags: dict[str, Any]) -> Work
 def _absolute(database: str) -> str:
     """Makes a file's path absolute, because importing the application may change the working
     directory."""
-    if not database or on_server(database):
+    if not database or is_server_url(database):
         return database
-    from mqlite.stores.sqlite.location import anchored
+    from mqlite.stores.sqlite.location import resolve_in_directory
 
-    return os.fspath(anchored(database, os.getcwd()))
+    return os.fspath(resolve_in_directory(database, os.getcwd()))
 
 
 def _parse_seconds(name: str, text: str) -> float:
@@ -208,9 +210,9 @@ def _relayed_logging(arguments: WorkerArguments) -> Iterator[LogRelay]:
 
     If this process already has log handlers, as under Django's `manage.py`, they are used instead.
     """
-    root, relay = logging.root, LogRelay(stderr_handler(arguments))
+    root, relay = logging.root, LogRelay(create_stderr_handler(arguments))
     level = root.level
-    if any(logger.handlers for logger in (root, *own_loggers())):
+    if any(logger.handlers for logger in (root, *list_mqlite_loggers())):
         set_up_logging(arguments)
         yield relay
         return
@@ -234,17 +236,17 @@ def _supervise(
     # a new child reports the same address, another try would fail too.
     last_refusal: tuple[StoreAddress, MqliteError] | None = None
     while True:
-        # The first child normally writes the application's schedules to the database, and `joins`
+        # The first child normally writes the application's schedules to the database, and `worker_is_running`
         # tells it not to. A restart that only reads new credentials must not write them, because
         # it could overwrite the schedules of a newer release of the application.
-        child = start_child(options, relay, joins=last_refusal is not None)
+        child = start_child(options, relay, worker_is_running=last_refusal is not None)
         assert child.hello is not None
         address = msgspec.convert(child.hello.store, StoreAddress)
         if not address.shared:  # Only one process can use the database.
-            dismiss(child)
+            stop_unused_child(child)
             return None
         if last_refusal is not None and last_refusal[0] == address:
-            dismiss(child)
+            stop_unused_child(child)
             raise last_refusal[1]
         # If the address has no path or URL, this process must import the application to open the
         # database. That also loads its logging configuration, so the relay is no longer needed.
@@ -259,15 +261,15 @@ def _supervise(
                 handlers = [(q.queue, q.name, q.settings["concurrency"]) for q in queues]
                 _log_start(mq, handlers, child.hello.pool.max_running)
                 return supervisor, supervisor.run(
-                    mq, child, partial(address.follow, mq), draw_counters
+                    mq, child, partial(address.try_adopt_credentials, mq), draw_counters
                 )
         # A later child's handlers, options or database differ from the first child's, as happens
         # after a deployment.
-        except Redeclared as change:
+        except ChildConfigurationChanged as change:
             last_refusal = None
             _log.warning("the application now %s; starting again", change)
         except MqliteError as error:
-            if not is_refusal(error):
+            if not is_login_refusal(error):
                 raise
             last_refusal = address, error
             _log.warning("%s; starting again to read new credentials", error)
@@ -282,27 +284,27 @@ def _open_for_supervisor(
     try:
         opening: AbstractContextManager[MQ]
         if address.location:
-            opening = address.opened()
+            opening = address.open_handle()
         else:
-            application = load(arguments)
+            application = load_application(arguments)
             set_up_logging(arguments)
-            opening = open_queue(application, arguments).blocking()
+            opening = open_handle(application, arguments).blocking()
         with opening as mq:
             if isinstance(mq, mqlite.Embedded):
-                # `broker=True` gives this process priority for running the database's maintenance.
-                mq.core.store.start(broker=True)
+                # `prefer_for_maintenance=True` gives this process priority for running the database's maintenance.
+                mq.core.store.start(prefer_for_maintenance=True)
             yield mq
     finally:
         if child.process.poll() is None:
-            dismiss(child)
+            stop_unused_child(child)
 
 
 def _run_in_process(arguments: WorkerArguments) -> tuple[Workers, bool]:
     """Runs the handlers in this process. Returns the `Workers`, and whether all handlers finished
     in time."""
-    application = load(arguments)
+    application = load_application(arguments)
     set_up_logging(arguments)
-    workers, mq = application.workers, open_queue(application, arguments)
+    workers, mq = application.workers, open_handle(application, arguments)
     _log.info("running handlers in this process, without a supervisor")
     declared = [(w.queue, getattr(w, "__qualname__", "a handler"), w.options) for w in workers]
     handlers = [(queue, name, settings.get("concurrency", 1)) for queue, name, settings in declared]
@@ -337,8 +339,10 @@ def _run_with_reload() -> None:
         target=_run_again,
         args=(words,),
         watch_filter=PythonFilter(),
-        callback=lambda changes: streams.note(f"{len(changes)} files have changed: restarting"),
-        sigint_timeout=DEFAULT_DRAIN,
+        callback=lambda changes: streams.print_note(
+            f"{len(changes)} files have changed: restarting"
+        ),
+        sigint_timeout=DEFAULT_DRAIN_TIMEOUT_S,
     )
 
 
@@ -408,17 +412,17 @@ def _counters_line(runner: Workers | Supervisor) -> str:
         del others["completed"]
         texts += [f"{number} {name}" for name, number in others.items() if number]
         parts.append(f"{queue}: {', '.join(texts)}")
-    return in_one_line("  |  ".join(parts))
+    return escape_to_one_line("  |  ".join(parts))
 
 
-def _print_counts(session: Session, runner: Workers | Supervisor) -> None:
+def _print_counts(session: CommandContext, runner: Workers | Supervisor) -> None:
     """Prints each queue's final counts."""
     counts_by_queue = {
         queue: msgspec.structs.asdict(counts) for queue, counts in runner.counts.items()
     }
-    if session.out.json:
-        session.out.document(counts_by_queue)
+    if session.out.is_json:
+        session.out.print_json(counts_by_queue)
         return
     for queue, counts in counts_by_queue.items():
         texts = " ".join(f"{name}={number}" for name, number in counts.items() if number)
-        session.out.line(f"{queue}: {texts or 'nothing to do'}")
+        session.out.print_line(f"{queue}: {texts or 'nothing to do'}")

@@ -23,13 +23,13 @@ from typing import Any, Final, NamedTuple, cast
 import msgspec
 
 import mqlite
-from mqlite.cli.connect import Address, choose_target, embedded, open_embedded
+from mqlite.cli.connect import BrokerAddress, choose_broker_address, embedded_handle, open_embedded
 from mqlite.cli.streams import CommandError
 from mqlite.durations import to_ms
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.frontend.workers import Workers
-from mqlite.receiver.job_records import annotate_all_records
-from mqlite.receiver.options import RunOptions, read_pool
+from mqlite.receiver.job_log_attributes import annotate_all_records
+from mqlite.receiver.options import RunOptions, validate_pool_settings
 from mqlite.runtime.safe_logging import LineHandler
 
 _PACKAGE_DIR: Final = os.path.dirname(mqlite.__file__)
@@ -75,48 +75,50 @@ class WorkerArguments(msgspec.Struct):
     json_log: bool = False
     database: str = ""
 
-    def target(self) -> Address:
+    def resolve_broker_address(self) -> BrokerAddress:
         """Returns the broker's address. It is chosen again if importing the application changed the
         environment, as `load_dotenv` does."""
-        if target_variables() == self.target_variables:
-            return Address(self.endpoint, self.token)
-        return choose_target(*self.target_flags)
+        if read_broker_variables() == self.target_variables:
+            return BrokerAddress(self.endpoint, self.token)
+        return choose_broker_address(*self.target_flags)
 
 
-def target_variables() -> list[str | None]:
+def read_broker_variables() -> list[str | None]:
     return [os.environ.get(name) for name in ("MQLITE_ENDPOINT", "MQLITE_TOKEN")]
 
 
-class Application(NamedTuple):
+class LoadedApplication(NamedTuple):
     """An application's handlers, and a function that opens a handle for them. `open` is None if the
     flags and the environment select the database or broker."""
 
     workers: Workers
-    open: Callable[[], MQ | AsyncMQ] | None
+    open_handle: Callable[[], MQ | AsyncMQ] | None
 
 
-def load(arguments: WorkerArguments) -> Application:
+def load_application(arguments: WorkerArguments) -> LoadedApplication:
     """Imports the application at `module:name` and applies the flags to it. Raises CommandError or
     InvalidArgument."""
     declared_app = _import_application(arguments.app)
     concurrency, max_running = arguments.concurrency, arguments.max_running
     database, hint = arguments.database, ""
     if isinstance(declared_app, Workers):
-        application = Application(
+        application = LoadedApplication(
             declared_app, partial(open_embedded, database) if database else None
         )
     elif isinstance(declared_app, mqlite.App):
         if database:
-            declared_app._connection = declared_app._connection.relocated(database)
-        broker = Address("", "") if database else arguments.target()
-        application = Application(*declared_app._worker_setup(*broker))
+            declared_app._connection = declared_app._connection.for_database(database)
+        broker = BrokerAddress("", "") if database else arguments.resolve_broker_address()
+        application = LoadedApplication(*declared_app._worker_setup(*broker))
         hint = "; list the modules with its tasks in App(include=[...])"
     elif database:
         raise CommandError(f"--db cannot be used with {arguments.app}, which opens its own queue")
     elif isinstance(declared_app, MQ | AsyncMQ):
-        application = Application(declared_app.workers, lambda: declared_app)
+        application = LoadedApplication(declared_app.workers, lambda: declared_app)
     else:
-        application = Application(*declared_app._worker_setup(*arguments.target()))
+        application = LoadedApplication(
+            *declared_app._worker_setup(*arguments.resolve_broker_address())
+        )
     # Normally `--concurrency` limits each queue, and `--max-running` the whole process. For an App,
     # `--concurrency` also means the whole process, so each flag defaults to the other.
     if hasattr(type(declared_app), "_worker_setup"):
@@ -129,7 +131,7 @@ def load(arguments: WorkerArguments) -> Application:
     if not arguments.tracebacks:
         overrides["tracebacks"] = False
     workers.limit(arguments.queues, **overrides | cast(RunOptions, arguments.timeouts))
-    workers.pool = read_pool(
+    workers.pool = validate_pool_settings(
         max_running or workers.pool.max_running or None,
         arguments.strict_order or workers.pool.strict_order,
     )
@@ -159,7 +161,7 @@ def _import_application(app: str) -> Any:
     try:
         imported: Any = import_module(module)
     except (Exception, SystemExit) as error:
-        raise CommandError(f"cannot import {module}: {reason(error)}") from None
+        raise CommandError(f"cannot import {module}: {describe_error(error)}") from None
     if not name:
         return _only_application(imported)
     try:
@@ -211,7 +213,7 @@ def _only_application(module: ModuleType) -> Any:
     raise CommandError(f"{module.__name__} has several applications; give {choices}")
 
 
-def variables_of(app: str) -> dict[str, str | None]:
+def connection_variables_of_app(app: str) -> dict[str, str | None]:
     """Returns the environment variables that make a command use this application's database or
     broker. A value of None means that the variable must be unset. Raises CommandError, and the
     errors of opening a handle."""
@@ -230,7 +232,7 @@ def variables_of(app: str) -> dict[str, str | None]:
 
 
 def _variables_of_handle(mq: MQ | AsyncMQ, app: str) -> dict[str, str | None]:
-    address = StoreAddress.of(mq, ambient=False)
+    address = StoreAddress.from_handle(mq, ambient=False)
     if not address.location:
         raise CommandError(f"the queue of {app} can be opened only by the application itself")
     variable_by_option = {
@@ -253,7 +255,7 @@ def _variables(location: str, token: str | None) -> dict[str, str | None]:
     return {"MQLITE_DB": None, "MQLITE_ENDPOINT": location, "MQLITE_TOKEN": token}
 
 
-def reason(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Describes an error in one line, with the innermost traceback location outside of mqlite."""
     trace, location_text = error.__traceback__, ""
     while trace is not None:
@@ -264,12 +266,12 @@ def reason(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}{location_text}"
 
 
-def open_queue(application: Application, arguments: WorkerArguments) -> MQ | AsyncMQ:
+def open_handle(application: LoadedApplication, arguments: WorkerArguments) -> MQ | AsyncMQ:
     """Opens the handle that the handlers use, which is async if they need an event loop. The
     calling code must close it."""
-    if application.open is not None:
-        mq = application.open()
-    elif (broker := arguments.target()).endpoint:
+    if application.open_handle is not None:
+        mq = application.open_handle()
+    elif (broker := arguments.resolve_broker_address()).endpoint:
         mq = mqlite.connect(broker.endpoint, token=broker.token)
     else:
         mq = open_embedded()
@@ -308,11 +310,11 @@ class StoreAddress(msgspec.Struct):
     ambient: bool = False
 
     @classmethod
-    def of(cls, mq: MQ | AsyncMQ, *, ambient: bool) -> StoreAddress:
+    def from_handle(cls, mq: MQ | AsyncMQ, *, ambient: bool) -> StoreAddress:
         """Returns the address of an open handle."""
         # A broker's client has `_target`, and an embedded handle has `opened`.
         target, opened = getattr(mq, "_target", None), getattr(mq, "opened", None)
-        if target is None and (opened is None or opened.database is None):
+        if target is None and (opened is None or opened.reopen_target is None):
             return cls(shared=False)
         configuration: Any = target or opened
         options = {
@@ -331,13 +333,13 @@ class StoreAddress(msgspec.Struct):
         if target is not None:
             location, token = target.base_url, target.token
         else:
-            location, token = os.fspath(configuration.database), None
+            location, token = os.fspath(configuration.reopen_target), None
         place = str(configuration.location) if _can_change_credentials(mq) else location
         variables = _driver_variables()
         return cls(location, token, options, place=place, variables=variables, ambient=ambient)
 
     @contextmanager
-    def opened(self) -> Iterator[MQ]:
+    def open_handle(self) -> Iterator[MQ]:
         """Opens a handle for a `with` block. During the block, this process's environment has the
         `variables` of the child that reported this address."""
         before = _driver_variables()
@@ -347,7 +349,7 @@ class StoreAddress(msgspec.Struct):
                 with mqlite.connect(self.location, token=self.token, **self.options) as client:
                     yield client
             elif self.ambient:
-                with embedded(self.location) as mq:
+                with embedded_handle(self.location) as mq:
                     yield mq
             else:
                 with mqlite.open(self.location, **self.options) as mq:
@@ -355,7 +357,7 @@ class StoreAddress(msgspec.Struct):
         finally:
             _set_driver_variables(before)
 
-    def follow(self, mq: Any, store: Any) -> bool:
+    def try_adopt_credentials(self, mq: Any, store: Any) -> bool:
         """Adopts the credentials of a child that started later, and returns True. If that child
         uses a different database, returns False and changes nothing.
 
@@ -367,13 +369,13 @@ class StoreAddress(msgspec.Struct):
             return False
         if newer_address.location and _can_change_credentials(mq):
             _set_driver_variables(newer_address.variables)
-            mq.core.store.location.use_login(newer_address.location)
+            mq.core.store.location.update_credentials(newer_address.location)
         return True
 
 
 def _can_change_credentials(mq: Any) -> bool:
     """Whether the handle can change its credentials while it is open, as on PostgreSQL."""
-    return hasattr(mq, "opened") and hasattr(mq.opened.location, "use_login")
+    return hasattr(mq, "opened") and hasattr(mq.opened.location, "update_credentials")
 
 
 def _driver_variables() -> dict[bytes, bytes]:
@@ -391,7 +393,7 @@ def _set_driver_variables(new_variables: dict[bytes, bytes]) -> None:
         del os.environ[os.fsdecode(name)]
 
 
-def stderr_handler(arguments: WorkerArguments) -> logging.Handler:
+def create_stderr_handler(arguments: WorkerArguments) -> logging.Handler:
     if not arguments.json_log:
         return LineHandler(CLEAR_LINE if arguments.live else "")
     # Imported late, because it loads parts of the broker.
@@ -408,18 +410,18 @@ def set_up_logging(arguments: WorkerArguments) -> None:
 
     `--log-format json` also applies to the application's log handlers for the standard streams.
     """
-    handler = stderr_handler(arguments)
+    handler = create_stderr_handler(arguments)
     logging.basicConfig(level=arguments.level.upper(), handlers=[handler])
     for each in logging.root.handlers if arguments.json_log else ():
         if getattr(each, "stream", None) in (sys.stdout, sys.stderr):
             each.setFormatter(handler.formatter)
     if _PROBE_LOGGER.disabled:
-        for logger in own_loggers():
+        for logger in list_mqlite_loggers():
             logger.disabled = False
     annotate_all_records()
 
 
-def own_loggers() -> list[logging.Logger]:
+def list_mqlite_loggers() -> list[logging.Logger]:
     """Returns all existing loggers of mqlite."""
     names = [name for name in [*logging.root.manager.loggerDict] if name.split(".")[0] == "mqlite"]
     return [*map(logging.getLogger, names)]

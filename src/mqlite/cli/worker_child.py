@@ -1,6 +1,6 @@
 """The entry point of a child process of `mqlite worker`.
 
-The `Link` is the connection to the supervisor, and `link.launch` holds the settings that the
+The `SupervisorLink` is the connection to the supervisor, and `link.launch` holds the settings that the
 supervisor sent. The child loads the application, opens a handle on its database or broker, and
 runs the jobs that the supervisor assigns.
 """
@@ -16,14 +16,14 @@ from contextlib import suppress
 
 import msgspec
 
-from mqlite.cli import FAILED, streams
+from mqlite.cli import EXIT_FAILED, streams
 from mqlite.cli.streams import CommandError
 from mqlite.cli.worker_app import (
     StoreAddress,
     WorkerArguments,
-    load,
-    open_queue,
-    reason,
+    describe_error,
+    load_application,
+    open_handle,
     set_up_logging,
 )
 from mqlite.errors import MqliteError, Unavailable
@@ -32,12 +32,12 @@ from mqlite.receiver import reconciler
 from mqlite.receiver.frontend.workers import Workers
 from mqlite.requests import base
 from mqlite.supervisor import protocol
-from mqlite.supervisor.child import Child, Link
-from mqlite.supervisor.processes import memory_of
+from mqlite.supervisor.child import Child, SupervisorLink
+from mqlite.supervisor.processes import resident_memory_bytes
 
 
 def main() -> None:
-    link = Link()
+    link = SupervisorLink()
     arguments = msgspec.convert(link.launch.arguments, WorkerArguments)
     _prepare_process(arguments)
     try:
@@ -47,15 +47,15 @@ def main() -> None:
     except (CommandError, MqliteError) as error:
         link.send(protocol.Failed(str(error)))
     except Exception as error:
-        link.send(protocol.Failed(f"cannot start the worker: {reason(error)}"))
+        link.send(protocol.Failed(f"cannot start the worker: {describe_error(error)}"))
     else:
         return
-    sys.exit(FAILED)
+    sys.exit(EXIT_FAILED)
 
 
 def _prepare_process(arguments: WorkerArguments) -> None:
     sys.argv[:] = arguments.argv
-    streams.prepare()
+    streams.reopen_closed_streams()
     # Without line buffering, a crash would lose what earlier jobs printed.
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)
@@ -70,15 +70,15 @@ def _prepare_process(arguments: WorkerArguments) -> None:
         default._default_context = multiprocessing.get_context("spawn")  # type: ignore[attr-defined]
 
 
-def _serve(link: Link, arguments: WorkerArguments) -> None:
+def _serve(link: SupervisorLink, arguments: WorkerArguments) -> None:
     # A child that joins a running worker must not overwrite the stored schedules, because a newer
     # release of the application may have written them.
-    reconciler.suspend(link.launch.joins)
-    application = load(arguments)
+    reconciler.set_suspended(link.launch.joins)
+    application = load_application(arguments)
     set_up_logging(arguments)
-    workers, mq = application.workers, open_queue(application, arguments)
+    workers, mq = application.workers, open_handle(application, arguments)
     if (memory_limit := link.launch.max_memory) and (
-        memory_used := memory_of(os.getpid())
+        memory_used := resident_memory_bytes(os.getpid())
     ) >= memory_limit:
         raise CommandError(
             f"--max-memory-per-child is {memory_limit >> 20} MiB, but a process needs {memory_used >> 20} MiB before"
@@ -86,19 +86,21 @@ def _serve(link: Link, arguments: WorkerArguments) -> None:
         )
     # Only an embedded handle has a `core`; a broker's client runs no maintenance anyway.
     if core := getattr(mq, "core", None):
-        core.store.leave_maintenance()  # The supervisor runs the maintenance.
-    child = Child(link, workers, StoreAddress.of(mq, ambient=application.open is None))
+        core.store.delegate_maintenance()  # The supervisor runs the maintenance.
+    child = Child(
+        link, workers, StoreAddress.from_handle(mq, ambient=application.open_handle is None)
+    )
     if isinstance(mq, AsyncMQ):
         asyncio.run(_serve_async(child, workers, mq))
         return
     with mq:
         # `establish` yields the requests that create the application's queues and schedules, and
-        # `base.run` executes them.
-        base.run(mq, workers.establish(mq))
+        # `base.run_requests` executes them.
+        base.run_requests(mq, workers.establish(mq))
         child.serve(mq)
 
 
 async def _serve_async(child: Child, workers: Workers, mq: AsyncMQ) -> None:
     async with mq:
-        await base.run_async(mq, workers.establish(mq))
+        await base.run_requests_async(mq, workers.establish(mq))
         await child.serve_async(mq)

@@ -2,9 +2,9 @@
 
 Terms:
 
-- A call is one request of the application. `retries.exchange` runs it as one or more attempts.
-- An attempt is one HTTP request. It ends with a `Response`, with `Unreached` (the broker cannot
-  have received it) or with `Lost` (it may have, but no response arrived).
+- A call is one request of the application. `retries.plan_attempts` runs it as one or more attempts.
+- An attempt is one HTTP request. It ends with a `Response`, with `RequestNotSent` (the broker cannot
+  have received it) or with `ResponseNotReceived` (it may have, but no response arrived).
 - An interruptible attempt is a long poll or a lease renewal. Closing the client aborts it.
 - A cleanup is a background call that undoes a canceled receive, so that the messages that it may
   have leased are released.
@@ -23,16 +23,16 @@ from typing import Any, Final, TypeVar, Unpack, cast
 
 from mqlite.client.call import ClientCall
 from mqlite.client.retries import (
-    FIRST_PAUSE,
+    FIRST_PAUSE_S,
     AbortedByClose,
     Attempt,
-    closed,
-    exchange,
+    client_closed_error,
     is_result_lost,
+    plan_attempts,
 )
 from mqlite.client.send_batching import RequestBatcher
 from mqlite.client.sync import Client
-from mqlite.client.target import BrokerHandle, ClientOptions, Target
+from mqlite.client.target import BaseBrokerClient, ClientConfig, ClientOptions
 from mqlite.clock import Clock
 from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.queue import AsyncMQ
@@ -42,21 +42,21 @@ from mqlite.requests.receiving import Receive
 from mqlite.requests.sending import Send
 from mqlite.transport.http import (
     CUT_OFF,
-    IDLE_SECONDS,
+    MAX_IDLE_SECONDS,
     TIMED_OUT,
     AttemptResult,
-    Lost,
     Origin,
+    RequestNotSent,
     Response,
+    ResponseNotReceived,
     ResponseReader,
-    Unreached,
 )
 from mqlite.wire.responses import BrokerStatus
 
 T = TypeVar("T")
 
 
-class AsyncClient(BrokerHandle, AsyncMQ):
+class AsyncClient(BaseBrokerClient, AsyncMQ):
     """The operations of `AsyncMQ` on a running broker; see `connect_async`.
 
     Share it between the tasks of the event loop that first calls it; another loop needs its own
@@ -66,9 +66,9 @@ class AsyncClient(BrokerHandle, AsyncMQ):
     """
 
     def __init__(self, endpoint: str, *, token: str = "", **options: Unpack[ClientOptions]) -> None:
-        self._attach(Target(endpoint, token, options))
+        self._attach(ClientConfig(endpoint, token, options))
 
-    def _attach(self, target: Target) -> None:
+    def _attach(self, target: ClientConfig) -> None:
         self._target = target
         self._connections = AsyncConnections(target)
         self._batcher = RequestBatcher(self._exchange)
@@ -95,11 +95,11 @@ class AsyncClient(BrokerHandle, AsyncMQ):
 
     async def do(self, request: Request[T], /) -> T:
         """Send a request to the broker and return its result."""
-        self._connections.enter()
+        self._connections.begin_call()
         try:
             if isinstance(request, Send) and len(request.messages) == 1:
                 # The batcher hashes the queue name, so check first that the name is a string.
-                checks.text(request.queue, "queue")
+                checks.validate_text(request.queue, "queue")
                 return await self._batcher.send(request)  # type: ignore[return-value]
             if isinstance(request, Receive) and request.receive_attempt_id:
                 # A cleanup may still be undoing an earlier receive with the same
@@ -107,7 +107,7 @@ class AsyncClient(BrokerHandle, AsyncMQ):
                 await self._connections.wait_for_cleanups()
             return await self._exchange(request)
         finally:
-            self._connections.leave()
+            self._connections.end_call()
 
     async def _exchange(self, request: Request[T]) -> T:
         """Runs one call without batching. If a receive is canceled, or aborted by `close`, starts a
@@ -116,32 +116,36 @@ class AsyncClient(BrokerHandle, AsyncMQ):
         try:
             return await self._run_attempts(call)
         except BaseException as error:
-            if call.undo is not None and is_result_lost(error):
-                self._connections.start_cleanup(partial(self._run_attempts, call.undo))
+            if call.undo_call is not None and is_result_lost(error):
+                self._connections.start_cleanup(partial(self._run_attempts, call.undo_call))
             raise
 
     async def _run_attempts(self, call: ClientCall[T]) -> T:
         """Sends a call's attempts until it has a result.
 
-        `exchange` is a generator that holds the retry rules but does no I/O. It yields each attempt
+        `plan_attempts` is a generator that holds the retry rules but does no I/O. It yields each attempt
         or pause, and this method carries that out and sends the outcome back.
         """
         target = self._target
-        steps = exchange(call, target.timeouts, target.clock, target.peer, target.unknown_fields)
+        steps = plan_attempts(
+            call, target.timeouts, target.clock, target.broker_description, target.unknown_fields
+        )
         step_result: Any = None
         try:
             while True:
                 step = steps.send(step_result)
                 if isinstance(step, Attempt):
-                    step_result = await self._connections.attempt(step)
+                    step_result = await self._connections.send_attempt(step)
                 else:
                     step_result = await self._connections.pause(step.seconds)
         except StopIteration as done:
             return done.value  # type: ignore[no-any-return]
 
     async def close(self) -> None:
-        await self._end_calls()  # Stop waiting for replies to `call`, the request-reply helper.
-        self._end_runs()  # Notify this client's running receivers that it is closing.
+        await (
+            self._stop_waiting_for_replies()
+        )  # Stop waiting for replies to `call`, the request-reply helper.
+        self._notify_receivers_of_close()  # Notify this client's running receivers that it is closing.
         await self._connections.drain()
         await self._batcher.wait_idle()
         await self._connections.close()
@@ -167,9 +171,9 @@ class AsyncConnections:
     """A pool of connections that sends attempts (single HTTP requests) to one broker. It belongs to
     the event loop that first uses it."""
 
-    def __init__(self, target: Target) -> None:
+    def __init__(self, target: ClientConfig) -> None:
         self._connect_seconds = target.connect_seconds
-        self._origin = target.origin()
+        self._origin = target.build_origin()
         self._idle: list[HttpAsyncConnection] = []
         self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -188,18 +192,18 @@ class AsyncConnections:
         self._last_attempt_ended_at = 0.0
         """The loop time at which the last attempt ended."""
 
-    def enter(self) -> None:
-        """Registers a call. `drain` waits until each registered call has called `leave`.
+    def begin_call(self) -> None:
+        """Registers a call. `drain` waits until each registered call has called `end_call`.
 
         Raises Closed once `drain` has begun, and MqliteError if the running event loop is not the
         one that made the first call.
         """
         if self._closed:
-            raise closed()
+            raise client_closed_error()
         self._check_loop()
         self._active_calls += 1
 
-    def leave(self) -> None:
+    def end_call(self) -> None:
         self._active_calls -= 1
         if self._closed and not self._active_calls:
             self._all_calls_done.set()
@@ -213,7 +217,7 @@ class AsyncConnections:
                 "this client belongs to another event loop; make one in each (connect_async)"
             )
 
-    async def attempt(self, attempt: Attempt) -> AttemptResult:
+    async def send_attempt(self, attempt: Attempt) -> AttemptResult:
         """Sends one attempt and returns its outcome. Raises Closed if closing the client aborts
         it."""
         assert self._loop is not None
@@ -223,7 +227,7 @@ class AsyncConnections:
             await asyncio.sleep(0)
             await asyncio.sleep(0)
         try:
-            if attempt.interruptible:
+            if attempt.aborted_on_close:
                 return await self._post_interruptible(attempt)
             async with self._concurrency_limit:
                 return await self._post(attempt)
@@ -232,14 +236,14 @@ class AsyncConnections:
 
     async def pause(self, seconds: float) -> Closed | None:
         """Sleeps before a retry, and returns None. If the client is closed meanwhile, this method
-        immediately returns a Closed error; `exchange` decides whether to raise that error or a more
+        immediately returns a Closed error; `plan_attempts` decides whether to raise that error or a more
         specific one."""
         try:
             async with asyncio.timeout(seconds):
                 await self._closing.wait()
         except TimeoutError:
             return None
-        return closed()
+        return client_closed_error()
 
     def start_cleanup(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Runs `work` in a background task, and ignores its errors. Transient errors are retried
@@ -251,7 +255,7 @@ class AsyncConnections:
                     while True:
                         with suppress(Unavailable, OutcomeUnknown):
                             return await work()
-                        await asyncio.sleep(FIRST_PAUSE)
+                        await asyncio.sleep(FIRST_PAUSE_S)
 
         task = asyncio.ensure_future(retry_until_timeout())
         self._cleanups.add(task)
@@ -291,7 +295,7 @@ class AsyncConnections:
                 async with asyncio.timeout(self._connect_seconds):
                     await connection.connect()
             except OSError as error:
-                return Unreached(_reason(error))
+                return RequestNotSent(_reason(error))
         outcome: AttemptResult | None = None
         try:
             outcome = await connection.post(attempt)
@@ -314,7 +318,7 @@ class AsyncConnections:
     async def _post_interruptible(self, attempt: Attempt) -> AttemptResult:
         """Runs `_post` in a task of its own, which `drain` can cancel."""
         if self._closed:
-            raise closed()
+            raise client_closed_error()
         post_task = asyncio.ensure_future(self._post(attempt))
         self._interruptible_tasks.add(post_task)
         try:
@@ -365,24 +369,24 @@ class HttpAsyncConnection(asyncio.Protocol):
     def is_usable(self) -> bool:
         """Whether the connection can be reused for another request."""
         idle = time.monotonic() - self._last_used_at
-        return idle < IDLE_SECONDS and not self._transport.is_closing()
+        return idle < MAX_IDLE_SECONDS and not self._transport.is_closing()
 
     async def post(self, attempt: Attempt) -> AttemptResult:
         """Sends a request and returns its outcome. It times out when no data has arrived for
         `attempt.timeout` seconds, or after twice that time in total."""
         self._outcome = self._loop.create_future()
-        self._timeout = attempt.timeout
-        self._silence_deadline = self._loop.time() + attempt.timeout
-        total_deadline = self._silence_deadline + attempt.timeout
+        self._timeout = attempt.timeout_s
+        self._silence_deadline = self._loop.time() + attempt.timeout_s
+        total_deadline = self._silence_deadline + attempt.timeout_s
         self._timer = self._loop.call_at(
             self._silence_deadline, self._check_timeout, total_deadline
         )
         try:
             self._has_unsent_data = True
-            for piece in self._origin.request(attempt.path, attempt.body):
+            for piece in self._origin.encode_request(attempt.path, attempt.body):
                 self._transport.write(piece)
             if self._transport.is_closing():
-                return Unreached("the connection broke")
+                return RequestNotSent("the connection broke")
             self._has_unsent_data = self._transport.get_write_buffer_size() > 0
             return await self._outcome
         finally:
@@ -397,7 +401,7 @@ class HttpAsyncConnection(asyncio.Protocol):
         if self._loop.time() < next_deadline:
             self._timer = self._loop.call_at(next_deadline, self._check_timeout, total_deadline)
         else:
-            self._resolve(Unreached("timed out") if self._has_unsent_data else TIMED_OUT)
+            self._resolve(RequestNotSent("timed out") if self._has_unsent_data else TIMED_OUT)
 
     def _resolve(self, outcome: AttemptResult) -> None:
         if self._outcome is not None and not self._outcome.done():
@@ -423,11 +427,11 @@ class HttpAsyncConnection(asyncio.Protocol):
         if self._outcome is None or self._outcome.done():
             self.abort()  # No request is waiting for this data.
             return
-        response: Response | Lost | None
+        response: Response | ResponseNotReceived | None
         try:
             response = self._reader.feed(data)
         except (ValueError, MemoryError) as error:
-            response = Lost(f"the connection broke ({_reason(error)})")
+            response = ResponseNotReceived(f"the connection broke ({_reason(error)})")
         if response is None:
             self._silence_deadline = self._loop.time() + self._timeout
             return
@@ -437,8 +441,12 @@ class HttpAsyncConnection(asyncio.Protocol):
             self.abort()
 
     def connection_lost(self, error: Exception | None) -> None:
-        lost = CUT_OFF if error is None else Lost(f"the connection broke ({_reason(error)})")
-        self._resolve(Unreached(lost.reason) if self._has_unsent_data else lost)
+        lost = (
+            CUT_OFF
+            if error is None
+            else ResponseNotReceived(f"the connection broke ({_reason(error)})")
+        )
+        self._resolve(RequestNotSent(lost.reason) if self._has_unsent_data else lost)
 
 
 def _current_task_is_canceled() -> bool:

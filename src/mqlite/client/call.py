@@ -12,7 +12,7 @@ from typing import Any, Final, Generic, TypeVar, cast
 
 import msgspec
 
-from mqlite.errors import MessageTooLarge, MqliteError, Unavailable, Unsupported, refused_with
+from mqlite.errors import MessageTooLarge, MqliteError, Unavailable, Unsupported, error_from_code
 from mqlite.observation import decoding
 from mqlite.observation.schema import Observation
 from mqlite.requests import checks
@@ -40,17 +40,17 @@ default values. A field that has its default value is left out of the JSON."""
 class ClientCall(Generic[T]):
     """A request together with its entry (`rpc`) in the table of HTTP operations.
 
-    A call with a nonzero `wait_ms` is a long poll. `undo` is the call to send if the caller is
+    A call with a nonzero `wait_ms` is a long poll. `undo_call` is the call to send if the caller is
     interrupted before it gets the result.
     """
 
-    __slots__ = ("request", "rpc", "undo", "wait_ms")
+    __slots__ = ("request", "rpc", "undo_call", "wait_ms")
 
     def __init__(self, request: Request[T]) -> None:
-        self.rpc: Rpc = contract.BY_REQUEST[type(request)]
+        self.rpc: Rpc = contract.RPC_BY_REQUEST_TYPE[type(request)]
         self.request = request
         self.wait_ms = 0
-        self.undo: ClientCall[None] | None = None
+        self.undo_call: ClientCall[None] | None = None
         if isinstance(request, WatchRequest):
             self.wait_ms = request.wait_time_ms
         elif isinstance(request, Enqueue | SignalJob):
@@ -68,24 +68,24 @@ class ClientCall(Generic[T]):
             # `repeated` asks the broker to undo the receive even if a retry has returned the same
             # messages again. That is safe only if no other client uses the attempt id, which is
             # certain only for an id that was generated here.
-            self.undo = ClientCall(
+            self.undo_call = ClientCall(
                 CancelReceive(
                     queue=request.queue, receive_attempt_id=attempt_id, repeated=id_is_generated
                 )
             )
 
     @property
-    def interruptible(self) -> bool:
+    def is_aborted_by_close(self) -> bool:
         """Whether closing the client aborts this call. That applies to long polls and lease
         renewals, whose results a closed client has no use for."""
         return self.wait_ms > 0 or type(self.request) in (Renew, RenewBatch)
 
     @property
-    def method(self) -> str:
+    def operation_name(self) -> str:
         """The operation's name without its service prefix, for error messages."""
         return self.rpc.name.rpartition("/")[2]
 
-    def omit(self, field: str) -> bool:
+    def drop_optional_field(self, field: str) -> bool:
         """Drops a field that an older broker does not know, if the request works without it.
         Returns whether the request changed."""
         if field not in _OPTIONAL_FIELDS or not getattr(self.request, field, None):
@@ -93,7 +93,7 @@ class ClientCall(Generic[T]):
         self.request = msgspec.structs.replace(self.request, **{field: _OPTIONAL_FIELDS[field]})
         return True
 
-    def encoded(self, waited_ms: int) -> bytes:
+    def encode_request(self, waited_ms: int) -> bytes:
         """Returns the request body. `waited_ms` is the time since the call began; a retried long
         poll subtracts it from the time that it asks the broker to wait.
 
@@ -109,13 +109,13 @@ class ClientCall(Generic[T]):
             # Find the field at fault, so that the error can name it.
             for field in msgspec.structs.fields(request):
                 if field.type is str:
-                    checks.text(getattr(request, field.name), field.name)
+                    checks.validate_text(getattr(request, field.name), field.name)
             raise
         if len(body) > MAX_REQUEST_BYTES:
             raise MessageTooLarge(f"the request is over {MAX_REQUEST_BYTES} bytes")
         return body
 
-    def result(self, body: bytes, arrival: Arrival) -> T:
+    def decode_result(self, body: bytes, arrival: Arrival) -> T:
         """Decodes a successful response. `arrival` holds the timing from which lease deadlines are
         computed.
 
@@ -125,7 +125,9 @@ class ClientCall(Generic[T]):
         if self.rpc.response_type is Observation:
             return _observation(body)  # type: ignore[return-value]
         response = self.rpc.response_decoder.decode(body)
-        result: Any = response.result(arrival) if isinstance(response, ResponseBody) else response
+        result: Any = (
+            response.to_result(arrival) if isinstance(response, ResponseBody) else response
+        )
         sent_messages = getattr(self.request, "messages", None)
         if sent_messages is not None and len(result) != len(sent_messages):
             raise MqliteError(
@@ -145,7 +147,7 @@ _RETRY_AFTER_SECONDS: Final = re.compile(r"[0-9]{1,9}")
 _UNKNOWN_FIELD: Final = re.compile(r"[\w :]*unknown field [`'\"](\w+)[`'\"]")
 
 
-class Envelope(msgspec.Struct):
+class BrokerErrorBody(msgspec.Struct):
     """The broker's error body. All fields are optional, because the response may come from a
     proxy."""
 
@@ -154,7 +156,7 @@ class Envelope(msgspec.Struct):
     reason: str = ""
 
 
-_envelope_decoder: Final = msgspec.json.Decoder(Envelope)
+_envelope_decoder: Final = msgspec.json.Decoder(BrokerErrorBody)
 
 
 class UnknownField(Unsupported):
@@ -165,7 +167,7 @@ class UnknownField(Unsupported):
         self.field = field
 
 
-def envelope_of(response: Response) -> Envelope | None:
+def decode_error_body(response: Response) -> BrokerErrorBody | None:
     """Decodes the body of an error response. Returns None if it does not have the broker's
     format."""
     try:
@@ -174,13 +176,13 @@ def envelope_of(response: Response) -> Envelope | None:
         return None
 
 
-def failure(method: str, response: Response) -> MqliteError:
+def error_from_response(method: str, response: Response) -> MqliteError:
     """Converts an error response to an exception. `method` is the name of the operation, for use in
     the exception's message."""
     status = response.status
-    envelope = envelope_of(response)
+    envelope = decode_error_body(response)
     if envelope is None:
-        return not_a_broker(status)
+        return not_a_broker_error(status)
     code, message = envelope.code, envelope.message
     # A broker's errors have a code, so a 404 without one comes from some other server.
     if status == 404 and not code:
@@ -204,19 +206,19 @@ def failure(method: str, response: Response) -> MqliteError:
         return UnknownField(
             f"this broker does not know the field {field} of {method} ({message})", field
         )
-    return refused_with(code, message, status)
+    return error_from_code(code, message, status)
 
 
-def from_a_gateway(response: Response) -> bool:
+def is_gateway_error(response: Response) -> bool:
     """Whether this is a 5xx response from a proxy in front of the broker. The request's outcome is
     then unknown."""
     if response.status < 500:
         return False
-    envelope = envelope_of(response)
+    envelope = decode_error_body(response)
     return envelope is None or not envelope.code
 
 
-def not_a_broker(status: int) -> MqliteError:
+def not_a_broker_error(status: int) -> MqliteError:
     return MqliteError(
         f"the endpoint returned HTTP status {status}, and its response is not an mqlite "
         "broker's; is it the right address?"

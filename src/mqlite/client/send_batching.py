@@ -4,7 +4,7 @@ The overhead of a request is then paid once. Each send still succeeds or fails a
 reports a result for each message, and if it refuses the whole request, each message is sent again
 separately.
 
-Sends can share a request if they have the same destination (`LaneKey`): the same queue and options.
+Sends can share a request if they have the same destination (`SendDestination`): the same queue and options.
 A lane holds the sends that are waiting for one destination.
 """
 
@@ -28,11 +28,11 @@ from mqlite.errors import (
 )
 from mqlite.requests.base import Request
 from mqlite.requests.sending import Send
-from mqlite.types.messages import OutMessage, texts_of
+from mqlite.types.messages import OutMessage, get_text_fields
 
 MAX_BATCH_MESSAGES: Final = 256
 MAX_BATCH_BYTES: Final = 1024 * 1024
-MAX_REQUESTS: Final = 2
+MAX_REQUESTS_PER_DESTINATION: Final = 2
 """The limit on concurrent requests for one destination. With two, the client can build the next
 request while the broker works on the first."""
 
@@ -48,7 +48,7 @@ _PER_MESSAGE_ERRORS: Final = (
 them."""
 
 
-class LaneKey(msgspec.Struct, frozen=True):
+class SendDestination(msgspec.Struct, frozen=True):
     """The destination of a send. Sends with equal destinations can share a request."""
 
     kind: type[Send]
@@ -61,37 +61,37 @@ class QueuedSend(msgspec.Struct):
     """One message, its size in the request, and the future for its sequence number."""
 
     message: OutMessage
-    size: int
+    size_bytes: int
     future: asyncio.Future[int]
 
 
-class Lane:
+class DestinationBacklog:
     """The sends to one destination that wait to be batched, and the number of its requests in
     progress."""
 
     def __init__(self) -> None:
         self.waiting: deque[QueuedSend] = deque()
-        self.requests = 0
+        self.active_request_count = 0
         """The number of this lane's requests that are in progress."""
-        self.scheduled = False
+        self.is_request_pending = False
         """Whether this lane is about to start a request. `RequestBatcher._schedule` schedules no
         other request meanwhile."""
 
     async def wait_one_iteration(self) -> None:
         """Lets the event loop run for one iteration, during which this lane starts no request."""
-        self.scheduled = True
+        self.is_request_pending = True
         try:
             await asyncio.sleep(0)
         finally:
-            self.scheduled = False
+            self.is_request_pending = False
 
     async def track(self, request: Awaitable[list[int]]) -> list[int]:
         """Awaits a request, and counts it as in progress meanwhile."""
-        self.requests += 1
+        self.active_request_count += 1
         try:
             return await request
         finally:
-            self.requests -= 1
+            self.active_request_count -= 1
 
 
 class RequestBatcher:
@@ -100,7 +100,7 @@ class RequestBatcher:
     def __init__(self, do: Callable[[Request[Any]], Awaitable[Any]]) -> None:
         """`do` sends a request to the broker and returns its result."""
         self._send_request = do
-        self._lanes: dict[LaneKey, Lane] = {}
+        self._lanes: dict[SendDestination, DestinationBacklog] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._broker_lacks_results = False
         """Whether the broker has turned out to be too old to report a result for each message."""
@@ -113,7 +113,7 @@ class RequestBatcher:
         """
         loop = asyncio.get_running_loop()
         [message] = request.messages
-        destination = LaneKey(
+        destination = SendDestination(
             type(request), request.queue, request.scheduled_enqueue_time_ms, request.ttl_ms
         )
         lane = self._lanes.get(destination)
@@ -124,7 +124,7 @@ class RequestBatcher:
             return [await queued.future]
         # This is the lane's first send. It waits one loop iteration for other sends. If none come,
         # the calling task sends the request itself, which saves creating a task.
-        lane = self._lanes[destination] = Lane()
+        lane = self._lanes[destination] = DestinationBacklog()
         try:
             await lane.wait_one_iteration()
             if not lane.waiting:
@@ -141,38 +141,48 @@ class RequestBatcher:
         while self._tasks:
             await asyncio.wait(self._tasks)
 
-    def _schedule(self, loop: asyncio.AbstractEventLoop, destination: LaneKey, lane: Lane) -> None:
+    def _schedule(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        destination: SendDestination,
+        lane: DestinationBacklog,
+    ) -> None:
         """Schedules a request for the end of the current loop iteration, so that it includes all
         sends of that iteration. Removes the lane if it is idle."""
-        if lane.scheduled or lane.requests >= MAX_REQUESTS:
+        if lane.is_request_pending or lane.active_request_count >= MAX_REQUESTS_PER_DESTINATION:
             return
         if lane.waiting:
-            lane.scheduled = True
+            lane.is_request_pending = True
             # Use an empty context, because the first sender's context must not apply to the others.
             loop.call_soon(self._begin, loop, destination, lane, context=Context())
-        elif not lane.requests:
+        elif not lane.active_request_count:
             del self._lanes[destination]
 
-    def _begin(self, loop: asyncio.AbstractEventLoop, destination: LaneKey, lane: Lane) -> None:
+    def _begin(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        destination: SendDestination,
+        lane: DestinationBacklog,
+    ) -> None:
         """Starts a task that sends the lane's next batch."""
-        lane.scheduled = False
+        lane.is_request_pending = False
         batch = self._take_batch(lane)
         if not batch:
             self._schedule(loop, destination, lane)
             return
-        lane.requests += 1
+        lane.active_request_count += 1
         task = loop.create_task(self._send(destination, batch))
         self._tasks.add(task)
 
         def done(task: asyncio.Task[None]) -> None:
             self._tasks.discard(task)
-            lane.requests -= 1
+            lane.active_request_count -= 1
             self._schedule(loop, destination, lane)
 
         task.add_done_callback(done)
         self._schedule(loop, destination, lane)
 
-    def _take_batch(self, lane: Lane) -> list[QueuedSend]:
+    def _take_batch(self, lane: DestinationBacklog) -> list[QueuedSend]:
         """Removes and returns the sends for the next request, in order. Canceled sends are
         skipped."""
         batch: list[QueuedSend] = []
@@ -183,12 +193,12 @@ class RequestBatcher:
                 lane.waiting.popleft()
                 continue
             if batch and (
-                queued.size > free_bytes
+                queued.size_bytes > free_bytes
                 or self._needs_own_request(queued)
                 or self._needs_own_request(batch[0])
             ):
                 break
-            free_bytes -= queued.size
+            free_bytes -= queued.size_bytes
             batch.append(lane.waiting.popleft())
         return batch
 
@@ -201,7 +211,7 @@ class RequestBatcher:
         """
         return self._broker_lacks_results and queued.message.message_id != ""
 
-    async def _send(self, destination: LaneKey, batch: list[QueuedSend]) -> None:
+    async def _send(self, destination: SendDestination, batch: list[QueuedSend]) -> None:
         """Sends a batch, and resolves the future of each send. If the broker refuses the request
         for an unknown field, or with an error that a single message may have caused, the messages
         are sent again one by one."""
@@ -224,12 +234,14 @@ class RequestBatcher:
             for queued, outcome in zip(batch, outcomes, strict=True):
                 _resolve(queued, outcome)
 
-    async def _send_one_by_one(self, destination: LaneKey, batch: Sequence[QueuedSend]) -> None:
+    async def _send_one_by_one(
+        self, destination: SendDestination, batch: Sequence[QueuedSend]
+    ) -> None:
         for queued in batch:
             if not queued.future.done():
                 await self._send_alone(destination, queued)
 
-    async def _send_alone(self, destination: LaneKey, queued: QueuedSend) -> None:
+    async def _send_alone(self, destination: SendDestination, queued: QueuedSend) -> None:
         try:
             [outcome] = await self._request(destination, [queued], results=False)
         except BaseException as error:
@@ -238,7 +250,7 @@ class RequestBatcher:
             _resolve(queued, outcome)
 
     async def _request(
-        self, destination: LaneKey, batch: Sequence[QueuedSend], *, results: bool
+        self, destination: SendDestination, batch: Sequence[QueuedSend], *, results: bool
     ) -> list[Any]:
         """Sends the batch as one request, and returns each message's sequence number. With
         `results`, the broker reports a message's own error in place of its number."""
@@ -272,7 +284,7 @@ def _size(message: OutMessage) -> int:
     properties = sum(len(key) + len(value) for key, value in message.properties.items())
     return (
         len(message.body) * 4 // 3
-        + sum(map(len, texts_of(message)))
+        + sum(map(len, get_text_fields(message)))
         + properties
         + _MESSAGE_OVERHEAD_BYTES
     )

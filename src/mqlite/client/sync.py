@@ -3,7 +3,7 @@ request at a time.
 
 Terms:
 
-- A call is one request of the application. `retries.exchange` runs it as one or more attempts (HTTP
+- A call is one request of the application. `retries.plan_attempts` runs it as one or more attempts (HTTP
   requests).
 - An attempt is `interruptible` if closing the client aborts it, as it does long polls and lease
   renewals.
@@ -25,26 +25,26 @@ from mqlite.client.retries import (
     AbortedByClose,
     Attempt,
     cleanup_attempt,
-    closed,
-    exchange,
+    client_closed_error,
     is_result_lost,
+    plan_attempts,
 )
-from mqlite.client.target import BrokerHandle, ClientOptions, Target
+from mqlite.client.target import BaseBrokerClient, ClientConfig, ClientOptions
 from mqlite.clock import Clock
 from mqlite.errors import Closed
 from mqlite.queue import MQ
 from mqlite.requests.base import Request
 from mqlite.runtime import forks
-from mqlite.runtime.interrupts import InterruptibleEvent, ThreadCall, detach
+from mqlite.runtime.interrupts import InterruptibleEvent, ThreadCall, run_in_new_thread
 from mqlite.runtime.locks import new_lock
 from mqlite.transport.http import (
     AttemptResult,
     HttpClientConnection,
     IdleConnections,
+    RequestNotSent,
     Response,
-    Unreached,
+    describe_network_error,
     is_signal_timeout,
-    reason,
 )
 from mqlite.wire.responses import BrokerStatus
 
@@ -52,7 +52,7 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 
-class Client(BrokerHandle, MQ):
+class Client(BaseBrokerClient, MQ):
     """The operations of `MQ` on a running broker, for sync callers; see `connect`.
 
     Share it between threads. Besides the errors of `MQ`, calls raise Unavailable if the broker
@@ -62,14 +62,14 @@ class Client(BrokerHandle, MQ):
     """
 
     def __init__(self, endpoint: str, *, token: str = "", **options: Unpack[ClientOptions]) -> None:
-        self._attach(Target(endpoint, token, options))
+        self._attach(ClientConfig(endpoint, token, options))
 
-    def _attach(self, target: Target) -> None:
+    def _attach(self, target: ClientConfig) -> None:
         self._target = target
-        self._connections = Connections(target)
+        self._connections = BrokerConnectionPool(target)
 
     @classmethod
-    def of(cls, target: Target) -> Self:
+    def of(cls, target: ClientConfig) -> Self:
         """A client of an endpoint that is already parsed."""
         client = cls.__new__(cls)
         client._attach(target)
@@ -97,10 +97,10 @@ class Client(BrokerHandle, MQ):
         either of the two, sends a cleanup request, which releases any messages that the broker
         leased."""
         call = ClientCall(request)
-        if call.undo is None:
+        if call.undo_call is None:
             return deliver(self._exchange(call))
         failure: BaseException | None = None
-        cleanup = cleanup_attempt(call.undo)
+        cleanup = cleanup_attempt(call.undo_call)
 
         def clean_up() -> None:
             # If `_claim` has stopped waiting for this thread, its `finally` has reset `failure` to
@@ -112,12 +112,12 @@ class Client(BrokerHandle, MQ):
         try:
             return deliver(self._exchange(call))
         except BaseException as error:
-            # `detach` runs `clean_up` in another thread, which interrupts cannot reach. Starting it
+            # `run_in_new_thread` runs `clean_up` in another thread, which interrupts cannot reach. Starting it
             # must be the first call here, or a second interrupt could prevent the cleanup. That is
             # why `clean_up`, and not this block, checks the kind of error.
             failure = error
-            _thread.start_new_thread(detach, (cleanup_call,))
-            cleanup_call.wait()
+            _thread.start_new_thread(run_in_new_thread, (cleanup_call,))
+            cleanup_call.wait_briefly()
             raise
         finally:
             failure = None  # Break the reference cycle through the traceback.
@@ -125,25 +125,27 @@ class Client(BrokerHandle, MQ):
     def _exchange(self, call: ClientCall[T]) -> T:
         """Sends a call's attempts until it has a result.
 
-        `exchange` is a generator that holds the retry rules but does no I/O. It yields each attempt
+        `plan_attempts` is a generator that holds the retry rules but does no I/O. It yields each attempt
         or pause, and this method carries that out and sends the outcome back.
         """
         target = self._target
-        steps = exchange(call, target.timeouts, target.clock, target.peer, target.unknown_fields)
+        steps = plan_attempts(
+            call, target.timeouts, target.clock, target.broker_description, target.unknown_fields
+        )
         step_result: Any = None
         try:
             while True:
                 step = steps.send(step_result)
                 if isinstance(step, Attempt):
-                    step_result = self._connections.attempt(step)
+                    step_result = self._connections.send_attempt(step)
                 else:
-                    step_result = self._connections.pause(step.seconds)
+                    step_result = self._connections.sleep_unless_closed(step.seconds)
         except StopIteration as done:
             return done.value  # type: ignore[no-any-return]
 
     def close(self) -> None:
-        self._end_calls()  # Stop waiting for replies in `MQ.call`, the request-reply helper.
-        self._end_runs()  # Notify this client's running receivers that it is closing.
+        self._stop_waiting_for_replies()  # Stop waiting for replies in `MQ.call`, the request-reply helper.
+        self._notify_receivers_of_close()  # Notify this client's running receivers that it is closing.
         self._connections.close()
 
 
@@ -165,19 +167,19 @@ def connect(endpoint: str, *, token: str = "", **options: Unpack[ClientOptions])
 _HTTP_CONTENT_TOO_LARGE: Final = 413
 
 
-class Connections:
+class BrokerConnectionPool:
     """A thread-safe pool of connections that sends attempts (single HTTP requests) to one broker.
 
     Each attempt has a connection to itself, and idle connections are reused. A forked child opens
     its own.
     """
 
-    def __init__(self, target: Target) -> None:
-        # Here and below, `current_pid` is called for its side effect: after a fork or gevent's
+    def __init__(self, target: ClientConfig) -> None:
+        # Here and below, `reset_if_forked_and_get_pid` is called for its side effect: after a fork or gevent's
         # monkey patching, it runs the reset functions at the end of this module.
-        forks.current_pid()
+        forks.reset_if_forked_and_get_pid()
         self._target = target
-        self._origin = target.origin()
+        self._origin = target.build_origin()
         self._reset(closed=False)
         _all_pools.add(self)
 
@@ -189,11 +191,11 @@ class Connections:
         self._running: set[_RunningAttempt] = set()
         self._lock = new_lock()
 
-    def attempt(self, attempt: Attempt) -> AttemptResult:
+    def send_attempt(self, attempt: Attempt) -> AttemptResult:
         """Sends one attempt and returns its outcome. Raises Closed if the client is closed, or if
         `close` aborts the attempt."""
-        forks.current_pid()
-        running = _RunningAttempt(attempt.interruptible)
+        forks.reset_if_forked_and_get_pid()
+        running = _RunningAttempt(attempt.aborted_on_close)
         outcome: AttemptResult | None = None
         try:
             connection = self._take_connection(running)
@@ -204,7 +206,7 @@ class Connections:
             running.ended.release()
             self._running.discard(running)
             self._return_connection(running.connection, usable=isinstance(outcome, Response))
-        if attempt.interruptible and self._closed.is_set() and not isinstance(outcome, Response):
+        if attempt.aborted_on_close and self._closed.is_set() and not isinstance(outcome, Response):
             raise AbortedByClose("this client is closed")
         return outcome
 
@@ -212,7 +214,7 @@ class Connections:
         """Sends a cleanup request for an interrupted caller, and ignores the outcome. It uses a new
         connection, so it also works after `close`."""
         connection = HttpClientConnection(self._origin)
-        connection.timeout = attempt.timeout
+        connection.timeout = attempt.timeout_s
         try:
             connection.connect()
             self._connect_and_send(connection, attempt)
@@ -222,15 +224,15 @@ class Connections:
         finally:
             connection.close()
 
-    def pause(self, seconds: float) -> Closed | None:
+    def sleep_unless_closed(self, seconds: float) -> Closed | None:
         """Sleeps before a retry. If the client is closed meanwhile, returns a Closed error
         immediately."""
-        return closed() if self._closed.wait(seconds) else None
+        return client_closed_error() if self._closed.wait(seconds) else None
 
     def close(self) -> None:
         """Refuses new attempts, aborts long polls and renewals, and waits for other threads'
         remaining attempts."""
-        forks.current_pid()
+        forks.reset_if_forked_and_get_pid()
         with self._lock:
             self._closed.set()
             self._idle.close()
@@ -248,7 +250,7 @@ class Connections:
                 if each.connection is not None:
                     each.connection.close()  # An interrupt may have left it open.
 
-    def forget(self) -> None:
+    def drop_inherited_state(self) -> None:
         """Drops the connections and locks from before a fork or gevent's monkey patching."""
         idle, running = self._idle, self._running
         self._reset(self._closed.is_set())
@@ -260,28 +262,30 @@ class Connections:
     def reset_for_gevent(self) -> None:
         """Starts afresh after gevent's monkey patching, because the old TLS context would still
         create blocking sockets."""
-        self._origin = self._target.origin()
-        self.forget()
+        self._origin = self._target.build_origin()
+        self.drop_inherited_state()
 
     def _take_connection(self, running: _RunningAttempt) -> HttpClientConnection:
         """Registers the attempt, and returns an idle connection or a new, unconnected one."""
         with self._lock:
             if self._closed.is_set():
-                raise closed()
+                raise client_closed_error()
             self._running.add(running)
             running.connection = self._idle.take() or HttpClientConnection(self._origin)
             return running.connection
 
     def _send(self, connection: HttpClientConnection, attempt: Attempt) -> AttemptResult | None:
         """Sends the request, and returns None if that worked. Otherwise returns the attempt's
-        outcome. That is normally `Unreached`, because the broker cannot act on an incomplete
+        outcome. That is normally `RequestNotSent`, because the broker cannot act on an incomplete
         request."""
         try:
             self._connect_and_send(connection, attempt)
         except OSError as error:
             if is_signal_timeout(error):
                 raise
-            return self._early_response(connection, error) or Unreached(reason(error))
+            return self._early_response(connection, error) or RequestNotSent(
+                describe_network_error(error)
+            )
         return None
 
     def _connect_and_send(self, connection: HttpClientConnection, attempt: Attempt) -> None:
@@ -289,11 +293,11 @@ class Connections:
             connection.timeout = self._target.connect_seconds
             connection.connect()
         assert connection.sock is not None
-        if attempt.interruptible and self._closed.is_set():
-            raise closed()  # `close` may have run before there was a socket to shut down.
+        if attempt.aborted_on_close and self._closed.is_set():
+            raise client_closed_error()  # `close` may have run before there was a socket to shut down.
         # Setting the timeout costs a system call, so set it only if it has changed.
-        if connection.sock.gettimeout() != attempt.timeout:
-            connection.sock.settimeout(attempt.timeout)
+        if connection.sock.gettimeout() != attempt.timeout_s:
+            connection.sock.settimeout(attempt.timeout_s)
         connection.send_request(attempt.path, attempt.body)
 
     def _early_response(
@@ -340,12 +344,12 @@ def _shut_down_socket(connection: HttpClientConnection) -> None:
             sock.shutdown(socket.SHUT_RDWR)
 
 
-_all_pools: WeakSet[Connections] = WeakSet()
+_all_pools: WeakSet[BrokerConnectionPool] = WeakSet()
 
 
 def _forget_all() -> None:
     for connections in list(_all_pools):
-        connections.forget()
+        connections.drop_inherited_state()
 
 
 def _reset_all_for_gevent() -> None:
@@ -354,4 +358,4 @@ def _reset_all_for_gevent() -> None:
 
 
 forks.on_fork(_forget_all)
-forks.on_patch(_reset_all_for_gevent)
+forks.after_gevent_patch(_reset_all_for_gevent)

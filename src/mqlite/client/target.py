@@ -11,7 +11,7 @@ from mqlite.clock import Clock, SystemClock
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument, Unauthenticated
 from mqlite.requests import checks
-from mqlite.runtime.text_input import is_placeholder, unwrapped
+from mqlite.runtime.text_input import is_unexpanded_variable, strip_quotes_and_whitespace
 from mqlite.transport.endpoint import parse_endpoint, without_credentials
 from mqlite.transport.http import Origin
 from mqlite.types.times import Duration
@@ -33,19 +33,21 @@ class ClientOptions(TypedDict, total=False):
 _DEFAULTS: Final = ClientOptions(timeout=30, connect_timeout=5, retry_for=10)
 
 
-class Target:
+class ClientConfig:
     """A validated endpoint with its options. The constructor raises InvalidArgument or
     Unauthenticated. Neither those errors nor the repr contain the token."""
 
     def __init__(self, endpoint: str, token: str, options: ClientOptions) -> None:
-        checks.check_known(options, ClientOptions, "option")
-        parsed = parse_endpoint(checks.text(endpoint, "endpoint"))
+        checks.check_known_keys(options, ClientOptions, "option")
+        parsed = parse_endpoint(checks.validate_text(endpoint, "endpoint"))
         self.base_url = without_credentials(parsed.base_url)
         if self.base_url != parsed.base_url:
             raise InvalidArgument(
                 "an HTTP endpoint must not contain credentials; pass the token separately"
             )
-        self.token = unwrapped(checks.text(token or "", "token")) or parsed.token
+        self.token = (
+            strip_quotes_and_whitespace(checks.validate_text(token or "", "token")) or parsed.token
+        )
         self.headers = _headers(self.token)
         self.options = options
         self.unknown_fields: set[str] = set()
@@ -59,7 +61,7 @@ class Target:
         )
 
     @property
-    def peer(self) -> str:
+    def broker_description(self) -> str:
         """How error messages refer to the broker."""
         return f"the broker at {self.base_url}"
 
@@ -67,7 +69,7 @@ class Target:
     def connect_seconds(self) -> float:
         return self.timeouts.connect_ms / 1000
 
-    def origin(self) -> Origin:
+    def build_origin(self) -> Origin:
         """Returns the host, headers and TLS context for new connections. Without an `ssl_context`
         option, TLS verifies against the system's certificate authorities."""
         tls = self.options.get("ssl_context")
@@ -83,10 +85,10 @@ class Target:
         return f"<Target {self.base_url!r}>"
 
 
-class BrokerHandle:
+class BaseBrokerClient:
     """The base class of the sync and the async client, which shows the broker's address."""
 
-    _target: Target
+    _target: ClientConfig
 
     @property
     def base_url(self) -> str:
@@ -103,10 +105,10 @@ def _headers(token: str) -> dict[str, str]:
         "Accept-Encoding": "identity",
         "User-Agent": f"mqlite-python/{__version__}",
     }
-    if is_placeholder(token):
+    if is_unexpanded_variable(token):
         raise Unauthenticated("the token is a variable that was not expanded; give its value")
     if token:
-        headers["Authorization"] = f"Bearer {checks.bearer_token(token, 'token')}"
+        headers["Authorization"] = f"Bearer {checks.validate_bearer_token(token, 'token')}"
     return headers
 
 

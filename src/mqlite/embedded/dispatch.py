@@ -4,7 +4,7 @@ Most requests are looked up in a table:
 
 - `_OPERATIONS` maps a request to an operation, which is one transaction.
 - `_SINGLE_STEP_PLANS` and `_PLANS` map a request to a plan, which is a generator of operations and
-  of `Work` items (blocking functions that run outside any transaction).
+  of `BlockingCall` items (blocking functions that run outside any transaction).
 
 Sends, enqueues, receives and watches have code paths of their own. A receive claims messages, that
 is, leases them to a receiver, and a settlement (such as a completion) ends the lease. A watch is a
@@ -21,10 +21,10 @@ from functools import cache, partial
 from typing import Any, Final, Protocol, TypeVar, cast
 
 from mqlite.embedded import activity_plans, plans, settlements
-from mqlite.embedded.core import Core
-from mqlite.embedded.receiving import LongPolls
+from mqlite.embedded.core import OpenDatabase
+from mqlite.embedded.receiving import LongPollStopper
 from mqlite.embedded.renewals import can_postpone, renew_or_postpone, renew_or_postpone_async
-from mqlite.embedded.sending import Outgoing, Sender, target_of
+from mqlite.embedded.sending import SendOperationBuilder, SendOrPublish, target_name
 from mqlite.embedded.watches import watch, watch_async
 from mqlite.engine.activity import timeline, workers
 from mqlite.engine.admin import (
@@ -46,7 +46,7 @@ from mqlite.engine.messages import (
 )
 from mqlite.engine.schedules import runs, schedules as engine_schedules
 from mqlite.engine.state import delayed, failure_history, stored_values
-from mqlite.engine.steps import Operation, Plan, Work
+from mqlite.engine.steps import BlockingCall, Operation, TransactionPlan
 from mqlite.errors import InvalidArgument
 from mqlite.requests import (
     activity,
@@ -68,9 +68,9 @@ from mqlite.requests import (
     values,
 )
 from mqlite.requests.base import Request, WatchRequest
-from mqlite.stores.futures import Waiter
+from mqlite.stores.futures import ResultSink
 from mqlite.stores.name_cache import Names
-from mqlite.types.schedules import DEFAULT_RUNS, MAX_RUNS
+from mqlite.types.schedules import DEFAULT_LISTED_RUNS, MAX_LISTED_RUNS
 
 T = TypeVar("T")
 
@@ -102,32 +102,32 @@ class CallContext(Protocol):
     """What differs between a call in this process and one that came over the network."""
 
     @property
-    def waits(self) -> LongPolls:
+    def long_polls(self) -> LongPollStopper:
         """The registry through which the call's long poll can be ended early."""
 
     @property
-    def reserve(self) -> ReserveMemory | None:
+    def reserve_memory(self) -> ReserveMemory | None:
         """The function that charges the response's messages to the broker's memory budget, or None
         if there is no budget."""
 
     @property
-    def remote(self) -> bool:
+    def is_remote(self) -> bool:
         """Whether the call came over the network, so that its leases must outlive this process."""
 
-    def claimed(self, messages: receive.ClaimedMessages) -> None:
+    def record_claim(self, messages: receive.ClaimedMessages) -> None:
         """Records a committed claim, so that it can be undone if the response is not delivered."""
 
 
 class LocalContext:
     """The `CallContext` of a handle in this process."""
 
-    reserve: Final = None
-    remote: Final = False
+    reserve_memory: Final = None
+    is_remote: Final = False
 
     def __init__(self) -> None:
-        self.waits = LongPolls()
+        self.long_polls = LongPollStopper()
 
-    def claimed(self, messages: receive.ClaimedMessages) -> None:
+    def record_claim(self, messages: receive.ClaimedMessages) -> None:
         """Does nothing, because a return value cannot be lost as a response can."""
 
 
@@ -135,7 +135,7 @@ _LOCAL_CONTEXT: Final = LocalContext()
 
 
 def dispatch(
-    core: Core, request: Request[Any], context: LocalContext, deliver: Callable[[Any], T]
+    core: OpenDatabase, request: Request[Any], context: LocalContext, deliver: Callable[[Any], T]
 ) -> T:
     """Runs a request, and returns what `deliver` returns for the request's result.
 
@@ -151,9 +151,9 @@ def dispatch(
             store.run(job_enqueueing.enqueue(request.jobs, core.max_message_bytes, request.call_id))
         )
     if isinstance(request, receiving.Receive):
-        return core.receiving.receive(request, context.waits, deliver)
+        return core.receiving.receive(request, context.long_polls, deliver)
     if isinstance(request, WatchRequest):
-        return deliver(watch(store, request, context.waits))
+        return deliver(watch(store, request, context.long_polls))
     # A renewal cannot be written while another transaction holds SQLite's write lock. A worker must
     # not lose its leases then, so `renew_or_postpone` postpones their expiry in shared memory.
     if kind is settling.RenewBatch and can_postpone(store, renewal := cast(Any, request)):
@@ -162,21 +162,23 @@ def dispatch(
         store.start()
     elif kind not in _SKIP_MAINTENANCE:
         # Run overdue maintenance, such as expiring leases, so that the result is up to date.
-        store.catch_up()
+        store.run_overdue_maintenance()
     if (
-        operation := _all_operations(store.merges, core.sender.max_result_bytes).get(kind)
+        operation := _all_operations(store.merges_operations, core.sender.max_result_bytes).get(
+            kind
+        )
     ) is not None:
         # `ReceiveDeferred` claims messages. If this thread is interrupted before it gets them, the
-        # store passes them to the `abandoned` callback, which undoes the claim.
-        undo = core.receiving.give_back if kind is receiving.ReceiveDeferred else None
-        return deliver(store.run(operation(request), abandoned=undo))
-    if isinstance(request, Outgoing):
+        # store passes them to the `on_abandoned` callback, which undoes the claim.
+        undo = core.receiving.undo_claim if kind is receiving.ReceiveDeferred else None
+        return deliver(store.run(operation(request), on_abandoned=undo))
+    if isinstance(request, SendOrPublish):
         return deliver(core.send(request))
-    return deliver(core.drive(_plan(core, request, context)))
+    return deliver(core.run_plan(_plan(core, request, context)))
 
 
 async def dispatch_async(
-    core: Core,
+    core: OpenDatabase,
     request: Request[Any],
     context: CallContext = _LOCAL_CONTEXT,
     budget_ms: int | None = None,
@@ -186,36 +188,38 @@ async def dispatch_async(
     store, receiver = core.store, core.receiving
     if isinstance(request, receiving.Receive):
         claimed = await receiver.receive_async(
-            request, context.waits, context.reserve, remote=context.remote
+            request, context.long_polls, context.reserve_memory, remote=context.is_remote
         )
     elif isinstance(request, receiving.ReceiveDeferred):
         claim = receive.receive_deferred(
-            request.queue, request.seq_numbers, context.reserve, remote=context.remote
+            request.queue, request.seq_numbers, context.reserve_memory, remote=context.is_remote
         )
-        claimed = await store.run_async(claim, abandoned=receiver.give_back)
+        claimed = await store.run_async(claim, on_abandoned=receiver.undo_claim)
     elif isinstance(request, settling.RenewBatch) and can_postpone(store, request):
         return await renew_or_postpone_async(store, request.queue, settlements.leases_of(request))
     elif (
-        operation := _all_operations(store.merges, core.sender.max_result_bytes).get(type(request))
+        operation := _all_operations(store.merges_operations, core.sender.max_result_bytes).get(
+            type(request)
+        )
     ) is not None:
         return await store.run_async(operation(request))
-    elif isinstance(request, Outgoing):
+    elif isinstance(request, SendOrPublish):
         return await core.send_async(request)
     elif type(request) is jobs.Enqueue:
         return await store.run_async(
             job_enqueueing.enqueue(request.jobs, core.max_message_bytes, request.call_id)
         )
     elif isinstance(request, WatchRequest):
-        return await watch_async(store, request, context.waits)
+        return await watch_async(store, request, context.long_polls)
     else:
-        return await core.drive_async(_plan(core, request, context), budget_ms)
+        return await core.run_plan_async(_plan(core, request, context), budget_ms)
     # Only the two kinds of receive get here.
-    context.claimed(claimed)
+    context.record_claim(claimed)
     return claimed
 
 
-def submit(
-    core: Core, request: Request[Any], context: CallContext, waiter: Waiter, alone: bool
+def try_submit(
+    core: OpenDatabase, request: Request[Any], context: CallContext, waiter: ResultSink, alone: bool
 ) -> bool:
     """Starts a send, a settlement or a receive without an asyncio task, and passes the result to
     `waiter`, which resembles a future. A receive does not wait for messages. `alone` means that the
@@ -225,33 +229,35 @@ def submit(
     """
     store = core.store
     if isinstance(request, sending.Send):
-        return core.submit_send(request, waiter, alone)
+        return core.try_submit_send(request, waiter, alone)
     if isinstance(request, settling.RenewBatch) and can_postpone(store, request):
         return False
     if not isinstance(request, receiving.Receive):
         store.submit(
-            _all_operations(store.merges, core.sender.max_result_bytes)[type(request)](request),
+            _all_operations(store.merges_operations, core.sender.max_result_bytes)[type(request)](
+                request
+            ),
             waiter,
-            alone=alone,
+            is_only_request=alone,
         )
-    elif store.merges:
+    elif store.merges_operations:
         # This store batches concurrent claims, and a batch cannot reserve memory for each caller.
         return False
     else:
-        core.receiving.submit(request, context.reserve, waiter, alone)
+        core.receiving.submit_claim(request, context.reserve_memory, waiter, alone)
     return True
 
 
-def _plan(core: Core, request: Request[Any], context: CallContext) -> Plan[Any]:
+def _plan(core: OpenDatabase, request: Request[Any], context: CallContext) -> TransactionPlan[Any]:
     """Returns the plan for a peek, or for a request in one of the two tables of plans."""
     if isinstance(request, receiving.Peek):
-        return plans.peek(request, context.reserve)
+        return plans.peek(request, context.reserve_memory)
     if (step := _SINGLE_STEP_PLANS.get(type(request))) is not None:
         return _single_step_plan(step(core, request))
     return _PLANS[type(request)](core, request)
 
 
-def _single_step_plan(step: Operation[Any] | Work) -> Plan[Any]:
+def _single_step_plan(step: Operation[Any] | BlockingCall) -> TransactionPlan[Any]:
     return (yield step)
 
 
@@ -267,12 +273,16 @@ def _schedule_ref(request: schedules.OfSchedule[Any]) -> engine_schedules.Schedu
 
 
 def _page_schedules(request: schedules.PageSchedules) -> Operation[Any]:
-    limit = min(request.limit, schedules.PAGE) if request.limit > 0 else schedules.PAGE
+    limit = (
+        min(request.limit, schedules.MAX_SCHEDULES_PER_PAGE)
+        if request.limit > 0
+        else schedules.MAX_SCHEDULES_PER_PAGE
+    )
     return engine_schedules.list_after(request.after_queue, request.after_name, limit)
 
 
 def _schedule_runs(request: schedules.ScheduleRuns) -> Operation[Any]:
-    limit = min(request.limit, MAX_RUNS) if request.limit > 0 else DEFAULT_RUNS
+    limit = min(request.limit, MAX_LISTED_RUNS) if request.limit > 0 else DEFAULT_LISTED_RUNS
     return runs.list_runs(_schedule_ref(request), request.before_ms, limit)
 
 
@@ -288,7 +298,7 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
     receiving.ReceiveDeferred: lambda r: receive.receive_deferred(r.queue, r.seq_numbers),
     receiving.Stats: lambda r: browse.stats(r.queue),
     receiving.Failures: lambda r: failure_history.failures(r.queue, r.seq_number),
-    **settlements.OPERATIONS,
+    **settlements.OPERATION_BUILDERS,
     jobs.ListJobs: lambda r: job_search.list_jobs(
         job_search.JobFilter(queue=r.queue, state=r.state, workflow=r.workflow),
         r.before_seq,
@@ -314,7 +324,7 @@ _OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = 
     activity.ListAttempts: lambda r: timeline.attempts(r.id, r.queue, r.seq_number, r.uncounted),
     jobs.CancelJob: lambda r: job_tracking.cancel_job(r.id, r.reason),
     resumable.SignalJob: lambda r: checkpoints.signal(
-        r.id, r.name, settlements.validated_bytes(r.value) or None, r.call_id
+        r.id, r.name, settlements.encode_result_or_empty(r.value) or None, r.call_id
     ),
     resumable.ListSteps: lambda r: checkpoints.list_steps(r.id, r.name, r.after, r.limit),
     resumable.ListChildren: lambda r: checkpoints.list_children(r.id, r.name, r.offset, r.limit),
@@ -366,7 +376,7 @@ def _all_operations(
 
     def complete(request: settling.Complete) -> Operation[Any]:
         if merges and request.result is None and request.attempt is None:
-            return batching.complete(*settlements.lease_of(request))
+            return batching.mergeable_complete(*settlements.lease_of(request))
         return settlements.complete(request, max_result_bytes)
 
     return _OPERATIONS | {
@@ -383,7 +393,7 @@ def _write_value(request: values.SetValue | values.AppendItem, max_bytes: int) -
 
 
 _SINGLE_STEP_PLANS: Final[
-    dict[type[Request[Any]], Callable[[Core, Any], Operation[Any] | Work]]
+    dict[type[Request[Any]], Callable[[OpenDatabase, Any], Operation[Any] | BlockingCall]]
 ] = {
     values.SetValue: lambda core, r: _write_value(r, core.max_message_bytes),
     values.AppendItem: lambda core, r: _write_value(r, core.max_message_bytes),
@@ -394,19 +404,21 @@ _SINGLE_STEP_PLANS: Final[
     schedules.UpdateSchedule: lambda core, r: engine_schedules.update(
         _schedule_ref(r), r.schedule, r.version, core.max_message_bytes
     ),
-    reports.GetResultLimit: lambda core, r: Work(lambda: core.sender.max_result_bytes),
-    reports.Status: lambda core, r: Work(core.observer.status),
-    reports.Observe: lambda core, r: Work(core.observer.observe),
-    reports.History: lambda core, r: Work(partial(core.observer.history, r.queue, r.since_ms)),
-    maintenance.Vacuum: lambda core, r: Work(partial(core.store.vacuum, full=r.full)),
-    maintenance.Examine: lambda core, r: Work(core.store.examine),
-    maintenance.Repair: lambda core, r: Work(core.store.repair),
-    maintenance.Maintain: lambda core, r: Work(core.store.maintain),
+    reports.GetResultLimit: lambda core, r: BlockingCall(lambda: core.sender.max_result_bytes),
+    reports.Status: lambda core, r: BlockingCall(core.observer.status),
+    reports.Observe: lambda core, r: BlockingCall(core.observer.observe),
+    reports.History: lambda core, r: BlockingCall(
+        partial(core.observer.history, r.queue, r.since_ms)
+    ),
+    maintenance.Vacuum: lambda core, r: BlockingCall(partial(core.store.vacuum, full=r.full)),
+    maintenance.Examine: lambda core, r: BlockingCall(core.store.find_problems),
+    maintenance.Repair: lambda core, r: BlockingCall(core.store.repair),
+    maintenance.Maintain: lambda core, r: BlockingCall(core.store.maintain),
 }
-"""Requests whose plan is a single operation or `Work` item. The operations are here rather than in
-`_OPERATIONS` because they need a size limit from the `Core`."""
+"""Requests whose plan is a single operation or `BlockingCall` item. The operations are here rather than in
+`_OPERATIONS` because they need a size limit from the `OpenDatabase`."""
 
-_PLANS: Final[dict[type[Request[Any]], Callable[[Core, Any], Plan[Any]]]] = {
+_PLANS: Final[dict[type[Request[Any]], Callable[[OpenDatabase, Any], TransactionPlan[Any]]]] = {
     topics.Subscribe: plans.subscribe,
     topics.TestFilter: plans.test_filter,
     schedules.RunSchedule: lambda core, r: runs.run_now(_schedule_ref(r), force=r.force),
@@ -422,17 +434,19 @@ _PLANS: Final[dict[type[Request[Any]], Callable[[Core, Any], Plan[Any]]]] = {
 }
 
 
-def in_transaction(request: Request[T], sender: Sender, names: Names | None = None) -> Operation[T]:
+def operation_for_transaction(
+    request: Request[T], sender: SendOperationBuilder, names: Names | None = None
+) -> Operation[T]:
     """Returns the operation that runs a request inside an open transaction.
 
     A send normally looks up its topic in a separate transaction, and runs the topic's filters
     before it writes. That lookup is impossible here. So the filters run in advance only if the
     topic is in `names`, the store's cache of queues and topics. Otherwise the operation runs them.
     """
-    if isinstance(request, Outgoing):
-        target = names.known(target_of(request)) if names else None
-        routes = sender.routes(request, target)
-        return sender.operation(request, request.messages, routes)
+    if isinstance(request, SendOrPublish):
+        target = names.get_by_name(target_name(request)) if names else None
+        routes = sender.compute_routes(request, target)
+        return sender.build_operation(request, request.messages, routes)
     if isinstance(request, jobs.Enqueue):
         enqueue: Operation[Any] = job_enqueueing.enqueue(
             request.jobs, sender.max_message_bytes, request.call_id

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 import msgspec
 
 from mqlite.clock import Clock
-from mqlite.embedded.core import Core, OpenOptions
+from mqlite.embedded.core import OpenDatabase, OpenOptions
 from mqlite.embedded.dispatch import LocalContext, dispatch, dispatch_async
 from mqlite.embedded.joined import AsyncConnection, AsyncJoined, Joined, join
-from mqlite.embedded.opened import SharedCore
+from mqlite.embedded.shared_core import SharedCore
 from mqlite.embedded.transaction import (
     AsyncTransaction,
     Transaction,
@@ -31,37 +31,42 @@ from mqlite.engine.messages import receive
 from mqlite.errors import MqliteError
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.requests import maintenance
-from mqlite.requests.base import Request, awaited, blocking
-from mqlite.runtime.interrupts import Block, ThreadCall, detach, run_uninterrupted
+from mqlite.requests.base import Request, make_async_method, make_sync_method
+from mqlite.runtime.interrupts import (
+    InterruptSafeContextManager,
+    ThreadCall,
+    run_in_new_thread,
+    run_uninterrupted,
+)
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.types.messages import Received, RenewResult
 
 if TYPE_CHECKING:
     from mqlite.broker.auth import Tokens
     from mqlite.broker.serve import ServeOptions
-    from mqlite.embedded.subscriptions import StoreSubscription
+    from mqlite.embedded.worker_wakeups import StoreWakeups
 
 R = TypeVar("R")
 T = TypeVar("T")
 
 
-class Upkeep:
+class MaintenanceMethods:
     """Maintenance operations that need direct access to the database."""
 
-    # `blocking` and `awaited` turn a function that builds a request into a sync or async method.
-    vacuum = blocking(maintenance.vacuum)
-    examine = blocking(maintenance.examine)
-    repair = blocking(maintenance.repair)
-    maintain = blocking(maintenance.maintain)
+    # `blocking` and `make_async_method` turn a function that builds a request into a sync or async method.
+    vacuum = make_sync_method(maintenance.vacuum)
+    examine = make_sync_method(maintenance.examine)
+    repair = make_sync_method(maintenance.repair)
+    maintain = make_sync_method(maintenance.maintain)
 
 
-class AsyncUpkeep:
-    """`Upkeep` for async callers."""
+class AsyncMaintenanceMethods:
+    """`MaintenanceMethods` for async callers."""
 
-    vacuum = awaited(maintenance.vacuum)
-    examine = awaited(maintenance.examine)
-    repair = awaited(maintenance.repair)
-    maintain = awaited(maintenance.maintain)
+    vacuum = make_async_method(maintenance.vacuum)
+    examine = make_async_method(maintenance.examine)
+    repair = make_async_method(maintenance.repair)
+    maintain = make_async_method(maintenance.maintain)
 
 
 class _Handle:
@@ -73,7 +78,7 @@ class _Handle:
         self._context = LocalContext()
 
     @property
-    def core(self) -> Core:
+    def core(self) -> OpenDatabase:
         """The open database for this process."""
         return self.opened.core
 
@@ -95,8 +100,8 @@ class _Handle:
     def _with_deadlines(self, result: Any) -> Any:
         """Returns a request's result, with the end of each lease in it converted to the monotonic
         clock."""
-        # The method `recheck` marks the results that contain leases: those of claims and renewals.
-        if not hasattr(result, "recheck"):
+        # The method `check_leases_after_commit` marks the results that contain leases: those of claims and renewals.
+        if not hasattr(result, "check_leases_after_commit"):
             return result
         if isinstance(result, RenewResult):  # A single renewal returns None, as it does over HTTP.
             return None
@@ -116,7 +121,7 @@ class _Handle:
         ]
 
 
-class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
+class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMethods, MQ):
     """A queue in this process, for sync callers.
 
     Share it between threads. Close it, or use it as a context manager. After a fork it opens the
@@ -143,22 +148,22 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
         )
 
     @property
-    def _on_server(self) -> bool:
+    def _needs_round_trips(self) -> bool:
         """Whether the database is on a server. Only the stores for servers merge concurrent
-        operations into one, so `merges` gives the answer."""
-        return self.core.store.merges
+        operations into one, so `merges_operations` gives the answer."""
+        return self.core.store.merges_operations
 
-    def _subscribe(self, wake: Callable[[], object]) -> tuple[Embedded, StoreSubscription]:
-        """Returns a handle for a worker's claims, and a `StoreSubscription`. The latter calls
+    def _watch_queues(self, wake: Callable[[], object]) -> tuple[Embedded, StoreWakeups]:
+        """Returns a handle for a worker's claims, and a `StoreWakeups`. The latter calls
         `wake` whenever a queue that the worker has claimed from might have new messages. It is
         unrelated to a topic's subscriptions."""
-        from mqlite.embedded.subscriptions import StoreSubscription  # only workers need it
+        from mqlite.embedded.worker_wakeups import StoreWakeups  # only workers need it
 
-        subscription = StoreSubscription(self.core.store, wake)
+        subscription = StoreWakeups(self.core.store, wake)
         return _WorkerHandle(self.opened, subscription), subscription
 
     def _block(self) -> Generator[Embedded]:
-        """Implements the `with` statement. The base class `Block` runs this generator as
+        """Implements the `with` statement. The base class `InterruptSafeContextManager` runs this generator as
         `contextmanager` would, but an interrupt cannot skip the cleanup."""
         try:
             yield self
@@ -168,10 +173,10 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
             except MqliteError:
                 raise
             # An interrupt such as Ctrl-C might have come before `close` began. Close again through
-            # `detach`, which uses another thread, where a second interrupt cannot stop it.
+            # `run_in_new_thread`, which uses another thread, where a second interrupt cannot stop it.
             except BaseException:
-                _thread.start_new_thread(detach, (self._background_close,))
-                self._background_close.wait()
+                _thread.start_new_thread(run_in_new_thread, (self._background_close,))
+                self._background_close.wait_briefly()
                 raise
 
     def transaction(self) -> AbstractContextManager[Transaction]:
@@ -189,7 +194,7 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
     def join(self, connection: Any) -> Joined | AsyncJoined:
         """Send and settle inside the caller's transaction on the queue's database.
 
-        `connection` is a SQLAlchemy `Connection` or `Session`, Django's connection, or one of
+        `connection` is a SQLAlchemy `Connection` or `CommandContext`, Django's connection, or one of
         `sqlite3`, aiosqlite, psycopg or asyncpg. For an async connection or session, await the
         returned object's methods. Operations take effect, and receivers wake, when the caller
         commits. Raises InvalidArgument for a connection to another database or without a
@@ -221,7 +226,7 @@ class Embedded(_Handle, Block["Embedded"], Upkeep, MQ):
         return serving(self, addr, tokens=tokens, **options)
 
     def close(self) -> None:
-        self._end_calls()  # Stop waiting for replies in `MQ.call`, the request-reply helper.
+        self._stop_waiting_for_replies()  # Stop waiting for replies in `MQ.call`, the request-reply helper.
         self._end()
 
     def _end(self) -> None:
@@ -237,13 +242,13 @@ class BorrowedHandle(Embedded):
     leaves the database open."""
 
     def _end(self) -> None:
-        self._context.waits.end()
+        self._context.long_polls.stop_all()
 
 
 class _WorkerHandle(BorrowedHandle):
-    """A handle for a worker's loop, which reports each claim to its `StoreSubscription`."""
+    """A handle for a worker's loop, which reports each claim to its `StoreWakeups`."""
 
-    def __init__(self, opened: SharedCore, subscription: StoreSubscription) -> None:
+    def __init__(self, opened: SharedCore, subscription: StoreWakeups) -> None:
         super().__init__(opened)
         self._subscription = subscription
         self._queue = ""
@@ -261,7 +266,7 @@ class _WorkerHandle(BorrowedHandle):
         return super()._with_deadlines(result)
 
 
-class AsyncEmbedded(_Handle, AsyncUpkeep, AsyncMQ):
+class AsyncEmbedded(_Handle, AsyncMaintenanceMethods, AsyncMQ):
     """A queue in this process, for async callers.
 
     Share it between tasks, of several event loops too. Close it, or use it as a context
@@ -289,7 +294,7 @@ class AsyncEmbedded(_Handle, AsyncUpkeep, AsyncMQ):
         return join(self.core.store, self.core.sender, connection)
 
     async def close(self) -> None:
-        await self._end_calls()
+        await self._stop_waiting_for_replies()
         await asyncio.to_thread(self.opened.close)
 
     def __repr__(self) -> str:

@@ -11,15 +11,20 @@ import os
 from collections.abc import Callable
 from typing import Any, Protocol, TypeVar, overload
 
-from mqlite.api.operations import AsyncSending, AsyncSettling, Sending, Settling
+from mqlite.api.operations import (
+    AsyncOutboxOperations,
+    AsyncTransactionOperations,
+    OutboxOperations,
+    TransactionOperations,
+)
 from mqlite.clock import Clock, SystemClock
-from mqlite.embedded.dispatch import in_transaction
-from mqlite.embedded.sending import Sender
+from mqlite.embedded.dispatch import operation_for_transaction
+from mqlite.embedded.sending import SendOperationBuilder
 from mqlite.requests.base import Request
 from mqlite.runtime import forks
 from mqlite.stores import factory
 from mqlite.stores.store import AsyncJoinedTransaction, JoinedTransaction, Store
-from mqlite.types.limits import MAX_MESSAGE_BYTES
+from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
 
 T = TypeVar("T")
 
@@ -30,45 +35,49 @@ class AsyncConnection(Protocol):
     async def __aenter__(self) -> Any: ...
 
 
-class Outbox(Sending):
+class Outbox(OutboxOperations):
     """Sends inside the caller's transaction. They take effect when the caller commits; a sequence
     number means nothing until then."""
 
-    def __init__(self, joined: JoinedTransaction, sender: Sender, clock: Clock) -> None:
+    def __init__(
+        self, joined: JoinedTransaction, sender: SendOperationBuilder, clock: Clock
+    ) -> None:
         self.clock = clock
         self._sender = sender
         self._joined = joined
 
     def do(self, request: Request[T], /) -> T:
         """Run a request in the caller's transaction and return its result."""
-        return self._joined.run(in_transaction(request, self._sender))
+        return self._joined.run(operation_for_transaction(request, self._sender))
 
 
-class Joined(Settling, Outbox):
+class Joined(TransactionOperations, Outbox):
     """Sends and settles inside the caller's transaction on the queue's database."""
 
 
-class AsyncOutbox(AsyncSending):
+class AsyncOutbox(AsyncOutboxOperations):
     """`Outbox` for an async connection; its methods are awaited."""
 
-    def __init__(self, joined: AsyncJoinedTransaction, sender: Sender, clock: Clock) -> None:
+    def __init__(
+        self, joined: AsyncJoinedTransaction, sender: SendOperationBuilder, clock: Clock
+    ) -> None:
         self.clock = clock
         self._sender = sender
         self._joined = joined
 
     async def do(self, request: Request[T], /) -> T:
         """See `Outbox.do`."""
-        return await self._joined.run(in_transaction(request, self._sender))
+        return await self._joined.run(operation_for_transaction(request, self._sender))
 
 
-class AsyncJoined(AsyncSettling, AsyncOutbox):
+class AsyncJoined(AsyncTransactionOperations, AsyncOutbox):
     """`Joined` for an async connection; its methods are awaited."""
 
 
-def join(store: Store, sender: Sender, connection: Any) -> Joined | AsyncJoined:
+def join(store: Store, sender: SendOperationBuilder, connection: Any) -> Joined | AsyncJoined:
     """Returns a handle that works inside the caller's transaction. Raises the errors of
-    `Store.join`."""
-    joined = store.join(connection)
+    `Store.join_transaction`."""
+    joined = store.join_transaction(connection)
     if isinstance(joined, AsyncJoinedTransaction):
         return AsyncJoined(joined, sender, store.clock)
     return Joined(joined, sender, store.clock)
@@ -81,11 +90,11 @@ def outbox(
 @overload
 def outbox(connection: Any, *, schema: str = ..., max_message_bytes: int = ...) -> Outbox: ...
 def outbox(
-    connection: Any, *, schema: str = "public", max_message_bytes: int = MAX_MESSAGE_BYTES
+    connection: Any, *, schema: str = "public", max_message_bytes: int = DEFAULT_MAX_MESSAGE_BYTES
 ) -> Outbox | AsyncOutbox:
     """Send inside the caller's transaction, from any process.
 
-    `connection` is a SQLAlchemy `Connection` or `Session`, Django's connection, or one of
+    `connection` is a SQLAlchemy `Connection` or `CommandContext`, Django's connection, or one of
     `sqlite3`, aiosqlite, psycopg or asyncpg. Its database must already hold a queue, on PostgreSQL
     in `schema`. For an async connection or session the sends are awaited. Receivers wake when the
     caller commits; after a rollback nothing was sent.
@@ -94,12 +103,12 @@ def outbox(
     name, SchemaMismatch if there is no queue of this version, and Unavailable. For an async
     connection, and on PostgreSQL, the first send raises these instead.
     """
-    forks.current_pid()  # Reset inherited state if this process has been forked.
+    forks.reset_if_forked_and_get_pid()  # Reset inherited state if this process has been forked.
     clock = SystemClock()
-    return _outbox(factory.join(connection, clock, schema), clock, max_message_bytes)
+    return _outbox(factory.join_transaction(connection, clock, schema), clock, max_message_bytes)
 
 
-def first_outbox(
+def outbox_creating_tables(
     connection: Any,
     database: str | os.PathLike[str],
     open_file: Callable[[], object],
@@ -113,7 +122,7 @@ def first_outbox(
     """
     from mqlite.stores.sqlite.transactions import first_use
 
-    forks.current_pid()
+    forks.reset_if_forked_and_get_pid()
     clock = SystemClock()
     return _outbox(first_use.join(connection, clock, database, open_file), clock, max_message_bytes)
 
@@ -121,7 +130,7 @@ def first_outbox(
 def _outbox(
     joined: JoinedTransaction | AsyncJoinedTransaction, clock: Clock, max_message_bytes: int
 ) -> Outbox | AsyncOutbox:
-    sender = Sender(clock, max_message_bytes)
+    sender = SendOperationBuilder(clock, max_message_bytes)
     if isinstance(joined, AsyncJoinedTransaction):
         return AsyncOutbox(joined, sender, clock)
     return Outbox(joined, sender, clock)

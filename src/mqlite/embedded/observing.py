@@ -8,13 +8,13 @@ from time import perf_counter
 from typing import Final
 
 from mqlite import __version__
-from mqlite.embedded.stats_history import INTERVAL_MS, MAX_SAMPLES, StatsHistory
-from mqlite.embedded.throughput import Throughput
+from mqlite.embedded.stats_history import MAX_SAMPLES, SAMPLE_INTERVAL_MS, StatsHistory
+from mqlite.embedded.throughput import ThroughputEstimator
 from mqlite.engine.activity import traffic
 from mqlite.engine.admin import inventory
 from mqlite.engine.messages import browse
 from mqlite.errors import Closed, InTransaction, WrongProcess
-from mqlite.observation.faults import fault_of
+from mqlite.observation.faults import classify_error
 from mqlite.observation.schema import (
     NO_HTTP,
     CollectionStatus,
@@ -26,7 +26,7 @@ from mqlite.observation.schema import (
 )
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.store import Store
-from mqlite.types.messages import STATES
+from mqlite.types.messages import MESSAGE_STATES
 from mqlite.types.queues import StoreStatus
 
 _CALLER_ERRORS: Final = (Closed, InTransaction, WrongProcess)
@@ -52,7 +52,7 @@ class Observer:
         self._queue_names: dict[int, str] = {}
         """The names of the existing queues by id, as of the last successful count."""
         self._history = StatsHistory()
-        self._throughput = Throughput(store.recorder.started_at_ms)
+        self._throughput = ThroughputEstimator(store.meters.started_at_ms)
         self._history_lock = new_lock()
 
     def status(self) -> StoreStatus:
@@ -80,7 +80,7 @@ class Observer:
         If the database cannot be read, the snapshot marks the collection as unavailable but still
         has the in-memory counters. Raises Closed, InTransaction or WrongProcess.
         """
-        store, recorder = self._store, self._store.recorder
+        store, recorder = self._store, self._store.meters
         counts, collection = self._count_messages(cached_counts)
         gauges = [] if counts is None else [_gauges(queue, counts.at) for queue in counts.queues]
         subscriptions = sum(queue.kind == "subscription" for queue in gauges)
@@ -96,26 +96,28 @@ class Observer:
             subscription_count=subscriptions,
             queues=None if counts is None else gauges,
             runtime=self._runtime(),
-            messages=recorder.effects.snapshot(self._queue_names),
-            storage=Storage(operations=recorder.storage.snapshot(), pool=store.pool()),
+            messages=recorder.message_events.snapshot(self._queue_names),
+            storage=Storage(operations=recorder.storage.snapshot(), pool=store.pool_stats()),
             maintenance=recorder.maintenance.snapshot(lags),
-            filters=recorder.effects.filter_failures(),
+            filters=recorder.message_events.filter_failures(),
             http=NO_HTTP,
         )
 
-    def sample(self) -> None:
+    def record_sample_if_due(self) -> None:
         """Adds a sample to the history, unless this minute already has one. Raises like
         `observe`."""
-        store, recorder = self._store, self._store.recorder
+        store, recorder = self._store, self._store.meters
         with self._history_lock:
-            if self._history.due(now := store.clock.now()):
+            if self._history.is_sample_due(now := store.clock.now()):
                 stored_traffic = self._read_traffic(now)
                 message_counts, _ = self._count_messages()
                 queue_ids = {name: id_ for id_, name in self._queue_names.items()}
-                event_counts = self._throughput.samples(
-                    now, recorder.effects.by_queue(), stored_traffic, queue_ids
+                event_counts = self._throughput.take_samples(
+                    now, recorder.message_events.counts_by_queue_id(), stored_traffic, queue_ids
                 )
-                self._history.add(now, message_counts, event_counts, recorder.storage.writes())
+                self._history.add_samples(
+                    now, message_counts, event_counts, recorder.storage.write_count_and_seconds()
+                )
 
     def _read_traffic(self, now: int) -> traffic.Traffic | None:
         """Counts the messages that all processes have recently sent, completed and failed, from the
@@ -124,11 +126,13 @@ class Observer:
         With a SQLite file the counters already cover all processes, so only the first sample reads
         the database, to fill in the time before the database was opened.
         """
-        if self._throughput.has_begun and self._store.location.backend in _SQLITE_BACKENDS:
+        if self._throughput.has_sampled and self._store.location.backend in _SQLITE_BACKENDS:
             return None
         try:
             return self._store.run(
-                traffic.since(self._throughput.position, now - MAX_SAMPLES * INTERVAL_MS, now)
+                traffic.since(
+                    self._throughput.traffic_position, now - MAX_SAMPLES * SAMPLE_INTERVAL_MS, now
+                )
             )
         except _CALLER_ERRORS:
             raise
@@ -138,9 +142,9 @@ class Observer:
     def history(self, queue: str, since_ms: int) -> Samples:
         """Returns the samples after `since_ms`, including one for the current minute. Raises like
         `observe`."""
-        self.sample()
+        self.record_sample_if_due()
         with self._history_lock:
-            return self._history.since(since_ms, queue)
+            return self._history.samples_since(since_ms, queue)
 
     def _count_messages(
         self, cached_counts: Callable[[], inventory.Inventory] | None = None
@@ -151,13 +155,13 @@ class Observer:
         started = perf_counter()
         counts: inventory.Inventory | None = None
         error_code = ""
-        effects = self._store.recorder.effects
-        self._store.recorder.merge_others()  # Add the counters of other processes.
+        effects = self._store.meters.message_events
+        self._store.meters.merge_other_processes()  # Add the counters of other processes.
         # A queue that has in-memory counters but is not in the database has been deleted. List the
         # queues with counters before reading the database, or a queue that is created in between
         # would look deleted. A new queue would also look deleted if the counts are cached, so in
         # that case the empty set turns the detection off.
-        queues_with_counters = set() if cached_counts else effects.queues()
+        queues_with_counters = set() if cached_counts else effects.counted_queue_ids()
         try:
             counts = (
                 cached_counts() if cached_counts else self._store.run(inventory.count_messages())
@@ -166,7 +170,7 @@ class Observer:
             raise
         # Metrics must work when the database does not, so report any error as a code.
         except Exception as error:
-            error_code = fault_of(error).code
+            error_code = classify_error(error).code
         else:
             self._last_success_ms = counts.at
             self._queue_names = {queue.id: queue.name for queue in counts.queues}
@@ -174,7 +178,7 @@ class Observer:
             for queue_id in sorted(
                 queues_with_counters.difference(queue.id for queue in counts.queues)
             ):
-                effects.gone(queue_id)
+                effects.record_queue_deleted(queue_id)
         return counts, CollectionStatus(
             state="unavailable" if counts is None else "available",
             last_success_at_ms=self._last_success_ms,
@@ -192,13 +196,13 @@ class Observer:
             db_size_bytes=probe.file_bytes,
             wal_size_bytes=probe.log_bytes,
             free_pages=probe.free_pages,
-            file_in_place=probe.in_place,
+            file_in_place=probe.is_at_original_location,
             sends_refused=probe.sends_refused,
         )
 
 
 def _gauges(queue: inventory.QueueCounts, now: int) -> QueueGauges:
-    states = {state: getattr(queue, state) for state in STATES}
+    states = {state: getattr(queue, state) for state in MESSAGE_STATES}
     age_ms = 0 if queue.oldest_at is None else max(now - queue.oldest_at, 0)
     return QueueGauges(
         queue=queue.name,

@@ -1,6 +1,6 @@
 """Plans for the queue and topic requests that take more than a single transaction.
 
-A plan is a generator. It yields operations, each of which is one transaction, and `Work` items,
+A plan is a generator. It yields operations, each of which is one transaction, and `BlockingCall` items,
 which are slow functions that run outside any transaction. The result of each is sent back in.
 `dispatch.py` chooses the plan for a request.
 """
@@ -10,7 +10,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from mqlite.embedded.core import Core
+from mqlite.embedded.core import OpenDatabase
 from mqlite.engine import filters
 from mqlite.engine.admin import (
     topics as engine_topics,
@@ -22,36 +22,36 @@ from mqlite.engine.messages import (
     send,
 )
 from mqlite.engine.schedules import schedules as engine_schedules
-from mqlite.engine.steps import Plan, Work
+from mqlite.engine.steps import BlockingCall, TransactionPlan
 from mqlite.requests import (
     deadletters,
     receiving,
     schedules,
     topics,
 )
-from mqlite.types.limits import DEFAULT_PEEK, MAX_PEEK
-from mqlite.types.messages import STATES, PeekedMessages
+from mqlite.types.limits import DEFAULT_PEEK_MESSAGES, MAX_PEEK_MESSAGES
+from mqlite.types.messages import MESSAGE_STATES, PeekedMessages
 from mqlite.types.queues import FilterTest
 from mqlite.types.schedules import DEFAULT_NEXT_RUNS, MAX_NEXT_RUNS
 
 
-def subscribe(core: Core, request: topics.Subscribe) -> Plan[None]:
+def subscribe(core: OpenDatabase, request: topics.Subscribe) -> TransactionPlan[None]:
     """Subscribes to a topic, with the request's filter if it has one."""
     expr = request.filter.expr if request.filter else ""
     if expr:
         # Compiling is slow, so do it before the transaction, which then finds the filter cached.
-        yield Work(partial(filters.compiled, expr))
+        yield BlockingCall(partial(filters.compile_or_placeholder, expr))
     yield engine_topics.subscribe(request.topic, request.name, expr)
 
 
-def peek(request: receiving.Peek, reserve: ReserveMemory | None) -> Plan[PeekedMessages]:
+def peek(request: receiving.Peek, reserve: ReserveMemory | None) -> TransactionPlan[PeekedMessages]:
     """Lists matching messages without claiming them. `reserve` charges their size to the broker's
     memory budget, and `request.body_bytes` truncates their bodies."""
-    wanted_states = request.states or ([request.state] if request.state else STATES)
-    criteria = browse.Wanted(
+    wanted_states = request.states or ([request.state] if request.state else MESSAGE_STATES)
+    criteria = browse.PeekCriteria(
         states=wanted_states,
         newest_first=request.newest_first,
-        explained=request.explain or bool(request.error or request.failure_group),
+        with_diagnostics=request.explain or bool(request.error or request.failure_group),
         message_id=request.message_id,
         group_id=request.group_id,
         subject=request.subject,
@@ -60,7 +60,7 @@ def peek(request: receiving.Peek, reserve: ReserveMemory | None) -> Plan[PeekedM
         error=request.error,
         failure_group=request.failure_group,
     )
-    limit = min(request.max, MAX_PEEK) if request.max > 0 else DEFAULT_PEEK
+    limit = min(request.max, MAX_PEEK_MESSAGES) if request.max > 0 else DEFAULT_PEEK_MESSAGES
     messages = yield from browse.peek(
         request.queue, criteria, max(request.from_seq, 0), limit, reserve
     )
@@ -71,7 +71,7 @@ def peek(request: receiving.Peek, reserve: ReserveMemory | None) -> Plan[PeekedM
     return messages
 
 
-def test_filter(core: Core, request: topics.TestFilter) -> Plan[FilterTest]:
+def test_filter(core: OpenDatabase, request: topics.TestFilter) -> TransactionPlan[FilterTest]:
     """Compiles a filter and, if the request has a sample message, evaluates the filter on it."""
     core.check_open()
     sample, now = request.message, core.clock.now()
@@ -80,23 +80,23 @@ def test_filter(core: Core, request: topics.TestFilter) -> Plan[FilterTest]:
         send.check_messages([sample], core.max_message_bytes)
         enqueued_at = sample.enqueued_at_ms or now
         visible_at = sample.visible_at_ms or enqueued_at
-    result: FilterTest = yield Work(
+    result: FilterTest = yield BlockingCall(
         partial(filters.dry_run, request.expr, sample, enqueued_at, visible_at)
     )
     return result
 
 
-def next_runs(core: Core, request: schedules.NextRuns) -> Plan[list[int]]:
+def next_runs(core: OpenDatabase, request: schedules.NextRuns) -> TransactionPlan[list[int]]:
     """Returns the next times at which a cron expression fires."""
     limit = min(request.limit, MAX_NEXT_RUNS) if request.limit > 0 else DEFAULT_NEXT_RUNS
     now = core.clock.now()
-    times: list[int] = yield Work(
+    times: list[int] = yield BlockingCall(
         partial(engine_schedules.next_runs, request.cron, request.timezone, now, limit)
     )
     return times
 
 
-def redrive(core: Core, request: deadletters.Redrive) -> Plan[Any]:
+def redrive(core: OpenDatabase, request: deadletters.Redrive) -> TransactionPlan[Any]:
     """Returns the plan that moves dead letters back to their queue, or to `request.target`."""
     if request.dry_run:
         return _preview(request, request.target)
@@ -105,12 +105,12 @@ def redrive(core: Core, request: deadletters.Redrive) -> Plan[Any]:
         target=request.target,
         limit=request.max,
         older_than_ms=request.older_than_ms,
-        rate=request.rate_per_sec,
-        chosen=request.seq_numbers,
+        rate_per_sec=request.rate_per_sec,
+        chosen_seqs=request.seq_numbers,
     )
 
 
-def purge(core: Core, request: deadletters.Purge) -> Plan[Any]:
+def purge(core: OpenDatabase, request: deadletters.Purge) -> TransactionPlan[Any]:
     """Returns the plan that deletes dead letters."""
     if request.dry_run:
         return _preview(request)
@@ -118,17 +118,19 @@ def purge(core: Core, request: deadletters.Purge) -> Plan[Any]:
         request.queue,
         limit=request.max,
         older_than_ms=request.older_than_ms,
-        chosen=request.seq_numbers,
+        chosen_seqs=request.seq_numbers,
     )
 
 
-def _preview(request: deadletters.Redrive | deadletters.Purge, target: str = "") -> Plan[Any]:
+def _preview(
+    request: deadletters.Redrive | deadletters.Purge, target: str = ""
+) -> TransactionPlan[Any]:
     """Reports which dead letters a redrive or purge would affect, without changing them."""
     return engine_deadletters.preview(
         request.queue,
         target=target,
-        redrive=isinstance(request, deadletters.Redrive),
+        is_redrive=isinstance(request, deadletters.Redrive),
         limit=request.max,
         older_than_ms=request.older_than_ms,
-        chosen=request.seq_numbers,
+        chosen_seqs=request.seq_numbers,
     )

@@ -2,7 +2,7 @@
 batches.
 
 Routes say which of a topic's subscriptions accept each message; they are None for a topic without
-filters. A `Waiter` receives a result like a future.
+filters. A `ResultSink` receives a result like a future.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from weakref import WeakSet
 
 import msgspec
 
-from mqlite.engine.catalog import Topic, existing_topic, no_topic
+from mqlite.engine.catalog import Topic, require_topic, topic_not_found_error
 from mqlite.engine.messages import delivery_status, publishing
 from mqlite.engine.messages.routing import Routes
-from mqlite.engine.messages.send import weight as estimated_bytes
-from mqlite.engine.steps import Operation, Steps
+from mqlite.engine.messages.send import estimate_bytes as estimated_bytes
+from mqlite.engine.steps import Operation, OperationSteps
 from mqlite.errors import Closed, MqliteError, NotFound, OutcomeUnknown, Unavailable
 from mqlite.observation.publishing import BufferMeter, FlushResult
 from mqlite.runtime import forks
@@ -32,8 +32,8 @@ from mqlite.runtime.interrupts import run_uninterrupted
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
 from mqlite.runtime.safe_logging import get_logger
-from mqlite.runtime.threads import daemon
-from mqlite.stores.futures import Waiter
+from mqlite.runtime.threads import new_daemon_thread
+from mqlite.stores.futures import ResultSink
 from mqlite.stores.store import Store
 from mqlite.types.messages import Publication, Published
 
@@ -46,17 +46,17 @@ than many small ones."""
 _FIRST_RETRY_DELAY_S: Final = 0.1
 _MAX_RETRY_DELAY_S: Final = 1.0
 _FINISH_TIMEOUT_S: Final = 10.0
-"""How long `finish` keeps retrying without a successful write."""
+"""How long `flush_and_close` keeps retrying without a successful write."""
 _started_publishers: Final[WeakSet[BackgroundPublisher]] = WeakSet()
-"""The publishers that `finish_all` must flush at exit. Weak references suffice, because a running
+"""The publishers that `flush_all_at_exit` must flush at exit. Weak references suffice, because a running
 thread keeps its publisher alive even if the program drops the handle."""
 
 
 class BufferLimits(NamedTuple):
     """The capacity of the buffer. An empty buffer accepts one request that exceeds it."""
 
-    messages: int = 100_000
-    bytes: int = 256 * 1024 * 1024
+    max_messages: int = 100_000
+    max_bytes: int = 256 * 1024 * 1024
 
 
 class BufferEntry(msgspec.Struct, eq=False):
@@ -101,7 +101,7 @@ class BackgroundPublisher:
     """Writes buffered messages in order, and never twice, on a thread that starts with the first
     message.
 
-    While the database is unavailable, writes are retried until `finish` gives up. Thread-safe.
+    While the database is unavailable, writes are retried until `flush_and_close` gives up. Thread-safe.
     """
 
     exiting: ClassVar[bool] = False
@@ -110,7 +110,7 @@ class BackgroundPublisher:
 
     def __init__(self, store: Store, max_message_bytes: int, limits: BufferLimits) -> None:
         self._store = store
-        self._pid = forks.pid
+        self._pid = forks.last_seen_pid
         self._max_message_bytes = max_message_bytes
         self._limits = limits
         self._lock = new_lock()
@@ -118,21 +118,25 @@ class BackgroundPublisher:
         """The entries to write. None tells the thread to stop."""
         self._closing = False
         self._give_up_at = math.inf
-        """The monotonic time at which the thread stops retrying. It is infinite until `finish` is
+        """The monotonic time at which the thread stops retrying. It is infinite until `flush_and_close` is
         called."""
         self._thread: threading.Thread | None = None
         self._iteration_requests: dict[
-            tuple[asyncio.AbstractEventLoop, str], list[tuple[Publication, Waiter]]
+            tuple[asyncio.AbstractEventLoop, str], list[tuple[Publication, ResultSink]]
         ] = {}
         """The requests that `add` has collected in the current iteration of an event loop, by loop
         and topic UUID."""
-        self.messages = 0
+        self.pending_messages = 0
         """How many messages are accepted but not written yet. `bytes` is their size."""
-        self.bytes = 0
+        self.pending_bytes = 0
         self.meter = BufferMeter()
 
-    def add(
-        self, loop: asyncio.AbstractEventLoop, topic: Topic, message: Publication, waiter: Waiter
+    def enqueue_from_loop(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        topic: Topic,
+        message: Publication,
+        waiter: ResultSink,
     ) -> None:
         """Like `admit`, but passes the result to `waiter` on the running `loop`.
 
@@ -145,9 +149,9 @@ class BackgroundPublisher:
             self._iteration_requests[key] = []
         self._iteration_requests[key].append((message, waiter))
 
-    def _admit_requests(self, topic: Topic, requests: list[tuple[Publication, Waiter]]) -> None:
+    def _admit_requests(self, topic: Topic, requests: list[tuple[Publication, ResultSink]]) -> None:
         try:
-            outcomes = self.admit(
+            outcomes = self.buffer_messages(
                 topic, [message for message, _ in requests], separate_requests=True
             )
         except Exception as error:
@@ -160,7 +164,7 @@ class BackgroundPublisher:
         for (_, waiter), outcome in zip(requests, outcomes, strict=True):
             waiter.set_result([outcome])
 
-    def admit(
+    def buffer_messages(
         self,
         topic: Topic,
         messages: Sequence[Publication],
@@ -171,23 +175,25 @@ class BackgroundPublisher:
         """Adds messages to the buffer, all or none. `routes` is needed if the topic has filters.
 
         Raises InvalidArgument, MessageTooLarge, NoSubscription, Unavailable if the buffer is full,
-        and the errors of `Store.admit`.
+        and the errors of `Store.check_usable`.
         """
         store = self._store
-        store.admit()  # Raises Closed, WrongProcess or InTransaction.
-        outcomes = publishing.accept(topic, messages, self._max_message_bytes, store.clock.now())
+        store.check_usable()  # Raises Closed, WrongProcess or InTransaction.
+        outcomes = publishing.validate_and_assign_ids(
+            topic, messages, self._max_message_bytes, store.clock.now()
+        )
         limits, size = self._limits, estimated_bytes(messages)
         # A pre-fork server's master process must not run threads, so it writes immediately.
-        write_inline = forks.in_master()
+        write_inline = forks.is_prefork_master()
         with self._lock:
             if self._closing:
                 raise Closed
             old_count, new_count, new_bytes = (
-                self.messages,
-                self.messages + len(messages),
-                self.bytes + size,
+                self.pending_messages,
+                self.pending_messages + len(messages),
+                self.pending_bytes + size,
             )
-            if old_count and (new_count > limits.messages or new_bytes > limits.bytes):
+            if old_count and (new_count > limits.max_messages or new_bytes > limits.max_bytes):
                 raise Unavailable(
                     f"{old_count} messages are already waiting to be written",
                     reason="overloaded",
@@ -198,15 +204,15 @@ class BackgroundPublisher:
             entry = BufferEntry(topic, messages, routes, size, separate_requests)
             # CPython runs no signal handler between this assignment and `put`, so Ctrl-C cannot
             # leave messages counted but missing from `_entries`.
-            self.messages, self.bytes = new_count, new_bytes
+            self.pending_messages, self.pending_bytes = new_count, new_bytes
             if not write_inline:
                 self._entries.put(entry)
-            self.meter.messages["admitted"] += len(messages)
+            self.meter.message_counts["admitted"] += len(messages)
         if write_inline:
             self._write([entry])
         return outcomes
 
-    def finish(self) -> None:
+    def flush_and_close(self) -> None:
         """Stops accepting messages and waits until all are written.
 
         If no write succeeds for `_FINISH_TIMEOUT_S` seconds, the remaining messages are lost and an
@@ -218,25 +224,25 @@ class BackgroundPublisher:
         if self._thread is not None:
             self._entries.put(None)
             self._thread.join()
-        if self.messages:
-            LOGGER.error("%d published messages could not be written", self.messages)
+        if self.pending_messages:
+            LOGGER.error("%d published messages could not be written", self.pending_messages)
 
     @staticmethod
-    def finish_all() -> None:
+    def flush_all_at_exit() -> None:
         """Flushes the buffers of all databases that are still open when the program exits."""
         BackgroundPublisher.exiting = True
         for publisher in list(_started_publishers):
-            if publisher._pid == forks.pid and not publisher._store.closing:
-                publisher.finish()
+            if publisher._pid == forks.last_seen_pid and not publisher._store.closing:
+                publisher.flush_and_close()
 
     def _start(self) -> None:
-        thread = daemon(self._write_loop, "mqlite-publisher")
+        thread = new_daemon_thread(self._write_loop, "mqlite-publisher")
         thread.start()
         self._thread = thread
         _started_publishers.add(self)
 
     def _write_loop(self) -> None:
-        """Writes the entries in batches, until it gets None or `finish` gives up."""
+        """Writes the entries in batches, until it gets None or `flush_and_close` gives up."""
         entry = self._entries.get()
         while entry is not None and monotonic() < self._give_up_at:
             batch = [entry]
@@ -250,7 +256,7 @@ class BackgroundPublisher:
                     message_count += len(entry.messages)
             self._write(batch)
             if entry is not None:  # Otherwise filling the batch has reached the final None.
-                if self.messages < _MAX_BATCH_MESSAGES and not self._closing:
+                if self.pending_messages < _MAX_BATCH_MESSAGES and not self._closing:
                     time.sleep(_BATCH_PAUSE_S)
                 entry = self._entries.get()
 
@@ -263,7 +269,7 @@ class BackgroundPublisher:
         retry_delay = _FIRST_RETRY_DELAY_S
         outcome_unknown = False
         message_count = sum(len(each.messages) for each in batch)
-        self.meter.oldest = batch[0].accepted_at
+        self.meter.oldest_accepted_at_s = batch[0].accepted_at
         while True:
             began = monotonic()
             try:
@@ -273,14 +279,16 @@ class BackgroundPublisher:
                 else:
                     self._record_outcomes(batch, self._store.run(self._operation(batch)))
                 self._record_flush("success", message_count, began)
-                if self._closing:  # Each successful write extends the deadline of `finish`.
+                if (
+                    self._closing
+                ):  # Each successful write extends the deadline of `flush_and_close`.
                     self._give_up_at = monotonic() + _FINISH_TIMEOUT_S
                 return
             except (Unavailable, OutcomeUnknown) as error:
                 self._record_flush("retry", message_count, began)
                 outcome_unknown = outcome_unknown or isinstance(error, OutcomeUnknown)
                 if monotonic() >= self._give_up_at:
-                    return  # The batch stays in `self.messages`, so `finish` reports it as lost.
+                    return  # The batch stays in `self.messages`, so `flush_and_close` reports it as lost.
                 time.sleep(retry_delay)
                 retry_delay = min(2 * retry_delay, _MAX_RETRY_DELAY_S)
             except Exception as error:
@@ -295,7 +303,7 @@ class BackgroundPublisher:
 
     def _record_flush(self, result: FlushResult, message_count: int, began: float) -> None:
         with self._lock:
-            self.meter.flushed(result, message_count, began)
+            self.meter.record_flush(result, message_count, began)
 
     def _is_written(self, batch: Sequence[BufferEntry]) -> bool:
         """Whether a commit with an unknown outcome succeeded. A batch is one transaction, so
@@ -320,14 +328,14 @@ class BackgroundPublisher:
         """Returns the transaction that publishes a batch, with one publish for each run of
         combinable entries."""
 
-        def start() -> Steps[Sequence[publishing.PublishResults]]:
+        def start() -> OperationSteps[Sequence[publishing.PublishResults]]:
             outcomes: list[publishing.PublishResults] = []
             for _, combinable in groupby(batch, _combine_key):
                 first, *others = combinable
                 name = first.topic.name
-                topic = yield from existing_topic(name)
+                topic = yield from require_topic(name)
                 if topic.uuid != first.topic.uuid:  # The topic was deleted and created again.
-                    raise no_topic(name, None)
+                    raise topic_not_found_error(name, None)
                 messages = [*first.messages]
                 for each in others:
                     messages += each.messages
@@ -339,10 +347,10 @@ class BackgroundPublisher:
                     all_or_none=False,
                     caller_waits=False,
                 )
-                outcomes.append((yield from publish.start()))
+                outcomes.append((yield from publish.create_steps()))
             return outcomes
 
-        return Operation("publish", start, size=sum(each.size for each in batch))
+        return Operation("publish", start, estimated_bytes=sum(each.size for each in batch))
 
     def _record_outcomes(
         self, batch: Sequence[BufferEntry], outcomes: Sequence[publishing.PublishResults]
@@ -378,7 +386,7 @@ class BackgroundPublisher:
         and failed messages to the metrics."""
         with self._lock:
             for result, count in counts_by_result.items():
-                self.meter.messages[result] += count
+                self.meter.message_counts[result] += count
             for each in batch:
-                self.messages -= len(each.messages)
-                self.bytes -= each.size
+                self.pending_messages -= len(each.messages)
+                self.pending_bytes -= each.size

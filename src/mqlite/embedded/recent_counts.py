@@ -9,12 +9,12 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple, TypeVar
 
 from mqlite.clock import Clock
-from mqlite.engine.steps import Plan
+from mqlite.engine.steps import TransactionPlan
 from mqlite.errors import MqliteError
-from mqlite.runtime.threads import daemon
+from mqlite.runtime.threads import new_daemon_thread
 
 T = TypeVar("T")
-CountPlan = Callable[[], Plan[tuple[T, int]]]
+CountPlan = Callable[[], TransactionPlan[tuple[T, int]]]
 """Creates a plan (a generator of operations) that returns a count's result and the number of rows
 that it read."""
 
@@ -42,18 +42,18 @@ def _refresh_age_ms(cached: _CachedCount) -> int:
     return min(max(_MIN_REFRESH_AGE_MS, _REFRESH_PAUSE_FACTOR * cached.took_ms), _MAX_AGE_MS // 2)
 
 
-class RecentCounts:
+class CountCache:
     """Serves large counts from memory. Reading a stale one starts a refresh in a background
     thread."""
 
-    def __init__(self, clock: Clock, drive: Callable[[Plan[Any]], Any]) -> None:
+    def __init__(self, clock: Clock, drive: Callable[[TransactionPlan[Any]], Any]) -> None:
         """`drive` runs a plan to its end."""
         self._clock = clock
         self._drive = drive
         self._cache: dict[CountPlan[Any], _CachedCount] = {}
         self._refreshing: dict[CountPlan[Any], threading.Thread] = {}
 
-    def get(self, count: CountPlan[T], *, fresh: bool = False) -> Plan[tuple[T, int]]:
+    def get(self, count: CountPlan[T], *, fresh: bool = False) -> TransactionPlan[tuple[T, int]]:
         """Returns the result of a count and the time when it was made. Callers must not modify the
         result."""
         cached = None if fresh else self._cache.get(count)
@@ -63,7 +63,7 @@ class RecentCounts:
         elif age >= _refresh_age_ms(cached):
             thread = self._refreshing.get(count)
             if thread is None or not thread.is_alive():
-                thread = daemon(lambda: self._refresh(count), "mqlite-count")
+                thread = new_daemon_thread(lambda: self._refresh(count), "mqlite-count")
                 self._refreshing[count] = thread
                 thread.start()
         return cached.result, cached.counted_at_ms
@@ -72,7 +72,7 @@ class RecentCounts:
         """Empties the cache, so that an operator sees the effect of a bulk action immediately."""
         self._cache = {}
 
-    def _run_count(self, count: CountPlan[T]) -> Plan[_CachedCount]:
+    def _run_count(self, count: CountPlan[T]) -> TransactionPlan[_CachedCount]:
         # If `clear` runs during the count, the result goes into the discarded dictionary.
         cache = self._cache
         counted_at_ms, began = self._clock.now(), self._clock.elapsed()

@@ -11,7 +11,7 @@ from typing import Final
 
 from mqlite.engine.messages import renew
 from mqlite.engine.messages.renew import Renewals
-from mqlite.engine.state.worker_leases import is_marked
+from mqlite.engine.state.worker_leases import is_worker_token
 from mqlite.errors import Unavailable
 from mqlite.requests.settling import RenewBatch
 from mqlite.stores.store import Store
@@ -23,10 +23,10 @@ _SHORT_LOCK_TIMEOUT_S: Final = 0.01
 
 
 def can_postpone(store: Store, request: RenewBatch) -> bool:
-    """Whether the store can postpone expiry, and all the leases belong to a worker. `is_marked`
+    """Whether the store can postpone expiry, and all the leases belong to a worker. `is_worker_token`
     recognizes a worker's lock token."""
     tokens = [item.lock_token for item in request.messages]
-    return store.postpones_expiry and bool(tokens) and all(map(is_marked, tokens))
+    return store.can_postpone_expiry and bool(tokens) and all(map(is_worker_token, tokens))
 
 
 def renew_or_postpone(store: Store, queue: str, leases: list[Lease]) -> Renewals:
@@ -36,8 +36,8 @@ def renew_or_postpone(store: Store, queue: str, leases: list[Lease]) -> Renewals
     except Unavailable as error:
         postponed_until = _postpone(store, error)
     held_leases = store.run(renew.still_held(queue, leases, postponed_until))
-    # `recheck` marks the leases that have expired by now as lost.
-    return held_leases.recheck(store.clock.now())
+    # `check_leases_after_commit` marks the leases that have expired by now as lost.
+    return held_leases.check_leases_after_commit(store.clock.now())
 
 
 async def renew_or_postpone_async(store: Store, queue: str, leases: list[Lease]) -> Renewals:
@@ -47,7 +47,7 @@ async def renew_or_postpone_async(store: Store, queue: str, leases: list[Lease])
     except Unavailable as error:
         postponed_until = _postpone(store, error)
     held_leases = await store.run_async(renew.still_held(queue, leases, postponed_until))
-    return held_leases.recheck(store.clock.now())
+    return held_leases.check_leases_after_commit(store.clock.now())
 
 
 def _lock_timeout_s(store: Store) -> float:

@@ -15,19 +15,19 @@ from typing import Any, Final, TypeAlias
 from mqlite.clock import Clock
 from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.messages import publishing, send
-from mqlite.engine.messages.routing import Routes, route, route_quickly
+from mqlite.engine.messages.routing import Routes, compute_routes, route_if_cheap
 from mqlite.engine.steps import Operation
 from mqlite.errors import OutcomeUnknown, Unavailable
 from mqlite.requests.publishing import Publish
 from mqlite.requests.sending import Send
-from mqlite.runtime.executors import LastingExecutor
+from mqlite.runtime.executors import ExitSafeExecutor
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
-from mqlite.stores.store import WAIT_S
-from mqlite.types.jobs import MAX_RESULT_BYTES
+from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
+from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES
 from mqlite.types.messages import OutMessage, Publication
 
-Outgoing = Send | Publish
+SendOrPublish = Send | Publish
 
 # Filters are mostly Python code, so more threads would only make event loops wait longer for the
 # GIL.
@@ -37,12 +37,12 @@ _Evaluation: TypeAlias = tuple["Future[Routes]", Callable[[], Routes]]
 """A pair: the future for the routes, and the function that computes them by running the filters."""
 
 
-def target_of(request: Outgoing) -> str:
+def target_name(request: SendOrPublish) -> str:
     """Returns the name of the queue or topic that a request sends to."""
     return request.topic if isinstance(request, Publish) else request.queue
 
 
-def with_message_ids(error: BaseException, messages: Sequence[OutMessage]) -> BaseException:
+def error_with_message_ids(error: BaseException, messages: Sequence[OutMessage]) -> BaseException:
     """Returns the error to raise for these messages. `error` may be shared by a whole batch, so it
     is not modified.
 
@@ -57,37 +57,39 @@ def with_message_ids(error: BaseException, messages: Sequence[OutMessage]) -> Ba
     return detailed
 
 
-class Sender:
+class SendOperationBuilder:
     """Routes messages and builds their operations. In its methods, `target` is the queue or topic
     that the request names, or None if it is not known."""
 
     def __init__(
-        self, clock: Clock, max_message_bytes: int, max_result_bytes: int = MAX_RESULT_BYTES
+        self, clock: Clock, max_message_bytes: int, max_result_bytes: int = DEFAULT_MAX_RESULT_BYTES
     ) -> None:
         self._clock = clock
         self.max_message_bytes = max_message_bytes
         self.max_result_bytes = max_result_bytes
         self._filter_threads = FilterThreads()
 
-    def routes(self, request: Outgoing, target: Queue | Topic | None) -> Routes | None:
+    def compute_routes(self, request: SendOrPublish, target: Queue | Topic | None) -> Routes | None:
         """Runs the filters and returns the routes, or None if the target is not a topic."""
         if not isinstance(target, Topic):
             return None
-        return route(*self._route_arguments(target, request))
+        return compute_routes(*self._route_arguments(target, request))
 
-    async def routes_async(self, request: Outgoing, target: Queue | Topic | None) -> Routes | None:
+    async def compute_routes_async(
+        self, request: SendOrPublish, target: Queue | Topic | None
+    ) -> Routes | None:
         """The async version of `routes`. Slow filters run in a thread, so that they block neither
         the event loop nor publishers to other topics."""
         if not isinstance(target, Topic):
             return None
         arguments = self._route_arguments(target, request)
-        # `route_quickly` returns None if the filters would take more than a few milliseconds.
-        return route_quickly(*arguments) or await self._filter_threads.run(
-            target.name, partial(route, *arguments)
+        # `route_if_cheap` returns None if the filters would take more than a few milliseconds.
+        return route_if_cheap(*arguments) or await self._filter_threads.run(
+            target.name, partial(compute_routes, *arguments)
         )
 
     def _route_arguments(
-        self, topic: Topic, request: Outgoing
+        self, topic: Topic, request: SendOrPublish
     ) -> tuple[Topic, Sequence[OutMessage], int, list[int]]:
         """Returns the arguments of `route`: the topic, the messages, their enqueue time, and the
         time when each becomes visible."""
@@ -97,14 +99,14 @@ class Sender:
                 topic,
                 request.messages,
                 now,
-                [publishing.due_at(each, now) for each in request.messages],
+                [publishing.compute_visible_at(each, now) for each in request.messages],
             )
         due = request.scheduled_enqueue_time_ms or now
         return topic, request.messages, now, [due] * len(request.messages)
 
-    def operation(
+    def build_operation(
         self,
-        request: Outgoing,
+        request: SendOrPublish,
         messages: Sequence[Any],
         routes: Routes | None,
         *,
@@ -142,7 +144,7 @@ class FilterThreads:
     """
 
     def __init__(self) -> None:
-        self._executor = LastingExecutor(_FILTER_THREADS, thread_name_prefix="mqlite-filters")
+        self._executor = ExitSafeExecutor(_FILTER_THREADS, thread_name_prefix="mqlite-filters")
         self._lock = new_lock()
         self._evaluations: dict[str, deque[_Evaluation]] = {}
         """The pending evaluations by topic. The first in each deque is running or runs next."""
@@ -159,7 +161,7 @@ class FilterThreads:
                 self._executor.submit(self._run_next, topic)
         async_future = asyncio.wrap_future(future)
         try:
-            done, _ = await asyncio.wait([async_future], timeout=WAIT_S)
+            done, _ = await asyncio.wait([async_future], timeout=DEFAULT_LOCK_TIMEOUT_S)
             if not done and future.cancel():
                 raise Unavailable(
                     f"too many messages are waiting for the filters of topic {topic!r}",

@@ -18,7 +18,7 @@ from mqlite.engine.messages import (
     settle,
     settle_batch,
 )
-from mqlite.engine.state.worker_leases import is_marked
+from mqlite.engine.state.worker_leases import is_worker_token
 from mqlite.engine.steps import Operation
 from mqlite.errors import InvalidArgument
 from mqlite.requests import (
@@ -28,7 +28,7 @@ from mqlite.requests import (
 )
 from mqlite.requests.base import Request
 from mqlite.types.activity import AttemptOutcome
-from mqlite.types.jobs import MAX_RESULT_BYTES
+from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES
 from mqlite.types.messages import Lease
 
 T = TypeVar("T")
@@ -45,24 +45,26 @@ def leases_of(
     return [(item.seq_number, item.lock_token) for item in request.messages]
 
 
-def validated_bytes(result: Any, max_bytes: int = MAX_RESULT_BYTES) -> bytes:
+def encode_result_or_empty(result: Any, max_bytes: int = DEFAULT_MAX_RESULT_BYTES) -> bytes:
     """Validates a job's result or a step's value, and returns the bytes to store."""
-    return bytes(checks.result(result, max_bytes=max_bytes) or b"")
+    return bytes(checks.encode_result(result, max_bytes=max_bytes) or b"")
 
 
 def _no_wait_for_workers(operation: Operation[T], items: Sequence[Any]) -> Operation[T]:
     """Makes a worker's settlement fail rather than wait if a transaction has locked the message,
     because the worker has other messages to settle.
 
-    `items` has one object with a `lock_token` for each message to settle. `is_marked` tells whether
+    `items` has one object with a `lock_token` for each message to settle. `is_worker_token` tells whether
     such a token belongs to a worker.
     """
-    operation.no_wait = bool(items) and is_marked(items[0].lock_token)
+    operation.fail_fast_if_locked = bool(items) and is_worker_token(items[0].lock_token)
     return operation
 
 
 def complete(request: settling.Complete, max_result_bytes: int) -> Operation[None]:
-    result = b"" if request.result is None else validated_bytes(request.result, max_result_bytes)
+    result = (
+        b"" if request.result is None else encode_result_or_empty(request.result, max_result_bytes)
+    )
     return settle.complete(
         request.queue, request.seq_number, request.lock_token, result, request.attempt
     )
@@ -73,7 +75,7 @@ def complete_batch(request: settling.CompleteBatch, max_result_bytes: int) -> Op
     if results and len(results) != len(leases):
         raise InvalidArgument(f"results must be none or {len(leases)}, one for each message")
     results_by_lease = {
-        lease: validated_bytes(each, max_result_bytes)
+        lease: encode_result_or_empty(each, max_result_bytes)
         for lease, each in zip(leases, results, strict=False)
     }
     if request.attempts and len(request.attempts) != len(leases):
@@ -91,7 +93,7 @@ def _with_uncounted_start(
     if request.attempt is None:
         return operation
     reports = {(request.seq_number, request.lock_token): request.attempt}
-    return uncounted_starts.recorded_with(operation, request.queue, outcome, reports)
+    return uncounted_starts.wrap_to_record_runs(operation, request.queue, outcome, reports)
 
 
 def _abandon(r: settling.Abandon) -> Operation[bool]:
@@ -116,10 +118,10 @@ def _release_batch(request: settling.ReleaseBatch) -> Operation[Any]:
     if len(request.attempts) != len(leases):
         raise InvalidArgument(f"attempts must be none or {len(leases)}, one for each message")
     reports = dict(zip(leases, request.attempts, strict=True))
-    return uncounted_starts.recorded_with(operation, request.queue, "released", reports)
+    return uncounted_starts.wrap_to_record_runs(operation, request.queue, "released", reports)
 
 
-OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
+OPERATION_BUILDERS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
     settling.Abandon: _abandon,
     settling.Release: lambda r: _with_uncounted_start(
         _no_wait_for_workers(settle.release(*lease_of(r), r.after_ms), [r]), r, "released"
@@ -133,7 +135,7 @@ OPERATIONS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any]]]] = {
         r.lock_token,
         r.kind,
         r.name,
-        validated_bytes(r.value) or None,
+        encode_result_or_empty(r.value) or None,
         r.fatal,
     ),
     settling.Reject: lambda r: _no_wait_for_workers(

@@ -15,14 +15,14 @@ from typing import Any, Final
 from mqlite.engine.admin import inventory
 from mqlite.observation.schema import Samples
 
-INTERVAL_MS: Final = 60_000
+SAMPLE_INTERVAL_MS: Final = 60_000
 MAX_SAMPLES: Final = 24 * 60
 """How many samples the series for the total over all queues keeps."""
 _SAMPLES_PER_QUEUE: Final = 6 * 60
 _QUEUES: Final = 100
 """At most this many queues get a history of their own, which takes 4 MB in total."""
 
-EVENTS: Final = {
+EVENTS_BY_COLUMN: Final = {
     "enqueued": ("enqueued",),
     "delivered": ("delivered",),
     "completed": ("completed", "receive_deleted"),
@@ -43,7 +43,7 @@ _UNKNOWN: Final = -1
 
 EventsByQueue = Mapping[int, Mapping[str, int]]
 """The event counts of one sample, by queue id and column."""
-Writes = tuple[int, float]
+WriteTotals = tuple[int, float]
 """The total number of writes, and their total duration in seconds."""
 
 
@@ -56,24 +56,27 @@ class StatsHistory:
         self._ids_by_name: dict[str, int] = {}
         self._active_ids: set[int] = set()
         """The existing queues that have ever had an event. Only these get a series of their own."""
-        self._previous_writes: Writes = 0, 0.0
+        self._previous_writes: WriteTotals = 0, 0.0
         """The write totals at the previous sample. The growth since then gives the mean write
         duration."""
 
-    def due(self, now: int) -> bool:
+    def is_sample_due(self, now: int) -> bool:
         """Whether a sample is due: a new minute has begun, or the clock was set back by more than a
         minute."""
         if not self._total.at:
             return True
         last = self._total.at[-1]
-        return now // INTERVAL_MS > last // INTERVAL_MS or now < last - INTERVAL_MS
+        return (
+            now // SAMPLE_INTERVAL_MS > last // SAMPLE_INTERVAL_MS
+            or now < last - SAMPLE_INTERVAL_MS
+        )
 
-    def add(
+    def add_samples(
         self,
         now: int,
         message_counts: inventory.Inventory | None,
         events_by_time: Mapping[int, EventsByQueue],
-        writes: Writes,
+        writes: WriteTotals,
     ) -> None:
         """Adds a sample for each time in `events_by_time`, the last of which is `now`.
 
@@ -119,7 +122,7 @@ class StatsHistory:
         self._series_by_queue_id = series_by_id
         self._ids_by_name = {existing[id_].name: id_ for id_ in series_by_id}
 
-    def since(self, after: int, queue: str) -> Samples:
+    def samples_since(self, after: int, queue: str) -> Samples:
         """Returns the samples later than `after` for one queue, or the totals over all queues if
         `queue` is empty. The result is empty for a queue that has no series of its own."""
         if not queue:
@@ -137,7 +140,7 @@ class _Series:
         self.at = array("q")
         """The time of each sample, in ascending order."""
         self._max_samples = max_samples
-        names = (*EVENTS, *_GAUGE_STATES, "oldest_message_age_ms", "write_us")
+        names = (*EVENTS_BY_COLUMN, *_GAUGE_STATES, "oldest_message_age_ms", "write_us")
         self._columns = {name: array("q") for name in names}
 
     def add(
@@ -150,7 +153,7 @@ class _Series:
         """Appends a sample that sums up these queues and event counts, and drops the oldest sample
         if the series is full. Without `queues`, the gauges are unknown."""
         sample = dict.fromkeys(self._columns, _UNKNOWN) | {"write_us": write_us}
-        for name in EVENTS:
+        for name in EVENTS_BY_COLUMN:
             sample[name] = sum(each.get(name, 0) for each in events)
         if queues is not None:
             for name, state in _GAUGE_STATES.items():
@@ -174,4 +177,4 @@ class _Series:
             for name, column in self._columns.items()
         }
         columns["write_ms"] = [us if us is None else us / 1000 for us in columns.pop("write_us")]
-        return Samples(interval_ms=INTERVAL_MS, at_ms=[*self.at[first:]], **columns)
+        return Samples(interval_ms=SAMPLE_INTERVAL_MS, at_ms=[*self.at[first:]], **columns)

@@ -18,7 +18,12 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
-from mqlite.embedded.stats_history import EVENTS, INTERVAL_MS, MAX_SAMPLES, EventsByQueue
+from mqlite.embedded.stats_history import (
+    EVENTS_BY_COLUMN,
+    MAX_SAMPLES,
+    SAMPLE_INTERVAL_MS,
+    EventsByQueue,
+)
 
 if TYPE_CHECKING:
     from mqlite.engine.activity.traffic import Traffic, TrafficPosition
@@ -31,11 +36,11 @@ _QueueColumn = tuple[int, str]
 _CountsBySource = dict[str, Counter[_QueueColumn]]
 
 
-class Throughput:
+class ThroughputEstimator:
     """Computes the event counts of each per-minute sample. Not thread-safe."""
 
     def __init__(self, counters_started_at: int) -> None:
-        self.position: TrafficPosition | None = None
+        self.traffic_position: TrafficPosition | None = None
         """Where the last read of the traffic ended, and the next one starts."""
         self._counters_started_at = counters_started_at
         self._counter_totals: Counter[_QueueColumn] | None = None
@@ -44,10 +49,10 @@ class Throughput:
         """How far a source fell short of the last sample. Only "workers" has an entry."""
 
     @property
-    def has_begun(self) -> bool:
+    def has_sampled(self) -> bool:
         return self._counter_totals is not None
 
-    def samples(
+    def take_samples(
         self,
         now: int,
         events: Mapping[int, Mapping[str, int]],
@@ -60,22 +65,22 @@ class Throughput:
         The last entry is for `now`. The first call also returns an entry for each earlier minute,
         back to the oldest traffic in the database.
         """
-        is_first_call = not self.has_begun
+        is_first_call = not self.has_sampled
         traffic_by_time = {}
         if traffic:
             # A read of the traffic without a position covers a whole day. Only the first call can
             # spread that over earlier samples. A later call gets such a read if the earlier reads
             # failed, and keeps only its position.
-            if is_first_call or self.position:
+            if is_first_call or self.traffic_position:
                 traffic_by_time = _by_time(traffic, queue_ids, now, by_minute=is_first_call)
-            self.position = traffic.position
-        earlier_times = range(min(traffic_by_time, default=now), now, INTERVAL_MS)
+            self.traffic_position = traffic.position
+        earlier_times = range(min(traffic_by_time, default=now), now, SAMPLE_INTERVAL_MS)
         counts_by_time = {
             sample_time: self._largest_counts(traffic_by_time.get(sample_time, {}))
             for sample_time in earlier_times
         }
         counter_growth = self._counter_growth(events)
-        if is_first_call and now - self._counters_started_at > 2 * INTERVAL_MS:
+        if is_first_call and now - self._counters_started_at > 2 * SAMPLE_INTERVAL_MS:
             counter_growth.clear()  # It spans several minutes, too long for one sample.
         # Earlier samples already show some of the events that the counters saw. Subtract those.
         for sample_time, counts in counts_by_time.items():
@@ -96,7 +101,7 @@ class Throughput:
             {
                 (queue_id, column): sum(counts[event] for event in column_events)
                 for queue_id, counts in events.items()
-                for column, column_events in EVENTS.items()
+                for column, column_events in EVENTS_BY_COLUMN.items()
             }
         )
         return self._counter_totals - previous
@@ -134,8 +139,8 @@ def _by_time(
     existing_ids = {*queue_ids.values()}
 
     def add(minute_start: int, source: str, queue_id: int, column: str, number: int) -> None:
-        sample_time = min(minute_start + INTERVAL_MS, now) if by_minute else now
-        if number and sample_time > now - MAX_SAMPLES * INTERVAL_MS:
+        sample_time = min(minute_start + SAMPLE_INTERVAL_MS, now) if by_minute else now
+        if number and sample_time > now - MAX_SAMPLES * SAMPLE_INTERVAL_MS:
             grouped[sample_time][source][
                 queue_id if queue_id in existing_ids else _DELETED_QUEUE, column
             ] += number

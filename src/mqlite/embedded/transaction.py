@@ -13,48 +13,52 @@ from collections.abc import AsyncGenerator, Generator, Iterable
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
-from mqlite.api.operations import AsyncSettling, Settling
+from mqlite.api.operations import AsyncTransactionOperations, TransactionOperations
 from mqlite.clock import Clock
-from mqlite.embedded.dispatch import in_transaction
-from mqlite.embedded.sending import Sender
+from mqlite.embedded.dispatch import operation_for_transaction
+from mqlite.embedded.sending import SendOperationBuilder
 from mqlite.requests.base import Request
 from mqlite.runtime import forks
-from mqlite.runtime.interrupts import Block
+from mqlite.runtime.interrupts import InterruptSafeContextManager
 from mqlite.stores.name_cache import Names
 from mqlite.stores.store import Store
 from mqlite.stores.transactions.lifecycle import (
     HeldAsyncTransaction,
     HeldTransaction,
     Parameters,
-    check_process,
+    check_same_process,
 )
 
 T = TypeVar("T")
 
 
-class Transaction(Settling):
+class Transaction(TransactionOperations):
     """An open transaction. On SQLite and libSQL nothing else can write until it ends, so keep it
     short.
 
     After its end every call raises TransactionClosed.
     """
 
-    def __init__(self, held: HeldTransaction, clock: Clock, sender: Sender, names: Names) -> None:
+    def __init__(
+        self, held: HeldTransaction, clock: Clock, sender: SendOperationBuilder, names: Names
+    ) -> None:
         self.clock = clock
         self._held = held
         self._sender = sender
         self._names = names  # The store's cache of queues and topics.
-        self._pid = forks.pid
+        self._pid = forks.last_seen_pid
 
     def _checked_transaction(self) -> HeldTransaction:
         """Returns the store's transaction. Raises WrongProcess in a forked child."""
-        check_process(self._pid)
+        check_same_process(self._pid)
         return self._held
 
     def do(self, request: Request[T], /) -> T:
         """Run a request in the transaction and return its result. A settlement checks its lease
         immediately. The sequence numbers that a send returns are valid only after the commit."""
-        return self._checked_transaction().run(in_transaction(request, self._sender, self._names))
+        return self._checked_transaction().run(
+            operation_for_transaction(request, self._sender, self._names)
+        )
 
     def execute(self, sql: str, parameters: Parameters = ()) -> sqlite3.Cursor:
         """Run the caller's SQL; the cursor is valid until the transaction ends. On PostgreSQL it is
@@ -69,7 +73,7 @@ class Transaction(Settling):
         return cursor
 
 
-class AsyncTransaction(AsyncSettling):
+class AsyncTransaction(AsyncTransactionOperations):
     """`Transaction` for async callers; the event loop does not wait for the database."""
 
     def __init__(self, held: HeldAsyncTransaction, transaction: Transaction) -> None:
@@ -95,11 +99,11 @@ class AsyncTransaction(AsyncSettling):
         await self._held.call(self._sync.executemany, sql, rows)
 
 
-class transaction(Block[Transaction]):
+class transaction(InterruptSafeContextManager[Transaction]):
     """A context manager that commits at the end of the block. An exception rolls everything back
     and propagates."""
 
-    def __init__(self, store: Store, sender: Sender) -> None:
+    def __init__(self, store: Store, sender: SendOperationBuilder) -> None:
         self._store = store
         self._sender = sender
 
@@ -107,25 +111,29 @@ class transaction(Block[Transaction]):
         """Implements the `with` statement, as a `contextmanager` would, but is safe to
         interrupt."""
         held = self._store.begin()
-        owner_pid = forks.pid
+        owner_pid = forks.last_seen_pid
         try:
-            yield Transaction(held, self._store.clock, self._sender, self._store.names)
-            check_process(owner_pid)
+            yield Transaction(held, self._store.clock, self._sender, self._store.name_cache)
+            check_same_process(owner_pid)
             held.commit()
         finally:
-            if forks.pid == owner_pid:  # A forked child must not touch its parent's transaction.
+            if (
+                forks.last_seen_pid == owner_pid
+            ):  # A forked child must not touch its parent's transaction.
                 try:
                     held.rollback()  # This does nothing after a commit.
                 finally:
-                    held.give_back()  # Release the connection.
+                    held.release_resources()  # Release the connection.
 
 
 @asynccontextmanager
-async def transaction_async(store: Store, sender: Sender) -> AsyncGenerator[AsyncTransaction]:
+async def transaction_async(
+    store: Store, sender: SendOperationBuilder
+) -> AsyncGenerator[AsyncTransaction]:
     """The async version of `transaction`."""
     held = await store.begin_async()
     try:
-        inner = Transaction(held.transaction, store.clock, sender, store.names)
+        inner = Transaction(held.transaction, store.clock, sender, store.name_cache)
         yield AsyncTransaction(held, inner)
         await held.commit()
     finally:

@@ -6,7 +6,7 @@ The modules at this level are shared. Each subpackage imports only those before 
 
 from typing import TYPE_CHECKING
 
-from mqlite.runtime.lazy_imports import defer
+from mqlite.runtime.lazy_imports import defer_submodules
 
 if not TYPE_CHECKING:
-    __getattr__ = defer(__name__, "doctor", "filters")
+    __getattr__ = defer_submodules(__name__, "doctor", "filters")

@@ -1,7 +1,7 @@
 """Resolves names to queues with their settings, or to topics with their subscriptions.
 
 A *backing queue* holds the messages of one subscription. To *claim* a message is to lease it to a
-receiver. `Resolve` and `QueueById` are lookups that the store can serve from its cache.
+receiver. `ResolveName` and `GetQueueById` are lookups that the store can serve from its cache.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -14,20 +14,20 @@ from typing import Final
 
 import msgspec
 
-from mqlite.engine.filters import Matches, compiled
-from mqlite.engine.names import check_present, no_queue
+from mqlite.engine.filters import FilterPredicate, compile_or_placeholder
+from mqlite.engine.names import check_nonempty_text, queue_not_found_error
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import QueueById, Resolve, Row, Statement, Steps, operation
+from mqlite.engine.steps import GetQueueById, OperationSteps, ResolveName, Row, Statement, operation
 from mqlite.errors import NotFound
 from mqlite.types.queues import SETTING_TYPES, QueueConfig, QueueKind
 
-SETTINGS: Final = tuple(SETTING_TYPES)
+SETTING_NAMES: Final = tuple(SETTING_TYPES)
 """The names of the fields of `QueueConfig`, which are also columns of `mqlite_queues`."""
 _TOPIC_PAUSED: Final = """
     EXISTS (SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
              WHERE s.queue_id = mqlite_queues.id AND t.paused = 1)
 """
-_COLUMNS: Final = ", ".join(("id", "name", "kind", "paused", _TOPIC_PAUSED, *SETTINGS))
+_COLUMNS: Final = ", ".join(("id", "name", "kind", "paused", _TOPIC_PAUSED, *SETTING_NAMES))
 _BOOLEAN_INDEXES: Final = tuple(
     index for index, kind in enumerate(SETTING_TYPES.values()) if kind is bool
 )
@@ -68,12 +68,12 @@ class Queue(msgspec.Struct, frozen=True):
     config: QueueConfig
 
     @property
-    def held_back(self) -> bool:
+    def is_delivery_paused(self) -> bool:
         """Whether the queue or its topic is paused, so that no message can be claimed."""
         return self.paused or self.topic_paused
 
     @property
-    def strict(self) -> bool:
+    def is_strict_fifo(self) -> bool:
         """Whether the whole queue is one FIFO group."""
         return self.config.ordering_mode == "strict_fifo"
 
@@ -82,16 +82,16 @@ class Queue(msgspec.Struct, frozen=True):
         """The id as text. Clients use it to detect that a queue was deleted and created again."""
         return str(self.id)
 
-    def sort_at(self, visible_at: int) -> int:
-        """Returns the value of a message's `sort_at` column. Messages are claimed in order of
-        priority, `sort_at` and sequence number. So with a constant 0, due times do not affect the
+    def sort_time_for(self, visible_at: int) -> int:
+        """Returns the value of a message's `sort_time_for` column. Messages are claimed in order of
+        priority, `sort_time_for` and sequence number. So with a constant 0, due times do not affect the
         order."""
         return visible_at if self.config.claim_order == "due_time" else 0
 
-    def line_of(self, group_id: str | None) -> str | None:
+    def fifo_group_of(self, group_id: str | None) -> str | None:
         """Returns the value of a message's `line` column, which names its FIFO group: "" for all
         messages of a strict queue, otherwise the group id, or None for no group."""
-        return "" if self.strict else group_id or None
+        return "" if self.is_strict_fifo else group_id or None
 
 
 class Subscription(msgspec.Struct, frozen=True):
@@ -112,14 +112,16 @@ class Topic(msgspec.Struct, frozen=True, dict=True):
     subscriptions: tuple[Subscription, ...]
 
     @cached_property
-    def filtered(self) -> bool:
+    def has_filters(self) -> bool:
         """Whether any subscription has a filter."""
         return any(subscription.expr for subscription in self.subscriptions)
 
     @cached_property
-    def filters(self) -> tuple[Matches, ...]:
+    def filters(self) -> tuple[FilterPredicate, ...]:
         """The compiled filter of each subscription, in order."""
-        return tuple(compiled(subscription.expr).matches for subscription in self.subscriptions)
+        return tuple(
+            compile_or_placeholder(subscription.expr).matches for subscription in self.subscriptions
+        )
 
 
 def queue_from_row(row: Row) -> Queue:
@@ -132,11 +134,11 @@ def queue_from_row(row: Row) -> Queue:
         kind,
         bool(paused),
         bool(topic_paused),
-        QueueConfig(**dict(zip(SETTINGS, settings, strict=True))),
+        QueueConfig(**dict(zip(SETTING_NAMES, settings, strict=True))),
     )
 
 
-def load(name: str) -> Steps[Queue | Topic | None]:
+def load_queue_or_topic(name: str) -> OperationSteps[Queue | Topic | None]:
     """Reads the queue or topic of this name from the database, bypassing the store's cache."""
     rows = yield Statement(SELECT_QUEUE, (name,))
     if rows:
@@ -156,50 +158,50 @@ def load(name: str) -> Steps[Queue | Topic | None]:
     )
 
 
-@operation(reads=True)
-def look_up(name: str) -> Steps[Queue | Topic | None]:
+@operation(read_only=True)
+def look_up(name: str) -> OperationSteps[Queue | Topic | None]:
     """Returns the queue or topic of this name, or None."""
-    target: Queue | Topic | None = yield Resolve(name)
+    target: Queue | Topic | None = yield ResolveName(name)
     return target
 
 
-@operation(reads=True)
-def all_queues() -> Steps[list[Queue]]:
+@operation(read_only=True)
+def all_queues() -> OperationSteps[list[Queue]]:
     return [queue_from_row(row) for row in (yield Statement(SELECT_QUEUES))]
 
 
-def load_by_id(id_: int) -> Steps[Queue | None]:
+def load_queue_by_id(id_: int) -> OperationSteps[Queue | None]:
     rows = yield Statement(SELECT_QUEUE_BY_ID, (id_,))
     return queue_from_row(rows[0]) if rows else None
 
 
-def resolve_queue(name: str) -> Steps[Queue | None]:
+def resolve_queue(name: str) -> OperationSteps[Queue | None]:
     """Returns the queue or backing queue of this name; None if the name is a topic's or unknown."""
-    target: Queue | Topic | None = yield Resolve(name)
+    target: Queue | Topic | None = yield ResolveName(name)
     return target if isinstance(target, Queue) else None
 
 
-def existing_topic(name: str) -> Steps[Topic]:
+def require_topic(name: str) -> OperationSteps[Topic]:
     """Returns the topic of this name. Raises InvalidArgument for an invalid name, and NotFound."""
-    check_present(name, "topic")
-    target: Queue | Topic | None = yield Resolve(name)
+    check_nonempty_text(name, "topic")
+    target: Queue | Topic | None = yield ResolveName(name)
     if not isinstance(target, Topic):
-        raise no_topic(name, target)
+        raise topic_not_found_error(name, target)
     return target
 
 
-def no_topic(name: str, queue: Queue | None) -> NotFound:
+def topic_not_found_error(name: str, queue: Queue | None) -> NotFound:
     """The error for a missing topic, with a hint if a queue has that name."""
     hint = f"; it is a {queue.kind}: use send" if queue else ""
     return NotFound(f"topic {name!r} does not exist{hint}")
 
 
-def backing_queue(topic: str, name: str) -> Steps[Queue]:
+def require_backing_queue(topic: str, name: str) -> OperationSteps[Queue]:
     """Returns a subscription's backing queue. Raises InvalidArgument, NotFound."""
-    stored_topic = yield from existing_topic(topic)
+    stored_topic = yield from require_topic(topic)
     for subscription in stored_topic.subscriptions:
         if subscription.name == name:
-            queue: Queue | None = yield QueueById(subscription.queue_id)
+            queue: Queue | None = yield GetQueueById(subscription.queue_id)
             # On a database server, another transaction may have deleted it since the topic was
             # read.
             if queue is not None:
@@ -207,13 +209,13 @@ def backing_queue(topic: str, name: str) -> Steps[Queue]:
     raise NotFound(f"topic {topic!r} has no subscription {name!r}")
 
 
-def existing_queue(name: str, field: str = "queue") -> Steps[Queue]:
+def require_queue(name: str, field: str = "queue") -> OperationSteps[Queue]:
     """Returns the queue or backing queue of this name. Raises InvalidArgument (naming `field`) for
     an invalid name, and NotFound."""
-    check_present(name, field)
-    target: Queue | Topic | None = yield Resolve(name)
+    check_nonempty_text(name, field)
+    target: Queue | Topic | None = yield ResolveName(name)
     if isinstance(target, Topic):
         raise NotFound(f"queue {name!r} does not exist; it is a topic: name a subscription of it")
     if target is None:
-        raise no_queue(name)
+        raise queue_not_found_error(name)
     return target

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from mqlite.engine.content import BODY, PROPERTIES, Content, decode_properties
+from mqlite.engine.content import BODY_SQL, PROPERTIES_SQL, ContentColumns, decode_properties
 from mqlite.engine.steps import Row
 from mqlite.types.messages import MessageData, OutMessage
 
@@ -39,12 +39,14 @@ _NULLABLE_PLACEHOLDERS: Final = {"group_id": "nullif(?, '')", "payload_id": "nul
 """The placeholders of nullable columns. We bind '' or 0 instead of None, and `nullif` turns that
 into NULL. Binding None is slow: `sqlite3` searches for an adapter each time, which takes as long as
 binding ten numbers."""
-SENT_VALUES: Final = ", ".join(_NULLABLE_PLACEHOLDERS.get(name, "?") for name in _SENDER_COLUMNS)
+SENDER_PLACEHOLDERS: Final = ", ".join(
+    _NULLABLE_PLACEHOLDERS.get(name, "?") for name in _SENDER_COLUMNS
+)
 """One placeholder for each column in `SENDER_COLUMN_LIST`."""
 
 
-def sent(message: OutMessage | MessageData, content: Content) -> Row:
-    """Returns the parameters for the placeholders in `SENT_VALUES`."""
+def sender_column_values(message: OutMessage | MessageData, content: ContentColumns) -> Row:
+    """Returns the parameters for the placeholders in `SENDER_PLACEHOLDERS`."""
     payload_id, properties, body = content
     return (
         message.group_id,
@@ -62,21 +64,21 @@ _FIELD_EXPRESSIONS: Final = {
     "dead_letter_reason": "coalesce(dead_letter_reason, '')",
     "dead_letter_description": "coalesce(dead_letter_description, '')",
     "group_id": "coalesce(group_id, '')",
-    "properties": PROPERTIES,
-    "body": BODY,
+    "properties": PROPERTIES_SQL,
+    "body": BODY_SQL,
 }
 """The SQL for those fields of `MessageData` that need an expression. Every other field is read from
 the column of its name, without the suffix `_ms`."""
 
 
-OUT_MESSAGE: Final = ", ".join(
+OUT_MESSAGE_COLUMNS: Final = ", ".join(
     _FIELD_EXPRESSIONS.get(name, name) for name in OutMessage.__struct_fields__
 )
-"""Selects the fields of `OutMessage` from a live or finished message; `out_message` decodes the row."""
+"""Selects the fields of `OutMessage` from a live or finished message; `out_message_from_row` decodes the row."""
 
 
-def out_message(row: Row) -> OutMessage:
-    """Builds a message from a row of `OUT_MESSAGE`."""
+def out_message_from_row(row: Row) -> OutMessage:
+    """Builds a message from a row of `OUT_MESSAGE_COLUMNS`."""
     fields = dict(zip(OutMessage.__struct_fields__, row, strict=True))
     fields["properties"] = decode_properties(fields["properties"])
     return OutMessage(**fields)
@@ -93,7 +95,7 @@ def _select_list(*omitted: str) -> str:
     )
 
 
-CLAIMED: Final = _select_list(
+CLAIM_COLUMNS: Final = _select_list(
     "expires_at_ms",
     "visible_at_ms",
     "state",
@@ -103,16 +105,16 @@ CLAIMED: Final = _select_list(
 )
 """The columns that a receive returns. They omit the state, visibility and expiry."""
 
-PEEKED: Final = _select_list("lock_token", "lease_ms")
+PEEK_COLUMNS: Final = _select_list("lock_token", "lease_ms")
 """The columns that a peek returns. They omit the lock token."""
 
-WIDTH: Final = len(MessageData.__struct_fields__)
-"""The number of columns in `CLAIMED` and in `PEEKED`. A statement may select more after them."""
+MESSAGE_COLUMN_COUNT: Final = len(MessageData.__struct_fields__)
+"""The number of columns in `CLAIM_COLUMNS` and in `PEEK_COLUMNS`. A statement may select more after them."""
 _PROPERTIES_INDEX: Final = MessageData.__struct_fields__.index("properties")
 
 
-def message(row: Row) -> MessageData:
-    """Builds a message from a row that begins with `CLAIMED` or `PEEKED`."""
-    data = MessageData(*row[:WIDTH])
+def message_from_row(row: Row) -> MessageData:
+    """Builds a message from a row that begins with `CLAIM_COLUMNS` or `PEEK_COLUMNS`."""
+    data = MessageData(*row[:MESSAGE_COLUMN_COUNT])
     data.properties = decode_properties(row[_PROPERTIES_INDEX])
     return data

@@ -17,35 +17,37 @@ from typing import Final
 import msgspec
 
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import Insert, Many, Steps
+from mqlite.engine.steps import ExecuteMany, Insert, OperationSteps
 from mqlite.types.messages import MessageData, OutMessage
 
-INLINE_BYTES: Final = 1024
+MAX_INLINE_BYTES: Final = 1024
 """The largest content that is stored in the message's row. With 64 KiB in the row, each claim was
 measured to take six times as long and to write seven times as much to the write-ahead log."""
 
-BODY: Final = (
+BODY_SQL: Final = (
     "CASE WHEN payload_id IS NULL THEN body "
     "ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END"
 )
-"""SQL for a message's body, wherever it is stored. `PROPERTIES` is the same for its properties."""
-PROPERTIES: Final = (
+"""SQL for a message's body, wherever it is stored. `PROPERTIES_SQL` is the same for its properties."""
+PROPERTIES_SQL: Final = (
     "CASE WHEN payload_id IS NULL THEN properties "
     "ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END"
 )
 
-INTO_PAYLOADS: Final = Sql.write("INSERT INTO mqlite_payloads (body, properties) VALUES")
-UNUSED: Final = """
+INSERT_PAYLOADS_PREFIX: Final = Sql.write("INSERT INTO mqlite_payloads (body, properties) VALUES")
+IS_UNREFERENCED_SQL: Final = """
     NOT EXISTS (SELECT 1 FROM mqlite_messages AS m WHERE m.payload_id = mqlite_payloads.id)
     AND NOT EXISTS (SELECT 1 FROM mqlite_finished AS f WHERE f.payload_id = mqlite_payloads.id)
 """
 """The SQL condition that no live or finished message refers to a payload."""
-DROP_PAYLOAD: Final = Sql.write(f"DELETE FROM mqlite_payloads WHERE id = ? AND {UNUSED}")
+DROP_PAYLOAD: Final = Sql.write(
+    f"DELETE FROM mqlite_payloads WHERE id = ? AND {IS_UNREFERENCED_SQL}"
+)
 
 _encoder: Final = msgspec.json.Encoder(order="deterministic")
 _decoder: Final = msgspec.json.Decoder(dict[str, str])
 
-Content = tuple[int | None, str, bytes]
+ContentColumns = tuple[int | None, str, bytes]
 """The columns `payload_id`, `properties` (as JSON) and `body` of a message's row. Either
 `payload_id` is None, or it refers to a payload row and the other two are empty."""
 
@@ -62,33 +64,33 @@ def decode_properties(text: str) -> dict[str, str]:
     return _decoder.decode(text) if text else {}
 
 
-def inline(messages: Sequence[OutMessage]) -> list[Content] | None:
+def try_inline_contents(messages: Sequence[OutMessage]) -> list[ContentColumns] | None:
     """Returns the content columns of messages that have one delivery each, or None if any of them
     is too large for its row."""
-    contents: list[Content] = []
+    contents: list[ContentColumns] = []
     for message in messages:
         properties = encode_properties(message.properties)
-        if len(message.body) + len(properties) > INLINE_BYTES:
+        if len(message.body) + len(properties) > MAX_INLINE_BYTES:
             return None
         contents.append((None, properties, message.body))
     return contents
 
 
-def store(
-    messages: Sequence[OutMessage | MessageData], deliveries: Sequence[int] = ()
-) -> Steps[list[Content]]:
+def store_contents(
+    messages: Sequence[OutMessage | MessageData], copy_counts: Sequence[int] = ()
+) -> OperationSteps[list[ContentColumns]]:
     """Stores large or shared content in payload rows, and returns the content columns of each
     message.
 
-    `deliveries` gives the number of rows that each message will get; the default is one.
+    `copy_counts` gives the number of rows that each message will get; the default is one.
     """
-    contents: list[Content] = []
+    contents: list[ContentColumns] = []
     payload_rows: list[tuple[bytes, str]] = []
     payload_indexes: list[int] = []
     for index, message in enumerate(messages):
         properties = encode_properties(message.properties)
-        shared = deliveries and deliveries[index] > 1
-        if shared or len(message.body) + len(properties) > INLINE_BYTES:
+        shared = copy_counts and copy_counts[index] > 1
+        if shared or len(message.body) + len(properties) > MAX_INLINE_BYTES:
             payload_indexes.append(index)
             payload_rows.append((message.body, properties))
             # The payload's id is filled in below.
@@ -96,13 +98,13 @@ def store(
         else:
             contents.append((None, properties, message.body))
     if payload_rows:
-        payload_ids: list[int] = yield Insert(INTO_PAYLOADS, "(?, ?)", payload_rows)
+        payload_ids: list[int] = yield Insert(INSERT_PAYLOADS_PREFIX, "(?, ?)", payload_rows)
         for index, payload_id in zip(payload_indexes, payload_ids, strict=True):
             contents[index] = (payload_id, "", b"")
     return contents
 
 
-def drop(payload_ids: Iterable[int | None]) -> Steps[None]:
+def delete_unreferenced_payloads(payload_ids: Iterable[int | None]) -> OperationSteps[None]:
     """Deletes payloads, unless another live or finished message still refers to them."""
     if rows := [(id_,) for id_ in payload_ids if id_ is not None]:
-        yield Many(DROP_PAYLOAD, rows)
+        yield ExecuteMany(DROP_PAYLOAD, rows)

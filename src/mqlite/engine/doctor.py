@@ -15,7 +15,7 @@ from mqlite.engine.admin import topics
 from mqlite.engine.catalog import queue_exists_sql
 from mqlite.engine.state import admission, failure_history, fifo, waits
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import Changed, Statement, Steps, operation
+from mqlite.engine.steps import CatalogChanged, OperationSteps, Statement, operation
 
 _MAX_SHOWN: Final = 5
 _LINE: Final = "(CASE WHEN q.ordering_mode = 'strict_fifo' THEN '' ELSE m.group_id END)"
@@ -65,7 +65,7 @@ _RULES_OF_MESSAGES: Final = {
         SELECT seq FROM mqlite_messages AS m WHERE payload_id IS NOT NULL
            AND NOT EXISTS (SELECT 1 FROM mqlite_payloads AS p WHERE p.id = m.payload_id)""",
     "a payload belongs to no message": f"""
-        SELECT id FROM mqlite_payloads WHERE {content.UNUSED}""",
+        SELECT id FROM mqlite_payloads WHERE {content.IS_UNREFERENCED_SQL}""",
 }
 _RULES_OF_TOPICS: Final = {
     "a finished delivery is still in its queue": f"""
@@ -87,7 +87,7 @@ _RULES_OF_TOPICS: Final = {
 }
 _RULES_OF_JOBS: Final = {
     "a failure belongs to no message": f"""
-        SELECT id FROM mqlite_failures WHERE {failure_history.UNUSED}""",
+        SELECT id FROM mqlite_failures WHERE {failure_history.IS_ORPHANED_SQL}""",
     "a message has lost its job": """
         SELECT seq FROM mqlite_messages AS m WHERE job_id <> '' AND NOT EXISTS (
             SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = m.seq AND j.job_id = m.job_id)""",
@@ -118,7 +118,7 @@ _RULES_OF_CHECKPOINTS: Final = {
          WHERE NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.job_id = c.job_id)""",
     "a job is blocked, and has nothing to wait for": f"""
         SELECT j.job_id FROM mqlite_jobs AS j LEFT JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
-         WHERE j.phase = 'blocked' AND j.waiting_for = 0 AND (c.id IS NULL OR {waits.IS_OVER})""",
+         WHERE j.phase = 'blocked' AND j.waiting_for = 0 AND (c.id IS NULL OR {waits.WAIT_IS_OVER_SQL})""",
 }
 _RULES_BY_TABLE: Final = {
     "mqlite_messages": _RULES_OF_MESSAGES,
@@ -143,14 +143,14 @@ _REPAIRED_BY_FOLLOW_UPS: Final = (
 )
 """The problems that are normal for as long as a follow-up is pending. A follow-up is work that a
 transaction records, to be run after its commit; see `state/follow_ups.py`."""
-CHECKS_AFTER_FOLLOW_UPS: Final = {
+CHECKS_UNLESS_FOLLOW_UPS_PENDING: Final = {
     description: Sql.no_lock(f"""
         SELECT * FROM ({CHECKS[description].text}) AS found
          WHERE NOT EXISTS (SELECT 1 FROM mqlite_follow_ups)""")
     for description in _REPAIRED_BY_FOLLOW_UPS
 }
 """Variants of those checks that report nothing while any follow-up is pending."""
-SELECT_TABLE: Final = Sql.no_lock(
+SELECT_TABLE_EXISTS: Final = Sql.no_lock(
     "SELECT 1 FROM sqlite_master WHERE name = ?", postgres="SELECT $1::text"
 )
 """Returns a row if the table exists. The PostgreSQL version always returns one."""
@@ -175,8 +175,8 @@ REPAIRS: Final = (
         f"UPDATE mqlite_messages SET lock_token = NULL, locked_until = 0 WHERE {_UNLOCKED_WITH_LEASE}"
     ),
     Sql.exclusive(f"DELETE FROM mqlite_finished AS f WHERE {_STILL_LIVE}"),
-    Sql.exclusive(f"DELETE FROM mqlite_payloads WHERE {content.UNUSED}"),
-    Sql.exclusive(f"DELETE FROM mqlite_failures WHERE {failure_history.UNUSED}"),
+    Sql.exclusive(f"DELETE FROM mqlite_payloads WHERE {content.IS_UNREFERENCED_SQL}"),
+    Sql.exclusive(f"DELETE FROM mqlite_failures WHERE {failure_history.IS_ORPHANED_SQL}"),
     Sql.exclusive(f"""DELETE FROM mqlite_subscriptions AS s WHERE {_WITHOUT_QUEUE} AND NOT EXISTS (
         SELECT 1 FROM mqlite_messages AS m WHERE m.queue_id = s.queue_id)"""),
     Sql.exclusive(f"DELETE FROM mqlite_topics WHERE {_UNUSED_TOPIC}"),
@@ -184,22 +184,22 @@ REPAIRS: Final = (
 SELECT_TOPICLESS: Final = Sql.no_lock(f"""
     SELECT DISTINCT topic FROM mqlite_subscriptions AS s WHERE {_WITHOUT_TOPIC}
 """)
-SELECT_STRANDED: Final = Sql.no_lock(
+SELECT_STRANDED_LIMIT_KEYS: Final = Sql.no_lock(
     f"SELECT DISTINCT limit_key FROM mqlite_jobs AS j WHERE {_STRANDED}"
 )
 SELECT_TOPICS: Final = Sql.no_lock("SELECT name FROM mqlite_topics")
 SELECT_QUEUE_IDS: Final = Sql.no_lock("SELECT id FROM mqlite_queues WHERE deleted_at IS NULL")
 
 
-@operation(reads=True)
-def examine() -> Steps[list[str]]:
+@operation(read_only=True)
+def examine() -> OperationSteps[list[str]]:
     """Returns one line of text for each violated rule; an empty list means that the database is
     consistent."""
     problems: list[str] = []
-    has_follow_ups = yield Statement(SELECT_TABLE, ("mqlite_follow_ups",))
-    checks = CHECKS | CHECKS_AFTER_FOLLOW_UPS if has_follow_ups else CHECKS
+    has_follow_ups = yield Statement(SELECT_TABLE_EXISTS, ("mqlite_follow_ups",))
+    checks = CHECKS | CHECKS_UNLESS_FOLLOW_UPS_PENDING if has_follow_ups else CHECKS
     for table, rules in _RULES_BY_TABLE.items():
-        if rules is _RULES_OF_MESSAGES or (yield Statement(SELECT_TABLE, (table,))):
+        if rules is _RULES_OF_MESSAGES or (yield Statement(SELECT_TABLE_EXISTS, (table,))):
             for problem in rules:
                 if rows := (yield Statement(checks[problem])):
                     suffix = ", and more" if len(rows) > _MAX_SHOWN else ""
@@ -208,18 +208,18 @@ def examine() -> Steps[list[str]]:
 
 
 @operation()
-def repair() -> Steps[None]:
+def repair() -> OperationSteps[None]:
     """Repairs every violation that can be repaired without losing a message. Problems that
     `examine` still reports afterwards cannot be repaired automatically."""
     for (topic,) in (yield Statement(SELECT_TOPICS)):
         # The repairs may change any topic, so remove each one from the store's cache.
-        yield Changed(topic)
+        yield CatalogChanged(topic)
     for sql in REPAIRS:
         yield Statement(sql)
     for (topic,) in (yield Statement(SELECT_TOPICLESS)):
         yield from topics.ensure_topic(topic, lasting=False)
-    stranded = yield Statement(SELECT_STRANDED)
+    stranded = yield Statement(SELECT_STRANDED_LIMIT_KEYS)
     # Give the free slots to the jobs that wait for them.
-    yield from admission.admit(limit_key for (limit_key,) in stranded)
+    yield from admission.assign_slots(limit_key for (limit_key,) in stranded)
     for (queue_id,) in (yield Statement(SELECT_QUEUE_IDS)):
-        yield from fifo.wake(queue_id)
+        yield from fifo.wake_receivers(queue_id)

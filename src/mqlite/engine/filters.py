@@ -45,7 +45,7 @@ _MISSING_FIELD_ERROR: Final = re.compile(r"cannot fetch (\w+) from \S+$")
 to log only if it also appears in the filter."""
 
 
-Matches: TypeAlias = "Callable[[FilterInput, Budget | None], bool]"
+FilterPredicate: TypeAlias = "Callable[[FilterInput, Budget | None], bool]"
 """A compiled filter. It may raise any exception, which counts as "no match"."""
 
 
@@ -64,7 +64,7 @@ class InvalidFilter:
         raise FilterCompileError(self.reason)
 
 
-def compiled(expr: str) -> Filter | InvalidFilter:
+def compile_or_placeholder(expr: str) -> Filter | InvalidFilter:
     """Compiles a filter, using a cache. An oversized filter is compiled without the cache, so that
     it does not stay in memory."""
     return (
@@ -84,21 +84,23 @@ def _compile_cached(expr: str) -> Filter | InvalidFilter:
 
 def compile_or_raise(expr: str) -> Filter:
     """Returns the compiled filter. Raises InvalidArgument if it does not compile."""
-    result = compiled(expr)
+    result = compile_or_placeholder(expr)
     if isinstance(result, InvalidFilter):
         raise InvalidArgument(result.reason)
     return result
 
 
-def input_of(message: OutMessage | MessageData, enqueued_at: int, visible_at: int) -> FilterInput:
+def build_filter_input(
+    message: OutMessage | MessageData, enqueued_at: int, visible_at: int
+) -> FilterInput:
     """Returns the input of a filter for this message. Times are epoch milliseconds."""
-    from mqlite.expr.message import FilterInput, read_message
+    from mqlite.expr.message import FilterInput, get_filter_fields
 
-    fields: Any = (*read_message(message), enqueued_at, visible_at)
+    fields: Any = (*get_filter_fields(message), enqueued_at, visible_at)
     return FilterInput(*fields)
 
 
-def budget_of(
+def build_filter_budget(
     messages: Sequence[OutMessage | MessageData], filters: int, seconds: float | None = None
 ) -> Budget:
     """Returns the total budget for running several filters on each of the messages; `filters` is
@@ -115,20 +117,20 @@ def budget_of(
 
 def dry_run(expr: str, message: OutMessage | None, enqueued_at: int, visible_at: int) -> FilterTest:
     """Reports whether the filter compiles, and whether it matches the message if one is given."""
-    compiled_filter = compiled(expr)
+    compiled_filter = compile_or_placeholder(expr)
     if isinstance(compiled_filter, InvalidFilter):
         return FilterTest(valid=False, error=compiled_filter.reason, ran=False, matched=False)
     if message is None:
         return FilterTest(valid=True, ran=False, matched=False)
     try:
-        sample = input_of(message, enqueued_at, visible_at)
-        matched = compiled_filter.matches(sample, budget_of([message], 1))
+        sample = build_filter_input(message, enqueued_at, visible_at)
+        matched = compiled_filter.matches(sample, build_filter_budget([message], 1))
     except Exception as error:
         return FilterTest(valid=True, error=_error_text(error), ran=True, matched=False)
     return FilterTest(valid=True, ran=True, matched=matched)
 
 
-def failure_text(error: Exception, expr: str) -> str:
+def loggable_error_text(error: Exception, expr: str) -> str:
     """Returns a one-line description of a filter's error, for the log.
 
     Some errors quote values, which may come from the message's body and must not be logged. So an

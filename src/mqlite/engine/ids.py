@@ -6,9 +6,9 @@ import re
 from typing import Final, Literal, get_args
 from uuid import UUID, uuid5
 
-IdentityKind = Literal["message", "subscription", "failure", "schedule", "run"]
+RowKind = Literal["message", "subscription", "failure", "schedule", "run"]
 
-_KINDS: Final[tuple[IdentityKind, ...]] = get_args(IdentityKind)
+_KINDS: Final[tuple[RowKind, ...]] = get_args(RowKind)
 """A kind's index is encoded in ids that clients store, so add new kinds only at the end."""
 _UUID: Final = re.compile("[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _PREFIX: Final = int.from_bytes(b"mqlite")
@@ -17,13 +17,13 @@ _VARIANT: Final = 0b10 << 62
 _NUMBER_MASK: Final = (1 << 62) - 1
 
 
-def message_id_of(topic_uuid: str, key: str) -> str:
+def message_id_for_idempotency_key(topic_uuid: str, key: str) -> str:
     """Returns the message id for an idempotency key. The same topic and key always give the same
     id."""
     return str(uuid5(UUID(topic_uuid), key))
 
 
-def uuid_of(kind: IdentityKind, number: int) -> str:
+def encode_row_uuid(kind: RowKind, number: int) -> str:
     """Encodes a row's kind and number as a UUID of version 8.
 
     From the left, its bits are: "mqlite" (48), the version (4), the kind's index (12), the variant
@@ -32,11 +32,11 @@ def uuid_of(kind: IdentityKind, number: int) -> str:
     return _format_uuid((_PREFIX << 16 | _VERSION_8 | _KINDS.index(kind)) << 64 | _VARIANT | number)
 
 
-def number_of(kind: IdentityKind, text: str) -> int:
-    """Decodes the row number from a UUID made by `uuid_of`. Returns 0 for any other text."""
+def decode_row_uuid(kind: RowKind, text: str) -> int:
+    """Decodes the row number from a UUID made by `encode_row_uuid`. Returns 0 for any other text."""
     # The last two groups of digits hold the variant and the number.
     number = int(text[19:23] + text[24:], 16) & _NUMBER_MASK if is_uuid(text) else 0
-    return number if number and uuid_of(kind, number) == text else 0
+    return number if number and encode_row_uuid(kind, number) == text else 0
 
 
 def is_uuid(text: str) -> bool:

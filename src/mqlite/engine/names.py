@@ -12,7 +12,7 @@ MAX_INDEXED_CHARS: Final = 255
 """The longest id, in characters, that is stored in an index unchanged."""
 
 
-def key_of(id_: str) -> str:
+def index_key_of(id_: str) -> str:
     """Returns the form in which an id from the application is stored in an index: the id itself, or
     its digest if it is long. A long id might not fit, because an entry of a PostgreSQL index can
     hold only about 2,700 bytes."""
@@ -23,10 +23,10 @@ def key_of(id_: str) -> str:
     )
 
 
-def stored_keys(id_: str) -> tuple[str, ...]:
+def possible_index_keys(id_: str) -> tuple[str, ...]:
     """Returns the keys under which an id may be stored. Old versions (up to migration 2) stored a
     long id unchanged."""
-    return (id_,) if len(id_) <= MAX_INDEXED_CHARS else (key_of(id_), id_)
+    return (id_,) if len(id_) <= MAX_INDEXED_CHARS else (index_key_of(id_), id_)
 
 
 def check_name(name: str, field: str = "name") -> None:
@@ -40,14 +40,14 @@ def check_name(name: str, field: str = "name") -> None:
         and 0 < len(name) <= MAX_NAME_BYTES
     ):
         return
-    check_present(name, field)
+    check_nonempty_text(name, field)
     if any(ord(char) < 0x20 or 0x7F <= ord(char) < 0xA0 for char in name):
         raise InvalidArgument(f"{field} must not contain control characters")
     if len(name.encode()) > MAX_NAME_BYTES:
         raise InvalidArgument(f"{field} must be 1 to {MAX_NAME_BYTES} bytes of UTF-8")
 
 
-def check_present(name: str, field: str = "queue") -> None:
+def check_nonempty_text(name: str, field: str = "queue") -> None:
     """Raises InvalidArgument unless the name is non-empty, valid text. This is the check for a name
     that is only looked up."""
     if not isinstance(name, str):
@@ -73,5 +73,5 @@ def check_range(name: str, value: int, low: int, high: int) -> None:
         raise InvalidArgument(f"{name} must be {low} to {high}, got {value}")
 
 
-def no_queue(name: str) -> NotFound:
+def queue_not_found_error(name: str) -> NotFound:
     return NotFound(f"queue {name!r} does not exist")

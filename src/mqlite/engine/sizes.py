@@ -19,43 +19,43 @@ from mqlite.types.limits import (
     MAX_FAN_OUT,
     MAX_PROPERTIES,
     MAX_PROPERTIES_BYTES,
+    MAX_RESPONSE_BYTES,
     MAX_TEXT_BYTES,
-    RESPONSE_BODY_BYTES,
 )
-from mqlite.types.messages import MESSAGE_TEXTS, MessageData, OutMessage, texts_of
+from mqlite.types.messages import MESSAGE_TEXT_FIELDS, MessageData, OutMessage, get_text_fields
 
-PORTION_BYTES: Final = 5 * 1024 * 1024
+MAX_READ_BATCH_BYTES: Final = 5 * 1024 * 1024
 """The most bytes of messages that one statement reads, because libSQL refuses responses over 10 MB
 after base64 encoding."""
 
 
-def octets(column: str) -> str:
+def byte_length_sql(column: str) -> str:
     """Returns SQL for the size of a text or blob in bytes. It does not use `octet_length`, which
     SQLite lacks before version 3.43."""
     return f"length(CAST({column} AS BLOB))"
 
 
-_TEXTS: Final = " || ".join(MESSAGE_TEXTS).replace("group_id", "coalesce(group_id, '')")
+_TEXTS: Final = " || ".join(MESSAGE_TEXT_FIELDS).replace("group_id", "coalesce(group_id, '')")
 """SQL that concatenates a message's text fields."""
-SIZE: Final = f"""(
-    body_size + {octets(_TEXTS)}
-    + CASE WHEN payload_id IS NULL THEN {octets("properties")} ELSE coalesce(
-        (SELECT {octets("p.properties")} FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
+MESSAGE_SIZE_SQL: Final = f"""(
+    body_size + {byte_length_sql(_TEXTS)}
+    + CASE WHEN payload_id IS NULL THEN {byte_length_sql("properties")} ELSE coalesce(
+        (SELECT {byte_length_sql("p.properties")} FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
 """
 """The SQL equivalent of `size_of`, for a stored message."""
-LISTED_SIZE: Final = f"""{SIZE} + coalesce({octets("dead_letter_reason")}, 0)
-    + coalesce({octets("dead_letter_description")}, 0)
+SIZE_WITH_DEAD_LETTER_TEXT_SQL: Final = f"""{MESSAGE_SIZE_SQL} + coalesce({byte_length_sql("dead_letter_reason")}, 0)
+    + coalesce({byte_length_sql("dead_letter_description")}, 0)
 """
-"""The SQL equivalent of `listed_size_of`."""
+"""The SQL equivalent of `size_with_dead_letter_text`."""
 
 
-def utf8_bytes(text: str) -> int:
+def utf8_length(text: str) -> int:
     return len(text) if text.isascii() else len(text.encode())
 
 
 def size_of(message: OutMessage | MessageData) -> int:
     """The bytes of a message's body, text fields, and properties as JSON."""
-    size = len(message.body) + utf8_bytes("".join(texts_of(message)))
+    size = len(message.body) + utf8_length("".join(get_text_fields(message)))
     return size + _properties_bytes(message.properties) if message.properties else size
 
 
@@ -72,10 +72,10 @@ def metadata_length(message: OutMessage) -> int:
     return length
 
 
-def listed_size_of(message: MessageData) -> int:
+def size_with_dead_letter_text(message: MessageData) -> int:
     """Returns `size_of` the message, plus its dead-letter reason and description."""
     explanation = message.dead_letter_reason + message.dead_letter_description
-    return size_of(message) + utf8_bytes(explanation)
+    return size_of(message) + utf8_length(explanation)
 
 
 def _properties_bytes(properties: dict[str, str]) -> int:
@@ -85,19 +85,19 @@ def _properties_bytes(properties: dict[str, str]) -> int:
     characters = sum(map(len, properties)) + sum(map(len, properties.values()))
     if characters > MAX_PROPERTIES_BYTES:
         return characters
-    return utf8_bytes(encode_properties(properties))
+    return utf8_length(encode_properties(properties))
 
 
 def check_text(text: str, field: str) -> None:
     """Raises MessageTooLarge if the text is over `MAX_TEXT_BYTES`."""
-    if len(text) > MAX_TEXT_BYTES or utf8_bytes(text) > MAX_TEXT_BYTES:
+    if len(text) > MAX_TEXT_BYTES or utf8_length(text) > MAX_TEXT_BYTES:
         raise MessageTooLarge(f"{field} is over the limit of {MAX_TEXT_BYTES} bytes")
 
 
 def check_metadata(message: OutMessage, place: str) -> None:
     """Raises MessageTooLarge for an oversized text field or properties. `place` says where the
     message is in the request, and is prefixed to the field's name in the error."""
-    for field in MESSAGE_TEXTS:
+    for field in MESSAGE_TEXT_FIELDS:
         check_text(getattr(message, field), f"{place}{field}")
     if (number := len(message.properties)) > MAX_PROPERTIES:
         raise MessageTooLarge(f"{place}properties has {number} keys, the limit is {MAX_PROPERTIES}")
@@ -116,11 +116,11 @@ def check_fan_out(deliveries: int) -> None:
         )
 
 
-def page(rows: Sequence[Row], max_bytes: int = 0) -> tuple[int, int]:
+def count_rows_fitting_response(rows: Sequence[Row], max_bytes: int = 0) -> tuple[int, int]:
     """Returns how many of the rows fit into one response, and their total size. Each row is an id
-    and a size in bytes. A `max_bytes` of 0 means `RESPONSE_BODY_BYTES`. The row that crosses the
+    and a size in bytes. A `max_bytes` of 0 means `MAX_RESPONSE_BYTES`. The row that crosses the
     limit is included, so that even a very large row gets into a page."""
-    max_bytes = max_bytes or RESPONSE_BODY_BYTES
+    max_bytes = max_bytes or MAX_RESPONSE_BYTES
     total = 0
     for count, (_, size) in enumerate(rows):
         if total >= max_bytes:
@@ -129,15 +129,15 @@ def page(rows: Sequence[Row], max_bytes: int = 0) -> tuple[int, int]:
     return len(rows), total
 
 
-def portions(messages: Iterable[tuple[int, int]]) -> list[list[int]]:
+def split_into_read_batches(messages: Iterable[tuple[int, int]]) -> list[list[int]]:
     """Splits messages, given as pairs of sequence number and size, into lists of sequence numbers.
-    Each list has at most `PORTION_BYTES`, or else a single message."""
+    Each list has at most `MAX_READ_BATCH_BYTES`, or else a single message."""
     lists: list[list[int]] = []
     bytes_left = -1  # so that the first message starts a list
     for seq, size in messages:
         if size > bytes_left:
             lists.append([])
-            bytes_left = PORTION_BYTES
+            bytes_left = MAX_READ_BATCH_BYTES
         lists[-1].append(seq)
         bytes_left -= size
     return lists

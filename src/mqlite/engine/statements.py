@@ -25,7 +25,7 @@ Two kinds are taken only in the engine's own short transactions:
 
 - `engine`: the general kind.
 - `named`: like `engine`, but each string in the statement's JSON list is a complete lock name,
-  which gets no prefix; see `LockKey.names`.
+  which gets no prefix; see `LockKeySpec.lock_names`.
 
 The others are also taken in an application's transaction, which may stay open for long:
 
@@ -36,27 +36,27 @@ The others are also taken in an application's transaction, which may stay open f
 """
 
 
-class LockKey(msgspec.Struct, frozen=True):
+class LockKeySpec(msgspec.Struct, frozen=True):
     """Says which parameters of a statement form the name of its advisory lock.
 
-    `parameters` has their indexes, from 0. For example, `LockKey((0, 1))` names the lock after the
-    first two. If `each` is set, it is the index of a JSON list, and one lock is taken for each
+    `parameter_indexes` has their indexes, from 0. For example, `LockKey((0, 1))` names the lock after the
+    first two. If `json_list_index` is set, it is the index of a JSON list, and one lock is taken for each
     string in that list. The other parameters then form the prefix of each lock's name.
     """
 
-    parameters: tuple[int, ...]
-    each: int | None = None
+    parameter_indexes: tuple[int, ...]
+    json_list_index: int | None = None
     kind: LockKind = "key"
 
-    def names(self, values: Sequence[Any]) -> list[str]:
+    def lock_names(self, values: Sequence[Any]) -> list[str]:
         """Returns the names of the locks, given the statement's parameters. A process of version
         0.2 may share the database, and excludes this one only if both use the same names, so the
         format must not change."""
-        name = "\n".join(str(values[index]) for index in self.parameters)
-        if self.each is None:
+        name = "\n".join(str(values[index]) for index in self.parameter_indexes)
+        if self.json_list_index is None:
             return [name]
         prefix = "" if self.kind == "named" else f"{name}\n"
-        return [prefix + text for text in json.loads(values[self.each])]
+        return [prefix + text for text in json.loads(values[self.json_list_index])]
 
 
 class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
@@ -68,13 +68,13 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
     """
 
     text: str
-    lock: LockMode
+    lock_mode: LockMode
     postgres: str = ""
-    key: LockKey | None = None
-    lease: bool = False
-    diagnostics: bool = False
-    lines: bool = False
-    own_row: bool = False
+    advisory_key: LockKeySpec | None = None
+    only_changes_leases: bool = False
+    stores_error_text: bool = False
+    lock_fifo_groups: bool = False
+    never_locked_by_app: bool = False
 
     @classmethod
     def no_lock(cls, text: str, *, postgres: str = "") -> Sql:
@@ -88,20 +88,27 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
         text: str,
         *,
         postgres: str = "",
-        lease: bool = False,
-        diagnostics: bool = False,
-        own_row: bool = False,
+        only_changes_leases: bool = False,
+        stores_error_text: bool = False,
+        never_locked_by_app: bool = False,
     ) -> Sql:
         """An INSERT, UPDATE or DELETE. The database locks the rows that it changes.
 
-        - `lease`: it only takes or extends leases, so its commit need not wait for the disk. If the
+        - `only_changes_leases`: it only takes or extends leases, so its commit need not wait for the disk. If the
           server crashes, the message is delivered again.
-        - `diagnostics`: it stores errors, reasons or notes. Characters that the database's encoding
+        - `stores_error_text`: it stores errors, reasons or notes. Characters that the database's encoding
           lacks are escaped, because a settlement must not fail because of its error text.
-        - `own_row`: it changes a row that an application's transaction never locks. So the store
+        - `never_locked_by_app`: it changes a row that an application's transaction never locks. So the store
           need not set a lock timeout, and can run it without opening a transaction.
         """
-        return cls(text, "write", postgres, lease=lease, diagnostics=diagnostics, own_row=own_row)
+        return cls(
+            text,
+            "write",
+            postgres,
+            only_changes_leases=only_changes_leases,
+            stores_error_text=stores_error_text,
+            never_locked_by_app=never_locked_by_app,
+        )
 
     @classmethod
     def for_update(cls, text: str) -> Sql:
@@ -109,26 +116,26 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
         return cls(text, "for_update")
 
     @classmethod
-    def skip_locked(cls, text: str, *, lines: bool = False) -> Sql:
+    def skip_locked(cls, text: str, *, lock_fifo_groups: bool = False) -> Sql:
         """A SELECT that locks its rows, and skips rows that other transactions have locked. With
-        `lines`, it also locks each message's FIFO group, and skips the messages of locked
+        `lock_fifo_groups`, it also locks each message's FIFO group, and skips the messages of locked
         groups."""
-        return cls(text, "skip_locked", lines=lines)
+        return cls(text, "skip_locked", lock_fifo_groups=lock_fifo_groups)
 
     @classmethod
-    def keep(cls, text: str) -> Sql:
+    def for_key_share(cls, text: str) -> Sql:
         """A SELECT that protects its rows from deletion. Other transactions may still update
         them."""
         return cls(text, "keep")
 
     @classmethod
-    def try_update(cls, text: str) -> Sql:
+    def skip_locked_no_delete(cls, text: str) -> Sql:
         """Like `skip_locked`, for rows that will be updated but not deleted. It does not skip rows
-        that other transactions only `keep`."""
+        that other transactions only `for_key_share`."""
         return cls(text, "try_update")
 
     @classmethod
-    def advisory(cls, text: str, *, key: LockKey, postgres: str = "") -> Sql:
+    def with_advisory_lock(cls, text: str, *, key: LockKeySpec, postgres: str = "") -> Sql:
         """A statement about rows that may not exist yet, and so cannot be locked themselves. The
         store takes the advisory locks that `key` describes. It does that in a separate, earlier
         statement, so that this statement sees everything that the previous holder of a lock has

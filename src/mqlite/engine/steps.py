@@ -23,7 +23,7 @@ from mqlite.engine.statements import Sql
 T = TypeVar("T")
 P = ParamSpec("P")
 Row = tuple[Any, ...]
-Stage = Literal["compile", "evaluate"]
+FilterFailureStage = Literal["compile", "evaluate"]
 """When a filter failed: while it was compiled, or while it was evaluated for a message."""
 
 
@@ -32,8 +32,12 @@ class _Step(msgspec.Struct, frozen=True, gc=False):
     a named tuple, and each send creates five steps."""
 
 
-class _Effect(_Step, frozen=True, tag=True, array_like=True):
-    """A step that the store publishes only after the transaction has committed."""
+class _Effect(_Step, frozen=True, array_like=True):
+    """A step that the store publishes only after the transaction has committed.
+
+    Effects are stored in the database and sent to other processes, also between releases, so their
+    tags and the order of their fields must not change.
+    """
 
 
 class Statement(_Step, frozen=True):
@@ -43,14 +47,14 @@ class Statement(_Step, frozen=True):
     params: Sequence[Any] = ()
 
 
-class Many(_Step, frozen=True):
+class ExecuteMany(_Step, frozen=True):
     """Runs one SQL statement once for each row of parameters. The result is None."""
 
     sql: Sql
     rows: Sequence[Sequence[Any]]
 
 
-class Counted(_Step, frozen=True):
+class ExecuteAndCount(_Step, frozen=True):
     """Runs one SQL statement that changes rows. The result is the number of changed rows. This
     avoids RETURNING, which on SQLite takes longer than deleting a row does."""
 
@@ -58,17 +62,17 @@ class Counted(_Step, frozen=True):
     params: Sequence[Any]
 
 
-class Recorded(_Step, frozen=True):
-    """Runs the statement `record` and then the DELETE statement `sql`, with the same parameters.
+class DeleteWithReceipts(_Step, frozen=True):
+    """Runs the statement `receipt_sql` and then the DELETE statement `sql`, with the same parameters.
     The result is the number of rows deleted.
 
-    `record` writes a *receipt* for each message: a row by which a retry of the settlement is
+    `receipt_sql` writes a *receipt* for each message: a row by which a retry of the settlement is
     recognized. A store is allowed to combine the two statements and commit immediately, before any
     later step. So use this step only if the deleted rows need no further cleanup.
     """
 
     sql: Sql
-    record: Sql
+    receipt_sql: Sql
     params: Sequence[Any]
 
 
@@ -85,24 +89,24 @@ class Insert(_Step, frozen=True):
     rows: Sequence[Sequence[Any]]
 
 
-class Append(_Step, frozen=True):
+class InsertSingleMessage(_Step, frozen=True):
     """Writes one message, with its job if it has one, in a single statement. The result is its
-    sequence number. This is allowed only as an operation's last step, and only if its `Unlocked`
+    sequence number. This is allowed only as an operation's last step, and only if its `RunsWithoutWriteLock`
     step returned true.
 
     - `row`: the values of the message's columns, including body and properties, in the order of the
-      placeholders in `send.OUTSIDE_LINES`.
-    - `apart`: store the body and properties in a separate payload row.
-    - `line`: the message's FIFO group. If the message is not first in it, the store drops the
-      `Ready` that the operation has yielded, because the message cannot be claimed yet.
+      placeholders in `send.UNGROUPED_PLACEHOLDERS`.
+    - `has_separate_payload`: store the body and properties in a separate payload row.
+    - `fifo_group`: the message's FIFO group. If the message is not first in it, the store drops the
+      `MessagesReady` that the operation has yielded, because the message cannot be claimed yet.
     - `job_id`, `job_subject`, `job_retain_ms`: values for the job's row. `job_id` is "" if the
       message has no job.
     - `job_call_id`: identifies the enqueue request, so that a retry of it can be recognized.
     """
 
     row: Row
-    apart: bool
-    line: str | None
+    has_separate_payload: bool
+    fifo_group: str | None
     job_id: str = ""
     job_subject: str = ""
     job_retain_ms: int = 0
@@ -114,30 +118,30 @@ def key_column(into: str) -> str:
     return "seq" if "INTO mqlite_messages" in into else "id"
 
 
-class Now(_Step, frozen=True):
+class GetTime(_Step, frozen=True):
     """Gets the store's current time, in epoch milliseconds."""
 
 
-class Resolve(_Step, frozen=True):
+class ResolveName(_Step, frozen=True):
     """Looks up a queue or topic by name. The result is a `Queue`, a `Topic` or None."""
 
     name: str
 
 
-class QueueById(_Step, frozen=True):
+class GetQueueById(_Step, frozen=True):
     """Looks up a queue by id. The result is a `Queue`, or None if it was deleted."""
 
     id: int
 
 
-class Earliest(_Step, frozen=True):
+class GetEarliestDueTime(_Step, frozen=True):
     """Gets the earliest time at which work of this `kind` (one of `DUE_KINDS`) can be due. The
     store answers from memory, and the result is 0 if it would need a query to know."""
 
     kind: str
 
 
-class HasSpace(_Step, frozen=True):
+class HasDiskSpace(_Step, frozen=True):
     """Checks whether a settlement can store `size` more bytes without using the *disk reserve*: the
     last free space, which is kept so that consumers can still settle messages. The result is a
     bool."""
@@ -145,19 +149,19 @@ class HasSpace(_Step, frozen=True):
     size: int
 
 
-class Unlocked(_Step, frozen=True):
+class RunsWithoutWriteLock(_Step, frozen=True):
     """Checks whether the operation is running without the database's write lock; see
-    `Operation.optimistic`. If such an operation later needs the lock, the store runs the operation
+    `Operation.try_without_write_lock`. If such an operation later needs the lock, the store runs the operation
     again from the start, with the lock."""
 
 
-class Combines(_Step, frozen=True):
+class SupportsCombinedWrites(_Step, frozen=True):
     """Checks whether the store runs the `Sql.postgres` text of statements. That text can write to
     several tables at once. If the result is false, the operation must yield further statements for
     those writes."""
 
 
-class InCaller(_Step, frozen=True):
+class InAppTransaction(_Step, frozen=True):
     """Checks whether the operation is part of an application's transaction on a store with
     concurrent writers. If so, it must not lock rows that other writers need. It records a
     *follow-up* instead, which is work to be run after the commit; see `state/follow_ups.py`."""
@@ -168,23 +172,23 @@ class FollowUpsExpected(_Step, frozen=True):
     store."""
 
 
-class Holder(_Step, frozen=True):
+class GetProcessMark(_Step, frozen=True):
     """Gets the mark that identifies this process in its lease tokens. The result is "" if the store
     cannot detect that a process has died."""
 
 
-class Postponed(_Step, frozen=True):
+class GetExpiryPostponedUntil(_Step, frozen=True):
     """Gets the time, in epoch milliseconds, before which workers' leases must not expire. The store
     postpones their expiry when a locked database has prevented renewals."""
 
 
-class Repeatable(_Step, frozen=True):
+class MarkSafeToRetry(_Step, frozen=True):
     """Declares that running the operation twice is harmless, which lets the store retry it after a
     commit with an unknown outcome. Reads and most settlements do not need this step; see
-    `Operation.repeatable`."""
+    `Operation.is_safe_to_retry`."""
 
 
-class Due(_Effect, frozen=True):
+class WorkDue(_Effect, frozen=True, tag="Due"):
     """Announces that work of `kind` is due at `at` (epoch milliseconds): for example, a lease
     expires or a scheduled message becomes visible."""
 
@@ -192,22 +196,22 @@ class Due(_Effect, frozen=True):
     at: int
 
 
-class Ready(_Effect, frozen=True):
+class MessagesReady(_Effect, frozen=True, tag="Ready"):
     """Announces that `number` messages became claimable. The store wakes that many receivers,
     starting with the one that has waited longest."""
 
     queue_id: int
-    number: int
+    count: int
 
 
-class Gone(_Effect, frozen=True):
+class QueueDeleted(_Effect, frozen=True, tag="Gone"):
     """Announces that a queue was deleted. The store wakes all its waiting receivers."""
 
     queue_id: int
     name: str
 
 
-class HeldBack(_Effect, frozen=True):
+class QueuePaused(_Effect, frozen=True, tag="HeldBack"):
     """Announces that a queue or its topic was paused. The store wakes the queue's waiting
     receivers, because a claim through the broker's `/v1` API must return immediately if the queue
     is paused."""
@@ -215,7 +219,7 @@ class HeldBack(_Effect, frozen=True):
     queue_id: int
 
 
-class Signal(_Effect, frozen=True):
+class WakeWaiters(_Effect, frozen=True, tag="Signal"):
     """Wakes all threads and tasks that wait on a numbered channel. Each then checks again for its
     condition, such as the end of a job."""
 
@@ -230,7 +234,7 @@ class Signal(_Effect, frozen=True):
     channel: int
 
     @classmethod
-    def of(cls, name: str, *, rare: bool = False) -> Signal:
+    def for_name(cls, name: str, *, rare: bool = False) -> WakeWaiters:
         """Returns the signal for a name.
 
         Channels and queues share one table of waiters, so channel numbers are above any queue id. A
@@ -241,22 +245,22 @@ class Signal(_Effect, frozen=True):
         return cls(cls.FIRST_RARE + number % cls.RARE if rare else cls.FIRST + number)
 
 
-class Changed(_Effect, frozen=True):
+class CatalogChanged(_Effect, frozen=True, tag="Changed"):
     """Announces that the queue or topic of this name was created, changed or deleted. Cached data
     about it is stale from this step on, also within this transaction."""
 
     name: str
 
 
-class Event(_Effect, frozen=True):
+class CountMessageEvent(_Effect, frozen=True, tag="Event"):
     """Counts an event, such as "completed", for `number` messages in the queue's metrics."""
 
     event: str
     queue_id: int
-    number: int = 1
+    count: int = 1
 
 
-class Unrouted(_Effect, frozen=True):
+class FilterFailed(_Effect, frozen=True, tag="Unrouted"):
     """Reports that a subscription's filter failed for `number` messages, which the subscription
     therefore did not get."""
 
@@ -264,11 +268,11 @@ class Unrouted(_Effect, frozen=True):
     subscription: str
     expr: str
     error: str
-    number: int
-    stage: Stage = "evaluate"
+    count: int
+    stage: FilterFailureStage = "evaluate"
 
 
-class Last(_Step, frozen=True):
+class FinalStatement(_Step, frozen=True):
     """Marks a step as the operation's last statement; only effects are allowed after it.
 
     This allows two optimizations. A remote store can commit in the same round trip as the
@@ -279,68 +283,85 @@ class Last(_Step, frozen=True):
     then run in a new transaction.
     """
 
-    step: Statement | Many | Insert
+    step: Statement | ExecuteMany | Insert
 
 
-STATEMENT_ROWS: Final = 64
+MAX_ROWS_PER_INSERT: Final = 64
 """An `Insert` of up to this many rows is a single statement on every store."""
-NOW: Final = Now()
-UNLOCKED: Final = Unlocked()
-COMBINES: Final = Combines()
-IN_CALLER: Final = InCaller()
+GET_TIME: Final = GetTime()
+RUNS_WITHOUT_WRITE_LOCK: Final = RunsWithoutWriteLock()
+SUPPORTS_COMBINED_WRITES: Final = SupportsCombinedWrites()
+IN_APP_TRANSACTION: Final = InAppTransaction()
 FOLLOW_UPS_EXPECTED: Final = FollowUpsExpected()
-HOLDER: Final = Holder()
-POSTPONED: Final = Postponed()
-REPEATABLE: Final = Repeatable()
-# The kinds of timed work, for `Due` and `Earliest`: a lease expires, a scheduled message becomes
+GET_PROCESS_MARK: Final = GetProcessMark()
+GET_EXPIRY_POSTPONED_UNTIL: Final = GetExpiryPostponedUntil()
+MARK_SAFE_TO_RETRY: Final = MarkSafeToRetry()
+# The kinds of timed work, for `WorkDue` and `GetEarliestDueTime`: a lease expires, a scheduled message becomes
 # visible, a time to live ends, a cron schedule is due, or the slot of a job limit becomes free.
-LOCK_DUE: Final = "lock"
-ACTIVATION_DUE: Final = "schedule"  # earlier versions use this value too, so it must not change
-EXPIRY_DUE: Final = "expiry"
-RUN_DUE: Final = "run"
-SLOT_DUE: Final = "slot"  # also used for follow-ups, which the same pass runs
-DUE_KINDS: Final = (LOCK_DUE, ACTIVATION_DUE, EXPIRY_DUE, RUN_DUE, SLOT_DUE)
+LEASE_EXPIRY_DUE: Final = "lock"
+SCHEDULED_MESSAGE_DUE: Final = (
+    "schedule"  # earlier versions use this value too, so it must not change
+)
+TTL_EXPIRY_DUE: Final = "expiry"
+SCHEDULE_RUN_DUE: Final = "run"
+LIMIT_SLOT_DUE: Final = "slot"  # also used for follow-ups, which the same pass runs
+DUE_KINDS: Final = (
+    LEASE_EXPIRY_DUE,
+    SCHEDULED_MESSAGE_DUE,
+    TTL_EXPIRY_DUE,
+    SCHEDULE_RUN_DUE,
+    LIMIT_SLOT_DUE,
+)
 
-Effect = Due | Ready | Gone | HeldBack | Signal | Changed | Event | Unrouted
+Effect = (
+    WorkDue
+    | MessagesReady
+    | QueueDeleted
+    | QueuePaused
+    | WakeWaiters
+    | CatalogChanged
+    | CountMessageEvent
+    | FilterFailed
+)
 Step = (
     Statement
     | tuple[Statement, ...]
-    | Many
-    | Counted
-    | Recorded
+    | ExecuteMany
+    | ExecuteAndCount
+    | DeleteWithReceipts
     | Insert
-    | Append
-    | Unlocked
-    | Combines
-    | InCaller
+    | InsertSingleMessage
+    | RunsWithoutWriteLock
+    | SupportsCombinedWrites
+    | InAppTransaction
     | FollowUpsExpected
-    | Holder
-    | Postponed
-    | Now
-    | Resolve
-    | QueueById
-    | Earliest
-    | HasSpace
-    | Repeatable
+    | GetProcessMark
+    | GetExpiryPostponedUntil
+    | GetTime
+    | ResolveName
+    | GetQueueById
+    | GetEarliestDueTime
+    | HasDiskSpace
+    | MarkSafeToRetry
     | Effect
-    | Last
+    | FinalStatement
 )
 """Anything that an operation can yield. For a tuple of statements, the result is a list with the
 rows of each."""
-Steps = Generator[Step, Any, T]
+OperationSteps = Generator[Step, Any, T]
 """The generator of an operation, or of a part of one, which returns a `T`."""
 
 
-class Merge(_Step, frozen=True):
+class MergeSpec(_Step, frozen=True):
     """Tells a store how to batch concurrent operations.
 
-    Operations with an equal `key` can be replaced by one, which `merged` builds from their `item`
+    Operations with an equal `key` can be replaced by one, which `build_operation` builds from their `item`
     values. That operation returns a list with each member's result or exception, in order.
     """
 
     key: Hashable
     item: Any
-    merged: Callable[[Sequence[Any]], Operation[Any]]
+    build_operation: Callable[[Sequence[Any]], Operation[Any]]
 
 
 class Operation(msgspec.Struct, Generic[T], eq=False):
@@ -349,40 +370,40 @@ class Operation(msgspec.Struct, Generic[T], eq=False):
     - `start`: creates the operation's generator. The store calls it once for each try.
     - `size`: the estimated bytes that the operation adds, or 0. They count against the store's
       budget for pending writes.
-    - `settles`: it is a settlement or similar. Part of the budget for pending writes is reserved
+    - `is_settlement`: it is a settlement or similar. Part of the budget for pending writes is reserved
       for such operations, so that sends cannot starve them.
-    - `reads`: it writes nothing.
-    - `once`: it is a settlement that is not idempotent, so it is not retried after a lost response.
-    - `merge`: how remote stores batch it with similar operations.
-    - `several`: it does the work of several requests. A store is allowed to raise Contended instead
+    - `read_only`: it writes nothing.
+    - `not_idempotent`: it is a settlement that is not idempotent, so it is not retried after a lost response.
+    - `merge_spec`: how remote stores batch it with similar operations.
+    - `combines_requests`: it does the work of several requests. A store is allowed to raise Contended instead
       of making all of them wait for a lock that only one needs.
-    - `brief`: it touches only a few rows, so it is quick enough to run on an event loop's thread.
-    - `optimistic`: it often writes nothing, or only one insert. The SQLite store first runs it
+    - `is_quick`: it touches only a few rows, so it is quick enough to run on an event loop's thread.
+    - `try_without_write_lock`: it often writes nothing, or only one insert. The SQLite store first runs it
       without the write lock, and again with the lock if it needs that. The PostgreSQL store uses
       the flag only if `size` is set.
-    - `no_wait`: the calling code has other work to do. If an open transaction holds a lock that the
+    - `fail_fast_if_locked`: the calling code has other work to do. If an open transaction holds a lock that the
       operation needs, the operation soon raises Unavailable with the reason `open_transaction`.
-    - `claims_from`: for a claim, the name of its queue. If that queue is known to have messages,
+    - `claim_queue_name`: for a claim, the name of its queue. If that queue is known to have messages,
       the SQLite store skips the optimistic try.
     """
 
     name: str
-    start: Callable[[], Steps[T]]
-    size: int = 0
-    settles: bool = False
-    reads: bool = False
-    once: bool = False
-    merge: Merge | None = None
-    several: bool = False
-    brief: bool = False
-    optimistic: bool = False
-    no_wait: bool = False
-    claims_from: str = ""
+    create_steps: Callable[[], OperationSteps[T]]
+    estimated_bytes: int = 0
+    is_settlement: bool = False
+    read_only: bool = False
+    not_idempotent: bool = False
+    merge_spec: MergeSpec | None = None
+    combines_requests: bool = False
+    is_quick: bool = False
+    try_without_write_lock: bool = False
+    fail_fast_if_locked: bool = False
+    claim_queue_name: str = ""
 
     @property
-    def repeatable(self) -> bool:
+    def is_safe_to_retry(self) -> bool:
         """Whether the operation is safe to retry when the outcome of its commit is unknown."""
-        return self.reads or (self.settles and not self.once)
+        return self.read_only or (self.is_settlement and not self.not_idempotent)
 
     def __repr__(self) -> str:
         return f"<Operation {self.name}>"
@@ -390,27 +411,27 @@ class Operation(msgspec.Struct, Generic[T], eq=False):
 
 def operation(
     *,
-    settles: bool = False,
-    reads: bool = False,
-    once: bool = False,
-    brief: bool = False,
-    optimistic: bool = False,
-) -> Callable[[Callable[P, Steps[T]]], Callable[P, Operation[T]]]:
+    is_settlement: bool = False,
+    read_only: bool = False,
+    not_idempotent: bool = False,
+    is_quick: bool = False,
+    try_without_write_lock: bool = False,
+) -> Callable[[Callable[P, OperationSteps[T]]], Callable[P, Operation[T]]]:
     """Decorates a generator function, so that calling it returns an `Operation` for a store to
     run."""
 
-    def decorate(function: Callable[P, Steps[T]]) -> Callable[P, Operation[T]]:
+    def decorate(function: Callable[P, OperationSteps[T]]) -> Callable[P, Operation[T]]:
         @wraps(function)
         def prepared(*args: P.args, **kwargs: P.kwargs) -> Operation[T]:
             start = partial(function, *args, **kwargs)
             return Operation(
                 function.__name__,
                 start,
-                settles=settles,
-                reads=reads,
-                once=once,
-                brief=brief,
-                optimistic=optimistic,
+                is_settlement=is_settlement,
+                read_only=read_only,
+                not_idempotent=not_idempotent,
+                is_quick=is_quick,
+                try_without_write_lock=try_without_write_lock,
             )
 
         return prepared
@@ -419,33 +440,33 @@ def operation(
 
 
 class Pause(NamedTuple):
-    """Yielded by a `Plan` to sleep for `ms` milliseconds. The result is None."""
+    """Yielded by a `TransactionPlan` to sleep for `ms` milliseconds. The result is None."""
 
     ms: int
 
 
-class Work(NamedTuple):
-    """Yielded by a `Plan` to run a slow function outside any transaction, such as compiling a
+class BlockingCall(NamedTuple):
+    """Yielded by a `TransactionPlan` to run a slow function outside any transaction, such as compiling a
     filter. The result is the function's return value. The function is run so that it does not block
     an event loop."""
 
     function: Callable[[], Any]
 
 
-Plan = Generator[Operation[Any] | Pause | Work, Any, T]
+TransactionPlan = Generator[Operation[Any] | Pause | BlockingCall, Any, T]
 """A generator for long-running work. Each operation that it yields runs as a separate transaction,
 and its result is sent back. A plan can be canceled between two operations."""
 
 
-class Pass(NamedTuple):
-    """A maintenance pass. It runs at least every `every_ms`, and whenever work of the `due` kind is
+class MaintenancePass(NamedTuple):
+    """A maintenance pass. It runs at least every `interval_ms`, and whenever work of the `due_kind` kind is
     due.
 
-    A pass with a `due` kind must yield a `Due` for its earliest remaining work. If it yields none,
+    A pass with a `due_kind` kind must yield a `WorkDue` for its earliest remaining work. If it yields none,
     the store assumes that there is none.
     """
 
     name: str
-    every_ms: int
-    start: Callable[[], Plan[Any]]
-    due: str | None = None
+    interval_ms: int
+    start: Callable[[], TransactionPlan[Any]]
+    due_kind: str | None = None

@@ -14,32 +14,32 @@ from functools import partial
 from .arithmetic import to_int
 from .budget import Budget
 from .errors import EvaluationError
-from .gotime.clock import Duration, Time, TimeZone
 from .gotime.methods import find_method
+from .gotime.time_types import Duration, Time, TimeZone
 from .operations import equal
-from .text import from_bytes, to_bytes
-from .textform import text_of
+from .text import decode_go_string, encode_go_string
+from .textform import format_as_text
 from .types import Signature, Type
 from .values import (
     MAX_INT,
     AnyMap,
-    Environment,
+    EnvValue,
     FunctionValue,
-    Ints,
     NilArray,
     Pairs,
     StringMap,
     Uint8,
     Value,
-    go_name,
+    WrappedIntRange,
+    go_type_name,
+    hashable_map_key,
     is_array,
     is_int,
     is_map,
-    key_of,
 )
 
 
-def fetch(budget: Budget, base: Value, key: Value) -> Value:
+def get_member(budget: Budget, base: Value, key: Value) -> Value:
     """Evaluates `base.key` or `base[key]`. Raises EvaluationError if the access is invalid."""
     base_type = type(base)
     if base_type is dict:
@@ -56,14 +56,14 @@ def fetch(budget: Budget, base: Value, key: Value) -> Value:
     if base_type is str:
         return _byte(budget, base, key)
     if type(key) is str:
-        if base_type is Environment and base.has(key):
+        if base_type is EnvValue and base.has(key):
             return base.read(key)
         # A method that is named without a call, such as `time.Year`, gives a function value.
         method = find_method(base, key)
         if method is not None:
             call = partial(method.call, base)
             return FunctionValue(f"func() {method.signature.result}", call, method.signature)
-    raise EvaluationError(f"cannot fetch {text_of(budget, key)} from {go_name(base)}")
+    raise EvaluationError(f"cannot fetch {format_as_text(budget, key)} from {go_type_name(base)}")
 
 
 def _string_key(key: Value) -> str:
@@ -73,7 +73,7 @@ def _string_key(key: Value) -> str:
     if type(key) is str:
         return key
     raise EvaluationError(
-        f"reflect.Value.MapIndex: value of type {go_name(key)} is not assignable to type string"
+        f"reflect.Value.MapIndex: value of type {go_type_name(key)} is not assignable to type string"
     )
 
 
@@ -97,7 +97,7 @@ def _byte(budget: Budget, base: str, key: Value) -> Uint8:
     if base.isascii():
         return Uint8(ord(base[_position(key, len(base))]))
     budget.read(base)
-    data = to_bytes(base)
+    data = encode_go_string(base)
     return Uint8(data[_position(key, len(data))])
 
 
@@ -112,21 +112,21 @@ def slice_of(budget: Budget, base: Value, stop: Value, start: Value) -> Value:
         budget.read(base)
         if base.isascii():
             return base[_bounds(start, stop, len(base))]
-        data = to_bytes(base)
-        return from_bytes(data[_bounds(start, stop, len(data))])
+        data = encode_go_string(base)
+        return decode_go_string(data[_bounds(start, stop, len(data))])
     if not is_array(base):
         # If `stop` was omitted, Go first takes the length of `base`. A map has a length, but any
         # other value fails at that point, and so gets a different message.
         if stop == MAX_INT and not is_map(base):
-            raise EvaluationError(f"invalid argument for len (type {go_name(base)})")
-        raise EvaluationError(f"cannot slice {text_of(budget, start)}")
+            raise EvaluationError(f"invalid argument for len (type {go_type_name(base)})")
+        raise EvaluationError(f"cannot slice {format_as_text(budget, start)}")
     if type(base) is NilArray:
         return base
     part = base[_bounds(start, stop, len(base))]
     budget.visit(len(part))
     # Slicing a subclass of list gives a plain list, so restore the class, which represents the Go
     # type.
-    return type(base)(part) if type(base) in (Ints, Pairs) else part
+    return type(base)(part) if type(base) in (WrappedIntRange, Pairs) else part
 
 
 def _bounds(start: Value, stop: Value, length: int) -> slice:
@@ -153,13 +153,15 @@ def contains_value(budget: Budget, needle: Value, haystack: Value) -> bool:
     if isinstance(haystack, dict):
         return _string_key(needle) in haystack
     if type(haystack) is AnyMap:
-        return key_of(needle) in haystack.entries
-    if type(haystack) in (Time, Environment):
+        return hashable_map_key(needle) in haystack.entries
+    if type(haystack) in (Time, EnvValue):
         if type(needle) is str:
             # On a Go struct, `in` tests for an exported field, and a time has none.
-            return type(haystack) is Environment and needle in haystack.fields
-        raise EvaluationError(f"cannot use {go_name(needle)} as field name of {go_name(haystack)}")
-    raise EvaluationError(f'operator "in" not defined on {go_name(haystack)}')
+            return type(haystack) is EnvValue and needle in haystack.fields
+        raise EvaluationError(
+            f"cannot use {go_type_name(needle)} as field name of {go_type_name(haystack)}"
+        )
+    raise EvaluationError(f'operator "in" not defined on {go_type_name(haystack)}')
 
 
 # -- calls --------------------------------------------------------------------------------
@@ -184,7 +186,7 @@ def call_method(name: str, budget: Budget, base: Value, *arguments: Value) -> Va
     method = find_method(base, name)
     if method is None:
         # There is no such method, but `base` may have a member of that name that holds a function.
-        return call_value(budget, fetch(budget, base, name), *arguments)
+        return call_value(budget, get_member(budget, base, name), *arguments)
     _check_arguments(budget, method.signature, arguments)
     return method.call(base, *arguments)
 
@@ -195,7 +197,7 @@ def call_value(budget: Budget, function: Value, *arguments: Value) -> Value:
         raise EvaluationError("invalid operation: cannot call nil")
     if not isinstance(function, FunctionValue):
         raise EvaluationError(
-            f"invalid operation: cannot call non-function of type {go_name(function)}"
+            f"invalid operation: cannot call non-function of type {go_type_name(function)}"
         )
     _check_arguments(budget, function.signature, arguments)
     call: Callable[..., Value] = function.call
@@ -210,7 +212,7 @@ def _check_arguments(budget: Budget, signature: Signature, arguments: tuple[Valu
         raise EvaluationError("reflect: Call with wrong number of input arguments")
     for wanted, value in zip(signature.parameters, arguments, strict=True):
         if not _fits(wanted, value):
-            raise EvaluationError(f"reflect: Call using {go_name(value)} as type {wanted}")
+            raise EvaluationError(f"reflect: Call using {go_type_name(value)} as type {wanted}")
         if isinstance(value, str):
             budget.visit(len(value))
 

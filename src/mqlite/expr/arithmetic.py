@@ -1,5 +1,5 @@
 """The arithmetic operators of filter expressions, with Go's semantics: integers have 64 bits, and
-`wrap` reduces a result to that range.
+`wrap_to_int64` reduces a result to that range.
 
 Every operator takes the evaluation's `Budget`, which limits its cost, as the first argument, even
 if it does not use it. Operands of the wrong type raise EvaluationError.
@@ -12,24 +12,34 @@ from typing import NoReturn
 
 from .budget import Budget
 from .errors import EvaluationError
-from .gotime.clock import Duration, Time
-from .text import normalize_concatenated
-from .values import Int64, Ints, Uint8, Value, go_name, is_int, is_number, truncate, wrap
+from .gotime.time_types import Duration, Time
+from .text import redecode_utf8
+from .values import (
+    Int64,
+    Uint8,
+    Value,
+    WrappedIntRange,
+    go_type_name,
+    is_int,
+    is_number,
+    truncate_to_int64,
+    wrap_to_int64,
+)
 
 
 def _raise_invalid_operands(a: Value, op: str, b: Value) -> NoReturn:
-    raise EvaluationError(f"invalid operation: {go_name(a)} {op} {go_name(b)}")
+    raise EvaluationError(f"invalid operation: {go_type_name(a)} {op} {go_type_name(b)}")
 
 
 def add(budget: Budget, a: Value, b: Value) -> Value:
     """a + b"""
     if type(a) is int and type(b) is int:
-        return wrap(a + b)
+        return wrap_to_int64(a + b)
     if is_number(a) and is_number(b):
         return _wrap_if_int(a + b)
     if type(a) is str and type(b) is str:
         budget.build(len(a) + len(b))
-        return normalize_concatenated(a + b)
+        return redecode_utf8(a + b)
     match a, b:
         case Time(), Duration():
             return a.plus(b)
@@ -67,7 +77,7 @@ def multiply(budget: Budget, a: Value, b: Value) -> Value:
 
 
 def _wrap_if_int(number: int | float) -> int | float:
-    return number if type(number) is float else wrap(int(number))
+    return number if type(number) is float else wrap_to_int64(int(number))
 
 
 def divide(budget: Budget, a: Value, b: Value) -> Value:
@@ -97,18 +107,18 @@ def negate(budget: Budget, a: Value) -> Value:
     if type(a) is Uint8:
         return Uint8(-a & 0xFF)
     if not is_number(a):
-        raise EvaluationError(f"invalid operation: - {go_name(a)}")
+        raise EvaluationError(f"invalid operation: - {go_type_name(a)}")
     return Int64.wrapped(-a) if type(a) is Int64 else _wrap_if_int(-a)
 
 
-def int_range(budget: Budget, a: Value, b: Value) -> range | Ints:
+def int_range(budget: Budget, a: Value, b: Value) -> range | WrappedIntRange:
     """a..b, with 64-bit overflow as in Go.
 
     The size of `0..9223372036854775807` overflows, so that range is empty. A range that starts near
     the largest integer can wrap around to the smallest.
     """
     first, last = to_int(a), to_int(b)
-    size = wrap(last - first + 1)
+    size = wrap_to_int64(last - first + 1)
     if size <= 0:
         return range(0)
     budget.grow(size)
@@ -116,23 +126,23 @@ def int_range(budget: Budget, a: Value, b: Value) -> range | Ints:
         return range(first, last + 1)
     # Here `last < first`, and `size` is positive only because it overflowed. The range wraps
     # around, which a Python `range` cannot represent.
-    return Ints(map(wrap, range(first, first + size)))
+    return WrappedIntRange(map(wrap_to_int64, range(first, first + size)))
 
 
 def to_int(value: Value) -> int:
     """Converts a number to an integer, truncating floats toward zero."""
     if type(value) is float:
-        return truncate(value)
+        return truncate_to_int64(value)
     if is_int(value):
         return int(value)
-    raise EvaluationError(f"invalid operation: int({go_name(value)})")
+    raise EvaluationError(f"invalid operation: int({go_type_name(value)})")
 
 
 def to_float(value: Value) -> float:
     """Converts a number to a float."""
     if is_number(value):
         return float(value)
-    raise EvaluationError(f"invalid operation: float({go_name(value)})")
+    raise EvaluationError(f"invalid operation: float({go_type_name(value)})")
 
 
 def power(budget: Budget, a: Value, b: Value) -> float:

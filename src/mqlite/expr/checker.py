@@ -2,7 +2,7 @@
 
 `_Checker` has one method for each class in `nodes`, with the class's name in lower case. The
 methods are *walks* (see `trampoline`): `yield self.visit(child)` is a recursive call that returns
-the child's type, and `done(type)` returns a type without recursion.
+the child's type, and `completed_walk(type)` returns a type without recursion.
 
 Error messages match the Go implementation of expr-lang, including its spelling mistakes.
 """
@@ -18,11 +18,11 @@ from typing import Any
 from . import nodes, regex, trampoline, types
 from .builtins import BUILTINS
 from .builtins.registry import LoopRule, TypeRule
-from .errors import ExprTypeError, nearest
+from .errors import ExprTypeError, suggest_name
 from .gotime.methods import method_signature
 from .nodes import Node, is_literal
-from .trampoline import Walk, done
-from .types import UNKNOWN, CheckFailed, Env, KeyRefused, Signature, Type
+from .trampoline import Walk, completed_walk
+from .types import UNKNOWN, Env, KeyTypeError, Signature, Type, TypeCheckError
 
 _LITERAL_TYPES: dict[type, Type] = {
     type(None): types.NIL,
@@ -86,18 +86,18 @@ class _Checker(nodes.Visitor[Type]):
         """
         try:
             return rule(*rule_arguments)
-        except CheckFailed as rule_error:
+        except TypeCheckError as rule_error:
             raise self.error(node, str(rule_error)) from None
-        except KeyRefused as rule_error:
+        except KeyTypeError as rule_error:
             raise self.error(key_node_at_fault or node, str(rule_error)) from None
 
     # -- names and literals ----------------------------------------------------------------
 
     def literal(self, node: nodes.Literal) -> Walk[Type]:
-        return done(_LITERAL_TYPES[type(node.value)])
+        return completed_walk(_LITERAL_TYPES[type(node.value)])
 
     def name(self, node: nodes.Name) -> Walk[Type]:
-        return done(self.let_type(node.name) or self.resolve(node, node.name))
+        return completed_walk(self.let_type(node.name) or self.resolve(node, node.name))
 
     def let_type(self, name: str) -> Type | None:
         return next(
@@ -124,7 +124,7 @@ class _Checker(nodes.Visitor[Type]):
         candidates = [*self.env.variables, *(bound_name for bound_name, _ in self.lets)]
         if called:
             candidates = [*self.env.functions, *(b for b in BUILTINS if b not in self.env.disabled)]
-        suggestion = nearest(name, candidates)
+        suggestion = suggest_name(name, candidates)
         hint = None if suggestion is None else f'did you mean "{suggestion}"?'
         return self.error(node, f"unknown name {name}", hint)
 
@@ -132,9 +132,9 @@ class _Checker(nodes.Visitor[Type]):
         """Returns the type of a loop's variable. The element, `#`, has an empty name."""
         scope = self.scopes[-1]
         if not node.name:
-            return done(scope.element)
+            return completed_walk(scope.element)
         if node.name in scope.pointers:
-            return done(scope.pointers[node.name])
+            return completed_walk(scope.pointers[node.name])
         raise self.error(node, f"unknown pointer #{node.name}")
 
     # -- operators -------------------------------------------------------------------------
@@ -162,7 +162,7 @@ class _Checker(nodes.Visitor[Type]):
         return self.visit(node.node)
 
     def recall(self, node: nodes.Recall) -> Walk[Type]:
-        return done(node.source.type)
+        return completed_walk(node.source.type)
 
     def conditional(self, node: nodes.Conditional) -> Walk[Type]:
         condition: Type = yield self.visit(node.condition)
@@ -194,7 +194,7 @@ class _Checker(nodes.Visitor[Type]):
             method = method_signature(base, literal_key)
             if method is not None:
                 return types.function_type(method, receiver=base)
-        rule = partial(types.member_type, method=node.method)
+        rule = partial(types.member_type, method=node.is_method_callee)
         return self.apply_rule(node, rule, base, key, literal_key, key_node_at_fault=node.key)
 
     def env_member(self, node: nodes.Member) -> Type:
@@ -238,8 +238,8 @@ class _Checker(nodes.Visitor[Type]):
         if callee.signature is None:
             yield self.visit_all(node.arguments)
             return UNKNOWN
-        # `results` is the number of values that the function returns in Go.
-        if callee.signature.results > 2:
+        # `result_count` is the number of values that the function returns in Go.
+        if callee.signature.result_count > 2:
             raise self.error(node, f"func {name} returns more then two values")
         result_type: Type = yield self.match_signatures(node, name, (callee.signature,))
         return result_type
@@ -258,7 +258,7 @@ class _Checker(nodes.Visitor[Type]):
         argument_types: list[Type] = []
         failure = types.ArgumentMismatch(f"no signature of {name}")
         for signature in signatures:
-            mismatch = types.count_mismatch(name, signature, len(node.arguments))
+            mismatch = types.find_argument_count_mismatch(name, signature, len(node.arguments))
             if mismatch is not None:
                 argument_types += yield self.visit_all(node.arguments[len(argument_types) :])
                 failure = mismatch
@@ -266,7 +266,7 @@ class _Checker(nodes.Visitor[Type]):
             for index, parameter_type in enumerate(signature.parameters):
                 if index == len(argument_types):
                     argument_types.append((yield self.visit(node.arguments[index])))
-                mismatch = types.argument_mismatch(
+                mismatch = types.find_argument_type_mismatch(
                     name, parameter_type, argument_types[index], index
                 )
                 if mismatch is not None:
@@ -274,7 +274,9 @@ class _Checker(nodes.Visitor[Type]):
                     break
             else:
                 return signature.result
-        error_node = node if failure.argument is None else node.arguments[failure.argument]
+        error_node = (
+            node if failure.argument_index is None else node.arguments[failure.argument_index]
+        )
         raise self.error(error_node, failure.message)
 
     def callee(self, node: Node) -> Walk[Type]:
@@ -322,7 +324,9 @@ class _Checker(nodes.Visitor[Type]):
             if isinstance(key_node, nodes.Literal) and isinstance(key_node.value, str):
                 return self.env.variables.get(key_node.value, UNKNOWN)
             return UNKNOWN
-        return self.apply_rule(base_node, types.type_of_get, base, key, key_node_at_fault=key_node)
+        return self.apply_rule(
+            base_node, types.get_builtin_type, base, key, key_node_at_fault=key_node
+        )
 
     def loop(self, node: nodes.Builtin, rule: LoopRule) -> Walk[Type]:
         """Checks a call of a loop builtin. Its arguments are the collection, the body, and for
@@ -333,13 +337,13 @@ class _Checker(nodes.Visitor[Type]):
             raise self.error(node.arguments[0], message)
         body: Type | None = None
         if len(node.arguments) > 1:
-            self.scopes.append(_LoopScope(collection.item, rule.pointers))
+            self.scopes.append(_LoopScope(collection.element_or_unknown, rule.loop_variable_types))
             body = yield self.visit(node.arguments[1])
             self.scopes.pop()
             if body.is_nil:
                 message = "predicate should has one input and one output param"
                 raise self.error(node.arguments[1], message)
-            if rule.wants_bool and body.kind not in ("bool", "unknown"):
+            if rule.requires_bool_body and body.kind not in ("bool", "unknown"):
                 message = f"predicate should return boolean (got {body})"
                 raise self.error(node.arguments[1], message)
         if len(node.arguments) > 2:
@@ -347,7 +351,7 @@ class _Checker(nodes.Visitor[Type]):
             if node.name == "sortBy" and third_argument.kind not in ("string", "unknown"):
                 message = f"cannot use {third_argument} as argument (type string) to call sortBy "
                 raise self.error(node.arguments[2], message)
-        return rule.result(collection, body)
+        return rule.compute_result_type(collection, body)
 
     def predicate(self, node: nodes.Predicate) -> Walk[Type]:
         return self.visit(node.body)

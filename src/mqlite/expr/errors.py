@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from difflib import get_close_matches
 
-from .text import replace_broken
+from .text import replace_invalid_utf8
 
 
 class ExprError(Exception):
@@ -52,7 +52,7 @@ class EvaluationError(Exception):
     """An internal evaluation error, which `Program.run` converts to an `ExprRuntimeError`.
 
     Operations on values do not know source positions. The code that evaluates a node adds the
-    node's offset with `at`, and the innermost offset is kept.
+    node's offset with `with_default_offset`, and the innermost offset is kept.
     """
 
     def __init__(self, message: str, offset: int | None = None) -> None:
@@ -60,7 +60,7 @@ class EvaluationError(Exception):
         self.message = message
         self.offset = offset
 
-    def at(self, offset: int) -> EvaluationError:
+    def with_default_offset(self, offset: int) -> EvaluationError:
         """Sets the error's source offset unless it already has one, and returns the error."""
         if self.offset is None:
             self.offset = offset
@@ -79,7 +79,7 @@ def _safe_for_log(message: str) -> str:
     values."""
     if len(message) > _MAX_MESSAGE_LENGTH:
         message = f"{message[:_MAX_MESSAGE_LENGTH]}…"
-    return replace_broken(message)
+    return replace_invalid_utf8(message)
 
 
 def _line_and_column(source: str, offset: int) -> tuple[int, int]:
@@ -95,7 +95,7 @@ def _with_source_excerpt(message: str, source: str, line: int, column: int) -> s
     return f"{message} ({line}:{column})\n | {source_line}\n | {'.' * (column - 1)}^"
 
 
-def nearest(name: str, known: Iterable[str]) -> str | None:
+def suggest_name(name: str, known: Iterable[str]) -> str | None:
     """Returns the known name that was probably meant, or None if none is similar enough."""
     known_by_normalized = {_normalized(candidate): candidate for candidate in known}
     normalized = _normalized(name)

@@ -13,7 +13,7 @@ _ARITHMETIC = {"+": add, "-": subtract, "*": multiply, "/": divide, "**": power,
 _NUMBERS = (int, float)
 
 
-def folded(source: str, node: Node) -> Node | None:
+def fold_constants(source: str, node: Node) -> Node | None:
     """Returns a simpler node with the same result, or None if the node cannot be folded.
 
     Raises ExprTypeError for an integer modulo by zero.

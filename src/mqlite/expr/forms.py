@@ -24,10 +24,10 @@ from typing import Any, TypeAlias, TypeVar
 
 from . import trampoline
 from .budget import Budget
-from .builtins.loops import UNREADABLE, Loop, initial_locals, loop_items, readable
+from .builtins.loops import UNREADABLE, Loop, initial_locals, loop_items, require_readable
 from .errors import EvaluationError
 from .trampoline import Walk
-from .values import Value, is_nil, truth
+from .values import Value, is_nil, require_bool
 
 T = TypeVar("T")
 
@@ -49,12 +49,12 @@ class Form(ABC):
     """The number of levels in the form's subtree, including the form itself."""
 
     @cached_property
-    def code(self) -> Evaluator:
+    def evaluator(self) -> Evaluator:
         """The function that evaluates this form, as a closure or in steps."""
-        return self.closure()
+        return self.build_closure()
 
     @abstractmethod
-    def closure(self) -> Evaluator:
+    def build_closure(self) -> Evaluator:
         """Builds a closure that calls the `code` of the parts."""
 
 
@@ -66,29 +66,29 @@ class Compound(Form):
         self.height = 1 + max((part.height for part in parts), default=0)
 
     @cached_property
-    def code(self) -> Evaluator:
+    def evaluator(self) -> Evaluator:
         if self.height <= _MAX_CLOSURE_HEIGHT:
-            return self.closure()
-        return lambda values, budget: trampoline.run(self.steps(values, budget))
+            return self.build_closure()
+        return lambda values, budget: trampoline.run(self.evaluate_in_steps(values, budget))
 
     @abstractmethod
-    def steps(self, values: Values, budget: Budget) -> Walk[Value]:
+    def evaluate_in_steps(self, values: Values, budget: Budget) -> Walk[Value]:
         """Evaluates the form as a generator, which yields the evaluations of its parts."""
 
 
-def call_at(pos: int, function: Callable[..., T], *arguments: Any) -> T:
+def call_with_error_position(pos: int, function: Callable[..., T], *arguments: Any) -> T:
     """Calls the function, and attributes an EvaluationError to the source offset `pos`."""
     try:
         return function(*arguments)
     except EvaluationError as error:
-        raise error.at(pos) from None
+        raise error.with_default_offset(pos) from None
 
 
 def evaluate(form: Form, values: Values, budget: Budget) -> Walk[Value]:
-    """Evaluates a part from within `steps`, as a closure if it is shallow enough."""
+    """Evaluates a part from within `evaluate_in_steps`, as a closure if it is shallow enough."""
     if form.height <= _MAX_CLOSURE_HEIGHT or not isinstance(form, Compound):
-        return form.code(values, budget)
-    value: Value = yield form.steps(values, budget)
+        return form.evaluator(values, budget)
+    value: Value = yield form.evaluate_in_steps(values, budget)
     return value
 
 
@@ -98,7 +98,7 @@ class Constant(Form):
     def __init__(self, value: Value) -> None:
         self.value = value
 
-    def closure(self) -> Evaluator:
+    def build_closure(self) -> Evaluator:
         value = self.value
         return lambda values, budget: value
 
@@ -112,15 +112,15 @@ class Variable(Form):
     def __init__(self, name: str) -> None:
         self.name = name
 
-    def closure(self) -> Evaluator:
+    def build_closure(self) -> Evaluator:
         name = self.name
         return lambda values, budget: values[name]
 
 
-class AllValues(Form):
+class AllVariables(Form):
     """The mapping of all variables, from which `$env` is built."""
 
-    def closure(self) -> Evaluator:
+    def build_closure(self) -> Evaluator:
         return lambda values, budget: values
 
 
@@ -131,12 +131,12 @@ class Local(Form):
     def __init__(self, slot: int) -> None:
         self.slot = slot
 
-    def closure(self) -> Evaluator:
+    def build_closure(self) -> Evaluator:
         slot = self.slot
         return lambda values, budget: budget.locals[slot]
 
 
-def keeping(slot: int) -> Callable[[Budget, Value], Value]:
+def make_local_setter(slot: int) -> Callable[[Budget, Value], Value]:
     """Returns a function for `Apply` that stores its operand in a local slot, and returns the
     operand."""
 
@@ -147,12 +147,12 @@ def keeping(slot: int) -> Callable[[Budget, Value], Value]:
     return keep
 
 
-def second(budget: Budget, before: Value, value: Value) -> Value:
+def return_second(budget: Budget, before: Value, value: Value) -> Value:
     """The function for `Apply` that implements `a; b`: it discards the value of `a`."""
     return value
 
 
-def chain_end(budget: Budget, value: Value) -> Value:
+def end_optional_chain(budget: Budget, value: Value) -> Value:
     """Ends an optional chain. A short-circuited chain and any nil-like value, such as a nil array,
     become plain nil."""
     return None if value is _SHORT_CIRCUITED or is_nil(value) else value
@@ -166,9 +166,9 @@ class Apply(Compound):
         self.function = function
         self.pos = pos
 
-    def closure(self) -> Evaluator:
+    def build_closure(self) -> Evaluator:
         function, pos = self.function, self.pos
-        evaluators = [part.code for part in self.parts]
+        evaluators = [part.evaluator for part in self.parts]
         right = self.parts[-1] if self.parts else None
         # The common numbers of operands have closures of their own, which avoid building a list.
         if len(evaluators) == 2 and isinstance(right, Constant):
@@ -183,15 +183,15 @@ class Apply(Compound):
             try:
                 return function(budget, *arguments)
             except EvaluationError as error:
-                raise error.at(pos) from None
+                raise error.with_default_offset(pos) from None
 
         return apply
 
-    def steps(self, values: Values, budget: Budget) -> Walk[Value]:
+    def evaluate_in_steps(self, values: Values, budget: Budget) -> Walk[Value]:
         arguments: list[Value] = []
         for part in self.parts:
             arguments.append((yield evaluate(part, values, budget)))
-        return call_at(self.pos, self.function, budget, *arguments)
+        return call_with_error_position(self.pos, self.function, budget, *arguments)
 
 
 def _apply_one(function: Callable[..., Value], pos: int, part: Evaluator) -> Evaluator:
@@ -200,7 +200,7 @@ def _apply_one(function: Callable[..., Value], pos: int, part: Evaluator) -> Eva
         try:
             return function(budget, argument)
         except EvaluationError as error:
-            raise error.at(pos) from None
+            raise error.with_default_offset(pos) from None
 
     return apply
 
@@ -213,7 +213,7 @@ def _apply_to_constant(
         try:
             return function(budget, left, right)
         except EvaluationError as error:
-            raise error.at(pos) from None
+            raise error.with_default_offset(pos) from None
 
     return apply
 
@@ -227,7 +227,7 @@ def _apply_two(
         try:
             return function(budget, left, right)
         except EvaluationError as error:
-            raise error.at(pos) from None
+            raise error.with_default_offset(pos) from None
 
     return apply
 
@@ -249,17 +249,17 @@ class ChainLink(Compound):
         base: Form,
         *others: Form,
         optional: bool = False,
-        others_first: bool = False,
+        evaluate_arguments_first: bool = False,
     ) -> None:
         super().__init__(base, *others)
         self.function = function
         self.pos = pos
         self.optional = optional
-        self.others_first = others_first
+        self.evaluates_base_last = evaluate_arguments_first
 
-    def closure(self) -> Evaluator:
+    def build_closure(self) -> Evaluator:
         function, pos, optional = self.function, self.pos, self.optional
-        base, *others = [part.code for part in self.parts]
+        base, *others = [part.evaluator for part in self.parts]
 
         def call_link(values: Values, budget: Budget) -> Value:
             arguments = [code(values, budget) for code in others]
@@ -269,27 +269,27 @@ class ChainLink(Compound):
             try:
                 return function(budget, value, *arguments)
             except EvaluationError as error:
-                raise error.at(pos) from None
+                raise error.with_default_offset(pos) from None
 
         return (
             call_link
-            if self.others_first
+            if self.evaluates_base_last
             else _member_link(function, pos, base, others[0], optional)
         )
 
-    def steps(self, values: Values, budget: Budget) -> Walk[Value]:
+    def evaluate_in_steps(self, values: Values, budget: Budget) -> Walk[Value]:
         base, *others = self.parts
         arguments: list[Value] = []
-        if self.others_first:
+        if self.evaluates_base_last:
             for other in others:
                 arguments.append((yield evaluate(other, values, budget)))
         value: Value = yield evaluate(base, values, budget)
         if value is _SHORT_CIRCUITED or (self.optional and is_nil(value)):
             return _SHORT_CIRCUITED
-        if not self.others_first:
+        if not self.evaluates_base_last:
             for other in others:
                 arguments.append((yield evaluate(other, values, budget)))
-        return call_at(self.pos, self.function, budget, value, *arguments)
+        return call_with_error_position(self.pos, self.function, budget, value, *arguments)
 
 
 def _member_link(
@@ -303,7 +303,7 @@ def _member_link(
         try:
             return function(budget, value, key_value)
         except EvaluationError as error:
-            raise error.at(pos) from None
+            raise error.with_default_offset(pos) from None
 
     return member
 
@@ -311,7 +311,7 @@ def _member_link(
 # -- control flow ----------------------------------------------------------------------------
 
 
-class Choose(Compound):
+class IfElse(Compound):
     """A conditional, which also implements `and` and `or`.
 
     If `then` is None, a true condition gives True. So `a or b` is `Choose(pos, a, None, b)`, and `a
@@ -325,18 +325,18 @@ class Choose(Compound):
         self.then = TRUE if then is None else then
         self.otherwise = otherwise
 
-    def closure(self) -> Evaluator:
-        # The closures call `truth` only to raise its error for a condition that is not a boolean.
+    def build_closure(self) -> Evaluator:
+        # The closures call `require_bool` only to raise its error for a condition that is not a boolean.
         # `and` and `or` have closures of their own, which return the constant branch directly.
-        pos, condition = self.pos, self.condition.code
-        then, otherwise = self.then.code, self.otherwise.code
+        pos, condition = self.pos, self.condition.evaluator
+        then, otherwise = self.then.evaluator, self.otherwise.evaluator
 
         def choose(values: Values, budget: Budget) -> Value:
             value = condition(values, budget)
             if value is True:
                 return then(values, budget)
             if value is not False:
-                call_at(pos, truth, value)
+                call_with_error_position(pos, require_bool, value)
             return otherwise(values, budget)
 
         def logical_and(values: Values, budget: Budget) -> Value:
@@ -344,7 +344,7 @@ class Choose(Compound):
             if value is True:
                 return then(values, budget)
             if value is not False:
-                call_at(pos, truth, value)
+                call_with_error_position(pos, require_bool, value)
             return False
 
         def logical_or(values: Values, budget: Budget) -> Value:
@@ -352,17 +352,17 @@ class Choose(Compound):
             if value is False:
                 return otherwise(values, budget)
             if value is not True:
-                call_at(pos, truth, value)
+                call_with_error_position(pos, require_bool, value)
             return True
 
         if self.otherwise is FALSE:
             return logical_and
         return logical_or if self.then is TRUE else choose
 
-    def steps(self, values: Values, budget: Budget) -> Walk[Value]:
+    def evaluate_in_steps(self, values: Values, budget: Budget) -> Walk[Value]:
         value: Value = yield evaluate(self.condition, values, budget)
         if value is not True and value is not False:
-            call_at(self.pos, truth, value)
+            call_with_error_position(self.pos, require_bool, value)
         value = yield evaluate(self.then if value else self.otherwise, values, budget)
         return value
 
@@ -370,8 +370,8 @@ class Choose(Compound):
 class Coalesce(Compound):
     """The `??` operator."""
 
-    def closure(self) -> Evaluator:
-        left, right = [part.code for part in self.parts]
+    def build_closure(self) -> Evaluator:
+        left, right = [part.evaluator for part in self.parts]
 
         def coalesce(values: Values, budget: Budget) -> Value:
             value = left(values, budget)
@@ -379,7 +379,7 @@ class Coalesce(Compound):
 
         return coalesce
 
-    def steps(self, values: Values, budget: Budget) -> Walk[Value]:
+    def evaluate_in_steps(self, values: Values, budget: Budget) -> Walk[Value]:
         left, right = self.parts
         value: Value = yield evaluate(left, values, budget)
         if is_nil(value):
@@ -394,14 +394,14 @@ class Element(Form):
         self.slot = slot
         self.pos = pos
 
-    def closure(self) -> Evaluator:
+    def build_closure(self) -> Evaluator:
         slot, pos = self.slot, self.pos
 
         def element(values: Values, budget: Budget) -> Value:
             value = budget.locals[slot]
             if value is not UNREADABLE:
                 return value
-            return call_at(pos, readable, value)
+            return call_with_error_position(pos, require_readable, value)
 
         return element
 
@@ -428,13 +428,13 @@ class LoopOver(Compound):
         self.pos = pos
         self.slot = slot
 
-    def closure(self) -> Evaluator:
+    def build_closure(self) -> Evaluator:
         pos, slot, start = self.pos, self.slot, self.start
-        collection, body, *extra = [part.code for part in self.parts]
+        collection, body, *extra = [part.evaluator for part in self.parts]
 
         def loop_over(values: Values, budget: Budget) -> Value:
             iterable = collection(values, budget)
-            items = call_at(pos, loop_items, budget, iterable)
+            items = call_with_error_position(pos, loop_items, budget, iterable)
             local_variables = budget.locals
             local_variables[slot : slot + 3] = initial_locals(items)
             loop = start(budget, items, slot, [code(values, budget) for code in extra])
@@ -448,15 +448,15 @@ class LoopOver(Compound):
                 except StopIteration as done:
                     return done.value
                 except EvaluationError as error:
-                    raise error.at(pos) from None
+                    raise error.with_default_offset(pos) from None
                 body_result = body(values, budget)
 
         return loop_over
 
-    def steps(self, values: Values, budget: Budget) -> Walk[Value]:
+    def evaluate_in_steps(self, values: Values, budget: Budget) -> Walk[Value]:
         collection, body, *others = self.parts
         iterable: Value = yield evaluate(collection, values, budget)
-        items = call_at(self.pos, loop_items, budget, iterable)
+        items = call_with_error_position(self.pos, loop_items, budget, iterable)
         local_variables = budget.locals
         local_variables[self.slot : self.slot + 3] = initial_locals(items)
         extra: list[Value] = []
@@ -471,5 +471,5 @@ class LoopOver(Compound):
             except StopIteration as done:
                 return done.value
             except EvaluationError as error:
-                raise error.at(self.pos) from None
+                raise error.with_default_offset(self.pos) from None
             body_result = yield evaluate(body, values, budget)

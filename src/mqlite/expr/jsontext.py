@@ -15,7 +15,7 @@ from typing import Any
 
 from .budget import Budget
 from .errors import EvaluationError
-from .text import replace_broken
+from .text import replace_invalid_utf8
 from .values import Value
 
 # Matches every escape sequence. Group 1 is set only for a surrogate without its partner, which Go
@@ -31,31 +31,31 @@ _DEPTH_CHANGES = {"[": 1, "{": 1, "]": -1, "}": -1}
 _MAX_STDLIB_DEPTH = 1000
 
 
-def from_json(budget: Budget, text: str) -> Value:
+def parse_json_with_go_errors(budget: Budget, text: str) -> Value:
     """Parses a JSON text. Raises EvaluationError with Go's message if it is invalid."""
     try:
-        return decoded(budget, text)
+        return parse_json(budget, text)
     except ValueError:
-        return read_strictly(budget, replace_broken(text))
+        return parse_json_without_recursion(budget, replace_invalid_utf8(text))
 
 
-def decoded(budget: Budget, text: str) -> Value:
+def parse_json(budget: Budget, text: str) -> Value:
     """Parses a JSON text, for callers that do not need Go's error message.
 
-    If the text is invalid, this raises ValueError or EvaluationError. Unlike `from_json`, it does
+    If the text is invalid, this raises ValueError or EvaluationError. Unlike `parse_json_with_go_errors`, it does
     not parse the text a second time just to produce the message.
     """
-    text = replace_broken(text)
+    text = replace_invalid_utf8(text)
     if "\\u" in text:
         text = _SURROGATE_ESCAPE.sub(_replace_lone_surrogate, text)
     try:
         value = _DECODER.decode(text)
     except RecursionError:
-        return read_strictly(budget, text)
+        return parse_json_without_recursion(budget, text)
     # Since Python 3.12 the C decoder is not bound by the recursion limit, so it may accept nesting
     # that Go rejects.
     if sys.version_info >= (3, 12) and _is_deep(text):
-        return read_strictly(budget, text)
+        return parse_json_without_recursion(budget, text)
     return value
 
 
@@ -104,7 +104,7 @@ _NUMBER = re.compile(r"-?(?:0|[1-9][0-9]*)?(?:(?<=[0-9])\.[0-9]*)?(?:(?<=[0-9])[
 _KEYWORDS_BY_INITIAL = {"t": ("true", True), "f": ("false", False), "n": ("null", None)}
 
 
-def read_strictly(budget: Budget, text: str) -> Any:
+def parse_json_without_recursion(budget: Budget, text: str) -> Any:
     """Parses a JSON text with the non-recursive reader. Raises EvaluationError if it is invalid."""
     reader = _JsonReader(budget, text)
     value = reader.read()

@@ -140,7 +140,7 @@ _HEX_DIGITS = {"x": 2, "u": 4, "U": 8}
 _BASES = {"0x": (16, "hex"), "0o": (8, "octal"), "0b": (2, "binary")}
 
 
-def number_value(text: str) -> int | float:
+def parse_number(text: str) -> int | float:
     """Converts a number token to its value. Raises ValueError with Go's message if it is
     invalid."""
     digits = text.replace("_", "")
@@ -297,7 +297,7 @@ def _is_digit(char: str, base: int) -> bool:
 # -- the parser's cursor -------------------------------------------------------------------
 
 
-class Cursor:
+class TokenCursor:
     """The parser's position in the tokens. All errors that it raises are ExprSyntaxError."""
 
     def __init__(self, source: str) -> None:
@@ -306,33 +306,33 @@ class Cursor:
         """The iterator over the tokens that the lexer has not produced yet."""
         self.tokens: list[Token] = []
         """The tokens that the lexer has produced so far."""
-        self.at = 0
+        self.position = 0
         """The index in `tokens` of the next token to consume."""
 
     @property
     def current(self) -> Token:
         """The next token. It is read on demand, so that errors are reported in source order."""
-        if self.at == len(self.tokens):
+        if self.position == len(self.tokens):
             self.tokens.append(next(self.unread))
-        return self.tokens[self.at]
+        return self.tokens[self.position]
 
     def advance(self) -> Token:
         """Consumes and returns the next token. Raises at the end of the input."""
         token = self.current
         if token.kind == EOF:
             raise self.error("unexpected end of expression")
-        self.at += 1
+        self.position += 1
         return token
 
-    def sees(self, kind: str, value: str) -> bool:
+    def next_is(self, kind: str, value: str) -> bool:
         """Returns whether the next token has this kind and value, without consuming it."""
         token = self.current
         return token.kind == kind and token.value == value
 
     def accept(self, kind: str, value: str) -> bool:
         """Consumes the next token if it has this kind and value, and returns whether it did."""
-        is_match = self.sees(kind, value)
-        self.at += is_match
+        is_match = self.next_is(kind, value)
+        self.position += is_match
         return is_match
 
     def expect(self, kind: str, value: str | None = None) -> Token:
@@ -340,14 +340,14 @@ class Cursor:
         `value` is given and the token has a different one."""
         token = self.current
         if token.kind != kind or (value is not None and token.value != value):
-            raise self.unexpected()
-        self.at += 1
+            raise self.unexpected_token_error()
+        self.position += 1
         return token
 
     def error(self, message: str, token: Token | None = None) -> ExprSyntaxError:
         """Returns an error at a token, by default the next one."""
         return ExprSyntaxError(message, self.source, (token or self.current).offset)
 
-    def unexpected(self) -> ExprSyntaxError:
+    def unexpected_token_error(self) -> ExprSyntaxError:
         """Returns the error for an unexpected next token."""
         return self.error(f"unexpected token {self.current}")

@@ -2,7 +2,7 @@
 
 `_Lowering` has one method for each class in `nodes`, with the class's name in lower case. The
 methods are *walks* (see `trampoline`): `yield self.visit(child)` is a recursive call that returns
-the child's form, and `done(form)` returns a form without recursion.
+the child's form, and `completed_walk(form)` returns a form without recursion.
 
 Most nodes become an `Apply(function, pos, *parts)`. That form calls the function with the budget
 and the values of the forms in `parts`, and reports errors at the source offset `pos`.
@@ -15,19 +15,19 @@ from functools import partial, reduce
 from typing import Any
 
 from . import forms, nodes, operations, regex, trampoline
-from .access import call_method, call_value, contains_value, fetch, slice_of
+from .access import call_method, call_value, contains_value, get_member, slice_of
 from .arithmetic import add, divide, int_range, modulo, multiply, negate, power, subtract
 from .budget import Budget
 from .builtins import BUILTINS, loops
 from .builtins.loops import Loop, LoopRun
 from .errors import EvaluationError, ExprTypeError
-from .fastpaths import equal_to_literal, known_member
+from .fastpaths import try_fast_literal_comparison, try_fast_member_access
 from .forms import FALSE, Apply, Constant, Form
 from .nodes import Node, is_literal
 from .operations import ORDERINGS, equal
-from .trampoline import Walk, done
+from .trampoline import Walk, completed_walk
 from .types import INT, STRING, Env
-from .values import MAX_INT, Environment
+from .values import MAX_INT, EnvValue
 
 
 def lower(tree: Node, env: Env) -> tuple[Form, int]:
@@ -80,11 +80,11 @@ _MAPPING_LOOPS = {
 
 
 # Go's error for a wrong number of arguments in a call that the static check skipped; see
-# `BuiltinFunction.takes`.
+# `BuiltinFunction.accepts_argument_count`.
 _WRONG_ARGUMENT_COUNT = "runtime error: index out of range"
 
 # The slots of `#index` and `#acc`, relative to the slot of `#`.
-_POINTER_OFFSETS = {"index": loops.INDEX, "acc": loops.ACCUMULATOR}
+_POINTER_OFFSETS = {"index": loops.INDEX_SLOT_OFFSET, "acc": loops.ACCUMULATOR_SLOT_OFFSET}
 
 
 class _Lowering(nodes.Visitor[Form]):
@@ -109,7 +109,7 @@ class _Lowering(nodes.Visitor[Form]):
     # -- values ----------------------------------------------------------------------------
 
     def literal(self, node: nodes.Literal | nodes.Folded) -> Walk[Form]:
-        return done(Constant(node.value))
+        return completed_walk(Constant(node.value))
 
     # A `Folded` node, a constant that the optimiser has built, is lowered like a literal.
     folded = literal
@@ -117,35 +117,35 @@ class _Lowering(nodes.Visitor[Form]):
     def name(self, node: nodes.Name) -> Walk[Form]:
         for name, slot in reversed(self.lets):
             if name == node.name:
-                return done(forms.Local(slot))
+                return completed_walk(forms.Local(slot))
         if node.name == "$env":
             name, fields = self.env.type_name, self.env.fields
-            all_values = forms.AllValues()
-            return done(
-                Apply(lambda _, values: Environment(name, fields, values), node.pos, all_values)
+            all_values = forms.AllVariables()
+            return completed_walk(
+                Apply(lambda _, values: EnvValue(name, fields, values), node.pos, all_values)
             )
         if node.name in self.env.variables:
-            return done(forms.Variable(node.name))
+            return completed_walk(forms.Variable(node.name))
         # The name of a function that is not called passes the type check, but fails at run time.
         message = f"cannot fetch {node.name} from {self.env.type_name}"
-        return done(Apply(_failing_operation(message), node.pos))
+        return completed_walk(Apply(_failing_operation(message), node.pos))
 
     def pointer(self, node: nodes.Pointer) -> Walk[Form]:
         """Lowers a variable of the innermost loop: `#index`, `#acc`, or the element `#`, whose name
         is empty."""
         slot = self.loop_slots[-1]
         if node.name in _POINTER_OFFSETS:
-            return done(forms.Local(slot + _POINTER_OFFSETS[node.name]))
+            return completed_walk(forms.Local(slot + _POINTER_OFFSETS[node.name]))
         if node.name:
             raise ExprTypeError(f"unknown pointer {node.name}")
-        return done(forms.Element(slot, node.pos))
+        return completed_walk(forms.Element(slot, node.pos))
 
     def remember(self, node: nodes.Remember) -> Walk[Form]:
         slot = self.remembered_slots[id(node)] = self.new_slots()
-        return Apply(forms.keeping(slot), node.pos, (yield self.visit(node.node)))
+        return Apply(forms.make_local_setter(slot), node.pos, (yield self.visit(node.node)))
 
     def recall(self, node: nodes.Recall) -> Walk[Form]:
-        return done(forms.Local(self.remembered_slots[id(node.source)]))
+        return completed_walk(forms.Local(self.remembered_slots[id(node.source)]))
 
     def array(self, node: nodes.Array) -> Walk[Form]:
         items: list[Form] = yield self.visit_all(node.items)
@@ -164,7 +164,7 @@ class _Lowering(nodes.Visitor[Form]):
         operand: Form = yield self.visit(node.operand)
         if node.op == "+":
             return operand
-        function = negate if node.op == "-" else operations.inverted
+        function = negate if node.op == "-" else operations.logical_not
         return Apply(function, node.pos, operand)
 
     def binary(self, node: nodes.Binary) -> Walk[Form]:
@@ -174,10 +174,10 @@ class _Lowering(nodes.Visitor[Form]):
             return self.match(str(node.right.value), left, node.pos)
         match node.op:
             case "and" | "&&":
-                return forms.Choose(node.pos, left, right, FALSE)
+                return forms.IfElse(node.pos, left, right, FALSE)
             case "or" | "||":
                 # Without a `then` form, a true condition gives True.
-                return forms.Choose(node.pos, left, None, right)
+                return forms.IfElse(node.pos, left, None, right)
             case "??":
                 return forms.Coalesce(left, right)
             case "in" if isinstance(right, Constant) and isinstance(right.value, frozenset):
@@ -188,13 +188,13 @@ class _Lowering(nodes.Visitor[Form]):
                 return (
                     equality_form
                     if node.op == "=="
-                    else Apply(operations.inverted, node.pos, equality_form)
+                    else Apply(operations.logical_not, node.pos, equality_form)
                 )
         return Apply(_OPERATIONS[node.op], node.pos, left, right)
 
     def equality(self, node: nodes.Binary, left: Form, right: Form) -> Form:
         if node.left.type == node.right.type == STRING:
-            fast_form = equal_to_literal(left, right, node.pos)
+            fast_form = try_fast_literal_comparison(left, right, node.pos)
             return fast_form or Apply(operations.equal_strings, node.pos, left, right)
         if node.left.type == node.right.type == INT:
             return Apply(operations.equal_ints, node.pos, left, right)
@@ -206,7 +206,7 @@ class _Lowering(nodes.Visitor[Form]):
             compiled = regex.compile(pattern)
         except regex.PatternError as problem:
             raise ExprTypeError(str(problem)) from None
-        return Apply(partial(operations.matches_pattern, compiled), pos, left)
+        return Apply(partial(operations.matches_compiled, compiled), pos, left)
 
     def conditional(self, node: nodes.Conditional) -> Walk[Form]:
         condition: Form = yield self.visit(node.condition)
@@ -214,23 +214,23 @@ class _Lowering(nodes.Visitor[Form]):
         if node.then is not None:
             then = yield self.visit(node.then)
         otherwise: Form = yield self.visit(node.otherwise)
-        return forms.Choose(node.pos, condition, then, otherwise)
+        return forms.IfElse(node.pos, condition, then, otherwise)
 
     # -- access and calls ------------------------------------------------------------------
 
     def chain(self, node: nodes.Chain) -> Walk[Form]:
         inner: Form = yield self.visit(node.node)
-        return Apply(forms.chain_end, node.pos, inner)
+        return Apply(forms.end_optional_chain, node.pos, inner)
 
     def member(self, node: nodes.Member) -> Walk[Form]:
         name = node.key.value if isinstance(node.key, nodes.Literal) else None
         is_env_member = isinstance(node.base, nodes.Name) and node.base.name == "$env"
         if is_env_member and isinstance(name, str) and name in self.env.variables:
-            return Apply(lambda budget, values: values[name], node.pos, forms.AllValues())
+            return Apply(lambda budget, values: values[name], node.pos, forms.AllVariables())
         base: Form = yield self.visit(node.base)
         key: Form = yield self.visit(node.key)
-        fast_form = known_member(node, base, key)
-        return fast_form or forms.ChainLink(fetch, node.pos, base, key, optional=node.optional)
+        fast_form = try_fast_member_access(node, base, key)
+        return fast_form or forms.ChainLink(get_member, node.pos, base, key, optional=node.optional)
 
     def slice(self, node: nodes.Slice) -> Walk[Form]:
         parts: list[Form] = [(yield self.visit(node.base))]
@@ -252,17 +252,19 @@ class _Lowering(nodes.Visitor[Form]):
             method = partial(call_method, str(callee.key.value))
             optional = callee.optional
             return forms.ChainLink(
-                method, node.pos, base, *arguments, optional=optional, others_first=True
+                method, node.pos, base, *arguments, optional=optional, evaluate_arguments_first=True
             )
         callee_form: Form = yield self.visit(callee)
-        return forms.ChainLink(call_value, node.pos, callee_form, *arguments, others_first=True)
+        return forms.ChainLink(
+            call_value, node.pos, callee_form, *arguments, evaluate_arguments_first=True
+        )
 
     def builtin(self, node: nodes.Builtin) -> Walk[Form]:
         builtin = BUILTINS[node.name]
         if builtin.loop is not None:
             return (yield from self.loop(node))
         arguments: list[Form] = yield self.visit_all(node.arguments)
-        if not builtin.takes(len(arguments)):
+        if not builtin.accepts_argument_count(len(arguments)):
             return Apply(_failing_operation(_WRONG_ARGUMENT_COUNT), node.pos, *arguments)
         return Apply(builtin.call, node.pos, *arguments)
 
@@ -277,11 +279,11 @@ class _Lowering(nodes.Visitor[Form]):
         )
         body: Form = yield self.visit(body_node)
         start = _loop_factory(BUILTINS[node.name].call, node)
-        # `then_map` is set if the optimiser has merged `map(filter(xs, p), e)` into one loop. The
+        # `merged_map_body` is set if the optimiser has merged `map(filter(xs, p), e)` into one loop. The
         # body then gives the value of `e`, or SKIP for an element that does not match `p`.
-        if node.then_map is not None:
-            mapped: Form = yield self.visit(node.then_map)
-            body = forms.Choose(node.pos, body, mapped, Constant(loops.SKIP))
+        if node.merged_map_body is not None:
+            mapped: Form = yield self.visit(node.merged_map_body)
+            body = forms.IfElse(node.pos, body, mapped, Constant(loops.SKIP))
             start = _loop_factory(_MAPPING_LOOPS[node.name], node)
         # The arguments after the body are also in the loop's scope. They are evaluated once, before
         # the first iteration.
@@ -301,17 +303,22 @@ class _Lowering(nodes.Visitor[Form]):
         body: Form = yield self.visit(node.body)
         self.lets.pop()
         # Store the value in its slot, and then evaluate the body, which gives the result.
-        return Apply(forms.second, node.pos, Apply(forms.keeping(slot), node.pos, value), body)
+        return Apply(
+            forms.return_second,
+            node.pos,
+            Apply(forms.make_local_setter(slot), node.pos, value),
+            body,
+        )
 
     def sequence(self, node: nodes.Sequence) -> Walk[Form]:
         items: list[Form] = yield self.visit_all(node.items)
         # `a; b; c` becomes `second(second(a, b), c)`, which evaluates all items and gives the last.
-        return reduce(partial(Apply, forms.second, node.pos), items)
+        return reduce(partial(Apply, forms.return_second, node.pos), items)
 
 
 def _loop_factory(loop: Callable[[LoopRun], Loop], node: nodes.Builtin) -> Callable[..., Loop]:
     """Returns the function that `forms.LoopOver` calls to start one run of the loop."""
-    threshold, required = node.threshold, node.required
+    threshold, required = node.stop_at_count, node.fails_if_not_found
 
     def start(budget: Budget, items: Any, slot: int, extra: Sequence[Any]) -> Loop:
         return loop(LoopRun(budget, items, slot, extra, threshold, required))

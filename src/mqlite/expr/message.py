@@ -11,18 +11,18 @@ from dataclasses import dataclass, field, fields
 from operator import attrgetter
 
 from mqlite.runtime.quoting import quote
-from mqlite.runtime.text_input import without_bom
+from mqlite.runtime.text_input import to_utf8_without_bom
 
 from .arithmetic import to_int
 from .budget import Budget
 from .errors import EvaluationError, ExprRuntimeError, ExprSyntaxError, OverBudget
-from .gotime.clock import DURATION_UNITS, Duration, Time, parse_duration_units
-from .jsontext import decoded
+from .gotime.time_types import DURATION_UNITS, Duration, Time, parse_extended_duration
+from .jsontext import parse_json
 from .lexer import is_blank
 from .program import Program, compile
-from .text import from_bytes, to_bytes
+from .text import decode_go_string, encode_go_string
 from .types import DURATION, INT, MAP, STRING, STRING_MAP, STRINGS, TIME, Env, Function, Signature
-from .values import StringMap, Uint8, Value, go_name, is_number
+from .values import StringMap, Uint8, Value, go_type_name, is_number
 
 MAX_SOURCE_BYTES = 4096
 """The maximum length of a filter."""
@@ -47,9 +47,9 @@ def _duration_function(unit: str) -> Callable[[Value], Duration]:
 
 def _duration(text: Value) -> Duration:
     if type(text) is not str:
-        raise EvaluationError(f"duration: want string, got {go_name(text)}")
+        raise EvaluationError(f"duration: want string, got {go_type_name(text)}")
     try:
-        return parse_duration_units(text)
+        return parse_extended_duration(text)
     except ValueError:
         raise EvaluationError(f"invalid duration {quote(text)}") from None
 
@@ -79,7 +79,7 @@ class FilterInput:
     """The cached results of `values`. The index is its `reads` argument, a combination of
     `READS_TEXT` and `READS_JSON` from 0 to 3."""
 
-    def values(
+    def variable_values(
         self, reads: int = READS_TEXT | READS_JSON, budget: Budget | None = None
     ) -> Mapping[str, Value]:
         """Returns the value of each variable. `body_text` and `body_json` stay empty unless `reads`
@@ -91,7 +91,7 @@ class FilterInput:
         if variables is None:
             variables = self._without_body()
             if reads & READS_TEXT:
-                variables["body_text"] = from_bytes(self.body)
+                variables["body_text"] = decode_go_string(self.body)
             if reads & READS_JSON:
                 variables["body_json"] = self._body_as_json(budget or Budget())
             # Cache the variables only when they are complete: decoding may run out of budget.
@@ -109,7 +109,7 @@ class FilterInput:
             "message_id": self.message_id,
             "content_type": self.content_type,
             "properties": StringMap(self.properties),
-            "property_keys": tuple(sorted(self.properties, key=to_bytes)),
+            "property_keys": tuple(sorted(self.properties, key=encode_go_string)),
             "subject_parts": tuple(self.subject.split(".")) if self.subject else (),
             "body_size": len(self.body),
             "body_text": "",
@@ -124,9 +124,9 @@ class FilterInput:
             return {}
         # A body that is declared as JSON must not have a byte order mark; the Go program treats it
         # as invalid.
-        body = self.body if self.content_type else without_bom(self.body)
+        body = self.body if self.content_type else to_utf8_without_bom(self.body)
         try:
-            value = decoded(budget, from_bytes(body))
+            value = parse_json(budget, decode_go_string(body))
         except OverBudget:
             raise
         except (ValueError, EvaluationError):
@@ -135,8 +135,8 @@ class FilterInput:
 
 
 # `[:-3]` leaves out the two times and the cache, which are the last fields of `FilterInput`.
-read_message = attrgetter(*[each.name for each in fields(FilterInput)][:-3])
-"""`read_message(message)` returns the first arguments for `FilterInput`, from `subject` to
+get_filter_fields = attrgetter(*[each.name for each in fields(FilterInput)][:-3])
+"""`get_filter_fields(message)` returns the first arguments for `FilterInput`, from `subject` to
 `content_type`, as a tuple. It reads them from the message's attributes of the same names."""
 
 _TYPE_BY_ANNOTATION = {"str": STRING, "Mapping[str, str]": STRING_MAP}
@@ -209,7 +209,7 @@ class Filter:
         if budget is None:
             budget = Budget()
         try:
-            values = sample.values(self._reads, budget)
+            values = sample.variable_values(self._reads, budget)
         except OverBudget as fault:
             raise ExprRuntimeError(fault.message, self.source, 0) from None
         result: bool = program.run(values, budget)

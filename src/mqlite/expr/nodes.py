@@ -1,7 +1,7 @@
 """The syntax tree of an expression.
 
 Every node has its offset in the source (`pos`) and, after checking, its static type. The fields
-that hold subtrees are declared in source order. The function `alike`, which compares two trees,
+that hold subtrees are declared in source order. The function `are_structurally_equal`, which compares two trees,
 ignores the fields that are marked `compare=False`.
 """
 
@@ -25,7 +25,7 @@ class Node:
     type: Type = field(default=UNKNOWN, kw_only=True, repr=False, compare=False)
 
 
-N = TypeVar("N", bound=Node)
+NodeT = TypeVar("NodeT", bound=Node)
 
 
 @dataclass(slots=True, eq=False)
@@ -102,13 +102,13 @@ class Conditional(Node):
 
 @dataclass(slots=True, eq=False)
 class Member(Node):
-    """`base.key` or `base[key]`. `optional` is set for `?.`, and `method` for the callee of
+    """`base.key` or `base[key]`. `optional` is set for `?.`, and `is_method_callee` for the callee of
     `base.key()`."""
 
     base: Node
     key: Node
     optional: bool = False
-    method: bool = False
+    is_method_callee: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -142,12 +142,12 @@ class Builtin(Node):
 
     name: str
     arguments: list[Node]
-    then_map: Node | None = None
+    merged_map_body: Node | None = None
     """The body of a `map` that has been merged into this loop: the `e` of `map(filter(xs, p), e)`.
     It is evaluated for each matching element."""
-    threshold: int | None = field(default=None, compare=False)
+    stop_at_count: int | None = field(default=None, compare=False)
     """The number of matches at which `count` may stop."""
-    required: bool = field(default=False, compare=False)
+    fails_if_not_found: bool = field(default=False, compare=False)
     """Whether it is an error if `find` or `findLast` finds nothing."""
 
 
@@ -215,7 +215,7 @@ class Visitor(Generic[T]):
 _SUBTREE_ANNOTATIONS = frozenset(["Node", "Node | None", "list[Node]", "list[MapEntry]"])
 
 
-SUBTREES = {
+SUBTREE_FIELD_NAMES = {
     kind: [field.name for field in fields(kind) if field.type in _SUBTREE_ANNOTATIONS]
     for kind in Node.__subclasses__()
 }
@@ -225,7 +225,7 @@ annotations."""
 
 def children(node: Node) -> Iterator[Node]:
     """Yields the direct children of a node, in the order of its fields."""
-    for name in SUBTREES[type(node)]:
+    for name in SUBTREE_FIELD_NAMES[type(node)]:
         subtree = getattr(node, name)
         if isinstance(subtree, list):
             yield from subtree
@@ -246,7 +246,7 @@ def is_literal(node: Node, *kinds: type) -> TypeGuard[Literal]:
     return isinstance(node, Literal) and type(node.value) in kinds
 
 
-def alike(a: Node, b: Node) -> bool:
+def are_structurally_equal(a: Node, b: Node) -> bool:
     """Returns whether two trees are structurally equal, ignoring their source positions."""
     pending: list[tuple[Any, Any]] = [(a, b)]
     one: Any
@@ -269,7 +269,7 @@ def alike(a: Node, b: Node) -> bool:
     return True
 
 
-def in_place_of(old: Node, new: N) -> N:
+def copy_position_and_type(old: Node, new: NodeT) -> NodeT:
     """Gives `new` the source position and type of the node that it replaces, and returns it."""
     new.pos = old.pos
     new.type = old.type

@@ -17,19 +17,19 @@ from typing import Any
 from . import regex
 from .budget import Budget
 from .errors import EvaluationError
-from .gotime.clock import Duration, Time
-from .text import is_broken, searchable_forms, to_bytes
+from .gotime.time_types import Duration, Time
+from .text import encode_go_string, has_invalid_utf8, to_bytes_if_any_invalid
 from .values import (
     AnyMap,
-    Ints,
     NilArray,
     Value,
-    go_name,
+    WrappedIntRange,
+    go_type_name,
     is_map,
     is_nil,
     is_number,
-    mismatch,
-    truth,
+    require_bool,
+    type_mismatch_error,
 )
 
 # The work charged for compiling a regular expression at run time: a base cost, and a cost per
@@ -38,15 +38,15 @@ _PATTERN_COST = 500
 _PATTERN_CHARACTER_COST = 20
 
 
-def inverted(budget: Budget, value: Value) -> bool:
+def logical_not(budget: Budget, value: Value) -> bool:
     """not value"""
-    return not truth(value)
+    return not require_bool(value)
 
 
 def equal_strings(budget: Budget, a: Value, b: Value) -> bool:
     """a == b, where both have the static type string. Any other value at run time is an error."""
     if type(a) is not str or type(b) is not str:
-        raise mismatch(a if type(a) is not str else b, "string")
+        raise type_mismatch_error(a if type(a) is not str else b, "string")
     if len(a) == len(b):
         budget.read(a)
     return a == b
@@ -55,7 +55,7 @@ def equal_strings(budget: Budget, a: Value, b: Value) -> bool:
 def equal_ints(budget: Budget, a: Value, b: Value) -> bool:
     """a == b, where both have the static type int. Any other value at run time is an error."""
     if type(a) is not int or type(b) is not int:
-        raise mismatch(a if type(a) is not int else b, "int")
+        raise type_mismatch_error(a if type(a) is not int else b, "int")
     return a == b
 
 
@@ -68,7 +68,7 @@ def in_set(items: Set[Value], budget: Budget, value: Value) -> bool:
     if type(value) is not item_type:
         name = "string" if item_type is str else "int"
         raise EvaluationError(
-            f"reflect.Value.MapIndex: value of type {go_name(value)} "
+            f"reflect.Value.MapIndex: value of type {go_type_name(value)} "
             f"is not assignable to type {name}"
         )
     return value in items
@@ -82,9 +82,9 @@ def _string_operator(test: Callable[[Any, Any], bool]) -> Callable[..., bool]:
         if a is None or b is None:
             return False
         if type(a) is not str or type(b) is not str:
-            raise mismatch(a if type(a) is not str else b, "string")
+            raise type_mismatch_error(a if type(a) is not str else b, "string")
         budget.read(a)
-        return test(*searchable_forms(a, b))
+        return test(*to_bytes_if_any_invalid(a, b))
 
     return apply
 
@@ -94,12 +94,12 @@ starts_with = _string_operator(lambda text, part: text.startswith(part))
 ends_with = _string_operator(lambda text, part: text.endswith(part))
 
 
-def matches_pattern(pattern: regex.Pattern, budget: Budget, text: Value) -> bool:
+def matches_compiled(pattern: regex.Pattern, budget: Budget, text: Value) -> bool:
     """The operator `text matches pattern`, for a pattern that is already compiled."""
     if is_nil(text):
         return False
     if type(text) is not str and type(text) is not bytes:
-        raise mismatch(text, "[]uint8")
+        raise type_mismatch_error(text, "[]uint8")
     return pattern.search(budget, text)
 
 
@@ -108,15 +108,15 @@ def matches(budget: Budget, text: Value, pattern: Value) -> bool:
     if is_nil(text) or is_nil(pattern):
         return False
     if type(pattern) is not str:
-        raise mismatch(pattern, "string")
+        raise type_mismatch_error(pattern, "string")
     if type(text) is not str and type(text) is not bytes:
-        raise mismatch(text, "[]uint8")
+        raise type_mismatch_error(text, "[]uint8")
     budget.visit(_PATTERN_COST + _PATTERN_CHARACTER_COST * len(pattern))
     try:
         compiled = regex.compile(pattern)
     except regex.PatternError as problem:
         raise EvaluationError(str(problem)) from None
-    return matches_pattern(compiled, budget, text)
+    return matches_compiled(compiled, budget, text)
 
 
 def new_array(budget: Budget, *items: Value) -> list[Value]:
@@ -131,7 +131,7 @@ def new_map(budget: Budget, *parts: Value) -> dict[str, Value]:
     result: dict[str, Value] = {}
     for key, value in zip(parts[::2], parts[1::2], strict=True):
         if type(key) is not str:
-            raise mismatch(key, "string")
+            raise type_mismatch_error(key, "string")
         result.setdefault(key, value)
     return result
 
@@ -140,7 +140,7 @@ _COMPARE: dict[str, Callable[[Any, Any], bool]] = {"<": lt, "<=": le, ">": gt, "
 
 _SCALARS = frozenset([bool, str, Duration, Time])
 # The array types that `equal` may compare element by element.
-_PLAIN_ARRAYS = frozenset([list, tuple, range, bytes, Ints, NilArray])
+_PLAIN_ARRAYS = frozenset([list, tuple, range, bytes, WrappedIntRange, NilArray])
 
 
 def _ordering(op: str, compare: Callable[[Any, Any], bool]) -> Callable[..., bool]:
@@ -160,7 +160,7 @@ def _ordering(op: str, compare: Callable[[Any, Any], bool]) -> Callable[..., boo
             if float in (kind, type(b)):
                 return compare(float(a), float(b))
             return compare(a, b)
-        raise EvaluationError(f"invalid operation: {go_name(a)} {op} {go_name(b)}")
+        raise EvaluationError(f"invalid operation: {go_type_name(a)} {op} {go_type_name(b)}")
 
     return ordered
 
@@ -171,7 +171,11 @@ def _bytewise(a: str, b: str) -> tuple[str | bytes, str | bytes]:
     Valid strings already compare in that order. If either string is *broken*, which means that it
     contains invalid UTF-8, both are converted to bytes.
     """
-    return (to_bytes(a), to_bytes(b)) if is_broken(a) or is_broken(b) else (a, b)
+    return (
+        (encode_go_string(a), encode_go_string(b))
+        if has_invalid_utf8(a) or has_invalid_utf8(b)
+        else (a, b)
+    )
 
 
 def equal(budget: Budget, a: Value, b: Value) -> bool:
@@ -212,7 +216,7 @@ def _compares_elementwise(a: Value, b: Value) -> bool:
     a_type, b_type = type(a), type(b)
     if a_type not in _PLAIN_ARRAYS or b_type not in _PLAIN_ARRAYS:
         return False
-    return a_type is b_type or "[]interface {}" in (go_name(a), go_name(b))
+    return a_type is b_type or "[]interface {}" in (go_type_name(a), go_type_name(b))
 
 
 def _deep_equal(budget: Budget, a: Value, b: Value) -> bool:
@@ -221,7 +225,7 @@ def _deep_equal(budget: Budget, a: Value, b: Value) -> bool:
     pairs = [(a, b)]
     while pairs:
         a, b = pairs.pop()
-        if go_name(a) != go_name(b) or is_nil(a) != is_nil(b):
+        if go_type_name(a) != go_type_name(b) or is_nil(a) != is_nil(b):
             return False
         if isinstance(a, (dict, AnyMap, list, tuple, range)):
             if a is b:
@@ -268,12 +272,12 @@ ordered."""
 # -- sorting ------------------------------------------------------------------------------
 
 
-def descending(order: Value, problem: str) -> bool:
+def is_descending_order(order: Value, problem: str) -> bool:
     """Returns whether a sort order is "desc". Raises EvaluationError unless it is "asc" or "desc".
     `problem` is the error message for any other string, and may contain `{}` for that string."""
     if type(order) is not str:
         raise EvaluationError(
-            f"interface conversion: interface {{}} is {go_name(order)}, not string"
+            f"interface conversion: interface {{}} is {go_type_name(order)}, not string"
         )
     if order not in ("asc", "desc"):
         raise EvaluationError(problem.format(order))
@@ -303,7 +307,7 @@ def _sort_key(budget: Budget, values: list[Value]) -> Callable[[Value], Any]:
     """Returns a key function that makes Python sort these values in the language's order."""
     kinds = set(map(type, values))
     # Python's own order is right for integers and for strings that are valid UTF-8.
-    if kinds == {int} or (kinds == {str} and not any(map(is_broken, values))):
+    if kinds == {int} or (kinds == {str} and not any(map(has_invalid_utf8, values))):
         return lambda value: value
 
     less = ORDERINGS["<"]

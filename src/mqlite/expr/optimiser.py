@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from . import nodes, trampoline
-from .folding import folded
+from .folding import fold_constants
 from .nodes import (
     Array,
     Binary,
@@ -23,12 +23,12 @@ from .nodes import (
     Node,
     Pointer,
     Predicate,
-    in_place_of,
+    copy_position_and_type,
     is_literal,
 )
 from .trampoline import Walk
 from .types import BOOL, INT
-from .values import wrap
+from .values import wrap_to_int64
 
 _Rewrite = Callable[[Node], Node | None]
 """Returns the replacement for a node, or None to keep it."""
@@ -42,7 +42,7 @@ def optimise(tree: Node, source: str) -> Node:
     tree, _ = _rewritten(tree, _in_list_becomes_set)
     changed = True
     while changed:
-        tree, changed = _rewritten(tree, partial(folded, source))
+        tree, changed = _rewritten(tree, partial(fold_constants, source))
     for rewrite in _AFTER_FOLDING:
         tree, _ = _rewritten(tree, rewrite)
     return tree
@@ -52,7 +52,9 @@ def _rewritten(tree: Node, rewrite: _Rewrite) -> tuple[Node, bool]:
     """Applies a rewrite to every node, bottom-up. Returns the new tree and whether any node was
     replaced."""
     changed = False
-    subtree_fields = nodes.SUBTREES  # leaf nodes are skipped, as no rewrite applies to them
+    subtree_fields = (
+        nodes.SUBTREE_FIELD_NAMES
+    )  # leaf nodes are skipped, as no rewrite applies to them
 
     def bottom_up(node: Node) -> Walk[Node]:
         nonlocal changed
@@ -66,7 +68,7 @@ def _rewritten(tree: Node, rewrite: _Rewrite) -> tuple[Node, bool]:
                 setattr(node, name, (yield bottom_up(subtree)))
         replacement = rewrite(node)
         changed = changed or replacement is not None
-        return node if replacement is None else in_place_of(node, replacement)
+        return node if replacement is None else copy_position_and_type(node, replacement)
 
     return trampoline.run(bottom_up(tree)), changed
 
@@ -86,7 +88,7 @@ def _in_list_becomes_set(node: Node) -> None:
             item_types = (str, int) if needle.type == INT else (str,)
             if any(all(is_literal(item, item_type) for item in items) for item_type in item_types):
                 values = frozenset(item.value for item in items if isinstance(item, Literal))
-                node.right = in_place_of(node.right, nodes.Folded(values))
+                node.right = copy_position_and_type(node.right, nodes.Folded(values))
 
 
 def _in_range_becomes_comparison(node: Node) -> Node | None:
@@ -111,11 +113,11 @@ def _in_range_becomes_comparison(node: Node) -> Node | None:
 
 def _fuse_map_into_filter(node: Node) -> Node | None:
     """Fuses `map(filter(xs, p), e)` into one loop that both filters and maps, by storing `e` in the
-    filter's `then_map` field. This is not done if `e` uses `#index`."""
+    filter's `merged_map_body` field. This is not done if `e` uses `#index`."""
     match node:
-        # The third field of `Builtin` is `then_map`. None means that no `map` has been fused yet.
+        # The third field of `Builtin` is `merged_map_body`. None means that no `map` has been fused yet.
         case Builtin("map", [Builtin("filter", arguments, None), Predicate(body)]):
-            return None if _uses_index(body) else Builtin("filter", arguments, then_map=body)
+            return None if _uses_index(body) else Builtin("filter", arguments, merged_map_body=body)
     return None
 
 
@@ -141,20 +143,22 @@ def _end_becomes_find(node: Node, index: int, end_builtin: str, find_builtin: st
 
     The access is either `filter(...)[index]` or a call of `end_builtin`, which is "first" or
     "last". Indexing an empty result is an error, so the rewrite of an index access sets
-    `required`, which makes the search fail if nothing matches.
+    `fails_if_not_found`, which makes the search fail if nothing matches.
     """
     match node:
         case nodes.Member(Builtin("filter", arguments, map_body), key, optional=False) if (
             is_literal(key, int) and key.value == index
         ):
-            return Builtin(find_builtin, arguments, then_map=map_body, required=True)
+            return Builtin(
+                find_builtin, arguments, merged_map_body=map_body, fails_if_not_found=True
+            )
         case Builtin(name, [Builtin("filter", arguments, map_body)]) if name == end_builtin:
-            return Builtin(find_builtin, arguments, then_map=map_body)
+            return Builtin(find_builtin, arguments, merged_map_body=map_body)
     return None
 
 
 def _len_of_filter_becomes_count(node: Node) -> Node | None:
-    """Rewrites `len(filter(xs, p))` to `count(xs, p)`. The filter's `then_map` is dropped."""
+    """Rewrites `len(filter(xs, p))` to `count(xs, p)`. The filter's `merged_map_body` is dropped."""
     match node:
         case Builtin("len", [Builtin("filter", arguments)]):
             return Builtin("count", arguments)
@@ -179,7 +183,7 @@ def _count_gets_threshold(node: Node) -> None:
             # other operators, which get no threshold.
             threshold = {">": limit + 1, "<=": limit + 1, ">=": limit, "<": limit}.get(op, 0)
             if threshold > 0:
-                count.threshold = threshold
+                count.stop_at_count = threshold
 
 
 # -- predicates over one collection -------------------------------------------------------
@@ -200,12 +204,16 @@ def _merge_loops(node: Node) -> Node | None:
     match node:
         case Binary(
             op, Builtin(name, [one, Predicate(first)]), Builtin(other, [two, Predicate(second)])
-        ) if name == other and (name, op) in _BODY_OPERATORS and nodes.alike(one, two):
+        ) if (
+            name == other
+            and (name, op) in _BODY_OPERATORS
+            and nodes.are_structurally_equal(one, two)
+        ):
             # Both sides call the same builtin, and their collections (`one` and `two`) are the same
             # expression. Join their bodies, `first` and `second`.
             both = Binary(_BODY_OPERATORS[name, op], first, second, type=BOOL)
             # The joined bodies may themselves be two loops over the same collection.
-            joined = in_place_of(both, _merge_loops(both) or both)
+            joined = copy_position_and_type(both, _merge_loops(both) or both)
             return Builtin(name, [one, Predicate(joined, type=BOOL)])
     return None
 
@@ -221,12 +229,12 @@ def _sum_of_range_is_computed(node: Node) -> Node | None:
             type(first) is int and type(last) is int and first <= last
         ):
             # The formula for an arithmetic series, wrapping to 64 bits at each step as Go does.
-            count = wrap(last - first + 1)
-            product = wrap(count * wrap(first + last))
+            count = wrap_to_int64(last - first + 1)
+            product = wrap_to_int64(count * wrap_to_int64(first + last))
             # Halve the product, truncating toward zero as Go does.
             total = -(-product // 2) if product < 0 else product // 2
             result = _sum_of(name, arguments, total, count)
-            return None if result is None else Literal(wrap(result), type=INT)
+            return None if result is None else Literal(wrap_to_int64(result), type=INT)
     return None
 
 

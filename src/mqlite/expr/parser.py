@@ -19,15 +19,15 @@ from .lexer import (
     NUMBER,
     OPERATOR,
     STRING,
-    Cursor,
     Token,
-    number_value,
+    TokenCursor,
+    parse_number,
 )
-from .nodes import N, Node
+from .nodes import Node, NodeT
 from .trampoline import Walk
 
 # The precedence of each operator; a higher number binds more tightly.
-BINARY = {
+BINARY_PRECEDENCE = {
     "|": 0,
     "or": 10, "||": 10,
     "and": 15, "&&": 15,
@@ -67,11 +67,11 @@ def parse(
     return trampoline.run(parser.program())
 
 
-class _Parser(Cursor):
+class _Parser(TokenCursor):
     """Parses one source text.
 
-    The base class `Cursor` reads the tokens. `current` is the next token, and `at` is its index, so
-    `self.at += 1` consumes it. `sees` tests the next token, `accept` consumes it if it matches, and
+    The base class `TokenCursor` reads the tokens. `current` is the next token, and `position` is its index, so
+    `self.at += 1` consumes it. `next_is` tests the next token, `accept` consumes it if it matches, and
     `expect` consumes it or raises an error.
     """
 
@@ -86,7 +86,7 @@ class _Parser(Cursor):
         """The number of predicates around the current token. A *predicate* is the argument that a
         loop such as `filter` evaluates for each element."""
 
-    def counted(self, node: N) -> N:
+    def counted(self, node: NodeT) -> NodeT:
         """Counts a new node against `max_nodes`, and returns the node.
 
         The limit must be reached at the same point as in the Go implementation. So the nodes that
@@ -102,7 +102,7 @@ class _Parser(Cursor):
     def program(self) -> Walk[Node]:
         node: Node = yield self.sequence()
         if self.current.kind != EOF:
-            raise self.unexpected()
+            raise self.unexpected_token_error()
         return node
 
     def sequence(self) -> Walk[Node]:
@@ -202,18 +202,18 @@ class _Parser(Cursor):
         negation = self.current if self.accept(OPERATOR, "not") else None
         token = self.current
         if negation is not None and not (token.kind == OPERATOR and token.value in _NEGATABLE):
-            raise self.unexpected()
+            raise self.unexpected_token_error()
         # A token that is not an infix operator gets -1, which is below every precedence.
-        if BINARY.get(token.value, -1) < precedence:
+        if BINARY_PRECEDENCE.get(token.value, -1) < precedence:
             if negation is not None:
-                self.at -= 1  # leave the `not` for an outer call
+                self.position -= 1  # leave the `not` for an outer call
             return None
-        self.at += 1
+        self.position += 1
         return token, negation
 
     def binary(self, left: Node, token: Token) -> Walk[Node]:
         # For a left-associative operator, the right operand may contain only tighter operators.
-        precedence = BINARY[token.value] + (token.value not in _RIGHT_ASSOCIATIVE)
+        precedence = BINARY_PRECEDENCE[token.value] + (token.value not in _RIGHT_ASSOCIATIVE)
         right: Node = yield self.expression(precedence)
         return self.counted(nodes.Binary(token.value, left, right, pos=token.offset))
 
@@ -222,7 +222,7 @@ class _Parser(Cursor):
         evaluated once."""
         conjunction: Node | None = None
         while True:
-            right: Node = yield self.expression(BINARY[token.value] + 1)
+            right: Node = yield self.expression(BINARY_PRECEDENCE[token.value] + 1)
             next_token = self.current
             chained = next_token.kind == OPERATOR and next_token.value in _COMPARISONS
             # If another comparison follows, `right` is also its left operand. `Remember` stores the
@@ -247,7 +247,7 @@ class _Parser(Cursor):
         and calls after it."""
         token = self.current
         if token.kind == OPERATOR and token.value in _UNARY:
-            self.at += 1
+            self.position += 1
             operand: Node = yield self.expression(_UNARY[token.value])
             return self.counted(nodes.Unary(token.value, operand, pos=token.offset))
         node: Node
@@ -262,7 +262,7 @@ class _Parser(Cursor):
         elif token.kind == NUMBER:
             return self.number()
         elif token.kind == IDENTIFIER and token.value in _NAMED_LITERALS:
-            self.at += 1
+            self.position += 1
             return self.counted(nodes.Literal(_NAMED_LITERALS[token.value], pos=token.offset))
         else:
             node = yield self.primary()
@@ -284,7 +284,7 @@ class _Parser(Cursor):
     def number(self) -> Node:
         token = self.advance()
         try:
-            value = number_value(token.value)
+            value = parse_number(token.value)
         except ValueError as problem:
             raise self.error(str(problem)) from None
         return self.counted(nodes.Literal(value, pos=token.offset))
@@ -297,12 +297,12 @@ class _Parser(Cursor):
         if self.accept(BRACKET, "{"):
             return (yield from self.map(token))
         if token.kind not in (STRING, BYTES, IDENTIFIER):
-            raise self.unexpected()
-        self.at += 1
+            raise self.unexpected_token_error()
+        self.position += 1
         if token.kind != IDENTIFIER:
             value = token.value if token.kind == STRING else token.payload
             return self.counted(nodes.Literal(value, pos=token.offset))
-        if self.sees(BRACKET, "("):
+        if self.next_is(BRACKET, "("):
             return (yield from self.call(token, []))
         return self.counted(nodes.Name(token.value, pos=token.offset))
 
@@ -328,8 +328,8 @@ class _Parser(Cursor):
     def map(self, opening: Token) -> Walk[Node]:
         entries: list[nodes.MapEntry] = []
         while self.has_next_item("}", item_count=len(entries)):
-            if entries and self.sees(OPERATOR, ","):
-                raise self.unexpected()
+            if entries and self.next_is(OPERATOR, ","):
+                raise self.unexpected_token_error()
             key: Node = yield self.map_key()
             self.expect(OPERATOR, ":")
             value: Node = yield self.expression()
@@ -339,9 +339,9 @@ class _Parser(Cursor):
     def map_key(self) -> Walk[Node]:
         token = self.current
         if token.kind in (NUMBER, STRING, IDENTIFIER):
-            self.at += 1
+            self.position += 1
             return self.counted(nodes.Literal(token.value, pos=token.offset))
-        if not self.sees(BRACKET, "("):
+        if not self.next_is(BRACKET, "("):
             raise self.error(f"{_KEY_EXPECTED} (unexpected token {token})")
         return (yield from self.expression())
 
@@ -355,7 +355,7 @@ class _Parser(Cursor):
         if builtin and not (overridable and name.value in self.overridden):
             loop = BUILTINS[name.value].loop
             if loop is not None:
-                arguments = yield self.loop_arguments(loop.arguments[len(piped) :], piped)
+                arguments = yield self.loop_arguments(loop.argument_kinds[len(piped) :], piped)
             else:
                 arguments = yield self.arguments(piped)
             return self.counted(nodes.Builtin(name.value, arguments, pos=name.offset))
@@ -379,7 +379,7 @@ class _Parser(Cursor):
         arguments = list(piped)
         self.expect(BRACKET, "(")
         for kind in argument_kinds:
-            if self.sees(BRACKET, ")"):
+            if self.next_is(BRACKET, ")"):
                 if kind.endswith("?"):
                     break
                 raise self.error(f"expected at least {len(argument_kinds)} arguments")
@@ -397,11 +397,11 @@ class _Parser(Cursor):
         start = self.current
         self.predicate_depth += 1
         body: Node
-        if self.sees(BRACKET, "{"):
+        if self.next_is(BRACKET, "{"):
             body = yield self.block()
         else:
             body = yield self.expression()
-            if self.sees(OPERATOR, ";"):
+            if self.next_is(OPERATOR, ";"):
                 raise self.error("wrap predicate with brackets { and }")
         self.predicate_depth -= 1
         return self.counted(nodes.Predicate(body, pos=start.offset))
@@ -413,13 +413,13 @@ class _Parser(Cursor):
         while True:
             token = self.current
             if token.kind == OPERATOR and token.value in (".", "?."):
-                self.at += 1
+                self.position += 1
                 optional = token.value == "?."
-                if optional and self.sees(BRACKET, "["):
+                if optional and self.next_is(BRACKET, "["):
                     node = yield self.index(node, optional=True)
                 else:
                     node = yield self.member(node, optional)
-            elif self.sees(BRACKET, "["):
+            elif self.next_is(BRACKET, "["):
                 node = yield self.index(node, optional=False)
             else:
                 return node
@@ -437,8 +437,8 @@ class _Parser(Cursor):
         key = self.counted(nodes.Literal(name.value, pos=name.offset))
         member = self.counted(nodes.Member(base, key, optional, pos=name.offset))
         result: Node = member
-        if self.sees(BRACKET, "("):
-            member.method = True
+        if self.next_is(BRACKET, "("):
+            member.is_method_callee = True
             arguments: list[Node] = yield self.arguments([])
             result = self.counted(nodes.Call(member, arguments, pos=name.offset))
         if continues_chain or optional:
@@ -450,17 +450,17 @@ class _Parser(Cursor):
         opening = self.expect(BRACKET, "[").offset
         start: Node | None = None
         stop: Node | None = None
-        if not self.sees(OPERATOR, ":"):
+        if not self.next_is(OPERATOR, ":"):
             start = yield self.expression()
         # No colon follows, so this is `[key]`, and `start` holds the key.
-        if start is not None and not self.sees(OPERATOR, ":"):
+        if start is not None and not self.next_is(OPERATOR, ":"):
             result: Node = self.counted(nodes.Member(node, start, optional, pos=opening))
             if optional:
                 result = self.counted(nodes.Chain(result, pos=opening))
             self.expect(BRACKET, "]")
             return result
         self.expect(OPERATOR, ":")
-        if not self.sees(BRACKET, "]"):
+        if not self.next_is(BRACKET, "]"):
             stop = yield self.expression()
         self.expect(BRACKET, "]")
         return self.counted(nodes.Slice(node, start, stop, pos=opening))

@@ -13,9 +13,9 @@ from .lowering import lower
 from .nodes import Name, descendants
 from .optimiser import optimise
 from .parser import parse
-from .text import replace_broken
+from .text import replace_invalid_utf8
 from .types import Env, Type
-from .values import Value, go_name
+from .values import Value, go_type_name
 
 MAX_NODES = 1000
 """The maximum number of nodes in an expression's syntax tree."""
@@ -66,7 +66,7 @@ class Program:
             return result
         if result is None:
             return False
-        message = f"invalid operation: bool({go_name(result)})"
+        message = f"invalid operation: bool({go_type_name(result)})"
         raise ExprRuntimeError(message, self.source, 0)
 
 
@@ -84,7 +84,7 @@ def compile(
     ExprTypeError if it fails the static check.
     """
     env = env or Env()
-    source = replace_broken(source)
+    source = replace_invalid_utf8(source)
     builtin_names = [name for name in BUILTINS if name not in env.disabled]
     tree = parse(source, builtins=builtin_names, overridden=env.functions, max_nodes=max_nodes)
     type = check(tree, env, source)
@@ -92,7 +92,7 @@ def compile(
     if expect_bool and type.kind not in ("bool", "unknown"):
         raise ExprTypeError(f"expected bool, but got {type}")
     tree = optimise(tree, source)
-    # Lowering turns the tree into its executable form, whose `code` is the evaluating function.
+    # Lowering turns the tree into its executable form, whose `evaluator` is the evaluating function.
     form, local_count = lower(tree, env)
     names = frozenset(node.name for node in descendants(tree) if isinstance(node, Name))
-    return Program(source, type, names, form.code, local_count, expect_bool)
+    return Program(source, type, names, form.evaluator, local_count, expect_bool)

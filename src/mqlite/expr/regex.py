@@ -6,7 +6,7 @@ from __future__ import annotations
 from functools import lru_cache
 
 from .budget import Budget
-from .text import is_broken, replace_broken
+from .text import has_invalid_utf8, replace_invalid_utf8
 
 try:
     import re2
@@ -71,7 +71,7 @@ class Pattern:
         budget.visit(_SEARCH_COST)
         if isinstance(text, bytes):
             text = text.decode("utf-8", "surrogateescape")
-        data = replace_broken(text).encode()
+        data = replace_invalid_utf8(text).encode()
         worst_case_s = len(data) * self._seconds_per_byte
         if worst_case_s < _UNCHECKED_S:
             return self._compiled.search(data) is not None
@@ -122,7 +122,7 @@ def compile(pattern: str) -> Pattern:
     """Compiles a pattern for unanchored, linear-time matching. Raises PatternError."""
     if re2 is None:
         raise PatternError("the operator matches needs google-re2: pip install google-re2")
-    if is_broken(pattern):
+    if has_invalid_utf8(pattern):
         raise PatternError("error parsing regexp: invalid UTF-8")
     if "\\C" in pattern or not pattern.isascii():
         _refuse_non_go_syntax(pattern)

@@ -18,32 +18,32 @@ WHITE_SPACE = (
 _LONE_SURROGATE = re.compile("[\ud800-\udfff]")
 
 
-def to_bytes(text: str) -> bytes:
+def encode_go_string(text: str) -> bytes:
     """Returns the bytes that a string represents."""
     try:
         return text.encode("utf-8", "surrogateescape")
     except UnicodeEncodeError:
         # The caller passed a surrogate that does not represent a byte.
-        return replace_broken(text).encode()
+        return replace_invalid_utf8(text).encode()
 
 
-def from_bytes(data: bytes) -> str:
+def decode_go_string(data: bytes) -> str:
     """Returns the string that represents these bytes."""
     return data.decode("utf-8", "surrogateescape")
 
 
-def normalize_concatenated(text: str) -> str:
+def redecode_utf8(text: str) -> str:
     """Normalizes a string after a concatenation, in which two invalid byte sequences may have
     combined into a valid character."""
-    return from_bytes(to_bytes(text)) if is_broken(text) else text
+    return decode_go_string(encode_go_string(text)) if has_invalid_utf8(text) else text
 
 
-def replace_broken(text: str) -> str:
+def replace_invalid_utf8(text: str) -> str:
     """Replaces each invalid byte with U+FFFD."""
     return text if text.isascii() else _LONE_SURROGATE.sub("\ufffd", text)
 
 
-def is_broken(text: str) -> bool:
+def has_invalid_utf8(text: str) -> bool:
     """Whether a string holds bytes that are not valid UTF-8."""
     if text.isascii():
         return False
@@ -54,20 +54,20 @@ def is_broken(text: str) -> bool:
     return False
 
 
-def searchable_forms(*texts: str) -> Any:
+def to_bytes_if_any_invalid(*texts: str) -> Any:
     """Returns the strings in a form in which Python's search methods give Go's bytewise results.
 
     Valid UTF-8 can only match at character boundaries, so valid strings are returned unchanged. If
     any string is broken, all are converted to bytes.
     """
-    if any(map(is_broken, texts)):
-        return tuple(map(to_bytes, texts))
+    if any(map(has_invalid_utf8, texts)):
+        return tuple(map(encode_go_string, texts))
     return texts
 
 
 def byte_offset(text: str, index: int) -> int:
     """Converts a character index to a byte offset."""
-    return index if text.isascii() else len(to_bytes(text[:index]))
+    return index if text.isascii() else len(encode_go_string(text[:index]))
 
 
 def is_identifier_char(char: str) -> bool:

@@ -15,10 +15,10 @@ from typing import NamedTuple
 
 from .budget import Budget
 from .errors import EvaluationError
-from .gotime.clock import Duration, Month, Time, TimeZone, Weekday
 from .gotime.layout import RFC3339_NANO, STRING_LAYOUT, format_time
-from .text import to_bytes
-from .values import AnyMap, Environment, FunctionValue, Value, go_name, is_array, is_map, is_nil
+from .gotime.time_types import Duration, Month, Time, TimeZone, Weekday
+from .text import encode_go_string
+from .values import AnyMap, EnvValue, FunctionValue, Value, go_type_name, is_array, is_map, is_nil
 
 
 class _ContainerParts(NamedTuple):
@@ -68,7 +68,7 @@ def _format(
             return "".join(parts)
 
 
-def text_of(budget: Budget, value: Value) -> str:
+def format_as_text(budget: Budget, value: Value) -> str:
     """Formats a value like Go's `%v`. Strings are not quoted, even inside containers."""
     if type(value) is str:
         return value
@@ -78,7 +78,7 @@ def text_of(budget: Budget, value: Value) -> str:
             return _open_array(item)
         if is_map(item):
             return _open_map(budget, item)
-        return _open_struct(item) if isinstance(item, Environment) else None
+        return _open_struct(item) if isinstance(item, EnvValue) else None
 
     return _format(budget, value, open_container, _scalar_text)
 
@@ -93,7 +93,8 @@ def _open_map(budget: Budget, value: Value) -> _ContainerParts:
     """Opens a map, with its entries sorted by key."""
     if isinstance(value, AnyMap):
         entries = [
-            (text_of(budget, key), entry_value) for key, entry_value in value.entries.values()
+            (format_as_text(budget, key), entry_value)
+            for key, entry_value in value.entries.values()
         ]
     else:
         entries = list(value.items())
@@ -106,7 +107,7 @@ def _open_map(budget: Budget, value: Value) -> _ContainerParts:
     return _ContainerParts(members, "]" if entries else "map[]")
 
 
-def _open_struct(value: Environment) -> _ContainerParts:
+def _open_struct(value: EnvValue) -> _ContainerParts:
     prefixes = chain("{", repeat(" "))
     members = (
         (prefix, value.values[name])
@@ -127,7 +128,7 @@ def _scalar_text(value: Value) -> str:
     if isinstance(value, float):
         return _float_text(value)
     if isinstance(value, FunctionValue):
-        return go_name(value)
+        return go_type_name(value)
     if isinstance(value, Time):
         return format_time(value, STRING_LAYOUT)
     return str(value)
@@ -209,7 +210,7 @@ def _object_members(item: dict[str, Value], depth: int) -> Iterator[tuple[str, V
     indent = _indent(depth + 1)
     prefix = "{"
     # Go sorts the keys by their bytes.
-    for key in sorted(item, key=to_bytes):
+    for key in sorted(item, key=encode_go_string):
         yield f"{prefix}{indent}{_quoted(key)}: ", item[key]
         prefix = ","
 
@@ -246,7 +247,7 @@ def _json_scalar(value: Value) -> str:
             return _json_time(value)
         case TimeZone():  # Go's `time.Location` is a struct without exported fields
             return "{}"
-    raise EvaluationError(f"json: unsupported type: {go_name(value)}")
+    raise EvaluationError(f"json: unsupported type: {go_type_name(value)}")
 
 
 def _json_time(value: Time) -> str:

@@ -16,7 +16,7 @@ Walk: TypeAlias = Generator[Generator[Any, Any, Any], Any, T]
 """A recursive function as a generator: it yields other walks, and finally returns a `T`."""
 
 
-def done(value: T) -> Walk[T]:
+def completed_walk(value: T) -> Walk[T]:
     """Returns a walk that makes no recursive call and only returns `value`."""
     return value
     yield  # unreachable, but makes this function a generator

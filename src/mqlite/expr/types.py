@@ -28,7 +28,7 @@ class Signature:
 
     parameters: tuple[Type, ...]
     result: Type
-    results: int = 1
+    result_count: int = 1
     """How many values the Go function returns. The checker refuses a call if there are more than
     two."""
 
@@ -67,15 +67,15 @@ class Type:
         return self.kind == "array"
 
     @property
-    def item(self) -> Type:
+    def element_or_unknown(self) -> Type:
         """The element type, or UNKNOWN if there is none."""
         return self.element or UNKNOWN
 
     @property
-    def go_item(self) -> Type:
+    def declared_element(self) -> Type:
         """The element type according to the Go type alone, ignoring what was inferred from a
         literal."""
-        return ANY if self.name == "[]interface {}" else self.item
+        return ANY if self.name == "[]interface {}" else self.element_or_unknown
 
 
 UNKNOWN = Type("unknown", "unknown")
@@ -93,14 +93,14 @@ TIME = Type("time.Time", "time")
 DURATION = Type("time.Duration", "duration")
 MONTH = Type("time.Month", "month")
 WEEKDAY = Type("time.Weekday", "weekday")
-LOCATION = Type("*time.Location", "location")
+TIME_ZONE = Type("*time.Location", "location")
 
 ARRAY = Type("[]interface {}", "array", element=ANY)
 STRINGS = Type("[]string", "array", element=STRING)
 BYTES = Type("[]uint8", "array", element=UINT8)
 MAP = Type("map[string]interface {}", "map", element=ANY, key=STRING)
 STRING_MAP = Type("map[string]string", "map", element=STRING, key=STRING)
-GROUPS = Type("map[interface {}][]interface {}", "map", element=ARRAY, key=ANY)
+GROUP_BY_MAP = Type("map[interface {}][]interface {}", "map", element=ARRAY, key=ANY)
 """The result type of `groupBy`."""
 PAIRS_MAP = Type("map[interface {}]interface {}", "map", element=ANY, key=ANY)
 """The result type of `fromPairs`."""
@@ -119,7 +119,7 @@ def function_type(signature: Signature, receiver: Type | None = None) -> Type:
     return Type(f"func({shown}) {signature.result}", "function", signature=signature)
 
 
-def assignable(value: Type, target: Type) -> bool:
+def is_assignable(value: Type, target: Type) -> bool:
     """Returns whether Go can assign a value of type `value` to a variable of type `target`.
 
     The answer is False if either type is UNKNOWN, so a rule that accepts unknown types must test
@@ -135,7 +135,7 @@ def assignable(value: Type, target: Type) -> bool:
 # -- rules --------------------------------------------------------------------------------
 
 
-class CheckFailed(Exception):
+class TypeCheckError(Exception):
     """A static check has failed. The exception's message is shown to the user."""
 
 
@@ -151,14 +151,14 @@ def unary_type(op: str, operand: Type) -> Type:
         return operand
     elif operand.is_unknown:
         return UNKNOWN
-    raise CheckFailed(f"invalid operation: {op} (mismatched type {operand})")
+    raise TypeCheckError(f"invalid operation: {op} (mismatched type {operand})")
 
 
 def binary_type(op: str, left: Type, right: Type) -> Type:
     """The type of an infix operation; raises CheckFailed."""
     result = _OPERATORS[op](left, right)
     if result is None:
-        raise CheckFailed(f"invalid operation: {op} (mismatched types {left} and {right})")
+        raise TypeCheckError(f"invalid operation: {op} (mismatched types {left} and {right})")
     return result
 
 
@@ -175,12 +175,15 @@ def conditional_type(then: Type, otherwise: Type) -> Type:
     """The type of a conditional whose branches have these types."""
     if then.is_nil or otherwise.is_nil:
         return otherwise if then.is_nil else then
-    if not assignable(then, otherwise):
+    if not is_assignable(then, otherwise):
         return UNKNOWN
     if then.is_array and otherwise.is_array:
         # Two array types with the same name may still differ in their element types.
-        then_fits_otherwise = assignable(then.item, otherwise.item)
-        if not (then_fits_otherwise and assignable(otherwise.item, then.item)):
+        then_fits_otherwise = is_assignable(then.element_or_unknown, otherwise.element_or_unknown)
+        if not (
+            then_fits_otherwise
+            and is_assignable(otherwise.element_or_unknown, then.element_or_unknown)
+        ):
             return array_of(UNKNOWN)
     return then
 
@@ -230,7 +233,7 @@ def _coalesce_rule(left: Type, right: Type) -> Type | None:
     """The rule of `??`, which gives its right operand if the left one is nil."""
     if left.is_nil or right.is_nil:
         return right if left.is_nil else left
-    return left if assignable(right, left) else UNKNOWN
+    return left if is_assignable(right, left) else UNKNOWN
 
 
 def _in_rule(left: Type, right: Type) -> Type | None:
@@ -239,12 +242,12 @@ def _in_rule(left: Type, right: Type) -> Type | None:
     if right.kind in ("struct", "time") and left.kind in ("string", "unknown"):
         return BOOL
     if right.kind == "map" and right.key is not None:
-        if not left.is_unknown and not assignable(left, right.key):
-            raise CheckFailed(f"cannot use {left} as type {right.key} in map key")
+        if not left.is_unknown and not is_assignable(left, right.key):
+            raise TypeCheckError(f"cannot use {left} as type {right.key} in map key")
         return BOOL
     if right.is_array:
-        if not _comparable(left, right.item):
-            raise CheckFailed(f"cannot use {left} as type {right.item} in array")
+        if not _comparable(left, right.element_or_unknown):
+            raise TypeCheckError(f"cannot use {left} as type {right.element_or_unknown} in array")
         return BOOL
     if right.is_unknown or (left.is_unknown and right.kind == "string"):
         return BOOL
@@ -307,7 +310,7 @@ _OPERATORS: dict[str, _OperatorRule] = {
 # -- members ------------------------------------------------------------------------------
 
 
-class KeyRefused(Exception):
+class KeyTypeError(Exception):
     """The static check of `base[key]` or `get(base, key)` has failed because of `key`, so the error
     is reported at the position of `key` in the expression."""
 
@@ -324,45 +327,47 @@ def member_type(base: Type, key: Type, name: object, *, method: bool) -> Type:
         return _map_value_type(base, base.key, key)
     if base.is_array:
         if key.kind not in ("integer", "unknown"):
-            raise KeyRefused(f"array elements can only be selected using an integer (got {key})")
-        return base.item
+            raise KeyTypeError(f"array elements can only be selected using an integer (got {key})")
+        return base.element_or_unknown
     if isinstance(name, str):
         shown = "nil" if base.is_nil else base
-        raise CheckFailed(f"type {shown} has no {'method' if method else 'field'} {name}")
-    raise CheckFailed(f"type {base}[{key}] is undefined")
+        raise TypeCheckError(f"type {shown} has no {'method' if method else 'field'} {name}")
+    raise TypeCheckError(f"type {base}[{key}] is undefined")
 
 
-def type_of_get(base: Type, key: Type) -> Type:
+def get_builtin_type(base: Type, key: Type) -> Type:
     """The type of get(base, key); raises CheckFailed or KeyRefused."""
     if base.is_unknown:
         return UNKNOWN
     if base.kind == "map" and base.key is not None:
         return _map_value_type(base, base.key, key)
     if not base.is_array:
-        raise CheckFailed(f"type {base} does not support indexing")
+        raise TypeCheckError(f"type {base} does not support indexing")
     if key.kind not in ("integer", "unknown"):
-        raise KeyRefused(f"non-integer slice index {key}")
-    return base.item
+        raise KeyTypeError(f"non-integer slice index {key}")
+    return base.element_or_unknown
 
 
 def _map_value_type(base: Type, wanted: Type, key: Type) -> Type:
-    if not key.is_unknown and not assignable(key, wanted):
-        raise KeyRefused(f"cannot use {key} to get an element from {base}")
-    return base.item
+    if not key.is_unknown and not is_assignable(key, wanted):
+        raise KeyTypeError(f"cannot use {key} to get an element from {base}")
+    return base.element_or_unknown
 
 
 # -- arguments ----------------------------------------------------------------------------
 
 
 class ArgumentMismatch(NamedTuple):
-    """A mismatch between a call and a signature. `argument` is the index of the wrong argument, or
+    """A mismatch between a call and a signature. `argument_index` is the index of the wrong argument, or
     None if the number of arguments is wrong."""
 
     message: str
-    argument: int | None = None
+    argument_index: int | None = None
 
 
-def count_mismatch(name: str, signature: Signature, count: int) -> ArgumentMismatch | None:
+def find_argument_count_mismatch(
+    name: str, signature: Signature, count: int
+) -> ArgumentMismatch | None:
     """Returns the mismatch if the number of arguments is wrong, otherwise None."""
     wanted = len(signature.parameters)
     if count == wanted:
@@ -372,7 +377,7 @@ def count_mismatch(name: str, signature: Signature, count: int) -> ArgumentMisma
     )
 
 
-def argument_mismatch(
+def find_argument_type_mismatch(
     name: str, wanted: Type, argument_type: Type, index: int
 ) -> ArgumentMismatch | None:
     """Returns the mismatch if an argument has the wrong type, otherwise None."""
@@ -390,7 +395,7 @@ def _accepts(wanted: Type, argument_type: Type) -> bool:
         return wanted is ANY
     if wanted.is_number and argument_type.kind == "integer":
         return True
-    return argument_type.is_unknown or assignable(argument_type, wanted)
+    return argument_type.is_unknown or is_assignable(argument_type, wanted)
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,14 +19,14 @@ MIN_INT = -(2**63)
 MAX_INT = 2**63 - 1
 
 
-def wrap(number: int) -> int:
+def wrap_to_int64(number: int) -> int:
     """Wraps an integer to 64-bit two's complement."""
     if MIN_INT <= number <= MAX_INT:
         return number
     return ((number - MIN_INT) & 0xFFFF_FFFF_FFFF_FFFF) + MIN_INT
 
 
-def truncate(number: float) -> int:
+def truncate_to_int64(number: float) -> int:
     """Truncates a float toward zero. NaN and out-of-range values give the smallest integer."""
     if not -9223372036854775808.0 <= number < 9223372036854775808.0:
         return MIN_INT
@@ -40,7 +40,7 @@ class Int64(int):
 
     @classmethod
     def wrapped(cls, number: int) -> Int64:
-        return cls(wrap(number))
+        return cls(wrap_to_int64(number))
 
 
 class Uint8(int):
@@ -52,7 +52,7 @@ class Uint8(int):
 class NilArray(list[Any]):
     """A nil slice, which is empty but equal to nil. `name` is its Go type name.
 
-    Its only instances are `NIL_ANYS` and `NIL_STRINGS`, which must not be modified.
+    Its only instances are `NIL_ARRAY` and `NIL_STRINGS`, which must not be modified.
     """
 
     __slots__ = ("name",)
@@ -62,14 +62,14 @@ class NilArray(list[Any]):
         self.name = name
 
 
-class Ints(list[int]):
+class WrappedIntRange(list[int]):
     """A `[]int` that a Python range cannot represent, because it wraps around from the largest
     integer to the smallest."""
 
     __slots__ = ()
 
 
-NIL_ANYS = NilArray("[]interface {}")
+NIL_ARRAY = NilArray("[]interface {}")
 NIL_STRINGS = NilArray("[]string")
 
 
@@ -97,23 +97,23 @@ class AnyMap:
     `name` is its Go type name, and `missing` is the value that reading an absent key returns.
     """
 
-    __slots__ = ("entries", "missing", "name")
+    __slots__ = ("default_value", "entries", "name")
 
     def __init__(self, name: str, missing: Value) -> None:
         self.name = name
-        self.missing = missing
+        self.default_value = missing
         self.entries: dict[Hashable, tuple[Value, Value]] = {}
-        """The original key and the value of each entry, by `key_of(key)`."""
+        """The original key and the value of each entry, by `hashable_map_key(key)`."""
 
     def __len__(self) -> int:
         return len(self.entries)
 
     def get(self, key: Value) -> Value:
-        entry = self.entries.get(key_of(key))
-        return self.missing if entry is None else entry[1]
+        entry = self.entries.get(hashable_map_key(key))
+        return self.default_value if entry is None else entry[1]
 
     def put(self, key: Value, value: Value) -> None:
-        self.entries[key_of(key)] = (key, value)
+        self.entries[hashable_map_key(key)] = (key, value)
 
 
 class FunctionValue:
@@ -127,7 +127,7 @@ class FunctionValue:
         self.signature = signature
 
 
-class Environment:
+class EnvValue:
     """The value of `$env`: a struct whose fields are the variables.
 
     `name` is its Go type name, and `fields` maps Go's field names to the variable names in
@@ -142,7 +142,7 @@ class Environment:
         self.values = values
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Environment) and self.values is other.values
+        return isinstance(other, EnvValue) and self.values is other.values
 
     def __hash__(self) -> int:
         return id(self.values)
@@ -168,7 +168,7 @@ _GO_TYPE_NAMES: dict[type, str] = {
     list: "[]interface {}",
     tuple: "[]string",
     range: "[]int",
-    Ints: "[]int",
+    WrappedIntRange: "[]int",
     Pair: "[2]interface {}",
     Pairs: "[][2]interface {}",
     dict: "map[string]interface {}",
@@ -181,33 +181,33 @@ _GO_KIND_NAMES: dict[type, str] = {
     NilArray: "slice",
     tuple: "slice",
     range: "slice",
-    Ints: "slice",
+    WrappedIntRange: "slice",
     bytes: "slice",
     Pairs: "slice",
     Pair: "array",
     dict: "map",
     StringMap: "map",
     AnyMap: "map",
-    Environment: "struct",
+    EnvValue: "struct",
 }
 
 
-def register_names(names: Mapping[type, str]) -> None:
-    """Adds the Go names of classes from other modules to the table that `go_name` reads."""
+def register_go_type_names(names: Mapping[type, str]) -> None:
+    """Adds the Go names of classes from other modules to the table that `go_type_name` reads."""
     _GO_TYPE_NAMES.update(names)
 
 
-def go_name(value: Value) -> str:
+def go_type_name(value: Value) -> str:
     """Returns the name of a value's Go type, for error messages."""
     name = _GO_TYPE_NAMES.get(type(value))
     # The classes that are not in the table, such as `AnyMap`, carry their Go name in `name`.
     return str(value.name) if name is None else name
 
 
-def kind_name(value: Value) -> str:
+def go_kind_name(value: Value) -> str:
     """Returns the name of a value's Go kind, which is the category of its type, such as "slice" or
     "map"."""
-    return _GO_KIND_NAMES.get(type(value)) or go_name(value)
+    return _GO_KIND_NAMES.get(type(value)) or go_type_name(value)
 
 
 def is_int(value: Value) -> bool:
@@ -235,31 +235,31 @@ def is_nil(value: Value) -> bool:
     return value is None or type(value) is NilArray
 
 
-def mismatch(value: Value, wanted: str) -> EvaluationError:
+def type_mismatch_error(value: Value, wanted: str) -> EvaluationError:
     """Returns Go's error for a value that does not have the `wanted` type."""
-    actual = "nil" if value is None else go_name(value)
+    actual = "nil" if value is None else go_type_name(value)
     return EvaluationError(f"interface conversion: interface {{}} is {actual}, not {wanted}")
 
 
-def need_string(value: Value) -> str:
+def require_string(value: Value) -> str:
     """Returns the value if it is a string, and otherwise raises EvaluationError."""
     if type(value) is str:
         return value
-    raise mismatch(value, "string")
+    raise type_mismatch_error(value, "string")
 
 
-def truth(value: Value) -> bool:
+def require_bool(value: Value) -> bool:
     """Returns the value if it is a boolean, and otherwise raises EvaluationError."""
     if value is True or value is False:
         return bool(value)
-    raise mismatch(value, "bool")
+    raise type_mismatch_error(value, "bool")
 
 
 # Python hashes nested tuples recursively without a limit, so deeper keys could overflow the stack.
 _MAX_KEY_DEPTH = 100
 
 
-def key_of(value: Value, depth: int = 0) -> tuple[object, ...]:
+def hashable_map_key(value: Value, depth: int = 0) -> tuple[object, ...]:
     """Returns the dict key under which an `AnyMap` stores this Go map key. It includes the type,
     because Go's map keys of different types are never equal.
 
@@ -267,7 +267,11 @@ def key_of(value: Value, depth: int = 0) -> tuple[object, ...]:
     it is nested too deeply.
     """
     if type(value) is Pair and depth < _MAX_KEY_DEPTH:
-        return ("pair", key_of(value[0], depth + 1), key_of(value[1], depth + 1))
+        return (
+            "pair",
+            hashable_map_key(value[0], depth + 1),
+            hashable_map_key(value[1], depth + 1),
+        )
     if is_array(value) or is_map(value):
-        raise EvaluationError(f"runtime error: hash of unhashable type {go_name(value)}")
+        raise EvaluationError(f"runtime error: hash of unhashable type {go_type_name(value)}")
     return (type(value), value)

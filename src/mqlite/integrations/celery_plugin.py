@@ -26,7 +26,7 @@ start_directory = ""
 """The current directory when Celery was imported; empty if it had been deleted."""
 
 
-def watch_django() -> None:
+def watch_django_connections() -> None:
     """Watches for new Django connections. They must be configured from the site's first request on,
     even if that sends no task."""
     if "django" in sys.modules:
@@ -47,7 +47,7 @@ def _register() -> None:
     TRANSPORT_ALIASES["mqlite"] = f"{_INTEGRATION}.transport:KombuTransport"
     with suppress(OSError):
         start_directory = os.getcwd()
-    watch_django()
+    watch_django_connections()
 
 
 _register()

@@ -13,10 +13,10 @@ from typing import Any, Final, Literal, NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from mqlite.receiver.outcomes import Abandon, Outcome, Reject
-from mqlite.receiver.replies import PREFIX as REPLIES
+from mqlite.receiver.replies import REPLY_QUEUE_PREFIX as REPLIES
 from mqlite.requests import settling
 from mqlite.requests.base import Request
-from mqlite.requests.hooks import Handling
+from mqlite.requests.hooks import HandlerCall
 from mqlite.requests.jobs import Enqueue
 from mqlite.requests.publishing import Publish
 from mqlite.requests.receiving import Receive, ReceiveDeferred
@@ -46,7 +46,7 @@ _ATTRIBUTE_BY_FIELD: Final = {
 }
 
 
-class Activity(NamedTuple):
+class SpanDescription(NamedTuple):
     """The operation that a span describes.
 
     `destination` is the queue or topic, or empty if there are several. `messages` holds the
@@ -79,37 +79,37 @@ class Activity(NamedTuple):
         if self.destination.startswith(REPLIES):
             common["messaging.destination.temporary"] = True
         if len(self.messages) == 1:
-            return common | identify(self.messages[0])
+            return common | message_id_attributes(self.messages[0])
         return common | {"messaging.batch.message_count": len(self.messages)}
 
 
-def of_request(request: Request[Any]) -> Activity | None:
+def describe_request(request: Request[Any]) -> SpanDescription | None:
     """Describes a request; returns None unless it sends, receives or settles messages."""
     settlement_name = _SETTLEMENTS.get(type(request))
     match request:
         case Send(queue=str(queue)):
-            return Activity("send", "send", queue, request.messages)
+            return SpanDescription("send", "send", queue, request.messages)
         case Publish(topic=str(topic)):
-            return Activity("send", "publish", topic, request.messages)
+            return SpanDescription("send", "publish", topic, request.messages)
         # `Gather` makes a job wait for child jobs, and may also enqueue them.
         case Enqueue(jobs=jobs) | Gather(jobs=[_, *_] as jobs):
             queue = jobs[0].queue if len({job.queue for job in jobs}) == 1 else ""
-            return Activity("send", "enqueue", queue, [job.message for job in jobs])
+            return SpanDescription("send", "enqueue", queue, [job.message for job in jobs])
         case Receive(queue=str(queue)) | ReceiveDeferred(queue=str(queue)):
-            return Activity("receive", "receive", queue)
+            return SpanDescription("receive", "receive", queue)
         case settling.Settlement(queue=str(queue)) if settlement_name:
-            return Activity("settle", settlement_name, queue, [request])
+            return SpanDescription("settle", settlement_name, queue, [request])
         case settling.CompleteBatch() | settling.ReleaseBatch() if settlement_name:
-            return Activity("settle", settlement_name, request.queue, request.messages)
+            return SpanDescription("settle", settlement_name, request.queue, request.messages)
     return None
 
 
-def of_handling(call: Handling) -> Activity:
+def describe_handler_call(call: HandlerCall) -> SpanDescription:
     """Describes a call of a message handler."""
-    return Activity("process", "process", call.queue, call.messages)
+    return SpanDescription("process", "process", call.queue, call.messages)
 
 
-def identify(message: OutMessage | MessageData | settling.LeaseItem) -> SpanAttributes:
+def message_id_attributes(message: OutMessage | MessageData | settling.LeaseItem) -> SpanAttributes:
     """Returns the attributes that identify a message, omitting missing and empty ones."""
     return {
         name: value
@@ -118,7 +118,7 @@ def identify(message: OutMessage | MessageData | settling.LeaseItem) -> SpanAttr
     }
 
 
-def identify_sent(request: Request[Any], response: Any) -> SpanAttributes:
+def assigned_id_attributes(request: Request[Any], response: Any) -> SpanAttributes:
     """Returns the ids that mqlite assigned, if the request sent a single message."""
     match request, response:
         case Send(), [seq_number]:
@@ -133,7 +133,7 @@ def identify_sent(request: Request[Any], response: Any) -> SpanAttributes:
     return {}
 
 
-def carrying(request: Request[Any], context: Mapping[str, str]) -> Request[Any]:
+def with_trace_context(request: Request[Any], context: Mapping[str, str]) -> Request[Any]:
     """Returns the request with the trace context added to its messages' properties.
 
     The messages are copied, because the application may send the originals again.
@@ -164,7 +164,7 @@ def _with_trace_context(message: M, context: Mapping[str, str]) -> M:
     return replace(message, properties={**context, **message.properties})
 
 
-def failures(call: Handling) -> list[BaseException]:
+def handler_exceptions(call: HandlerCall) -> list[BaseException]:
     """Returns the distinct exceptions with which a handler failed.
 
     An `Abandon` or `Reject` counts as a failure; if it was raised `from` another exception, that
@@ -172,8 +172,8 @@ def failures(call: Handling) -> list[BaseException]:
     failures.
     """
     errors_by_id: dict[int, BaseException] = {}
-    # `decided` has each message's outcome, such as `Abandon`, or the handler's exception.
-    for message, outcome in zip(call.messages, call.decided, strict=True):
+    # `outcomes` has each message's outcome, such as `Abandon`, or the handler's exception.
+    for message, outcome in zip(call.messages, call.outcomes, strict=True):
         if isinstance(outcome, Abandon | Reject):
             outcome = outcome.__cause__ or outcome
         elif isinstance(outcome, Outcome) or getattr(message, "canceled", False):

@@ -15,9 +15,9 @@ from opentelemetry.trace import Link, NonRecordingSpan, Span, SpanContext, SpanK
 from mqlite import __version__
 from mqlite.errors import Closed, LockLost
 from mqlite.integrations import conventions
-from mqlite.integrations.conventions import Activity
+from mqlite.integrations.conventions import SpanDescription
 from mqlite.requests import hooks
-from mqlite.requests.hooks import Handling, Requesting
+from mqlite.requests.hooks import HandlerCall, RequestCall
 from mqlite.types.messages import MessageData
 
 __all__ = ["instrument", "uninstrument"]
@@ -45,8 +45,8 @@ def uninstrument() -> None:
 
 
 class _Spans:
-    """The hook that mqlite calls around each request (`requesting`) and each handler call
-    (`handling`). The request or handler runs at the `yield` of the context managers below."""
+    """The hook that mqlite calls around each request (`around_request`) and each handler call
+    (`around_handler`). The request or handler runs at the `yield` of the context managers below."""
 
     def __init__(self, tracer: trace.Tracer) -> None:
         self._tracer = tracer
@@ -55,8 +55,8 @@ class _Spans:
         handler's span, or the sender's if no handler has run. A receiver settles on another thread,
         so the token is the only way to find that span."""
 
-    def requesting(self, call: Requesting) -> AbstractContextManager[None]:
-        activity = conventions.of_request(call.request)
+    def around_request(self, call: RequestCall) -> AbstractContextManager[None]:
+        activity = conventions.describe_request(call.request)
         if activity is None:
             return nullcontext()
         methods_by_type = {
@@ -67,17 +67,17 @@ class _Spans:
         return methods_by_type[activity.type](activity, call)
 
     @contextmanager
-    def _sending(self, activity: Activity, call: Requesting) -> Generator[None]:
+    def _sending(self, activity: SpanDescription, call: RequestCall) -> Generator[None]:
         with self._span(activity) as span:
             carrier: dict[str, str] = {}
             propagate.inject(carrier)
-            call.request = conventions.carrying(call.request, carrier)
+            call.request = conventions.with_trace_context(call.request, carrier)
             yield
-            span.set_attributes(conventions.identify_sent(call.request, call.result))
+            span.set_attributes(conventions.assigned_id_attributes(call.request, call.result))
             _mark_error(span, call.error)
 
     @contextmanager
-    def _receiving(self, activity: Activity, call: Requesting) -> Generator[None]:
+    def _receiving(self, activity: SpanDescription, call: RequestCall) -> Generator[None]:
         """Creates the span after the receive has returned, so that empty polls create none."""
         start_time_ns = time.time_ns()
         yield
@@ -89,22 +89,24 @@ class _Spans:
                 _mark_error(span, call.error)
 
     @contextmanager
-    def handling(self, call: Handling) -> Generator[None]:
+    def around_handler(self, call: HandlerCall) -> Generator[None]:
         """Traces a handler call. Its parent is the sender's span, never the span that was current
         when the receiver started, perhaps days ago."""
         messages = call.messages
         parent = _sender_context(messages[0]) if len(messages) == 1 else Context()
-        with self._span(conventions.of_handling(call), self._link(messages), parent) as span:
+        with self._span(
+            conventions.describe_handler_call(call), self._link(messages), parent
+        ) as span:
             for message in messages:
                 # This replaces the sender's span, which `_link` has just remembered.
                 self._remember(message, span.get_span_context())
             yield
-            _mark_error(span, next(iter(conventions.failures(call)), None))
+            _mark_error(span, next(iter(conventions.handler_exceptions(call)), None))
 
     @contextmanager
-    def _settling(self, activity: Activity, call: Requesting) -> Generator[None]:
+    def _settling(self, activity: SpanDescription, call: RequestCall) -> Generator[None]:
         links = [
-            Link(span_context, conventions.identify(lease))
+            Link(span_context, conventions.message_id_attributes(lease))
             for lease in activity.messages
             if (span_context := self._unsettled.pop(lease.lock_token, None))
         ]
@@ -122,7 +124,7 @@ class _Spans:
     @contextmanager
     def _span(
         self,
-        activity: Activity,
+        activity: SpanDescription,
         links: Sequence[Link] = (),
         parent: Context | None = None,
         start_time_ns: int | None = None,
@@ -150,7 +152,7 @@ class _Spans:
         for message in messages:
             sender = trace.get_current_span(_sender_context(message)).get_span_context()
             if sender.is_valid:
-                links.append(Link(sender, conventions.identify(message)))
+                links.append(Link(sender, conventions.message_id_attributes(message)))
                 self._remember(message, sender)
         return links
 

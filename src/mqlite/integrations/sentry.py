@@ -15,10 +15,10 @@ from sentry_sdk.scope import add_global_event_processor
 from sentry_sdk.utils import event_from_exception
 
 from mqlite.integrations import conventions
-from mqlite.integrations.conventions import Activity
+from mqlite.integrations.conventions import SpanDescription
 from mqlite.receiver.outcomes import InvalidPayload, Outcome
 from mqlite.requests import hooks
-from mqlite.requests.hooks import Handling, Requesting
+from mqlite.requests.hooks import HandlerCall, RequestCall
 
 if TYPE_CHECKING:
     from sentry_sdk.traces import Span
@@ -55,13 +55,13 @@ class _SentryHook:
     """The hook that mqlite calls around each request and each handler call. It does nothing unless
     the current Sentry client has the integration."""
 
-    def requesting(self, call: Requesting) -> AbstractContextManager[None]:
-        activity = conventions.of_request(call.request)
+    def around_request(self, call: RequestCall) -> AbstractContextManager[None]:
+        activity = conventions.describe_request(call.request)
         if activity and activity.type == "send" and _integration():
             return _sending(activity, call)
         return nullcontext()
 
-    def handling(self, call: Handling) -> AbstractContextManager[None]:
+    def around_handler(self, call: HandlerCall) -> AbstractContextManager[None]:
         integration = _integration()
         return _handling(call, integration) if integration else nullcontext()
 
@@ -74,25 +74,25 @@ def _integration() -> MqliteIntegration | None:
 
 
 @contextmanager
-def _sending(activity: Activity, call: Requesting) -> Generator[None]:
+def _sending(activity: SpanDescription, call: RequestCall) -> Generator[None]:
     """Propagates the trace. As in Sentry's own integrations, a send gets a span only inside another
     span."""
     inside_span = sentry_sdk.get_current_span() is not None
     with _span(activity, "queue.publish") if inside_span else nullcontext() as span:
         headers = dict(sentry_sdk.get_current_scope().iter_trace_propagation_headers())
-        call.request = conventions.carrying(call.request, headers)
+        call.request = conventions.with_trace_context(call.request, headers)
         yield
         if span is not None:
-            span.set_attributes({**conventions.identify_sent(call.request, call.result)})
+            span.set_attributes({**conventions.assigned_id_attributes(call.request, call.result)})
             if call.error is not None:
                 span.status = "error"
 
 
 @contextmanager
-def _handling(call: Handling, integration: MqliteIntegration) -> Generator[None]:
+def _handling(call: HandlerCall, integration: MqliteIntegration) -> Generator[None]:
     """Gives a handler call its own scope and span, and reports its failures. The handler runs at
     the `yield`."""
-    activity = conventions.of_handling(call)
+    activity = conventions.describe_handler_call(call)
     with sentry_sdk.isolation_scope() as scope:
         scope.clear_breadcrumbs()
         scope.set_tag("mqlite.queue", activity.destination)
@@ -112,14 +112,14 @@ def _handling(call: Handling, integration: MqliteIntegration) -> Generator[None]
             waited_ms = time.time() * 1000 - min(each.enqueued_at_ms for each in call.messages)
             span.set_attribute("messaging.message.receive.latency", max(waited_ms, 0.0))
             yield
-            for error in conventions.failures(call):
+            for error in conventions.handler_exceptions(call):
                 span.status = "error"
                 if _is_unexpected(error):
                     event, hint = event_from_exception(error, {"type": "mqlite", "handled": False})
                     sentry_sdk.capture_event(event, hint)
 
 
-def _span(activity: Activity, op: str) -> Span:
+def _span(activity: SpanDescription, op: str) -> Span:
     attributes = {"sentry.op": op, "sentry.origin": "auto.queue.mqlite", **activity.attributes}
     return sentry_sdk.start_span(name=activity.span_name, attributes=attributes)
 

@@ -14,18 +14,18 @@ import anyio.to_thread
 import msgspec
 from mcp.server.mcpserver.exceptions import ToolError
 
-from mqlite.client.call import envelope_of, from_a_gateway
+from mqlite.client.call import decode_error_body, is_gateway_error
 from mqlite.client.retries import Attempt
-from mqlite.client.sync import Connections
-from mqlite.client.target import Target
+from mqlite.client.sync import BrokerConnectionPool
+from mqlite.client.target import ClientConfig
 from mqlite.errors import InvalidArgument
-from mqlite.transport.http import AttemptResult, Lost, Response, Unreached
-from mqlite.wire.contract import Rpc, Safety
+from mqlite.transport.http import AttemptResult, RequestNotSent, Response, ResponseNotReceived
+from mqlite.wire.contract import RetrySafety, Rpc
 from mqlite.wire.responses import NO_SUCH_PATH
 
 DEFAULT_ENDPOINT: Final = "http://127.0.0.1:6754"
 
-MAX_SHOWN: Final = 4000
+MAX_QUOTED_CHARS: Final = 4000
 """How many characters of an unexpected response an error message quotes."""
 
 _MAX_CONCURRENT_CALLS: Final = 32
@@ -37,7 +37,7 @@ def tool_error(code: str, text: str) -> ToolError:
     return ToolError(f"error: {code}: {text}")
 
 
-def endpoint_setting(text: str) -> str:
+def validate_endpoint_setting(text: str) -> str:
     """Validates the value of MQLITE_ENDPOINT, and returns it or the default. Raises InvalidArgument
     without quoting the value, which may contain a token."""
     endpoint = text.strip().rstrip("/") or DEFAULT_ENDPOINT
@@ -59,7 +59,7 @@ class BrokerClient:
     receive that was in progress.
     """
 
-    def __init__(self, target: Target) -> None:
+    def __init__(self, target: ClientConfig) -> None:
         self.target = target
         # A separate limit, so that long polls cannot use up the threads that read and write the MCP
         # protocol.
@@ -71,12 +71,12 @@ class BrokerClient:
         outcome = await self._exchange(rpc.path, msgspec.json.encode(request))
         if isinstance(outcome, Response) and 200 <= outcome.status < 300:
             return _json_object_text(outcome)
-        raise _error_for_outcome(outcome, self.target.base_url, rpc.safety is Safety.READ)
+        raise _error_for_outcome(outcome, self.target.base_url, rpc.safety is RetrySafety.READ)
 
     async def _exchange(self, path: str, body: bytes) -> AttemptResult:
-        connections = Connections(self.target)
+        connections = BrokerConnectionPool(self.target)
         timeout = self.target.timeouts.response_ms / 1000
-        attempt = Attempt(path, body, timeout, interruptible=True)
+        attempt = Attempt(path, body, timeout, aborted_on_close=True)
         try:
             return await anyio.to_thread.run_sync(
                 _send, connections, attempt, abandon_on_cancel=True, limiter=self._limiter
@@ -87,9 +87,9 @@ class BrokerClient:
             raise
 
 
-def _send(connections: Connections, attempt: Attempt) -> AttemptResult:
+def _send(connections: BrokerConnectionPool, attempt: Attempt) -> AttemptResult:
     with closing(connections):
-        return connections.attempt(attempt)
+        return connections.send_attempt(attempt)
 
 
 def _json_object_text(response: Response) -> str:
@@ -104,16 +104,16 @@ def _json_object_text(response: Response) -> str:
 
 
 def _error_for_outcome(outcome: AttemptResult, base_url: str, is_read_only: bool) -> ToolError:
-    """Returns the error for a failed request. `Unreached` means that the request was never sent,
-    and `Lost` that its response did not arrive."""
-    if isinstance(outcome, Response) and not from_a_gateway(outcome):
+    """Returns the error for a failed request. `RequestNotSent` means that the request was never sent,
+    and `ResponseNotReceived` that its response did not arrive."""
+    if isinstance(outcome, Response) and not is_gateway_error(outcome):
         return _error_for_response(outcome)
     if isinstance(outcome, Response):
         # A gateway, such as a proxy, has answered in the broker's place. The broker may still have
         # received the request, so treat its response as lost.
-        outcome = Lost(f"a gateway returned {_excerpt(outcome)}")
-    description = f"no response from the broker at {base_url}: {outcome.reason[:MAX_SHOWN]}"
-    if is_read_only or isinstance(outcome, Unreached):
+        outcome = ResponseNotReceived(f"a gateway returned {_excerpt(outcome)}")
+    description = f"no response from the broker at {base_url}: {outcome.reason[:MAX_QUOTED_CHARS]}"
+    if is_read_only or isinstance(outcome, RequestNotSent):
         return tool_error("unavailable", f"{description}; nothing was done")
     return tool_error("outcome_unknown", f"{description}; it may or may not have been done")
 
@@ -124,7 +124,7 @@ def _error_for_response(response: Response) -> ToolError:
     A broker that lacks the operation responds with the code `not_found`. We report `unsupported`
     instead, because an agent would take `not_found` to mean that a queue is missing.
     """
-    envelope = envelope_of(response)
+    envelope = decode_error_body(response)
     if envelope is None or not _ERROR_CODE.fullmatch(envelope.code):
         return _not_a_broker_error(response)
     lacks_operation = response.status == 404 and envelope.message.startswith(NO_SUCH_PATH)
@@ -141,4 +141,4 @@ def _not_a_broker_error(response: Response) -> ToolError:
 
 def _excerpt(response: Response) -> str:
     body = response.body.decode(errors="replace").strip()
-    return f"HTTP status {response.status} {body[:MAX_SHOWN]}"
+    return f"HTTP status {response.status} {body[:MAX_QUOTED_CHARS]}"

@@ -7,25 +7,25 @@ from typing import Final
 from mqlite.mcp.forwarding import Hints
 
 IDEMPOTENT: Final = Hints(idempotent=True)
-DESTRUCTIVE: Final = Hints(destructive=True, idempotent=True)
+DESTRUCTIVE_IDEMPOTENT: Final = Hints(destructive=True, idempotent=True)
 
 # Values for the `shown` parameter of `tool`: the arguments that control how a long result is
 # shortened.
-FULL_ONLY: Final = ("full",)
-PAGED: Final = ("offset", "full")
+FULL_OUTPUT_ARGUMENT: Final = ("full",)
+PAGING_ARGUMENTS: Final = ("offset", "full")
 
 # The constants below map argument names to their descriptions for the agent.
-QUEUE: Final = {"queue": "Name of the queue, or of a subscription."}
-LEASE: Final = {
-    **QUEUE,
+QUEUE_ARGUMENT: Final = {"queue": "Name of the queue, or of a subscription."}
+LEASE_ARGUMENTS: Final = {
+    **QUEUE_ARGUMENT,
     "seq_number": "The message's seq_number, as received.",
     "lock_token": "The message's lock_token, as received.",
 }
-BODY: Final = {"body": "The content, as text, stored in UTF-8. At most 1 MiB."}
-GROUP: Final = {
+BODY_ARGUMENTS: Final = {"body": "The content, as text, stored in UTF-8. At most 1 MiB."}
+GROUP_ARGUMENT: Final = {
     "group_id": (
         "Messages with the same group_id are delivered one at a time; group_fifo queues "
         "require one."
     )
 }
-JOB_ID: Final = {"id": "The id of the job, or the job_id of its message."}
+JOB_ID_ARGUMENT: Final = {"id": "The id of the job, or the job_id of its message."}

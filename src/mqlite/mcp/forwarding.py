@@ -18,12 +18,12 @@ from msgspec import inspect
 from msgspec.inspect import type_info
 
 from mqlite.errors import InvalidArgument
-from mqlite.mcp.broker import MAX_SHOWN, BrokerClient, tool_error
-from mqlite.mcp.shortening import SECTIONS, JsonObject, narrowed, shortened
+from mqlite.mcp.broker import MAX_QUOTED_CHARS, BrokerClient, tool_error
+from mqlite.mcp.shortening import OBSERVE_SECTIONS, JsonObject, limit_arguments, shorten_result
 from mqlite.requests.base import Request
-from mqlite.requests.checks import json_or_text, json_text
+from mqlite.requests.checks import parse_json, parse_json_or_text
 from mqlite.requests.queues import ListQueues
-from mqlite.wire.contract import BY_REQUEST, Rpc, Safety
+from mqlite.wire.contract import RPC_BY_REQUEST_TYPE, RetrySafety, Rpc
 
 ToolArguments = Mapping[str, Any]
 
@@ -50,44 +50,46 @@ async def forward(broker: BrokerClient, tool: Tool, request: JsonObject) -> str:
 
 
 class Tool(NamedTuple):
-    """An MCP tool. `rpc` is the broker operation that it calls, and `about` is its description for
+    """An MCP tool. `rpc` is the broker operation that it calls, and `description` is its description for
     the agent.
 
-    `request` builds the request body from validated arguments, and may raise InvalidArgument; by
-    default the arguments are the body. `run` sends the body to the broker, for most tools in a
+    `build_request` builds the request body from validated arguments, and may raise InvalidArgument; by
+    default the arguments are the body. `send_request` sends the body to the broker, for most tools in a
     single request. This module defines the functions that tools use in place of these defaults.
     """
 
     name: str
     rpc: Rpc
-    about: str
+    description: str
     arguments: tuple[Argument, ...]
     hints: Hints = Hints()
-    request: Callable[[ToolArguments], JsonObject] = dict
-    run: Callable[[BrokerClient, Tool, JsonObject], Awaitable[str]] = forward
+    build_request: Callable[[ToolArguments], JsonObject] = dict
+    send_request: Callable[[BrokerClient, Tool, JsonObject], Awaitable[str]] = forward
 
 
-def tool(
+def define_tool(
     request_type: type[Request[Any]],
     about: str,
     required: Mapping[str, str] = _EMPTY,
     optional: Mapping[str, str] = _EMPTY,
-    kinds: Mapping[str, JsonType] = _EMPTY,
-    shown: Sequence[str] = (),
+    argument_types: Mapping[str, JsonType] = _EMPTY,
+    display_arguments: Sequence[str] = (),
     **tool_fields: Any,
 ) -> Tool:
     """Defines the tool for a request type, and names it after that type.
 
     - `required` and `optional` map argument names to descriptions.
-    - `kinds` maps argument names to JSON types. By default an argument has the type of the
+    - `argument_types` maps argument names to JSON types. By default an argument has the type of the
       request's field, or is a string if there is no such field.
-    - `shown` lists the `_DISPLAY_ARGUMENTS` that the tool takes.
+    - `display_arguments` lists the `_DISPLAY_ARGUMENTS` that the tool takes.
     - `tool_fields` are further fields of the `Tool`.
     """
     request_info: Any = type_info(request_type)
-    json_types = {field.name: kind_of(field.type) for field in request_info.fields} | {**kinds}
+    json_types = {field.name: json_type_of(field.type) for field in request_info.fields} | {
+        **argument_types
+    }
     arguments = (
-        Argument(name, json_types.get(name, TEXT), text, required=descriptions is required)
+        Argument(name, json_types.get(name, STRING), text, required=descriptions is required)
         for descriptions in (required, optional)
         for name, text in descriptions.items()
     )
@@ -95,9 +97,9 @@ def tool(
     name = re.sub(r"\B([A-Z])", r"_\1", request_type.__name__).lower()
     return Tool(
         name,
-        BY_REQUEST[request_type],
+        RPC_BY_REQUEST_TYPE[request_type],
         about,
-        (*arguments, *map(_DISPLAY_ARGUMENTS.__getitem__, shown)),
+        (*arguments, *map(_DISPLAY_ARGUMENTS.__getitem__, display_arguments)),
         **tool_fields,
     )
 
@@ -107,11 +109,11 @@ async def call(broker: BrokerClient, tool: Tool, tool_arguments: ToolArguments) 
     ToolError."""
     tool_arguments = _normalized(tool.arguments, tool_arguments)
     try:
-        check(tool.arguments, tool_arguments)
-        # `narrowed` reduces a request whose response would be too long. `omitted` holds notes that
+        check_arguments(tool.arguments, tool_arguments)
+        # `limit_arguments` reduces a request whose response would be too long. `omitted` holds notes that
         # tell the agent what was left out.
-        tool_arguments, omitted = narrowed(tool.name, tool_arguments)
-        request = tool.request(
+        tool_arguments, omitted = limit_arguments(tool.name, tool_arguments)
+        request = tool.build_request(
             {
                 name: tool_arguments[name]
                 for name in tool_arguments
@@ -120,8 +122,10 @@ async def call(broker: BrokerClient, tool: Tool, tool_arguments: ToolArguments) 
         )
     except InvalidArgument as problem:
         raise tool_error(problem.code, str(problem)) from None
-    text = await tool.run(broker, tool, request)
-    return shortened(tool.name, text, tool_arguments, omitted, reads=tool.rpc.safety is Safety.READ)
+    text = await tool.send_request(broker, tool, request)
+    return shorten_result(
+        tool.name, text, tool_arguments, omitted, read_only=tool.rpc.safety is RetrySafety.READ
+    )
 
 
 def _normalized(expected: Sequence[Argument], tool_arguments: ToolArguments) -> ToolArguments:
@@ -135,7 +139,7 @@ def _normalized(expected: Sequence[Argument], tool_arguments: ToolArguments) -> 
     normalized = dict(tool_arguments)
     for name, json_type, _, required in expected:
         value = tool_arguments.get(name)
-        if not required and (value is None or (value == "" and json_type.accepted)):
+        if not required and (value is None or (value == "" and json_type.enum_values)):
             normalized.pop(name, None)
         elif isinstance(value, float) and value.is_integer() and abs(value) < 2**53:
             normalized[name] = int(value) if json_type is INTEGER else value
@@ -151,16 +155,16 @@ class _QueueListing(msgspec.Struct):
     queues: list[_ListedQueue] | None
 
 
-async def create_missing(broker: BrokerClient, tool: Tool, request: JsonObject) -> str:
+async def create_queue_if_missing(broker: BrokerClient, tool: Tool, request: JsonObject) -> str:
     """Sends CreateQueue only if the queue does not exist, because that request would reset an
     existing queue's settings. If a topic or subscription has the name, the broker reports the
     conflict."""
-    response_text = await broker.post(BY_REQUEST[ListQueues], {})
+    response_text = await broker.post(RPC_BY_REQUEST_TYPE[ListQueues], {})
     try:
         queues = msgspec.json.decode(response_text, type=_QueueListing).queues or []
     except msgspec.ValidationError:
         raise tool_error(
-            "internal", f"ListQueues returned no list of queues: {response_text[:MAX_SHOWN]}"
+            "internal", f"ListQueues returned no list of queues: {response_text[:MAX_QUOTED_CHARS]}"
         ) from None
     if any(queue.name == request["name"] and queue.kind == "queue" for queue in queues):
         return _EMPTY_RESPONSE
@@ -179,7 +183,9 @@ async def create_named_key(broker: BrokerClient, tool: Tool, request: JsonObject
         raise ToolError(f"{failure}; key id {request['id']}") from None
 
 
-async def with_uncounted(broker: BrokerClient, tool: Tool, request: JsonObject) -> str:
+async def list_attempts_including_uncounted(
+    broker: BrokerClient, tool: Tool, request: JsonObject
+) -> str:
     """Sends ListAttempts, and asks it to include the runs that did not count as attempts, such as
     snoozes. If the broker does not know the `uncounted` field, the request is repeated without
     it."""
@@ -191,12 +197,12 @@ async def with_uncounted(broker: BrokerClient, tool: Tool, request: JsonObject) 
     return await forward(broker, tool, request)
 
 
-def one_message(tool_arguments: ToolArguments) -> JsonObject:
+def build_send_request(tool_arguments: ToolArguments) -> JsonObject:
     """Builds the request of the `send` tool."""
     return {"queue": tool_arguments["queue"], "messages": [_message(tool_arguments)]}
 
 
-def one_job(tool_arguments: ToolArguments) -> JsonObject:
+def build_enqueue_request(tool_arguments: ToolArguments) -> JsonObject:
     """Builds the request of the `enqueue` tool, with the message's fields nested in the job."""
     message = _message(tool_arguments)
     job = {name: value for name, value in tool_arguments.items() if name not in message}
@@ -212,30 +218,30 @@ def _message(tool_arguments: ToolArguments) -> JsonObject:
     return message | {"body": base64.b64encode(tool_arguments["body"].encode()).decode()}
 
 
-def with_result(tool_arguments: ToolArguments) -> JsonObject:
+def decode_result_argument(tool_arguments: ToolArguments) -> JsonObject:
     """Decodes the `result` argument. A result may be any JSON value, but each argument must have a
     single type, so the agent passes the JSON in a string."""
     request = dict(tool_arguments)
     if "result" in request:
-        request["result"] = json_text(request["result"], "result")
+        request["result"] = parse_json(request["result"], "result")
     return request
 
 
-def with_value(tool_arguments: ToolArguments) -> JsonObject:
+def decode_value_argument(tool_arguments: ToolArguments) -> JsonObject:
     """Decodes the `value` argument as JSON, or else keeps it as text."""
     request = dict(tool_arguments)
     if "value" in request:
-        request["value"] = json_or_text(request["value"], "value")
+        request["value"] = parse_json_or_text(request["value"], "value")
     return request
 
 
-def with_start(tool_arguments: ToolArguments) -> JsonObject:
+def rename_start_argument(tool_arguments: ToolArguments) -> JsonObject:
     """Renames the `start` argument to the request's `offset`. As a tool argument, `offset` already
     pages through a shortened response."""
     return {"offset" if name == "start" else name: value for name, value in tool_arguments.items()}
 
 
-def with_reason(tool_arguments: ToolArguments) -> JsonObject:
+def rename_reason_argument(tool_arguments: ToolArguments) -> JsonObject:
     """Renames the `reason` argument to the request's `dead_letter_reason`."""
     request = dict(tool_arguments)
     if "reason" in request:
@@ -243,7 +249,7 @@ def with_reason(tool_arguments: ToolArguments) -> JsonObject:
     return request
 
 
-def bounded(tool_arguments: ToolArguments) -> JsonObject:
+def build_purge_request(tool_arguments: ToolArguments) -> JsonObject:
     """Builds the request of the `purge` tool, which requires either a positive `max` or `all`. The
     broker deletes every dead letter if `max` is missing or zero, and that must not happen by
     accident."""
@@ -267,66 +273,66 @@ class JsonType(NamedTuple):
     type: str
     description: str
     items: JsonType | None = None
-    accepted: Sequence[str] = ()
+    enum_values: Sequence[str] = ()
 
     def schema(self) -> dict[str, Any]:
         schema: dict[str, Any] = {"type": self.type}
         if self.items:
             schema["items"] = self.items.schema()
-        if self.accepted:
-            schema["enum"] = list(self.accepted)
+        if self.enum_values:
+            schema["enum"] = list(self.enum_values)
         return schema
 
 
-TEXT: Final = JsonType("string", "a string")
+STRING: Final = JsonType("string", "a string")
 INTEGER: Final = JsonType("integer", "an integer")
-SWITCH: Final = JsonType("boolean", "true or false")
+BOOLEAN: Final = JsonType("boolean", "true or false")
 
 
 def one_of(accepted: Sequence[str]) -> JsonType:
-    return JsonType("string", f"one of {', '.join(accepted)}", accepted=accepted)
+    return JsonType("string", f"one of {', '.join(accepted)}", enum_values=accepted)
 
 
 def array_of(items: JsonType) -> JsonType:
     return JsonType("array", f"an array, each item {items.description}", items)
 
 
-def kind_of(field: inspect.Type) -> JsonType:
+def json_type_of(field: inspect.Type) -> JsonType:
     """Returns the JSON type of a request's field. Types other than integers and lists are treated
     as strings."""
     match field:
         case inspect.IntType():
             return INTEGER
         case inspect.ListType():
-            return array_of(kind_of(field.item_type))
+            return array_of(json_type_of(field.item_type))
         case _:
-            return TEXT
+            return STRING
 
 
 class Argument(NamedTuple):
     name: str
-    kind: JsonType
-    about: str
+    json_type: JsonType
+    description: str
     required: bool = True
 
 
 _DISPLAY_ARGUMENTS: Final = {
     name: Argument(name, kind, about, required=False)
     for name, kind, about in (
-        ("section", one_of(SECTIONS), "Only this part of the snapshot."),
+        ("section", one_of(OBSERVE_SECTIONS), "Only this part of the snapshot."),
         ("offset", INTEGER, "Skip this many items, to continue a result that was shortened."),
-        ("full", SWITCH, "true: do not shorten the result, however long it is."),
+        ("full", BOOLEAN, "true: do not shorten the result, however long it is."),
     )
 }
 """The arguments that select part of the response. They are not sent to the broker."""
 
 
-def schema(expected: Sequence[Argument]) -> dict[str, Any]:
+def arguments_schema(expected: Sequence[Argument]) -> dict[str, Any]:
     """Returns the JSON schema of an object with exactly these arguments."""
     return {
         "type": "object",
         "properties": {
-            argument.name: {**argument.kind.schema(), "description": argument.about}
+            argument.name: {**argument.json_type.schema(), "description": argument.description}
             for argument in expected
         },
         "required": [argument.name for argument in expected if argument.required],
@@ -334,7 +340,7 @@ def schema(expected: Sequence[Argument]) -> dict[str, Any]:
     }
 
 
-def check(expected: Sequence[Argument], tool_arguments: Mapping[str, Any]) -> None:
+def check_arguments(expected: Sequence[Argument], tool_arguments: Mapping[str, Any]) -> None:
     """Raises InvalidArgument for an argument that is unknown, missing, of the wrong type or not an
     accepted value. The message never quotes a value, which may be a secret."""
     expected_by_name = {argument.name: argument for argument in expected}
@@ -342,17 +348,17 @@ def check(expected: Sequence[Argument], tool_arguments: Mapping[str, Any]) -> No
         if name not in expected_by_name:
             accepted = ", ".join(expected_by_name) or "none"
             raise InvalidArgument(f"unknown argument {name!r}; this tool takes {accepted}")
-        _check_json_type(name, expected_by_name[name].kind, value)
+        _check_json_type(name, expected_by_name[name].json_type, value)
     for name, argument in expected_by_name.items():
         if argument.required and name not in tool_arguments:
-            raise InvalidArgument(f"{name} is missing; it must be {argument.kind.description}")
+            raise InvalidArgument(f"{name} is missing; it must be {argument.json_type.description}")
 
 
 def _check_json_type(name: str, expected: JsonType, value: object) -> None:
     actual_type = _type_of(value)
     if actual_type != expected.type:
         raise InvalidArgument(f"{name} must be {expected.description}, got {actual_type}")
-    if expected.accepted and value not in expected.accepted:
+    if expected.enum_values and value not in expected.enum_values:
         raise InvalidArgument(f"{name} must be {expected.description}")
     if expected.items and isinstance(value, list):
         for position, item in enumerate(value):

@@ -1,13 +1,13 @@
 """The MCP tools for jobs and their steps.
 
-The positional parameters of `tool` are the request type (which also names the tool), the
+The positional parameters of `define_tool` are the request type (which also names the tool), the
 description for the agent, the required arguments and the optional arguments. Its keyword parameters
 are:
 
-- `kinds`: overrides the JSON types of arguments.
-- `request`: converts the agent's arguments to the request.
+- `argument_types`: overrides the JSON types of arguments.
+- `build_request`: converts the agent's arguments to the request.
 - `hints`: tells the MCP host whether the tool is destructive or idempotent.
-- `shown`: adds the arguments with which the agent controls how a long result is shortened.
+- `display_arguments`: adds the arguments with which the agent controls how a long result is shortened.
 """
 
 from __future__ import annotations
@@ -15,22 +15,22 @@ from __future__ import annotations
 from typing import Final
 
 from mqlite.mcp.common_arguments import (
-    BODY,
-    DESTRUCTIVE,
-    FULL_ONLY,
-    GROUP,
-    JOB_ID,
-    QUEUE,
+    BODY_ARGUMENTS,
+    DESTRUCTIVE_IDEMPOTENT,
+    FULL_OUTPUT_ARGUMENT,
+    GROUP_ARGUMENT,
+    JOB_ID_ARGUMENT,
+    QUEUE_ARGUMENT,
 )
 from mqlite.mcp.forwarding import (
     INTEGER,
-    TEXT,
+    STRING,
     array_of,
-    one_job,
+    build_enqueue_request,
+    decode_value_argument,
+    define_tool,
     one_of,
-    tool,
-    with_start,
-    with_value,
+    rename_start_argument,
 )
 from mqlite.requests import jobs, resumable
 from mqlite.types.jobs import JOB_STATES
@@ -44,19 +44,19 @@ _JOB_FILTERS: Final = {
 }
 
 JOB_TOOLS: Final = (
-    tool(
+    define_tool(
         jobs.Enqueue,
         "Send one message to a queue as a job, when you want its result, may cancel it, or "
         "it has to wait for other jobs. Returns the job with its id and state. With your "
         "own id the call is safe to retry; without one a retry creates a second job.",
-        {**QUEUE, **BODY},
+        {**QUEUE_ARGUMENT, **BODY_ARGUMENTS},
         {
             "id": (
                 "Your id of the job; a UUID by default. If a job already has it, nothing is "
                 "enqueued, and that job is returned."
             ),
             "subject": "A short label, which lists of jobs show.",
-            **GROUP,
+            **GROUP_ARGUMENT,
             "delay_ms": "Milliseconds before it is due.",
             "unique": (
                 "A key: while an unfinished job in the queue has this key, nothing is enqueued, "
@@ -65,32 +65,32 @@ JOB_TOOLS: Final = (
             "after": "Ids of jobs that have to be completed first. If one of them fails or is"
             " canceled, this job is canceled.",
         },
-        request=one_job,
-        kinds={"delay_ms": INTEGER, "after": array_of(TEXT)},
+        build_request=build_enqueue_request,
+        argument_types={"delay_ms": INTEGER, "after": array_of(STRING)},
     ),
-    tool(
+    define_tool(
         jobs.GetJob,
         "Return the state of a job, its arguments, progress and attempts, and its result or error; or "
         "wait until it finishes. It has finished when its state is completed, failed or "
         "canceled; otherwise call again to wait longer. A blocked job waits for its "
         "predecessors, or for what list_steps shows; a limited one for others with its limit_key. "
         "A finished job is kept for a day by default.",
-        JOB_ID,
+        JOB_ID_ARGUMENT,
         {
             "wait_time_ms": "How long to wait for its end, in milliseconds: 0 (the default) to"
             " 20000."
         },
-        shown=FULL_ONLY,
+        display_arguments=FULL_OUTPUT_ARGUMENT,
     ),
-    tool(
+    define_tool(
         jobs.ListJobs,
         "List jobs, the newest first, with their arguments but no results. After a full page there may be more:"
         " call it again with the seq_number of the last job as before_seq.",
         optional=_JOB_FILTERS,
-        kinds={"state": one_of(JOB_STATES)},
-        shown=FULL_ONLY,
+        argument_types={"state": one_of(JOB_STATES)},
+        display_arguments=FULL_OUTPUT_ARGUMENT,
     ),
-    tool(
+    define_tool(
         jobs.FindJobs,
         "Search jobs by their arguments, task or error, the newest first. One call examines about"
         " 10,000 jobs. Unless next_before_seq is 0 there may be more, even if it found none: call it"
@@ -101,55 +101,55 @@ JOB_TOOLS: Final = (
             "error": "Only if the error contains this text, in any case.",
             **_JOB_FILTERS,
         },
-        kinds={"state": one_of(JOB_STATES)},
-        shown=FULL_ONLY,
+        argument_types={"state": one_of(JOB_STATES)},
+        display_arguments=FULL_OUTPUT_ARGUMENT,
     ),
-    tool(
+    define_tool(
         jobs.RetryJob,
         "Retry a failed job, and restore the dependent jobs that its failure has canceled. Use it"
         " after the cause is fixed. The response lists the ids that are restored, and those that are"
         " still_canceled, usually because of another failed job. Needs a manage credential.",
-        JOB_ID,
+        JOB_ID_ARGUMENT,
     ),
-    tool(
+    define_tool(
         jobs.CancelJob,
         "Cancel a job permanently, even a running one, and every job that depends on it. "
         "Check the state in the response: a job that has already completed or failed keeps "
         "that state. Safe to retry.",
-        JOB_ID,
+        JOB_ID_ARGUMENT,
         {"reason": "The reason, stored as the error of the job."},
-        hints=DESTRUCTIVE,
+        hints=DESTRUCTIVE_IDEMPOTENT,
     ),
-    tool(
+    define_tool(
         resumable.ListSteps,
         "List what a job has saved, oldest first: steps, checkpoints, sleeps, waits, signals and"
         " gathers. waiting is what it waits for now: the kind wait needs signal_job with that name, and"
         " gather the jobs of list_children. If the response has next_after, call again with that as"
         " after.",
-        JOB_ID,
+        JOB_ID_ARGUMENT,
         {"after": "Only steps with a higher number.", "limit": "At most this many, up to 1000."},
-        shown=FULL_ONLY,
+        display_arguments=FULL_OUTPUT_ARGUMENT,
     ),
-    tool(
+    define_tool(
         resumable.ListChildren,
         "List the child jobs of a job's gather in order, with their states and results. If the"
         " response has next_offset, call again with that as start.",
-        {**JOB_ID, "name": "The name of a step of the kind gather, from list_steps."},
+        {**JOB_ID_ARGUMENT, "name": "The name of a step of the kind gather, from list_steps."},
         {"start": "Skip this many children.", "limit": "At most this many, up to 1000."},
-        request=with_start,
-        kinds={"start": INTEGER},
-        shown=FULL_ONLY,
+        build_request=rename_start_argument,
+        argument_types={"start": INTEGER},
+        display_arguments=FULL_OUTPUT_ARGUMENT,
     ),
-    tool(
+    define_tool(
         resumable.SignalJob,
         "Send a job the signal that it waits for, or will wait for. The first signal of a name wins"
         " and cannot be taken back; a later one returns duplicate: true. If the job's state is"
         " completed, the signal came too late; a failed job keeps it for retry_job. Safe to retry.",
-        {**JOB_ID, "name": "The name of the signal."},
+        {**JOB_ID_ARGUMENT, "name": "The name of the signal."},
         {
             "value": 'What the job receives: a string that holds JSON, such as {"ok": true}, or a text.'
         },
-        hints=DESTRUCTIVE,
-        request=with_value,
+        hints=DESTRUCTIVE_IDEMPOTENT,
+        build_request=decode_value_argument,
     ),
 )

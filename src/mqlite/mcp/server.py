@@ -16,11 +16,11 @@ from mcp.server.stdio import stdio_server
 
 from mqlite import __version__
 from mqlite.mcp.broker import BrokerClient, tool_error
-from mqlite.mcp.forwarding import Tool, call, schema
+from mqlite.mcp.forwarding import Tool, arguments_schema, call
 from mqlite.mcp.tools import INSTRUCTIONS, TOOLS
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.wire.codec import MAX_REQUEST_BYTES
-from mqlite.wire.contract import Safety
+from mqlite.wire.contract import RetrySafety
 
 NAME: Final = "mqlite-mcp"
 
@@ -33,7 +33,7 @@ _BY_NAME: Final = {tool.name: tool for tool in TOOLS}
 Context = ServerRequestContext[Any]
 
 
-def server(broker: BrokerClient) -> Server[Any]:
+def create_server(broker: BrokerClient) -> Server[Any]:
     """Returns a server whose tools forward to `broker`.
 
     It uses the SDK's low-level `Server`, which advertises only tools, keeps their schemas
@@ -68,7 +68,7 @@ def server(broker: BrokerClient) -> Server[Any]:
 
 def serve(broker: BrokerClient) -> None:
     """Serve one host on standard input and output, until it closes the input."""
-    anyio.run(_serve, server(broker))
+    anyio.run(_serve, create_server(broker))
 
 
 class _Requests(io.StringIO):
@@ -101,11 +101,11 @@ async def _serve(mcp_server: Server[Any]) -> None:
 
 
 def _tool_description(tool: Tool) -> types.Tool:
-    is_read_only = tool.rpc.safety is Safety.READ
+    is_read_only = tool.rpc.safety is RetrySafety.READ
     return types.Tool(
         name=tool.name,
-        description=tool.about,
-        input_schema=schema(tool.arguments),
+        description=tool.description,
+        input_schema=arguments_schema(tool.arguments),
         annotations=types.ToolAnnotations(
             read_only_hint=is_read_only,
             destructive_hint=tool.hints.destructive,

@@ -16,14 +16,16 @@ import msgspec
 
 from mqlite.types.queues import QueueConfig
 
-MAX_RESULT: Final = 48_000
+MAX_RESULT_CHARS: Final = 48_000
 """The size limit in characters. Common hosts refuse a result of more than 25,000 tokens."""
-SECTIONS: Final = ("queues", "messages", "storage", "maintenance", "http")
+OBSERVE_SECTIONS: Final = ("queues", "messages", "storage", "maintenance", "http")
 """The parts of the metrics snapshot that the `observe` tool returns."""
 
 JsonObject = dict[str, Any]
 
-_BUDGET: Final = MAX_RESULT - 1_500  # The rest is reserved for the notes about what was omitted.
+_BUDGET: Final = (
+    MAX_RESULT_CHARS - 1_500
+)  # The rest is reserved for the notes about what was omitted.
 _FIELD_LENGTHS: Final = (40_000, 16_000, 4_000, 1_000)
 """The lengths to which long fields are cut, tried in order. They are multiples of four, so that a
 truncated base64 body can be decoded."""
@@ -58,7 +60,7 @@ _CURSORS: Final[dict[str, Callable[[JsonObject, JsonObject], tuple[str, Any]]]] 
 dropped item. It returns the name and value of the argument that requests the next page."""
 
 
-def narrowed(tool: str, arguments: Mapping[str, Any]) -> tuple[Mapping[str, Any], list[str]]:
+def limit_arguments(tool: str, arguments: Mapping[str, Any]) -> tuple[Mapping[str, Any], list[str]]:
     """Limits `receive_deferred` to as many messages as fit into a result, so that no lock token is
     lost. Returns the arguments, and notes on what was left out."""
     if tool != "receive_deferred" or arguments.get("full"):
@@ -70,21 +72,21 @@ def narrowed(tool: str, arguments: Mapping[str, Any]) -> tuple[Mapping[str, Any]
     return {**arguments, "seq_numbers": seqs[:_MAX_DEFERRED]}, [f"{note} with those"]
 
 
-def shortened(
+def shorten_result(
     tool: str,
     text: str,
     display_arguments: Mapping[str, Any],
     omitted: Sequence[str],
     *,
-    reads: bool,
+    read_only: bool,
 ) -> str:
     """Returns the broker's JSON response `text`, shortened if it is too long.
 
     `display_arguments` has the agent's choices: `full` turns shortening off, `offset` skips items
     of the main list, and `section` selects one part of an `observe` result. `omitted` has the notes
-    that `narrowed` returned.
+    that `limit_arguments` returned.
 
-    `reads` says that the tool is read-only. Only then are items dropped, because the agent needs
+    `read_only` says that the tool is read-only. Only then are items dropped, because the agent needs
     the lock token of every message that it has received.
     """
     full, offset, section = (
@@ -92,7 +94,7 @@ def shortened(
         max(display_arguments.get("offset", 0), 0),
         display_arguments.get("section"),
     )
-    if not (offset or section or omitted) and (full or len(text) <= MAX_RESULT):
+    if not (offset or section or omitted) and (full or len(text) <= MAX_RESULT_CHARS):
         return text
     result: JsonObject = json.loads(text)
     notes = [*omitted]
@@ -121,7 +123,7 @@ def shortened(
     if tool in _LOCKING_TOOLS and not _fits(result):
         notes.append(_keep_only_leases(result))
     if (
-        reads
+        read_only
         and tool not in _SINGLE_ITEM_TOOLS
         and not _fits(result)
         and isinstance(result.get(main_list), list)

@@ -3,15 +3,15 @@
 Each tool maps to one operation of the broker. There are deliberately few tools with few arguments,
 because every option is another way to misuse a tool.
 
-The positional parameters of `tool` are the request type (which also names the tool), the
+The positional parameters of `define_tool` are the request type (which also names the tool), the
 description for the agent, the required arguments and the optional arguments. Its keyword parameters
 are:
 
-- `kinds`: overrides the JSON types of arguments.
-- `request`: converts the agent's arguments to the request.
-- `run`: replaces the function that sends the request to the broker.
+- `argument_types`: overrides the JSON types of arguments.
+- `build_request`: converts the agent's arguments to the request.
+- `send_request`: replaces the function that sends the request to the broker.
 - `hints`: tells the MCP host whether the tool is destructive or idempotent.
-- `shown`: adds the arguments with which the agent controls how a long result is shortened.
+- `display_arguments`: adds the arguments with which the agent controls how a long result is shortened.
 """
 
 from __future__ import annotations
@@ -19,30 +19,30 @@ from __future__ import annotations
 from typing import Final
 
 from mqlite.mcp.common_arguments import (
-    BODY,
-    DESTRUCTIVE,
-    FULL_ONLY,
-    GROUP,
+    BODY_ARGUMENTS,
+    DESTRUCTIVE_IDEMPOTENT,
+    FULL_OUTPUT_ARGUMENT,
+    GROUP_ARGUMENT,
     IDEMPOTENT,
-    JOB_ID,
-    LEASE,
-    PAGED,
-    QUEUE,
+    JOB_ID_ARGUMENT,
+    LEASE_ARGUMENTS,
+    PAGING_ARGUMENTS,
+    QUEUE_ARGUMENT,
 )
 from mqlite.mcp.forwarding import (
+    BOOLEAN,
     INTEGER,
-    SWITCH,
     Hints,
     array_of,
-    bounded,
-    create_missing,
+    build_purge_request,
+    build_send_request,
     create_named_key,
-    one_message,
+    create_queue_if_missing,
+    decode_result_argument,
+    define_tool,
+    list_attempts_including_uncounted,
     one_of,
-    tool,
-    with_reason,
-    with_result,
-    with_uncounted,
+    rename_reason_argument,
 )
 from mqlite.mcp.job_tools import JOB_TOOLS
 from mqlite.requests import (
@@ -58,7 +58,7 @@ from mqlite.requests import (
 )
 from mqlite.types.jobs import JOB_STATES
 from mqlite.types.keys import KEY_SORTS, PERMISSIONS
-from mqlite.types.messages import STATES
+from mqlite.types.messages import MESSAGE_STATES
 
 INSTRUCTIONS: Final = (
     "mqlite is a durable message queue. Messages are delivered at least once, so the "
@@ -97,126 +97,126 @@ INSTRUCTIONS: Final = (
 _KEY_ID: Final = {"id": "Public id of the key: 32 lowercase hexadecimal characters."}
 
 TOOLS: Final = (
-    tool(
+    define_tool(
         reports.Observe,
         "Observe the whole broker: message counts of every queue, and since the broker started"
         " what was done, how long storage took, maintenance, filter failures and HTTP requests."
         " Look at collection.state first: unless it is available, counts are missing, not zero."
         " Needs a monitor or manage credential.",
-        shown=("section", "offset", "full"),
+        display_arguments=("section", "offset", "full"),
     ),
-    tool(
+    define_tool(
         reports.ListStats,
         "Count the messages of every queue by state, with those that have failed and will "
         "be retried (retrying), the age of the oldest, and what is paused. Start here; "
         "observe returns far more. Needs a monitor or manage credential.",
-        shown=PAGED,
+        display_arguments=PAGING_ARGUMENTS,
     ),
-    tool(
+    define_tool(
         queues.ListQueues,
         "List the queues and subscriptions with their settings.",
-        shown=PAGED,
+        display_arguments=PAGING_ARGUMENTS,
     ),
-    tool(
+    define_tool(
         queues.CreateQueue,
         "Create a queue with default settings: a lock of 30 seconds, a dead letter after 10"
         " deliveries, no time to live. A queue that exists keeps its settings and messages.",
         {"name": "Name of the queue: 1 to 255 bytes, no control characters."},
         hints=IDEMPOTENT,
-        run=create_missing,
+        send_request=create_queue_if_missing,
     ),
-    tool(
+    define_tool(
         sending.Send,
         "Send one message to a queue or topic. Returns its seq_number; 0 means that no "
         "subscription of the topic took it. Sending again creates a second message, unless "
         "the queue has a dedup window and both have the same message_id.",
         {
             "queue": "Name of the queue or topic.",
-            **BODY,
+            **BODY_ARGUMENTS,
         },
         {
             "message_id": "Your id of the message, for duplicate detection.",
-            **GROUP,
+            **GROUP_ARGUMENT,
         },
-        request=one_message,
+        build_request=build_send_request,
     ),
-    tool(
+    define_tool(
         receiving.Receive,
         "Receive messages and lock them (peek-lock). Each has a body in base64, a seq_number and"
         " a lock_token to settle it with, and locked_until_ms, when the lock ends. Settle every"
         " message you receive: complete, abandon, reject or defer. One that is not settled in"
         " time is delivered again, and after too many deliveries becomes a dead letter. An empty"
         " list means that there was nothing to receive.",
-        QUEUE,
+        QUEUE_ARGUMENT,
         {
             "max_messages": "At most this many: 1 (the default) to 256.",
             "wait_time_ms": "How long to wait for the first message, in milliseconds: 0 (the"
             " default) to 20000.",
         },
-        shown=FULL_ONLY,
+        display_arguments=FULL_OUTPUT_ARGUMENT,
     ),
-    tool(
+    define_tool(
         settling.Complete,
         "Settle a received message as done, which removes it permanently. Safe to retry. "
         "lock_lost means that the lock ended first: the message may be delivered again, to "
         "you or to another consumer.",
-        LEASE,
+        LEASE_ARGUMENTS,
         {
             "result": "The result of its job, if it has a job_id: a string that holds JSON, such as"
             ' {"pages": 3}. At most 64 KiB by default.'
         },
-        hints=DESTRUCTIVE,
-        request=with_result,
+        hints=DESTRUCTIVE_IDEMPOTENT,
+        build_request=decode_result_argument,
     ),
-    tool(
+    define_tool(
         settling.Abandon,
         "Give a received message back, to be delivered again. The delivery counts: after too"
         " many the message becomes a dead letter.",
-        LEASE,
+        LEASE_ARGUMENTS,
         {
             "delay_ms": "Milliseconds before it is delivered again.",
             "error": "The error, which failures reports.",
         },
         hints=IDEMPOTENT,
     ),
-    tool(
+    define_tool(
         settling.Reject,
         "Move a received message to the dead letters, because delivering it again cannot help."
         " redrive brings dead letters back.",
-        LEASE,
+        LEASE_ARGUMENTS,
         {"reason": "The reason, stored with the dead letter."},
         hints=IDEMPOTENT,
-        request=with_reason,
+        build_request=rename_reason_argument,
     ),
-    tool(
+    define_tool(
         settling.Renew,
         "Extend the lock of a received message, to the queue's lock duration from now, so "
         "that it is not delivered to another consumer while you work on it. Call it well "
         "before locked_until_ms: a lock that has ended cannot be renewed.",
-        LEASE,
+        LEASE_ARGUMENTS,
     ),
-    tool(
+    define_tool(
         settling.Defer,
         "Set a received message aside: it is not delivered until receive_deferred requests "
         "its seq_number. Keep the number; peek with state deferred finds it again.",
-        LEASE,
+        LEASE_ARGUMENTS,
         hints=IDEMPOTENT,
     ),
-    tool(
+    define_tool(
         receiving.ReceiveDeferred,
         "Receive and lock deferred messages by their numbers, with new lock tokens. Settle them"
         " like received ones. Numbers that are not deferred are skipped, and so are jobs that are"
         " blocked or limited.",
-        {**QUEUE, "seq_numbers": "The seq_numbers."},
-        shown=FULL_ONLY,
+        {**QUEUE_ARGUMENT, "seq_numbers": "The seq_numbers."},
+        display_arguments=FULL_OUTPUT_ARGUMENT,
     ),
-    tool(
+    define_tool(
         receiving.Peek,
         "List messages without locking or changing them. They cannot be settled: receive "
         "them for that. A dead letter has dead_letter_reason and dead_letter_description; "
         "failures has more. If the response has next_from_seq, there may be more, even if "
         "it has no messages: call again with that as from_seq.",
-        QUEUE,
+        QUEUE_ARGUMENT,
         {
             "state": "Only messages in this state.",
             "max": "At most this many: 32 by default, up to 1000.",
@@ -229,82 +229,90 @@ TOOLS: Final = (
             "explain": "true: add hold, which says why a message is not being delivered, and last_error.",
             "failure_group": "Only the messages of this group of list_failure_groups.",
         },
-        kinds={"state": one_of(STATES), "newest_first": SWITCH, "explain": SWITCH},
-        shown=FULL_ONLY,
+        argument_types={
+            "state": one_of(MESSAGE_STATES),
+            "newest_first": BOOLEAN,
+            "explain": BOOLEAN,
+        },
+        display_arguments=FULL_OUTPUT_ARGUMENT,
     ),
-    tool(
+    define_tool(
         receiving.Failures,
         "List the failed deliveries of a message with their errors, newest first. Check it "
         "before you redrive a dead letter.",
-        {**QUEUE, "seq_number": "The message's seq_number, as received or peeked."},
-        shown=PAGED,
+        {**QUEUE_ARGUMENT, "seq_number": "The message's seq_number, as received or peeked."},
+        display_arguments=PAGING_ARGUMENTS,
     ),
-    tool(
+    define_tool(
         receiving.Stats,
         "Count the messages of a queue by state, with the age of the oldest that is active or"
         " locked.",
-        QUEUE,
+        QUEUE_ARGUMENT,
     ),
-    tool(
+    define_tool(
         deadletters.Redrive,
         "Make dead letters of a queue active again, oldest first. Use it after the cause "
         "of their failure is fixed. If the response has complete: false, call again to "
         "continue. For a failed job prefer retry_job, which also restores its dependents; "
         "this tool only lists them as still_canceled.",
-        QUEUE,
+        QUEUE_ARGUMENT,
         {
             "max": "At most this many; by default all of them.",
             "seq_numbers": "Only the dead letters with these seq_numbers.",
         },
-        kinds={"seq_numbers": array_of(INTEGER)},
+        argument_types={"seq_numbers": array_of(INTEGER)},
     ),
-    tool(
+    define_tool(
         deadletters.Purge,
         "Delete dead letters of a queue permanently, oldest first. Give max, or all: true. "
         "Inspect them first, with peek and state dead_lettered. If the response has "
         "complete: false, call again to continue.",
-        QUEUE,
+        QUEUE_ARGUMENT,
         {
             "max": "At most this many: 1 or more.",
             "all": "true, instead of max: every dead letter of the queue.",
         },
         hints=Hints(destructive=True),
-        request=bounded,
-        kinds={"all": SWITCH},
+        build_request=build_purge_request,
+        argument_types={"all": BOOLEAN},
     ),
     *JOB_TOOLS,
-    tool(
+    define_tool(
         activity.ListWorkers,
         "List the workers: host, process, version, queues, capacity, memory, last heartbeat, and the"
         " jobs that each runs. A worker is dead after 30 seconds without a heartbeat.",
-        shown=PAGED,
+        display_arguments=PAGING_ARGUMENTS,
     ),
-    tool(
+    define_tool(
         activity.DrainWorker,
         "Tell a worker to finish its running jobs and exit. No tool starts it again. Needs a manage"
         " credential.",
         {"id": "The id of the worker, from list_workers."},
-        hints=DESTRUCTIVE,
+        hints=DESTRUCTIVE_IDEMPOTENT,
     ),
-    tool(
+    define_tool(
         activity.ListAttempts,
         "List the attempts of a job or message, oldest first: worker, waiting and running time, error"
         " and traceback. Starts that did not count, such as released ones, are included. Give either"
         " id, or queue and seq_number.",
-        optional={**JOB_ID, **QUEUE, "seq_number": "The seq_number of a message."},
-        run=with_uncounted,
-        shown=PAGED,
+        optional={
+            **JOB_ID_ARGUMENT,
+            **QUEUE_ARGUMENT,
+            "seq_number": "The seq_number of a message.",
+        },
+        send_request=list_attempts_including_uncounted,
+        display_arguments=PAGING_ARGUMENTS,
     ),
-    tool(
+    define_tool(
         activity.ListFailureGroups,
         "Group failed and retrying jobs and messages by task, exception type and location, the largest"
         " group first; the field dead counts the failed ones."
         " Start here to find out what is failing: list_attempts shows the traceback of a"
         " group's seq_number, and bulk_step acts on its id.",
         optional={"queue": "Only in this queue.", "task": "Only this task."},
-        shown=PAGED,
+        display_arguments=PAGING_ARGUMENTS,
     ),
-    tool(
+    define_tool(
         activity.ListTaskStats,
         "For each task: counts by state, and throughput, failure rate and percentiles of waiting and"
         " running time in a recent window.",
@@ -312,9 +320,9 @@ TOOLS: Final = (
             "queue": "Only in this queue.",
             "window_ms": "The window in milliseconds: an hour by default, up to 7 days.",
         },
-        shown=PAGED,
+        display_arguments=PAGING_ARGUMENTS,
     ),
-    tool(
+    define_tool(
         bulk.BulkStep,
         "Retry, cancel or delete all jobs and messages that match every given filter; at least one is"
         " required. One call changes up to 500 and returns their count. While the response has a"
@@ -336,14 +344,14 @@ TOOLS: Final = (
             "cursor": "From the previous response.",
         },
         hints=Hints(destructive=True),
-        kinds={
+        argument_types={
             "action": one_of(("retry", "cancel", "delete")),
             "states": array_of(one_of(JOB_STATES)),
-            "dry_run": SWITCH,
-            "restore": SWITCH,
+            "dry_run": BOOLEAN,
+            "restore": BOOLEAN,
         },
     ),
-    tool(
+    define_tool(
         keys.CreateKey,
         "Create an access key. Choose a random id first and keep it. The response holds "
         "the secret token, which is never shown again. Do not retry a call that failed "
@@ -358,10 +366,10 @@ TOOLS: Final = (
             "expires_at_ms": "When it expires, in milliseconds since 1970 in UTC; 0 (the default)"
             " is never."
         },
-        run=create_named_key,
-        kinds={"permissions": array_of(one_of(PERMISSIONS))},
+        send_request=create_named_key,
+        argument_types={"permissions": array_of(one_of(PERMISSIONS))},
     ),
-    tool(
+    define_tool(
         keys.ListKeys,
         "List access keys, including revoked and expired ones, without their tokens. "
         "next_after_id in the response is the after_id of the next page; the last page has "
@@ -371,13 +379,13 @@ TOOLS: Final = (
             "limit": "At most this many: 100 by default, up to 1000.",
             "sort": "id_asc (the default), or created_desc: the newest first.",
         },
-        kinds={"sort": one_of(KEY_SORTS)},
+        argument_types={"sort": one_of(KEY_SORTS)},
     ),
-    tool(
+    define_tool(
         keys.RevokeKey,
         "Revoke an access key by its id. That cannot be undone. Safe to retry. Needs a "
         "manage credential.",
         _KEY_ID,
-        hints=DESTRUCTIVE,
+        hints=DESTRUCTIVE_IDEMPOTENT,
     ),
 )

@@ -11,13 +11,13 @@ import msgspec
 
 from mqlite.observation.schema import Histogram, Observation, QueueGauges
 from mqlite.observation.vocabulary import (
-    AUTHENTICATION,
+    AUTHENTICATION_OUTCOMES,
     FILTER_STAGES,
-    OPERATIONS,
+    MAINTENANCE_TASKS,
+    OPERATION_KINDS,
     STORAGE_RESULTS,
-    TASKS,
 )
-from mqlite.types.messages import STATES
+from mqlite.types.messages import MESSAGE_STATES
 
 MAX_BYTES: Final = 32 * 1024 * 1024
 
@@ -77,7 +77,8 @@ def _check_queues(observed: Observation, queues: list[QueueGauges]) -> None:
     )
     for queue in queues:
         _require(
-            sum(getattr(queue, state) for state in STATES) + queue.unexpected == queue.retained,
+            sum(getattr(queue, state) for state in MESSAGE_STATES) + queue.unexpected
+            == queue.retained,
             f"the states of queue {queue.queue!r} do not add up to retained",
         )
 
@@ -88,17 +89,19 @@ def _check_labels(observed: Observation) -> None:
         (each.operation, each.outcome, each.error_code) for each in observed.storage.operations
     ]
     required_operations = (
-        (operation, *result) for operation in OPERATIONS for result in STORAGE_RESULTS
+        (operation, *result) for operation in OPERATION_KINDS for result in STORAGE_RESULTS
     )
     _require_complete("storage.operations", operations, required_operations)
-    _require_complete("maintenance", [each.task for each in observed.maintenance], TASKS)
+    _require_complete(
+        "maintenance", [each.task for each in observed.maintenance], MAINTENANCE_TASKS
+    )
     _require_complete("filters", [each.stage for each in observed.filters], FILTER_STAGES)
     _require_unique("messages", ((each.queue, each.event) for each in observed.messages))
     _require_unique("http.requests", ((each.rpc, each.code) for each in observed.http.requests))
     _require_unique("http.handlers", (each.rpc for each in observed.http.handlers))
     if observed.http.state == "available":
         outcomes = [each.outcome for each in observed.http.authentication]
-        _require_complete("http.authentication", outcomes, AUTHENTICATION)
+        _require_complete("http.authentication", outcomes, AUTHENTICATION_OUTCOMES)
 
 
 def _histograms(observed: Observation) -> Iterable[tuple[str, Histogram]]:

@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Final, Protocol
 
 from mqlite.observation.schema import FilterFailures, MessageEvents
-from mqlite.observation.vocabulary import EVENTS, FILTER_EVENTS, FILTER_STAGES, FilterStage
+from mqlite.observation.vocabulary import FILTER_EVENTS, FILTER_STAGES, MESSAGE_EVENTS, FilterStage
 from mqlite.runtime.locks import new_lock
 
 MAX_DELETED_QUEUES: Final = 1_000
@@ -32,10 +32,10 @@ class EventCount(Protocol):
     @property
     def queue_id(self) -> int: ...
     @property
-    def number(self) -> int: ...
+    def count(self) -> int: ...
 
 
-class EffectMeter:
+class MessageEventCounter:
     """Counts committed events by queue. Thread-safe.
 
     The counts of a live (existing) queue are kept by id, and those of a deleted queue by name.
@@ -67,14 +67,14 @@ class EffectMeter:
         be noticed only after the queue's deletion, and is then counted under this name."""
         self._filter_failures: dict[FilterStage, int] = dict.fromkeys(FILTER_STAGES, 0)
 
-    def count(self, effect: EventCount) -> None:
+    def count_event(self, effect: EventCount) -> None:
         """Adds one committed event to its queue's counts."""
         try:
-            self._counts_by_queue[effect.queue_id][effect.event] += effect.number
+            self._counts_by_queue[effect.queue_id][effect.event] += effect.count
         except KeyError:
             self._count_without_counter(effect)
 
-    def gone(self, queue_id: int, name: str = "") -> None:
+    def record_queue_deleted(self, queue_id: int, name: str = "") -> None:
         """Records that a queue was deleted. Its counts are kept, under its name if that is given or
         known."""
         with self._lock:
@@ -115,13 +115,13 @@ class EffectMeter:
             for event, count in counts.items()
         ]
 
-    def by_queue(self) -> dict[int, Mapping[str, int]]:
+    def counts_by_queue_id(self) -> dict[int, Mapping[str, int]]:
         """Returns the counts by queue id. The counts of all deleted queues are added up under 0,
         which is no queue's id."""
         with self._lock:
             return {0: self._deleted_total.copy(), **self._counts_by_queue}
 
-    def queues(self) -> set[int]:
+    def counted_queue_ids(self) -> set[int]:
         """Returns the ids of the queues that have counts and are not known to be deleted."""
         with self._lock:
             return set(self._counts_by_queue)
@@ -134,18 +134,18 @@ class EffectMeter:
         """Counts an event that has no counter yet: a queue's first event, or a filter failure."""
         stage = FILTER_EVENTS.get(effect.event)
         if stage is not None:
-            self._filter_failures[stage] += effect.number
-        elif effect.event in EVENTS:
+            self._filter_failures[stage] += effect.count
+        elif effect.event in MESSAGE_EVENTS:
             self._count_first_event(effect)
 
     def _count_first_event(self, effect: EventCount) -> None:
         """Creates a queue's counters and counts the event. A deleted queue's event goes to the
         counts that are kept by name."""
-        counts = dict.fromkeys(EVENTS, 0)
+        counts = dict.fromkeys(MESSAGE_EVENTS, 0)
         with self._lock:
             deleted_name = self._deleted_names_by_id.get(effect.queue_id)
             if deleted_name is not None:
-                self._add_deleted(deleted_name, counts | {effect.event: effect.number})
+                self._add_deleted(deleted_name, counts | {effect.event: effect.count})
                 return
             name = self._name_of(effect.queue_id)
             if name is None:
@@ -155,7 +155,7 @@ class EffectMeter:
             counts = self._counts_by_queue.setdefault(effect.queue_id, counts)
         # If a signal interrupts this method, it is called again. So increment last, with no
         # function call at which the signal could strike, to avoid counting the event twice.
-        counts[effect.event] += effect.number
+        counts[effect.event] += effect.count
 
     def _add_deleted(self, name: str, counts: _EventCounts) -> None:
         """Adds a deleted queue's counts to those kept by name, and evicts the oldest names if there
@@ -167,7 +167,7 @@ class EffectMeter:
         self._deleted_total.update(counts)
         if not name:
             return
-        previous = self._deleted_counts_by_name.pop(name, dict.fromkeys(EVENTS, 0))
+        previous = self._deleted_counts_by_name.pop(name, dict.fromkeys(MESSAGE_EVENTS, 0))
         self._deleted_counts_by_name[name] = {
             event: previous[event] + number for event, number in counts.items()
         }
@@ -193,6 +193,6 @@ class EffectMeter:
 
 
 def _add(totals: dict[str, _EventCounts], name: str, counts: _EventCounts) -> None:
-    total = totals.setdefault(name, dict.fromkeys(EVENTS, 0))
+    total = totals.setdefault(name, dict.fromkeys(MESSAGE_EVENTS, 0))
     for event, number in counts.copy().items():
         total[event] += number

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from mqlite.errors import Canceled, Closed, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.observation.schema import ErrorDetail
-from mqlite.observation.vocabulary import Category, ErrorCode, StorageOutcome
+from mqlite.observation.vocabulary import ErrorCode, FailureCategory, StorageOutcome
 from mqlite.runtime.lazy_imports import hashlib
 
 _OUTCOMES: Final[dict[ErrorCode, StorageOutcome]] = {
@@ -24,11 +24,11 @@ class ServerFailure(Exception):
     """The HTTP status, if there was a response."""
 
 
-class ErrorReport(NamedTuple):
+class ErrorClassification(NamedTuple):
     """The classification of a failure: two metric labels, and an explanation for people."""
 
     code: ErrorCode
-    category: Category
+    category: FailureCategory
     explanation: str
     http_status: int | None = None
 
@@ -43,44 +43,54 @@ class ErrorReport(NamedTuple):
         return self.category == "interrupted"
 
 
-_CANCELED: Final = ErrorReport("canceled", "interrupted", "the caller stopped waiting")
-_CLOSED: Final = ErrorReport("closed", "interrupted", "the queue was closing")
-_BUSY: Final = ErrorReport(
+_CANCELED: Final = ErrorClassification("canceled", "interrupted", "the caller stopped waiting")
+_CLOSED: Final = ErrorClassification("closed", "interrupted", "the queue was closing")
+_BUSY: Final = ErrorClassification(
     "busy", "busy", "the database was in use for longer than the operation could wait"
 )
-_FULL: Final = ErrorReport(
+_FULL: Final = ErrorClassification(
     "full", "storage", "the disk is full, or the database has reached its size limit"
 )
-_IO: Final = ErrorReport("io", "storage", "the database could not be read or written")
-_GONE: Final = ErrorReport("io", "storage", "the database is not where it was opened")
-_CORRUPT: Final = ErrorReport("corrupt", "storage", "the database file is damaged")
-_NO_MEMORY: Final = ErrorReport("other", "storage", "SQLite is out of memory")
-_CONSTRAINT: Final = ErrorReport("other", "constraint", "a database constraint was violated")
-_SCHEMA: Final = ErrorReport("other", "schema", "the database schema is not the expected one")
-_UNKNOWN: Final = ErrorReport(
+_IO: Final = ErrorClassification("io", "storage", "the database could not be read or written")
+_GONE: Final = ErrorClassification("io", "storage", "the database is not where it was opened")
+_CORRUPT: Final = ErrorClassification("corrupt", "storage", "the database file is damaged")
+_NO_MEMORY: Final = ErrorClassification("other", "storage", "SQLite is out of memory")
+_CONSTRAINT: Final = ErrorClassification(
+    "other", "constraint", "a database constraint was violated"
+)
+_SCHEMA: Final = ErrorClassification(
+    "other", "schema", "the database schema is not the expected one"
+)
+_UNKNOWN: Final = ErrorClassification(
     "outcome_unknown",
     "outcome_unknown",
     "the acknowledgement was lost: it may or may not have been done; check before retrying",
 )
-_REJECTED: Final = ErrorReport(
+_REJECTED: Final = ErrorClassification(
     "application",
     "application",
     "the operation was refused as invalid, or rolled back by the program",
 )
-_OTHER: Final = ErrorReport(
+_OTHER: Final = ErrorClassification(
     "other",
     "other",
     "the operation failed unexpectedly; the private log has details",
 )
-_UNREACHABLE: Final = ErrorReport(
+_UNREACHABLE: Final = ErrorClassification(
     "connection", "unavailable", "the database server cannot be reached, or refuses service"
 )
-_DENIED: Final = ErrorReport(
+_DENIED: Final = ErrorClassification(
     "connection", "authentication", "the database server refuses the credentials"
 )
-_THROTTLED: Final = ErrorReport("busy", "rate_limit", "the database server limits the request rate")
+_THROTTLED: Final = ErrorClassification(
+    "busy", "rate_limit", "the database server limits the request rate"
+)
 
-_BY_STATUS: Final[dict[int | None, ErrorReport]] = {401: _DENIED, 403: _DENIED, 429: _THROTTLED}
+_BY_STATUS: Final[dict[int | None, ErrorClassification]] = {
+    401: _DENIED,
+    403: _DENIED,
+    429: _THROTTLED,
+}
 
 _CONNECTION_ERRORS: Final = ("OperationalError", "ConnectionTimeout")
 """The names of psycopg's exception classes for a failed connection."""
@@ -121,7 +131,7 @@ _BY_REASON: Final = {
 """The reports by `Unavailable.reason`, for errors that did not come from SQLite."""
 
 
-def fault_of(error: BaseException) -> ErrorReport:
+def classify_error(error: BaseException) -> ErrorClassification:
     """Classifies an error by its type and its chain of causes."""
     if isinstance(error, Canceled) or not isinstance(error, Exception):
         return _CANCELED
@@ -129,7 +139,7 @@ def fault_of(error: BaseException) -> ErrorReport:
         return _CLOSED
     if isinstance(error, OutcomeUnknown):
         return _UNKNOWN
-    name = sqlite_name(error).removeprefix("SQLITE_")
+    name = sqlite_error_name(error).removeprefix("SQLITE_")
     if name:
         key = name if name in _BY_SQLITE_NAME else name.partition("_")[0]
         return _BY_SQLITE_NAME.get(key, _OTHER)
@@ -140,7 +150,7 @@ def fault_of(error: BaseException) -> ErrorReport:
     return _REJECTED if isinstance(error, MqliteError) else _connection_report(error) or _OTHER
 
 
-def _connection_report(error: BaseException) -> ErrorReport | None:
+def _connection_report(error: BaseException) -> ErrorClassification | None:
     """Returns the report for a failed connection to a database server, or None for any other
     error."""
     for cause in _causes(error):
@@ -155,7 +165,7 @@ def _connection_report(error: BaseException) -> ErrorReport | None:
     return None
 
 
-def sqlite_name(error: BaseException) -> str:
+def sqlite_error_name(error: BaseException) -> str:
     """Returns SQLite's name for an error, such as SQLITE_IOERR_WRITE, or an empty string if it did
     not come from SQLite."""
     names = (getattr(each, "sqlite_errorname", None) for each in _causes(error))
@@ -170,11 +180,13 @@ def _causes(error: BaseException) -> Iterator[BaseException]:
         current = current.__cause__
 
 
-def detail(error: BaseException, fault: ErrorReport, step: str, at_ms: int) -> ErrorDetail:
+def make_error_detail(
+    error: BaseException, fault: ErrorClassification, step: str, at_ms: int
+) -> ErrorDetail:
     """Returns a description of a failure that is safe to show in metrics, because it has none of
     the error's own text. `fault` is the error's classification, and `step` is the name of the
     operation that failed."""
-    name = sqlite_name(error)
+    name = sqlite_error_name(error)
     fingerprint_source = "|".join((step, fault.code, fault.category, type(error).__name__, name))
     return ErrorDetail(
         at_ms=at_ms,

@@ -10,11 +10,11 @@ from copy import copy
 from time import perf_counter
 from typing import Any, Final, Protocol, TypeVar
 
-from mqlite.observation.faults import detail, fault_of
+from mqlite.observation.faults import classify_error, make_error_detail
 from mqlite.observation.reporting import FailureLog
 from mqlite.observation.schema import Diagnostics, ErrorDetail, MaintenanceTask, PassCounts
-from mqlite.observation.storage import Durations
-from mqlite.observation.vocabulary import STORAGE_BOUNDS, TASKS, TaskOutcome
+from mqlite.observation.storage import DurationHistogram
+from mqlite.observation.vocabulary import MAINTENANCE_TASKS, STORAGE_BUCKET_BOUNDS_S, TaskOutcome
 
 KEPT_FAILURES: Final = 8
 """How many of its latest failures each task keeps for diagnostics."""
@@ -36,7 +36,7 @@ class TaskPass:
         self.errors: list[tuple[str, BaseException]] = []
         self._task = task
 
-    def watched(self, run: Callable[[Any], T]) -> Callable[[Any], T]:
+    def with_error_recording(self, run: Callable[[Any], T]) -> Callable[[Any], T]:
         """Wraps `run`, which runs an operation, so that its errors are recorded in this pass."""
 
         def run_and_record(operation: Named) -> T:
@@ -51,7 +51,7 @@ class TaskPass:
 
         return run_and_record
 
-    def ended_by(self, error: BaseException) -> None:
+    def record_final_error(self, error: BaseException) -> None:
         """Records the error that ended the pass, unless one of its operations has already recorded
         it."""
         if all(recorded is not error for _, recorded in self.errors):
@@ -65,7 +65,7 @@ class _TaskStatistics:
         self.name = name
         self.enabled = False
         self.runs = PassCounts(success=0, error=0, interrupted=0)
-        self.durations = Durations(STORAGE_BOUNDS)
+        self.durations = DurationHistogram(STORAGE_BUCKET_BOUNDS_S)
         self.outcome: TaskOutcome = "never"
         self.last_run_at = 0
         self.last_success_at = 0
@@ -100,9 +100,9 @@ class MaintenanceMeter:
     def __init__(self, now: Callable[[], int], log: FailureLog) -> None:
         self._now = now
         self._log = log
-        self._tasks = {name: _TaskStatistics(name) for name in TASKS}
+        self._tasks = {name: _TaskStatistics(name) for name in MAINTENANCE_TASKS}
 
-    def declare(self, tasks: Iterable[str]) -> None:
+    def register_tasks(self, tasks: Iterable[str]) -> None:
         """Registers the store's tasks."""
         for name in tasks:
             self._tasks.setdefault(name, _TaskStatistics(name))
@@ -113,7 +113,7 @@ class MaintenanceMeter:
             self._tasks[name].enabled = True
 
     @contextmanager
-    def run(self, name: str) -> Iterator[TaskPass]:
+    def measure_pass(self, name: str) -> Iterator[TaskPass]:
         """Measures a `with` block as one pass of a task.
 
         An exception in the block is logged, counted and suppressed. One that is not an `Exception`,
@@ -124,7 +124,7 @@ class MaintenanceMeter:
         try:
             yield task_pass
         except BaseException as error:
-            task_pass.ended_by(error)
+            task_pass.record_final_error(error)
             if not isinstance(error, Exception):
                 raise
         finally:
@@ -143,14 +143,14 @@ class MaintenanceMeter:
             return
         failed = False
         for operation_name, error in task_pass.errors:
-            fault = fault_of(error)
-            error_detail = detail(error, fault, operation_name, task.last_run_at)
+            fault = classify_error(error)
+            error_detail = make_error_detail(error, fault, operation_name, task.last_run_at)
             if fault.interrupted:
-                self._log.interrupted("maintenance.interrupted", error_detail, task=task.name)
+                self._log.log_interruption("maintenance.interrupted", error_detail, task=task.name)
             else:
                 failed = True
                 task.failures.append(error_detail)
-                self._log.failed("maintenance.failure", error_detail, error, task=task.name)
+                self._log.log_failure("maintenance.failure", error_detail, error, task=task.name)
         if failed:
             task.runs.error += 1
             task.outcome = "failed"
@@ -165,5 +165,5 @@ class MaintenanceMeter:
         task.last_success_at = task.last_run_at
         if task.failure_streak:
             task.recovered_at = task.last_run_at
-            self._log.recovered(task.name, task.failure_streak, task.last_run_at)
+            self._log.log_recovery(task.name, task.failure_streak, task.last_run_at)
             task.failure_streak = 0

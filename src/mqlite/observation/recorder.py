@@ -5,13 +5,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from mqlite.observation.effects import EffectMeter
+from mqlite.observation.effects import MessageEventCounter
 from mqlite.observation.maintenance import MaintenanceMeter
 from mqlite.observation.reporting import FailureLog
 from mqlite.observation.storage import StorageMeter
 
 
-class Recorder:
+class StoreMeters:
     """A store's meters for message events, storage operations and maintenance. They start at zero
     when the store opens."""
 
@@ -26,9 +26,9 @@ class Recorder:
         `logger`."""
         log = FailureLog(logger)
         self.started_at_ms = now()
-        self.merge_others: Callable[[], None] = lambda: None
+        self.merge_other_processes: Callable[[], None] = lambda: None
         """Adds other processes' counts to the meters. A store that shares its counters replaces
         this."""
-        self.effects = EffectMeter(name_of)
+        self.message_events = MessageEventCounter(name_of)
         self.storage = StorageMeter(now, log)
         self.maintenance = MaintenanceMeter(now, log)

@@ -20,7 +20,7 @@ from msgspec.structs import asdict
 from mqlite.observation.schema import ErrorDetail
 from mqlite.runtime.locks import new_lock
 
-ATTRIBUTE: Final = "diagnostic"
+DIAGNOSTIC_ATTRIBUTE: Final = "diagnostic"
 RATE_LIMIT_S: Final = 1.0
 """Each kind of failure is logged at most once in this interval. Under overload, thousands of
 operations fail, and logging them all would be slow, because each record in the diagnostic log waits
@@ -28,7 +28,7 @@ for the disk."""
 
 _MAX_TRACKED_KINDS: Final = 256
 
-MAX_CHARS: Final = 500
+MAX_ERROR_CHARS: Final = 500
 """The maximum length of an error's text in the log."""
 
 _SECRET_NAMES: Final = (
@@ -76,7 +76,7 @@ class FailureLog:
         """For each event and fingerprint: when it was last logged, and how often it was suppressed
         since."""
 
-    def failed(
+    def log_failure(
         self, event: str, failure: ErrorDetail, error: BaseException, **subject: str
     ) -> None:
         """Logs a failure with the error's redacted text. An unexpected error also gets a redacted
@@ -85,16 +85,16 @@ class FailureLog:
         if fields is not None:
             unexpected = failure.category == "other"
             # The field "provider" holds the error's own text.
-            fields["provider"] = redacted(_error_text(error))
+            fields["provider"] = redact_secrets(_error_text(error))
             self._write(logging.ERROR, fields, _redacted_copy(error) if unexpected else None)
 
-    def interrupted(self, event: str, interruption: ErrorDetail, **subject: str) -> None:
+    def log_interruption(self, event: str, interruption: ErrorDetail, **subject: str) -> None:
         """Logs an operation that was stopped on purpose."""
         fields = self._fields(logging.INFO, event, interruption, subject)
         if fields is not None:
             self._write(logging.INFO, fields)
 
-    def recovered(self, task: str, failures: int, at_ms: int) -> None:
+    def log_recovery(self, task: str, failures: int, at_ms: int) -> None:
         """Logs that a task has succeeded after `failures` consecutive failed passes."""
         self._write(
             logging.WARNING,
@@ -142,7 +142,7 @@ class FailureLog:
             if name != "event"
         )
         line = f"{fields['event']} {' '.join(pairs)}"
-        self._logger.log(level, "%s", line, exc_info=trace, extra={ATTRIBUTE: fields})
+        self._logger.log(level, "%s", line, exc_info=trace, extra={DIAGNOSTIC_ATTRIBUTE: fields})
 
 
 def _error_text(error: BaseException) -> str:
@@ -156,7 +156,7 @@ def _redacted_copy(error: BaseException) -> BaseException:
     because a traceback prints the message."""
     kind = type(error)
     stand_in_class = type(kind.__name__, (Exception,), {"__module__": kind.__module__})
-    replacement: BaseException = stand_in_class(redacted(str(error)))
+    replacement: BaseException = stand_in_class(redact_secrets(str(error)))
     if error.__cause__ is not None:
         replacement.__cause__ = _redacted_copy(error.__cause__)
     return replacement.with_traceback(error.__traceback__)
@@ -168,16 +168,16 @@ def _quoted_if_needed(value: str | int) -> str:
     return text if plain and text else json.dumps(text)
 
 
-def redacted(text: str) -> str:
-    """Returns the text as one line of at most `MAX_CHARS` characters, without anything that looks
+def redact_secrets(text: str) -> str:
+    """Returns the text as one line of at most `MAX_ERROR_CHARS` characters, without anything that looks
     like a secret.
 
     Lone surrogates, which undecodable file names produce, are escaped, because they cannot be
     written to a file.
     """
     # Truncate first, with a wide margin, so that the patterns never run on a huge text.
-    text = text[: 8 * MAX_CHARS].encode(errors="backslashreplace").decode()
+    text = text[: 8 * MAX_ERROR_CHARS].encode(errors="backslashreplace").decode()
     line = " ".join(text.split())
     for pattern, replacement in _SECRETS:
         line = pattern.sub(replacement, line)
-    return line if len(line) <= MAX_CHARS else line[: MAX_CHARS - 1] + "…"
+    return line if len(line) <= MAX_ERROR_CHARS else line[: MAX_ERROR_CHARS - 1] + "…"

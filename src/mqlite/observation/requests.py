@@ -5,8 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from mqlite.observation.schema import Authentication, HandlerDuration, Http, Requests
-from mqlite.observation.storage import Durations
-from mqlite.observation.vocabulary import AUTHENTICATION, REQUEST_BOUNDS, AuthenticationOutcome
+from mqlite.observation.storage import DurationHistogram
+from mqlite.observation.vocabulary import (
+    AUTHENTICATION_OUTCOMES,
+    REQUEST_BUCKET_BOUNDS_S,
+    AuthenticationOutcome,
+)
 
 
 class _RpcStatistics:
@@ -18,7 +22,7 @@ class _RpcStatistics:
     def __init__(self, codes: Iterable[str]) -> None:
         self.counts = dict.fromkeys(codes, 0)
         self.seconds = dict.fromkeys(self.counts, 0.0)
-        self.handler = Durations(REQUEST_BOUNDS)
+        self.handler = DurationHistogram(REQUEST_BUCKET_BOUNDS_S)
 
 
 class RequestMeter:
@@ -39,7 +43,9 @@ class RequestMeter:
         self._codes = tuple(codes)
         self._rpcs = {label: _RpcStatistics(self._codes) for label in sorted(rpcs)}
         self._optional_rpcs = frozenset(optional_rpcs)
-        self._authentication: dict[AuthenticationOutcome, int] = dict.fromkeys(AUTHENTICATION, 0)
+        self._authentication: dict[AuthenticationOutcome, int] = dict.fromkeys(
+            AUTHENTICATION_OUTCOMES, 0
+        )
 
     def count_request(
         self, label: str, code: str, seconds: float, handler_seconds: float | None
@@ -56,7 +62,7 @@ class RequestMeter:
         if handler_seconds is not None:
             rpc.handler.add(handler_seconds)
 
-    def authenticated(self, outcome: AuthenticationOutcome) -> None:
+    def count_authentication(self, outcome: AuthenticationOutcome) -> None:
         """Counts the final outcome of a request's authentication."""
         self._authentication[outcome] += 1
 

@@ -92,7 +92,7 @@ class Runtime(Part):
 
 
 class MessageEvents(Part):
-    """The count of one message event in one queue; see `vocabulary.EVENTS`."""
+    """The count of one message event in one queue; see `vocabulary.MESSAGE_EVENTS`."""
 
     queue: str
     event: str

@@ -14,12 +14,12 @@ from time import perf_counter
 from types import TracebackType
 from typing import Any, Final, Protocol
 
-from mqlite.observation.faults import detail, fault_of
+from mqlite.observation.faults import classify_error, make_error_detail
 from mqlite.observation.reporting import FailureLog
 from mqlite.observation.schema import Bucket, ErrorDetail, Histogram, StorageOperation
 from mqlite.observation.vocabulary import (
-    OPERATIONS,
-    STORAGE_BOUNDS,
+    OPERATION_KINDS,
+    STORAGE_BUCKET_BOUNDS_S,
     STORAGE_RESULTS,
     OperationKind,
     StorageOutcome,
@@ -32,13 +32,13 @@ taking a lock."""
 
 
 class Measurable(Protocol):
-    """The attributes of an engine operation that the meter needs. `reads` is true if the operation
+    """The attributes of an engine operation that the meter needs. `read_only` is true if the operation
     is read-only."""
 
     @property
     def name(self) -> str: ...
     @property
-    def reads(self) -> bool: ...
+    def read_only(self) -> bool: ...
 
 
 class ResultReceiver(Protocol):
@@ -52,7 +52,7 @@ class ResultReceiver(Protocol):
     def set_exception(self) -> Callable[[BaseException], object]: ...
 
 
-class Measured:
+class MeasuredBlock:
     """A context manager that measures its block as one operation, which failed if the block
     raises."""
 
@@ -72,11 +72,11 @@ class Measured:
         traceback: TracebackType | None,
     ) -> None:
         operation = self._operation
-        operation_kind: OperationKind = "read" if operation.reads else "write"
+        operation_kind: OperationKind = "read" if operation.read_only else "write"
         if error is None:
-            self._meter.succeeded(operation_kind, self._started)
+            self._meter.record_success(operation_kind, self._started)
         else:
-            self._meter.failed(operation_kind, operation.name, self._started, error)
+            self._meter.record_failure(operation_kind, operation.name, self._started, error)
 
 
 class MeasuredWaiter:
@@ -85,7 +85,7 @@ class MeasuredWaiter:
     __slots__ = ("_measured", "_waiter", "done")
 
     def __init__(self, meter: StorageMeter, operation: Measurable, waiter: ResultReceiver) -> None:
-        self._measured = Measured(meter, operation)
+        self._measured = MeasuredBlock(meter, operation)
         self._measured.__enter__()
         self._waiter = waiter
         self.done = waiter.done
@@ -107,7 +107,7 @@ class _Cell:
 
     def __init__(self, number: int) -> None:
         self.number = number
-        self.durations = Durations(STORAGE_BOUNDS)
+        self.durations = DurationHistogram(STORAGE_BUCKET_BOUNDS_S)
         self.retries = 0
         self.last_error: ErrorDetail | None = None
         self.buffered: deque[float] = deque()
@@ -124,7 +124,7 @@ class StorageMeter:
     """Counts logical operations, not statements. Thread-safe."""
 
     def __init__(self, now: Callable[[], int], log: FailureLog) -> None:
-        self.mirror: Callable[[int, float], None] = lambda cell_number, seconds: None
+        self.on_measurement: Callable[[int, float], None] = lambda cell_number, seconds: None
         """A hook that is called with the cell number and the duration of every operation. It does
         nothing by default. A store replaces it to share the measurements with other processes,
         which pass them to their own `add`."""
@@ -132,42 +132,44 @@ class StorageMeter:
         self._log = log
         self._lock = new_lock()
         self._pending_retries = 0
-        """The retries that are not attributed to a cell yet; see `retried`."""
+        """The retries that are not attributed to a cell yet; see `record_retry`."""
         self._cells: dict[tuple[OperationKind, StorageOutcome, str], _Cell] = {
             (kind, *outcome_and_code): _Cell(number)
-            for number, (kind, outcome_and_code) in enumerate(product(OPERATIONS, STORAGE_RESULTS))
+            for number, (kind, outcome_and_code) in enumerate(
+                product(OPERATION_KINDS, STORAGE_RESULTS)
+            )
         }
-        self._success_cells = {kind: self._cells[kind, "ok", ""] for kind in OPERATIONS}
+        self._success_cells = {kind: self._cells[kind, "ok", ""] for kind in OPERATION_KINDS}
 
-    def succeeded(self, operation: OperationKind, started: float) -> None:
+    def record_success(self, operation: OperationKind, started: float) -> None:
         """Counts a successful operation. `operation` is only its kind, and `started` is the
         `perf_counter` time at which it was requested."""
         cell = self._success_cells[operation]
         buffered = cell.buffered
         seconds = perf_counter() - started
         buffered.append(seconds)
-        self.mirror(cell.number, seconds)
+        self.on_measurement(cell.number, seconds)
         if len(buffered) >= _BUFFER_SIZE or self._pending_retries:
             self._flush_and_assign_retries(operation, cell)
 
-    def failed(
+    def record_failure(
         self, operation: OperationKind, step: str, started: float, error: BaseException
     ) -> None:
-        """Like `succeeded`, but counts and logs a failure. `step` is the operation's name."""
-        fault = fault_of(error)
-        error_detail = detail(error, fault, step, self._now())
+        """Like `record_success`, but counts and logs a failure. `step` is the operation's name."""
+        fault = classify_error(error)
+        error_detail = make_error_detail(error, fault, step, self._now())
         cell = self._cells[operation, fault.outcome, fault.code]
         cell.last_error = error_detail
         seconds = perf_counter() - started
         cell.buffered.append(seconds)
-        self.mirror(cell.number, seconds)
+        self.on_measurement(cell.number, seconds)
         self._flush_and_assign_retries(operation, cell)
         if fault.interrupted:
-            self._log.interrupted("storage.interrupted", error_detail, operation=operation)
+            self._log.log_interruption("storage.interrupted", error_detail, operation=operation)
         elif fault.outcome != "rejected":
-            self._log.failed("storage.failure", error_detail, error, operation=operation)
+            self._log.log_failure("storage.failure", error_detail, error, operation=operation)
 
-    def add(self, cell_number: int, buckets: Sequence[int], seconds: float) -> None:
+    def merge_from_process(self, cell_number: int, buckets: Sequence[int], seconds: float) -> None:
         """Adds another process's operations to a cell: their counts by bucket, and their total
         duration."""
         with self._lock:
@@ -175,13 +177,13 @@ class StorageMeter:
                 if cell.number == cell_number:
                     cell.durations.merge(buckets, seconds)
 
-    def retried(self) -> None:
+    def record_retry(self) -> None:
         """Counts a retry after a transient error. It is attributed to the next write that finishes,
         which is normally the one that retried."""
         with self._lock:
             self._pending_retries += 1
 
-    def writes(self) -> tuple[int, float]:
+    def write_count_and_seconds(self) -> tuple[int, float]:
         """Returns the number of successful writes and their total duration in seconds."""
         cell = self._success_cells["write"]
         with self._lock:
@@ -214,7 +216,7 @@ class StorageMeter:
                 self._pending_retries = 0
 
 
-class Durations:
+class DurationHistogram:
     """A histogram of durations. Only one thread at a time may add to it, but any thread may read
     it."""
 

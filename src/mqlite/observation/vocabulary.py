@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final, Literal, get_args
 
-Access = Literal["embedded", "manage", "monitor", "anonymous"]
+AccessLevel = Literal["embedded", "manage", "monitor", "anonymous"]
 """The access level of whoever requested the observation; `embedded` means the program that opened
 the database."""
 
@@ -28,7 +28,7 @@ ErrorCode = Literal[
     "outcome_unknown",
     "other",
 ]
-Category = Literal[
+FailureCategory = Literal[
     "authentication",
     "rate_limit",
     "unavailable",
@@ -60,7 +60,7 @@ AuthenticationOutcome = Literal[
     "backend_error",
 ]
 
-EVENTS: Final = (
+MESSAGE_EVENTS: Final = (
     "enqueued",
     "scheduled",
     "deduplicated",
@@ -101,10 +101,10 @@ FILTER_EVENTS: Final[dict[str, FilterStage]] = {
 """The events for a filter that failed, and the stage at which it did. They are counted separately
 from message events."""
 
-OPERATIONS: Final[tuple[OperationKind, ...]] = get_args(OperationKind)
+OPERATION_KINDS: Final[tuple[OperationKind, ...]] = get_args(OperationKind)
 ERROR_CODES: Final[tuple[ErrorCode, ...]] = get_args(ErrorCode)
 FILTER_STAGES: Final[tuple[FilterStage, ...]] = get_args(FilterStage)
-AUTHENTICATION: Final[tuple[AuthenticationOutcome, ...]] = get_args(AuthenticationOutcome)
+AUTHENTICATION_OUTCOMES: Final[tuple[AuthenticationOutcome, ...]] = get_args(AuthenticationOutcome)
 
 STORAGE_RESULTS: Final[tuple[tuple[StorageOutcome, str], ...]] = (
     ("ok", ""),
@@ -114,13 +114,36 @@ STORAGE_RESULTS: Final[tuple[tuple[StorageOutcome, str], ...]] = (
 )
 """Every possible pair of a storage operation's outcome and error code."""
 
-TASKS: Final = ("locks", "scheduled", "ttl", "dedup", "receipts", "retention", "reclaim")
+MAINTENANCE_TASKS: Final = (
+    "locks",
+    "scheduled",
+    "ttl",
+    "dedup",
+    "receipts",
+    "retention",
+    "reclaim",
+)
 """The maintenance tasks that every observation reports; a store may have more."""
 
-REQUEST_BOUNDS: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 20)
+REQUEST_BUCKET_BOUNDS_S: Final = (
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1,
+    2.5,
+    5,
+    10,
+    20,
+)
 """The upper bounds of the histogram buckets for HTTP requests, in seconds. They match the Go
 version of mqlite, because dashboards depend on them."""
 
-STORAGE_BOUNDS: Final = (0.0001, 0.00025, 0.0005, *REQUEST_BOUNDS)
+STORAGE_BUCKET_BOUNDS_S: Final = (0.0001, 0.00025, 0.0005, *REQUEST_BUCKET_BOUNDS_S)
 """The upper bounds for storage operations and maintenance passes, in seconds. They start lower,
 because most take less than a millisecond."""

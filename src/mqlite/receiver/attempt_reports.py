@@ -30,19 +30,19 @@ _SETTLEMENTS_WITH_REPORT: Final = (
 def waited_ms(batch: Batch, message: BaseMessage) -> int | None:
     """Returns how long the message waited between becoming due and the start of its handler, or
     None if either time is unknown."""
-    if batch.began is None or not (due := message.visible_at_ms):
+    if batch.began_at is None or not (due := message.visible_at_ms):
         return None
-    waited = batch.began + batch.lane.worker.epoch_ms - due
+    waited = batch.began_at + batch.lane.worker_stamp.epoch_ms - due
     return waited if waited > 0 else 0
 
 
-def report_of(
+def build_attempt_report(
     batch: Batch, message: BaseMessage, ended: int, cause: ExceptionDetails | None
 ) -> AttemptReport:
     """Builds the report of an attempt that ended at `ended`, a time of `Clock.elapsed`."""
-    began, max_attempts = batch.began, batch.max_attempts
+    began, max_attempts = batch.began_at, batch.max_attempts
     report = AttemptReport(
-        worker=batch.lane.worker.id,
+        worker=batch.lane.worker_stamp.id,
         waited_ms=waited_ms(batch, message),
         ran_ms=None if began is None else (ended - began if ended > began else 0),
         number=message.failure_count + 1 if max_attempts else 0,  # only tasks number attempts
@@ -53,7 +53,7 @@ def report_of(
     return report
 
 
-def with_report(
+def attach_attempt_report(
     request: Request[Any], batch: Batch | None, message: BaseMessage, now: int
 ) -> Request[Any]:
     """Adds an attempt report to a settlement that the handler requested itself.
@@ -70,4 +70,6 @@ def with_report(
             return request
     elif (error := sys.exception()) is not None:
         cause = describe_failure(error, with_traceback=batch.lane.settings.tracebacks)
-    return msgspec.structs.replace(request, attempt=report_of(batch, message, now, cause))
+    return msgspec.structs.replace(
+        request, attempt=build_attempt_report(batch, message, now, cause)
+    )

@@ -7,7 +7,7 @@ Terms:
 - A `Route` is the handler and rules for one message, in a queue that has several handlers.
 - An `Outcome` says how to settle a message, such as to complete or retry it. A `HandlerResult` is
   what the handler produced for a message: an outcome or an exception.
-- A job is parked (suspended, without a lease) when its task has to wait for something. A `Parking`
+- A job is parked (suspended, without a lease) when its task has to wait for something. A `ParkOutcome`
   holds the request that parks it.
 """
 
@@ -23,9 +23,9 @@ from typing import Any
 from mqlite.api.messages import BaseMessage
 from mqlite.durations import to_ms
 from mqlite.errors import LockLost, OutcomeUnknown, Unavailable
-from mqlite.receiver.attempt_reports import with_report
+from mqlite.receiver.attempt_reports import attach_attempt_report
 from mqlite.receiver.deliveries import AsyncDelivery, Delivery, make_deliveries
-from mqlite.receiver.job_records import note_running
+from mqlite.receiver.job_log_attributes import set_current_job
 from mqlite.receiver.outcomes import (
     RELEASE,
     Abandon,
@@ -35,20 +35,20 @@ from mqlite.receiver.outcomes import (
     InvalidPayload,
     Outcome,
     Parked,
-    Parking,
+    ParkOutcome,
     Reject,
-    released,
+    release_with_reason,
 )
-from mqlite.receiver.payloads import preparing_for
-from mqlite.receiver.replies import reply_of
+from mqlite.receiver.payloads import make_call_preparer
+from mqlite.receiver.replies import build_reply
 from mqlite.receiver.reports import HANDLER_FAILED, log
 from mqlite.receiver.results import encode_result
 from mqlite.receiver.routes import Route, Router
 from mqlite.receiver.signatures import is_async
-from mqlite.receiver.single_starts import secure_claim
+from mqlite.receiver.single_starts import make_claim_durable
 from mqlite.receiver.state import Batch, Claim, QueueLane
 from mqlite.receiver.tracebacks import describe_failure
-from mqlite.requests.base import RequestSteps, run, run_async
+from mqlite.requests.base import RequestGenerator, run_requests, run_requests_async
 from mqlite.types.limits import MAX_ERROR_BYTES
 
 AroundJob = Callable[[Any], AbstractContextManager[object]]
@@ -74,7 +74,7 @@ class QueueHandler:
         """Whether the handler is a coroutine function, or a router that might select one."""
         self._handler = handler
         self._around = around
-        self._prepare_call = preparing_for(handler, lane.settings.type, lane.settings.batch)
+        self._prepare_call = make_call_preparer(handler, lane.settings.type, lane.settings.batch)
         """A function that takes a batch's messages and returns a pair:
 
         - The handler's arguments. They are empty if no message could be decoded, and the handler is
@@ -85,19 +85,23 @@ class QueueHandler:
         self._outcome_resolver = OutcomeResolver(lane)
 
     def make_claims(
-        self, messages: Sequence[BaseMessage], mq: Any, async_mq: Any, kind: type[Claim] = Claim
+        self,
+        messages: Sequence[BaseMessage],
+        mq: Any,
+        async_mq: Any,
+        claim_class: type[Claim] = Claim,
     ) -> list[Claim]:
         """Wraps received messages in claims.
 
         A message for a plain handler function is bound to the sync handle `mq`, and one for a
         coroutine function to `async_mq`. If `async_mq` is None, a coroutine function's attempt will
-        fail. `kind` is the class of the claims.
+        fail. `claim_class` is the class of the claims.
         """
 
         def claims_of(messages: Sequence[BaseMessage], awaited: bool) -> list[Claim]:
             if awaited and async_mq is not None:
-                return make_deliveries(AsyncDelivery, async_mq, messages, kind)
-            return make_deliveries(Delivery, mq, messages, kind)
+                return make_deliveries(AsyncDelivery, async_mq, messages, claim_class)
+            return make_deliveries(Delivery, mq, messages, claim_class)
 
         if self._router is None:
             return claims_of(messages, self.is_async)
@@ -121,12 +125,12 @@ class QueueHandler:
     def call(self, batch: Batch) -> list[HandlerResult]:
         """Calls a plain function for the batch, and returns its result for each message. Exceptions
         are returned, not raised."""
-        # A `once` job must never start twice, so first ensure that a database crash cannot undo
-        # its lease. If that fails, `secure_claim` returns an outcome that releases the job.
-        # `run` sends the requests that a generator such as `secure_claim` yields.
-        if batch.once:
+        # A `at_most_once` job must never start twice, so first ensure that a database crash cannot undo
+        # its lease. If that fails, `make_claim_durable` returns an outcome that releases the job.
+        # `run_requests` sends the requests that a generator such as `make_claim_durable` yields.
+        if batch.at_most_once:
             message: Any = batch.claims[0].message
-            if release := run(message._runner, secure_claim(message)):
+            if release := run_requests(message._runner, make_claim_durable(message)):
                 return [release]
         handler, messages = self._begin(batch)
         args, results_of = self._prepare_call(messages)
@@ -138,15 +142,15 @@ class QueueHandler:
                 try:
                     with self._enter_hooks(batch, messages):
                         returned = handler(*args) if args else None
-                # Only a hook raises `Parked` here. A task's handler returns its `Parking` instead.
+                # Only a hook raises `Parked` here. A task's handler returns its `ParkOutcome` instead.
                 except Parked as stop:
                     returned = stop.parking
-            if type(returned) is Parking:
+            if type(returned) is ParkOutcome:
                 message = messages[0]
                 for roll_back in returned.rollbacks:
                     if iscoroutine(pending := roll_back()):
                         pending.close()  # it cannot be awaited: the task's event loop has ended
-                returned = run(message._runner, _park(batch.claims[0], returned))
+                returned = run_requests(message._runner, _park(batch.claims[0], returned))
             return results_of(returned)
         except BaseException as error:
             return results_of(error)
@@ -156,10 +160,12 @@ class QueueHandler:
     ) -> list[HandlerResult]:
         """Like `call`, for a coroutine function. `map_error` converts an exception, such as a
         cancellation, to the result."""
-        if batch.once:
+        if batch.at_most_once:
             message: Any = batch.claims[0].message
             try:
-                if release := await run_async(message._runner, secure_claim(message)):
+                if release := await run_requests_async(
+                    message._runner, make_claim_durable(message)
+                ):
                     return [release]
             except BaseException as error:  # the asyncio task was canceled
                 return [map_error(error)]
@@ -175,12 +181,14 @@ class QueueHandler:
                         returned = (await handler(*args)) if args else None
                 except Parked as stop:
                     returned = stop.parking
-            if type(returned) is Parking:
+            if type(returned) is ParkOutcome:
                 message = messages[0]
                 for roll_back in returned.rollbacks:
                     if isawaitable(pending := roll_back()):
                         await pending
-                returned = await run_async(message._runner, _park(batch.claims[0], returned))
+                returned = await run_requests_async(
+                    message._runner, _park(batch.claims[0], returned)
+                )
             return results_of(returned)
         except BaseException as error:
             return results_of(map_error(error))
@@ -192,53 +200,55 @@ class QueueHandler:
         for claim in batch.claims:
             claim.batch = batch
             messages.append(claim.message)
-        note_running(messages)
+        set_current_job(messages)
         if _is_logged(batch):
             for message in messages:
-                self.lane.reporter.began(message)
+                self.lane.reporter.log_started(message)
         route = batch.claims[0].route
         return self._handler if route is None else route.handler, messages
 
     def _enter_hooks(self, batch: Batch, messages: list[BaseMessage]) -> ExitStack:
-        """Enters the route's own context manager (`scope`) and then the `around_job` hooks. Returns
+        """Enters the route's own context manager (`around_job_context`) and then the `around_job` hooks. Returns
         the stack that exits them."""
         with ExitStack() as stack:
-            if (route := batch.claims[0].route) is not None and route.scope is not None:
-                stack.enter_context(route.scope(messages[0]))
+            if (
+                route := batch.claims[0].route
+            ) is not None and route.around_job_context is not None:
+                stack.enter_context(route.around_job_context(messages[0]))
             for hook in self._around:
                 stack.enter_context(hook(messages if self.lane.settings.batch else messages[0]))
             return stack.pop_all()
 
-    def outcomes(
+    def resolve_outcomes(
         self, batch: Batch, decided: Sequence[HandlerResult]
     ) -> list[tuple[Claim, Outcome]]:
         """Returns the outcome of each message, and reports failures. `decided` has the results that
         `call` or `call_async` returned for the batch."""
         outcomes = self._outcome_resolver.outcomes(batch.claims, decided)
-        if batch.began is not None and outcomes and _is_logged(batch):
-            duration = batch.claims[0].now() - batch.began
+        if batch.began_at is not None and outcomes and _is_logged(batch):
+            duration = batch.claims[0].now() - batch.began_at
             for claim, outcome in outcomes:
                 final_outcome = claim.outcome if claim.settled else outcome
                 label = "lost" if claim.lost and not claim.settled else final_outcome.counted_as
-                self.lane.reporter.ended(
+                self.lane.reporter.log_ended(
                     claim.message, "canceled" if claim.canceled else label, duration
                 )
         return outcomes
 
 
-def _park(claim: Claim, parking: Parking) -> RequestSteps[Outcome]:
+def _park(claim: Claim, parking: ParkOutcome) -> RequestGenerator[Outcome]:
     """Parks a job, and returns the outcome of the attempt.
 
     After a transient error or a lost lease, the job is released instead. Its next run reaches the
     same point, and parks it then.
     """
-    request: Any = with_report(parking.request, claim.batch, claim.message, claim.now())
+    request: Any = attach_attempt_report(parking.request, claim.batch, claim.message, claim.now())
     if request.attempt is not None:
         request.attempt.reason = parking.reason
     try:
         yield request
     except (Unavailable, OutcomeUnknown, LockLost) as error:
-        return released(f"not parked: {error}", 1)  # deliver it again after one second
+        return release_with_reason(f"not parked: {error}", 1)  # deliver it again after one second
     return RELEASE  # parking has ended the lease, so settling this outcome changes nothing
 
 
@@ -268,7 +278,7 @@ class OutcomeResolver:
                     error_details = describe_failure(
                         result, with_traceback=self._records_traceback_text
                     )
-                claim.raised = error_details
+                claim.exception_details = error_details
         outcomes = [
             (claim, self._outcome(claim, result, already_reported=result is previous))
             for claim, result, previous in zip(claims, results, previous_results, strict=False)
@@ -284,10 +294,10 @@ class OutcomeResolver:
         A failure is not reported if it is `already_reported`, or if the lease was lost: a handler
         that learns of the loss is expected to fail.
         """
-        # `blocked` is set if the handler tried to settle the message, but the database was locked.
+        # `blocked_settlement` is set if the handler tried to settle the message, but the database was locked.
         # If the handler failed with that same error, its work is done, so use the outcome it chose.
-        if claim.blocked is not None and result is claim.blocked.error:
-            result = claim.blocked.outcome
+        if claim.blocked_settlement is not None and result is claim.blocked_settlement.error:
+            result = claim.blocked_settlement.outcome
         if claim.message.job_id and isinstance(result, Complete):
             try:
                 claim.result = encode_result(claim.message, result.answer)
@@ -295,8 +305,12 @@ class OutcomeResolver:
                 result = error
             except Exception as error:  # any type: encoding can run application code
                 result = Reject("InvalidResult", str(error))  # a retry would fail the same way
-        if claim.message.reply_to and isinstance(result, Complete) and claim.completes:
-            claim.reply = reply_of(claim.message, result)
+        if (
+            claim.message.reply_to
+            and isinstance(result, Complete)
+            and claim.is_unsettled_or_completed
+        ):
+            claim.reply = build_reply(claim.message, result)
         if isinstance(result, InvalidPayload):
             # Only `on_error` is called; the log reports the dead letter later.
             self._reporter.call_on_error(result, claim.message)
@@ -311,16 +325,16 @@ class OutcomeResolver:
         `retry_delay`."""
         message, delay = claim.message, self._retry_delay
         try:
-            if claim.route is not None and claim.route.failed is not None:
-                return claim.route.failed(message, error)
+            if claim.route is not None and claim.route.decide_failure_outcome is not None:
+                return claim.route.decide_failure_outcome(message, error)
             ms = to_ms(delay(message) if callable(delay) else delay, "retry_delay")
         except Exception as callback_error:
             self._reporter.report_message_error("retry_delay failed", callback_error, message)
             ms = 0
-        return Abandon(ms / 1000, describe(error))
+        return Abandon(ms / 1000, describe_exception(error))
 
 
-def describe(error: BaseException) -> str:
+def describe_exception(error: BaseException) -> str:
     """Returns the type and text of an exception, as in the last line of a traceback.
 
     The text is cut one character beyond the stored limit, so that it is still recognized as too
@@ -332,7 +346,7 @@ def describe(error: BaseException) -> str:
 
 def _is_logged(batch: Batch) -> bool:
     route = batch.claims[0].route
-    return log.isEnabledFor(logging.INFO) and not (route and route.quiet)
+    return log.isEnabledFor(logging.INFO) and not (route and route.omit_attempt_logs)
 
 
 def _drop_tracebacks(error: BaseException | None) -> None:

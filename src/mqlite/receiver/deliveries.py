@@ -17,9 +17,9 @@ import msgspec
 
 from mqlite.api.messages import AsyncMessage, BaseMessage, Message
 from mqlite.errors import Unavailable, Unsupported
-from mqlite.receiver.attempt_reports import with_report
-from mqlite.receiver.outcomes import Complete, Reject, outcome_of
-from mqlite.receiver.state import Blocked, Claim
+from mqlite.receiver.attempt_reports import attach_attempt_report
+from mqlite.receiver.outcomes import Complete, Reject, outcome_for_settlement
+from mqlite.receiver.state import BlockedSettlement, Claim
 from mqlite.requests import settling
 from mqlite.requests.base import AsyncRequestRunner, Request, RequestRunner
 from mqlite.requests.jobs import ReportProgress
@@ -98,7 +98,7 @@ class _GuardedRunner:
 
     def do(self, request: Request[T], /) -> T:
         claim = self._claim
-        reported = with_report(request, claim.batch, claim.message, claim.now())
+        reported = attach_attempt_report(request, claim.batch, claim.message, claim.now())
         if reported is not request:
             with suppress(Unsupported):  # an older broker does not accept reports
                 return cast(T, self._do(reported))
@@ -120,7 +120,7 @@ class _AsyncGuardedRunner:
 
     async def do(self, request: Request[T], /) -> T:
         claim = self._claim
-        reported = with_report(request, claim.batch, claim.message, claim.now())
+        reported = attach_attempt_report(request, claim.batch, claim.message, claim.now())
         if reported is not request:
             with suppress(Unsupported):
                 return cast(T, await self._do(reported))
@@ -141,10 +141,10 @@ def _guarding(claim: Claim, request: Request[T]) -> Generator[Callable[[T], T]]:
     response unchanged.
     """
     if isinstance(request, Settlement) and not isinstance(request, Renew):
-        outcome = outcome_of(request)
+        outcome = outcome_for_settlement(request)
 
         def on_settled(is_dead_letter: T) -> T:
-            claim.dead = bool(is_dead_letter) or isinstance(outcome, Reject)
+            claim.is_dead_lettered = bool(is_dead_letter) or isinstance(outcome, Reject)
             return is_dead_letter
 
         try:
@@ -156,19 +156,19 @@ def _guarding(claim: Claim, request: Request[T]) -> Generator[Callable[[T], T]]:
                     outcome = Complete(request.result)
                 # If the handler fails with this error, the receiver retries the settlement instead
                 # of counting a failure.
-                claim.blocked = Blocked(error, outcome)
+                claim.blocked_settlement = BlockedSettlement(error, outcome)
             raise
         return
-    claim.check()
+    claim.raise_if_lost()
     requested_at = claim.now()
 
     def on_response(response: T) -> T:
         if isinstance(request, Renew):
-            claim.renewed(requested_at, RenewResult(request.seq_number, True))
+            claim.record_renewal(requested_at, RenewResult(request.seq_number, True))
         elif isinstance(request, RenewBatch):
             for result in cast(list[RenewResult], response):
                 if result.ok:
-                    claim.renewed(requested_at, result)
+                    claim.record_renewal(requested_at, result)
         return response
 
     try:

@@ -25,12 +25,12 @@ from mqlite.receiver.attempts import QueueHandler
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.deliveries import AsyncDelivery, Delivery
 from mqlite.receiver.options import PoolSettings
-from mqlite.receiver.outcomes import CUT_OFF, RELEASE, HandlerResult, Outcome
+from mqlite.receiver.outcomes import RELEASE, RELEASE_AT_SHUTDOWN, HandlerResult, Outcome
 from mqlite.receiver.state import Batch, Claim, QueueLane
 from mqlite.runtime.locks import new_lock
-from mqlite.runtime.threads import daemon
+from mqlite.runtime.threads import new_daemon_thread
 
-MAX_HANGING: Final = 20
+MAX_HUNG_THREADS: Final = 20
 """The worker stops when this many threads are stuck in handlers that have timed out. Only a restart
 frees them."""
 _MAX_QUEUES_WITH_OWN_THREADS: Final = 16
@@ -45,18 +45,18 @@ current_batch: Final[ContextVar[Batch | None]] = ContextVar("mqlite batch", defa
 class AttemptListener(Protocol):
     """Receives an executor's events. Any thread can call these methods."""
 
-    def began(self, batch: Batch) -> bool:
+    def begin_attempt(self, batch: Batch) -> bool:
         """Called before a handler starts. Returns False if the handler must not be called."""
 
-    def ended(self, batch: Batch) -> bool:
+    def end_attempt(self, batch: Batch) -> bool:
         """Called when an attempt ends. Returns False if the end of the attempt was already
-        reported; otherwise the executor calls `settle` next."""
+        reported; otherwise the executor calls `submit_outcomes` next."""
 
-    def settle(self, batch: Batch, outcomes: Sequence[tuple[Claim, Outcome]]) -> None:
+    def submit_outcomes(self, batch: Batch, outcomes: Sequence[tuple[Claim, Outcome]]) -> None:
         """Has each message completed, abandoned or otherwise settled with its outcome."""
         ...
 
-    def fail(self, error: BaseException) -> None:
+    def stop_with_error(self, error: BaseException) -> None:
         """Stops the worker because of this error."""
 
 
@@ -82,8 +82,8 @@ class LocalExecutor:
     create the executor in the event loop that will run the handlers.
     """
 
-    dies_with_handlers: Final = True
-    ending: Final = False
+    runs_in_dispatcher_process: Final = True
+    is_awaiting_process_exit: Final = False
     listener: AttemptListener
 
     def __init__(
@@ -123,7 +123,7 @@ class LocalExecutor:
         self._hanging: set[Batch] = set()
         """The batches that have timed out, and whose threads are still stuck in the handler."""
 
-    def queue_handler(self, batch: Batch) -> QueueHandler:
+    def queue_handler_for(self, batch: Batch) -> QueueHandler:
         return self._queues[batch.lane].queue_handler
 
     def make_claims(self, lane: QueueLane, messages: Sequence[BaseMessage]) -> list[Claim]:
@@ -171,7 +171,7 @@ class LocalExecutor:
     def report_starts(self) -> None:
         """Does nothing, because each start is reported as it happens."""
 
-    def take_back(self, batches: Sequence[Batch]) -> list[Batch]:
+    def withdraw_unstarted(self, batches: Sequence[Batch]) -> list[Batch]:
         selected = set(batches)
         states = {self._queues[batch.lane] for batch in batches}
         with self.lock:
@@ -185,25 +185,25 @@ class LocalExecutor:
                 withdrawn.append(batch)
         return withdrawn
 
-    def end(self, batch: Batch, decided: Sequence[HandlerResult]) -> bool:
+    def finish_attempt(self, batch: Batch, decided: Sequence[HandlerResult]) -> bool:
         """Reports the end of an attempt, and passes its outcomes to the listener to be settled.
         `decided` has the handler's outcome or exception for each message, and is empty if the
         handler was not called. Returns False if the end was already reported."""
-        if not self.listener.ended(batch):
+        if not self.listener.end_attempt(batch):
             return False
-        if batch.failure is not None:
-            decided = [batch.failure] * len(batch.claims)
-        outcomes = self.queue_handler(batch).outcomes(batch, decided)
+        if batch.forced_error is not None:
+            decided = [batch.forced_error] * len(batch.claims)
+        outcomes = self.queue_handler_for(batch).resolve_outcomes(batch, decided)
         for each in decided:
             if not isinstance(each, Exception | asyncio.CancelledError):
-                self.listener.fail(each)  # such as SystemExit, which stops the worker
-        self.listener.settle(batch, outcomes)
+                self.listener.stop_with_error(each)  # such as SystemExit, which stops the worker
+        self.listener.submit_outcomes(batch, outcomes)
         return True
 
     def interrupt(self, batch: Batch) -> None:
         """Asks the handler to end, by marking its messages as lost and canceling its task."""
         for claim in batch.claims:
-            claim.interrupt()
+            claim.set_taken_from_handler()
         if self._tasks is not None:
             self._tasks.cancel(batch)
 
@@ -212,16 +212,16 @@ class LocalExecutor:
         loop."""
         return self._tasks is not None and self._tasks.is_starved(batch)
 
-    def on_loop(self) -> Batch | None:
+    def batch_running_on_loop(self) -> Batch | None:
         """Returns the batch whose task the event loop is running right now."""
         return None if self._tasks is None else self._tasks.current()
 
     def timeout_error(self, batch: Batch) -> TimeoutError:
         """Returns a TimeoutError whose traceback shows where the handler is now."""
-        if not stacks.can_be_read():
+        if not stacks.can_read_stacks():
             stack = None
-        elif batch.thread or self._tasks is None:
-            stack = stacks.of_thread(batch.thread)
+        elif batch.thread_id or self._tasks is None:
+            stack = stacks.traceback_of_thread(batch.thread_id)
         else:
             stack = self._tasks.stack(batch)
         return batch.timeout_error().with_traceback(stack)
@@ -231,7 +231,7 @@ class LocalExecutor:
         capacity, which lets another thread take over from the stuck one."""
         # Plain functions, which run in threads, get a `Delivery`. Tasks get an `AsyncDelivery`.
         thread_is_stuck = isinstance(batch.claims[0].message, Delivery)
-        if not self.end(batch, [self.timeout_error(batch)] * len(batch.claims)):
+        if not self.finish_attempt(batch, [self.timeout_error(batch)] * len(batch.claims)):
             return
         self.interrupt(batch)
         with self.lock:
@@ -243,16 +243,16 @@ class LocalExecutor:
             self._hanging.add(batch)
             hanging, queue = len(self._hanging), batch.lane.queue
         template = "%d of at most %d threads are busy with handlers of %r that have timed out"
-        batch.lane.reporter.log(logging.WARNING, template, hanging, MAX_HANGING, queue)
-        if hanging >= MAX_HANGING:
+        batch.lane.reporter.log(logging.WARNING, template, hanging, MAX_HUNG_THREADS, queue)
+        if hanging >= MAX_HUNG_THREADS:
             why = f"{hanging} handlers of {queue!r} are hung; restart the process"
-            self.listener.fail(TimeoutError(why))
+            self.listener.stop_with_error(TimeoutError(why))
 
-    def drain(self) -> None:
+    def announce_shutdown(self) -> None:
         for lane in self._queues:
             lane.draining = True
 
-    def cut_off(self, batches: Sequence[Batch]) -> bool:
+    def interrupt_for_shutdown(self, batches: Sequence[Batch]) -> bool:
         if self._tasks is None:
             return False
         self._tasks.shutting_down = True
@@ -260,7 +260,7 @@ class LocalExecutor:
             self._tasks.cancel(batch)
         return any(isinstance(claim.message, AsyncDelivery) for b in batches for claim in b.claims)
 
-    def children(self) -> dict[int, list[Batch]]:
+    def running_batches_by_pid(self) -> dict[int, list[Batch]]:
         return {}
 
     def kill(self) -> None:
@@ -322,7 +322,7 @@ class _Threads:
             self._has_work.notify()
         else:
             try:
-                daemon(self._serve, f"mqlite handler {self._threads + 1}").start()
+                new_daemon_thread(self._serve, f"mqlite handler {self._threads + 1}").start()
             except RuntimeError:
                 if not self._threads:
                     raise
@@ -336,11 +336,13 @@ class _Threads:
         executor, context = self._executor, self._executor.context.copy()
         batch, thread = None, threading.get_ident()
         while (batch := self._next_batch(batch)) is not None:
-            batch.thread = thread
-            if executor.listener.began(batch):
-                executor.end(batch, context.copy().run(executor.queue_handler(batch).call, batch))
+            batch.thread_id = thread
+            if executor.listener.begin_attempt(batch):
+                executor.finish_attempt(
+                    batch, context.copy().run(executor.queue_handler_for(batch).call, batch)
+                )
             else:
-                executor.end(batch, [])
+                executor.finish_attempt(batch, [])
 
     def _next_batch(self, finished_batch: Batch | None) -> Batch | None:
         """Frees the capacity of `finished_batch`, and waits for the next batch. Returns None after
@@ -410,8 +412,8 @@ class _Tasks:
         if (task := self._tasks.get(batch)) is None:
             return None
         if asyncio.current_task(self._loop) is task:
-            return stacks.of_thread(self._thread)
-        return stacks.of_waiting_task(task)
+            return stacks.traceback_of_thread(self._thread)
+        return stacks.traceback_of_waiting_task(task)
 
     def _start_ready(self) -> None:
         """Creates a task for each ready batch. Runs in the event loop."""
@@ -446,23 +448,25 @@ class _Tasks:
     async def _call(self, batch: Batch) -> None:
         # The handler's results are not stored in a variable. An exception among them refers to this
         # frame through its traceback, so a variable would create a reference cycle.
-        if self._executor.listener.began(batch):
+        if self._executor.listener.begin_attempt(batch):
             current_batch.set(batch)
             map_error = partial(self._map_error, batch)
-            self._end(batch, await self._executor.queue_handler(batch).call_async(batch, map_error))
+            self._end(
+                batch, await self._executor.queue_handler_for(batch).call_async(batch, map_error)
+            )
         else:
             self._end(batch, [])
 
     def _map_error(self, batch: Batch, error: BaseException) -> HandlerResult:
         """Returns the result for an exception that the handler raised. If the shutdown canceled the
-        task, the result is `CUT_OFF`, which releases the message for another run. But a job that
-        must start only `once` fails, as it does after any other exception."""
+        task, the result is `RELEASE_AT_SHUTDOWN`, which releases the message for another run. But a job that
+        must start only `at_most_once` fails, as it does after any other exception."""
         interrupted = self.shutting_down and isinstance(error, asyncio.CancelledError)
-        return CUT_OFF if interrupted and not batch.once else error
+        return RELEASE_AT_SHUTDOWN if interrupted and not batch.at_most_once else error
 
     def _end(self, batch: Batch, decided: Sequence[HandlerResult]) -> None:
         self._tasks.pop(batch, None)
-        self._executor.end(batch, decided)
+        self._executor.finish_attempt(batch, decided)
         with self._executor.lock:
             self._wake_pending = True  # `_start_ready` is called below
             self._executor.free_capacity(batch)
@@ -476,5 +480,5 @@ class _Tasks:
 
     def _on_claim_lost(self, batch: Batch, claim: Claim) -> None:
         """Cancels the task once all messages of its batch are lost."""
-        if batch.lost:
+        if batch.all_leases_lost:
             self.cancel(batch)

@@ -23,29 +23,29 @@ _REFUSAL_PHRASES: Final = (
 text is treated as a transient outage."""
 
 
-def is_refusal(error: BaseException) -> bool:
+def is_login_refusal(error: BaseException) -> bool:
     if isinstance(error, Unavailable):
         return any(phrase in str(error) for phrase in _REFUSAL_PHRASES)
     return isinstance(error, Unauthenticated)
 
 
-class LoginWatch:
-    """Tracks refused logins in a worker's heartbeats. `since` is when the current series of
+class LoginRefusalTracker:
+    """Tracks refused logins in a worker's heartbeats. `refused_since_ms` is when the current series of
     refusals began."""
 
     def __init__(self, retry_ms: int = LOGIN_RETRY_MS) -> None:
-        self.since: int | None = None
+        self.refused_since_ms: int | None = None
         self._retry_ms = retry_ms
 
-    def accepted(self) -> None:
+    def record_success(self) -> None:
         """Records a successful heartbeat."""
-        self.since = None
+        self.refused_since_ms = None
 
-    def gives_up(self, error: MqliteError, now: int) -> bool:
+    def should_exit_after_failure(self, error: MqliteError, now: int) -> bool:
         """Records a failed heartbeat. Returns whether the worker must exit."""
-        if not is_refusal(error):
-            self.since = None
+        if not is_login_refusal(error):
+            self.refused_since_ms = None
             return False
-        if self.since is None:
-            self.since = now
-        return now - self.since >= self._retry_ms
+        if self.refused_since_ms is None:
+            self.refused_since_ms = now
+        return now - self.refused_since_ms >= self._retry_ms

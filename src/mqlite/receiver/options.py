@@ -14,23 +14,23 @@ from mqlite.errors import InvalidArgument
 from mqlite.receiver.reports import OnError
 from mqlite.receiver.signatures import is_async
 from mqlite.requests import checks
-from mqlite.runtime.text_input import unwrapped
-from mqlite.types.limits import MAX_BATCH
+from mqlite.runtime.text_input import strip_quotes_and_whitespace
+from mqlite.types.limits import MAX_RECEIVE_BATCH
 from mqlite.types.times import Duration
 
 _ON: Final = ("on", "true", "1", "yes")
 _OFF: Final = ("off", "false", "0", "no")
 MAX_CONCURRENCY: Final = 1000
-LARGEST_BATCH: Final = 10_000
+MAX_HANDLER_BATCH_MESSAGES: Final = 10_000
 """The upper limit of the `batch` option, which is the number of messages in one handler call. The
-similarly named `MAX_BATCH` limits one receive request."""
-MAX_PREFETCH: Final = 2 * MAX_BATCH
+similarly named `MAX_RECEIVE_BATCH` limits one receive request."""
+MAX_PREFETCH: Final = 2 * MAX_RECEIVE_BATCH
 """The default and upper limit of `prefetch`. It is the size of two full receive requests, so that
 the next request can run while the messages of the previous one are handled."""
 # These three defaults are in seconds.
-DEFAULT_WAIT: Final = 20
-DEFAULT_DRAIN: Final = 30
-DEFAULT_GRACE: Final = 2
+DEFAULT_WAIT_S: Final = 20
+DEFAULT_DRAIN_TIMEOUT_S: Final = 30
+DEFAULT_GRACE_S: Final = 2
 MAX_WEIGHT: Final = 1_000_000
 
 RetryDelay = Duration | Callable[[BaseMessage], Duration]
@@ -92,30 +92,32 @@ class PoolSettings(msgspec.Struct, frozen=True):
     strict_order: bool = False
 
 
-def read_pool(max_running: int | None, strict_order: bool) -> PoolSettings:
+def validate_pool_settings(max_running: int | None, strict_order: bool) -> PoolSettings:
     """Validates the settings of `Workers`. Raises InvalidArgument."""
     if max_running is not None:
-        checks.integer(max_running, "max_running", 1, MAX_CONCURRENCY)
-    return PoolSettings(max_running or 0, checks.flag(strict_order, "strict_order"))
+        checks.validate_integer(max_running, "max_running", 1, MAX_CONCURRENCY)
+    return PoolSettings(max_running or 0, checks.validate_bool(strict_order, "strict_order"))
 
 
 def _tracebacks_on() -> bool:
     """Reads MQLITE_TRACEBACKS. An unknown value is an error, so that a typo does not store
     tracebacks that the operator meant to disable."""
-    value = unwrapped(os.environ.get("MQLITE_TRACEBACKS", "")).lower()
+    value = strip_quotes_and_whitespace(os.environ.get("MQLITE_TRACEBACKS", "")).lower()
     if value not in ("", *_ON, *_OFF):
         raise InvalidArgument(f"MQLITE_TRACEBACKS must be on or off, got {value!r}")
     return value not in _OFF
 
 
-def read_options(queue: str, options: ReceiverOptions) -> ReceiverSettings:
+def validate_receiver_options(queue: str, options: ReceiverOptions) -> ReceiverSettings:
     """Validates the options and applies defaults. Raises InvalidArgument, naming the option and the
     values that it accepts."""
-    checks.check_known(options, ReceiverOptions, "option")
-    concurrency = checks.integer(options.get("concurrency", 1), "concurrency", 1, MAX_CONCURRENCY)
+    checks.check_known_keys(options, ReceiverOptions, "option")
+    concurrency = checks.validate_integer(
+        options.get("concurrency", 1), "concurrency", 1, MAX_CONCURRENCY
+    )
     batch = options.get("batch")
     if batch is not None:
-        checks.integer(batch, "batch", 1, LARGEST_BATCH)
+        checks.validate_integer(batch, "batch", 1, MAX_HANDLER_BATCH_MESSAGES)
     elif "batch_wait" in options:
         raise InvalidArgument("batch_wait requires batch")
     prefetch = options.get("prefetch")
@@ -132,19 +134,20 @@ def read_options(queue: str, options: ReceiverOptions) -> ReceiverSettings:
     if on_error is not None and is_async(on_error):
         raise InvalidArgument("on_error must be a plain function: it is called in a thread")
     return ReceiverSettings(
-        queue=checks.text(queue, "queue"),
+        queue=checks.validate_text(queue, "queue"),
         type=options.get("type"),
         batch=batch or 0,
         batch_wait_ms=to_ms(options.get("batch_wait", 0), "batch_wait"),
         concurrency=concurrency,
-        prefetch=checks.integer(prefetch, "prefetch", 0, MAX_PREFETCH),
-        timeout_ms=checks.positive_ms(options.get("timeout"), "timeout"),
-        auto_renew=checks.flag(options.get("auto_renew", True), "auto_renew"),
+        prefetch=checks.validate_integer(prefetch, "prefetch", 0, MAX_PREFETCH),
+        timeout_ms=checks.to_positive_ms(options.get("timeout"), "timeout"),
+        auto_renew=checks.validate_bool(options.get("auto_renew", True), "auto_renew"),
         retry_delay=retry_delay,
-        wait_ms=checks.wait_ms(options.get("wait", DEFAULT_WAIT)),
-        drain_ms=to_ms(options.get("drain_timeout", DEFAULT_DRAIN), "drain_timeout"),
-        grace_ms=to_ms(options.get("grace", DEFAULT_GRACE), "grace"),
-        weight=checks.integer(options.get("weight", 1), "weight", 1, MAX_WEIGHT),
-        tracebacks=checks.flag(options.get("tracebacks", True), "tracebacks") and _tracebacks_on(),
+        wait_ms=checks.to_wait_ms(options.get("wait", DEFAULT_WAIT_S)),
+        drain_ms=to_ms(options.get("drain_timeout", DEFAULT_DRAIN_TIMEOUT_S), "drain_timeout"),
+        grace_ms=to_ms(options.get("grace", DEFAULT_GRACE_S), "grace"),
+        weight=checks.validate_integer(options.get("weight", 1), "weight", 1, MAX_WEIGHT),
+        tracebacks=checks.validate_bool(options.get("tracebacks", True), "tracebacks")
+        and _tracebacks_on(),
         on_error=on_error,
     )

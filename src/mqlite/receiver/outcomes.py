@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument, Unsupported
 from mqlite.requests import checks, settling
-from mqlite.requests.base import run
+from mqlite.requests.base import run_requests
 from mqlite.requests.settling import Settlement
 from mqlite.types.messages import Lease
 from mqlite.types.times import Duration
@@ -63,7 +63,7 @@ class Abandon(Outcome):
         super().__init__(delay, error)
         to_ms(delay, "delay")  # only to validate it
         self.delay = delay
-        self.error = checks.text(error, "error")
+        self.error = checks.validate_text(error, "error")
 
     @property
     def why(self) -> str:
@@ -96,8 +96,8 @@ class Reject(Outcome):
 
     def __init__(self, reason: str = "", description: str = "") -> None:
         super().__init__(reason, description)
-        self.reason = checks.text(reason, "reason")
-        self.description = checks.text(description, "description")
+        self.reason = checks.validate_text(reason, "reason")
+        self.description = checks.validate_text(description, "description")
 
     @property
     def why(self) -> str:
@@ -135,14 +135,14 @@ class Release(Outcome):
         self.delay = delay
 
 
-def released(reason: str, delay: Duration = 0) -> Release:
+def release_with_reason(reason: str, delay: Duration = 0) -> Release:
     """Returns a `Release` with a reason, which is recorded in the job's attempts."""
     outcome = Release(delay)
     outcome._reason = reason
     return outcome
 
 
-class Parking(Release):
+class ParkOutcome(Release):
     """The outcome of a task that stops partway, to be resumed by a later run.
 
     That happens when the task waits for a time, a job signal or child jobs, or when its worker
@@ -160,14 +160,14 @@ class Parking(Release):
 class Parked(BaseException):
     """Unwinds a task that waits, or whose worker is shutting down. Do not catch it."""
 
-    def __init__(self, parking: Parking) -> None:
+    def __init__(self, parking: ParkOutcome) -> None:
         super().__init__(parking.reason)
         self.parking = parking
 
 
 COMPLETE: Final = Complete()
 RELEASE: Final = Release()
-CUT_OFF: Final = released("the worker stopped before the job had finished")
+RELEASE_AT_SHUTDOWN: Final = release_with_reason("the worker stopped before the job had finished")
 """The outcome for a message whose handler was interrupted by the worker's shutdown."""
 
 
@@ -175,7 +175,7 @@ HandlerResult = Outcome | BaseException
 """A handler's result for one message: an outcome, or any other exception, which is a failure."""
 
 
-def judge(result: Any) -> HandlerResult:
+def to_handler_result(result: Any) -> HandlerResult:
     """Interprets a value that a handler returned or raised.
 
     Outcomes and exceptions are returned as they are. An awaitable or a generator is a failure,
@@ -197,7 +197,7 @@ def judge(result: Any) -> HandlerResult:
     return Complete(result)
 
 
-def outcome_of(request: Settlement[Any]) -> Outcome:
+def outcome_for_settlement(request: Settlement[Any]) -> Outcome:
     """Returns the outcome that corresponds to a settlement that the handler requested itself."""
     match request:
         case settling.Abandon():
@@ -231,7 +231,7 @@ def settle(
         # An older broker raises Unsupported for the report of a snooze, deferral or release. The
         # message is then settled below, without the report.
         with suppress(Unsupported):
-            return bool(run(mq, request))
+            return bool(run_requests(mq, request))
     match outcome:
         case Abandon(delay=delay, error=error):
             return mq.abandon(*target, delay=delay, error=error, attempt=attempt)

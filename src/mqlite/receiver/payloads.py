@@ -1,7 +1,7 @@
 """Builds a handler's arguments from messages, and maps its return value to a result for each
 message.
 
-Such a result is a `HandlerResult`: an outcome such as `Complete`, or an exception. `judge` converts
+Such a result is a `HandlerResult`: an outcome such as `Complete`, or an exception. `to_handler_result` converts
 one returned or raised value to a `HandlerResult`.
 """
 
@@ -16,28 +16,28 @@ import msgspec
 
 from mqlite.api.messages import BaseMessage
 from mqlite.errors import InvalidArgument
-from mqlite.receiver.outcomes import Handler, HandlerResult, InvalidPayload, judge
+from mqlite.receiver.outcomes import Handler, HandlerResult, InvalidPayload, to_handler_result
 from mqlite.receiver.signatures import (
-    POSITIONAL,
+    POSITIONAL_KINDS,
+    effective_signature,
     is_generator,
     may_be_message,
-    parameters,
-    resolved,
-    signature_of,
+    parameters_of,
+    resolve_annotation,
 )
 from mqlite.requests import hooks
-from mqlite.runtime.text_input import without_bom
-from mqlite.serialization.decoders import decoder, describe_mismatch
+from mqlite.runtime.text_input import to_utf8_without_bom
+from mqlite.serialization.decoders import describe_mismatch, make_decoder
 from mqlite.types.limits import MAX_SEND_BYTES
 
-Prepared = tuple[tuple[Any, ...], Callable[[Any], list[HandlerResult]]]
+PreparedCall = tuple[tuple[Any, ...], Callable[[Any], list[HandlerResult]]]
 """A pair that describes one handler call. The first item is the handler's arguments; it is empty if
 no message could be decoded, and the handler must then not be called. The second is a function that
 maps the handler's return value or exception to a result for each message."""
-Prepare = Callable[[Sequence[BaseMessage]], Prepared]
+CallPreparer = Callable[[Sequence[BaseMessage]], PreparedCall]
 
 
-def body_limit(mq: Any) -> int:
+def max_body_bytes(mq: Any) -> int:
     """Returns the largest body that a handle, transaction or outbox accepts, or the default limit
     if that is unknown."""
     # An embedded handle keeps the limit in `core`, and a transaction or outbox in `_sender`.
@@ -45,9 +45,9 @@ def body_limit(mq: Any) -> int:
     return getattr(limit_owner, "max_message_bytes", MAX_SEND_BYTES)
 
 
-def preparing_for(handler: Handler, value_type: Any = None, batch: int = 0) -> Prepare:
+def make_call_preparer(handler: Handler, value_type: Any = None, batch: int = 0) -> CallPreparer:
     """Returns a function that takes the messages for one call of this handler, and returns the
-    `Prepared` call.
+    `PreparedCall` call.
 
     Without `value_type`, the handler receives the message. With `value_type`, it receives the body
     decoded to that type, followed by the message if it takes two arguments. `batch` is the batch
@@ -57,15 +57,15 @@ def preparing_for(handler: Handler, value_type: Any = None, batch: int = 0) -> P
     called in this way.
     """
     prepare = _build_prepare(handler, value_type, batch)
-    return partial(_prepare_with_hooks, prepare) if hooks.installed else prepare
+    return partial(_prepare_with_hooks, prepare) if hooks.installed_hooks else prepare
 
 
-def _prepare_with_hooks(prepare: Prepare, messages: Sequence[BaseMessage]) -> Prepared:
+def _prepare_with_hooks(prepare: CallPreparer, messages: Sequence[BaseMessage]) -> PreparedCall:
     """Wraps `prepare` to notify tracing hooks of the start and end of a handler call.
 
     The handler runs between `prepare` and `to_results`, in the same thread or task.
     """
-    notify_end = hooks.handling(messages[0].queue, messages)
+    notify_end = hooks.enter_handler_hooks(messages[0].queue, messages)
     args, to_results = prepare(messages)
 
     def to_results_and_notify(result: Any) -> list[HandlerResult]:
@@ -76,7 +76,7 @@ def _prepare_with_hooks(prepare: Prepare, messages: Sequence[BaseMessage]) -> Pr
     return args, to_results_and_notify
 
 
-def _build_prepare(handler: Handler, value_type: Any, batch: int) -> Prepare:
+def _build_prepare(handler: Handler, value_type: Any, batch: int) -> CallPreparer:
     if not callable(handler):
         raise InvalidArgument(f"handler must be a function, got {type(handler).__name__}")
     if is_generator(handler):
@@ -87,16 +87,16 @@ def _build_prepare(handler: Handler, value_type: Any, batch: int) -> Prepare:
             return lambda messages: ((messages,), partial(_batch_results, len(messages), {}))
         return lambda messages: ((messages[0],), _single_result)
     if argument_count == 2:
-        check_takes_message(handler, parameters(handler)[1], batch=bool(batch))
-    decode = decoder(value_type)
+        check_takes_message(handler, parameters_of(handler)[1], batch=bool(batch))
+    decode = make_decoder(value_type)
 
-    def prepare(messages: Sequence[BaseMessage]) -> Prepared:
+    def prepare(messages: Sequence[BaseMessage]) -> PreparedCall:
         values: list[Any] = []
         decoded_messages: list[BaseMessage] = []
         decode_errors: dict[int, HandlerResult] = {}
         for index, message in enumerate(messages):
             try:
-                values.append(decoded(decode, message))
+                values.append(decode_body(decode, message))
                 decoded_messages.append(message)
             except BaseException as error:
                 decode_errors[index] = error
@@ -113,7 +113,7 @@ def _build_prepare(handler: Handler, value_type: Any, batch: int) -> Prepare:
 
 
 def _single_result(result: Any) -> list[HandlerResult]:
-    return [judge(result)]
+    return [to_handler_result(result)]
 
 
 def _batch_results(
@@ -130,17 +130,21 @@ def _batch_results(
             f"the handler returned a list of {len(result)} for {message_count} messages; return one"
             " result per message, in order, or None"
         )
-    results = [*map(judge, result)] if isinstance(result, list) else [judge(result)] * message_count
+    results = (
+        [*map(to_handler_result, result)]
+        if isinstance(result, list)
+        else [to_handler_result(result)] * message_count
+    )
     for index, decode_error in decode_errors.items():
         results.insert(index, decode_error)
     return results
 
 
-def annotated_payload(handler: Handler) -> type | None:
+def annotated_payload_type(handler: Handler) -> type | None:
     """Returns the class in the annotation of the handler's first parameter, if that clearly is not
     a message type."""
-    for first in parameters(handler)[:1]:
-        value_type = resolved(handler, first.annotation)
+    for first in parameters_of(handler)[:1]:
+        value_type = resolve_annotation(handler, first.annotation)
         if (
             isinstance(value_type, type)
             and value_type is not list
@@ -155,7 +159,7 @@ def check_takes_message(
 ) -> None:
     """Raises InvalidArgument if the parameter that gets the message is annotated as another
     type."""
-    value_type = resolved(handler, parameter.annotation)
+    value_type = resolve_annotation(handler, parameter.annotation)
     if not may_be_message(value_type, batch=batch):
         noun, expected_annotation = (
             ("messages", "list[mqlite.Delivery]") if batch else ("message", "mqlite.Delivery")
@@ -172,11 +176,13 @@ def _argument_count(handler: Handler, available: int) -> int:
     parameters, but at least one. Raises InvalidArgument if the handler accepts no argument, or
     requires more than `available`."""
     try:
-        signature = signature_of(handler)
+        signature = effective_signature(handler)
     except (TypeError, ValueError):  # a callable that is implemented in C may have no signature
         return 1
     declared = signature.parameters.values()
-    argument_count = max(sum(p.kind in POSITIONAL and p.default is p.empty for p in declared), 1)
+    argument_count = max(
+        sum(p.kind in POSITIONAL_KINDS and p.default is p.empty for p in declared), 1
+    )
     try:
         signature.bind(*[None] * min(argument_count, available))
     except TypeError as error:
@@ -185,10 +191,10 @@ def _argument_count(handler: Handler, available: int) -> int:
     return argument_count
 
 
-def decoded(decode: Callable[[bytes], Any], message: BaseMessage) -> Any:
+def decode_body(decode: Callable[[bytes], Any], message: BaseMessage) -> Any:
     """Decodes the body. Raises InvalidPayload, which names the invalid field but does not quote the
     body."""
     try:
-        return decode(without_bom(message.body))
+        return decode(to_utf8_without_bom(message.body))
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise InvalidPayload(describe_mismatch(error)) from None

@@ -15,7 +15,7 @@ from hashlib import blake2b
 from pathlib import Path
 
 
-def own_mark() -> str:
+def current_process_mark() -> str:
     """Returns this process's mark, "scope:start time", or "" if the system does not provide the
     information."""
     import psutil  # imported late, to keep the import of a handler's module fast
@@ -25,7 +25,7 @@ def own_mark() -> str:
     return ""
 
 
-def has_ended(pid: int, mark: str) -> bool:
+def has_process_ended(pid: int, mark: str) -> bool:
     """Returns True only if the process with this id and mark has certainly ended."""
     import psutil
 

@@ -15,41 +15,41 @@ from mqlite.receiver.outcomes import Complete
 from mqlite.receiver.reports import log
 from mqlite.receiver.state import Claim
 from mqlite.requests.sending import message
-from mqlite.runtime.quoting import in_one_line
+from mqlite.runtime.quoting import escape_to_one_line
 from mqlite.types.messages import OutMessage
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
-PREFIX: Final = "replies."
+REPLY_QUEUE_PREFIX: Final = "replies."
 """The prefix of the temporary queues that receive replies to `mq.call`."""
-ERROR: Final = "error"
+ERROR_PROPERTY: Final = "error"
 """The property of a reply that holds the reason why the call failed."""
 _MAX_ERROR_CHARS: Final = 500
 
 
-def reply_of(request: BaseMessage, outcome: Complete) -> OutMessage | None:
+def build_reply(request: BaseMessage, outcome: Complete) -> OutMessage | None:
     """Builds the reply to the message `request` from the handler's return value.
 
     A value of None is sent only to `mq.call`; for other senders, the handler may have replied
     itself. If the value cannot be encoded as JSON, the error is logged and sent to `mq.call`, but
     the message still completes.
     """
-    if outcome.answer is None and not request.reply_to.startswith(PREFIX):
+    if outcome.answer is None and not request.reply_to.startswith(REPLY_QUEUE_PREFIX):
         return None
     try:
         return message(json=outcome.answer, correlation_id=request.correlation_id)
     except Exception as error:  # encoding runs the value's own code
-        why = in_one_line(f"{type(error).__name__}: {error}")[:_MAX_ERROR_CHARS]
+        why = escape_to_one_line(f"{type(error).__name__}: {error}")[:_MAX_ERROR_CHARS]
         log.warning("cannot reply to %r: %s", request.reply_to, why)
-        return failure_of(request, why)
+        return build_error_reply(request, why)
 
 
-def failure_of(request: BaseMessage, why: str) -> OutMessage | None:
+def build_error_reply(request: BaseMessage, why: str) -> OutMessage | None:
     """Builds the error reply for `mq.call`. Returns None for other senders."""
-    if not request.reply_to.startswith(PREFIX):
+    if not request.reply_to.startswith(REPLY_QUEUE_PREFIX):
         return None
-    return message(correlation_id=request.correlation_id, properties={ERROR: why})
+    return message(correlation_id=request.correlation_id, properties={ERROR_PROPERTY: why})
 
 
 def send_replies(mq: BaseMQ, claims: Iterable[Claim]) -> None:
@@ -75,6 +75,6 @@ def send_replies(mq: BaseMQ, claims: Iterable[Claim]) -> None:
                     send_replies(mq, [claim])
                 continue
             log.warning("cannot reply to %r: %s", queue, error)
-            if failure := failure_of(group[0].message, f"{type(error).__name__}: {error}"):
+            if failure := build_error_reply(group[0].message, f"{type(error).__name__}: {error}"):
                 with suppress(MqliteError):
                     mq.send_batch(queue, [failure])

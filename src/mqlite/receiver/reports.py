@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from mqlite.api.messages import BaseMessage
-from mqlite.receiver.job_records import about, expand
+from mqlite.receiver.job_log_attributes import expand_job_attributes, log_extra_for
 from mqlite.runtime.locks import new_lock, new_rlock
 from mqlite.runtime.safe_logging import LineHandler, get_logger, sanitize
 
@@ -19,11 +19,11 @@ OnError = Callable[[BaseException, BaseMessage | None], object]
 HANDLER_FAILED: Final = "handler failed"
 
 log: Final = get_logger("mqlite.receiver")
-# A record about a message is logged with `extra=about(message)`. The filter `expand` turns that
+# A record about a message is logged with `extra=about(message)`. The filter `expand_job_attributes` turns that
 # into attributes of the record that describe the job.
-log.addFilter(expand)
+log.addFilter(expand_job_attributes)
 _PARENT_LOGGER: Final = logging.getLogger("mqlite")
-_OWN_FILTERS: Final = [sanitize, expand]
+_OWN_FILTERS: Final = [sanitize, expand_job_attributes]
 
 
 def _only_handler() -> LineHandler | None:
@@ -132,14 +132,14 @@ class Reporter:
         """Writes a log record, which may concern the queue message `message`. Errors in logging are
         suppressed, so that they cannot end a dispatcher thread."""
         with suppress(Exception):
-            extra = None if message is None else about(message)
+            extra = None if message is None else log_extra_for(message)
             log.log(level, text, *values, exc_info=exc_info, extra=extra)
 
-    def began(self, message: BaseMessage) -> None:
+    def log_started(self, message: BaseMessage) -> None:
         redelivery = f", delivery {n}" if (n := message.delivery_count) > 1 else ""
         self._log_info(message, f"started {self._describe(message)}{redelivery}")
 
-    def ended(self, message: BaseMessage, outcome: str, ms: int) -> None:
+    def log_ended(self, message: BaseMessage, outcome: str, ms: int) -> None:
         self._log_info(message, f"{outcome} {self._describe(message)} in {ms} ms")
 
     def _log_info(self, message: BaseMessage, line: str) -> None:
@@ -153,11 +153,11 @@ class Reporter:
         else:
             self.log(logging.INFO, "%s", line, message=message)
 
-    def canceled(self, message: BaseMessage) -> None:
-        self.add("canceled")
+    def report_canceled(self, message: BaseMessage) -> None:
+        self.increment_count("canceled")
         self.log(logging.INFO, "%s was canceled", self._describe(message), message=message)
 
-    def dead_lettered(self, message: BaseMessage, why: str) -> None:
+    def report_dead_letter(self, message: BaseMessage, why: str) -> None:
         text = "job failed: %s: %s" if message.job_id else "dead-lettered %s: %s"
         self.log(logging.WARNING, text, self._describe(message), why, message=message)
 
@@ -166,7 +166,7 @@ class Reporter:
         job = f" (job {message.job_id}{task})" if message.job_id else ""
         return f"message {message.seq_number} of {self._queue!r}{job}"
 
-    def add(self, name: str, number: int = 1) -> None:
+    def increment_count(self, name: str, number: int = 1) -> None:
         """Adds to the field `name` of the counts."""
         with self._counts_lock:
             self._counts[name] += number

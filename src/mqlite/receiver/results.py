@@ -9,7 +9,7 @@ import msgspec
 from mqlite.errors import Unsupported
 from mqlite.requests import checks
 from mqlite.requests.reports import GetResultLimit
-from mqlite.types.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES
+from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, MAX_CONFIGURABLE_RESULT_BYTES
 
 
 def encode_result(message: Any, value: Any) -> msgspec.Raw | None:
@@ -19,11 +19,11 @@ def encode_result(message: Any, value: Any) -> msgspec.Raw | None:
     settlement. Raises InvalidArgument and MessageTooLarge, or Unavailable if the broker cannot
     report its limit.
     """
-    encoded = checks.result(value, max_bytes=LARGEST_RESULT_BYTES)
-    # Every queue accepts `MAX_RESULT_BYTES`, so only a larger result needs a request for the
-    # configured limit, which is at most `LARGEST_RESULT_BYTES`.
-    if encoded is not None and len(encoded) > MAX_RESULT_BYTES:
-        checks.result_size(len(encoded), _configured_result_limit(message))
+    encoded = checks.encode_result(value, max_bytes=MAX_CONFIGURABLE_RESULT_BYTES)
+    # Every queue accepts `DEFAULT_MAX_RESULT_BYTES`, so only a larger result needs a request for the
+    # configured limit, which is at most `MAX_CONFIGURABLE_RESULT_BYTES`.
+    if encoded is not None and len(encoded) > DEFAULT_MAX_RESULT_BYTES:
+        checks.check_result_size(len(encoded), _configured_result_limit(message))
     return encoded
 
 
@@ -32,4 +32,4 @@ def _configured_result_limit(message: Any) -> int:
         with message.mq.blocking() as mq:
             return int(mq.do(GetResultLimit()))
     except Unsupported:  # an older broker has no such option
-        return MAX_RESULT_BYTES
+        return DEFAULT_MAX_RESULT_BYTES

@@ -17,17 +17,17 @@ class Route(NamedTuple):
     handler: Handler
     timeout_ms: int = 0
     """0 means the timeout that is set for the queue."""
-    repeatable: bool = True
+    may_restart_after_crash: bool = True
     """Whether the message may be started again after its process died."""
-    failed: Callable[[BaseMessage, BaseException], Outcome] | None = None
+    decide_failure_outcome: Callable[[BaseMessage, BaseException], Outcome] | None = None
     """Decides the outcome of a failed attempt: an exception, a timeout or a crash."""
-    max_attempts: int = 0
+    reported_max_attempts: int = 0
     """The number of attempts that reports show; it is not enforced here. 0 means the queue's
     limit."""
-    scope: Callable[[Any], AbstractContextManager[object]] | None = None
+    around_job_context: Callable[[Any], AbstractContextManager[object]] | None = None
     """Takes the message, and returns a context manager that encloses the `around_job` hooks. It is
     used only if there are such hooks."""
-    quiet: bool = False
+    omit_attempt_logs: bool = False
     """Whether to omit the log lines for the start and end of the attempt."""
 
 

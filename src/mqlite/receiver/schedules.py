@@ -1,6 +1,6 @@
 """Creates and updates the schedules of functions that are declared with `workers.cron`.
 
-A `RequestSteps` generator yields requests to the database, and is sent their responses.
+A `RequestGenerator` generator yields requests to the database, and is sent their responses.
 """
 
 from __future__ import annotations
@@ -17,26 +17,26 @@ from msgspec.structs import replace
 from mqlite.api.messages import BaseMessage
 from mqlite.errors import InvalidArgument
 from mqlite.receiver.outcomes import Handler
-from mqlite.receiver.payloads import check_takes_message, preparing_for
-from mqlite.receiver.reconciler import DeclaredSchedules, reconcile, same
+from mqlite.receiver.payloads import check_takes_message, make_call_preparer
+from mqlite.receiver.reconciler import DeclaredSchedules, matches_config, reconcile
 from mqlite.receiver.signatures import (
-    POSITIONAL,
+    POSITIONAL_KINDS,
     is_async,
     is_generator,
     may_be_message,
-    parameters,
-    resolved,
+    parameters_of,
+    resolve_annotation,
 )
-from mqlite.requests.base import READ_CLOCK, RequestSteps
+from mqlite.requests.base import READ_CLOCK, RequestGenerator
 from mqlite.requests.queues import ListQueues, create_queue
 from mqlite.types.schedules import Schedule, ScheduleConfig
 
-PREFIX: Final = "cron."
+CRON_QUEUE_PREFIX: Final = "cron."
 """The prefix of the queues that are dedicated to cron functions."""
 
 _MODULE_PROPERTY: Final = "mqlite.module"
 """The property of a schedule's message that records which module declared it."""
-PERIODIC: Final = "mqlite.periodic"
+PERIODIC_TASK_PROPERTY: Final = "mqlite.periodic"
 """The property that distinguishes a periodic task's schedule from one that an operator created."""
 _MARGIN_MS: Final = 10_000
 """An update that only records a new module is put off if the next run is this near."""
@@ -45,22 +45,22 @@ _log: Final = logging.getLogger("mqlite.receiver")
 
 
 class CronFunction(NamedTuple):
-    """The schedule of a cron function, and the module that declares it. `named` is true if the
+    """The schedule of a cron function, and the module that declares it. `has_explicit_name` is true if the
     schedule was given an explicit name, and false if it takes the function's name."""
 
     config: ScheduleConfig
     module: str
-    named: bool
+    has_explicit_name: bool
 
     @property
-    def stored(self) -> ScheduleConfig:
+    def config_with_module(self) -> ScheduleConfig:
         """The schedule with the module recorded in it."""
         message = self.config.message
         properties = message.properties | {_MODULE_PROPERTY: self.module}
         return replace(self.config, message=replace(message, properties=properties))
 
 
-def module_of(function: Handler) -> str:
+def module_name_of(function: Handler) -> str:
     """Returns the name of the function's module, which is the same whether the module is imported
     or run as a script."""
     name: str = getattr(function, "__module__", None) or ""
@@ -71,12 +71,12 @@ def module_of(function: Handler) -> str:
     return spec.name if spec else Path(getattr(main, "__file__", name)).stem
 
 
-def cron_handler(function: Handler) -> Handler:
+def make_cron_handler(function: Handler) -> Handler:
     """Returns a handler that calls a cron function, passing the message if the function has a
     parameter for it. Raises InvalidArgument."""
     takes_message = _takes_message(function)
     if takes_message:
-        preparing_for(function)  # only to validate its signature
+        make_call_preparer(function)  # only to validate its signature
 
     def call(message: BaseMessage) -> Any:
         # Hide mqlite's own bookkeeping from the function.
@@ -92,24 +92,24 @@ def cron_handler(function: Handler) -> Handler:
 def _takes_message(function: Handler) -> bool:
     """Returns whether to pass the message. An optional parameter with another purpose, as in `def
     cleanup(dry_run=False)`, does not receive it."""
-    # Returning True makes `cron_handler` validate a generator or another unusual callable.
+    # Returning True makes `make_cron_handler` validate a generator or another unusual callable.
     if is_generator(function) or not inspect.isfunction(function):
         return True
-    declared = parameters(function)
-    if required := [p for p in declared if p.kind in POSITIONAL and p.default is p.empty]:
+    declared = parameters_of(function)
+    if required := [p for p in declared if p.kind in POSITIONAL_KINDS and p.default is p.empty]:
         check_takes_message(function, required[0])
         return True
     if any(p.kind is p.KEYWORD_ONLY and p.default is p.empty for p in declared):
-        return True  # so that `cron_handler` rejects the function
+        return True  # so that `make_cron_handler` rejects the function
     # Without a named positional parameter, only `*args` can take the message.
-    if not declared or declared[0].kind not in POSITIONAL:
+    if not declared or declared[0].kind not in POSITIONAL_KINDS:
         return bool(declared) and declared[0].kind is declared[0].VAR_POSITIONAL
     # The first parameter is optional. It gets the message only if it looks like `message=None`.
     first = declared[0]
-    return first.default is None and may_be_message(resolved(function, first.annotation))
+    return first.default is None and may_be_message(resolve_annotation(function, first.annotation))
 
 
-def establish(declared: Sequence[CronFunction]) -> RequestSteps[None]:
+def reconcile_cron_schedules(declared: Sequence[CronFunction]) -> RequestGenerator[None]:
     """Creates or updates these schedules and their queues.
 
     A stored schedule that is not declared here causes a warning but is not deleted, because another
@@ -123,27 +123,31 @@ class _CronFunctions(DeclaredSchedules):
     """Tells `reconcile` which schedules should exist. Keys are (queue, schedule name)."""
 
     def __init__(self, declared: Sequence[CronFunction]) -> None:
-        self._functions = {(PREFIX + f.config.name, f.config.name): f for f in declared}
-        self.wanted = {key: function.stored for key, function in self._functions.items()}
+        self._functions = {(CRON_QUEUE_PREFIX + f.config.name, f.config.name): f for f in declared}
+        self.configs = {
+            key: function.config_with_module for key, function in self._functions.items()
+        }
 
-    def prepare(self, existing_schedules: Mapping[tuple[str, str], Schedule]) -> RequestSteps[None]:
+    def prepare(
+        self, existing_schedules: Mapping[tuple[str, str], Schedule]
+    ) -> RequestGenerator[None]:
         """Checks that no schedule belongs to another module, and creates the missing queues."""
         for key, function in self._functions.items():
             if key in existing_schedules:
                 _check_owner(existing_schedules[key], function)
-        queues = {each.name for each in (yield ListQueues())} if self.wanted else set()
-        for queue, _ in self.wanted:
+        queues = {each.name for each in (yield ListQueues())} if self.configs else set()
+        for queue, _ in self.configs:
             if queue not in queues:
                 yield create_queue(queue)
 
-    def is_outdated(self, existing: Schedule) -> RequestSteps[bool]:
+    def is_outdated(self, existing: Schedule) -> RequestGenerator[bool]:
         return _needs_update(existing, self._functions[existing.queue, existing.name])
 
-    def updated(self, existing: Schedule) -> None:
+    def log_update(self, existing: Schedule) -> None:
         _report_change(existing, self._functions[existing.queue, existing.name])
 
     def is_obsolete(self, undeclared: Schedule) -> bool:
-        if undeclared.queue.startswith(PREFIX):
+        if undeclared.queue.startswith(CRON_QUEUE_PREFIX):
             _log.warning(
                 "schedule %s of queue %s still runs, but this worker has no function for it; if its"
                 " code was removed, delete it (mqlite schedules delete)",
@@ -166,7 +170,7 @@ def _check_owner(existing: Schedule, function: CronFunction) -> None:
     function is then assumed to have moved from the other module.
     """
     if (
-        function.named
+        function.has_explicit_name
         or _owner(existing) in ("", function.module)
         or _same_settings(existing, function.config)
     ):
@@ -178,7 +182,7 @@ def _check_owner(existing: Schedule, function: CronFunction) -> None:
     )
 
 
-def _needs_update(existing: Schedule, function: CronFunction) -> RequestSteps[bool]:
+def _needs_update(existing: Schedule, function: CronFunction) -> RequestGenerator[bool]:
     if not _same_settings(existing, function.config):
         return True
     if _owner(existing) == function.module:
@@ -216,4 +220,4 @@ def _same_settings(schedule: Schedule, config: ScheduleConfig) -> bool:
     """Returns whether the settings are equal, ignoring the recorded module."""
     properties = {k: v for k, v in schedule.message.properties.items() if k != _MODULE_PROPERTY}
     stored = replace(schedule, message=replace(schedule.message, properties=properties))
-    return same(stored, config)
+    return matches_config(stored, config)

@@ -2,7 +2,7 @@
 
 A wrapper is the function that a decorator returns, and the inner function is its `__wrapped__`.
 `inspect.signature` reports the inner function's parameters, which is wrong if the wrapper adds or
-removes arguments. `wrappers.forwarding` finds out how a wrapper calls the inner function.
+removes arguments. `wrappers.analyze_wrapper` finds out how a wrapper calls the inner function.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from typing import Any, Final, Union, get_args, get_origin, get_type_hints
 from mqlite.api.messages import BaseMessage
 from mqlite.receiver.outcomes import Handler
 
-POSITIONAL: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
-SUPPLIED: Final = object()
+POSITIONAL_KINDS: Final = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
+SUPPLIED_BY_DECORATOR: Final = object()
 """A placeholder default, which makes a parameter optional because a decorator might supply it."""
 
-declared_signature: Callable[..., Signature] = inspect.signature
+undecorated_signature: Callable[..., Signature] = inspect.signature
 if sys.version_info >= (3, 14):
     from annotationlib import Format
 
     # A lazy annotation can name something that is imported only for type checkers. Evaluating it
     # would raise NameError, which `FORWARDREF` avoids.
-    declared_signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
+    undecorated_signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
 
 
 def _inner(handler: Any) -> Any:
@@ -60,9 +60,9 @@ def _behaves_like(handler: Any, test: Callable[[Any], bool]) -> bool:
         return False
     if isinstance(handler, partial | MethodType) or not hasattr(handler, "__wrapped__"):
         return True
-    from mqlite.receiver.wrappers import forwarding
+    from mqlite.receiver.wrappers import analyze_wrapper
 
-    return bool((forwarded := forwarding(handler)) and forwarded.returns_result)
+    return bool((forwarded := analyze_wrapper(handler)) and forwarded.returns_result)
 
 
 def is_async(handler: Handler) -> bool:
@@ -77,14 +77,14 @@ def is_generator(handler: Handler) -> bool:
     )
 
 
-def signature_of(handler: Any, *, lenient: bool = False) -> Signature:
+def effective_signature(handler: Any, *, lenient: bool = False) -> Signature:
     """Returns the signature with which the handler must be called, allowing for arguments that its
     decorators supply or consume.
 
     With `lenient`, if a wrapper might supply unknown arguments, the parameters behind its `*args`
     and `**kwargs` become optional. Raises TypeError and ValueError, as `inspect.signature` does.
     """
-    declared = declared_signature(handler)
+    declared = undecorated_signature(handler)
     if not is_wrapped(handler):
         return declared
     inner = _inner(handler)
@@ -99,11 +99,11 @@ def signature_of(handler: Any, *, lenient: bool = False) -> Signature:
     # remain, bind the same arguments to a dummy function that has the inner signature.
     def stand_in() -> None: ...
 
-    vars(stand_in)["__signature__"] = signature = signature_of(inner, lenient=lenient)
+    vars(stand_in)["__signature__"] = signature = effective_signature(inner, lenient=lenient)
     if isinstance(handler, partial):
-        return declared_signature(partial(stand_in, *handler.args, **handler.keywords))
+        return undecorated_signature(partial(stand_in, *handler.args, **handler.keywords))
     if type(handler) is MethodType:
-        return declared_signature(MethodType(stand_in, handler.__self__))
+        return undecorated_signature(MethodType(stand_in, handler.__self__))
     # A callable object and `functools.lru_cache` pass their arguments on unchanged.
     if not hasattr(handler, "__wrapped__") or hasattr(type(handler), "cache_info"):
         return signature
@@ -113,22 +113,28 @@ def signature_of(handler: Any, *, lenient: bool = False) -> Signature:
 def _wrapper_signature(wrapper: Any, inner: Signature, lenient: bool) -> Signature:
     """Returns the signature with which a wrapper must be called. `inner` is the signature of its
     inner function."""
-    from mqlite.receiver.wrappers import Forwarding, code_of, forwarding
+    from mqlite.receiver.wrappers import Forwarding, analyze_wrapper, python_function_of
 
-    wrapper_function = code_of(wrapper)
+    wrapper_function = python_function_of(wrapper)
     wrapper_parameters = [
-        *declared_signature(
+        *undecorated_signature(
             wrapper_function or _takes_all, follow_wrapped=False
         ).parameters.values()
     ]
     kinds = {each.kind for each in wrapper_parameters}
     named_parameters = [
-        each for each in wrapper_parameters if each.kind in (*POSITIONAL, Parameter.KEYWORD_ONLY)
+        each
+        for each in wrapper_parameters
+        if each.kind in (*POSITIONAL_KINDS, Parameter.KEYWORD_ONLY)
     ]
-    wrapper_positional = tuple(each.name for each in named_parameters if each.kind in POSITIONAL)
+    wrapper_positional = tuple(
+        each.name for each in named_parameters if each.kind in POSITIONAL_KINDS
+    )
     # If the source cannot be analyzed, assume that the wrapper passes these on in order.
-    forwarded = forwarding(wrapper) or Forwarding(wrapper_positional)
-    inner_positional = [each.name for each in inner.parameters.values() if each.kind in POSITIONAL]
+    forwarded = analyze_wrapper(wrapper) or Forwarding(wrapper_positional)
+    inner_positional = [
+        each.name for each in inner.parameters.values() if each.kind in POSITIONAL_KINDS
+    ]
     # Maps each inner parameter that the wrapper passes explicitly to the name of the wrapper's
     # variable that provides the value, or to "" if the value is another kind of expression.
     source_by_inner_name = dict(zip(inner_positional, forwarded.positional, strict=False)) | dict(
@@ -163,16 +169,20 @@ def _wrapper_signature(wrapper: Any, inner: Signature, lenient: bool) -> Signatu
         # Kinds are ordered as in a signature, so `>=` means keyword-only or `**kwargs`.
         is_reachable = takes_kwargs if kind >= Parameter.KEYWORD_ONLY else takes_args
         if is_reachable:
-            may_be_supplied = each.name in forwarded.optional or (lenient and not forwarded.certain)
+            may_be_supplied = each.name in forwarded.optional_keywords or (
+                lenient and not forwarded.is_exhaustive
+            )
             accepted[each.name] = (_optional(each) if may_be_supplied else each).replace(kind=kind)
     # Add the keywords that the wrapper takes out of `kwargs` for its own use.
-    for name in forwarded.consumed:
+    for name in forwarded.removed_keywords:
         with suppress(ValueError):  # the key is not a valid identifier
-            accepted.setdefault(name, Parameter(name, Parameter.KEYWORD_ONLY, default=SUPPLIED))
+            accepted.setdefault(
+                name, Parameter(name, Parameter.KEYWORD_ONLY, default=SUPPLIED_BY_DECORATOR)
+            )
 
     ordered = sorted(accepted.values(), key=lambda each: each.kind)
     for index, each in enumerate(ordered[1:], 1):
-        if each.kind in POSITIONAL and ordered[index - 1].default is not each.empty:
+        if each.kind in POSITIONAL_KINDS and ordered[index - 1].default is not each.empty:
             # Python allows no required parameter after one with a default.
             ordered[index] = _optional(each)
     return inner.replace(parameters=ordered)
@@ -185,23 +195,23 @@ def _takes_all(*args: Any, **kwargs: Any) -> None:
 def _optional(parameter: Parameter) -> Parameter:
     variadic = parameter.kind in (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
     required = parameter.default is parameter.empty and not variadic
-    return parameter.replace(default=SUPPLIED) if required else parameter
+    return parameter.replace(default=SUPPLIED_BY_DECORATOR) if required else parameter
 
 
-def parameters(handler: Handler) -> list[Parameter]:
+def parameters_of(handler: Handler) -> list[Parameter]:
     """Returns the handler's parameters; none for a callable without a signature, such as some
     builtins."""
     try:
-        return [*signature_of(handler).parameters.values()]
+        return [*effective_signature(handler).parameters.values()]
     except (TypeError, ValueError):
         return []
 
 
-def resolved(handler: Handler, annotation: Any, *, extras: bool = False) -> Any:
+def resolve_annotation(handler: Handler, annotation: Any, *, include_extras: bool = False) -> Any:
     """Resolves one annotation of the handler to a type; `Any` if it is missing or undefined at run
     time.
 
-    The handler's other annotations need not be resolvable. `extras` keeps `Annotated` metadata.
+    The handler's other annotations need not be resolvable. `include_extras` keeps `Annotated` metadata.
     """
     if annotation is Parameter.empty:
         return Any
@@ -212,15 +222,15 @@ def resolved(handler: Handler, annotation: Any, *, extras: bool = False) -> Any:
         # `get_type_hints` fails if any annotation of an object cannot be resolved, so give it an
         # object that has only this annotation.
         holder = SimpleNamespace(__annotations__={"it": annotation})
-        return get_type_hints(holder, module_globals, include_extras=extras)["it"]
+        return get_type_hints(holder, module_globals, include_extras=include_extras)["it"]
     except Exception:  # an annotation can be any expression
         return Any
 
 
-def returned(handler: Handler) -> Any:
+def return_type_of(handler: Handler) -> Any:
     """Returns the handler's declared return type; `Any` if that is unknown."""
     try:
-        return resolved(handler, declared_signature(handler).return_annotation)
+        return resolve_annotation(handler, undecorated_signature(handler).return_annotation)
     except (TypeError, ValueError):
         return Any
 

@@ -10,12 +10,12 @@ from __future__ import annotations
 from typing import Any
 
 from mqlite.errors import MqliteError, Unsupported
-from mqlite.receiver.outcomes import Release, released
-from mqlite.requests.base import RequestSteps
+from mqlite.receiver.outcomes import Release, release_with_reason
+from mqlite.requests.base import RequestGenerator
 from mqlite.requests.settling import Renew
 
 
-def secure_claim(message: Any) -> RequestSteps[Release | None]:
+def make_claim_durable(message: Any) -> RequestGenerator[Release | None]:
     """Renews the lease durably. Returns None if the job may start, and a `Release` if it must
     not."""
     mq = message.mq
@@ -28,5 +28,7 @@ def secure_claim(message: Any) -> RequestSteps[Release | None]:
     except Unsupported:  # an older broker
         return None
     except MqliteError as error:
-        return released(f"not started, because its claim could not be made durable: {error}", 1)
+        return release_with_reason(
+            f"not started, because its claim could not be made durable: {error}", 1
+        )
     return None

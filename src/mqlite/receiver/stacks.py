@@ -15,13 +15,13 @@ _HANDLER_CALLERS: Final = (QueueHandler.call.__code__, QueueHandler.call_async._
 """The code of the functions that call handlers. A handler's own stack begins below these."""
 
 
-def can_be_read() -> bool:
+def can_read_stacks() -> bool:
     """Returns whether stacks can be read safely. Without the GIL, reading another thread's frames
     can crash the interpreter."""
     return bool(getattr(sys, "_is_gil_enabled", lambda: True)())
 
 
-def of_thread(thread: int) -> TracebackType | None:
+def traceback_of_thread(thread: int) -> TracebackType | None:
     """Returns the stack of the handler that a thread is running; None if it runs no handler or is a
     greenlet."""
     gc_was_enabled = gc.isenabled()
@@ -34,7 +34,7 @@ def of_thread(thread: int) -> TracebackType | None:
     return _handler_traceback(_frames_outwards(frame))
 
 
-def of_waiting_task(task: asyncio.Task[Any]) -> TracebackType | None:
+def traceback_of_waiting_task(task: asyncio.Task[Any]) -> TracebackType | None:
     """Returns the stack of a suspended task. This follows the chain of awaits, because
     `Task.get_stack` returns only the outermost frame."""
     frames: list[FrameType] = []

@@ -63,7 +63,7 @@ TRANSITIONS: Final = {
 """Maps a state and a method of `Claim` to the next state. Other combinations have no effect."""
 
 
-class Blocked(NamedTuple):
+class BlockedSettlement(NamedTuple):
     """A settlement that the handler requested, and that failed because the database was locked.
 
     If the handler then fails with this same `error`, only the settlement has failed, and not the
@@ -78,20 +78,20 @@ class Claim:
     """One leased message. Deadlines are milliseconds of `clock.elapsed()`.
 
     A message must be settled only once, and never after its lease was lost. So a thread must first
-    acquire the exclusive right to settle it, by calling `hold`. Despite its name, `hold` leaves the
+    acquire the exclusive right to settle it, by calling `try_begin_settlement`. Despite its name, `try_begin_settlement` leaves the
     state `HELD` and enters `SETTLING`. Only this class's methods change the state and the flags.
     """
 
     lane: QueueLane
     state = ClaimState.HELD
-    forfeited = False
-    """Whether the handler has lost the right to settle the message, by `forfeit` or `interrupt`.
+    taken_from_handler = False
+    """Whether the handler has lost the right to settle the message, by `take_from_handler` or `set_taken_from_handler`.
     The dispatcher can still settle it."""
     canceled = False
     """Whether the message's job was canceled."""
-    refused = False
+    renewal_refused = False
     """Whether the database has refused to renew the lease."""
-    dead = False
+    is_dead_lettered = False
     """Whether the handler settled the message itself, and the message became a dead letter."""
     outcome: Outcome = COMPLETE
     reply: OutMessage | None = None
@@ -102,16 +102,16 @@ class Claim:
     """The handler and rules for this message, if its queue has several handlers."""
     batch: Batch | None = None
     """Set when the handler is called."""
-    raised: ExceptionDetails | None = None
+    exception_details: ExceptionDetails | None = None
     """The details of the handler's exception."""
-    attempt: AttemptReport | None = None
+    attempt_report: AttemptReport | None = None
     """The report on this attempt, which is sent with the settlement."""
-    blocked: Blocked | None = None
-    retries = 0
+    blocked_settlement: BlockedSettlement | None = None
+    settlement_failures = 0
     """How often the settlement has failed. `retry_at` is when it is tried next."""
     retry_at = 0
     on_lost: Callable[[Claim], object] | None = None
-    """Called when `lose` marks the claim as lost."""
+    """Called when `mark_lost` marks the claim as lost."""
     _on_settling_ended: Callable[[], object] | None = None
 
     def __init__(self, message: BaseMessage, clock: Clock) -> None:
@@ -130,17 +130,19 @@ class Claim:
     def lost(self) -> bool:
         """Whether the handler has lost the message: the lease has ended, even if that has not been
         reported yet, or the dispatcher has taken the message back."""
-        return self.lost_at(self.now())
+        return self.is_lost_at(self.now())
 
     @property
     def draining(self) -> bool:
         """Whether the worker is shutting down, so that the handler should stop when it can."""
         return self.batch is not None and self.batch.lane.draining
 
-    def lost_at(self, now: int) -> bool:
+    def is_lost_at(self, now: int) -> bool:
         """Returns the value of `lost` at the time `now`."""
         state = self.state
-        return self.forfeited or state is _LOST or (state is _HELD and now >= self.deadline)
+        return (
+            self.taken_from_handler or state is _LOST or (state is _HELD and now >= self.deadline)
+        )
 
     @property
     def wants_renewal(self) -> bool:
@@ -151,15 +153,15 @@ class Claim:
         """
         if self.canceled:
             return True
-        live = self.state in (_HELD, _SETTLING) and not self.refused
+        live = self.state in (_HELD, _SETTLING) and not self.renewal_refused
         return live and self.renew_at < self.deadline
 
     def _transition(self, event: str) -> bool:
         """Applies an event of `TRANSITIONS`, and returns whether the state changed."""
         with self._lock:
             state = TRANSITIONS.get((self.state, event))
-            # `hold` must also fail if the claim is forfeited or its deadline has passed.
-            if state is None or (state is _SETTLING and self.lost_at(self._clock.elapsed())):
+            # `try_begin_settlement` must also fail if the claim is forfeited or its deadline has passed.
+            if state is None or (state is _SETTLING and self.is_lost_at(self._clock.elapsed())):
                 return False
             self.state = state
             callback, self._on_settling_ended = self._on_settling_ended, None
@@ -167,52 +169,52 @@ class Claim:
             callback()
         return True
 
-    def hold(self) -> bool:
+    def try_begin_settlement(self) -> bool:
         """Acquires the right to settle. Returns False if the message is lost, settled or already
         being settled."""
         return self._transition("hold")
 
-    def confirm(self) -> None:
+    def confirm_settlement(self) -> None:
         """Records that the database has confirmed the settlement."""
         self._transition("confirm")
 
-    def unhold(self) -> None:
+    def abort_settling(self) -> None:
         """Records that the settlement has failed and can be retried."""
         self._transition("unhold")
 
-    def give_up(self) -> None:
+    def give_up_settling(self) -> None:
         """Records that the settlement has failed permanently."""
         self._transition("give_up")
 
-    def hand_over(self) -> None:
+    def hand_over_to_supervisor(self) -> None:
         """Records, in a child process, that the supervisor will settle the message."""
         self._transition("hand_over")
 
-    def settled_by_handler(self, outcome: Outcome, *, dead: bool) -> None:
-        self.outcome, self.dead = outcome, dead
-        self.confirm()
+    def record_handler_settlement(self, outcome: Outcome, *, dead: bool) -> None:
+        self.outcome, self.is_dead_lettered = outcome, dead
+        self.confirm_settlement()
 
-    def interrupt(self, interrupted: bool = True) -> None:
-        """Forbids the handler to settle the message, as after a timeout. `interrupt(False)` allows
+    def set_taken_from_handler(self, interrupted: bool = True) -> None:
+        """Forbids the handler to settle the message, as after a timeout. `set_taken_from_handler(False)` allows
         it again."""
-        self.forfeited = interrupted
+        self.taken_from_handler = interrupted
 
     def cancel(self) -> bool:
-        """Records that the job was canceled. Returns the result of `lose`."""
+        """Records that the job was canceled. Returns the result of `mark_lost`."""
         self.canceled = True
-        return self.lose()
+        return self.mark_lost()
 
-    def refuse(self, retry_at: int) -> None:
+    def record_renewal_refused(self, retry_at: int) -> None:
         """Records that the database has refused the renewal. `retry_at` is the time of the next
         renewal request, which is sent only for a canceled job; see `wants_renewal`."""
-        self.refused, self.renew_at = True, retry_at
+        self.renewal_refused, self.renew_at = True, retry_at
 
-    def forfeit(self, outcome: Outcome) -> bool:
+    def take_from_handler(self, outcome: Outcome) -> bool:
         """Takes the message away from its handler. Returns whether the calling code now has the
         right to settle it with `outcome`."""
-        if not self.hold():
+        if not self.try_begin_settlement():
             return False
-        self.forfeited = True
+        self.taken_from_handler = True
         self.outcome = outcome
         return True
 
@@ -221,7 +223,7 @@ class Claim:
         return self.state is _SETTLED
 
     @property
-    def completes(self) -> bool:
+    def is_unsettled_or_completed(self) -> bool:
         """True unless the message is already settled with an outcome other than `Complete`."""
         return not self.settled or isinstance(self.outcome, Complete)
 
@@ -234,7 +236,7 @@ class Claim:
             self._on_settling_ended = callback
             return True
 
-    def lose(self) -> bool:
+    def mark_lost(self) -> bool:
         """Records that the lease is lost, and returns whether that changed the state.
 
         The state does not change if the message is already lost or settled. Nor does it change
@@ -253,7 +255,7 @@ class Claim:
         until the garbage collector runs.
         """
         self.message = _NO_MESSAGE
-        self.on_lost = self.blocked = self.batch = None
+        self.on_lost = self.blocked_settlement = self.batch = None
 
     @contextmanager
     def settling(self, outcome: Outcome) -> Generator[None]:
@@ -262,27 +264,27 @@ class Claim:
         Raises LockLost if the message is lost or already settled. After any other error the handler
         can retry.
         """
-        if not self.hold():
+        if not self.try_begin_settlement():
             raise LockLost(f"{self} {self._loss_reason()}")
         try:
             yield
         except LockLost:
             # Move the deadline to now, so that the claim counts as lost from here on.
             self.deadline = min(self.deadline, self.now())
-            self.unhold()
+            self.abort_settling()
             raise
         except BaseException:
-            self.unhold()
+            self.abort_settling()
             raise
         self.outcome = outcome
-        self.confirm()
+        self.confirm_settlement()
 
-    def check(self) -> None:
+    def raise_if_lost(self) -> None:
         """Raises LockLost if the lease is lost."""
         if self.lost:
             raise LockLost(f"{self} {self._loss_reason()}")
 
-    def renewed(self, requested_at: int, result: RenewResult) -> None:
+    def record_renewal(self, requested_at: int, result: RenewResult) -> None:
         """Extends the deadline after a renewal that was requested at the time `requested_at`. If
         the result reports no deadline (0), the lease is counted from that time."""
         reported_deadline = int(result.lease_deadline * 1000)
@@ -301,42 +303,42 @@ class Claim:
 class Batch:
     """The messages for one handler call; a single message unless the handler takes batches.
 
-    `claimed` is when the batch was received. `began` is when its handler started, and is None until
+    `claimed` is when the batch was received. `began_at` is when its handler started, and is None until
     then.
     """
 
     __slots__ = (
-        "began",
-        "claimed",
+        "at_most_once",
+        "began_at",
+        "claimed_at",
         "claims",
-        "ended",
-        "failure",
-        "hung_at",
+        "ended_at_ms",
+        "forced_error",
         "lane",
         "max_attempts",
-        "once",
-        "thread",
+        "thread_id",
+        "timeout_details",
         "timeout_ms",
     )
 
     def __init__(self, lane: QueueLane, claims: list[Claim], claimed: int) -> None:
         self.lane = lane
         self.claims = claims
-        self.claimed = claimed
-        self.began: int | None = None
-        self.ended = 0
+        self.claimed_at = claimed
+        self.began_at: int | None = None
+        self.ended_at_ms = 0
         """When the handler returned. Set only if it ran in a child process."""
         route = claims[0].route if claims else None
         self.timeout_ms = (route and route.timeout_ms) or lane.settings.timeout_ms
-        self.once = route is not None and not route.repeatable
+        self.at_most_once = route is not None and not route.may_restart_after_crash
         """Whether the job must never be started twice."""
-        self.max_attempts = route.max_attempts if route else 0
+        self.max_attempts = route.reported_max_attempts if route else 0
         """The task's number of attempts, for reports; 0 if the queue's limit applies."""
-        self.failure: Exception | None = None
+        self.forced_error: Exception | None = None
         """If set, the attempt fails with this error, whatever the handler returns."""
-        self.thread = 0
+        self.thread_id = 0
         """The id of the thread that runs the handler, if that is a plain function."""
-        self.hung_at: ExceptionDetails | None = None
+        self.timeout_details: ExceptionDetails | None = None
         """Where the handler was when it timed out. Set only if it ran in a child process."""
 
     def timeout_error(self) -> TimeoutError:
@@ -344,7 +346,7 @@ class Batch:
         return TimeoutError(f"the handler timed out after {limit}")
 
     @property
-    def lost(self) -> bool:
+    def all_leases_lost(self) -> bool:
         """Whether all messages of the batch are lost."""
         return all(claim.lost for claim in self.claims)
 
@@ -370,31 +372,31 @@ class QueueLane:
         self.settings = settings
         self.reporter = reporter or Reporter(settings.queue, settings.on_error)
         self.concurrency = min(settings.concurrency, pool.max_running or settings.concurrency)
-        self.worker = WorkerStamp()
+        self.worker_stamp = WorkerStamp()
         self.draining = False
         """Whether the worker is shutting down."""
-        self.taken = 0
+        self.slots_in_use = 0
         """The number of slots in use: reserved for a receive request, or holding a batch."""
-        self.unsettled = 0
+        self.unsettled_count = 0
         """The number of messages whose handlers have ended, but which are not settled yet."""
-        self.recent_ends: deque[int] = deque(maxlen=self.concurrency + settings.prefetch)
+        self.recent_end_times: deque[int] = deque(maxlen=self.concurrency + settings.prefetch)
         """The times at which the latest handlers ended. The more handlers have ended recently, the
         more messages the lane prefetches (receives before a handler is free)."""
-        self.refill_at = 0
-        """The lane receives more messages when `taken` has fallen to this number."""
+        self.refill_threshold = 0
+        """The lane receives more messages when `slots_in_use` has fallen to this number."""
         self.no_backlog = False
         """True if the last receive gave no sign that more messages are waiting. The lane then does
         not prefetch."""
-        self.redelivered = False
+        self.last_response_had_redelivery = False
         """Whether the last receive returned a message that had been delivered before. The lane then
         does not prefetch."""
         self.rank = 0.0
         """Decides which lane receives next: of those with messages and free slots, the one with the
         lowest rank. With `strict_order`, the rank is the lane's index in its group. Otherwise each
         received batch adds `1 / weight`, so a higher weight gets more turns."""
-        self.filling: Batch | None = None
+        self.partial_batch: Batch | None = None
         """A partial batch that waits for more messages."""
-        self.must_start: Batch | None = None
+        self.batch_blocking_receive: Batch | None = None
         """A batch that must start before the lane receives again. It is the last batch of a receive
         that may have used up a message's final delivery. A handler for a newer message could
         otherwise crash the process before that message has run."""
@@ -412,20 +414,20 @@ class LaneGroup:
         self.strict_order = pool.strict_order
         weights = {lane.settings.weight for lane in lanes}
         queues_compete = bool(pool.max_running) and len(lanes) > 1
-        self.ordered = queues_compete and (pool.strict_order or len(weights) > 1)
+        self.has_queue_priorities = queues_compete and (pool.strict_order or len(weights) > 1)
         """Whether some queues have priority. If so, nothing is prefetched, because prefetched
         messages would overtake those of a preferred queue."""
         self.batches: dict[Batch, None] = {}
         """The batches that are running or waiting for a handler. The dict is an ordered set."""
-        self.taken = 0
-        """The sum of the lanes' `taken`."""
-        self.rank = 0.0
+        self.slots_in_use = 0
+        """The sum of the lanes' `slots_in_use`."""
+        self.last_chosen_rank = 0.0
         """The rank of the lane that was last chosen to receive. When an empty queue gets messages,
         its lane's rank is raised to at least this, so that it gains no priority from having been
         empty."""
         self.paused = False
         """Whether receiving is paused, because the executor cannot start handlers."""
-        self.problem = ""
+        self.unavailable_reason = ""
         """Why the executor cannot run jobs; empty if it can."""
         for index, lane in enumerate(lanes):
             lane.group, lane.rank = self, index if pool.strict_order else 0
@@ -436,7 +438,7 @@ class Executor(Protocol):
     (`mqlite.supervisor`)."""
 
     @property
-    def dies_with_handlers(self) -> bool:
+    def runs_in_dispatcher_process(self) -> bool:
         """Whether a handler that crashes its process also ends the dispatcher."""
 
     def make_claims(self, lane: QueueLane, messages: Sequence[BaseMessage]) -> list[Claim]:
@@ -449,23 +451,23 @@ class Executor(Protocol):
     def report_starts(self) -> None:
         """Reports every handler start that the dispatcher does not know of yet."""
 
-    def take_back(self, batches: Sequence[Batch]) -> list[Batch]:
+    def withdraw_unstarted(self, batches: Sequence[Batch]) -> list[Batch]:
         """Withdraws the batches that have not started, and returns them."""
 
     def time_out(self, batch: Batch) -> None:
         """Interrupts a handler that has exceeded its timeout."""
 
-    def drain(self) -> None:
+    def announce_shutdown(self) -> None:
         """Lets handlers see that the worker is shutting down."""
 
-    def cut_off(self, batches: Sequence[Batch]) -> bool:
+    def interrupt_for_shutdown(self, batches: Sequence[Batch]) -> bool:
         """Asks running handlers to end at a shutdown. Returns False if none can be interrupted."""
 
-    def children(self) -> Mapping[int, Sequence[Batch]]:
+    def running_batches_by_pid(self) -> Mapping[int, Sequence[Batch]]:
         """Returns the running batches of each child process, by process id."""
 
     @property
-    def ending(self) -> bool:
+    def is_awaiting_process_exit(self) -> bool:
         """Whether `kill` or `stop` is still waiting for a process to exit."""
 
     def kill(self) -> None:

@@ -29,17 +29,17 @@ class Forwarding(NamedTuple):
     keywords: tuple[tuple[str, str], ...] = ()
     """The keyword arguments, as pairs of the keyword and its value. The value is the name of a
     variable, or "" for any other expression."""
-    consumed: tuple[str, ...] = ()
+    removed_keywords: tuple[str, ...] = ()
     """The keywords that the wrapper removes from `**kwargs`."""
-    optional: tuple[str, ...] = ()
+    optional_keywords: tuple[str, ...] = ()
     """The keywords that the wrapper sets in `**kwargs`, or passes in only some of its calls."""
-    certain: bool = False
+    is_exhaustive: bool = False
     """False if the wrapper might supply arguments other than those listed here."""
     returns_result: bool = False
     """Whether the wrapper returns the function's result, such as a coroutine, unchanged."""
 
 
-def code_of(wrapper: Any) -> Any:
+def python_function_of(wrapper: Any) -> Any:
     """Returns the Python function that runs when the wrapper is called: the wrapper itself, or its
     bound `__call__`. None if that is not written in Python."""
     if type(wrapper) is FunctionType:
@@ -48,10 +48,10 @@ def code_of(wrapper: Any) -> Any:
     return MethodType(call, wrapper) if type(call) is FunctionType else None
 
 
-def forwarding(wrapper: Any) -> Forwarding | None:
+def analyze_wrapper(wrapper: Any) -> Forwarding | None:
     """Returns what the wrapper passes on; None if it has no source or no recognizable call of its
     `__wrapped__`."""
-    function = code_of(wrapper)
+    function = python_function_of(wrapper)
     definition = function and _definition(function.__code__)
     if not definition:
         return None
@@ -86,15 +86,15 @@ def forwarding(wrapper: Any) -> Forwarding | None:
             for each in call.keywords
             if each.arg and each.arg in keywords_of_every_call
         ),
-        consumed=consumed,
-        optional=(
+        removed_keywords=consumed,
+        optional_keywords=(
             *optional,
             *(k.arg for k in call.keywords if k.arg and k.arg not in keywords_of_every_call),
         ),
         # The analysis is certain if all of these hold: the wrapper sets no unknown key in `kwargs`;
         # the call unpacks exactly the wrapper's own `*args` and `**kwargs`; no positional argument
         # follows `*args`; and the wrapper never reassigns `args`.
-        certain=sets_no_other_keys
+        is_exhaustive=sets_no_other_keys
         and unpacked_names == [each.arg for each in (parameters.vararg, parameters.kwarg) if each]
         and star_indexes in ([], [len(arguments) - 1])
         and not (parameters.vararg and _is_assigned(definition, parameters.vararg.arg)),

@@ -13,14 +13,14 @@ from msgspec.structs import replace
 
 from mqlite.errors import InvalidArgument, Unsupported
 from mqlite.requests import checks
-from mqlite.requests.base import Request, RequestSteps
-from mqlite.requests.jobs import JobRef, id_of
+from mqlite.requests.base import Request, RequestGenerator
+from mqlite.requests.jobs import JobRef, resolve_job_id
 from mqlite.types.activity import (
-    MAX_WINDOW_MS,
-    Amount,
+    MAX_STATS_WINDOW_MS,
     FailureGroup,
     HeartbeatReply,
     JobAttempt,
+    JsonSafeCount,
     TaskSample,
     TaskStats,
     WorkerInfo,
@@ -39,10 +39,10 @@ class Heartbeat(Request[HeartbeatReply]):
     """
 
     worker: WorkerReport | None = None
-    sent_at_ms: Amount = 0
+    sent_at_ms: JsonSafeCount = 0
     draining: bool = False
     stopped: bool = False
-    batch: Amount = 0
+    batch: JsonSafeCount = 0
     samples: list[TaskSample] = []
 
 
@@ -93,21 +93,21 @@ def list_workers() -> Request[list[WorkerInfo]]:
 def drain_worker(worker: WorkerInfo | str) -> Request[None]:
     """Tell a worker to finish its running jobs and exit. It is notified at its next heartbeat, within
     5 seconds. Raises NotFound."""
-    id_ = worker.id if isinstance(worker, WorkerInfo) else checks.text(worker, "worker")
+    id_ = worker.id if isinstance(worker, WorkerInfo) else checks.validate_text(worker, "worker")
     return DrainWorker(id=id_)
 
 
 def attempts(
     job: JobRef = "", *, queue: str = "", seq_number: int = 0
-) -> RequestSteps[list[JobAttempt]]:
+) -> RequestGenerator[list[JobAttempt]]:
     """List the attempts of a job, or of the message `seq_number` in `queue`, oldest first. Each has
     its worker, waiting and running time, error and traceback. For a job, the list includes the
     starts that did not count as attempts. The latest 100 such starts and the latest 100 failures
     are kept. Raises NotFound."""
     request = ListAttempts(
-        id=id_of(job, "job"),
-        queue=checks.text(queue, "queue"),
-        seq_number=checks.bound(seq_number, "seq_number"),
+        id=resolve_job_id(job, "job"),
+        queue=checks.validate_text(queue, "queue"),
+        seq_number=checks.validate_non_negative(seq_number, "seq_number"),
     )
     with suppress(Unsupported):  # an older broker does not know `uncounted`
         return [*(yield replace(request, uncounted=True))]
@@ -121,9 +121,9 @@ def failure_groups(
     Returns the 1,000 largest groups, and a last group without an `id` that sums up the rest. Counts
     above 20,000 may be up to a minute old, unless `fresh` is true. Raises NotFound."""
     return ListFailureGroups(
-        queue=checks.text(queue, "queue"),
-        task=checks.text(task, "task"),
-        fresh=checks.flag(fresh, "fresh"),
+        queue=checks.validate_text(queue, "queue"),
+        task=checks.validate_text(task, "task"),
+        fresh=checks.validate_bool(fresh, "fresh"),
     )
 
 
@@ -133,9 +133,11 @@ def task_stats(
     """Return statistics for each task: its counts by state, and its throughput, failure rate and
     percentiles of waiting and running time in the last `window`, which is at most 7 days. Counts
     above 20,000 may be up to a minute old, unless `fresh` is true. Raises NotFound."""
-    window_ms = checks.positive_ms(window, "window")
-    if window_ms > MAX_WINDOW_MS:
+    window_ms = checks.to_positive_ms(window, "window")
+    if window_ms > MAX_STATS_WINDOW_MS:
         raise InvalidArgument("window must be at most 7 days")
     return ListTaskStats(
-        queue=checks.text(queue, "queue"), window_ms=window_ms, fresh=checks.flag(fresh, "fresh")
+        queue=checks.validate_text(queue, "queue"),
+        window_ms=window_ms,
+        fresh=checks.validate_bool(fresh, "fresh"),
     )

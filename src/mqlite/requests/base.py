@@ -47,11 +47,11 @@ class ReadClock:
 
 READ_CLOCK: Final = ReadClock()
 
-RequestSteps = Generator[Request[Any] | ReadClock, Any, T]
+RequestGenerator = Generator[Request[Any] | ReadClock, Any, T]
 """A generator for an operation that needs several requests, or the current time. The generator
 yields each request, is sent that request's result, and finally returns a `T`."""
 
-RequestOrSteps = Request[T] | RequestSteps[T]
+RequestOrGenerator = Request[T] | RequestGenerator[T]
 
 
 class RequestRunner(Protocol):
@@ -80,7 +80,7 @@ class _Hooked:
         self._mq = mq
 
     def do(self, request: Request[T], /) -> T:
-        with hooks.requesting(request) as call:
+        with hooks.request_hooks(request) as call:
             result: T = self._mq.do(call.request)
             call.result = result
         return result
@@ -94,46 +94,46 @@ class _AsyncHooked:
         self._mq = mq
 
     async def do(self, request: Request[T], /) -> T:
-        with hooks.requesting(request) as call:
+        with hooks.request_hooks(request) as call:
             result: T = await self._mq.do(call.request)
             call.result = result
         return result
 
 
-def blocking(
-    function: Callable[P, RequestOrSteps[T]],
+def make_sync_method(
+    function: Callable[P, RequestOrGenerator[T]],
 ) -> Callable[Concatenate[RequestRunner, P], T]:
     """Turns a request function into a method of sync handles."""
     if inspect.isgeneratorfunction(function):
 
         def method(mq: RequestRunner, /, *args: P.args, **kwargs: P.kwargs) -> T:
-            result: T = run(mq, function(*args, **kwargs))
+            result: T = run_requests(mq, function(*args, **kwargs))
             return result
     else:
 
         def method(mq: RequestRunner, /, *args: P.args, **kwargs: P.kwargs) -> T:
             request: Any = function(*args, **kwargs)
-            result: T = run(mq, request) if hooks.installed else mq.do(request)
+            result: T = run_requests(mq, request) if hooks.installed_hooks else mq.do(request)
             return result
 
-    return described(method, function)
+    return copy_function_metadata(method, function)
 
 
-def awaited(
-    function: Callable[P, RequestOrSteps[T]],
+def make_async_method(
+    function: Callable[P, RequestOrGenerator[T]],
 ) -> Callable[Concatenate[AsyncRequestRunner, P], Awaitable[T]]:
     """Turns a request function into a method of async handles."""
 
     async def method(mq: AsyncRequestRunner, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return await run_async(mq, function(*args, **kwargs))
+        return await run_requests_async(mq, function(*args, **kwargs))
 
-    return described(method, function)
+    return copy_function_metadata(method, function)
 
 
-def run(mq: RequestRunner, requests: RequestOrSteps[T]) -> T:
+def run_requests(mq: RequestRunner, requests: RequestOrGenerator[T]) -> T:
     """Runs a request, or all requests of a generator, and returns the final result. A request's
     exception is raised inside the generator, which may handle it."""
-    if hooks.installed:
+    if hooks.installed_hooks:
         mq = _Hooked(mq)
     if isinstance(requests, Request):
         return mq.do(requests)
@@ -151,9 +151,9 @@ def run(mq: RequestRunner, requests: RequestOrSteps[T]) -> T:
         return result
 
 
-async def run_async(mq: AsyncRequestRunner, requests: RequestOrSteps[T]) -> T:
-    """The async version of `run`."""
-    if hooks.installed:
+async def run_requests_async(mq: AsyncRequestRunner, requests: RequestOrGenerator[T]) -> T:
+    """The async version of `run_requests`."""
+    if hooks.installed_hooks:
         mq = _AsyncHooked(mq)
     if isinstance(requests, Request):
         return await mq.do(requests)
@@ -174,11 +174,13 @@ async def run_async(mq: AsyncRequestRunner, requests: RequestOrSteps[T]) -> T:
 M = TypeVar("M", bound=Callable[..., Any])
 
 
-def described(method: M, function: Callable[..., Any], given: int = 0) -> M:
+def copy_function_metadata(
+    method: M, function: Callable[..., Any], skipped_parameters: int = 0
+) -> M:
     """Copies the name, docstring and signature of a request function to its method, for `help` and
     `inspect`. The first `given` parameters are left out, because the method supplies them
     itself."""
-    method.__signature__ = _signature(function, given)  # type: ignore[attr-defined]
+    method.__signature__ = _signature(function, skipped_parameters)  # type: ignore[attr-defined]
     method.__module__ = function.__module__
     method.__name__ = function.__name__
     method.__qualname__ = function.__qualname__
@@ -197,8 +199,8 @@ def _signature(function: Callable[..., Any], given: int) -> inspect.Signature:
 
 
 def _result_type(annotation: Any) -> Any:
-    """Returns the `T` of an annotation `Request[T]` or `RequestSteps[T]`, and any other annotation
+    """Returns the `T` of an annotation `Request[T]` or `RequestGenerator[T]`, and any other annotation
     unchanged. The annotations are unevaluated strings, so `T` is cut out of the string."""
     text = str(annotation)
     kind, bracket, rest = text.partition("[")
-    return rest[:-1] if bracket and kind in ("Request", "RequestSteps") else annotation
+    return rest[:-1] if bracket and kind in ("Request", "RequestGenerator") else annotation

@@ -11,10 +11,10 @@ from typing import TypedDict, Unpack
 
 from mqlite.errors import InvalidArgument
 from mqlite.requests import checks
-from mqlite.requests.base import Request, RequestSteps
-from mqlite.requests.jobs import JobRef, id_of
+from mqlite.requests.base import Request, RequestGenerator
+from mqlite.requests.jobs import JobRef, resolve_job_id
 from mqlite.types.activity import BulkProgress, FailureGroup
-from mqlite.types.jobs import MAX_LISTED
+from mqlite.types.jobs import MAX_JOBS_PER_PAGE
 
 
 class BulkStep(Request[BulkProgress]):
@@ -58,7 +58,7 @@ class BulkOptions(TypedDict, total=False):
     progress: Callable[[BulkProgress], object]
 
 
-def retry_matching(**options: Unpack[BulkOptions]) -> RequestSteps[int]:
+def retry_matching(**options: Unpack[BulkOptions]) -> RequestGenerator[int]:
     """Retry the matching failed jobs, and redrive the matching dead letters; returns how many.
     Matching jobs and messages that are waiting for a retry become due immediately.
 
@@ -82,20 +82,20 @@ def retry_matching(**options: Unpack[BulkOptions]) -> RequestSteps[int]:
     return (yield from _run_steps("retry", options))
 
 
-def cancel_matching(**options: Unpack[BulkOptions]) -> RequestSteps[int]:
+def cancel_matching(**options: Unpack[BulkOptions]) -> RequestGenerator[int]:
     """Cancel the unfinished jobs and messages that match, as `cancel_job` does; returns how many.
     Failed jobs and dead letters are unchanged. Takes the options of `retry_matching`."""
     return (yield from _run_steps("cancel", options))
 
 
-def delete_matching(**options: Unpack[BulkOptions]) -> RequestSteps[int]:
+def delete_matching(**options: Unpack[BulkOptions]) -> RequestGenerator[int]:
     """Delete the messages that match, with their jobs; returns how many. Finished jobs are deleted
     too if `jobs_only` is true, or if `state` includes `completed` or `canceled`. Takes the options
     of `retry_matching`."""
     return (yield from _run_steps("delete", options))
 
 
-def _run_steps(action: str, options: BulkOptions) -> RequestSteps[int]:
+def _run_steps(action: str, options: BulkOptions) -> RequestGenerator[int]:
     """Sends the steps of an action until it is finished, and returns the total count."""
     request = _first_step(action, options)
     progress = options.get("progress")
@@ -125,32 +125,32 @@ def _add_progress(total: BulkProgress, step: BulkProgress) -> BulkProgress:
         examined=total.examined + step.examined,
         count=total.count + step.count,
         cursor=step.cursor,
-        restored=tuple(dict.fromkeys(total.restored + step.restored))[:MAX_LISTED],
-        still_canceled=tuple(dict.fromkeys(unrestored))[:MAX_LISTED],
+        restored=tuple(dict.fromkeys(total.restored + step.restored))[:MAX_JOBS_PER_PAGE],
+        still_canceled=tuple(dict.fromkeys(unrestored))[:MAX_JOBS_PER_PAGE],
     )
 
 
 def _first_step(action: str, options: BulkOptions) -> BulkStep:
-    checks.check_known(options, BulkOptions, "option")
+    checks.check_known_keys(options, BulkOptions, "option")
     queue, group, state = options.get("queue", ""), options.get("group", ""), options.get("state")
     if isinstance(group, FailureGroup):
         if not group.id:
             raise InvalidArgument("this group combines several others: select by task or error")
         queue, group = queue or group.queue, group.id
-    states = [state] if isinstance(state, str) else checks.collection(state or (), "state")
+    states = [state] if isinstance(state, str) else checks.validate_collection(state or (), "state")
     return BulkStep(
         action=action,
-        queue=checks.text(queue, "queue"),
-        group=checks.text(group, "group"),
-        task=checks.text(options.get("task", ""), "task"),
-        error=checks.text(options.get("error", ""), "error"),
-        states=[checks.text(each, "state") for each in states],
-        jobs_only=checks.flag(options.get("jobs_only", False), "jobs_only"),
-        workflow=id_of(options.get("workflow", ""), "workflow"),
-        message_id=checks.text(options.get("message_id", ""), "message_id"),
-        group_id=checks.text(options.get("group_id", ""), "group_id"),
-        properties=checks.properties(options.get("properties", {})),
-        expr=checks.text(options.get("expr", ""), "expr"),
-        dry_run=checks.flag(options.get("dry_run", False), "dry_run"),
-        restore=checks.flag(options.get("restore", False), "restore"),
+        queue=checks.validate_text(queue, "queue"),
+        group=checks.validate_text(group, "group"),
+        task=checks.validate_text(options.get("task", ""), "task"),
+        error=checks.validate_text(options.get("error", ""), "error"),
+        states=[checks.validate_text(each, "state") for each in states],
+        jobs_only=checks.validate_bool(options.get("jobs_only", False), "jobs_only"),
+        workflow=resolve_job_id(options.get("workflow", ""), "workflow"),
+        message_id=checks.validate_text(options.get("message_id", ""), "message_id"),
+        group_id=checks.validate_text(options.get("group_id", ""), "group_id"),
+        properties=checks.validate_properties(options.get("properties", {})),
+        expr=checks.validate_text(options.get("expr", ""), "expr"),
+        dry_run=checks.validate_bool(options.get("dry_run", False), "dry_run"),
+        restore=checks.validate_bool(options.get("restore", False), "restore"),
     )

@@ -17,15 +17,26 @@ import msgspec
 
 from mqlite.durations import normalize_time, to_ms
 from mqlite.errors import InvalidArgument, MessageTooLarge
-from mqlite.runtime.text_input import is_placeholder, unwrapped
+from mqlite.runtime.text_input import is_unexpanded_variable, strip_quotes_and_whitespace
 from mqlite.serialization.encoders import to_json
 from mqlite.types.integers import MAX_INT64, MIN_INT64
-from mqlite.types.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES, MAX_RESULT_DEPTH
-from mqlite.types.limits import MAX_BATCH, MAX_ITEMS, MAX_PEEK, MAX_PRIORITY, MAX_SEND, MAX_WAIT_MS
+from mqlite.types.jobs import (
+    DEFAULT_MAX_RESULT_BYTES,
+    MAX_CONFIGURABLE_RESULT_BYTES,
+    MAX_RESULT_DEPTH,
+)
+from mqlite.types.limits import (
+    MAX_LIST_ITEMS,
+    MAX_PEEK_MESSAGES,
+    MAX_PRIORITY,
+    MAX_RECEIVE_BATCH,
+    MAX_SEND_MESSAGES,
+    MAX_WAIT_MS,
+)
 from mqlite.types.messages import (
-    MESSAGE_TEXTS,
+    MESSAGE_STATES,
+    MESSAGE_TEXT_FIELDS,
     RECEIVE_MODES,
-    STATES,
     Body,
     Lease,
     Leased,
@@ -44,7 +55,7 @@ _JSON_HINT_FOR_BATCH: Final = "mqlite.message(json=...)"
 """What an error suggests for sending JSON in a batch, where there is no `json=` argument."""
 
 
-def check_known(given: Mapping[str, object], known: type, what: str) -> None:
+def check_known_keys(given: Mapping[str, object], known: type, what: str) -> None:
     """Raises InvalidArgument if `given` has a key that the TypedDict `known` does not declare."""
     if unknown := given.keys() - known.__annotations__.keys():
         raise InvalidArgument(
@@ -52,7 +63,7 @@ def check_known(given: Mapping[str, object], known: type, what: str) -> None:
         )
 
 
-def out_message(body: Body, fields: SendFields) -> OutMessage:
+def build_out_message(body: Body, fields: SendFields) -> OutMessage:
     """Builds and validates a message from the arguments of `send`."""
     if not fields:
         return OutMessage(body=_body_bytes(body))
@@ -64,25 +75,25 @@ def out_message(body: Body, fields: SendFields) -> OutMessage:
     try:
         message = OutMessage(body=_body_bytes(body), **fields)  # type: ignore[arg-type, misc]  # properties=None, json
     except TypeError:
-        check_known(fields, SendFields, "field")
+        check_known_keys(fields, SendFields, "field")
         raise
     if message.properties is None:
         message.properties = {}
     return _validate_fields(message)
 
 
-def out_messages(messages: Iterable[OutMessage | Body]) -> list[OutMessage]:
+def build_out_messages(messages: Iterable[OutMessage | Body]) -> list[OutMessage]:
     if isinstance(messages, str | bytes | OutMessage) or not isinstance(messages, Iterable):
         raise InvalidArgument("messages must be a collection of messages")
     return [
-        copied(each)
+        validated_copy(each)
         if isinstance(each, OutMessage)
         else OutMessage(body=_body_bytes(each, _JSON_HINT_FOR_BATCH))
-        for each in collection(messages, "messages", MAX_SEND)
+        for each in validate_collection(messages, "messages", MAX_SEND_MESSAGES)
     ]
 
 
-def copied(message: M) -> M:
+def validated_copy(message: M) -> M:
     """Returns a validated copy of the message, so that the request is not affected if the
     application changes the message later."""
     return _validate_fields(
@@ -90,22 +101,24 @@ def copied(message: M) -> M:
     )
 
 
-def leases(items: Iterable[Lease | Leased]) -> list[Lease]:
+def validate_leases(items: Iterable[Lease | Leased]) -> list[Lease]:
     """Returns a (seq_number, lock_token) pair for each item, which is such a pair or a received
     message."""
     checked_leases: list[Lease] = []
-    for item in collection(items, "leases"):
+    for item in validate_collection(items, "leases"):
         pair = getattr(item, "lease", item)
         if not isinstance(pair, _PAIR) or len(pair) != 2:
             raise InvalidArgument(
                 f"leases[{len(checked_leases)}] must be a message or (seq_number, lock_token), got"
                 f" {type(pair).__name__}"
             )
-        checked_leases.append(lease(*pair))
+        checked_leases.append(validate_lease(*pair))
     return checked_leases
 
 
-def collection(values: Iterable[T], field: str, max_items: int = MAX_ITEMS) -> list[T]:
+def validate_collection(
+    values: Iterable[T], field: str, max_items: int = MAX_LIST_ITEMS
+) -> list[T]:
     """Returns the values as a list. Raises MessageTooLarge for more than `max_items`, without reading
     the rest."""
     if isinstance(values, str | bytes) or not isinstance(values, Iterable):
@@ -116,23 +129,26 @@ def collection(values: Iterable[T], field: str, max_items: int = MAX_ITEMS) -> l
     return items
 
 
-def lease(number: int, lock_token: str) -> Lease:
+def validate_lease(number: int, lock_token: str) -> Lease:
     has_usual_types = type(number) is int and type(lock_token) is str and lock_token.isascii()
     if has_usual_types and 0 <= number <= MAX_INT64:  # a fast path for large batches
         return number, lock_token
-    return seq_number(number), text(lock_token, "lock_token")
+    return validate_seq_number(number), validate_text(lock_token, "lock_token")
 
 
-def seq_number(value: int, field: str = "seq_number") -> int:
-    return integer(value, field, MIN_INT64, MAX_INT64)
+def validate_seq_number(value: int, field: str = "seq_number") -> int:
+    return validate_integer(value, field, MIN_INT64, MAX_INT64)
 
 
-def seq_numbers(values: Iterable[int]) -> list[int]:
-    return [seq_number(value, "seq_numbers") for value in collection(values, "seq_numbers")]
+def validate_seq_numbers(values: Iterable[int]) -> list[int]:
+    return [
+        validate_seq_number(value, "seq_numbers")
+        for value in validate_collection(values, "seq_numbers")
+    ]
 
 
-def batch_size(value: int) -> int:
-    return integer(value, "max_messages", 1, MAX_BATCH)
+def validate_batch_size(value: int) -> int:
+    return validate_integer(value, "max_messages", 1, MAX_RECEIVE_BATCH)
 
 
 def is_uuid(value: object) -> bool:
@@ -142,22 +158,22 @@ def is_uuid(value: object) -> bool:
     return type(value) is not str and isinstance(value, getattr(uuid, "UUID", ()))
 
 
-def job_id(value: Any, field: str) -> str:
+def validate_job_id(value: Any, field: str) -> str:
     """Returns a job's id as text; it may be given as a `UUID`."""
-    return str(value) if is_uuid(value) else text(value, field)
+    return str(value) if is_uuid(value) else validate_text(value, field)
 
 
-def peek_size(value: int) -> int:
-    return integer(value, "max_messages", 1, MAX_PEEK)
+def validate_peek_size(value: int) -> int:
+    return validate_integer(value, "max_messages", 1, MAX_PEEK_MESSAGES)
 
 
-def bound(value: int, field: str) -> int:
+def validate_non_negative(value: int, field: str) -> int:
     """Validates a non-negative 64-bit integer, such as a size limit or the sequence number at which
     a page starts."""
-    return integer(value, field, 0, MAX_INT64)
+    return validate_integer(value, field, 0, MAX_INT64)
 
 
-def visible(at: When | None, delay: Duration | None) -> When | None:
+def validate_at_or_delay(at: When | None, delay: Duration | None) -> When | None:
     """Validates `at` and `delay`, which both say when a message becomes visible. Returns the one
     that is given, or None if neither is."""
     if delay is None:
@@ -168,7 +184,7 @@ def visible(at: When | None, delay: Duration | None) -> When | None:
     return delay
 
 
-def positive_ms(duration: Duration | None, field: str) -> int:
+def to_positive_ms(duration: Duration | None, field: str) -> int:
     """Converts an optional duration, which must be positive, to milliseconds. None becomes 0."""
     if duration is None:
         return 0
@@ -178,33 +194,33 @@ def positive_ms(duration: Duration | None, field: str) -> int:
     return value
 
 
-def wait_ms(wait: Duration) -> int:
+def to_wait_ms(wait: Duration) -> int:
     value = to_ms(wait, "wait")
     if value > MAX_WAIT_MS:
         raise InvalidArgument(f"wait must be at most {MAX_WAIT_MS // 1000} seconds, got {wait!r}")
     return value
 
 
-def receive_mode(mode: str) -> ReceiveMode:
+def validate_receive_mode(mode: str) -> ReceiveMode:
     for known in RECEIVE_MODES:
         if mode == known:
             return known
     raise InvalidArgument(f"mode must be one of {', '.join(RECEIVE_MODES)}; got {mode!r}")
 
 
-def state(value: str) -> str:
-    if value not in STATES:
-        raise InvalidArgument(f"state must be one of {', '.join(STATES)}; got {value!r}")
+def validate_state(value: str) -> str:
+    if value not in MESSAGE_STATES:
+        raise InvalidArgument(f"state must be one of {', '.join(MESSAGE_STATES)}; got {value!r}")
     return value
 
 
-def flag(value: bool, field: str) -> bool:
+def validate_bool(value: bool, field: str) -> bool:
     if not isinstance(value, bool):
         raise InvalidArgument(f"{field} must be True or False, got {value!r}")
     return value
 
 
-def integer(value: int, field: str, low: int, high: int) -> int:
+def validate_integer(value: int, field: str, low: int, high: int) -> int:
     if value.__class__ is int and low <= value <= high:
         return value
     if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
@@ -212,7 +228,7 @@ def integer(value: int, field: str, low: int, high: int) -> int:
     return int(value)
 
 
-def text(value: str, field: str) -> str:
+def validate_text(value: str, field: str) -> str:
     """Validates text for storage: any string without lone surrogates. A subclass of `str` is
     converted to a plain one."""
     if type(value) is not str:
@@ -224,11 +240,11 @@ def text(value: str, field: str) -> str:
     return value
 
 
-def bearer_token(value: str, field: str) -> str:
+def validate_bearer_token(value: str, field: str) -> str:
     """Returns a token that is valid in an HTTP header, after removing whitespace and quotes around
     it. Raises InvalidArgument, whose message never includes the token."""
-    token = unwrapped(text(value, field))
-    if is_placeholder(token):
+    token = strip_quotes_and_whitespace(validate_text(value, field))
+    if is_unexpanded_variable(token):
         raise InvalidArgument(f"{field}: the token is a variable that was not expanded")
     if not _VALID_TOKEN.fullmatch(token):
         raise InvalidArgument(f"{field}: a token is printable ASCII without spaces")
@@ -242,15 +258,15 @@ def _encoded(value: str, field: str) -> bytes:
         raise InvalidArgument(f"{field} must be valid Unicode text") from None
 
 
-def result(
-    value: Any, what: str = "result", max_bytes: int = MAX_RESULT_BYTES
+def encode_result(
+    value: Any, what: str = "result", max_bytes: int = DEFAULT_MAX_RESULT_BYTES
 ) -> msgspec.Raw | None:
     """Encodes a job's result as JSON, and checks that it can be decoded again and is not nested too
     deeply. Raises InvalidArgument, MessageTooLarge."""
     if value is None:
         return None
     encoded = to_json(value, what)
-    result_size(len(encoded), max_bytes, what)
+    check_result_size(len(encoded), max_bytes, what)
     try:
         values_at_depth = [msgspec.json.decode(encoded)]
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
@@ -269,20 +285,22 @@ def result(
     raise InvalidArgument(f"{what} must be nested less than {MAX_RESULT_DEPTH} deep")
 
 
-def result_size(size: int, max_bytes: int, what: str = "result") -> None:
+def check_result_size(size: int, max_bytes: int, what: str = "result") -> None:
     """Raises MessageTooLarge if `size` is over `max_bytes`."""
     if size > max_bytes:
-        adjustable = what == "result" and size <= LARGEST_RESULT_BYTES
+        adjustable = what == "result" and size <= MAX_CONFIGURABLE_RESULT_BYTES
         raise MessageTooLarge(
             f"{what} is {size} bytes of JSON, the limit is {max_bytes} bytes; store it elsewhere and return"
             f" its location{', or raise max_result_bytes' if adjustable else ''}"
         )
 
 
-def json_text(value: str, field: str) -> Any:
+def parse_json(value: str, field: str) -> Any:
     """Parses a result that is given as JSON text. Raises InvalidArgument, MessageTooLarge."""
-    if len(value) > LARGEST_RESULT_BYTES:
-        raise MessageTooLarge(f"{field} is over the limit of {LARGEST_RESULT_BYTES} bytes of JSON")
+    if len(value) > MAX_CONFIGURABLE_RESULT_BYTES:
+        raise MessageTooLarge(
+            f"{field} is over the limit of {MAX_CONFIGURABLE_RESULT_BYTES} bytes of JSON"
+        )
     try:
         return msgspec.json.decode(value)
     except (msgspec.DecodeError, ValueError, RecursionError):
@@ -291,11 +309,11 @@ def json_text(value: str, field: str) -> Any:
         ) from None
 
 
-def json_or_text(value: str, field: str) -> Any:
-    """Like `json_text`, but returns text that is not JSON unchanged. Text that starts like a JSON
+def parse_json_or_text(value: str, field: str) -> Any:
+    """Like `parse_json`, but returns text that is not JSON unchanged. Text that starts like a JSON
     object, array or string must still be valid."""
     try:
-        return json_text(value, field)
+        return parse_json(value, field)
     except InvalidArgument:
         if value.lstrip().startswith(("{", "[", '"')):
             raise
@@ -316,19 +334,19 @@ def _body_bytes(body: Body, json_hint: str = "json=") -> bytes:
 
 
 def _validate_fields(message: M) -> M:
-    for field in MESSAGE_TEXTS:
+    for field in MESSAGE_TEXT_FIELDS:
         value = getattr(message, field)
         if type(value) is not str or not value.isascii():
-            setattr(message, field, text(value, field))
-    message.priority = integer(message.priority, "priority", -MAX_PRIORITY, MAX_PRIORITY)
-    message.properties = properties(message.properties)
+            setattr(message, field, validate_text(value, field))
+    message.priority = validate_integer(message.priority, "priority", -MAX_PRIORITY, MAX_PRIORITY)
+    message.properties = validate_properties(message.properties)
     return message
 
 
-def properties(given: dict[str, str]) -> dict[str, str]:
+def validate_properties(given: dict[str, str]) -> dict[str, str]:
     if not isinstance(given, dict):
         raise InvalidArgument(f"properties must be a dict, got {type(given).__name__}")
     return {
-        text(key, "a key of properties"): text(value, "a value of properties")
+        validate_text(key, "a key of properties"): validate_text(value, "a value of properties")
         for key, value in given.items()
     }

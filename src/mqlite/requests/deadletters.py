@@ -53,12 +53,12 @@ def redrive(
     """
     return Redrive(
         queue=queue,
-        target=checks.text(target, "target"),
-        max=checks.bound(max_messages, "max_messages"),
+        target=checks.validate_text(target, "target"),
+        max=checks.validate_non_negative(max_messages, "max_messages"),
         older_than_ms=to_ms(older_than, "older_than"),
-        rate_per_sec=checks.bound(rate_per_second, "rate_per_second"),
+        rate_per_sec=checks.validate_non_negative(rate_per_second, "rate_per_second"),
         seq_numbers=_optional_seq_numbers(seq_numbers),
-        dry_run=checks.flag(dry_run, "dry_run"),
+        dry_run=checks.validate_bool(dry_run, "dry_run"),
     )
 
 
@@ -73,12 +73,12 @@ def purge(
     """Delete dead letters, oldest first; the options are those of `redrive`. Raises NotFound."""
     return Purge(
         queue=queue,
-        max=checks.bound(max_messages, "max_messages"),
+        max=checks.validate_non_negative(max_messages, "max_messages"),
         older_than_ms=to_ms(older_than, "older_than"),
         seq_numbers=_optional_seq_numbers(seq_numbers),
-        dry_run=checks.flag(dry_run, "dry_run"),
+        dry_run=checks.validate_bool(dry_run, "dry_run"),
     )
 
 
 def _optional_seq_numbers(seq_numbers: Iterable[int] | None) -> list[int] | None:
-    return None if seq_numbers is None else checks.seq_numbers(seq_numbers)
+    return None if seq_numbers is None else checks.validate_seq_numbers(seq_numbers)

@@ -1,7 +1,7 @@
 """Tracing hooks around requests and handler calls.
 
 An installed hook applies to the whole process. If none is installed, the only cost for a request is
-a check of `installed`, and a handler call costs nothing extra. This module treats requests as
+a check of `installed_hooks`, and a handler call costs nothing extra. This module treats requests as
 opaque values; `base` defines them.
 """
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from mqlite.types.messages import MessageData
 
 
-class Requesting:
+class RequestCall:
     """A request in progress. A hook may replace `request` before it runs. Afterwards, `result` or
     `error` is set."""
 
@@ -26,10 +26,10 @@ class Requesting:
         self.request = request
 
 
-class Handling:
+class HandlerCall:
     """A call of a handler. Afterwards, `decided` has the outcome or exception for each message."""
 
-    decided: Sequence[BaseException] = ()
+    outcomes: Sequence[BaseException] = ()
 
     def __init__(self, queue: str, messages: Sequence[MessageData]) -> None:
         self.queue = queue
@@ -44,25 +44,25 @@ class Hook(Protocol):
     exception that a context manager raises is only logged.
     """
 
-    def requesting(self, call: Requesting, /) -> AbstractContextManager[None]: ...
+    def around_request(self, call: RequestCall, /) -> AbstractContextManager[None]: ...
 
-    def handling(self, call: Handling, /) -> AbstractContextManager[None]: ...
+    def around_handler(self, call: HandlerCall, /) -> AbstractContextManager[None]: ...
 
 
-installed: tuple[Hook, ...] = ()
+installed_hooks: tuple[Hook, ...] = ()
 
 
 def install(hook: Hook) -> None:
     """Installs a hook, replacing any installed hook of the same class. A receiver that was started
     while no hook was installed does not call hooks for its handlers."""
-    global installed
+    global installed_hooks
     uninstall(type(hook))
-    installed += (hook,)
+    installed_hooks += (hook,)
 
 
 def uninstall(kind: type[Hook]) -> None:
-    global installed
-    installed = tuple(hook for hook in installed if type(hook) is not kind)
+    global installed_hooks
+    installed_hooks = tuple(hook for hook in installed_hooks if type(hook) is not kind)
 
 
 @contextmanager
@@ -89,27 +89,27 @@ def _enter_all(hook_contexts: Iterable[AbstractContextManager[None]]) -> ExitSta
         return stack.pop_all()
 
 
-def handling(
+def enter_handler_hooks(
     queue: str, messages: Sequence[MessageData]
 ) -> Callable[[Sequence[BaseException]], None]:
     """Enters the hooks for a handler call. Returns the function to call with the outcomes when the
     handler has ended."""
-    call = Handling(queue, messages)
-    hook_contexts = _enter_all(hook.handling(call) for hook in installed)
+    call = HandlerCall(queue, messages)
+    hook_contexts = _enter_all(hook.around_handler(call) for hook in installed_hooks)
 
     def on_handler_end(decided: Sequence[BaseException]) -> None:
-        call.decided = decided
+        call.outcomes = decided
         hook_contexts.close()
 
     return on_handler_end
 
 
 @contextmanager
-def requesting(request: Any) -> Generator[Requesting]:
+def request_hooks(request: Any) -> Generator[RequestCall]:
     """Enters the hooks for a request. The `with` block must run the yielded call's `request`, and
     set its `result`."""
-    call = Requesting(request)
-    hook_contexts = _enter_all(hook.requesting(call) for hook in installed)
+    call = RequestCall(request)
+    hook_contexts = _enter_all(hook.around_request(call) for hook in installed_hooks)
     try:
         yield call
     except BaseException as error:

@@ -18,21 +18,21 @@ import msgspec
 from mqlite.durations import MAX_MS, to_epoch_ms, to_ms
 from mqlite.errors import InvalidArgument, JobFailed, MessageTooLarge
 from mqlite.requests import checks
-from mqlite.requests.base import Request, RequestSteps, WatchRequest
+from mqlite.requests.base import Request, RequestGenerator, WatchRequest
 from mqlite.runtime.uuids import new_uuid
-from mqlite.serialization.decoders import decoder, describe_mismatch
+from mqlite.serialization.decoders import describe_mismatch, make_decoder
 from mqlite.types.integers import Int64
 from mqlite.types.jobs import (
-    DEFAULT_LISTED,
-    MAX_LIMIT,
-    MAX_LISTED,
+    DEFAULT_JOBS_PER_PAGE,
+    MAX_CONCURRENCY_OR_RATE,
+    MAX_JOBS_PER_PAGE,
     Job,
     JobPage,
     JobState,
     Limit,
     OutJob,
 )
-from mqlite.types.limits import MAX_ITEMS, MAX_WAIT_MS
+from mqlite.types.limits import MAX_LIST_ITEMS, MAX_WAIT_MS
 from mqlite.types.messages import Body, MessageFields, OutMessage, SendFields
 from mqlite.types.times import Duration, When
 
@@ -128,7 +128,7 @@ class ReportProgress(Request[None]):
     note: str = ""
 
 
-def enqueue(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> RequestSteps[Job]:
+def enqueue(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> RequestGenerator[Job]:
     """Send a message as a job, which has a state and a result. Takes the arguments of `send`, and:
 
     - `id`: a UUID by default. If a job with this id exists, it is returned as a `duplicate` and
@@ -157,7 +157,7 @@ def enqueue_batch(jobs: Iterable[OutJob | list[OutJob]]) -> Request[list[Job]]:
     """Enqueue up to 10,000 jobs from `mqlite.job` or `mqlite.chain`, for any queues, all or none;
     returns a `Job` for each. A job may come `after` earlier ones in the batch. Raises what
     `enqueue` raises."""
-    flat_jobs = checks.collection(jobs, "jobs")
+    flat_jobs = checks.validate_collection(jobs, "jobs")
     if any(isinstance(each, list) for each in flat_jobs):
         flat_jobs = [
             member for each in flat_jobs for member in (each if isinstance(each, list) else [each])
@@ -169,19 +169,19 @@ def job(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> OutJob:
     """Build a job for `enqueue_batch` or `chain`, with the fields of `enqueue`. Its `id` is
     assigned now, so enqueueing it twice creates one job."""
     if fields:
-        checks.check_known(fields, JobFields, "field")
-    new_job = OutJob(queue=checks.text(queue, "queue"), message=_NO_MESSAGE)
+        checks.check_known_keys(fields, JobFields, "field")
+    new_job = OutJob(queue=checks.validate_text(queue, "queue"), message=_NO_MESSAGE)
     if not _OPTIONS.isdisjoint(fields):
         _take_options(new_job, fields)
     new_job.id = new_job.id or new_uuid(time_ns() // 1_000_000)
-    new_job.message = checks.out_message(body, fields)
+    new_job.message = checks.build_out_message(body, fields)
     return new_job
 
 
 def _take_options(new_job: OutJob, fields: JobFields) -> None:
     """Validates the job options in `fields`, and moves them to the job. The message's fields
     remain."""
-    when = checks.visible(fields.pop("at", None), fields.pop("delay", None))
+    when = checks.validate_at_or_delay(fields.pop("at", None), fields.pop("delay", None))
     if isinstance(when, datetime):
         new_job.scheduled_at_ms = to_epoch_ms(when, "at", 0)  # a datetime needs no `now`
     elif when is not None:
@@ -192,21 +192,27 @@ def _take_options(new_job: OutJob, fields: JobFields) -> None:
     if after != ():
         is_single_job = isinstance(after, JobRef) or checks.is_uuid(after)
         predecessors: list[Any] = (
-            [after] if is_single_job else checks.collection(cast(Any, after), "after")
+            [after] if is_single_job else checks.validate_collection(cast(Any, after), "after")
         )
-        new_job.after = [id_of(each, "after") for each in predecessors]
+        new_job.after = [resolve_job_id(each, "after") for each in predecessors]
     new_job.limit = limit
-    new_job.id = checks.job_id(fields.pop("id", ""), "id")
-    new_job.ttl_ms = checks.positive_ms(fields.pop("ttl", None), "ttl")
-    new_job.retain_ms = checks.positive_ms(fields.pop("retain", None), "retain")
-    new_job.unique = checks.text(fields.pop("unique", ""), "unique")
-    new_job.debounce_ms = checks.positive_ms(fields.pop("debounce", None), "debounce")
-    new_job.max_debounce_ms = checks.positive_ms(fields.pop("max_debounce", None), "max_debounce")
+    new_job.id = checks.validate_job_id(fields.pop("id", ""), "id")
+    new_job.ttl_ms = checks.to_positive_ms(fields.pop("ttl", None), "ttl")
+    new_job.retain_ms = checks.to_positive_ms(fields.pop("retain", None), "retain")
+    new_job.unique = checks.validate_text(fields.pop("unique", ""), "unique")
+    new_job.debounce_ms = checks.to_positive_ms(fields.pop("debounce", None), "debounce")
+    new_job.max_debounce_ms = checks.to_positive_ms(
+        fields.pop("max_debounce", None), "max_debounce"
+    )
     if new_job.max_debounce_ms and not new_job.debounce_ms:
         raise InvalidArgument("max_debounce needs debounce")
-    new_job.if_failed = checks.flag(fields.pop("if_failed", False), "if_failed")
-    new_job.expire_running = checks.flag(fields.pop("expire_running", True), "expire_running")
-    new_job.keep_arguments = checks.flag(fields.pop("keep_arguments", True), "keep_arguments")
+    new_job.if_failed = checks.validate_bool(fields.pop("if_failed", False), "if_failed")
+    new_job.expire_running = checks.validate_bool(
+        fields.pop("expire_running", True), "expire_running"
+    )
+    new_job.keep_arguments = checks.validate_bool(
+        fields.pop("keep_arguments", True), "keep_arguments"
+    )
 
 
 class _Chain(list[OutJob]):
@@ -236,9 +242,9 @@ def chain(*steps: OutJob | Iterable[OutJob], on_failure: OutJob | None = None) -
         ):
             # Every job of this step depends on every job in `previous_step_ids`.
             dependencies += len(previous_step_ids) * len(group)
-            if dependencies > MAX_ITEMS:
+            if dependencies > MAX_LIST_ITEMS:
                 raise MessageTooLarge(
-                    f"the chain has more than {MAX_ITEMS} dependencies; put a single job between"
+                    f"the chain has more than {MAX_LIST_ITEMS} dependencies; put a single job between"
                     " two large groups"
                 )
             chained += [
@@ -260,17 +266,19 @@ def limit(key: str, *, concurrency: int = 0, rate: int = 0, per: Duration = "1m"
     processes: at most `concurrency` run at a time, and at most `rate` during any period `per`.
     Every attempt counts. Raises InvalidArgument."""
     return Limit(
-        checks.text(key, "key"),
-        checks.integer(concurrency, "concurrency", 0 if rate else 1, MAX_LIMIT),
-        checks.integer(rate, "rate", 0, MAX_LIMIT),
-        checks.positive_ms(per, "per") if rate else 0,
+        checks.validate_text(key, "key"),
+        checks.validate_integer(
+            concurrency, "concurrency", 0 if rate else 1, MAX_CONCURRENCY_OR_RATE
+        ),
+        checks.validate_integer(rate, "rate", 0, MAX_CONCURRENCY_OR_RATE),
+        checks.to_positive_ms(per, "per") if rate else 0,
     )
 
 
-def get_job(job: JobRef, *, wait: Duration | None = 0) -> RequestSteps[Job]:
+def get_job(job: JobRef, *, wait: Duration | None = 0) -> RequestGenerator[Job]:
     """Return a job with its state, progress, attempts, and result or error. Waits up to `wait` for
     the job to finish; None waits indefinitely. Raises NotFound."""
-    id_ = id_of(job, "job")
+    id_ = resolve_job_id(job, "job")
     remaining_ms = MAX_MS if wait is None else to_ms(wait, "wait")
     while True:
         # One request waits for at most `MAX_WAIT_MS`, so a longer wait takes several.
@@ -282,13 +290,13 @@ def get_job(job: JobRef, *, wait: Duration | None = 0) -> RequestSteps[Job]:
 
 def wait_job(
     job: JobRef, *, timeout: Duration | None = None, type: Any = None
-) -> RequestSteps[Any]:
+) -> RequestGenerator[Any]:
     """Wait for a job and return its result, decoded to `type` if given.
 
     Raises JobFailed if it failed or was canceled; TimeoutError, which leaves the job running;
     NotFound; InvalidArgument if the result does not match the type.
     """
-    decode = None if type is None else decoder(type)
+    decode = None if type is None else make_decoder(type)
     if timeout is not None:
         to_ms(timeout, "timeout")  # validates it here, so that an error names `timeout`
     current_job = yield from get_job(job, wait=timeout)
@@ -312,17 +320,17 @@ def list_jobs(
     state: JobState | None = None,
     workflow: JobRef = "",
     before_seq: int = 0,
-    limit: int = DEFAULT_LISTED,
+    limit: int = DEFAULT_JOBS_PER_PAGE,
 ) -> Request[list[Job]]:
     """List jobs, newest first, without their results. `queue`, `state` and `workflow` narrow the
     list; a job's `workflow` is all jobs that are connected to it by `after`. For the next page,
     pass the last `seq_number` as `before_seq`. Raises NotFound for an unknown queue."""
     return ListJobs(
-        queue=checks.text(queue, "queue"),
-        state=checks.text(state or "", "state"),
-        workflow=id_of(workflow, "workflow"),
-        before_seq=checks.bound(before_seq, "before_seq"),
-        limit=checks.integer(limit, "limit", 1, MAX_LISTED),
+        queue=checks.validate_text(queue, "queue"),
+        state=checks.validate_text(state or "", "state"),
+        workflow=resolve_job_id(workflow, "workflow"),
+        before_seq=checks.validate_non_negative(before_seq, "before_seq"),
+        limit=checks.validate_integer(limit, "limit", 1, MAX_JOBS_PER_PAGE),
     )
 
 
@@ -335,20 +343,20 @@ def find_jobs(
     error: str = "",
     arguments: str = "",
     before_seq: int = 0,
-    limit: int = DEFAULT_LISTED,
+    limit: int = DEFAULT_JOBS_PER_PAGE,
 ) -> Request[JobPage]:
     """Like `list_jobs`, but also filters by `task`, and by text in the `error` or the `arguments`,
     ignoring case. One call examines about 10,000 jobs or 32 MiB of arguments, so it may find none
     and still return a `next_before_seq` to continue with."""
     return FindJobs(
-        queue=checks.text(queue, "queue"),
-        state=checks.text(state or "", "state"),
-        workflow=id_of(workflow, "workflow"),
-        task=checks.text(task, "task"),
-        error=checks.text(error, "error"),
-        arguments=checks.text(arguments, "arguments"),
-        before_seq=checks.bound(before_seq, "before_seq"),
-        limit=checks.integer(limit, "limit", 1, MAX_LISTED),
+        queue=checks.validate_text(queue, "queue"),
+        state=checks.validate_text(state or "", "state"),
+        workflow=resolve_job_id(workflow, "workflow"),
+        task=checks.validate_text(task, "task"),
+        error=checks.validate_text(error, "error"),
+        arguments=checks.validate_text(arguments, "arguments"),
+        before_seq=checks.validate_non_negative(before_seq, "before_seq"),
+        limit=checks.validate_integer(limit, "limit", 1, MAX_JOBS_PER_PAGE),
     )
 
 
@@ -356,7 +364,7 @@ def cancel_job(job: JobRef, reason: str = "") -> Request[Job]:
     """Cancel a job and its dependents, and return the job. A finished job is unchanged. A running
     handler loses its lease: an async one is canceled, and a sync one sees `message.canceled`.
     Raises NotFound."""
-    return CancelJob(id=id_of(job, "job"), reason=checks.text(reason, "reason"))
+    return CancelJob(id=resolve_job_id(job, "job"), reason=checks.validate_text(reason, "reason"))
 
 
 def retry_job(job: JobRef) -> Request[Job]:
@@ -367,7 +375,7 @@ def retry_job(job: JobRef) -> Request[Job]:
     Raises InvalidArgument for any other job. Raises NotFound if the job does not exist, or if its
     message or queue was deleted.
     """
-    return RetryJob(id=id_of(job, "job"))
+    return RetryJob(id=resolve_job_id(job, "job"))
 
 
 def report_progress(
@@ -375,7 +383,7 @@ def report_progress(
 ) -> Request[None]:
     """Record the progress of a locked message's job, from 0 to 1, with a note of up to 1000
     characters. Does nothing for a plain message. Raises NotFound, LockLost."""
-    seq_number, lock_token = checks.lease(seq_number, lock_token)
+    seq_number, lock_token = checks.validate_lease(seq_number, lock_token)
     if not isinstance(progress, int | float) or not 0 <= progress <= 1:
         raise InvalidArgument(f"progress must be a number from 0 to 1, got {progress!r}")
     return ReportProgress(
@@ -383,27 +391,30 @@ def report_progress(
         seq_number=seq_number,
         lock_token=lock_token,
         progress=float(progress),
-        note=checks.text(note, "note"),
+        note=checks.validate_text(note, "note"),
     )
 
 
-def id_of(job: JobRef, field: str) -> str:
+def resolve_job_id(job: JobRef, field: str) -> str:
     """Returns the id of a job that is given as a job object, a string or a `UUID`. `field` names
     the argument in errors."""
     if checks.is_uuid(job):
         return str(job)
     if not isinstance(job, JobRef):
         raise InvalidArgument(f"{field} must be a job or its id, got {type(job).__name__}")
-    return checks.text(job if isinstance(job, str) else job.id, field)
+    return checks.validate_text(job if isinstance(job, str) else job.id, field)
 
 
 def _out_jobs(jobs: Iterable[Any], field: str) -> list[OutJob]:
     """Returns validated copies of the jobs. Each must have an id, which makes the request safe to
     retry."""
-    job_list = checks.collection(jobs, field)
+    job_list = checks.validate_collection(jobs, field)
     for each in job_list:
         if not isinstance(each, OutJob) or not each.id:
             raise InvalidArgument(
                 f"{field} must be made by mqlite.job or task.job, got {type(each).__name__}"
             )
-    return [msgspec.structs.replace(each, message=checks.copied(each.message)) for each in job_list]
+    return [
+        msgspec.structs.replace(each, message=checks.validated_copy(each.message))
+        for each in job_list
+    ]

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from mqlite.durations import normalize_time, to_epoch_ms
 from mqlite.errors import InvalidArgument
 from mqlite.requests import checks
-from mqlite.requests.base import READ_CLOCK, Request, RequestSteps
+from mqlite.requests.base import READ_CLOCK, Request, RequestGenerator
 from mqlite.types.integers import Int64
 from mqlite.types.keys import (
     DEFAULT_KEY_PAGE,
@@ -50,7 +50,7 @@ def create_key(
     name: str,
     permissions: Iterable[Permission],
     expires_at: When | None = None,
-) -> RequestSteps[CreatedKey]:
+) -> RequestGenerator[CreatedKey]:
     """Create a key with a public id from `generate_key_id`. Keep the id: if the response is lost,
     you need it to check whether the key was created, and to revoke it.
 
@@ -58,8 +58,8 @@ def create_key(
     KeyConflict if the id is taken.
     """
     created: CreatedKey = yield CreateKey(
-        id=checks.text(id, "id"),
-        name=checks.text(name, "name"),
+        id=checks.validate_text(id, "id"),
+        name=checks.validate_text(name, "name"),
         permissions=_permission_list(permissions),
         expires_at_ms=_expiry_ms(expires_at, (yield READ_CLOCK)),
     )
@@ -76,15 +76,15 @@ def list_keys(
     Raises InvalidArgument.
     """
     return ListKeys(
-        after_id=checks.text(after_id, "after_id"),
-        limit=checks.integer(limit, "limit", 1, MAX_KEY_PAGE),
-        sort=checks.text(sort, "sort"),
+        after_id=checks.validate_text(after_id, "after_id"),
+        limit=checks.validate_integer(limit, "limit", 1, MAX_KEY_PAGE),
+        sort=checks.validate_text(sort, "sort"),
     )
 
 
 def revoke_key(id: str) -> Request[None]:
     """Revoke a key permanently, from the next request on. Idempotent. Raises NotFound."""
-    return RevokeKey(id=checks.text(id, "id"))
+    return RevokeKey(id=checks.validate_text(id, "id"))
 
 
 def _expiry_ms(expires_at: When | None, now: int) -> int:

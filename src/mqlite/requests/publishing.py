@@ -15,8 +15,8 @@ from typing import Unpack
 from mqlite.durations import to_epoch_ms, to_ms
 from mqlite.errors import InvalidArgument
 from mqlite.requests import checks
-from mqlite.requests.base import Request, RequestSteps
-from mqlite.types.limits import MAX_SEND
+from mqlite.requests.base import Request, RequestGenerator
+from mqlite.types.limits import MAX_SEND_MESSAGES
 from mqlite.types.messages import (
     Body,
     DeliveryStatus,
@@ -63,7 +63,7 @@ def publish(
     delay: Duration | None = None,
     wait: bool = True,
     **fields: Unpack[SendFields],
-) -> RequestSteps[Published]:
+) -> RequestGenerator[Published]:
     """Publish a message to every subscription of a topic; it is committed when the call returns.
     `fields` are those of `send`, except that the topic assigns the `message_id`. `at` or `delay`
     schedules the message.
@@ -77,7 +77,9 @@ def publish(
     NoSubscription, MessageTooLarge, and DedupConflict if the key belongs to another message.
     """
     message = publication(body, idempotency_key=idempotency_key, at=at, delay=delay, **fields)
-    [published] = yield Publish(topic=topic, messages=[message], wait=checks.flag(wait, "wait"))
+    [published] = yield Publish(
+        topic=topic, messages=[message], wait=checks.validate_bool(wait, "wait")
+    )
     result: Published = published
     return result
 
@@ -88,14 +90,14 @@ def publish_batch(
     """Publish bodies or `publication` objects in one transaction. Raises what `publish` raises."""
     publications = [
         _copied(each) if isinstance(each, Publication) else publication(each)
-        for each in checks.collection(messages, "messages", MAX_SEND)
+        for each in checks.validate_collection(messages, "messages", MAX_SEND_MESSAGES)
     ]
-    return Publish(topic=topic, messages=publications, wait=checks.flag(wait, "wait"))
+    return Publish(topic=topic, messages=publications, wait=checks.validate_bool(wait, "wait"))
 
 
 def _copied(message: Publication) -> Publication:
-    copy = checks.copied(message)
-    copy.idempotency_key = checks.text(message.idempotency_key, "idempotency_key")
+    copy = checks.validated_copy(message)
+    copy.idempotency_key = checks.validate_text(message.idempotency_key, "idempotency_key")
     return copy
 
 
@@ -114,12 +116,12 @@ def publication(
     """Build a message for `publish_batch`, with the fields of `publish`."""
     if fields.get("message_id"):
         raise _message_id_error()
-    message = checks.out_message(body, fields)
+    message = checks.build_out_message(body, fields)
     message_fields = {name: getattr(message, name) for name in message.__struct_fields__}
     new_publication = Publication(
-        **message_fields, idempotency_key=checks.text(idempotency_key, "idempotency_key")
+        **message_fields, idempotency_key=checks.validate_text(idempotency_key, "idempotency_key")
     )
-    at = checks.visible(at, delay)
+    at = checks.validate_at_or_delay(at, delay)
     if isinstance(at, datetime):
         new_publication.scheduled_at_ms = to_epoch_ms(at, "at", 0)  # a datetime needs no `now`
     elif at is not None:
@@ -130,7 +132,7 @@ def publication(
 def get_message(topic: str, message_id: str) -> Request[MessageStatus]:
     """Return a published message and the status of its deliveries. It is available while any
     delivery is unfinished or retained. Raises NotFound."""
-    return GetMessage(topic=topic, message_id=checks.text(message_id, "message_id"))
+    return GetMessage(topic=topic, message_id=checks.validate_text(message_id, "message_id"))
 
 
 def cancel_message(
@@ -140,6 +142,6 @@ def cancel_message(
     deliveries. Raises NotFound."""
     return CancelMessage(
         topic=topic,
-        message_id=checks.text(message_id, "message_id"),
-        reason=checks.text(reason, "reason"),
+        message_id=checks.validate_text(message_id, "message_id"),
+        reason=checks.validate_text(reason, "reason"),
     )

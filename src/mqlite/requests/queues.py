@@ -14,8 +14,8 @@ from typing import Unpack
 
 from mqlite.errors import NotFound
 from mqlite.requests import checks
-from mqlite.requests.base import Request, RequestSteps
-from mqlite.requests.settings import ConfigFields, stored
+from mqlite.requests.base import Request, RequestGenerator
+from mqlite.requests.settings import ConfigFields, to_stored_settings
 from mqlite.types.queues import QueueInfo, QueueKind, QueueSettings
 
 
@@ -51,21 +51,21 @@ def create_queue(
     the `retry_` settings, `max_counts`, `retain_completed`, `keep_leases` and `claim_order`, which
     keep their values. Raises NameConflict.
     """
-    config = ConfigFields(kind=checks.text(kind, "kind"), **stored(settings))
+    config = ConfigFields(kind=checks.validate_text(kind, "kind"), **to_stored_settings(settings))
     return CreateQueue(name=name, config=config)
 
 
 def delete_queue(
     name: str, *, generation: str | None = None, discard_messages: bool = False
-) -> RequestSteps[None]:
+) -> RequestGenerator[None]:
     """Delete a queue, which must be empty unless `discard_messages` is true. Without `generation`,
     the current one is looked up once. Raises NotFound, QueueNotEmpty, QueueChanged."""
     if generation is None:
         generation = current_generation((yield ListQueues()), name)
     yield DeleteQueue(
         name=name,
-        generation=checks.text(generation, "generation"),
-        discard_messages=checks.flag(discard_messages, "discard_messages"),
+        generation=checks.validate_text(generation, "generation"),
+        discard_messages=checks.validate_bool(discard_messages, "discard_messages"),
     )
 
 

@@ -16,7 +16,7 @@ import msgspec
 
 from mqlite.errors import NotFound, Unsupported
 from mqlite.requests import checks
-from mqlite.requests.base import Request, RequestSteps, WatchRequest
+from mqlite.requests.base import Request, RequestGenerator, WatchRequest
 from mqlite.types.integers import Int64
 from mqlite.types.messages import Failure, PeekedMessages, Received, ReceiveMode, State
 from mqlite.types.queues import QueueStats
@@ -144,19 +144,23 @@ def receive(
     """
     return Receive(
         queue=queue,
-        max_messages=checks.batch_size(max_messages),
-        wait_time_ms=checks.wait_ms(wait),
-        receive_mode=RECEIVE_AND_DELETE if checks.receive_mode(mode) == "receive_and_delete" else 0,
-        receive_attempt_id=checks.text(attempt_id, "attempt_id"),
+        max_messages=checks.validate_batch_size(max_messages),
+        wait_time_ms=checks.to_wait_ms(wait),
+        receive_mode=RECEIVE_AND_DELETE
+        if checks.validate_receive_mode(mode) == "receive_and_delete"
+        else 0,
+        receive_attempt_id=checks.validate_text(attempt_id, "attempt_id"),
     )
 
 
-def wait_for_messages(queues: Iterable[str], *, wait: Duration = 0) -> RequestSteps[list[str]]:
+def wait_for_messages(queues: Iterable[str], *, wait: Duration = 0) -> RequestGenerator[list[str]]:
     """Return the names of the queues that have a message to receive, waiting up to 20 s for the
     first. It takes up to 10,000 queues. Nothing is claimed, so another receiver may get the message
     first. Raises NotFound."""
-    names = [checks.text(name, "queue") for name in checks.collection(queues, "queues")]
-    readiness: Readiness = yield WaitForMessages(queues=names, wait_time_ms=checks.wait_ms(wait))
+    names = [
+        checks.validate_text(name, "queue") for name in checks.validate_collection(queues, "queues")
+    ]
+    readiness: Readiness = yield WaitForMessages(queues=names, wait_time_ms=checks.to_wait_ms(wait))
     if readiness.missing:
         raise NotFound(f"queue {readiness.missing[0]!r} does not exist")
     return [name for name in dict.fromkeys(names) if name in readiness.ready]
@@ -165,7 +169,7 @@ def wait_for_messages(queues: Iterable[str], *, wait: Duration = 0) -> RequestSt
 def receive_deferred(queue: str, seq_numbers: Iterable[int]) -> Request[Received]:
     """Lock deferred messages, up to 10,000 numbers, in the order given; other numbers are skipped.
     Stops early at 32 MiB: call again with the numbers that were not returned. Raises NotFound."""
-    return ReceiveDeferred(queue=queue, seq_numbers=checks.seq_numbers(seq_numbers))
+    return ReceiveDeferred(queue=queue, seq_numbers=checks.validate_seq_numbers(seq_numbers))
 
 
 def peek(
@@ -183,7 +187,7 @@ def peek(
     body_bytes: int = 0,
     error: str = "",
     failure_group: str = "",
-) -> RequestSteps[PeekedMessages]:
+) -> RequestGenerator[PeekedMessages]:
     """List up to 1000 messages in sequence order, or `newest_first`, without locking them. Each has
     its last error, and the reason why it is not being delivered. The result's `next_from_seq`
     starts the next page. `body_bytes` truncates bodies; `body_size` is then the full size.
@@ -196,23 +200,23 @@ def peek(
     states = [state] if isinstance(state, str) else [*(state or ())]
     request = Peek(
         queue=queue,
-        from_seq=checks.bound(from_seq, "from_seq"),
-        max=checks.peek_size(max_messages),
+        from_seq=checks.validate_non_negative(from_seq, "from_seq"),
+        max=checks.validate_peek_size(max_messages),
         explain=True,
-        newest_first=checks.flag(newest_first, "newest_first"),
-        message_id=checks.text(message_id, "message_id"),
-        group_id=checks.text(group_id, "group_id"),
-        subject=checks.text(subject, "subject"),
-        properties=checks.properties(properties or {}),
-        expr=checks.text(expr, "expr"),
-        body_bytes=checks.bound(body_bytes, "body_bytes"),
-        error=checks.text(error, "error"),
-        failure_group=checks.text(failure_group, "failure_group"),
+        newest_first=checks.validate_bool(newest_first, "newest_first"),
+        message_id=checks.validate_text(message_id, "message_id"),
+        group_id=checks.validate_text(group_id, "group_id"),
+        subject=checks.validate_text(subject, "subject"),
+        properties=checks.validate_properties(properties or {}),
+        expr=checks.validate_text(expr, "expr"),
+        body_bytes=checks.validate_non_negative(body_bytes, "body_bytes"),
+        error=checks.validate_text(error, "error"),
+        failure_group=checks.validate_text(failure_group, "failure_group"),
     )
     if len(states) == 1:
-        request.state = checks.state(states[0])
+        request.state = checks.validate_state(states[0])
     else:
-        request.states = [checks.state(each) for each in states]
+        request.states = [checks.validate_state(each) for each in states]
     try:
         messages: PeekedMessages = yield request
     except Unsupported:
@@ -225,7 +229,7 @@ def peek(
 def failures(queue: str, seq_number: int) -> Request[list[Failure]]:
     """List a message's last 100 failures, newest first. They are kept as long as the message.
     Raises NotFound."""
-    return Failures(queue=queue, seq_number=checks.seq_number(seq_number))
+    return Failures(queue=queue, seq_number=checks.validate_seq_number(seq_number))
 
 
 def stats(queue: str) -> Request[QueueStats]:

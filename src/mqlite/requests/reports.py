@@ -12,7 +12,7 @@ from msgspec.structs import asdict
 from mqlite.errors import Unsupported
 from mqlite.observation.schema import Observation, Samples
 from mqlite.requests import checks
-from mqlite.requests.base import Request, RequestSteps
+from mqlite.requests.base import Request, RequestGenerator
 from mqlite.requests.queues import ListQueues
 from mqlite.requests.receiving import Stats
 from mqlite.types.integers import Int64
@@ -69,10 +69,13 @@ def history(queue: str = "", *, since_ms: int = 0) -> Request[Samples]:
     earlier minutes, the traffic is reconstructed from the rows that are still in the database, and
     there is no backlog.
     """
-    return History(queue=checks.text(queue, "queue"), since_ms=checks.bound(since_ms, "since_ms"))
+    return History(
+        queue=checks.validate_text(queue, "queue"),
+        since_ms=checks.validate_non_negative(since_ms, "since_ms"),
+    )
 
 
-def list_stats() -> RequestSteps[list[QueueOverview]]:
+def list_stats() -> RequestGenerator[list[QueueOverview]]:
     """Return the counts of all queues and backing queues, sorted by name, from one read."""
     try:
         overviews: list[QueueOverview] = yield ListStats()

@@ -1,7 +1,7 @@
 """Requests for resumable jobs, which save their progress and can wait for a time, a signal or child
 jobs.
 
-A job's saved results and waits are its *steps* (unrelated to `RequestSteps`, a generator of
+A job's saved results and waits are its *steps* (unrelated to `RequestGenerator`, a generator of
 requests). To wait, a job *parks*: it releases its lease, and is run again when the wait is over.
 To *gather* is to enqueue child jobs and wait for them.
 
@@ -15,8 +15,8 @@ from __future__ import annotations
 from typing import Any
 
 from mqlite.requests import checks
-from mqlite.requests.base import Request, RequestSteps
-from mqlite.requests.jobs import JobRef, id_of
+from mqlite.requests.base import Request, RequestGenerator
+from mqlite.requests.jobs import JobRef, resolve_job_id
 from mqlite.requests.settling import Release
 from mqlite.types.integers import Int64
 from mqlite.types.job_steps import ChildPage, JobStep, StepPage
@@ -102,18 +102,18 @@ def signal_job(job: JobRef, name: str, value: Any = None) -> Request[Job]:
     signal for `retry_job`. Raises NotFound, MessageTooLarge.
     """
     return SignalJob(
-        id=id_of(job, "job"),
-        name=checks.text(name, "name"),
-        value=checks.result(value, "the signal's value"),
+        id=resolve_job_id(job, "job"),
+        name=checks.validate_text(name, "name"),
+        value=checks.encode_result(value, "the signal's value"),
         call_id=new_call_id(),
     )
 
 
-def list_steps(job: JobRef) -> RequestSteps[list[JobStep]]:
+def list_steps(job: JobRef) -> RequestGenerator[list[JobStep]]:
     """List a job's steps, checkpoints, waits and signals, oldest first. If the job is waiting, the
     state of that wait is `waiting`. Raises NotFound."""
     steps: list[JobStep] = []
-    id_, after = id_of(job, "job"), 0
+    id_, after = resolve_job_id(job, "job"), 0
     while True:
         page: StepPage = yield ListSteps(id=id_, after=after)
         steps += page.steps
@@ -121,13 +121,15 @@ def list_steps(job: JobRef) -> RequestSteps[list[JobStep]]:
             return steps
 
 
-def list_children(job: JobRef, name: str) -> RequestSteps[list[Job]]:
+def list_children(job: JobRef, name: str) -> RequestGenerator[list[Job]]:
     """List the child jobs of the job's `gather` with this name, in order and with their results.
     The list is empty until the job has created them. Raises NotFound."""
     children: list[Job] = []
-    id_, offset = id_of(job, "job"), 0
+    id_, offset = resolve_job_id(job, "job"), 0
     while True:
-        page: ChildPage = yield ListChildren(id=id_, name=checks.text(name, "name"), offset=offset)
+        page: ChildPage = yield ListChildren(
+            id=id_, name=checks.validate_text(name, "name"), offset=offset
+        )
         children += page.jobs
         if not (offset := page.next_offset):
             return children

@@ -16,14 +16,14 @@ import msgspec
 from mqlite.durations import to_ms
 from mqlite.errors import Unsupported
 from mqlite.requests import checks
-from mqlite.requests.base import Request, RequestSteps
+from mqlite.requests.base import Request, RequestGenerator
 from mqlite.types.integers import MAX_INT64, Int64
 from mqlite.types.messages import SendFields
 from mqlite.types.schedules import (
+    DEFAULT_LISTED_RUNS,
     DEFAULT_NEXT_RUNS,
-    DEFAULT_RUNS,
+    MAX_LISTED_RUNS,
     MAX_NEXT_RUNS,
-    MAX_RUNS,
     Schedule,
     ScheduleConfig,
     ScheduleRun,
@@ -33,7 +33,7 @@ from mqlite.types.times import from_epoch_ms
 
 T = TypeVar("T")
 
-PAGE: Final = 1000
+MAX_SCHEDULES_PER_PAGE: Final = 1000
 """The largest number of schedules in one page of `list_schedules`."""
 
 
@@ -108,7 +108,7 @@ def create_schedule(
     schedules. Raises NotFound, GroupRequired, MessageTooLarge, and NameConflict if the queue has a
     schedule with that name.
     """
-    return CreateSchedule(queue=queue, schedule=schedule_config(name, cron, settings))
+    return CreateSchedule(queue=queue, schedule=build_schedule_config(name, cron, settings))
 
 
 def update_schedule(
@@ -122,8 +122,8 @@ def update_schedule(
     """Replace a schedule; omitted settings return to their defaults, and its next run is computed
     from now. Raises what `create_schedule` raises, and VersionConflict if `version` is outdated."""
     if version is not None:
-        checks.integer(version, "version", 1, MAX_INT64)
-    config = schedule_config(name, cron, settings)
+        checks.validate_integer(version, "version", 1, MAX_INT64)
+    config = build_schedule_config(name, cron, settings)
     return UpdateSchedule(queue=queue, name=name, schedule=config, version=version)
 
 
@@ -146,11 +146,11 @@ def run_schedule(name: str, *, queue: str = "", force: bool = False) -> Request[
     """Run a schedule now, even a paused one, without changing its regular times. The overlap policy
     may skip or queue the run, unless `force` is true. Raises NotFound, NoSubscription,
     GroupRequired."""
-    return RunSchedule(queue=queue, name=name, force=checks.flag(force, "force"))
+    return RunSchedule(queue=queue, name=name, force=checks.validate_bool(force, "force"))
 
 
 def schedule_runs(
-    name: str, *, queue: str = "", before_ms: int = 0, limit: int = DEFAULT_RUNS
+    name: str, *, queue: str = "", before_ms: int = 0, limit: int = DEFAULT_LISTED_RUNS
 ) -> Request[list[ScheduleRun]]:
     """List a schedule's latest runs, newest first. For the next page, pass the last
     `scheduled_for_ms` as `before_ms`. Finished runs are kept for 30 days, or for the `retain_runs`
@@ -158,31 +158,33 @@ def schedule_runs(
     return ScheduleRuns(
         queue=queue,
         name=name,
-        before_ms=checks.integer(before_ms, "before_ms", 0, MAX_INT64),
-        limit=checks.integer(limit, "limit", 1, MAX_RUNS),
+        before_ms=checks.validate_integer(before_ms, "before_ms", 0, MAX_INT64),
+        limit=checks.validate_integer(limit, "limit", 1, MAX_LISTED_RUNS),
     )
 
 
 def next_runs(
     cron: str, *, timezone: str = "UTC", limit: int = DEFAULT_NEXT_RUNS
-) -> RequestSteps[list[datetime]]:
+) -> RequestGenerator[list[datetime]]:
     """Return the next times at which a schedule with this cron expression would be due, in UTC.
     Raises InvalidArgument."""
     times_ms: list[int] = yield NextRuns(
-        cron=checks.text(cron, "cron"),
-        timezone=checks.text(timezone, "timezone"),
-        limit=checks.integer(limit, "limit", 1, MAX_NEXT_RUNS),
+        cron=checks.validate_text(cron, "cron"),
+        timezone=checks.validate_text(timezone, "timezone"),
+        limit=checks.validate_integer(limit, "limit", 1, MAX_NEXT_RUNS),
     )
     return [from_epoch_ms(at) for at in times_ms]
 
 
 def list_schedules(
     *, after: Schedule | None = None, limit: int = 0
-) -> RequestSteps[list[Schedule]]:
+) -> RequestGenerator[list[Schedule]]:
     """List the schedules, sorted by queue or topic and then by name, optionally starting `after` a
     given one. With a `limit`, it returns one page, which also ends at 32 MiB; continue until a page
     is empty."""
-    page_size = checks.integer(limit, "limit", 0, PAGE) or PAGE
+    page_size = (
+        checks.validate_integer(limit, "limit", 0, MAX_SCHEDULES_PER_PAGE) or MAX_SCHEDULES_PER_PAGE
+    )
     schedules: list[Schedule] = []
     while True:
         queue, name = (after.queue, after.name) if after else ("", "")
@@ -200,20 +202,24 @@ def list_schedules(
         after = page[-1]
 
 
-def schedule_config(name: str, cron: str, settings: ScheduleSettings) -> ScheduleConfig:
+def build_schedule_config(name: str, cron: str, settings: ScheduleSettings) -> ScheduleConfig:
     """Builds a schedule's configuration from the application's arguments. Raises
     InvalidArgument."""
-    checks.check_known(settings, ScheduleSettings, "setting")
+    checks.check_known_keys(settings, ScheduleSettings, "setting")
     fields: SendFields = {  # type: ignore[assignment]
         field: value for field, value in settings.items() if field in SendFields.__annotations__
     }
     return ScheduleConfig(
-        name=checks.text(name, "name"),
-        cron=checks.text(cron, "cron"),
-        timezone=checks.text(settings.get("timezone", "UTC"), "timezone"),
-        message=checks.out_message(settings.get("body", b""), fields),
-        misfire_policy=checks.text(settings.get("misfire_policy", "fire_once"), "misfire_policy"),
+        name=checks.validate_text(name, "name"),
+        cron=checks.validate_text(cron, "cron"),
+        timezone=checks.validate_text(settings.get("timezone", "UTC"), "timezone"),
+        message=checks.build_out_message(settings.get("body", b""), fields),
+        misfire_policy=checks.validate_text(
+            settings.get("misfire_policy", "fire_once"), "misfire_policy"
+        ),
         misfire_grace_ms=to_ms(settings.get("misfire_grace", 0), "misfire_grace"),
-        overlap_policy=checks.text(settings.get("overlap_policy", "skip"), "overlap_policy"),
-        clock_change=checks.text(settings.get("clock_change", "literal"), "clock_change"),
+        overlap_policy=checks.validate_text(
+            settings.get("overlap_policy", "skip"), "overlap_policy"
+        ),
+        clock_change=checks.validate_text(settings.get("clock_change", "literal"), "clock_change"),
     )

@@ -14,7 +14,7 @@ from typing import Any, Final, Unpack
 from mqlite.durations import to_epoch_ms, to_ms
 from mqlite.errors import InvalidArgument
 from mqlite.requests import checks
-from mqlite.requests.base import READ_CLOCK, Request, RequestSteps
+from mqlite.requests.base import READ_CLOCK, Request, RequestGenerator
 from mqlite.types.integers import Int64
 from mqlite.types.messages import Body, OutMessage, SendFields
 from mqlite.types.times import Duration, When
@@ -64,7 +64,7 @@ def send(
     delay: Duration | None = None,
     ttl: Duration | None = None,
     **fields: Unpack[SendFields],
-) -> RequestSteps[int]:
+) -> RequestGenerator[int]:
     """Send one message to a queue or topic; it is committed when the call returns. `fields` are
     those of `OutMessage`. Instead of a body, `json` takes a dict, a dataclass, a `msgspec.Struct`,
     a pydantic model, or anything else that msgspec can encode.
@@ -73,7 +73,7 @@ def send(
     accepted it, or 0 if none did. `at` or `delay` schedules the message, and `ttl` counts from when
     it becomes visible. Raises NotFound, GroupRequired, MessageTooLarge, DedupConflict.
     """
-    request = Send(queue=queue, messages=[checks.out_message(body, fields)])
+    request = Send(queue=queue, messages=[checks.build_out_message(body, fields)])
     plain = at is None and delay is None and ttl is None
     numbers: list[int] = (
         (yield request) if plain else (yield from _send_with_timing(request, at, delay, ttl))
@@ -83,7 +83,7 @@ def send(
 
 def message(body: Body = b"", **fields: Unpack[SendFields]) -> OutMessage:
     """Build a message for `send_batch`, with the fields of `send`."""
-    return checks.out_message(body, fields)
+    return checks.build_out_message(body, fields)
 
 
 def send_batch(
@@ -93,13 +93,13 @@ def send_batch(
     at: When | None = None,
     delay: Duration | None = None,
     ttl: Duration | None = None,
-) -> RequestSteps[list[int]]:
+) -> RequestGenerator[list[int]]:
     """Send bodies or `message` objects in one transaction; returns a sequence number for each.
 
     In a batch of two or more, a message with a dedup conflict gets 0 and the others are sent; any
     other failure sends nothing. Raises what `send` raises.
     """
-    request = Send(queue=queue, messages=checks.out_messages(messages))
+    request = Send(queue=queue, messages=checks.build_out_messages(messages))
     plain = at is None and delay is None and ttl is None
     numbers: list[int] = (
         (yield request) if plain else (yield from _send_with_timing(request, at, delay, ttl))
@@ -109,11 +109,11 @@ def send_batch(
 
 def _send_with_timing(
     request: Send, at: When | None, delay: Duration | None, ttl: Duration | None
-) -> RequestSteps[Any]:
+) -> RequestGenerator[Any]:
     """Sets the request's time to live, and sends it. The messages are scheduled if `at` or a
     non-zero `delay` is given."""
-    request.ttl_ms = checks.positive_ms(ttl, "ttl")
-    when = checks.visible(at, delay)
+    request.ttl_ms = checks.to_positive_ms(ttl, "ttl")
+    when = checks.validate_at_or_delay(at, delay)
     if when is None or (delay is not None and not to_ms(delay, "delay")):
         return (yield request)
     scheduled = _as_scheduled(request, when, (yield READ_CLOCK))
@@ -148,9 +148,9 @@ def cancel(queue: str, seq_number: int, *, force: bool = False, reason: str = ""
     """Delete a scheduled message that was never delivered. With `force`, cancel a message in any
     unfinished state, and revoke its lease. The `reason` is stored if the queue retains finished
     messages. Raises NotFound, and Finished for a dead letter."""
-    seq_number = checks.seq_number(seq_number)
-    reason = checks.text(reason, "reason")
-    if checks.flag(force, "force"):
+    seq_number = checks.validate_seq_number(seq_number)
+    reason = checks.validate_text(reason, "reason")
+    if checks.validate_bool(force, "force"):
         return ForceCancel(queue=queue, seq_number=seq_number, reason=reason)
     if reason:
         raise InvalidArgument("reason requires force=True")
@@ -160,4 +160,4 @@ def cancel(queue: str, seq_number: int, *, force: bool = False, reason: str = ""
 def deliver_now(queue: str, seq_numbers: Iterable[int]) -> Request[int]:
     """Make scheduled messages and pending retries due now; returns how many. Other numbers are
     ignored. Raises NotFound."""
-    return DeliverNow(queue=queue, seq_numbers=checks.seq_numbers(seq_numbers))
+    return DeliverNow(queue=queue, seq_numbers=checks.validate_seq_numbers(seq_numbers))

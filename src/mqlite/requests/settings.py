@@ -61,10 +61,10 @@ def explicit_settings(config: ConfigFields | None) -> dict[str, Any]:
     return {name: values[name] for name in SETTING_TYPES if values.get(name) is not None}
 
 
-def stored(settings: QueueSettings) -> dict[str, Any]:
+def to_stored_settings(settings: QueueSettings) -> dict[str, Any]:
     """Converts the application's settings to the names and units of `QueueConfig`, without adding
     defaults. Raises InvalidArgument."""
-    checks.check_known(settings, QueueSettings, "setting")
+    checks.check_known_keys(settings, QueueSettings, "setting")
     fields: dict[str, Any] = {}
     for name, value in settings.items():
         in_ms = f"{name}_ms"
@@ -85,13 +85,13 @@ def _convert_setting(name: str, value: Any, stored_name: str) -> Any:
     if stored_name != name:
         converted = to_ms(value, name)
     elif kind is int:
-        converted = checks.integer(value, name, _UNBOUNDED, MAX_INT64)
+        converted = checks.validate_integer(value, name, _UNBOUNDED, MAX_INT64)
     elif kind is bool:
-        converted = checks.flag(value, name)
+        converted = checks.validate_bool(value, name)
     elif kind is float:
         converted = _finite(value, name)
     else:
-        converted = checks.text(value, name)
+        converted = checks.validate_text(value, name)
     if name in _MUST_BE_POSITIVE and converted <= 0:
         raise InvalidArgument(f"{name} must be positive, got {value!r}")
     return converted

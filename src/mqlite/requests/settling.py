@@ -15,10 +15,10 @@ import msgspec
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument, LockLost, Unsupported
 from mqlite.requests import checks
-from mqlite.requests.base import Fields, Request, RequestSteps
+from mqlite.requests.base import Fields, Request, RequestGenerator
 from mqlite.types.activity import AttemptReport
 from mqlite.types.integers import Int64
-from mqlite.types.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES
+from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, MAX_CONFIGURABLE_RESULT_BYTES
 from mqlite.types.messages import Lease, Leased, RenewResult, SettleResult
 from mqlite.types.times import Duration
 
@@ -113,7 +113,7 @@ def complete(
     """Finish the message and remove it. A job stores the `result`, which is any value that `send`
     takes as `json`, up to the queue's `max_result_bytes`. It also stores the `attempt` report,
     which `attempts` lists. Safe to retry for 30 minutes. Raises LockLost, MessageTooLarge."""
-    seq_number, lock_token = checks.lease(seq_number, lock_token)
+    seq_number, lock_token = checks.validate_lease(seq_number, lock_token)
     return Complete(
         queue=queue,
         seq_number=seq_number,
@@ -132,20 +132,20 @@ def abandon(
     snooze: bool = False,
     error: str = "",
     attempt: AttemptReport | None = None,
-) -> RequestSteps[bool]:
+) -> RequestGenerator[bool]:
     """Return the message for redelivery, after `delay` or the queue's retry delay. At the delivery
     limit it is dead-lettered instead, and the result is true. `error`, up to 16 KiB, appears in
     `failures` and in the dead letter's description. A `snooze` counts no failure, so a queue that
     counts failures allows any number of them. `attempt` adds the worker, times and traceback to the
     history. Raises LockLost."""
-    seq_number, lock_token = checks.lease(seq_number, lock_token)
+    seq_number, lock_token = checks.validate_lease(seq_number, lock_token)
     request = Abandon(
         queue=queue,
         seq_number=seq_number,
         lock_token=lock_token,
         delay_ms=to_ms(delay, "delay"),
-        snooze=checks.flag(snooze, "snooze"),
-        error=checks.text(error, "error"),
+        snooze=checks.validate_bool(snooze, "snooze"),
+        error=checks.validate_text(error, "error"),
         attempt=_checked_report(attempt),
     )
     try:
@@ -161,7 +161,7 @@ def abandon(
 def release(queue: str, seq_number: int, lock_token: str, delay: Duration = 0) -> Request[None]:
     """Undo the delivery: it is not counted, and the message keeps its position. It can be received
     again after `delay`. Raises LockLost."""
-    seq_number, lock_token = checks.lease(seq_number, lock_token)
+    seq_number, lock_token = checks.validate_lease(seq_number, lock_token)
     return Release(
         queue=queue, seq_number=seq_number, lock_token=lock_token, after_ms=to_ms(delay, "delay")
     )
@@ -178,20 +178,20 @@ def reject(
 ) -> Request[None]:
     """Dead-letter the message; the reason defaults to AppRequested. Reason and description are
     truncated at 64 KiB each. `attempt` is as in `abandon`. Raises LockLost."""
-    seq_number, lock_token = checks.lease(seq_number, lock_token)
+    seq_number, lock_token = checks.validate_lease(seq_number, lock_token)
     return Reject(
         queue=queue,
         seq_number=seq_number,
         lock_token=lock_token,
-        dead_letter_reason=checks.text(reason, "reason"),
-        dead_letter_description=checks.text(description, "description"),
+        dead_letter_reason=checks.validate_text(reason, "reason"),
+        dead_letter_description=checks.validate_text(description, "description"),
         attempt=_checked_report(attempt),
     )
 
 
 def defer(queue: str, seq_number: int, lock_token: str) -> Request[None]:
     """Set the message aside until `receive_deferred`. Raises LockLost."""
-    seq_number, lock_token = checks.lease(seq_number, lock_token)
+    seq_number, lock_token = checks.validate_lease(seq_number, lock_token)
     return Defer(queue=queue, seq_number=seq_number, lock_token=lock_token)
 
 
@@ -201,12 +201,12 @@ def complete_batch(
     *,
     results: Iterable[Any] = (),
     attempts: Iterable[AttemptReport | None] = (),
-) -> RequestSteps[list[SettleResult]]:
+) -> RequestGenerator[list[SettleResult]]:
     """Complete messages in one transaction; returns a result for each, in order. `results` and
     `attempts` are as in `complete`; give one for each message, or none. A batch is split into
     several transactions if it has a result above 64 KiB and its results total more than 16 MiB."""
-    encoded_results = [*map(_encoded_result, checks.collection(results, "results"))]
-    reports = _checked_reports(checks.collection(attempts, "attempts"))
+    encoded_results = [*map(_encoded_result, checks.validate_collection(results, "results"))]
+    reports = _checked_reports(checks.validate_collection(attempts, "attempts"))
     items = _lease_items(leases)
     settled: list[SettleResult] = []
     # The batch can be split only if there is one result for each message. Otherwise send it whole,
@@ -223,15 +223,15 @@ def complete_batch(
 def _encoded_result(value: Any) -> msgspec.Raw | None:
     """Encodes a result. This checks only the absolute maximum size; the engine or broker checks the
     configured `max_result_bytes`."""
-    return checks.result(value, max_bytes=LARGEST_RESULT_BYTES)
+    return checks.encode_result(value, max_bytes=MAX_CONFIGURABLE_RESULT_BYTES)
 
 
 def _request_slices(results: Sequence[msgspec.Raw | None]) -> list[slice]:
     """Returns the slices into which a batch is split, so that the results of each slice fit into
     one request. A batch is not split if no result exceeds the default size limit,
-    `MAX_RESULT_BYTES`."""
+    `DEFAULT_MAX_RESULT_BYTES`."""
     sizes = [0 if each is None else len(each) for each in results]
-    if max(sizes, default=0) <= MAX_RESULT_BYTES:
+    if max(sizes, default=0) <= DEFAULT_MAX_RESULT_BYTES:
         return [slice(None)]
     parts, start, total = [], 0, 0
     for index, size in enumerate(sizes):
@@ -247,7 +247,7 @@ def release_batch(queue: str, leases: Iterable[Lease | Leased]) -> Request[list[
     return ReleaseBatch(queue=queue, messages=_lease_items(leases))
 
 
-def renew(queue: str, seq_number: int, lock_token: str) -> RequestSteps[RenewResult]:
+def renew(queue: str, seq_number: int, lock_token: str) -> RequestGenerator[RenewResult]:
     """Extend the lease to the queue's lock duration from now, but never shorten it. Raises
     NotFound, LockLost."""
     try:
@@ -281,4 +281,6 @@ def _checked_reports(attempts: list[AttemptReport | None]) -> list[AttemptReport
 
 
 def _lease_items(leases: Iterable[Lease | Leased]) -> list[LeaseItem]:
-    return [LeaseItem(seq_number=seq, lock_token=token) for seq, token in checks.leases(leases)]
+    return [
+        LeaseItem(seq_number=seq, lock_token=token) for seq, token in checks.validate_leases(leases)
+    ]

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from mqlite.durations import normalize_time, to_epoch_ms
 from mqlite.requests import checks
-from mqlite.requests.base import READ_CLOCK, Fields, Request, RequestSteps
+from mqlite.requests.base import READ_CLOCK, Fields, Request, RequestGenerator
 from mqlite.requests.queues import ListQueues, current_generation
 from mqlite.types.integers import Int64
 from mqlite.types.messages import Body, OutMessage
@@ -110,13 +110,13 @@ def subscribe(topic: str, name: str, *, expr: str = "") -> Request[None]:
     """Create a subscription and its backing queue, or replace its filter, a boolean expression over
     the message. A blank filter accepts everything. Raises InvalidArgument with the position of a
     filter's error, and NameConflict."""
-    checks.text(expr, "expr")
+    checks.validate_text(expr, "expr")
     return Subscribe(topic=topic, name=name, filter=SubscriptionFilter(expr=expr) if expr else None)
 
 
 def unsubscribe(
     topic: str, name: str, *, generation: str | None = None, discard_messages: bool = False
-) -> RequestSteps[None]:
+) -> RequestGenerator[None]:
     """Remove a subscription and its backing queue, which must be empty unless `discard_messages` is
     true. Raises NotFound, QueueNotEmpty, QueueChanged."""
     if generation is None:
@@ -124,8 +124,8 @@ def unsubscribe(
     yield Unsubscribe(
         topic=topic,
         name=name,
-        generation=checks.text(generation, "generation"),
-        discard_messages=checks.flag(discard_messages, "discard_messages"),
+        generation=checks.validate_text(generation, "generation"),
+        discard_messages=checks.validate_bool(discard_messages, "discard_messages"),
     )
 
 
@@ -140,16 +140,16 @@ def test_filter(
     *,
     enqueued_at: When | None = None,
     visible_at: When | None = None,
-) -> RequestSteps[FilterTest]:
+) -> RequestGenerator[FilterTest]:
     """Check whether a filter is valid and, given a message, whether it matches.
 
     `enqueued_at` and `visible_at` default to now. A filter's errors are returned in the result, not
     raised. Raises MessageTooLarge.
     """
-    checks.text(expr, "expr")
+    checks.validate_text(expr, "expr")
     sample = None
     if message is not None:
-        [checked_message] = checks.out_messages([message])
+        [checked_message] = checks.build_out_messages([message])
         now: int = yield READ_CLOCK
         fields = {name: getattr(checked_message, name) for name in OutMessage.__struct_fields__}
         sample = SampleMessage(

@@ -12,7 +12,7 @@ from uuid import uuid4
 
 from mqlite.errors import InvalidArgument
 from mqlite.requests import checks
-from mqlite.requests.base import Request, RequestSteps, WatchRequest
+from mqlite.requests.base import Request, RequestGenerator, WatchRequest
 from mqlite.types.integers import Int64
 from mqlite.types.messages import Body
 from mqlite.types.times import Duration
@@ -57,22 +57,28 @@ def set_value(
     With `if_version`, the key must have that version; 0 means that it must not exist. Raises
     VersionConflict, MessageTooLarge."""
     return SetValue(
-        key=checks.text(key, "key"),
+        key=checks.validate_text(key, "key"),
         data=_data(data),
-        ttl_ms=checks.positive_ms(ttl, "ttl"),
-        if_version=None if if_version is None else checks.bound(if_version, "if_version"),
+        ttl_ms=checks.to_positive_ms(ttl, "ttl"),
+        if_version=None
+        if if_version is None
+        else checks.validate_non_negative(if_version, "if_version"),
     )
 
 
 def get_values(
     keys: Iterable[str], *, known: Mapping[str, int] | None = None, wait: Duration = 0
-) -> RequestSteps[dict[str, StoredValue]]:
+) -> RequestGenerator[dict[str, StoredValue]]:
     """Return the values of up to 1000 keys, by key. Keys without a value are left out, and so are
     those that still have their `known` version. If that leaves none, it waits for one, for at most
     `wait` (up to 20 s)."""
-    remaining_keys, wait_ms = _keys(keys), checks.wait_ms(wait)
+    remaining_keys, wait_ms = _keys(keys), checks.to_wait_ms(wait)
     known = known or {}
-    versions = {key: checks.bound(known[key], "known") for key in remaining_keys if key in known}
+    versions = {
+        key: checks.validate_non_negative(known[key], "known")
+        for key in remaining_keys
+        if key in known
+    }
     values: dict[str, StoredValue] = {}
     while remaining_keys:
         page = yield GetValues(keys=remaining_keys, known=versions, wait_time_ms=wait_ms)
@@ -95,20 +101,20 @@ def append_item(key: str, data: Body, *, id: str = "", ttl: Duration | None = No
     expires after `ttl`, or never. If the `id` is already in the list, nothing changes and its
     position is returned. Raises MessageTooLarge."""
     return AppendItem(
-        key=checks.text(key, "key"),
+        key=checks.validate_text(key, "key"),
         data=_data(data),
         # The item always gets an id, so that a retry of this request cannot append it twice.
-        id=checks.text(id, "id") or str(uuid4()),
-        ttl_ms=checks.positive_ms(ttl, "ttl"),
+        id=checks.validate_text(id, "id") or str(uuid4()),
+        ttl_ms=checks.to_positive_ms(ttl, "ttl"),
     )
 
 
-def list_items(key: str) -> RequestSteps[list[bytes]]:
+def list_items(key: str) -> RequestGenerator[list[bytes]]:
     """Return the key's list, in the order in which it was appended; it is empty for a missing
     key."""
     items: list[bytes] = []
     while True:
-        page = yield ListItems(key=checks.text(key, "key"), offset=len(items))
+        page = yield ListItems(key=checks.validate_text(key, "key"), offset=len(items))
         items += page
         # A page that reaches neither limit is the last one.
         if len(page) < PAGE_ITEMS and sum(map(len, page)) < PAGE_BYTES:
@@ -116,12 +122,15 @@ def list_items(key: str) -> RequestSteps[list[bytes]]:
 
 
 def _keys(keys: Iterable[str]) -> list[str]:
-    return [checks.text(key, "key") for key in checks.collection(keys, "keys", MAX_KEYS)]
+    return [
+        checks.validate_text(key, "key")
+        for key in checks.validate_collection(keys, "keys", MAX_KEYS)
+    ]
 
 
 def _data(data: Body) -> bytes:
     if isinstance(data, str):
-        return checks.text(data, "data").encode()
+        return checks.validate_text(data, "data").encode()
     if not isinstance(data, bytes | bytearray | memoryview):
         raise InvalidArgument(f"data must be bytes or text, got {type(data).__name__}")
     return bytes(data)

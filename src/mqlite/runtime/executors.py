@@ -12,7 +12,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class LastingExecutor(ThreadPoolExecutor):
+class ExitSafeExecutor(ThreadPoolExecutor):
     """An executor that keeps working after the main thread has ended.
 
     The standard library's executors refuse work from then on, although other threads may keep the

@@ -1,8 +1,8 @@
 """Detects forks and gevent's monkey-patching, and resets process state after them.
 
-Modules register functions that reset their state with `on_fork` and `on_patch`, and `current_pid`
+Modules register functions that reset their state with `on_fork` and `after_gevent_patch`, and `reset_if_forked_and_get_pid`
 runs those functions when needed. Python's fork hooks do not run if a server forks in C, as uWSGI
-does. So every public entry point of mqlite also calls `current_pid`.
+does. So every public entry point of mqlite also calls `reset_if_forked_and_get_pid`.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from mqlite.runtime.locks import new_lock
 
 _JOIN_TIMEOUT_S: Final = 2.0
 
-pid = os.getpid()
-"""The process id that `current_pid` saw last. If `os.getpid()` differs, the process has forked."""
+last_seen_pid = os.getpid()
+"""The process id that `reset_if_forked_and_get_pid` saw last. If `os.getpid()` differs, the process has forked."""
 _lock_factory = threading.Lock
-"""`threading.Lock` as of the last `current_pid`. gevent replaces it when it patches, so a difference
+"""`threading.Lock` as of the last `reset_if_forked_and_get_pid`. gevent replaces it when it patches, so a difference
 shows that gevent has patched since."""
 
 _after_fork: Final[list[Callable[[], object]]] = []
@@ -40,27 +40,27 @@ def on_fork(reset: Callable[[], object]) -> None:
     _after_fork.append(reset)
 
 
-def before_patch(stop: Callable[[], object]) -> None:
+def before_gevent_patch(stop: Callable[[], object]) -> None:
     """Call `stop` when gevent is about to patch. Callbacks run in reverse order of registration."""
     _before_patch.append(stop)
 
 
-def on_patch(reset: Callable[[], object]) -> None:
+def after_gevent_patch(reset: Callable[[], object]) -> None:
     """Call `reset` once gevent has patched. It should replace locks and sockets that were created
     before the patch, because waiting on those would block all greenlets."""
     _after_patch.append(reset)
 
 
-def current_pid() -> int:
+def reset_if_forked_and_get_pid() -> int:
     """Return the process id, after resetting any state that a fork or a patch has invalidated."""
-    global pid, _lock_factory
+    global last_seen_pid, _lock_factory
     current = os.getpid()
-    if current != pid or threading.Lock is not _lock_factory:
+    if current != last_seen_pid or threading.Lock is not _lock_factory:
         with _reset_locks.setdefault((current, threading.Lock), new_lock()):
-            if current != pid:
+            if current != last_seen_pid:
                 for reset in _after_fork:
                     reset()
-                pid = current
+                last_seen_pid = current
             if threading.Lock is not _lock_factory:
                 for reset in _after_patch:
                     reset()
@@ -71,9 +71,9 @@ def current_pid() -> int:
 def prepare_for_patch(event: Any) -> None:
     """A gevent plugin that stops mqlite's threads before gevent patches. This is needed because an
     import that applies the patch fails if another thread is running meanwhile."""
-    if patched() or not event.will_patch_module("thread"):
+    if is_gevent_patched() or not event.will_patch_module("thread"):
         return
-    current_pid()
+    reset_if_forked_and_get_pid()
     for stop in reversed(_before_patch):
         stop()
     deadline = time.monotonic() + _JOIN_TIMEOUT_S
@@ -83,13 +83,13 @@ def prepare_for_patch(event: Any) -> None:
                 thread.join(max(deadline - time.monotonic(), 0))
 
 
-def patched(module: str = "threading") -> bool:
+def is_gevent_patched(module: str = "threading") -> bool:
     """Whether gevent has patched this module of the standard library."""
     is_patched = getattr(sys.modules.get("gevent.monkey"), "is_module_patched", None)
     return is_patched is not None and bool(is_patched(module))
 
 
-def in_master() -> bool:
+def is_prefork_master() -> bool:
     """Whether this is a server's master process, in which no background thread may run.
 
     uWSGI's master can fork at any moment, and the new worker hangs if another thread holds the GIL
@@ -100,7 +100,7 @@ def in_master() -> bool:
     if uwsgi is not None and hasattr(uwsgi, "masterpid"):
         # Workers have ids from 1. `masterpid` is 0 if uWSGI runs without a master process.
         return bool(uwsgi.worker_id() == 0 and uwsgi.masterpid() in (0, os.getpid()))
-    return "gunicorn.arbiter" in sys.modules and patched() and _in_arbiter()
+    return "gunicorn.arbiter" in sys.modules and is_gevent_patched() and _in_arbiter()
 
 
 def _in_arbiter() -> bool:
@@ -122,4 +122,4 @@ def _in_arbiter() -> bool:
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=current_pid)
+    os.register_at_fork(after_in_child=reset_if_forked_and_get_pid)

@@ -28,11 +28,11 @@ from weakref import ref
 from mqlite.runtime import forks
 from mqlite.runtime.locks import new_lock
 from mqlite.runtime.safe_logging import sanitize
-from mqlite.runtime.threads import daemon
+from mqlite.runtime.threads import new_daemon_thread
 
 T = TypeVar("T")
 
-UNDOING_S: Final = 1.0
+CLEANUP_TIMEOUT_S: Final = 1.0
 """The longest time for which an interrupted thread waits for its cleanup, before it lets the
 exception propagate."""
 
@@ -92,7 +92,7 @@ class InterruptibleEvent(threading.Event):
         return self._is_set
 
 
-def detach(call: Callable[[], object]) -> None:
+def run_in_new_thread(call: Callable[[], object]) -> None:
     """Runs `call` in a new thread. Signal handlers interrupt only the main thread.
 
     Use it as `_thread.start_new_thread(detach, (call,))`. That is a single C call, so no interrupt
@@ -100,7 +100,7 @@ def detach(call: Callable[[], object]) -> None:
     """
     try:
         # Use a `Thread`, because a raw thread that logs stays in `threading.enumerate()` forever.
-        daemon(call, "mqlite-call").start()
+        new_daemon_thread(call, "mqlite-call").start()
     except RuntimeError:
         call()  # the interpreter is shutting down, and starts no more threads
 
@@ -122,7 +122,7 @@ class ThreadCall(Generic[T]):
 
     def start(self) -> None:
         try:
-            _thread.start_new_thread(detach, (self,))
+            _thread.start_new_thread(run_in_new_thread, (self,))
         except RuntimeError:  # the interpreter is shutting down
             self()
 
@@ -145,9 +145,9 @@ class ThreadCall(Generic[T]):
                 self._error = None  # break the reference cycle through the traceback
         return self._result
 
-    def wait(self) -> None:
-        """Waits for the call, but for no more than `UNDOING_S`."""
-        if try_acquire(self._running, UNDOING_S):
+    def wait_briefly(self) -> None:
+        """Waits for the call, but for no more than `CLEANUP_TIMEOUT_S`."""
+        if try_acquire(self._running, CLEANUP_TIMEOUT_S):
             self._running.release()
 
 
@@ -158,7 +158,7 @@ def run_uninterrupted(work: Callable[[], T], undo: Callable[[T], object] = lambd
     """
     # A server's master process must not start threads. Even one that has finished its work could
     # still hold the GIL when the server forks, and the new worker would hang.
-    if forks.in_master():
+    if forks.is_prefork_master():
         return work()
     call = ThreadCall(work)
     undo_call = ThreadCall(lambda: undo(call.result()))
@@ -168,12 +168,12 @@ def run_uninterrupted(work: Callable[[], T], undo: Callable[[T], object] = lambd
     except BaseException:
         # Unless `work` itself has raised, this is an interrupt, and the result must be undone.
         if not call.failed:
-            _thread.start_new_thread(detach, (undo_call,))
-            undo_call.wait()
+            _thread.start_new_thread(run_in_new_thread, (undo_call,))
+            undo_call.wait_briefly()
         raise
 
 
-class Log(logging.Logger):
+class InterruptSafeLogger(logging.Logger):
     """Forwards records to another logger, in a thread that no signal handler interrupts. An
     interrupt could otherwise leave the locks of `logging` held, and block every thread that
     logs."""
@@ -193,13 +193,15 @@ class Log(logging.Logger):
         write_call.start()
         # The wait is limited: this thread may have been interrupted while logging, and still hold
         # the lock that the writing thread needs.
-        write_call.wait()
+        write_call.wait_briefly()
 
 
 class _Exit:
-    """The descriptor for `Block.__exit__`; `Block` below explains the design."""
+    """The descriptor for `InterruptSafeContextManager.__exit__`; `InterruptSafeContextManager` below explains the design."""
 
-    def __get__(self, block: Block[Any] | None, _: type) -> Callable[..., None]:
+    def __get__(
+        self, block: InterruptSafeContextManager[Any] | None, _: type
+    ) -> Callable[..., None]:
         if block is None:  # Looked up on the class, as ExitStack does.
             return lambda block, *exc_info: _leave(block._explicitly_entered.pop, *exc_info)
         if block._explicitly_entered:  # `__enter__` was called by hand, and has already run.
@@ -217,7 +219,7 @@ def _leave(
     error: BaseException | None,
     traceback: TracebackType | None,
 ) -> None:
-    """Resumes a `Block`'s generator after its `yield`. If the `with` body has raised an exception,
+    """Resumes a `InterruptSafeContextManager`'s generator after its `yield`. If the `with` body has raised an exception,
     that is thrown into the generator."""
     generator = get_generator()
     assert generator is not None
@@ -236,7 +238,7 @@ def _leave(
         generator.close()
 
 
-class Block(ABC, Generic[T]):
+class InterruptSafeContextManager(ABC, Generic[T]):
     """A context manager written as a generator, whose cleanup runs however the `with` body ends.
 
     An ordinary `__exit__` cannot guarantee that, because an interrupt can arrive before its first

@@ -38,7 +38,7 @@ class _Deferred:
         delattr(import_module(self.__name), attribute)
 
 
-def defer(package: str, *modules: str) -> Callable[[str], Any]:
+def defer_submodules(package: str, *modules: str) -> Callable[[str], Any]:
     """Returns a `__getattr__` for a package, which defers `from package import module` for the
     listed modules. `from package.module import name` still imports immediately."""
     _deferrable_modules.extend(f"{package}.{module}" for module in modules)
@@ -51,7 +51,7 @@ def defer(package: str, *modules: str) -> Callable[[str], Any]:
     return module_of
 
 
-def import_deferred() -> None:
+def import_lazy_modules() -> None:
     """Imports all deferred modules. Call this before starting a background thread, because a fork
     while that thread imports would leave the child with a half-initialized module."""
     for name in _deferrable_modules:  # these imports may append to the list

@@ -11,7 +11,7 @@ import sys
 import threading
 from typing import Any, Final, cast
 
-WITH_CAN_LEAK: Final = sys.version_info[:2] == (3, 14)
+WITH_STATEMENT_CAN_LEAK_LOCK: Final = sys.version_info[:2] == (3, 14)
 
 
 class WrappedLock:
@@ -39,10 +39,10 @@ class WrappedLock:
 def new_lock() -> threading.Lock:
     """Use this instead of `threading.Lock`."""
     lock = threading.Lock()
-    return cast("threading.Lock", WrappedLock(lock)) if WITH_CAN_LEAK else lock
+    return cast("threading.Lock", WrappedLock(lock)) if WITH_STATEMENT_CAN_LEAK_LOCK else lock
 
 
 def new_rlock() -> threading.RLock:
     """Use this instead of `threading.RLock`."""
     lock = threading.RLock()
-    return cast("threading.RLock", WrappedLock(lock)) if WITH_CAN_LEAK else lock
+    return cast("threading.RLock", WrappedLock(lock)) if WITH_STATEMENT_CAN_LEAK_LOCK else lock

@@ -29,7 +29,7 @@ def quote(text: str) -> str:
     return f'"{"".join(parts)}"'
 
 
-def in_one_line(text: str) -> str:
+def escape_to_one_line(text: str) -> str:
     """Replaces each line break and control character with a space."""
     if text.isprintable():
         return text

@@ -27,7 +27,7 @@ class RandomPool:
         forks.on_fork(self._values.clear)
 
     def __call__(self) -> str:
-        forks.current_pid()  # This clears the pool if the process has been forked.
+        forks.reset_if_forked_and_get_pid()  # This clears the pool if the process has been forked.
         try:
             return self._values.popleft()
         except IndexError:

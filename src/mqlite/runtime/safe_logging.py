@@ -10,7 +10,7 @@ from contextlib import nullcontext, suppress
 from traceback import TracebackException
 from typing import TextIO
 
-from mqlite.runtime.quoting import in_one_line
+from mqlite.runtime.quoting import escape_to_one_line
 
 
 def get_logger(name: str) -> logging.Logger:
@@ -37,7 +37,7 @@ class _JobFormatter(SafeFormatter):
         if not job or record.name.partition(".")[0] == "mqlite":
             return line
         details = f"logger={record.name} task={getattr(record, 'task', '')} job={job}"
-        return f"{line} [{in_one_line(details)}]"
+        return f"{line} [{escape_to_one_line(details)}]"
 
 
 class LineHandler(logging.StreamHandler[TextIO]):
@@ -60,7 +60,7 @@ class LineHandler(logging.StreamHandler[TextIO]):
                 second,
                 time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(second)),
             )
-        text = message if message.isprintable() else in_one_line(message)
+        text = message if message.isprintable() else escape_to_one_line(message)
         with suppress(OSError, ValueError), self.lock or nullcontext():
             self.stream.write(f"{self._prefix}{self._cached_timestamp[1]},{ms:03} INFO {text}\n")
 
@@ -71,7 +71,7 @@ def sanitize(record: logging.LogRecord) -> bool:
     with suppress(Exception):  # the handler reports a message that cannot be formatted
         message = record.getMessage()
         if not message.isprintable():
-            record.msg, record.args = in_one_line(message), ()
+            record.msg, record.args = escape_to_one_line(message), ()
     if record.exc_info and (error := record.exc_info[1]) is not None:
         trace = TracebackException(type(error), error, record.exc_info[2], lookup_lines=False)
         if _flatten(trace):
@@ -88,7 +88,7 @@ def _flatten(trace: TracebackException) -> bool:
         pending += filter(None, (each.__cause__, each.__context__, *(each.exceptions or ())))
         text = "".join(each.format_exception_only()).removesuffix("\n")
         if not text.isprintable():
-            changed, lines = True, [f"{in_one_line(text)}\n"]
+            changed, lines = True, [f"{escape_to_one_line(text)}\n"]
             # The traceback module has no public way to change the text of an exception.
             vars(each)["format_exception_only"] = lambda lines=lines, **_: lines
     return changed

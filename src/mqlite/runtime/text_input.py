@@ -25,7 +25,7 @@ _PLACEHOLDER: Final = (
 )
 
 
-def unwrapped(text: str) -> str:
+def strip_quotes_and_whitespace(text: str) -> str:
     """Returns a setting without the whitespace, byte order mark and matching quotes around it."""
     text = text.strip().removeprefix(_BOM).strip()
     while len(text) > 1 and text[0] + text[-1] in _QUOTE_PAIRS and text[-1] not in text[1:-1]:
@@ -33,7 +33,7 @@ def unwrapped(text: str) -> str:
     return text
 
 
-def is_placeholder(text: str) -> bool:
+def is_unexpanded_variable(text: str) -> bool:
     """Whether a setting refers to a variable that no shell or template engine has expanded, such
     as `$TOKEN`, `${TOKEN:?}`, `$(TOKEN)`, `%TOKEN%` or `{{ token }}`."""
     may_match = any(
@@ -42,7 +42,7 @@ def is_placeholder(text: str) -> bool:
     return may_match and re.search(_PLACEHOLDER, text) is not None
 
 
-def without_bom(data: bytes) -> bytes:
+def to_utf8_without_bom(data: bytes) -> bytes:
     """Converts text that starts with a byte order mark to plain UTF-8. Other data is unchanged."""
     if not data.startswith(_ALL_BOMS):
         return data
@@ -56,8 +56,8 @@ def without_bom(data: bytes) -> bytes:
 def decode_text(data: bytes) -> str:
     """Decodes a file in UTF-8, or in UTF-16 or UTF-32 with a byte order mark. Raises ValueError,
     which names the encoding and quotes none of the data."""
-    data = without_bom(data)
-    # A UTF-16 or UTF-32 mark (all but the first) is still there only if `without_bom` could not
+    data = to_utf8_without_bom(data)
+    # A UTF-16 or UTF-32 mark (all but the first) is still there only if `to_utf8_without_bom` could not
     # decode the data.
     if data.startswith(_ALL_BOMS[1:]):
         raise ValueError("the UTF-16 or UTF-32 encoding is damaged; save it as UTF-8")

@@ -15,11 +15,11 @@ _OWNER_PID: Final = "mqlite_process"
 """The name of the greenlet attribute that holds the id of the process in which it may run."""
 
 
-def daemon(work: Callable[[], object], name: str) -> threading.Thread:
+def new_daemon_thread(work: Callable[[], object], name: str) -> threading.Thread:
     """Returns a daemon thread that has not been started yet."""
 
     def run() -> None:
-        if forks.patched():
+        if forks.is_gevent_patched():
             _run_confined(work)
         else:
             work()
@@ -60,7 +60,7 @@ def _run_confined(work: Callable[[], object]) -> None:
 def _keep_forking_thread() -> None:
     """Lets the forking greenlet continue in the child, because a job handler may fork on
     purpose."""
-    if forks.patched():
+    if forks.is_gevent_patched():
         attributes = vars(sys.modules["greenlet"].getcurrent())
         if _OWNER_PID in attributes:
             attributes[_OWNER_PID] = os.getpid()

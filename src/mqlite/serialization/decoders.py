@@ -51,7 +51,7 @@ def _without_quoted_value(problem: str) -> str:
     return problem
 
 
-def decoder(kind: Any) -> Callable[[bytes], Any]:
+def make_decoder(kind: Any) -> Callable[[bytes], Any]:
     """Returns a function that decodes JSON to this type. Raises InvalidArgument if the type is
     unsupported."""
     custom_classes = _custom_classes(kind)
@@ -73,8 +73,8 @@ def decoder(kind: Any) -> Callable[[bytes], Any]:
     raise InvalidArgument(f"type cannot be decoded from JSON: {problem}")
 
 
-def annotation_decoder(kind: Any) -> Callable[[bytes], Any]:
-    """Like `decoder`, for a parameter's annotation. Raises InvalidArgument.
+def make_annotation_decoder(kind: Any) -> Callable[[bytes], Any]:
+    """Like `make_decoder`, for a parameter's annotation. Raises InvalidArgument.
 
     It uses pydantic only for pydantic's own types, so that the result does not depend on whether a
     process has imported pydantic. If several members of a union accept the same JSON, the value is
@@ -98,8 +98,8 @@ def annotation_decoder(kind: Any) -> Callable[[bytes], Any]:
         # Try paths last. A path accepts any string, and normalizes it, so it would change a string
         # that was meant for another member.
         ordered = sorted(members, key=_is_path)
-        return partial(_decode_with_first_match, [*map(annotation_decoder, ordered)])
-    return decoder(kind)
+        return partial(_decode_with_first_match, [*map(make_annotation_decoder, ordered)])
+    return make_decoder(kind)
 
 
 def _decode_with_first_match(decoders: Sequence[Callable[[bytes], Any]], data: bytes) -> Any:
@@ -119,9 +119,9 @@ def _is_base_model(kind: Any) -> bool:
 
 
 def _pydantic_decoder(kind: Any) -> Callable[[bytes], Any]:
-    from mqlite.serialization.pydantic_models import validator
+    from mqlite.serialization.pydantic_models import build_json_decoder
 
-    return validator(sys.modules["pydantic"].TypeAdapter(kind))
+    return build_json_decoder(sys.modules["pydantic"].TypeAdapter(kind))
 
 
 _cached_pydantic_decoder: Final = cache(_pydantic_decoder)

@@ -13,14 +13,14 @@ import msgspec
 
 from mqlite.errors import InvalidArgument, MessageTooLarge
 from mqlite.serialization.decoders import describe_mismatch
-from mqlite.types.limits import MAX_MESSAGE_BYTES
+from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
 
 _SECRET_MASK: Final = b"**********"
 """What pydantic writes instead of a secret."""
 _MISSING: Final = object()
 """Stands for a key or field that a value does not have."""
 _SAMPLED_VALUES: Final = 32
-"""How many values `refuse_oversized` inspects. The number is small because every enqueue pays for
+"""How many values `check_estimated_size` inspects. The number is small because every enqueue pays for
 it."""
 
 
@@ -33,15 +33,15 @@ def to_json(value: Any, field: str = "json") -> bytes:
 
 
 def check_size(size: int, limit: int) -> None:
-    """Raises MessageTooLarge if `size` exceeds `limit`. Call it before `checked_json`, because
+    """Raises MessageTooLarge if `size` exceeds `limit`. Call it before `check_json_round_trip`, because
     decoded values take many times the memory of their JSON."""
     if size > limit:
         raise MessageTooLarge(f"body is {size} bytes, the limit is {limit} bytes")
 
 
-def refuse_oversized(values: Iterable[Any], limit: Callable[[], int]) -> None:
+def check_estimated_size(values: Iterable[Any], limit: Callable[[], int]) -> None:
     """Raises MessageTooLarge if the first few strings and bytes in these values already exceed
-    `limit()`. Sizes up to `MAX_MESSAGE_BYTES` pass without a call of `limit`. Call this before
+    `limit()`. Sizes up to `DEFAULT_MAX_MESSAGE_BYTES` pass without a call of `limit`. Call this before
     `to_json`, because the JSON can be six times as large as the values."""
     size, pending = 0, [*values]
     for value in islice(pending, _SAMPLED_VALUES):  # the loop appends to `pending`
@@ -51,12 +51,12 @@ def refuse_oversized(values: Iterable[Any], limit: Callable[[], int]) -> None:
             pending += value[:_SAMPLED_VALUES]
         elif isinstance(value, dict):
             pending += islice(value.values(), _SAMPLED_VALUES)
-    if size > MAX_MESSAGE_BYTES and size > (max_size := limit()):
+    if size > DEFAULT_MAX_MESSAGE_BYTES and size > (max_size := limit()):
         raise MessageTooLarge(f"body is at least {size} bytes, the limit is {max_size} bytes")
 
 
-def checked_json(
-    decode: Callable[[bytes], Any], value: Any, data: bytes, *, exact: bool = False
+def check_json_round_trip(
+    decode: Callable[[bytes], Any], value: Any, data: bytes, *, require_same_types: bool = False
 ) -> msgspec.Raw:
     """Checks that `data`, the JSON of `value`, survives decoding, and returns `data`.
 
@@ -70,7 +70,7 @@ def checked_json(
         raise InvalidArgument(
             f"the value does not fit the handler's type: {describe_mismatch(error)}"
         ) from None
-    if path := _first_difference(value, received, "$", exact):
+    if path := _first_difference(value, received, "$", require_same_types):
         raise InvalidArgument(
             f"the value would reach the handler changed at `{path}`: JSON cannot hold it, or the"
             " handler's type excludes or converts it"

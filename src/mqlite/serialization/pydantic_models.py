@@ -28,7 +28,7 @@ _NON_SCHEMA_KEYS: Final = ("default", "metadata", "serialization", "expected")
 _parse: Final = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
 
 
-def validator(adapter: Any) -> Callable[[bytes], Any]:
+def build_json_decoder(adapter: Any) -> Callable[[bytes], Any]:
     """Returns a function that decodes JSON with a pydantic `TypeAdapter`."""
     validate: Callable[..., Any] = adapter.validate_json
     schemas = [*_nested_schemas(adapter.core_schema)]

@@ -16,10 +16,10 @@ from itertools import zip_longest
 from sys import getsizeof
 from typing import Final, NamedTuple, Protocol
 
-from mqlite.engine.migrations import UNFINISHED, migrations
+from mqlite.engine.migrations import UNFINISHED_COPY_TABLE, load_migrations
 from mqlite.engine.steps import Row
 from mqlite.errors import InvalidArgument, SchemaMismatch, Unavailable
-from mqlite.stores.urls import normalized
+from mqlite.stores.urls import normalize_server_url
 
 Rows = Generator[Row, None, None]
 ProgressCallback = Callable[[str], object]
@@ -44,12 +44,14 @@ _SELECT_TABLES: Final = r"""
      WHERE type = 'table' AND name LIKE 'mqlite\_%' ESCAPE '\' ORDER BY rowid
 """
 _COUNT_MIGRATIONS: Final = "SELECT count(*) FROM mqlite_ledger"
-_CREATE_UNFINISHED: Final = f"CREATE TABLE IF NOT EXISTS {UNFINISHED} (source TEXT NOT NULL)"
+_CREATE_UNFINISHED: Final = (
+    f"CREATE TABLE IF NOT EXISTS {UNFINISHED_COPY_TABLE} (source TEXT NOT NULL)"
+)
 """Creates the table that marks the target as an unfinished copy. Its one row names the source. The
 table is dropped once the copy is verified."""
-_SELECT_UNFINISHED: Final = f"SELECT source FROM {UNFINISHED}"
-_INSERT_UNFINISHED: Final = f"INSERT INTO {UNFINISHED} (source) VALUES (?)"
-_DROP_UNFINISHED: Final = f"DROP TABLE IF EXISTS {UNFINISHED}"
+_SELECT_UNFINISHED: Final = f"SELECT source FROM {UNFINISHED_COPY_TABLE}"
+_INSERT_UNFINISHED: Final = f"INSERT INTO {UNFINISHED_COPY_TABLE} (source) VALUES (?)"
+_DROP_UNFINISHED: Final = f"DROP TABLE IF EXISTS {UNFINISHED_COPY_TABLE}"
 
 
 class CopiedTable(NamedTuple):
@@ -61,13 +63,13 @@ class CopiedTable(NamedTuple):
 
     name: str
     columns: dict[str, str]
-    key: tuple[int, ...]
-    numbered: bool
+    key_indexes: tuple[int, ...]
+    has_autoincrement: bool
 
     def key_of(self, row: Row) -> Row:
-        return tuple(row[index] for index in self.key)
+        return tuple(row[index] for index in self.key_indexes)
 
-    def describe(self, row: Row) -> str:
+    def describe_row(self, row: Row) -> str:
         """Describes a row for an error message, by the parts of its key that are not binary."""
         key = zip(self.key_names, self.key_of(row), strict=True)
         key_parts = (f"{name} {value!r}" for name, value in key if not isinstance(value, bytes))
@@ -76,24 +78,24 @@ class CopiedTable(NamedTuple):
     @property
     def key_names(self) -> list[str]:
         names = [*self.columns]
-        return [names[index] for index in self.key]
+        return [names[index] for index in self.key_indexes]
 
     @property
-    def order(self) -> str:
+    def key_columns_sql(self) -> str:
         """The columns of the primary key, as an SQL list."""
         return ", ".join(self.key_names)
 
     def where_after(self, key: Row) -> str:
         """Returns a WHERE clause for the rows after this key, or nothing for an empty key."""
-        return f"WHERE ({self.order}) > ({', '.join('?' * len(key))})" if key else ""
+        return f"WHERE ({self.key_columns_sql}) > ({', '.join('?' * len(key))})" if key else ""
 
-    def select(self, after: Row) -> str:
+    def select_after_sql(self, after: Row) -> str:
         """Returns the query for the rows after this key, in key order."""
         columns = ", ".join(self.columns)
-        return f"SELECT {columns} FROM {self.name} {self.where_after(after)} ORDER BY {self.order}"
+        return f"SELECT {columns} FROM {self.name} {self.where_after(after)} ORDER BY {self.key_columns_sql}"
 
 
-class Database(Protocol):
+class CopyDatabase(Protocol):
     """The source or target of a copy. Other programs must not write to it during the copy. Its
     methods take SQL in SQLite's dialect, and raise errors that can be shown to users."""
 
@@ -103,8 +105,8 @@ class Database(Protocol):
 
     def transaction(self) -> AbstractContextManager[object]: ...
 
-    def rows(self, table: CopiedTable, after: Row = ()) -> Rows:
-        """Streams the rows of `CopiedTable.select`."""
+    def stream_rows(self, table: CopiedTable, after: Row = ()) -> Rows:
+        """Streams the rows of `CopiedTable.select_after_sql`."""
 
     def insert(self, table: CopiedTable, rows: Sequence[Row]) -> None:
         """Inserts all rows or none. Raises InvalidArgument for a value that it cannot store."""
@@ -123,14 +125,14 @@ class CopyBackend(Protocol):
     """The interface of each backend's `copying` module. Both functions raise the same errors as
     `copy`."""
 
-    def source(self, database: str) -> AbstractContextManager[Database]:
+    def open_source(self, database: str) -> AbstractContextManager[CopyDatabase]:
         """Opens an existing mqlite database, without changing it."""
 
-    def target(self, database: str) -> AbstractContextManager[Database]:
+    def open_target(self, database: str) -> AbstractContextManager[CopyDatabase]:
         """Opens a database and applies the latest schema. It might hold an unfinished copy."""
 
 
-class Copied(NamedTuple):
+class CopyResult(NamedTuple):
     """The result of a copy. `rows` has the number of verified rows for each table. `left_behind`
     lists the source's tables that were not copied because they do not belong to mqlite."""
 
@@ -156,23 +158,23 @@ _EMPTY_PREFIX: Final = _CommonPrefix(0, (), False)
 
 
 def copy(
-    source: str, target: str, progress: ProgressCallback, kind_of: Callable[[str], CopyBackend]
-) -> Copied:
+    source: str, target: str, progress: ProgressCallback, backend_for: Callable[[str], CopyBackend]
+) -> CopyResult:
     """Copies mqlite's tables from `source` to `target`, and compares them row by row.
 
     The target must be empty, or hold an unfinished copy of the same source. mqlite refuses to open
     the target until the comparison has succeeded. The source is not changed, and must not be
-    written to meanwhile. `progress` receives progress messages, and `kind_of` returns the backend
+    written to meanwhile. `progress` receives progress messages, and `backend_for` returns the backend
     for a path or URL. Raises InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable.
     """
-    with kind_of(source).source(normalized(source)) as source_db:
-        if source_db.execute(_COUNT_MIGRATIONS) != [(len(migrations()),)]:
+    with backend_for(source).open_source(normalize_server_url(source)) as source_db:
+        if source_db.execute(_COUNT_MIGRATIONS) != [(len(load_migrations()),)]:
             raise SchemaMismatch(
                 f"{source_db.name} is from an earlier version: upgrade it with 'mqlite migrate'"
             )
-        mqlite_tables = {*_BOOKKEEPING_TABLES, *(table.name for table in tables())}
+        mqlite_tables = {*_BOOKKEEPING_TABLES, *(table.name for table in tables_to_copy())}
         left_behind = sorted({*source_db.table_names()} - mqlite_tables)
-        with kind_of(target).target(normalized(target)) as target_db:
+        with backend_for(target).open_target(normalize_server_url(target)) as target_db:
             is_unfinished, reader = (
                 _mark_unfinished(target_db, source_db.name),
                 _SourceReader(source_db, progress),
@@ -193,14 +195,14 @@ def copy(
                     reason="storage",
                 )
             target_db.execute(_DROP_UNFINISHED)
-        return Copied(source_db.name, target_db.name, counts, left_behind)
+        return CopyResult(source_db.name, target_db.name, counts, left_behind)
 
 
 @cache
-def tables() -> Sequence[CopiedTable]:
+def tables_to_copy() -> Sequence[CopiedTable]:
     """Returns the tables to copy, in creation order, by building the schema in memory."""
     with closing(sqlite3.connect(":memory:")) as connection:
-        for migration in migrations():
+        for migration in load_migrations():
             connection.executescript(migration.script)
         return [
             _read_table_schema(connection, name, bool(numbered))
@@ -222,7 +224,7 @@ def _read_table_schema(connection: sqlite3.Connection, name: str, numbered: bool
 class _SourceReader:
     """Reads the source and reports progress."""
 
-    def __init__(self, database: Database, progress: ProgressCallback) -> None:
+    def __init__(self, database: CopyDatabase, progress: ProgressCallback) -> None:
         self.database = database
         self._progress = progress
         self._totals: dict[str, int] = {}
@@ -234,7 +236,7 @@ class _SourceReader:
         if table.name not in self._totals:
             [(total,)] = self.database.execute(f"SELECT count(*) FROM {table.name}")
             self._totals[table.name] = total
-        with closing(self.database.rows(table, prefix.last)) as rows:
+        with closing(self.database.stream_rows(table, prefix.last)) as rows:
             for number, row in enumerate(rows, prefix.rows):
                 if number % _ROWS_PER_PROGRESS_MESSAGE == 0:
                     self._progress(
@@ -243,7 +245,7 @@ class _SourceReader:
                 yield row
 
 
-def _mark_unfinished(target: Database, source: str) -> bool:
+def _mark_unfinished(target: CopyDatabase, source: str) -> bool:
     """Marks the target as an unfinished copy of `source`, and returns True.
 
     If the target has data but no such mark, this leaves it unmarked and returns False. Raises
@@ -253,7 +255,9 @@ def _mark_unfinished(target: Database, source: str) -> bool:
         target.execute(_CREATE_UNFINISHED)
         recorded_sources = target.execute(_SELECT_UNFINISHED)
         if not recorded_sources:
-            if any(target.execute(f"SELECT 1 FROM {table.name} LIMIT 1") for table in tables()):
+            if any(
+                target.execute(f"SELECT 1 FROM {table.name} LIMIT 1") for table in tables_to_copy()
+            ):
                 target.execute(_DROP_UNFINISHED)
                 return False
             target.execute(_INSERT_UNFINISHED, (source,))
@@ -264,24 +268,24 @@ def _mark_unfinished(target: Database, source: str) -> bool:
     return True
 
 
-def _copy_missing_rows(source: _SourceReader, target: Database) -> None:
+def _copy_missing_rows(source: _SourceReader, target: CopyDatabase) -> None:
     """Copies the missing rows, starting at the first difference."""
-    for index, table in enumerate(tables()):
-        common = _common_prefix(table, source.rows("looking at", table), target.rows(table))
+    for index, table in enumerate(tables_to_copy()):
+        common = _common_prefix(table, source.rows("looking at", table), target.stream_rows(table))
         if not common.equal:
-            _delete_from_difference(target, tables()[index:], common.last)
+            _delete_from_difference(target, tables_to_copy()[index:], common.last)
             for rows in _chunks(source.rows("copying", table, common)):
                 _insert(target, table, rows)
-        if table.numbered:
+        if table.has_autoincrement:
             target.continue_ids_after(table, source.database.last_assigned_id(table))
 
 
-def _compare(source: _SourceReader, target: Database) -> tuple[dict[str, int], str]:
+def _compare(source: _SourceReader, target: CopyDatabase) -> tuple[dict[str, int], str]:
     """Returns the number of matching rows by table, and a description of the first difference. The
     description is empty if all rows match."""
     counts = {}
-    for table in tables():
-        common = _common_prefix(table, source.rows("comparing", table), target.rows(table))
+    for table in tables_to_copy():
+        common = _common_prefix(table, source.rows("comparing", table), target.stream_rows(table))
         counts[table.name] = common.rows
         if not common.equal:
             return counts, f"{table.name} differs after {common.rows:,} rows"
@@ -300,7 +304,7 @@ def _common_prefix(table: CopiedTable, source_rows: Rows, target_rows: Rows) -> 
 
 
 def _delete_from_difference(
-    target: Database, affected: Sequence[CopiedTable], last_key: Row
+    target: CopyDatabase, affected: Sequence[CopiedTable], last_key: Row
 ) -> None:
     """Deletes the target's rows from the first difference on. Such rows exist only if the source
     has changed since an earlier, unfinished copy.
@@ -327,14 +331,14 @@ def _chunks(rows: Iterable[Row]) -> Iterator[list[Row]]:
         yield chunk
 
 
-def _insert(target: Database, table: CopiedTable, rows: Sequence[Row]) -> None:
+def _insert(target: CopyDatabase, table: CopiedTable, rows: Sequence[Row]) -> None:
     """Inserts the rows. If the target refuses them, this retries each half to find the bad row, and
     raises an InvalidArgument that names it."""
     try:
         target.insert(table, rows)
     except InvalidArgument as error:
         if len(rows) == 1:
-            raise InvalidArgument(f"{table.describe(rows[0])}: {error}") from error
+            raise InvalidArgument(f"{table.describe_row(rows[0])}: {error}") from error
         middle = len(rows) // 2
         for half in (rows[:middle], rows[middle:]):
             _insert(target, table, half)

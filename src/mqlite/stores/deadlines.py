@@ -9,26 +9,26 @@ from typing import Final
 from mqlite.durations import MAX_MS
 from mqlite.runtime.locks import new_lock
 
-UNKNOWN: Final = 0
+UNKNOWN_DEADLINE: Final = 0
 """The deadline is not known without a query. As a time, it is long past, so the work counts as
 due."""
 NEVER: Final = MAX_MS
 """There is no work of this kind."""
 
 
-class Deadlines:
+class MaintenanceDueTimes:
     """The next deadline of each kind of work, such as expiring leases, in epoch milliseconds.
 
     Each kind has a *maintenance pass*, which does the due work and then reads the next deadline
     from the database. Afterwards, each commit that adds earlier work lowers the deadline
-    through `note`.
+    through `record_due_time`.
 
-    A deadline is `UNKNOWN` while its pass runs, and after the pass has failed. A commit during the
-    pass is not missed: either the pass sees its rows, or `note` records it.
+    A deadline is `UNKNOWN_DEADLINE` while its pass runs, and after the pass has failed. A commit during the
+    pass is not missed: either the pass sees its rows, or `record_due_time` records it.
     """
 
     def __init__(self) -> None:
-        self.on_sooner: Callable[[], None] = lambda: None
+        self.on_deadline_moved_earlier: Callable[[], None] = lambda: None
         """Called when a known deadline moves earlier."""
         self._lock = new_lock()
         self._deadlines: dict[str, int] = {}
@@ -37,11 +37,11 @@ class Deadlines:
         """The earliest time reported for each kind since its pass last started."""
 
     def earliest(self, kind: str) -> int:
-        """Returns epoch milliseconds, `UNKNOWN` if a query is needed, or `NEVER` if there is no
+        """Returns epoch milliseconds, `UNKNOWN_DEADLINE` if a query is needed, or `NEVER` if there is no
         work."""
-        return self._deadlines.get(kind, UNKNOWN)
+        return self._deadlines.get(kind, UNKNOWN_DEADLINE)
 
-    def note(self, kind: str, at: int) -> None:
+    def record_due_time(self, kind: str, at: int) -> None:
         """Records that work of `kind` becomes due at `at`. Call it only after the commit."""
         if at >= self._earliest_noted.get(kind, NEVER):
             # This check needs no lock. If a pass resets `_earliest_noted` concurrently, it queries
@@ -55,17 +55,17 @@ class Deadlines:
             if is_sooner:
                 self._deadlines[kind] = at
         if is_sooner:
-            self.on_sooner()
+            self.on_deadline_moved_earlier()
 
     def invalidate(self, now: int) -> None:
         """Makes every pass due now, because there may have been a commit whose effects were
         lost."""
         for kind in self._deadlines.copy():
-            self.note(kind, now)
+            self.record_due_time(kind, now)
 
     @contextmanager
     def refreshing(self, kind: str) -> Iterator[None]:
-        """Wraps a pass that queries the earliest work of `kind` and reports it through `note`. If
+        """Wraps a pass that queries the earliest work of `kind` and reports it through `record_due_time`. If
         the pass raises, the deadline stays unknown."""
         with self._lock:
             self._deadlines.pop(kind, None)

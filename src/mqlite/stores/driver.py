@@ -19,38 +19,38 @@ from mqlite.engine import catalog
 from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
-    Changed,
-    Combines,
-    Counted,
-    Due,
-    Earliest,
+    CatalogChanged,
+    CountMessageEvent,
+    DeleteWithReceipts,
     Effect,
-    Event,
+    ExecuteAndCount,
+    ExecuteMany,
+    FilterFailed,
+    FinalStatement,
     FollowUpsExpected,
-    Gone,
-    HasSpace,
-    HeldBack,
-    Holder,
-    InCaller,
+    GetEarliestDueTime,
+    GetExpiryPostponedUntil,
+    GetProcessMark,
+    GetQueueById,
+    GetTime,
+    HasDiskSpace,
+    InAppTransaction,
     Insert,
-    Last,
-    Many,
-    Now,
+    MarkSafeToRetry,
+    MessagesReady,
     Operation,
-    Postponed,
-    QueueById,
-    Ready,
-    Recorded,
-    Repeatable,
-    Resolve,
+    OperationSteps,
+    QueueDeleted,
+    QueuePaused,
+    ResolveName,
     Row,
-    Signal,
+    RunsWithoutWriteLock,
     Statement,
-    Steps,
-    Unlocked,
-    Unrouted,
+    SupportsCombinedWrites,
+    WakeWaiters,
+    WorkDue,
 )
-from mqlite.stores.deadlines import UNKNOWN
+from mqlite.stores.deadlines import UNKNOWN_DEADLINE
 from mqlite.stores.name_cache import Names
 
 T = TypeVar("T")
@@ -59,7 +59,7 @@ T = TypeVar("T")
 def unknown_deadline(kind: str) -> int:
     """The default for `earliest`: no deadline is known, so the operation must query the
     database."""
-    return UNKNOWN
+    return UNKNOWN_DEADLINE
 
 
 @cache
@@ -91,18 +91,18 @@ class Driver(ABC):
         self.has_space: Callable[[int], bool] = lambda size: True
         """Returns whether this many more bytes fit on the disk. A store that keeps a reserve of
         free space replaces the default."""
-        self.unlocked = False
+        self.is_outside_transaction = False
         """Whether the operation is running outside a transaction, without the write lock."""
-        self.in_caller = False
+        self.in_application_transaction = False
         """Whether the operation runs inside an application's own transaction, on a store with
         concurrent writers. It must then not lock rows that those writers need, and records such
         work as a *follow-up*, to be run after the commit."""
         self.expects_follow_ups: Callable[[], bool] = bool
         """Returns whether a follow-up was recorded recently. The default, `bool`, returns False."""
-        self.holder = ""
+        self.lease_holder_id = ""
         """The text that identifies this process in its lease tokens, or "" if the store cannot
         detect that a process has died."""
-        self.postponed: Callable[[], int] = int
+        self.get_lease_expiry_floor: Callable[[], int] = int
         """Returns the time before which no worker's lease may expire. The store sets such a time
         when a locked database has prevented renewals. The default, `int`, returns 0."""
         self._clock = clock
@@ -112,36 +112,36 @@ class Driver(ABC):
         self._handlers: dict[type, Callable[[Any], Any]] = {
             Statement: self._statement,
             tuple: self._statements,
-            Many: self._many,
-            Counted: self._counted,
-            Recorded: self._recorded,
+            ExecuteMany: self._many,
+            ExecuteAndCount: self._counted,
+            DeleteWithReceipts: self._recorded,
             Insert: self._insert,
-            Last: self._last,
-            Now: self._now,
-            Unlocked: lambda _: self.unlocked,
-            Combines: lambda _: self.can_combine_writes,
-            InCaller: lambda _: self.in_caller,
+            FinalStatement: self._last,
+            GetTime: self._now,
+            RunsWithoutWriteLock: lambda _: self.is_outside_transaction,
+            SupportsCombinedWrites: lambda _: self.can_combine_writes,
+            InAppTransaction: lambda _: self.in_application_transaction,
             FollowUpsExpected: lambda _: self.expects_follow_ups(),
-            Holder: lambda _: self.holder,
-            Postponed: lambda _: self.postponed(),
-            Repeatable: self._mark_repeatable,
-            Resolve: self._resolve,
-            QueueById: self._queue_by_id,
-            Earliest: self._earliest_of,
-            HasSpace: self._has_space,
-            Due: collect_effect,
-            Ready: collect_effect,
-            Gone: collect_effect,
-            HeldBack: collect_effect,
-            Signal: collect_effect,
-            Event: collect_effect,
-            Unrouted: collect_effect,
-            Changed: self._changed,
+            GetProcessMark: lambda _: self.lease_holder_id,
+            GetExpiryPostponedUntil: lambda _: self.get_lease_expiry_floor(),
+            MarkSafeToRetry: self._mark_repeatable,
+            ResolveName: self._resolve,
+            GetQueueById: self._queue_by_id,
+            GetEarliestDueTime: self._earliest_of,
+            HasDiskSpace: self._has_space,
+            WorkDue: collect_effect,
+            MessagesReady: collect_effect,
+            QueueDeleted: collect_effect,
+            QueuePaused: collect_effect,
+            WakeWaiters: collect_effect,
+            CountMessageEvent: collect_effect,
+            FilterFailed: collect_effect,
+            CatalogChanged: self._changed,
         }
 
     def run(self, operation: Operation[T]) -> T:
         """Returns the operation's result. Raises its errors, and those of the database library."""
-        return self._drive(operation.start())
+        return self._drive(operation.create_steps())
 
     def take_effects(self) -> list[Effect]:
         """Returns the effects collected so far, and clears the list."""
@@ -149,7 +149,7 @@ class Driver(ABC):
         self.effects.clear()
         return effects
 
-    def _drive(self, steps: Steps[T]) -> T:
+    def _drive(self, steps: OperationSteps[T]) -> T:
         """Runs the generator to its end, passing each step to its handler, and returns its
         result."""
         handlers, send = self._handlers, steps.send
@@ -168,7 +168,7 @@ class Driver(ABC):
         ...
 
     @abstractmethod
-    def _many(self, step: Many) -> None:
+    def _many(self, step: ExecuteMany) -> None:
         """Runs one statement for each row of parameters."""
         ...
 
@@ -177,54 +177,54 @@ class Driver(ABC):
         """Inserts rows, and returns the primary keys that the database has assigned to them."""
         ...
 
-    def _counted(self, step: Counted) -> int:
+    def _counted(self, step: ExecuteAndCount) -> int:
         """Runs a write, and returns the number of rows that it changed."""
         return len(self._statement(Statement(_returning(step.sql), step.params)))
 
-    def _recorded(self, step: Recorded) -> int:
-        """Deletes messages with `step.sql`, and returns their number. First, `step.record` writes a
+    def _recorded(self, step: DeleteWithReceipts) -> int:
+        """Deletes messages with `step.sql`, and returns their number. First, `step.receipt_sql` writes a
         receipt row for each, by which a retry of the request is recognized."""
-        self._statement(Statement(step.record, step.params))
-        return self._counted(Counted(step.sql, step.params))
+        self._statement(Statement(step.receipt_sql, step.params))
+        return self._counted(ExecuteAndCount(step.sql, step.params))
 
     def _statements(self, step: tuple[Statement, ...]) -> list[list[Row]]:
         return [self._statement(statement) for statement in step]
 
-    def _last(self, step: Last) -> list[Row] | list[int]:
+    def _last(self, step: FinalStatement) -> list[Row] | list[int]:
         """Runs the operation's final statement. A subclass can commit in the same round trip."""
         step_result: list[Row] | list[int] = self._handlers[step.step.__class__](step.step)
         return step_result
 
-    def _now(self, step: Now) -> int:
+    def _now(self, step: GetTime) -> int:
         return self._clock.now()
 
-    def _mark_repeatable(self, step: Repeatable) -> None:
+    def _mark_repeatable(self, step: MarkSafeToRetry) -> None:
         self.repeatable = True
 
-    def _resolve(self, step: Resolve) -> Queue | Topic | None:
+    def _resolve(self, step: ResolveName) -> Queue | Topic | None:
         """Looks up a queue or topic by name, in the cache and then in the database."""
-        target = self._names.known(step.name)
+        target = self._names.get_by_name(step.name)
         if target is None:
-            target = self._drive(catalog.load(step.name))
+            target = self._drive(catalog.load_queue_or_topic(step.name))
             if target is not None:
                 self._names.remember(target)
         return target
 
-    def _queue_by_id(self, step: QueueById) -> Queue | None:
-        queue = self._names.known_queue(step.id)
+    def _queue_by_id(self, step: GetQueueById) -> Queue | None:
+        queue = self._names.get_queue_by_id(step.id)
         if queue is None:
-            queue = self._drive(catalog.load_by_id(step.id))
+            queue = self._drive(catalog.load_queue_by_id(step.id))
             if queue is not None:
                 self._names.remember(queue)
         return queue
 
-    def _earliest_of(self, step: Earliest) -> int:
+    def _earliest_of(self, step: GetEarliestDueTime) -> int:
         return self._earliest(step.kind)
 
-    def _has_space(self, step: HasSpace) -> bool:
+    def _has_space(self, step: HasDiskSpace) -> bool:
         return self.has_space(step.size)
 
-    def _changed(self, step: Changed) -> None:
+    def _changed(self, step: CatalogChanged) -> None:
         """Drops a changed queue or topic from the cache, and collects the change as an effect."""
-        self._names.changed(step.name)
+        self._names.invalidate(step.name)
         self.effects.append(step)

@@ -14,9 +14,18 @@ from typing import Final
 import msgspec
 from msgspec.structs import asdict
 
-from mqlite.engine.steps import Due, Effect, Event, Gone, HeldBack, Ready, Signal, Unrouted
-from mqlite.observation.effects import EffectMeter
-from mqlite.stores.deadlines import Deadlines
+from mqlite.engine.steps import (
+    CountMessageEvent,
+    Effect,
+    FilterFailed,
+    MessagesReady,
+    QueueDeleted,
+    QueuePaused,
+    WakeWaiters,
+    WorkDue,
+)
+from mqlite.observation.effects import MessageEventCounter
+from mqlite.stores.deadlines import MaintenanceDueTimes
 from mqlite.stores.waiters import Waiters
 
 _decoder: Final = msgspec.json.Decoder(list[Effect])
@@ -35,7 +44,7 @@ def decode(text: str | bytes) -> list[Effect]:
         raise ValueError("the effects are nested too deeply") from None
 
 
-class Publisher:
+class EffectPublisher:
     """Publishes committed effects.
 
     A listener's exception is only logged, because the transaction has committed and its caller must
@@ -44,10 +53,14 @@ class Publisher:
     """
 
     def __init__(
-        self, waiters: Waiters, deadlines: Deadlines, meter: EffectMeter, logger: logging.Logger
+        self,
+        waiters: Waiters,
+        deadlines: MaintenanceDueTimes,
+        meter: MessageEventCounter,
+        logger: logging.Logger,
     ) -> None:
-        self.listeners: list[Callable[[Sequence[Event]], None]] = []
-        self.mirror: Callable[[Event], None] | None = None
+        self.listeners: list[Callable[[Sequence[CountMessageEvent]], None]] = []
+        self.count_in_shared_memory: Callable[[CountMessageEvent], None] | None = None
         """An optional function that counts each event in shared memory too, where other processes
         can read the counts."""
         self._waiters = waiters
@@ -60,39 +73,39 @@ class Publisher:
 
     def publish(self, effects: Sequence[Effect]) -> None:
         """Publishes the effects of one transaction. `engine/steps.py` describes each kind."""
-        events: list[Event] = []
+        events: list[CountMessageEvent] = []
         ready_by_queue: dict[int, int] = {}
         for effect in effects:
-            if type(effect) is Event:
+            if type(effect) is CountMessageEvent:
                 events.append(effect)
-            elif type(effect) is Ready:
+            elif type(effect) is MessagesReady:
                 ready_by_queue[effect.queue_id] = (
-                    ready_by_queue.get(effect.queue_id, 0) + effect.number
+                    ready_by_queue.get(effect.queue_id, 0) + effect.count
                 )
-            elif isinstance(effect, Due):
-                self._deadlines.note(effect.kind, effect.at)
-            elif isinstance(effect, HeldBack):  # the queue was paused
-                self._waiters.wake_all(effect.queue_id)
-            elif isinstance(effect, Signal):
-                self._waiters.wake_all(effect.channel)
-            elif isinstance(effect, Gone):  # the queue was deleted
-                self._waiters.wake_all(effect.queue_id)
-                self._meter.gone(effect.queue_id, effect.name)
-            elif isinstance(effect, Unrouted):  # a subscription's filter failed
-                report(self._logger, effect)
+            elif isinstance(effect, WorkDue):
+                self._deadlines.record_due_time(effect.kind, effect.at)
+            elif isinstance(effect, QueuePaused):  # the queue was paused
+                self._waiters.wake_channel(effect.queue_id)
+            elif isinstance(effect, WakeWaiters):
+                self._waiters.wake_channel(effect.channel)
+            elif isinstance(effect, QueueDeleted):  # the queue was deleted
+                self._waiters.wake_channel(effect.queue_id)
+                self._meter.record_queue_deleted(effect.queue_id, effect.name)
+            elif isinstance(effect, FilterFailed):  # a subscription's filter failed
+                log_filter_failure(self._logger, effect)
         for queue_id, count in ready_by_queue.items():
-            self._waiters.ready(queue_id, count)
+            self._waiters.wake_for_new_messages(queue_id, count)
         if events and self.listeners:
             self._notify_listeners(events)
         # After an interrupted call, skip the events that it has already counted.
         for event in events[self._events_counted :]:
-            self._meter.count(event)
+            self._meter.count_event(event)
             self._events_counted += 1
-            if self.mirror is not None:
-                self.mirror(event)
+            if self.count_in_shared_memory is not None:
+                self.count_in_shared_memory(event)
         self._events_counted = 0
 
-    def _notify_listeners(self, events: Sequence[Event]) -> None:
+    def _notify_listeners(self, events: Sequence[CountMessageEvent]) -> None:
         for listener in self.listeners:
             try:
                 listener(events)
@@ -100,9 +113,9 @@ class Publisher:
                 self._logger.exception("a listener for message events failed")
 
 
-def report(logger: logging.Logger, failure: Unrouted) -> None:
+def log_filter_failure(logger: logging.Logger, failure: FilterFailed) -> None:
     """Log that a filter has failed."""
-    fields = asdict(failure)
+    fields = asdict(failure) | {"number": failure.count}
     logger.error(
         "a filter failed: subscription=%(subscription)r expr=%(expr)r error=%(error)r "
         "messages=%(number)d",

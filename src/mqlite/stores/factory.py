@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.links import install_hint
-from mqlite.stores.transactions.orm import on_postgres
-from mqlite.stores.urls import normalized, on_libsql, on_server
+from mqlite.stores.transactions.orm import is_postgres_connection
+from mqlite.stores.urls import is_libsql_url, is_server_url, normalize_server_url
 
 if TYPE_CHECKING:
     from mqlite.clock import Clock
-    from mqlite.stores.copying import Copied, CopyBackend, ProgressCallback
+    from mqlite.stores.copying import CopyBackend, CopyResult, ProgressCallback
     from mqlite.stores.store import AsyncJoinedTransaction, JoinedTransaction, Store
 
 
@@ -33,18 +33,18 @@ def open_store(
     given, as in tests, the store starts no background thread. `share` lets other processes open the
     same SQLite file. Raises InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable.
     """
-    if on_libsql(database):
+    if is_libsql_url(database):
         from mqlite.stores.libsql.store import LibsqlStore
 
         return LibsqlStore(
-            normalized(database), clock=clock, synchronous=synchronous, logger=logger
+            normalize_server_url(database), clock=clock, synchronous=synchronous, logger=logger
         )
-    if on_server(database):  # any other server is PostgreSQL
-        with packages_of_postgres():
+    if is_server_url(database):  # any other server is PostgreSQL
+        with explain_missing_postgres_extra():
             from mqlite.stores.postgres.store import PostgresStore
 
         return PostgresStore(
-            normalized(database), clock=clock, synchronous=synchronous, logger=logger
+            normalize_server_url(database), clock=clock, synchronous=synchronous, logger=logger
         )
     from mqlite.stores.sqlite import SqliteStore
 
@@ -52,7 +52,7 @@ def open_store(
 
 
 @contextmanager
-def packages_of_postgres() -> Iterator[None]:
+def explain_missing_postgres_extra() -> Iterator[None]:
     """Turns an ImportError in the block into InvalidArgument, which names the extra to install."""
     try:
         yield
@@ -62,19 +62,19 @@ def packages_of_postgres() -> Iterator[None]:
         ) from None
 
 
-def examine(database: str) -> list[str]:
+def find_integrity_problems(database: str) -> list[str]:
     """Returns the problems found in a database, which may be in use. Changes nothing. Raises
     InvalidArgument, SchemaMismatch, Unavailable."""
-    if on_server(database):
+    if is_server_url(database):
         with closing(open_store(database)) as store:
-            return store.examine()
+            return store.find_problems()
     from mqlite.stores.sqlite.admin import integrity_check
     from mqlite.stores.sqlite.location import parse_location
 
-    return integrity_check.examine(parse_location(database))
+    return integrity_check.find_problems(parse_location(database))
 
 
-def copy(source: str, target: str, progress: ProgressCallback) -> Copied:
+def copy_database(source: str, target: str, progress: ProgressCallback) -> CopyResult:
     """Runs `copying.copy`, choosing the backend for each side."""
     from mqlite.stores import copying
 
@@ -83,12 +83,12 @@ def copy(source: str, target: str, progress: ProgressCallback) -> Copied:
 
 def _copying_module(database: str) -> CopyBackend:
     """Returns the module that opens this database as the source or target of a copy."""
-    if on_libsql(database):
+    if is_libsql_url(database):
         from mqlite.stores.libsql import copying as libsql
 
         return libsql
-    if on_server(database):
-        with packages_of_postgres():
+    if is_server_url(database):
+        with explain_missing_postgres_extra():
             from mqlite.stores.postgres import copying as postgres
         return postgres
     from mqlite.stores.sqlite.admin import copying as sqlite
@@ -96,13 +96,15 @@ def _copying_module(database: str) -> CopyBackend:
     return sqlite
 
 
-def join(connection: Any, clock: Clock, schema: str) -> JoinedTransaction | AsyncJoinedTransaction:
+def join_transaction(
+    connection: Any, clock: Clock, schema: str
+) -> JoinedTransaction | AsyncJoinedTransaction:
     """Joins the transaction that an application has open on its own connection to the database.
 
     This process need not have opened the database with mqlite. `schema` applies only to PostgreSQL.
     Raises InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable.
     """
-    if on_postgres(connection):
+    if is_postgres_connection(connection):
         from mqlite.stores.postgres import joined as postgres_joined
 
         return postgres_joined.join(connection, clock, schema)
@@ -122,7 +124,7 @@ def configure(connection: Any) -> None:
     5 s for the lock, and leaves checkpoints of the write-ahead log to mqlite. A PostgreSQL
     connection needs no preparation, and is not changed.
     """
-    if not on_postgres(connection):
+    if not is_postgres_connection(connection):
         from mqlite.stores.sqlite.transactions import connection_setup
 
         connection_setup.configure(connection)

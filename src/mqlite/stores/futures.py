@@ -5,7 +5,7 @@ A *ticket* is such a future, together with its request. The thread or task that 
 *backlog*.
 
 Callers enforce their own deadlines, so that a wait ends even if the store's thread is stuck. A
-thread does that in `SyncTicket.wait`. The tasks of an event loop share one timer in `WaitingTasks`.
+thread does that in `SyncTicket.wait`. The tasks of an event loop share one timer in `TicketDeadlineWatcher`.
 
 A signal handler can raise an exception almost anywhere in a waiting thread; that is an *interrupt*.
 The order of many statements here matters for that reason: see `runtime/interrupts.py`.
@@ -36,7 +36,7 @@ operations marked `settles`, which mainly renew leases or end the delivery of a 
 those would make finished work run again."""
 
 
-class Waiter(Protocol):
+class ResultSink(Protocol):
     """Receives an outcome on an event loop's thread. It is a future, or an object that acts like
     one."""
 
@@ -48,7 +48,7 @@ class Waiter(Protocol):
     def set_exception(self, error: BaseException, /) -> None: ...
 
 
-Drop = Callable[["Ticket"], bool]
+RemoveTicket = Callable[["Ticket"], bool]
 """A function that removes a ticket from the backlog. It returns False if the ticket is no longer
 there, normally because it has started."""
 
@@ -67,17 +67,17 @@ class LockHandle:
         self.held = False
         self.lock = lock
 
-    def try_take(self) -> bool:
+    def try_acquire(self) -> bool:
         """Acquires the lock if it is free. Returns whether it did."""
         (self.held,) = map(self.lock.acquire, (False,))
         return self.held
 
-    def take_within(self, seconds: float) -> bool:
+    def acquire_within(self, seconds: float) -> bool:
         """Waits up to `seconds` for the lock. Returns whether it was acquired."""
         (self.held,) = map(self.lock.acquire, (True,), (seconds,))
         return self.held
 
-    def take_back(self) -> None:
+    def release_if_held(self) -> None:
         """Releases the lock if this handle holds it. It is used when the lock was acquired for a
         caller who has stopped waiting."""
         if self.held:
@@ -88,18 +88,18 @@ class LockHandle:
 class TransactionLockHandle(LockHandle):
     """A transaction's handle on a lock.
 
-    If the lock is held, `give_back()` calls `undo` and releases the lock. An interrupt could stop a
-    Python method before its first line, even in a `finally`. So `give_back` is a C function: the
+    If the lock is held, `undo_and_release()` calls `undo` and releases the lock. An interrupt could stop a
+    Python method before its first line, even in a `finally`. So `undo_and_release` is a C function: the
     `close` method of a generator that does this cleanup.
     """
 
-    __slots__ = ("give_back",)
+    __slots__ = ("undo_and_release",)
 
     def __init__(self, lock: threading.Lock, undo: Callable[[], None] | None = None) -> None:
         super().__init__(lock)
         releaser = self._release_when_closed(undo)
         next(releaser)
-        self.give_back = releaser.close
+        self.undo_and_release = releaser.close
 
     def _release_when_closed(self, undo: Callable[[], None] | None) -> Generator[None]:
         """A generator that pauses at its `yield`, and does the cleanup when it is closed."""
@@ -128,14 +128,14 @@ class Ticket:
     """
 
     __slots__ = (
-        "abandoned",
         "deadline",
         "error",
         "lock_handle",
+        "may_use_reserve",
+        "on_abandoned",
         "operation",
         "result",
-        "settles",
-        "size",
+        "size_bytes",
         "started",
     )
 
@@ -149,11 +149,13 @@ class Ticket:
         self.operation = operation
         self.deadline = deadline
         # If the lock was granted to a caller that has stopped waiting, it must be released again.
-        self.abandoned = abandoned if lock_handle is None else lambda _: lock_handle.take_back()
+        self.on_abandoned = (
+            abandoned if lock_handle is None else lambda _: lock_handle.release_if_held()
+        )
         self.lock_handle = lock_handle
         self.started = False
-        self.size = 0 if operation is None else operation.size
-        self.settles = operation is None or operation.settles
+        self.size_bytes = 0 if operation is None else operation.estimated_bytes
+        self.may_use_reserve = operation is None or operation.is_settlement
         """Whether the ticket can fill the backlog beyond `_SEND_SHARE`. A request for the writer
         lock always can."""
         self.result: Any = None
@@ -164,7 +166,7 @@ class Ticket:
         """A hook for subclasses to initialize their own fields."""
 
     @property
-    def wanted(self) -> bool:
+    def is_wanted(self) -> bool:
         """Whether the operation should still run."""
         return True
 
@@ -178,7 +180,7 @@ class Ticket:
 
     def report_abandoned(self) -> None:
         """Passes a committed result to `abandoned`, because the caller is gone. Idempotent."""
-        abandoned, self.abandoned = self.abandoned, None
+        abandoned, self.on_abandoned = self.on_abandoned, None
         if abandoned is not None and self.error is None:
             abandoned(self.result)
 
@@ -195,7 +197,7 @@ class SyncTicket(Ticket):
         self._done.acquire()
 
     @property
-    def wanted(self) -> bool:
+    def is_wanted(self) -> bool:
         return not self._caller_left
 
     def finish(self, loops: dict[asyncio.AbstractEventLoop, list[AsyncTicket]]) -> None:
@@ -204,7 +206,10 @@ class SyncTicket(Ticket):
         self._done.release()
 
     def wait(
-        self, join: Callable[[Ticket], None], drop: Drop, on_timeout: Callable[[], Exception]
+        self,
+        join: Callable[[Ticket], None],
+        drop: RemoveTicket,
+        on_timeout: Callable[[], Exception],
     ) -> Any:
         """Adds the ticket to the backlog with `join`, and waits for the result. Raises the
         operation's error, or `on_timeout()` if the operation has not started by the deadline."""
@@ -244,17 +249,17 @@ class AsyncTicket(Ticket):
         deadline: float,
         abandoned: Callable[[Any], object] | None = None,
         lock_handle: LockHandle | None = None,
-        waiter: Waiter | None = None,
+        waiter: ResultSink | None = None,
     ) -> None:
         super().__init__(operation, deadline, abandoned, lock_handle)
         self.loop = asyncio.get_running_loop()
         self.waiter: Any = waiter or self.loop.create_future()
         self.watched: dict[AsyncTicket, None] = {}
-        """The ordered set from which `deliver` removes this ticket. `WaitingTasks.watch` replaces
+        """The ordered set from which `deliver` removes this ticket. `TicketDeadlineWatcher.watch` replaces
         it with the set of tickets whose deadlines it checks."""
 
     @property
-    def wanted(self) -> bool:
+    def is_wanted(self) -> bool:
         return not self.waiter.done()
 
     def finish(self, loops: dict[asyncio.AbstractEventLoop, list[AsyncTicket]]) -> None:
@@ -298,17 +303,17 @@ def _deliver_all(tickets: list[AsyncTicket]) -> None:
         ticket.deliver()
 
 
-class WaitingTasks:
+class TicketDeadlineWatcher:
     """Enforces the deadlines of one event loop's tickets. Used only on that loop's thread."""
 
-    def __init__(self, drop: Drop, on_timeout: Callable[[], Exception]) -> None:
+    def __init__(self, drop: RemoveTicket, on_timeout: Callable[[], Exception]) -> None:
         self._drop = drop
         self._on_timeout = on_timeout
         self._waiting: dict[AsyncTicket, None] = {}
         # The timer's handle is not stored, because it refers to the loop, and would keep a closed
         # loop from being freed.
         self._timer_is_set = False
-        self.arrivals: list[AsyncTicket] = []
+        self.tickets_this_iteration: list[AsyncTicket] = []
         """The tickets that arrived in the current iteration of the loop. SQLite's writer collects
         them here, so that they can share a transaction."""
 
@@ -341,7 +346,7 @@ class WaitingTasks:
         try:
             now = monotonic()
             for ticket in [each for each in self._waiting if each.deadline <= now]:
-                if ticket.wanted and self._drop(ticket):
+                if ticket.is_wanted and self._drop(ticket):
                     ticket.error = self._on_timeout()
                     ticket.deliver()
         finally:
@@ -350,31 +355,31 @@ class WaitingTasks:
                 loop.call_later(_DEADLINE_CHECK_S, self._expire_overdue, loop)
 
 
-class TasksByLoop:
-    """Keeps one `WaitingTasks` for each event loop."""
+class DeadlineWatchersByLoop:
+    """Keeps one `TicketDeadlineWatcher` for each event loop."""
 
-    def __init__(self, drop: Drop, on_timeout: Callable[[], Exception]) -> None:
+    def __init__(self, drop: RemoveTicket, on_timeout: Callable[[], Exception]) -> None:
         self._drop = drop
         self._on_timeout = on_timeout
-        self._loops: WeakKeyDictionary[asyncio.AbstractEventLoop, WaitingTasks] = (
+        self._loops: WeakKeyDictionary[asyncio.AbstractEventLoop, TicketDeadlineWatcher] = (
             WeakKeyDictionary()
         )
         self._lock_for_new_loops = new_lock()
 
     async def wait(self, ticket: AsyncTicket) -> Any:
-        """See `WaitingTasks.wait`."""
-        return await self.of(ticket.loop).wait(ticket)
+        """See `TicketDeadlineWatcher.wait`."""
+        return await self.for_loop(ticket.loop).wait(ticket)
 
-    def of(self, loop: asyncio.AbstractEventLoop) -> WaitingTasks:
-        """Returns the `WaitingTasks` of this loop, creating it on first use."""
+    def for_loop(self, loop: asyncio.AbstractEventLoop) -> TicketDeadlineWatcher:
+        """Returns the `TicketDeadlineWatcher` of this loop, creating it on first use."""
         tasks = self._loops.get(loop)
         if tasks is None:
             with self._lock_for_new_loops:
-                tasks = self._loops[loop] = WaitingTasks(self._drop, self._on_timeout)
+                tasks = self._loops[loop] = TicketDeadlineWatcher(self._drop, self._on_timeout)
         return tasks
 
 
-class Admission:
+class BacklogLimits:
     """Limits the number and the total size of waiting operations."""
 
     def __init__(self, max_pending: int = MAX_PENDING, max_bytes: int = MAX_PENDING_BYTES) -> None:
@@ -382,14 +387,14 @@ class Admission:
             True: (max_pending, max_bytes),
             False: (int(max_pending * _SEND_SHARE), int(max_bytes * _SEND_SHARE)),
         }
-        """The maximum number and total size, by `Ticket.settles`."""
+        """The maximum number and total size, by `Ticket.may_use_reserve`."""
 
     def check(self, ticket: Ticket, waiting_count: int, waiting_bytes: int) -> None:
         """Raises Unavailable if the ticket does not fit into a backlog of this length and size."""
-        max_count, max_bytes = self._limits_by_settles[ticket.settles]
+        max_count, max_bytes = self._limits_by_settles[ticket.may_use_reserve]
         # An empty backlog accepts any size, or an oversized operation could never run.
         if waiting_count >= max_count or (
-            waiting_count and waiting_bytes + ticket.size > max_bytes
+            waiting_count and waiting_bytes + ticket.size_bytes > max_bytes
         ):
             raise Unavailable(
                 f"{waiting_count} operations ({waiting_bytes} bytes) are already waiting for the database",
@@ -402,8 +407,8 @@ class Backlog:
     """The FIFO queue of tickets that wait for the store's thread. Thread-safe."""
 
     def __init__(self, max_pending: int = MAX_PENDING, max_bytes: int = MAX_PENDING_BYTES) -> None:
-        self._admission = Admission(max_pending, max_bytes)
-        self.waits = 0
+        self._admission = BacklogLimits(max_pending, max_bytes)
+        self.wait_count = 0
         """The number of tickets that have waited and then started."""
         self.waited_s = 0.0
         """Their total waiting time."""
@@ -424,7 +429,7 @@ class Backlog:
         """Used as a semaphore: releasing it wakes the store's thread."""
         self._wakeup.acquire()
 
-    def join(self, ticket: Ticket) -> None:
+    def add(self, ticket: Ticket) -> None:
         """Appends the ticket. Raises Closed, or Unavailable if the backlog is full."""
         with self._lock:
             if self._closed:
@@ -432,7 +437,7 @@ class Backlog:
             self._admission.check(ticket, len(self._tickets), self._bytes)
             self._append(ticket)
 
-    def follow_up(self, ticket: Ticket) -> None:
+    def add_ignoring_limits(self, ticket: Ticket) -> None:
         """Appends a ticket that finishes work that was accepted earlier, such as undoing a receive.
         It is accepted even if the backlog is full or closing. Raises Closed once `_drained` is
         set."""
@@ -441,17 +446,17 @@ class Backlog:
                 raise Closed
             self._append(ticket)
 
-    def drop(self, ticket: Ticket) -> bool:
+    def try_remove(self, ticket: Ticket) -> bool:
         """Removes the ticket. Returns False if it is not in the backlog, normally because it has
         started."""
         with self._lock:
             if ticket not in self._tickets:
                 return False
             del self._tickets[ticket]
-            self._bytes -= ticket.size
+            self._bytes -= ticket.size_bytes
             return True
 
-    def wait(self) -> bool:
+    def wait_for_tickets(self) -> bool:
         """Blocks the store's thread until there is a ticket. Returns False if closed and empty."""
         while True:
             with self._lock:
@@ -468,19 +473,19 @@ class Backlog:
         with self._lock:
             return next(iter(self._tickets), None)
 
-    def take(self, capacity: int, only: Ticket | None = None) -> Ticket | None:
+    def take_operation(self, capacity: int, only: Ticket | None = None) -> Ticket | None:
         """Removes and returns the first ticket, if it has an operation of at most `capacity` bytes.
         If `only` is given, the first ticket must also be that one. Otherwise returns None."""
         with self._lock:
             ticket = next(iter(self._tickets), None)
-            if ticket is None or ticket.operation is None or ticket.size > capacity:
+            if ticket is None or ticket.operation is None or ticket.size_bytes > capacity:
                 return None
             if only is not None and ticket is not only:
                 return None
             self._remove_first(ticket)
             return ticket
 
-    def take_handover(self) -> Ticket | None:
+    def take_lock_request(self) -> Ticket | None:
         """Removes and returns the first ticket if it asks for the writer lock; otherwise None."""
         with self._lock:
             ticket = next(iter(self._tickets), None)
@@ -502,14 +507,14 @@ class Backlog:
         # Make no call between adding the ticket and waking the store's thread: an interrupt there
         # would leave that thread asleep.
         self._tickets[ticket] = now
-        self._bytes += ticket.size
+        self._bytes += ticket.size_bytes
         if self._idle:
             self._idle = False
             self._wakeup.release()
 
     def _remove_first(self, ticket: Ticket) -> None:
         _, added_at = self._tickets.popitem(last=False)
-        self.waits += 1
+        self.wait_count += 1
         self.waited_s += monotonic() - added_at
         ticket.started = True
-        self._bytes -= ticket.size
+        self._bytes -= ticket.size_bytes

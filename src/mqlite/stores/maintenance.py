@@ -1,8 +1,8 @@
 """Schedules the maintenance passes, such as expiring leases or deleting old rows.
 
 A *pass* is a generator of operations, each of which is one transaction. Every pass runs at a fixed
-interval (`Pass.every_ms`). Some passes do work that becomes due at a known time, such as the expiry
-of a lease. Such a pass *has deadlines*: `Pass.due` names its kind of work, and `Deadlines` knows
+interval (`MaintenancePass.interval_ms`). Some passes do work that becomes due at a known time, such as the expiry
+of a lease. Such a pass *has deadlines*: `MaintenancePass.due_kind` names its kind of work, and `MaintenanceDueTimes` knows
 when that work is next due. The pass also runs at that time, so its interval is only a fallback.
 """
 
@@ -15,17 +15,17 @@ from time import monotonic
 from typing import Any, Final
 
 from mqlite.clock import Clock
-from mqlite.engine.steps import Operation, Pass
+from mqlite.engine.steps import MaintenancePass, Operation
 from mqlite.errors import Canceled
 from mqlite.observation.maintenance import MaintenanceMeter
 from mqlite.runtime.interrupts import InterruptibleEvent
-from mqlite.runtime.lazy_imports import import_deferred
+from mqlite.runtime.lazy_imports import import_lazy_modules
 from mqlite.runtime.locks import new_rlock
-from mqlite.runtime.threads import daemon
-from mqlite.stores.deadlines import NEVER, UNKNOWN, Deadlines
-from mqlite.stores.plan_driver import Stop, drive
+from mqlite.runtime.threads import new_daemon_thread
+from mqlite.stores.deadlines import NEVER, UNKNOWN_DEADLINE, MaintenanceDueTimes
+from mqlite.stores.plan_driver import StopRequest, run_plan
 
-PassRunner = Callable[[Operation[Any]], Any]
+OperationRunner = Callable[[Operation[Any]], Any]
 
 _MIN_GAP_S: Final = 0.005
 """The minimum pause between two runs of a pass. Without it, a pass that leaves due work undone
@@ -40,7 +40,7 @@ _LONG_PASS_S: Final = 0.05
 _RETRY_MS: Final = 1000
 """The pause before a failed pass with deadlines runs again."""
 _DEFERRED_MS: Final = 100
-"""The extra delay for due work while another process has priority: see `Maintenance.defers`."""
+"""The extra delay for due work while another process has priority: see `Maintenance.other_process_has_priority`."""
 _DEFERRED_INTERVAL_FACTOR: Final = 5
 """While another process has priority, intervals above `_URGENT_MS` are multiplied by this."""
 _URGENT_MS: Final = 1000
@@ -54,10 +54,10 @@ class Maintenance:
 
     def __init__(
         self,
-        passes: Sequence[Pass],
-        run: PassRunner,
+        passes: Sequence[MaintenancePass],
+        run: OperationRunner,
         clock: Clock,
-        deadlines: Deadlines,
+        deadlines: MaintenanceDueTimes,
         meter: MaintenanceMeter,
     ) -> None:
         self._passes = passes
@@ -65,34 +65,34 @@ class Maintenance:
         self._clock = clock
         self._deadlines = deadlines
         self._meter = meter
-        self._stop = Stop(InterruptibleEvent())
+        self._stop = StopRequest(InterruptibleEvent())
         """The request to stop the thread. Its event is also set to wake the thread for new work."""
         self._run_lock = new_rlock()
         self._thread: threading.Thread | None = None
         # A deadline is unknown until its pass has run, so passes with deadlines run immediately.
         self._last_ended_at = {
-            pass_.name: float("-inf") if pass_.due else monotonic() for pass_ in passes
+            pass_.name: float("-inf") if pass_.due_kind else monotonic() for pass_ in passes
         }
         """When (monotonic) each pass last ended. Minus infinity makes a pass due immediately."""
         self._requested: set[str] = set()
-        self.periodic = True
+        self.runs_at_intervals = True
         """If false, a pass runs only when its work is known to be due."""
-        self.defers: Callable[[], bool] = lambda: False
+        self.other_process_has_priority: Callable[[], bool] = lambda: False
         """Returns whether another process, such as a broker on the same file, has priority for
         maintenance. This process then delays its passes, so that the other one usually does the
         work."""
-        meter.declare([pass_.name for pass_ in passes])
+        meter.register_tasks([pass_.name for pass_ in passes])
 
-    def enable(self) -> None:
+    def mark_enabled_in_metrics(self) -> None:
         """Marks the passes as enabled in the metrics."""
         self._meter.enable([pass_.name for pass_ in self._passes])
 
     def start(self) -> None:
         """Starts the thread that runs the passes."""
-        import_deferred()
-        self.enable()
-        self._deadlines.on_sooner = self._stop.event.set
-        self._thread = daemon(self._loop, "mqlite-maintenance")
+        import_lazy_modules()
+        self.mark_enabled_in_metrics()
+        self._deadlines.on_deadline_moved_earlier = self._stop.event.set
+        self._thread = new_daemon_thread(self._loop, "mqlite-maintenance")
         self._thread.start()
 
     def run_all(self) -> None:
@@ -100,7 +100,7 @@ class Maintenance:
         for pass_ in self._passes:
             self._run(pass_)
 
-    def run_due(self, run: PassRunner | None = None) -> None:
+    def run_due(self, run: OperationRunner | None = None) -> None:
         """Runs the passes whose deadlines may have passed, on the calling thread.
 
         This is for a process without the maintenance thread. Work that remains after
@@ -115,10 +115,13 @@ class Maintenance:
             return (run or self._run_operation)(operation)
 
         for pass_ in self._passes:
-            if pass_.due is not None and self._deadlines.earliest(pass_.due) <= self._clock.now():
+            if (
+                pass_.due_kind is not None
+                and self._deadlines.earliest(pass_.due_kind) <= self._clock.now()
+            ):
                 self._run(pass_, run=run_before_deadline)
 
-    def request(self, name: str) -> None:
+    def request_pass(self, name: str) -> None:
         """Schedules the named pass to run soon. Thread-safe."""
         self._requested.add(name)
         self._stop.event.set()
@@ -130,7 +133,9 @@ class Maintenance:
             self._thread.join()
 
     def _loop(self) -> None:
-        urgent = [pass_ for pass_ in self._passes if pass_.due or pass_.every_ms <= _URGENT_MS]
+        urgent = [
+            pass_ for pass_ in self._passes if pass_.due_kind or pass_.interval_ms <= _URGENT_MS
+        ]
         while not self._stop.requested:
             for pass_ in self._passes:
                 if self._ms_until_next_run(pass_) <= 0 and not self._stop.requested:
@@ -140,24 +145,24 @@ class Maintenance:
             if wait_ms > 0 and not self._stop.requested:
                 self._clock.wait(min(self._clock.now() + wait_ms, NEVER), self._stop.event)
 
-    def _ms_until_next_run(self, pass_: Pass) -> int:
+    def _ms_until_next_run(self, pass_: MaintenancePass) -> int:
         """Returns the milliseconds until the pass should next run. Zero or less means now."""
         since_last_s = monotonic() - self._last_ended_at[pass_.name]
-        defers = self.defers()
-        every_ms = pass_.every_ms * (
-            _DEFERRED_INTERVAL_FACTOR if defers and pass_.every_ms > _URGENT_MS else 1
+        defers = self.other_process_has_priority()
+        every_ms = pass_.interval_ms * (
+            _DEFERRED_INTERVAL_FACTOR if defers and pass_.interval_ms > _URGENT_MS else 1
         )
-        # Without `periodic`, the interval never ends. The exception is a pass with deadlines that
+        # Without `runs_at_intervals`, the interval never ends. The exception is a pass with deadlines that
         # has never run (`since_last_s` is infinite): it must run once to find its next deadline.
-        if not self.periodic and since_last_s != float("inf"):
+        if not self.runs_at_intervals and since_last_s != float("inf"):
             every_ms = NEVER
         if since_last_s >= every_ms * _EARLY_FRACTION / 1000 or pass_.name in self._requested:
             return 0
         interval_left_ms = int(every_ms - since_last_s * 1000) + 1
-        if pass_.due is None:
+        if pass_.due_kind is None:
             return interval_left_ms
-        earliest = self._deadlines.earliest(pass_.due)
-        if earliest == UNKNOWN:  # the pass has failed, so its work may be overdue
+        earliest = self._deadlines.earliest(pass_.due_kind)
+        if earliest == UNKNOWN_DEADLINE:  # the pass has failed, so its work may be overdue
             return min(interval_left_ms, int(_RETRY_MS - since_last_s * 1000))
         # Run at the work's deadline, but leave `_MIN_GAP_S` after the last run. If the interval
         # ends before that, run then.
@@ -167,7 +172,12 @@ class Maintenance:
             max(earliest + (_DEFERRED_MS if defers else 0) - self._clock.now(), gap_left_ms),
         )
 
-    def _run(self, pass_: Pass, urgent: Sequence[Pass] = (), run: PassRunner | None = None) -> None:
+    def _run(
+        self,
+        pass_: MaintenancePass,
+        urgent: Sequence[MaintenancePass] = (),
+        run: OperationRunner | None = None,
+    ) -> None:
         """Runs one pass. Once it has taken `_LONG_PASS_S`, any `urgent` pass that becomes due runs
         between its operations. `run` replaces the store's function for running an operation."""
         self._requested.discard(pass_.name)
@@ -182,11 +192,18 @@ class Maintenance:
             return (run or self._run_operation)(operation)
 
         # A pass with deadlines also reports its next one, which `refreshing` records.
-        refreshing = nullcontext() if pass_.due is None else self._deadlines.refreshing(pass_.due)
+        refreshing = (
+            nullcontext() if pass_.due_kind is None else self._deadlines.refreshing(pass_.due_kind)
+        )
         # The meter times the pass. It also logs and suppresses the pass's error.
-        with self._run_lock, self._meter.run(pass_.name) as measured:
+        with self._run_lock, self._meter.measure_pass(pass_.name) as measured:
             try:
                 with refreshing:
-                    drive(pass_.start(), measured.watched(run_operation), self._clock, self._stop)
+                    run_plan(
+                        pass_.start(),
+                        measured.with_error_recording(run_operation),
+                        self._clock,
+                        self._stop,
+                    )
             finally:
                 self._last_ended_at[pass_.name] = monotonic()

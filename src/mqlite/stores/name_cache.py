@@ -11,36 +11,36 @@ from mqlite.engine.catalog import Queue, Topic
 class Names(Protocol):
     """A cache of queues and topics, which saves an operation from querying the database."""
 
-    def known(self, name: str, /) -> Queue | Topic | None:
+    def get_by_name(self, name: str, /) -> Queue | Topic | None:
         """Returns the queue or topic with this name, or None if it is not cached."""
 
-    def known_queue(self, id_: int) -> Queue | None:
+    def get_queue_by_id(self, id_: int) -> Queue | None:
         """Returns the live queue with this id, or None if it is not cached."""
 
     def remember(self, found: Queue | Topic) -> None:
         """Caches a queue or topic that was read from the database."""
 
-    def changed(self, name: str) -> None:
+    def invalidate(self, name: str) -> None:
         """Invalidates the entry for this name."""
 
 
-class NoNames:
+class NullNameCache:
     """Caches nothing. For connections whose view of the database may differ from the writer's."""
 
-    def known(self, name: str) -> None:
+    def get_by_name(self, name: str) -> None:
         return None
 
-    def known_queue(self, id_: int) -> None:
+    def get_queue_by_id(self, id_: int) -> None:
         return None
 
     def remember(self, found: Queue | Topic) -> None:
         pass
 
-    def changed(self, name: str) -> None:
+    def invalidate(self, name: str) -> None:
         pass
 
 
-class NameCache:
+class CatalogCache:
     """Caches the queues and topics that were found. Misses are not cached, because names come from
     callers, and a flood of unknown ones must not fill the memory.
 
@@ -52,10 +52,10 @@ class NameCache:
         self.version = 0
         self._by_name: dict[str, Queue | Topic] = {}
         self._by_id: dict[int, Queue] = {}
-        self.known: Callable[[str], Queue | Topic | None] = self._by_name.get
-        """Implements `Names.known`. It is the dictionary's own method, because that is faster."""
+        self.get_by_name: Callable[[str], Queue | Topic | None] = self._by_name.get
+        """Implements `Names.get_by_name`. It is the dictionary's own method, because that is faster."""
 
-    def known_queue(self, id_: int) -> Queue | None:
+    def get_queue_by_id(self, id_: int) -> Queue | None:
         return self._by_id.get(id_)
 
     def remember(self, found: Queue | Topic) -> None:
@@ -63,7 +63,7 @@ class NameCache:
         if isinstance(found, Queue):
             self._by_id[found.id] = found
 
-    def changed(self, name: str) -> None:
+    def invalidate(self, name: str) -> None:
         self.version += 1
         removed = self._by_name.pop(name, None)
         if isinstance(removed, Queue):

@@ -1,6 +1,6 @@
 """Executes a *plan*: a generator for long-running work, which can be stopped between its steps.
 
-A plan yields three kinds of step: an `Operation` (one transaction), a `Pause`, or `Work` (a
+A plan yields three kinds of step: an `Operation` (one transaction), a `Pause`, or `BlockingCall` (a
 blocking function). It is sent the result of each.
 """
 
@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Generic, TypeVar
 
 from mqlite.clock import Clock
-from mqlite.engine.steps import Operation, Pause, Plan, Work
+from mqlite.engine.steps import BlockingCall, Operation, Pause, TransactionPlan
 from mqlite.errors import Canceled
 from mqlite.runtime.lazy_imports import asyncio
 
@@ -19,7 +19,7 @@ T = TypeVar("T")
 E = TypeVar("E", "threading.Event", "asyncio.Event")
 
 
-class Stop(Generic[E]):
+class StopRequest(Generic[E]):
     """A request to end a plan early.
 
     Test `requested` to learn whether a stop was requested. The event only wakes the plan from a
@@ -36,8 +36,11 @@ class Stop(Generic[E]):
         self.event.set()
 
 
-def drive(
-    plan: Plan[T], run: Callable[[Operation[Any]], Any], clock: Clock, stop: Stop[threading.Event]
+def run_plan(
+    plan: TransactionPlan[T],
+    run: Callable[[Operation[Any]], Any],
+    clock: Clock,
+    stop: StopRequest[threading.Event],
 ) -> T:
     """Runs the plan and returns its result. An operation's error is thrown into the plan.
 
@@ -52,19 +55,19 @@ def drive(
                 clock.wait(clock.now() + remaining_ms, stop.event)
             continue
         try:
-            plan_run.step_result = step.function() if isinstance(step, Work) else run(step)
+            plan_run.step_result = step.function() if isinstance(step, BlockingCall) else run(step)
         except BaseException as error:
             plan_run.error = error
     return plan_run.result
 
 
-async def drive_async(
-    plan: Plan[T],
+async def run_plan_async(
+    plan: TransactionPlan[T],
     run: Callable[[Operation[Any]], Awaitable[Any]],
     clock: Clock,
-    stop: Stop[asyncio.Event],
+    stop: StopRequest[asyncio.Event],
 ) -> T:
-    """Like `drive`, for a task."""
+    """Like `run_plan`, for a task."""
     plan_run = _PlanRun(plan)
     while (step := plan_run.next(stop)) is not None:
         if isinstance(step, Pause):
@@ -73,7 +76,7 @@ async def drive_async(
                 await clock.wait_async(clock.now() + remaining_ms, stop.event)
             continue
         try:
-            if isinstance(step, Work):
+            if isinstance(step, BlockingCall):
                 plan_run.step_result = await asyncio.to_thread(step.function)
             else:
                 plan_run.step_result = await run(step)
@@ -87,12 +90,12 @@ class _PlanRun(Generic[T]):
 
     result: T
 
-    def __init__(self, plan: Plan[T]) -> None:
+    def __init__(self, plan: TransactionPlan[T]) -> None:
         self.step_result: Any = None
         self.error: BaseException | None = None
         self._plan = plan
 
-    def next(self, stop: Stop[Any]) -> Operation[Any] | Pause | Work | None:
+    def next(self, stop: StopRequest[Any]) -> Operation[Any] | Pause | BlockingCall | None:
         """Returns the next step, or None with `result` set when the plan has ended."""
         try:
             while True:
@@ -105,7 +108,7 @@ class _PlanRun(Generic[T]):
             self.result = end.value
             return None
 
-    def _advance(self) -> Operation[Any] | Pause | Work:
+    def _advance(self) -> Operation[Any] | Pause | BlockingCall:
         """Resumes the plan with the outcome of its last step, and returns the step that it
         yields."""
         step_result, self.step_result = self.step_result, None
@@ -113,7 +116,7 @@ class _PlanRun(Generic[T]):
         return self._plan.send(step_result) if error is None else self._plan.throw(error)
 
 
-def _time_left(clock: Clock, end: int, stop: Stop[Any]) -> int:
+def _time_left(clock: Clock, end: int, stop: StopRequest[Any]) -> int:
     """Returns the milliseconds until `end`, or 0 if a stop was requested. Also clears the event, so
     that the next wait blocks."""
     stop.event.clear()

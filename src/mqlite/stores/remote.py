@@ -1,7 +1,7 @@
 """The base class of the stores on a database server, and their retry loop.
 
-Each operation is wrapped in a *ticket* (a future). The thread pool's `join` queues a ticket, and
-its `drop` withdraws one.
+Each operation is wrapped in a *ticket* (a future). The thread pool's `enqueue` queues a ticket, and
+its `withdraw` withdraws one.
 
 A pre-forking web server such as uWSGI can open the store in its *master* process, which must not
 run background threads. The threads are then deferred, and callers run the maintenance themselves.
@@ -21,23 +21,23 @@ from time import monotonic
 from typing import Any, TypeVar
 
 from mqlite.clock import Clock
-from mqlite.engine.steps import Effect, Operation, Pass
+from mqlite.engine.steps import Effect, MaintenancePass, Operation
 from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable
-from mqlite.observation.storage import Measured, MeasuredWaiter
+from mqlite.observation.storage import MeasuredBlock, MeasuredWaiter
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import run_uninterrupted
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.futures import (
     AsyncTicket,
+    DeadlineWatchersByLoop,
+    ResultSink,
     SyncTicket,
-    TasksByLoop,
     Ticket,
-    Waiter,
     timeout_error,
 )
 from mqlite.stores.name_cache import Names
 from mqlite.stores.signal_shield import ShieldedTransaction
-from mqlite.stores.store import WAIT_S, Contended, Location, Probe, Store
+from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S, HealthProbe, Location, LockContended, Store
 from mqlite.stores.thread_pool import OperationPool
 from mqlite.stores.transactions.lifecycle import (
     BackendTransaction,
@@ -57,15 +57,15 @@ class NeedsExclusiveLock(Exception):
     """
 
 
-class Unacknowledged(OutcomeUnknown):
+class CommitUnacknowledged(OutcomeUnknown):
     """The response to a commit was lost, and the operation is safe to retry."""
 
 
 class RemoteStore(Store):
     """A store on a database server: a few threads run the operations, and callers wait for them."""
 
-    merges = True
-    """This store batches similar operations: see `Operation.merge`."""
+    merges_operations = True
+    """This store batches similar operations: see `Operation.merge_spec`."""
     _thread_pool: OperationPool
 
     def __init__(
@@ -77,40 +77,42 @@ class RemoteStore(Store):
         logger: logging.Logger | None,
     ) -> None:
         super().__init__(location, clock, default_clock, logger)
-        self.names = names
+        self.name_cache = names
         self._publish_lock = new_lock()
         self._threads_deferred = False
         """Whether the background threads have yet to start, because the store was opened in a
         master process."""
-        self._tasks = TasksByLoop(lambda ticket: self._pool_for(ticket).drop(ticket), timeout_error)
-        self._maintenance = self._maintained_by(())
+        self._tasks = DeadlineWatchersByLoop(
+            lambda ticket: self._pool_for(ticket).withdraw(ticket), timeout_error
+        )
+        self._maintenance = self._create_maintenance(())
 
     def _pool_for(self, ticket: Ticket) -> OperationPool:
         return self._thread_pool
 
-    def admit(self) -> None:
+    def check_usable(self) -> None:
         """Raises unless the caller can use the store now. Also starts any deferred threads."""
-        super().admit()
-        if self._threads_deferred and not forks.in_master():
+        super().check_usable()
+        if self._threads_deferred and not forks.is_prefork_master():
             # The process that opened the store as a master has itself become a worker.
             run_uninterrupted(self._start_deferred_threads)
 
     def run(
         self,
         operation: Operation[T],
-        timeout: float = WAIT_S,
-        abandoned: Callable[[T], object] | None = None,
+        timeout: float = DEFAULT_LOCK_TIMEOUT_S,
+        on_abandoned: Callable[[T], object] | None = None,
     ) -> T:
-        self.admit()
-        return self._run_admitted(operation, timeout, abandoned)
+        self.check_usable()
+        return self._run_unchecked(operation, timeout, on_abandoned)
 
-    def _run_admitted(
+    def _run_unchecked(
         self,
         operation: Operation[T],
-        timeout: float = WAIT_S,
+        timeout: float = DEFAULT_LOCK_TIMEOUT_S,
         abandoned: Callable[[T], object] | None = None,
     ) -> T:
-        with Measured(self._meter, operation):
+        with MeasuredBlock(self._meter, operation):
             return self._dispatch(operation, monotonic() + timeout, abandoned)
 
     def _dispatch(
@@ -120,41 +122,43 @@ class RemoteStore(Store):
         commits anyway, `abandoned` is called with the result."""
         ticket = SyncTicket(operation, deadline, abandoned)
         pool = self._pool_for(ticket)
-        result: T = ticket.wait(pool.join, pool.drop, timeout_error)
+        result: T = ticket.wait(pool.enqueue, pool.withdraw, timeout_error)
         return result
 
     async def run_async(
         self,
         operation: Operation[T],
-        timeout: float = WAIT_S,  # noqa: ASYNC109 - it limits only the wait to start
-        abandoned: Callable[[T], object] | None = None,
+        timeout: float = DEFAULT_LOCK_TIMEOUT_S,  # noqa: ASYNC109 - it limits only the wait to start
+        on_abandoned: Callable[[T], object] | None = None,
     ) -> T:
-        self.admit()
-        with Measured(self._meter, operation):
-            ticket = AsyncTicket(operation, monotonic() + timeout, abandoned)
-            self._pool_for(ticket).join(ticket)
-            result: T | Contended = await self._tasks.wait(ticket)
+        self.check_usable()
+        with MeasuredBlock(self._meter, operation):
+            ticket = AsyncTicket(operation, monotonic() + timeout, on_abandoned)
+            self._pool_for(ticket).enqueue(ticket)
+            result: T | LockContended = await self._tasks.wait(ticket)
         # The pool returns Contended (a needed lock is held) instead of raising it.
-        if isinstance(result, Contended):
+        if isinstance(result, LockContended):
             raise result
         return result
 
-    def submit(self, operation: Operation[Any], waiter: Waiter, *, alone: bool = False) -> None:
+    def submit(
+        self, operation: Operation[Any], waiter: ResultSink, *, is_only_request: bool = False
+    ) -> None:
         """Like `run_async`, but passes the outcome to `waiter`."""
-        self.admit()
+        self.check_usable()
         measured = MeasuredWaiter(self._meter, operation, waiter)
-        ticket = AsyncTicket(operation, monotonic() + WAIT_S, waiter=measured)
-        self._pool_for(ticket).join(ticket)
-        self._tasks.of(ticket.loop).watch(ticket)
+        ticket = AsyncTicket(operation, monotonic() + DEFAULT_LOCK_TIMEOUT_S, waiter=measured)
+        self._pool_for(ticket).enqueue(ticket)
+        self._tasks.for_loop(ticket.loop).watch(ticket)
 
-    def post(self, operation: Operation[Any]) -> None:
+    def submit_cleanup(self, operation: Operation[Any]) -> None:
         """Queues an operation without waiting for it, even while the store is closing."""
-        ticket = Ticket(operation, monotonic() + WAIT_S)
+        ticket = Ticket(operation, monotonic() + DEFAULT_LOCK_TIMEOUT_S)
         with suppress(Closed):
-            self._pool_for(ticket).follow_up(ticket)
+            self._pool_for(ticket).enqueue_follow_up(ticket)
 
     def begin(self) -> HeldTransaction:
-        self.admit()
+        self.check_usable()
         if threading.current_thread() is threading.main_thread():
             # A signal handler could interrupt the driver here, so run the work on another thread.
             shielded = ShieldedTransaction(self)
@@ -165,9 +169,9 @@ class RemoteStore(Store):
         return transaction
 
     async def begin_async(self) -> HeldAsyncTransaction:
-        self.admit()
+        self.check_usable()
         executor = ThreadPoolExecutor(1, thread_name_prefix="mqlite-transaction")
-        transaction = await HeldAsyncTransaction.begun(executor, self._begin)
+        transaction = await HeldAsyncTransaction.begin(executor, self._begin)
         transaction.transaction.attach_to_context()
         return transaction
 
@@ -186,36 +190,36 @@ class RemoteStore(Store):
     def _begin(self) -> BackendTransaction:
         """Opens a transaction on the server."""
 
-    def maintain_with(self, passes: Sequence[Pass]) -> None:
-        self._maintenance = self._maintained_by(passes)
-        if self._background and forks.in_master():
+    def install_maintenance_passes(self, passes: Sequence[MaintenancePass]) -> None:
+        self._maintenance = self._create_maintenance(passes)
+        if self._auto_maintenance and forks.is_prefork_master():
             self._threads_deferred = True
             # No thread runs the maintenance, so callers run it while they wait for messages.
-            self.waiters.poll = self.catch_up
-        elif self._background:
+            self.waiters.poll_other_processes = self.run_overdue_maintenance
+        elif self._auto_maintenance:
             self._start_threads()
 
     def _start_deferred_threads(self) -> None:
         with self._starting:
             if self._threads_deferred and not self.closing:
-                self._threads_deferred, self.waiters.poll = False, None
+                self._threads_deferred, self.waiters.poll_other_processes = False, None
                 self._start_threads()
 
     def _start_threads(self) -> None:
         self._maintenance.start()
 
-    def start(self, *, broker: bool = False) -> None:
-        self.catch_up()
+    def start(self, *, prefer_for_maintenance: bool = False) -> None:
+        self.run_overdue_maintenance()
 
-    def catch_up(self) -> None:
+    def run_overdue_maintenance(self) -> None:
         """Runs overdue maintenance now, if the threads are deferred."""
-        self.admit()
+        self.check_usable()
         if self._threads_deferred:
             # No thread has kept the cached due times of maintenance current, so do not trust them.
             self.deadlines.invalidate(self.clock.now())
             self._maintenance.run_due()
 
-    def _status_fields(self, probe: Probe) -> dict[str, Any]:
+    def _status_fields(self, probe: HealthProbe) -> dict[str, Any]:
         return {"remote": True, "warnings": self._warnings()}
 
     @abstractmethod
@@ -223,27 +227,27 @@ class RemoteStore(Store):
         """Returns problems that an operator should know about."""
 
 
-def with_retries(
+def call_with_retries(
     work: Callable[[], T],
     deadline: float,
-    retried: Callable[[], None],
+    on_retry: Callable[[], None],
     pause_after: Callable[[Exception], float | None],
 ) -> T:
     """Calls `work`, and retries it until the deadline (monotonic seconds).
 
     `pause_after` returns the seconds to wait after an error, or None if the error is permanent.
-    `retried` is called before each retry.
+    `on_retry` is called before each retry.
 
     If one attempt might have committed and the later ones fail, this raises Unacknowledged, because
     their error would wrongly imply that nothing was written. Only a refusal by the operation
     itself, such as NotFound, is raised unchanged.
     """
-    unacknowledged: Unacknowledged | None = None
+    unacknowledged: CommitUnacknowledged | None = None
     while True:
         try:
             return work()
         except Exception as error:
-            if isinstance(error, Unacknowledged):
+            if isinstance(error, CommitUnacknowledged):
                 unacknowledged = error
             pause = pause_after(error)
             if pause is None or monotonic() + pause >= deadline:
@@ -253,5 +257,5 @@ def with_retries(
                 if unacknowledged is None or is_definite_refusal:
                     raise
                 raise unacknowledged from error
-        retried()
+        on_retry()
         time.sleep(random.uniform(pause / 2, pause * 1.5))

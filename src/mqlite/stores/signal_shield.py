@@ -16,10 +16,15 @@ from typing import Any, Final, TypeVar
 
 from mqlite.engine.steps import Operation
 from mqlite.errors import TransactionClosed
-from mqlite.runtime.interrupts import UNDOING_S, InterruptibleEvent, ThreadCall, detach
-from mqlite.stores.store import WAIT_S
+from mqlite.runtime.interrupts import (
+    CLEANUP_TIMEOUT_S,
+    InterruptibleEvent,
+    ThreadCall,
+    run_in_new_thread,
+)
+from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 from mqlite.stores.transactions.lifecycle import (
-    ENDED,
+    TRANSACTION_ENDED_MESSAGE,
     BackendTransaction,
     HeldTransaction,
     Parameters,
@@ -35,7 +40,7 @@ class ShieldedTransaction(HeldTransaction):
     """An application's transaction, whose calls run in order on a thread of its own. A signal
     handler can interrupt only the wait for a call.
 
-    `give_back` releases the transaction: its thread rolls back whatever is uncommitted, and ends.
+    `release_resources` releases the transaction: its thread rolls back whatever is uncommitted, and ends.
     """
 
     _transaction: BackendTransaction
@@ -45,13 +50,13 @@ class ShieldedTransaction(HeldTransaction):
         self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         """The calls for the transaction's thread. None ends that thread."""
         # `_begun`: the server's transaction was opened, so `_transaction` is set.
-        # `_released`: `give_back` was called.
+        # `_released`: `release_resources` was called.
         # `_interrupted`: a signal handler has raised during the wait for a call.
         self._begun = self._released = self._interrupted = False
         self._thread_ended = InterruptibleEvent()
         ender = self._end_when_closed()
         next(ender)  # runs it up to its `yield`, so that `close` will run its `finally` block
-        self.give_back = ender.close
+        self.release_resources = ender.close
 
     def begin(self, begin: Callable[[], BackendTransaction]) -> None:
         """Starts the transaction's thread, and calls the function `begin` there to open the
@@ -66,12 +71,12 @@ class ShieldedTransaction(HeldTransaction):
             self._call(open_transaction)
             self.attach_to_context()
         except BaseException:
-            self.give_back()
+            self.release_resources()
             raise
 
     @property
-    def open(self) -> bool:
-        return self._begun and not self._released and self._transaction.open
+    def is_open(self) -> bool:
+        return self._begun and not self._released and self._transaction.is_open
 
     def run(self, operation: Operation[T]) -> T:
         return self._call(partial(self._transaction.run, operation))
@@ -88,17 +93,19 @@ class ShieldedTransaction(HeldTransaction):
         self._call(self._transaction.commit)
 
     def rollback(self) -> None:
-        was_open = self.open
-        self.give_back()
+        was_open = self.is_open
+        self.release_resources()
         if was_open and not sys.is_finalizing():  # other threads do not run during finalization
             # Wait for the rollback, but only briefly if that delays an interrupt such as Ctrl-C.
-            self._thread_ended.wait(UNDOING_S if self._interrupted else WAIT_S)
+            self._thread_ended.wait(
+                CLEANUP_TIMEOUT_S if self._interrupted else DEFAULT_LOCK_TIMEOUT_S
+            )
 
     def _call(self, work: Callable[[], T]) -> T:
         """Runs `work` on the transaction's thread, and returns its result."""
         call = ThreadCall(work)
         if self._released:
-            raise TransactionClosed(ENDED)
+            raise TransactionClosed(TRANSACTION_ENDED_MESSAGE)
         try:
             self._calls.put(call)
             return call.result()
@@ -110,7 +117,7 @@ class ShieldedTransaction(HeldTransaction):
     def _end_when_closed(self) -> Generator[None]:
         """A generator that pauses at its `yield`, and tells the thread to end when it is closed.
 
-        Its `close` method serves as `give_back`. That method is a single C call, so an interrupt
+        Its `close` method serves as `release_resources`. That method is a single C call, so an interrupt
         cannot skip it.
         """
         try:
@@ -119,10 +126,10 @@ class ShieldedTransaction(HeldTransaction):
             self._released = True
             self._calls.put(None)
             if self._interrupted and self._begun:
-                _thread.start_new_thread(detach, (self._cancel_until_ended,))
+                _thread.start_new_thread(run_in_new_thread, (self._cancel_until_ended,))
 
     def _serve(self) -> None:
-        """The transaction's thread: runs the calls until `give_back`, and then rolls back whatever
+        """The transaction's thread: runs the calls until `release_resources`, and then rolls back whatever
         is uncommitted."""
         try:
             for call in iter(self._calls.get, None):

@@ -15,23 +15,23 @@ from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeVar
 from mqlite.clock import Clock
 from mqlite.engine import doctor
 from mqlite.engine.migrations import SCHEMA_VERSION, Migration
-from mqlite.engine.steps import Operation, Pass
+from mqlite.engine.steps import MaintenancePass, Operation
 from mqlite.errors import Closed, InvalidArgument, Unavailable, WrongProcess
-from mqlite.observation.recorder import Recorder
+from mqlite.observation.recorder import StoreMeters
 from mqlite.observation.schema import Pool
 from mqlite.runtime import forks
-from mqlite.runtime.interrupts import Log
+from mqlite.runtime.interrupts import InterruptSafeLogger
 from mqlite.runtime.locks import new_lock
-from mqlite.stores.deadlines import Deadlines
-from mqlite.stores.effects import Publisher
-from mqlite.stores.futures import Waiter
+from mqlite.stores.deadlines import MaintenanceDueTimes
+from mqlite.stores.effects import EffectPublisher
+from mqlite.stores.futures import ResultSink
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.name_cache import Names
 from mqlite.stores.transactions.lifecycle import (
     HeldAsyncTransaction,
     HeldTransaction,
+    get_context_transactions,
     refuse_if_in_transaction,
-    transactions_of_context,
 )
 from mqlite.stores.waiters import Waiters
 from mqlite.types.queues import StoreStatus
@@ -39,9 +39,9 @@ from mqlite.types.queues import StoreStatus
 T = TypeVar("T")
 
 _SYNCHRONOUS: Final = ("OFF", "NORMAL", "FULL", "EXTRA")
-WAIT_S: Final = 5.0
+DEFAULT_LOCK_TIMEOUT_S: Final = 5.0
 """The default timeout for locks and connections."""
-CLOSE_S: Final = 30.0
+CLOSE_TIMEOUT_S: Final = 30.0
 """How long `close` waits for work that was already accepted."""
 
 
@@ -54,7 +54,7 @@ def parse_synchronous(text: str) -> str:
     return value
 
 
-class Contended(Unavailable):
+class LockContended(Unavailable):
     """An operation needs a lock that another transaction holds, and did not wait for it. If the
     operation combines the requests of several callers, those should be retried separately."""
 
@@ -75,16 +75,16 @@ class Store(ABC):
     """
 
     schema_version: Final = SCHEMA_VERSION
-    visitable: ClassVar[bool] = False
+    supports_visit: ClassVar[bool] = False
     """Whether the store can be opened with `visit`, as a CLI command does. The process then runs no
     maintenance, so it writes nothing unless its own requests do."""
-    leaves_leases = False
+    keeps_leases_on_close = False
     """Whether `close` must let this process's leases expire normally, instead of ending them."""
-    merges: ClassVar[bool] = False
-    """Whether the store combines concurrent operations into one: see `Operation.merge`."""
-    names: Names
+    merges_operations: ClassVar[bool] = False
+    """Whether the store combines concurrent operations into one: see `Operation.merge_spec`."""
+    name_cache: Names
     """The cache that looks up queues and topics by name or id."""
-    migrated: Sequence[Migration]
+    applied_migrations: Sequence[Migration]
     """The migrations that were applied when the store was opened."""
     _maintenance: Maintenance
 
@@ -103,22 +103,22 @@ class Store(ABC):
         """Whether new work is refused."""
         self.waiters = Waiters(self.clock)
         """The receivers in this process that wait for messages."""
-        self.deadlines = Deadlines()
+        self.deadlines = MaintenanceDueTimes()
         """When each kind of maintenance is next due."""
-        self._logger = Log(logger or logging.getLogger("mqlite"))
-        self.recorder = Recorder(self.clock.now, self._name_of, self._logger)
+        self._logger = InterruptSafeLogger(logger or logging.getLogger("mqlite"))
+        self.meters = StoreMeters(self.clock.now, self._name_of, self._logger)
         """Collects the metrics."""
-        self._meter = self.recorder.storage
-        self._publisher = Publisher(
-            self.waiters, self.deadlines, self.recorder.effects, self._logger
+        self._meter = self.meters.storage
+        self._publisher = EffectPublisher(
+            self.waiters, self.deadlines, self.meters.message_events, self._logger
         )
         """Wakes receivers, updates `deadlines` and calls listeners after each commit."""
-        self.events = self._publisher.listeners
+        self.event_listeners = self._publisher.listeners
         """Listeners for committed message events. They run on any thread, must be quick, and must
         run no operation."""
-        self._background = clock is None
+        self._auto_maintenance = clock is None
         """Whether maintenance runs automatically."""
-        self._pid = forks.current_pid()
+        self._pid = forks.reset_if_forked_and_get_pid()
         """The process that opened the store. Other processes must not use it."""
         self._starting = new_lock()
         """Held while the background threads start or stop."""
@@ -126,20 +126,20 @@ class Store(ABC):
         self._closed = False
 
     def _name_of(self, queue_id: int) -> str | None:
-        queue = self.names.known_queue(queue_id)
+        queue = self.name_cache.get_queue_by_id(queue_id)
         return None if queue is None else queue.name
 
-    def admit(self) -> None:
+    def check_usable(self) -> None:
         """Raises Closed, WrongProcess or InTransaction if the caller cannot run an operation."""
         if self.closing:
             raise Closed
-        if forks.pid != self._pid:
+        if forks.last_seen_pid != self._pid:
             raise WrongProcess
-        if transactions_of_context():  # the calling context has opened a transaction on some store
+        if get_context_transactions():  # the calling context has opened a transaction on some store
             refuse_if_in_transaction(self)
 
     @property
-    def postpones_expiry(self) -> bool:
+    def can_postpone_expiry(self) -> bool:
         """Whether one long transaction can block all lease renewals on this backend. If so,
         `postpone_expiry` is needed to keep those leases from expiring meanwhile."""
         return False
@@ -149,50 +149,52 @@ class Store(ABC):
         until which expiry is now postponed, or 0 if the backend does not postpone expiry."""
         return 0
 
-    def check_present(self) -> None:  # noqa: B027 - only a file can go missing unnoticed
+    def check_database_in_place(self) -> None:  # noqa: B027 - only a file can go missing unnoticed
         """Raises Unavailable if the database is no longer where it was opened."""
 
     @abstractmethod
     def run(
         self,
         operation: Operation[T],
-        timeout: float = WAIT_S,
-        abandoned: Callable[[T], object] | None = None,
+        timeout: float = DEFAULT_LOCK_TIMEOUT_S,
+        on_abandoned: Callable[[T], object] | None = None,
     ) -> T:
         """Runs and commits an operation, waiting at most `timeout` seconds for it to start. Raises
         the operation's errors.
 
         If the caller is interrupted, for example by Ctrl-C, but the operation commits anyway,
-        `abandoned` is called with the result.
+        `on_abandoned` is called with the result.
         """
 
     @abstractmethod
     async def run_async(
         self,
         operation: Operation[T],
-        timeout: float = WAIT_S,  # noqa: ASYNC109 - it limits only the wait to start
-        abandoned: Callable[[T], object] | None = None,
+        timeout: float = DEFAULT_LOCK_TIMEOUT_S,  # noqa: ASYNC109 - it limits only the wait to start
+        on_abandoned: Callable[[T], object] | None = None,
     ) -> T:
         """Like `run`, without blocking the event loop. If the task is canceled before the operation
-        starts, nothing is written. If it is canceled later, `abandoned` gets the committed result,
+        starts, nothing is written. If it is canceled later, `on_abandoned` gets the committed result,
         on any thread."""
 
     @abstractmethod
-    def submit(self, operation: Operation[Any], waiter: Waiter, *, alone: bool = False) -> None:
+    def submit(
+        self, operation: Operation[Any], waiter: ResultSink, *, is_only_request: bool = False
+    ) -> None:
         """Like `run_async`, without a task: `waiter` gets the outcome on the running event loop.
 
-        Contended is delivered as a result, not as an exception. `alone` means that the caller
+        Contended is delivered as a result, not as an exception. `is_only_request` means that the caller
         expects no other request in this iteration of the loop, so that there is nothing to batch
         with. The store can then deliver the outcome before this method returns.
         """
 
-    async def seek_async(self, operation: Operation[T]) -> T:
+    async def run_small_read_async(self, operation: Operation[T]) -> T:
         """Like `run_async`, for a read of a few rows that should not wait behind writes or
         scans."""
         return await self.run_async(operation)
 
     @abstractmethod
-    def post(self, operation: Operation[Any]) -> None:
+    def submit_cleanup(self, operation: Operation[Any]) -> None:
         """Runs a follow-up operation, which completes earlier work, for example by undoing a claim.
         The operation runs even while the store is closing, and its result is discarded. Does
         nothing once the store is closed."""
@@ -206,50 +208,50 @@ class Store(ABC):
         """Like `begin`, for a task."""
 
     @abstractmethod
-    def join(self, connection: Any) -> JoinedTransaction | AsyncJoinedTransaction:
+    def join_transaction(self, connection: Any) -> JoinedTransaction | AsyncJoinedTransaction:
         """Join the application's open transaction on the same database. Raises InvalidArgument if
         there is none, or its library is not supported."""
 
     @abstractmethod
-    def maintain_with(self, passes: Sequence[Pass]) -> None:
+    def install_maintenance_passes(self, passes: Sequence[MaintenancePass]) -> None:
         """Installs the engine's maintenance passes; called once. Unless a clock was injected, the
         passes run in the background, from the call of `start` at the latest."""
 
-    def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
+    def _create_maintenance(self, passes: Sequence[MaintenancePass]) -> Maintenance:
         """Creates the scheduler for these passes. A subclass may add passes or change their
         intervals."""
         return Maintenance(
-            passes, self._run_admitted, self.clock, self.deadlines, self.recorder.maintenance
+            passes, self._run_unchecked, self.clock, self.deadlines, self.meters.maintenance
         )
 
     @abstractmethod
-    def _run_admitted(self, operation: Operation[T]) -> T:
-        """Runs a maintenance operation without the checks of `admit`, so even while closing."""
+    def _run_unchecked(self, operation: Operation[T]) -> T:
+        """Runs a maintenance operation without the checks of `check_usable`, so even while closing."""
 
     @abstractmethod
-    def start(self, *, broker: bool = False) -> None:
+    def start(self, *, prefer_for_maintenance: bool = False) -> None:
         """Starts the threads that a process needs to receive, wait or serve, and runs overdue
-        maintenance. `broker` says that this process is a broker, which is preferred to other
+        maintenance. `prefer_for_maintenance` says that this process is a broker, which is preferred to other
         processes for running the maintenance."""
 
-    def leave_maintenance(self) -> None:  # noqa: B027
+    def delegate_maintenance(self) -> None:  # noqa: B027
         """Leaves periodic maintenance to another process, which is known to run it."""
 
     @abstractmethod
-    def catch_up(self) -> None:
+    def run_overdue_maintenance(self) -> None:
         """Runs overdue maintenance before a request that depends on it. Does nothing if a
         background thread runs the maintenance."""
 
     def maintain(self) -> None:
         """Run every maintenance pass once, in order."""
-        self.admit()
+        self.check_usable()
         self._maintenance.run_all()
 
     @abstractmethod
     def vacuum(self, *, full: bool = False) -> None:
         """Return free space to the disk. `full` rewrites everything and blocks all writers."""
 
-    def examine(self) -> list[str]:
+    def find_problems(self) -> list[str]:
         """Read the whole database and return its problems, one line each."""
         return self.run(doctor.examine())
 
@@ -260,7 +262,7 @@ class Store(ABC):
     def status(self, queues: int = 0, subscriptions: int = 0) -> StoreStatus:
         """Returns the store's status, in which `ping_ms` is -1 if the database is down. The caller
         supplies the numbers of `queues` and `subscriptions` to report."""
-        self.admit()
+        self.check_usable()
         probe = self.probe()
         return StoreStatus(
             backend=self.location.backend,
@@ -274,25 +276,25 @@ class Store(ABC):
         )
 
     @abstractmethod
-    def _status_fields(self, probe: Probe) -> dict[str, Any]:
+    def _status_fields(self, probe: HealthProbe) -> dict[str, Any]:
         """Return the fields of `StoreStatus` that depend on the backend."""
 
     @abstractmethod
-    def probe(self) -> Probe:
+    def probe(self) -> HealthProbe:
         """Check that the database responds, and read its size."""
 
     @abstractmethod
-    def pool(self) -> Pool:
+    def pool_stats(self) -> Pool:
         """Return the connection counts, and statistics on waits for a writing connection."""
 
-    def close(self, timeout: float = CLOSE_S) -> None:
+    def close(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
         """Refuses new work, wakes waiting calls, finishes accepted work and releases the database.
 
         Raises InTransaction if the calling context has a transaction open. On SQLite it also raises
         that error if another transaction stays open for `timeout` seconds. After the error the
         database has not been released, and `close` can be called again.
         """
-        if forks.pid != self._pid:
+        if forks.last_seen_pid != self._pid:
             raise WrongProcess
         refuse_if_in_transaction(self)
         self.closing = True
@@ -322,7 +324,7 @@ class Location(Protocol):
         """The backend's name, as the status response reports it."""
 
 
-class Probe(NamedTuple):
+class HealthProbe(NamedTuple):
     """The result of a health check. `ping_s` and `free_pages` are None if the database did not
     respond. A size is None if it is unknown or does not apply."""
 
@@ -330,7 +332,7 @@ class Probe(NamedTuple):
     free_pages: int | None
     file_bytes: int | None
     log_bytes: int | None
-    in_place: bool
+    is_at_original_location: bool
     """Whether the database is where it was opened."""
     sends_refused: bool
     """Whether sends are refused, because the remaining disk space is reserved for consumers."""

@@ -4,7 +4,7 @@ A caller hands in a *ticket*: its operation, and the future on which it waits. T
 *lane*, until a pool thread takes it as part of a *batch*, the tickets that run in one transaction.
 
 A batch often has only one ticket. But concurrent operations of one kind are merged
-(`Operation.merge`), so that they share round trips and a commit. If a merged operation fails or
+(`Operation.merge_spec`), so that they share round trips and a commit. If a merged operation fails or
 would wait for a lock, its tickets are retried separately.
 
 Operations never run on a caller's thread. An exception that a signal handler raises in that thread
@@ -24,13 +24,13 @@ from typing import Any, Final
 from mqlite.engine.steps import Operation
 from mqlite.errors import Closed, OutcomeUnknown, Unavailable
 from mqlite.runtime.locks import new_lock
-from mqlite.runtime.threads import daemon
-from mqlite.stores.futures import Admission, Ticket, deliver_outcomes
-from mqlite.stores.store import Contended
+from mqlite.runtime.threads import new_daemon_thread
+from mqlite.stores.futures import BacklogLimits, Ticket, deliver_outcomes
+from mqlite.stores.store import LockContended
 
 MAX_MERGED_OPERATIONS: Final = 128
 """The maximum number of operations that are merged into one."""
-MERGED_BYTES: Final = 1024 * 1024
+MAX_MERGED_BYTES: Final = 1024 * 1024
 """The maximum total size of the operations that are merged into one."""
 _BATCHES_IN_FLIGHT: Final = 2
 """How many batches of one merge key run concurrently: one commits while the next is built. With
@@ -46,7 +46,7 @@ class _Lane:
     """The waiting tickets of one kind, in FIFO order, with their own concurrency limit.
 
     - `free_batches`: how many more of the lane's batches can start now.
-    - `key`: the `Operation.merge` key that its operations share, or None if they are not merged.
+    - `key`: the `Operation.merge_spec` key that its operations share, or None if they are not merged.
     - `batch_size`: the maximum number of tickets in a batch.
     - `waits_for_locks`: whether the operations wait for database locks until their deadline.
     """
@@ -77,7 +77,7 @@ class OperationPool:
     A *settlement* is an operation that ends the delivery of a message. Settlements go first, and
     get `settling` additional threads, so that finished work does not wait behind sends. Each
     dictionary with boolean keys holds the entry for settlements under True, and the entry for other
-    operations under False (`Ticket.settles`).
+    operations under False (`Ticket.may_use_reserve`).
 
     `pause` returns how many seconds a small batch should wait for more operations.
     """
@@ -93,7 +93,7 @@ class OperationPool:
         self._pause = pause
         self._connections = connections
         self._max_threads = connections + settling
-        self._admission = Admission()
+        self._admission = BacklogLimits()
         """Refuses new tickets when too many are waiting."""
         self._lock = new_lock()
         self._queued: dict[Ticket, _Lane] = {}
@@ -125,7 +125,7 @@ class OperationPool:
     def __len__(self) -> int:
         return len(self._queued)
 
-    def join(self, ticket: Ticket) -> None:
+    def enqueue(self, ticket: Ticket) -> None:
         """Queues the ticket. Raises Closed, or Unavailable if too many are waiting."""
         with self._lock:
             if self._closed:
@@ -133,26 +133,26 @@ class OperationPool:
             self._admission.check(ticket, len(self._queued), self._bytes)
             self._append(ticket, self._lane_of(ticket))
 
-    def follow_up(self, ticket: Ticket) -> None:
+    def enqueue_follow_up(self, ticket: Ticket) -> None:
         """Queues a ticket that completes earlier work, for example by undoing a claim. The ticket
         is accepted even if the pool is full or closing. Raises Closed once the pool is closed and
         has no work left."""
         with self._lock:
-            if self._closed and not self.busy:
+            if self._closed and not self.is_busy:
                 raise Closed
-            self._append(ticket, self._unmerged_lanes[ticket.settles])
+            self._append(ticket, self._unmerged_lanes[ticket.may_use_reserve])
 
-    def drop(self, ticket: Ticket) -> bool:
+    def withdraw(self, ticket: Ticket) -> bool:
         """Removes the ticket. Returns False if it has already started."""
         with self._lock:
             lane = self._queued.pop(ticket, None)
             if lane is None:
                 return False
             del lane.waiting[ticket]
-            self._bytes -= ticket.size
+            self._bytes -= ticket.size_bytes
             return True
 
-    def finish(self, timeout: float) -> bool:
+    def close_and_wait(self, timeout: float) -> bool:
         """Refuses new tickets and waits for the queued ones. Returns whether they finished in
         time."""
         with self._lock:
@@ -164,20 +164,20 @@ class OperationPool:
         return not any(thread.is_alive() for thread in self._threads)
 
     @property
-    def busy(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether any operation is running or waiting."""
         return bool(self._queued) or any(self._running_batches.values())
 
     def _wake_if_drained(self) -> None:
         """Wakes all threads once no work is left, so that they exit."""
-        if not self.busy:
+        if not self.is_busy:
             for _ in self._threads:
                 self._wakeup.put(None)
 
     def _lane_of(self, ticket: Ticket) -> _Lane:
-        merge = ticket.operation.merge if ticket.operation else None
+        merge = ticket.operation.merge_spec if ticket.operation else None
         if merge is None:
-            return self._unmerged_lanes[ticket.settles]
+            return self._unmerged_lanes[ticket.may_use_reserve]
         lane = self._merge_lanes.get(merge.key)
         if lane is None:
             lane = _Lane(_BATCHES_IN_FLIGHT, key=merge.key, batch_size=MAX_MERGED_OPERATIONS)
@@ -191,9 +191,9 @@ class OperationPool:
         drops the ticket, and at worst a thread is woken needlessly.
         """
         self._queued[ticket] = lane
-        self._bytes += ticket.size
+        self._bytes += ticket.size_bytes
         lane.waiting[ticket] = None
-        self._mark_ready(lane, ticket.settles)
+        self._mark_ready(lane, ticket.may_use_reserve)
 
     def _mark_ready(self, lane: _Lane, settles: bool) -> None:
         """Marks the lane as ready if it can start a batch, and wakes an idle thread."""
@@ -206,7 +206,7 @@ class OperationPool:
 
     def _start_worker(self) -> None:
         number = len(self._threads) + 1
-        thread = daemon(self._worker_loop, f"mqlite-store-{number}")
+        thread = new_daemon_thread(self._worker_loop, f"mqlite-store-{number}")
         self._threads.append(thread)
         thread.start()
 
@@ -216,7 +216,7 @@ class OperationPool:
             with self._lock:
                 batch = self._next_batch()
                 if batch is None:
-                    if self._closed and not self.busy:
+                    if self._closed and not self.is_busy:
                         return
                     self._idle += 1
             if batch is None:
@@ -224,7 +224,7 @@ class OperationPool:
                 continue
             lane, tickets = batch
             self._wait_for_more(lane, tickets)
-            settles = tickets[0].settles
+            settles = tickets[0].may_use_reserve
             retries: list[tuple[Ticket, _Lane]] = []
             try:
                 retries = self._run_batch(lane, tickets)
@@ -279,14 +279,14 @@ class OperationPool:
 
     def _fill_batch(self, lane: _Lane, batch: list[Ticket]) -> list[Ticket]:
         """Moves the lane's waiting tickets into `batch` until that is full, and returns it."""
-        capacity = MERGED_BYTES - sum(ticket.size for ticket in batch)
+        capacity = MAX_MERGED_BYTES - sum(ticket.size_bytes for ticket in batch)
         while lane.waiting and len(batch) < lane.batch_size:
             ticket = next(iter(lane.waiting))
-            if batch and ticket.size > capacity:
+            if batch and ticket.size_bytes > capacity:
                 break
             del lane.waiting[ticket], self._queued[ticket]
-            self._bytes -= ticket.size
-            capacity -= ticket.size
+            self._bytes -= ticket.size_bytes
+            capacity -= ticket.size_bytes
             ticket.started = True
             batch.append(ticket)
         return batch
@@ -299,14 +299,14 @@ class OperationPool:
             [ticket] = tickets
             try:
                 self._run_single(ticket, waits_for_locks=lane.waits_for_locks)
-            except Contended:
-                return [(ticket, self._lock_wait_lanes[ticket.settles])]
+            except LockContended:
+                return [(ticket, self._lock_wait_lanes[ticket.may_use_reserve])]
         elif not self._run_merged(tickets):
             # Retry only the tickets whose callers still wait for them.
-            to_retry = [ticket for ticket in tickets if ticket.wanted]
+            to_retry = [ticket for ticket in tickets if ticket.is_wanted]
             tickets = [ticket for ticket in tickets if ticket not in to_retry]
         deliver_outcomes(tickets)
-        return [(ticket, self._unmerged_lanes[ticket.settles]) for ticket in to_retry]
+        return [(ticket, self._unmerged_lanes[ticket.may_use_reserve]) for ticket in to_retry]
 
     def _run_single(self, ticket: Ticket, *, waits_for_locks: bool) -> None:
         """Runs one ticket, and stores its result or error. Raises Contended if it must run again in
@@ -315,12 +315,12 @@ class OperationPool:
         assert operation is not None
         try:
             ticket.result = self._run(operation, ticket.deadline, waits_for_locks)
-        except Contended as error:
-            if operation.several:
+        except LockContended as error:
+            if operation.combines_requests:
                 # The submitter has combined several requests in this operation. It gets Contended
                 # as a result, and then retries the requests separately.
                 ticket.result = error
-            elif ticket.wanted:  # its caller still waits for it
+            elif ticket.is_wanted:  # its caller still waits for it
                 raise
             else:
                 ticket.error = error
@@ -329,17 +329,19 @@ class OperationPool:
 
     def _run_merged(self, tickets: Sequence[Ticket]) -> bool:
         """Runs the tickets as one operation. Returns False if they must be retried separately."""
-        merges = [ticket.operation.merge for ticket in tickets if ticket.operation]
+        merges = [ticket.operation.merge_spec for ticket in tickets if ticket.operation]
         merge = merges[0]
         assert merge is not None
-        operation = merge.merged([each.item for each in merges if each])
+        operation = merge.build_operation([each.item for each in merges if each])
         try:
             # False: a merged operation never waits for a lock, which would delay all its tickets.
             results = self._run(operation, max(ticket.deadline for ticket in tickets), False)
         except BaseException as error:
             # An outage or an unknown outcome concerns all tickets, so they all fail. A held lock or
             # any other error might concern only one of them, so they are retried separately.
-            if isinstance(error, Contended) or not isinstance(error, Unavailable | OutcomeUnknown):
+            if isinstance(error, LockContended) or not isinstance(
+                error, Unavailable | OutcomeUnknown
+            ):
                 return False
             for ticket in tickets:
                 ticket.error = error

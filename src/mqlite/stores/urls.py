@@ -11,7 +11,7 @@ from typing import Any, Final, Protocol, TypeGuard
 from urllib.parse import unquote
 
 from mqlite.errors import InvalidArgument
-from mqlite.runtime.text_input import unwrapped
+from mqlite.runtime.text_input import strip_quotes_and_whitespace
 
 _SERVER_URL: Final = re.compile(r"(postgres(?:ql)?)(\+\w+)?://|(libsql|https?)://", re.IGNORECASE)
 """Group 1 is a PostgreSQL scheme, and group 2 its SQLAlchemy driver, such as `+psycopg`. Group 3 is
@@ -50,7 +50,7 @@ class _Secret(Protocol):
 UrlObject = _SqlalchemyUrl | _PydanticUrl | _Secret
 
 
-def url_text(location: Any) -> Any:
+def url_object_to_text(location: Any) -> Any:
     """Returns the text of a SQLAlchemy `URL` or a pydantic URL or secret, including the password.
     Any other value is returned unchanged."""
     if hasattr(type(location), "get_secret_value"):
@@ -60,16 +60,16 @@ def url_text(location: Any) -> Any:
     if not hasattr(type(location), "render_as_string"):
         return location
     text = location.render_as_string(hide_password=False)
-    # Add a driver's name, because only then does `normalized` decode the URL by SQLAlchemy's rules.
+    # Add a driver's name, because only then does `normalize_server_url` decode the URL by SQLAlchemy's rules.
     return re.sub(r"^postgresql://", "postgresql+psycopg://", text)
 
 
-def on_server(database: str | os.PathLike[str]) -> TypeGuard[str]:
+def is_server_url(database: str | os.PathLike[str]) -> TypeGuard[str]:
     """Whether `database` is a PostgreSQL or libSQL URL."""
     return _match_scheme(database) is not None
 
 
-def on_libsql(database: str | os.PathLike[str]) -> TypeGuard[str]:
+def is_libsql_url(database: str | os.PathLike[str]) -> TypeGuard[str]:
     """Whether `database` is a libSQL URL."""
     scheme = _match_scheme(database)
     return scheme is not None and bool(scheme[3])
@@ -77,10 +77,14 @@ def on_libsql(database: str | os.PathLike[str]) -> TypeGuard[str]:
 
 def _match_scheme(database: str | os.PathLike[str]) -> re.Match[str] | None:
     """Matches `_SERVER_URL`, ignoring whitespace and quotes around the name."""
-    return _SERVER_URL.match(unwrapped(database)) if isinstance(database, str) else None
+    return (
+        _SERVER_URL.match(strip_quotes_and_whitespace(database))
+        if isinstance(database, str)
+        else None
+    )
 
 
-def normalized(database: str) -> str:
+def normalize_server_url(database: str) -> str:
     """Returns a server's URL without whitespace, quotes and SQLAlchemy's own options. A file name
     is returned unchanged. Raises InvalidArgument, whose message never quotes the URL."""
     scheme = _match_scheme(database)
@@ -126,7 +130,7 @@ def _for_libpq(rest: str, driver: str) -> str:
 
 
 def current_directory() -> str:
-    """Returns the current directory for `relative_to`, or "" if it has been deleted."""
+    """Returns the current directory for `using_base_directory`, or "" if it has been deleted."""
     try:
         return os.getcwd()
     except OSError:
@@ -134,7 +138,7 @@ def current_directory() -> str:
 
 
 @contextmanager
-def relative_to(directory: str) -> Iterator[None]:
+def using_base_directory(directory: str) -> Iterator[None]:
     """In the block, a relative database name refers to this directory, and not to the current one."""
     token = base_directory.set(directory)
     try:

@@ -6,7 +6,7 @@ finds nothing keeps its position. A receiver that leaves with an unused wake-up 
 next. If this process has no receiver left to wake, other processes are notified.
 
 Waiting is not limited to queues. A waiter waits on a *channel*, which is either a queue's id or the
-number of another event (a `Signal`), such as a job's end. Parameters named `queue_id` accept both.
+number of another event (a `WakeWaiters`), such as a job's end. Parameters named `queue_id` accept both.
 
 There are two kinds of waiter. A *receiver* claims messages, so each message wakes only one
 receiver. A *watcher* claims nothing, so every event on its channels wakes it.
@@ -36,11 +36,11 @@ class Waiters:
 
     def __init__(self, clock: Clock) -> None:
         self.closed = False
-        self.notify_others: Callable[[int], None] | None = None
+        self.notify_other_processes: Callable[[int], None] | None = None
         """Called with a queue's id when it has more new messages than sleeping receivers here."""
         self.on_wait: Callable[[int], None] | None = None
         """Called with a channel each time a receiver or watcher begins to wait on it."""
-        self.poll: Callable[[], None] | None = None
+        self.poll_other_processes: Callable[[], None] | None = None
         """A function that checks for other processes' work. It is set if no background thread can
         do that; a waiting thread then calls it every `_POLL_MS`."""
         self._clock = clock
@@ -52,59 +52,59 @@ class Waiters:
         self._watchers: dict[int, set[_Registration]] = {}
         """The watchers, by channel."""
 
-    def join(self, queue_id: int) -> ThreadWaiter:
+    def register_thread(self, queue_id: int) -> ThreadWaiter:
         """Registers a thread as the queue's last waiter. Raises Closed."""
         waiter = ThreadWaiter(self, self._clock, queue_id)
-        self.enter(waiter)
+        self.add_receiver(waiter)
         return waiter
 
-    def join_async(self, queue_id: int) -> TaskWaiter:
+    def register_task(self, queue_id: int) -> TaskWaiter:
         """Registers a task of the running event loop as the queue's last waiter. Raises Closed."""
         waiter = TaskWaiter(self, self._clock, queue_id)
-        self.enter(waiter)
+        self.add_receiver(waiter)
         return waiter
 
-    def waiting(self, queue_id: int) -> int:
+    def count_waiters(self, queue_id: int) -> int:
         """Returns the number of the queue's sleeping receivers plus the number of its watchers."""
         return len(self._sleeping.get(queue_id, ())) + len(self._watchers.get(queue_id, ()))
 
-    def queues(self) -> list[int]:
+    def active_channels(self) -> list[int]:
         """Returns the channels that have waiters."""
         return [*{*self._sleeping.copy(), *self._watchers.copy()}]
 
-    def ready(self, queue_id: int, messages: int) -> None:
+    def wake_for_new_messages(self, queue_id: int, messages: int) -> None:
         """Wakes one receiver for each of this many new messages, the longest-waiting first.
         Notifies other processes if there are too few receivers."""
         woken = 0
         if queue_id in self._sleeping or queue_id in self._watchers:
             with self._lock:
                 woken = self._wake(queue_id, messages)
-        if woken < messages and self.notify_others is not None:
-            self.notify_others(queue_id)
+        if woken < messages and self.notify_other_processes is not None:
+            self.notify_other_processes(queue_id)
 
-    def wake_one(self, queue_id: int) -> None:
+    def wake_one_receiver(self, queue_id: int) -> None:
         """Wakes one receiver, because another process may have added a message."""
         with self._lock:
             self._wake(queue_id, 1)
 
-    def wake_all(self, queue_id: int) -> None:
-        """Wakes all waiters of a deleted or paused queue, or of the channel of a `Signal`."""
+    def wake_channel(self, queue_id: int) -> None:
+        """Wakes all waiters of a deleted or paused queue, or of the channel of a `WakeWaiters`."""
         with self._lock:
             self._wake(queue_id, None)
 
-    def wake(self) -> None:
+    def wake_all_channels(self) -> None:
         """Wakes all waiters, so that they check again."""
         with self._lock:
-            for queue_id in self.queues():
+            for queue_id in self.active_channels():
                 self._wake(queue_id, None)
 
     def close(self) -> None:
         """Wakes all waiters, and refuses new ones."""
         with self._lock:
             self.closed = True
-        self.wake()
+        self.wake_all_channels()
 
-    def enter(self, waiter: _Registration) -> None:
+    def add_receiver(self, waiter: _Registration) -> None:
         """Adds a new waiter behind the others of its queue. Raises Closed."""
         with self._lock:
             if self.closed:
@@ -112,7 +112,7 @@ class Waiters:
             waiter.position = next(self._positions)
             self._insert(waiter)
 
-    def watch(self, waiter: _Registration, channels: Collection[int]) -> None:
+    def add_watcher(self, waiter: _Registration, channels: Collection[int]) -> None:
         """Adds a watcher, which is woken by every event on these channels. Raises Closed."""
         with self._lock:
             if self.closed:
@@ -135,7 +135,7 @@ class Waiters:
                 self._insert(waiter)
                 waiter.woken, waiter.used_wakeup = False, True
 
-    def leave(self, waiter: _Registration, *, failed: bool = False) -> None:
+    def unregister(self, waiter: _Registration, *, failed: bool = False) -> None:
         """Removes the waiter, and passes a wake-up that it did not use to the next receiver.
         Idempotent.
 
@@ -154,7 +154,7 @@ class Waiters:
             has_unused_wakeup = waiter.woken or (failed and waiter.used_wakeup)
             waiter.woken = waiter.used_wakeup = False
         if has_unused_wakeup:
-            self.ready(waiter.queue_id, 1)
+            self.wake_for_new_messages(waiter.queue_id, 1)
 
     def _insert(self, waiter: _Registration) -> None:
         waiting = self._sleeping.get(waiter.queue_id)
@@ -212,7 +212,7 @@ class _Registration:
     def __init__(self, waiters: Waiters, clock: Clock, queue_id: int) -> None:
         self.queue_id = queue_id
         self.position = 0
-        """The waiter's rank in the FIFO order, which `Waiters.enter` assigns."""
+        """The waiter's rank in the FIFO order, which `Waiters.add_receiver` assigns."""
         self.woken = self.used_wakeup = False
         """`used_wakeup` is set when a woken receiver resumes, just before it tries to claim."""
         self._waiters = waiters
@@ -227,7 +227,7 @@ class _Registration:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self._waiters.leave(self, failed=kind is not None)
+        self._waiters.unregister(self, failed=kind is not None)
 
     def _resume(self) -> None:
         """Re-registers the waiter before its next claim, so that a message that arrives during that
@@ -251,7 +251,7 @@ class ThreadWaiter(_Registration):
     def wait(self, until: int) -> None:
         """Return when there may be something to claim or at `until` (epoch ms). Raises
         Closed."""
-        if (poll := self._waiters.poll) is not None:
+        if (poll := self._waiters.poll_other_processes) is not None:
             poll()
             until = min(until, self._clock.now() + _POLL_MS)
         if not self.woken:

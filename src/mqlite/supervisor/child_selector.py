@@ -10,13 +10,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from mqlite.receiver.dispatcher.timers import ThreadBell
+from mqlite.receiver.dispatcher.timers import ThreadWakeupEvent
 from mqlite.supervisor.children import ChildHandle
 
 _POLL_INTERVAL_S: Final = 0.001
 
 
-class ChildSelector(ThreadBell):
+class ChildSelector(ThreadWakeupEvent):
     """The loop's wake-up event, which also calls a child's reader whenever its socket is ready.
 
     Only the loop's thread uses the selector, because changing a selector during a wait is not safe
@@ -25,9 +25,9 @@ class ChildSelector(ThreadBell):
 
     def __init__(self) -> None:
         super().__init__()
-        self.readers: dict[ChildHandle, Callable[[ChildHandle], object]] = {}
+        self.read_callbacks: dict[ChildHandle, Callable[[ChildHandle], object]] = {}
         """For each child, the function that reads its reports."""
-        self.polled: set[ChildHandle] = set()
+        self.polled_children: set[ChildHandle] = set()
         """The children that have prefetched jobs. They are polled at a short interval, because
         waking up for each report would cost more than the jobs themselves."""
         self._selector = selectors.DefaultSelector()
@@ -47,9 +47,9 @@ class ChildSelector(ThreadBell):
     def clear(self) -> None:
         self._set = False
 
-    def changed(self) -> None:
-        """Updates the selector before the next wait. Call it when `readers` has changed, or a
-        child's `connected` or `unsent`."""
+    def request_update(self) -> None:
+        """Updates the selector before the next wait. Call it when `read_callbacks` has changed, or a
+        child's `connected` or `unsent_bytes`."""
         self._needs_update = True
         self.set()
 
@@ -59,7 +59,7 @@ class ChildSelector(ThreadBell):
         if self._needs_update:
             self._needs_update = False
             self._register()
-        children = [*self.polled]
+        children = [*self.polled_children]
         if children and timeout != 0 and not self._set:
             time.sleep(_POLL_INTERVAL_S)
             timeout = 0
@@ -72,15 +72,15 @@ class ChildSelector(ThreadBell):
                     children.append(key.data)
         self._sleeping = False
         for child in children:
-            if (read := self.readers.get(child)) is not None:
+            if (read := self.read_callbacks.get(child)) is not None:
                 read(child)
 
     def _register(self) -> None:
         """Updates the registered sockets. Old ones are removed first, because a new socket may
         reuse a descriptor."""
         events_by_child = {
-            child: selectors.EVENT_READ | (selectors.EVENT_WRITE if child.unsent else 0)
-            for child in [*self.readers]
+            child: selectors.EVENT_READ | (selectors.EVENT_WRITE if child.unsent_bytes else 0)
+            for child in [*self.read_callbacks]
             if child.connected
         }
         for child, key in [*self._registered.items()]:

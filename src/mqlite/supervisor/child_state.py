@@ -1,7 +1,7 @@
 """The state machine of a child process, which also decides when the supervisor ends the child.
 
 This module reads no clock and touches no process. The caller passes in the time and its
-observations, and carries out the result of `next_order`.
+observations, and carries out the result of `next_action`.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from mqlite.receiver.backoff import NEVER
 
 UNRESPONSIVE_MS: Final = 10_000
 """How long a stalled child that runs no handler may stay silent before it is killed."""
-DISCONNECTED_MS: Final = 3000
+DISCONNECTED_GRACE_MS: Final = 3000
 """How long a child may live after closing its socket. A dying process closes it shortly before its
 exit status is available."""
-EXIT_MS: Final = 10_000
+EXIT_GRACE_MS: Final = 10_000
 """How long an exiting child has for its stop hooks, exit handlers, and threads that jobs left
 running."""
 
@@ -51,28 +51,28 @@ TRANSITIONS: Final = {
 die in any state."""
 
 
-class ChildLife:
+class ChildLifecycle:
     """The state of one child process. Times are milliseconds of `Clock.elapsed`."""
 
     def __init__(self, now: int) -> None:
         self.state = _STARTING
-        self.started = self.last_message_at = now
+        self.started_at = self.last_message_at = now
         self.ready_at: int | None = None
         """When the child reported that it is ready; None until then."""
         self.connected = True
         """Whether the child's socket is still open."""
         self.kill_at = NEVER
         """When the child is to be killed."""
-        self.killed_for = ""
+        self.kill_reason = ""
         """The reason for that kill, for the log and for error messages."""
-        self.suspicious = False
+        self.jobs_may_have_caused_kill = False
         """Whether the child is killed for something that any of its running jobs may have
         caused."""
-        self.over_memory = False
+        self.exceeded_memory_limit = False
         """Whether a kill was scheduled because the running jobs use too much memory."""
-        self.has_overdue = False
+        self.has_overdue_handler = False
         """Whether a handler has failed to stop within its grace period."""
-        self.had_bystanders = False
+        self.had_other_jobs_when_overdue = False
         """Whether other jobs were running when a handler failed to stop."""
 
     @property
@@ -85,7 +85,7 @@ class ChildLife:
         return self.state in (_RETIRED, _EXITING, _KILLED)
 
     @property
-    def dismissed(self) -> bool:
+    def is_exiting_or_killed(self) -> bool:
         """Whether the supervisor has killed the child or ordered it to exit."""
         return self.state in (_EXITING, _KILLED)
 
@@ -100,17 +100,17 @@ class ChildLife:
         self.state = state or self.state
         return state is not None
 
-    def greet(self, now: int) -> None:
+    def mark_ready(self, now: int) -> None:
         """Records the child's first message, which says that it is ready."""
         self.ready_at = now
         self._transition("greet")
 
-    def respond(self, now: int) -> None:
+    def record_message(self, now: int) -> None:
         """Records any message from the child, which ends a stall."""
         self.last_message_at = now
         self._transition("respond")
 
-    def stall(self, now: int) -> None:
+    def record_stall(self, now: int) -> None:
         """Records that the child has failed to start a job in time. `UNRESPONSIVE_MS` counts from
         now."""
         self.last_message_at = now
@@ -120,23 +120,30 @@ class ChildLife:
         """Retires the child. Returns False if it was already retired."""
         return self._transition("retire")
 
-    def kill_by(self, at: int, reason: str) -> None:
+    def schedule_kill(self, at: int, reason: str) -> None:
         """Retires the child, and schedules its kill for `at` unless an earlier one is scheduled."""
         self.retire()
         if at < self.kill_at:
-            self.kill_at, self.killed_for = at, reason
+            self.kill_at, self.kill_reason = at, reason
 
-    def note_overdue(self, overdue: bool, *, may_spare: bool) -> None:
+    def note_overdue(self, overdue: bool, *, may_cancel_kill: bool) -> None:
         """Records whether a handler is overdue: still running after its grace period.
 
         An overdue handler causes a kill to be scheduled. If the handler has stopped after all, and
-        `may_spare` is set, that kill is canceled so that the child's other jobs can finish.
+        `may_cancel_kill` is set, that kill is canceled so that the child's other jobs can finish.
         """
-        if self.has_overdue and not overdue and may_spare and not self.dismissed:
+        if (
+            self.has_overdue_handler
+            and not overdue
+            and may_cancel_kill
+            and not self.is_exiting_or_killed
+        ):
             self.kill_at = NEVER
-        self.has_overdue = overdue
+        self.has_overdue_handler = overdue
 
-    def exceed_memory(self, now: int, used: int, needed: int, cap: int, grace_ms: int) -> None:
+    def schedule_kill_if_over_memory(
+        self, now: int, used: int, needed: int, cap: int, grace_ms: int
+    ) -> None:
         """Schedules a kill if the running jobs would exceed the memory `cap` even in a new child.
 
         `used` is the number of bytes that this child uses, and `needed` is an estimate of what the
@@ -144,29 +151,39 @@ class ChildLife:
         twice the cap.
         """
         if needed > cap:
-            self.suspicious = self.over_memory = True
-            self.kill_by(
+            self.jobs_may_have_caused_kill = self.exceeded_memory_limit = True
+            self.schedule_kill(
                 now + (grace_ms if needed < 2 * cap else 0),
                 f"it used {used / 2**20:.1f} MiB of memory, and --max-memory-per-child is"
                 f" {cap >> 20} MiB",
             )
 
-    def next_order(self, now: int, *, running: bool, needed: bool) -> Literal["exit", "kill", None]:
+    def next_action(
+        self, now: int, *, is_running_handler: bool, has_pending_work: bool
+    ) -> Literal["exit", "kill", None]:
         """Returns what the caller must do with the process now, if anything.
 
-        `running` says whether a handler is running, and `needed` whether the child still has jobs
+        `is_running_handler` says whether a handler is running, and `needed` whether the child still has jobs
         or log records to process.
         """
-        if self.state is _STALLED and not running and now - self.last_message_at > UNRESPONSIVE_MS:
-            self.kill_by(now, "it does not respond")
-        if not (self.connected or self.dismissed):
-            self.suspicious = True
-            self.kill_by(now + DISCONNECTED_MS, "it has closed its connection to the supervisor")
+        if (
+            self.state is _STALLED
+            and not is_running_handler
+            and now - self.last_message_at > UNRESPONSIVE_MS
+        ):
+            self.schedule_kill(now, "it does not respond")
+        if not (self.connected or self.is_exiting_or_killed):
+            self.jobs_may_have_caused_kill = True
+            self.schedule_kill(
+                now + DISCONNECTED_GRACE_MS, "it has closed its connection to the supervisor"
+            )
         # The "exit" transition succeeds only for a retired child.
-        should_exit = self.connected and not needed and self._transition("exit")
+        should_exit = self.connected and not has_pending_work and self._transition("exit")
         if should_exit:
             # A child that is still starting does not read the order to exit, so kill it at once.
-            self.kill_by(now + (0 if self.ready_at is None else EXIT_MS), "it did not exit in time")
+            self.schedule_kill(
+                now + (0 if self.ready_at is None else EXIT_GRACE_MS), "it did not exit in time"
+            )
         if now >= self.kill_at and self._transition("kill"):
             return "kill"
         return "exit" if should_exit else None

@@ -15,7 +15,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from mqlite.errors import LockLost, MqliteError, WorkerCrashed
-from mqlite.receiver.attempt_reports import report_of
+from mqlite.receiver.attempt_reports import build_attempt_report
 from mqlite.receiver.dispatcher.lease_renewal import Renewer
 from mqlite.receiver.state import Batch, Claim, ClaimState
 from mqlite.requests.receiving import WaitForMessages
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 _KEEPS_GIL: Final = "it or another job in its process kept the GIL"
 
 
-class Interrupted(NamedTuple):
+class InterruptedBatch(NamedTuple):
     """A batch that is not known to have caused the end of its child. If it must not be started
     again, it fails with `error`."""
 
@@ -38,78 +38,85 @@ class Interrupted(NamedTuple):
     error: Exception
 
 
-class Findings(NamedTuple):
+class CrashAnalysis(NamedTuple):
     """The batches of a dead child, grouped by what happens to them.
 
-    - `guilty`: the batches that fail, each with its error.
+    - `failed`: the batches that fail, each with its error.
     - `canceled`: the batches whose job was canceled or whose lease has expired.
     - `interrupted`: all other batches that were running.
-    - `suspects`: whether one of the interrupted batches might have caused the child's end.
+    - `job_may_be_cause`: whether one of the interrupted batches might have caused the child's end.
     - `cause`: a description of how the process ended.
     """
 
-    guilty: list[tuple[Batch, Exception]]
+    failed: list[tuple[Batch, Exception]]
     canceled: list[Batch]
-    interrupted: list[Interrupted]
-    suspects: bool
-    cause: str
+    interrupted: list[InterruptedBatch]
+    job_may_be_cause: bool
+    exit_description: str
 
 
-def examine(child: ChildHandle, code: int, now: int) -> Findings:
+def analyze_crash(child: ChildHandle, code: int, now: int) -> CrashAnalysis:
     """Classifies the batches that were running in a child that has ended with this exit code."""
     # An assignment with a `report` has already ended, and its outcome is known.
-    running = [assignment for assignment in child.running() if assignment.report is None]
-    cause = f"was killed: {child.killed_for}" if child.killed else describe_exit(code)
+    running = [
+        assignment
+        for assignment in child.running_assignments()
+        if assignment.deferred_report is None
+    ]
+    cause = f"was killed: {child.kill_reason}" if child.killed else describe_exit(code)
     # A job is starved if another job was blocking the event loop when it timed out. It had no
     # chance to stop, so its timeout does not prove it guilty.
     starved = [
         assignment
         for assignment in running
-        if child.slots.starved(assignment.ticket) and len(running) > 1
+        if child.shared_records.was_event_loop_blocked(assignment.slot_index) and len(running) > 1
     ]
     # Likewise, no job can stop while one holds the GIL. The child then fails to acknowledge a
-    # timeout before `respond_by`. If that happened to only one job, that job is assumed to hold
+    # timeout before `response_deadline_ms`. If that happened to only one job, that job is assumed to hold
     # the GIL. If it happened to several, the culprit is unknown.
-    unresponsive = [assignment for assignment in running if assignment.respond_by <= now]
+    unresponsive = [assignment for assignment in running if assignment.response_deadline_ms <= now]
     gil_blocked = unresponsive if len(unresponsive) > 1 else []
     # Bystanders are jobs that were held up by another job.
-    child.had_bystanders |= bool(starved or gil_blocked)
-    may_be_caused_by_job = child.suspicious or bool(starved or gil_blocked) or not child.killed
-    findings = Findings([], [], [], may_be_caused_by_job, f"its process {cause}")
+    child.had_other_jobs_when_overdue |= bool(starved or gil_blocked)
+    may_be_caused_by_job = (
+        child.jobs_may_have_caused_kill or bool(starved or gil_blocked) or not child.killed
+    )
+    findings = CrashAnalysis([], [], [], may_be_caused_by_job, f"its process {cause}")
     for assignment in running:
         batch = assignment.batch
-        if must_stop(batch):
+        if is_canceled_or_expired(batch):
             findings.canceled.append(batch)
         elif assignment in gil_blocked:
-            timeout = TimeoutError(f"{batch.failure}; {_KEEPS_GIL}")
-            findings.interrupted.append(Interrupted(batch, timeout))
-        elif batch.failure is not None and assignment not in starved:
+            timeout = TimeoutError(f"{batch.forced_error}; {_KEEPS_GIL}")
+            findings.interrupted.append(InterruptedBatch(batch, timeout))
+        elif batch.forced_error is not None and assignment not in starved:
             # The job timed out by its own fault.
-            findings.guilty.append((batch, batch.failure))
-        elif findings.suspects and len(running) == 1 and not _may_share_blame(child, batch):
+            findings.failed.append((batch, batch.forced_error))
+        elif findings.job_may_be_cause and len(running) == 1 and not _may_share_blame(child, batch):
             # A job might have caused the end, and this one was running alone.
-            findings.guilty.append((batch, WorkerCrashed(f"the job's process {cause}")))
+            findings.failed.append((batch, WorkerCrashed(f"the job's process {cause}")))
         else:
             error = WorkerCrashed(
                 f"the process that ran this job and others {cause}; the job may not"
                 " be the cause, but it has only one attempt"
             )
-            findings.interrupted.append(Interrupted(batch, error))
+            findings.interrupted.append(InterruptedBatch(batch, error))
     return findings
 
 
 def describe_overdue(child: ChildHandle, overdue: Sequence[Assignment], now: int) -> str:
     """Returns the reason for ending a child whose `overdue` jobs did not stop in time. It
     preferably names a job that was not blocked by another."""
-    culprit = min(overdue, key=lambda assignment: child.slots.starved(assignment.ticket))
+    culprit = min(
+        overdue,
+        key=lambda assignment: child.shared_records.was_event_loop_blocked(assignment.slot_index),
+    )
     claim = culprit.batch.claims[0]
     other_cause = "its cancellation" if claim.canceled else "the loss of its lease"
-    reason = (
-        f"{claim} has not stopped after {'a timeout' if culprit.batch.failure else other_cause}"
-    )
-    if child.slots.starved(culprit.ticket):
+    reason = f"{claim} has not stopped after {'a timeout' if culprit.batch.forced_error else other_cause}"
+    if child.shared_records.was_event_loop_blocked(culprit.slot_index):
         return f"{reason}, because another job blocks the event loop"
-    if culprit.respond_by <= now and len(child.running()) > 1:
+    if culprit.response_deadline_ms <= now and len(child.running_assignments()) > 1:
         return f"{reason}; {_KEEPS_GIL}"
     return reason
 
@@ -117,10 +124,10 @@ def describe_overdue(child: ChildHandle, overdue: Sequence[Assignment], now: int
 def _may_share_blame(child: ChildHandle, batch: Batch) -> bool:
     """Returns whether the child was killed for memory use that might be due to another job, one
     that ended after this batch started."""
-    return child.over_memory and child.last_ended > (batch.began or 0)
+    return child.exceeded_memory_limit and child.last_batch_ended_at_ms > (batch.began_at or 0)
 
 
-def single_attempt(mq: BaseMQ, queues: Collection[str]) -> Collection[str]:
+def find_single_attempt_queues(mq: BaseMQ, queues: Collection[str]) -> Collection[str]:
     """Returns those of the named queues that never deliver a message twice. It sends a
     `WaitForMessages` request only because the response lists them.
 
@@ -138,7 +145,7 @@ def refresh_leases(renewer: Renewer, batches: Sequence[Batch]) -> bool:
     message in its own transaction. Returns whether every renewal got a response."""
     by_queue: dict[str, list[Claim]] = defaultdict(list)
     for batch in batches:
-        by_queue[batch.lane.queue] += live(batch)
+        by_queue[batch.lane.queue] += held_claims(batch)
     return all(
         renewer.renew(claims[at : at + MAX_RENEW_BATCH])
         for claims in by_queue.values()
@@ -155,8 +162,8 @@ def record_interrupted(mq: BaseMQ, batches: Sequence[Batch], reason: str) -> Non
     """
     with suppress(MqliteError):
         for batch in batches:
-            for claim in [claim for claim in live(batch) if claim.message.job_id]:
-                report = report_of(batch, claim.message, batch.ended, None)
+            for claim in [claim for claim in held_claims(batch) if claim.message.job_id]:
+                report = build_attempt_report(batch, claim.message, batch.ended_at_ms, None)
                 report.reason = reason
                 seq, token = claim.lease
                 with suppress(LockLost):
@@ -165,7 +172,7 @@ def record_interrupted(mq: BaseMQ, batches: Sequence[Batch], reason: str) -> Non
                     )
 
 
-def must_stop(batch: Batch) -> bool:
+def is_canceled_or_expired(batch: Batch) -> bool:
     """Returns whether the handler must stop, because its job was canceled or its lease has expired.
 
     A lease that the database refused to renew does not count: the handler may have completed the
@@ -173,11 +180,12 @@ def must_stop(batch: Batch) -> bool:
     """
     auto_renew = batch.lane.settings.auto_renew
     return all(
-        claim.canceled or (auto_renew and claim.state is ClaimState.LOST and not claim.refused)
+        claim.canceled
+        or (auto_renew and claim.state is ClaimState.LOST and not claim.renewal_refused)
         for claim in batch.claims
     )
 
 
-def live(batch: Batch) -> list[Claim]:
+def held_claims(batch: Batch) -> list[Claim]:
     """Returns the batch's claims that are still leased and unfinished."""
     return [claim for claim in batch.claims if claim.state is ClaimState.HELD]

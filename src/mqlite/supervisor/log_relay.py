@@ -15,7 +15,7 @@ from itertools import islice
 from typing import Any, Final
 
 from mqlite.clock import SystemClock
-from mqlite.receiver.job_records import ATTRIBUTES
+from mqlite.receiver.job_log_attributes import JOB_LOG_ATTRIBUTES
 from mqlite.runtime.locks import new_rlock
 from mqlite.supervisor import protocol
 from mqlite.supervisor.children import ChildHandle
@@ -31,7 +31,14 @@ _MAX_OFFERED: Final = 200
 """The maximum number of records in one offer."""
 _MAX_HELD: Final = 10_000
 """If more records than this are waiting, the oldest go to the fallback handler."""
-_COPIED_ATTRIBUTES: Final = ("created", "msecs", "process", "thread", "threadName", *ATTRIBUTES)
+_COPIED_ATTRIBUTES: Final = (
+    "created",
+    "msecs",
+    "process",
+    "thread",
+    "threadName",
+    *JOB_LOG_ATTRIBUTES,
+)
 
 _now: Final = SystemClock().elapsed
 _formatter: Final = logging.Formatter()
@@ -50,7 +57,7 @@ class _HeldRecord:
 
 
 class LogRelay(logging.Handler):
-    """A thread-safe log handler that holds records until `pump` finds a child for them.
+    """A thread-safe log handler that holds records until `offer_held_records` finds a child for them.
 
     The callbacks in `wakers` are called when a record arrives and none was held.
     """
@@ -69,7 +76,7 @@ class LogRelay(logging.Handler):
         self._awaited_until = 0
 
     @property
-    def busy(self) -> bool:
+    def has_held_records(self) -> bool:
         return bool(self._held)
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -81,7 +88,7 @@ class LogRelay(logging.Handler):
             for wake in self.wakers:
                 wake()
 
-    def pump(self, children: Iterable[ChildHandle], now: int) -> None:
+    def offer_held_records(self, children: Iterable[ChildHandle], now: int) -> None:
         """Offers the oldest records to the first of these children that can take them. Only one
         offer is awaited at a time, which preserves the order."""
         if not self._held:
@@ -99,16 +106,16 @@ class LogRelay(logging.Handler):
 
     def _can_take(self, child: ChildHandle) -> bool:
         ready = child.hello is not None and child.connected
-        return ready and not (child.dismissed or child in self._offers)
+        return ready and not (child.is_exiting_or_killed or child in self._offers)
 
-    def needs(self, child: ChildHandle, now: int, *, last: bool) -> bool:
-        """Returns whether the child must stay alive to write records. `last` means that no other
+    def needs_child(self, child: ChildHandle, now: int, *, is_last_child: bool) -> bool:
+        """Returns whether the child must stay alive to write records. `is_last_child` means that no other
         child will replace this one."""
-        if last and self._held and self._can_take(child):
+        if is_last_child and self._held and self._can_take(child):
             return True
         return child is self._awaited_child and now < self._awaited_until
 
-    def responded(self, child: ChildHandle, written: int) -> None:
+    def record_acknowledgement(self, child: ChildHandle, written: int) -> None:
         """Notes that the child has written the first `written` records of its offer. The others
         stay held for another offer. The caller passes 0 for a child that has ended."""
         with self._offers_lock:
@@ -163,7 +170,7 @@ def _serializable(value: Any) -> Any:
     return str(value).encode(errors="backslashreplace").decode()
 
 
-def write_offer(offer: protocol.LogRecords) -> int:
+def log_relayed_records(offer: protocol.LogRecords) -> int:
     """Runs in a child: logs the records until the offer expires, and returns how many it logged."""
     for written, each in enumerate(offer.records):
         if _now() >= offer.until:

@@ -21,7 +21,7 @@ import psutil
 
 from mqlite.runtime.locks import new_lock
 
-SOCKET_VARIABLE: Final = "MQLITE_CHILD_SOCKET"
+SOCKET_ENV_VAR: Final = "MQLITE_CHILD_SOCKET"
 _PATH_VARIABLE: Final = "MQLITE_CHILD_PATH"
 _BOOTSTRAP: Final = (
     f"import os, sys; sys.path[:] = os.environ.pop({_PATH_VARIABLE!r}).split(os.pathsep); "
@@ -52,7 +52,7 @@ class Process:
         flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
         command = [sys.executable, *flags, "-c", _BOOTSTRAP.format(entry)]
         environment = {**variables} | {
-            SOCKET_VARIABLE: str(child_socket.fileno()),
+            SOCKET_ENV_VAR: str(child_socket.fileno()),
             _PATH_VARIABLE: os.pathsep.join(map(str, sys.path)),
         }
         try:
@@ -72,8 +72,8 @@ class Process:
         """Returns the exit code, or None while the process runs."""
         return self._popen.poll()
 
-    def memory(self) -> int:
-        return memory_of(self.pid)
+    def resident_memory_bytes(self) -> int:
+        return resident_memory_bytes(self.pid)
 
     def has_descendants_since(self, seconds_ago: float) -> bool:
         since = time.time() - seconds_ago - 1  # a second's margin, as start times are coarse
@@ -114,7 +114,7 @@ def reap_orphans() -> None:
                 os.waitpid(ended.si_pid, os.WNOHANG)
 
 
-def memory_of(pid: int) -> int:
+def resident_memory_bytes(pid: int) -> int:
     """Returns the resident memory of a process in bytes, or 0 if it has ended."""
     with suppress(psutil.Error):
         return int(psutil.Process(pid).memory_info().rss)
@@ -169,7 +169,7 @@ if sys.platform == "win32":
             os.set_handle_inheritable(handle, True)
             popen = subprocess.Popen(
                 command,
-                env=environment | {SOCKET_VARIABLE: str(handle)},
+                env=environment | {SOCKET_ENV_VAR: str(handle)},
                 stdin=streams[0],
                 stdout=streams[1],
                 stderr=streams[2],
@@ -192,16 +192,16 @@ if sys.platform == "win32":
         return popen, job
 
     def adopt_socket() -> None:
-        """Runs in a child: reads the shared socket from the pipe in `SOCKET_VARIABLE`, and stores
+        """Runs in a child: reads the shared socket from the pipe in `SOCKET_ENV_VAR`, and stores
         the socket's handle there instead."""
-        handle = int(os.environ[SOCKET_VARIABLE])
+        handle = int(os.environ[SOCKET_ENV_VAR])
         with open(msvcrt.open_osfhandle(handle, os.O_RDONLY), "rb") as pipe:
-            os.environ[SOCKET_VARIABLE] = str(socket.fromshare(pipe.read()).detach())
+            os.environ[SOCKET_ENV_VAR] = str(socket.fromshare(pipe.read()).detach())
 
     def _end_group(pid: int, group_handle: Any) -> None:
         _kernel.CloseHandle(group_handle)
 
-    def end_own_group() -> None:
+    def kill_own_process_group() -> None:
         os._exit(1)
 
 else:
@@ -241,6 +241,6 @@ else:
             while os.getpid() == 1:
                 os.waitpid(-pid, 0)
 
-    def end_own_group() -> None:
+    def kill_own_process_group() -> None:
         """Runs in a child whose supervisor is gone: kills the child and its process group."""
         os.killpg(0, signal.SIGKILL)

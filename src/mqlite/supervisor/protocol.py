@@ -26,7 +26,7 @@ from mqlite.types.messages import OutMessage
 
 T = TypeVar("T")
 
-FieldValues = tuple[Any, ...]
+EncodedMessage = tuple[Any, ...]
 """The field values of a queue's message, without the handle through which it was received."""
 
 
@@ -54,7 +54,7 @@ class StartJobs(_Frame):
     """Run the handler of this queue once for each of the `jobs`: a ticket and its messages."""
 
     queue: str
-    jobs: list[tuple[int, list[FieldValues]]]
+    jobs: list[tuple[int, list[EncodedMessage]]]
     worker: WorkerStamp
 
 
@@ -63,7 +63,7 @@ class JudgeFrame(_Frame):
 
     queue: str
     ticket: int
-    messages: list[FieldValues]
+    messages: list[EncodedMessage]
     error: tuple[str, str]
 
 
@@ -92,7 +92,7 @@ class Report(_Frame):
 
     queue: str
     error: tuple[str, str]
-    message: FieldValues | None
+    message: EncodedMessage | None
 
 
 class CutOff(_Frame):
@@ -153,7 +153,7 @@ class Declared(msgspec.Struct):
     reports: bool
 
     @classmethod
-    def of(cls, name: str, settings: ReceiverSettings, *, routed: bool) -> Declared:
+    def from_settings(cls, name: str, settings: ReceiverSettings, *, routed: bool) -> Declared:
         """Describes a handler. `routed` says that the handler and its retry rules are chosen for
         each message. The supervisor cannot make that choice, so a child must decide each
         failure."""
@@ -176,7 +176,7 @@ class Hello(_Frame):
     pool: PoolSettings
     store: Any
 
-    def same_work(self, other: Hello) -> bool:
+    def has_same_queues_and_pool(self, other: Hello) -> bool:
         return (self.queues, self.pool) == (other.queues, other.pool)
 
 
@@ -188,7 +188,7 @@ class Failed(_Frame):
     unavailable: str = ""
 
 
-Decision = tuple[str, dict[str, Any]]
+EncodedOutcome = tuple[str, dict[str, Any]]
 """An outcome: the name of its class, and its attributes."""
 
 
@@ -196,7 +196,7 @@ class Result(msgspec.Struct, array_like=True):
     """How one message of a batch is to be settled. `raised` describes the handler's exception."""
 
     token: str
-    outcome: Decision
+    outcome: EncodedOutcome
     result: bytes | None
     reply: OutMessage | None
     raised: ExceptionDetails | None
@@ -251,7 +251,7 @@ class SettledFrame(_Frame):
     is true if the message became a dead letter."""
 
     token: str
-    outcome: Decision | None
+    outcome: EncodedOutcome | None
     dead: bool
 
 
@@ -295,12 +295,12 @@ _MESSAGE_FIELD_COUNT: Final = len(BaseMessage.__struct_fields__)
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
-def frame(message: ToChild | ToSupervisor) -> bytes:
+def encode_frame(message: ToChild | ToSupervisor) -> bytes:
     data = _encode(message)
     return len(data).to_bytes(_HEADER_BYTES) + data
 
 
-class Frames(Generic[T]):
+class FrameDecoder(Generic[T]):
     """Splits a stream of bytes into frames, and decodes them as the type `kind`."""
 
     def __init__(self, kind: Any) -> None:
@@ -317,11 +317,11 @@ class Frames(Generic[T]):
             yield self._decode(body)
 
 
-def fields_of(message: BaseMessage) -> FieldValues:
+def encode_message(message: BaseMessage) -> EncodedMessage:
     return msgspec.structs.astuple(message)[:_MESSAGE_FIELD_COUNT]
 
 
-def message_of(fields: FieldValues) -> Message:
+def decode_message(fields: EncodedMessage) -> Message:
     return Message(*fields)
 
 
@@ -341,7 +341,7 @@ _OUTCOME_ATTRIBUTES: Final = {
 reply, and `counted_as` is a class constant."""
 
 
-def decision_of(outcome: Outcome) -> Decision:
+def encode_outcome(outcome: Outcome) -> EncodedOutcome:
     """Encodes an outcome. An application's subclass is encoded as the built-in outcome that it
     derives from."""
     name = next(name for name, kind in _OUTCOMES.items() if isinstance(outcome, kind))
@@ -351,20 +351,20 @@ def decision_of(outcome: Outcome) -> Decision:
     return name, values
 
 
-def outcome_of(decision: Decision) -> Outcome:
-    """Rebuilds an outcome from `decision_of`, without calling its constructor."""
+def decode_outcome(decision: EncodedOutcome) -> Outcome:
+    """Rebuilds an outcome from `encode_outcome`, without calling its constructor."""
     kind = _OUTCOMES[decision[0]]
     outcome = kind.__new__(kind)
     vars(outcome).update(decision[1])
     return outcome
 
 
-def error_fields(error: BaseException) -> tuple[str, str]:
+def encode_error(error: BaseException) -> tuple[str, str]:
     """Returns an error's class name and text, the form in which frames carry it."""
     return type(error).__name__, str(error)
 
 
-def error_of(fields: tuple[str, str]) -> Exception:
+def decode_error(fields: tuple[str, str]) -> Exception:
     """Rebuilds one of mqlite's errors or a TimeoutError from its class name and text. Other errors
     become MqliteError."""
     name, text = fields

@@ -18,7 +18,7 @@ from typing import Final
 
 from mqlite.runtime.locks import new_lock
 
-CAPACITY: Final = 32_768
+SLOT_COUNT: Final = 32_768
 """The number of slots, and of entries in the ring buffer."""
 
 # The memory is an array of 64-bit integers: the slots, then a ring buffer, then two flags.
@@ -40,7 +40,7 @@ _MEMORY: Final = 6
 _STARVED: Final = 7
 """1 if another task occupied the event loop when the handler timed out."""
 _FIELDS_PER_SLOT: Final = 8
-_RING: Final = _FIELDS_PER_SLOT * CAPACITY
+_RING: Final = _FIELDS_PER_SLOT * SLOT_COUNT
 """The offset of a ring buffer of plain completions: attempts that succeeded without a result.
 
 Each entry is one integer, so that it is written atomically. Its low `_TICKET_BITS` bits hold
@@ -48,25 +48,25 @@ Each entry is one integer, so that it is written atomically. Its low `_TICKET_BI
 marks an empty entry.
 """
 _TICKET_BITS: Final = 16
-_POLLED: Final = _RING + CAPACITY
+_POLLED: Final = _RING + SLOT_COUNT
 """The offset of the flag that says that the supervisor is polling the ring buffer."""
 _DRAINING: Final = _POLLED + 1
 """The offset of the flag that says that the worker is shutting down."""
 _SIZE: Final = 8 * (_DRAINING + 1)
 _WRITE_VISIBILITY_S: Final = 0.001
-"""How long to wait until the other process can be assumed to see a write; see `Slots.revoke`."""
+"""How long to wait until the other process can be assumed to see a write; see `SharedBatchSlots.revoke`."""
 
 
-class Slots:
+class SharedBatchSlots:
     """Creates the shared memory, or opens it by `name`: an inherited file descriptor, or a tag on
     Windows."""
 
     def __init__(self, name: int | str | None = None) -> None:
-        self.name = _create() if name is None else name
+        self.memory_handle = _create() if name is None else name
         if sys.platform == "win32":
-            self._memory = mmap.mmap(-1, _SIZE, str(self.name))
+            self._memory = mmap.mmap(-1, _SIZE, str(self.memory_handle))
         else:
-            self._memory = mmap.mmap(int(self.name), _SIZE)
+            self._memory = mmap.mmap(int(self.memory_handle), _SIZE)
         self._numbers = memoryview(self._memory).cast("q")
         self._free_tickets: list[int] = []
         self._next_unused_ticket = 0
@@ -75,17 +75,17 @@ class Slots:
         supervisor)."""
         self._ring_lock = new_lock()
 
-    def close_name(self) -> None:
+    def close_descriptor(self) -> None:
         """Closes the file descriptor once it is no longer needed to open the memory. The mapping
         stays valid."""
-        if isinstance(self.name, int):
-            os.close(self.name)
+        if isinstance(self.memory_handle, int):
+            os.close(self.memory_handle)
 
     @property
     def free_count(self) -> int:
-        return CAPACITY - self._next_unused_ticket + len(self._free_tickets)
+        return SLOT_COUNT - self._next_unused_ticket + len(self._free_tickets)
 
-    def take(self, deadline: int) -> int:
+    def allocate(self, deadline: int) -> int:
         """Allocates a slot and returns its ticket, which stays in use until the child has reported
         on it. `deadline` is the end of the batch's lease."""
         if self._free_tickets:
@@ -104,7 +104,9 @@ class Slots:
     def free(self, ticket: int) -> None:
         self._free_tickets.append(ticket)
 
-    def begin(self, ticket: int, now: int, timeout_ms: int, once: bool, max_attempts: int) -> bool:
+    def try_record_start(
+        self, ticket: int, now: int, timeout_ms: int, once: bool, max_attempts: int
+    ) -> bool:
         """Records the start, in the child, right before it calls the handler. Returns False if the
         batch was revoked."""
         numbers, offset = self._numbers, ticket * _FIELDS_PER_SLOT
@@ -116,32 +118,32 @@ class Slots:
             return False
         return True
 
-    def finish(self, ticket: int, ended: int) -> bool:
+    def try_report_completion(self, ticket: int, ended: int) -> bool:
         """Reports a plain completion from the child, without a system call. Returns False if the
         supervisor is not polling the ring buffer."""
         if not self._numbers[_POLLED]:
             return False
         with self._ring_lock:
             self._numbers[_RING + self._ring_index] = (ended << _TICKET_BITS) | (ticket + 1)
-            self._ring_index = (self._ring_index + 1) % CAPACITY
+            self._ring_index = (self._ring_index + 1) % SLOT_COUNT
         return True
 
-    def set_polled(self, polled: bool) -> None:
+    def set_supervisor_polling(self, polled: bool) -> None:
         self._numbers[_POLLED] = polled
 
     @property
     def draining(self) -> bool:
         return bool(self._numbers[_DRAINING])
 
-    def note_drain(self) -> None:
+    def mark_draining(self) -> None:
         self._numbers[_DRAINING] = 1
 
-    def finished(self) -> Iterator[tuple[int, int]]:
+    def drain_completions(self) -> Iterator[tuple[int, int]]:
         """Yields the ticket and end time of each new completion, in the supervisor."""
         numbers = self._numbers
         while number := numbers[_RING + self._ring_index]:
             numbers[_RING + self._ring_index] = 0
-            self._ring_index = (self._ring_index + 1) % CAPACITY
+            self._ring_index = (self._ring_index + 1) % SLOT_COUNT
             ended, ticket = divmod(number, 1 << _TICKET_BITS)
             yield ticket - 1, ended
 
@@ -149,53 +151,53 @@ class Slots:
         """Revokes batches, and returns the tickets of those that have not started and now never
         will.
 
-        The child may be calling `begin` at the same moment. This method writes `_REVOKED` and then
-        reads `_BEGAN`, while `begin` does the reverse, so at least one side sees the other's write.
+        The child may be calling `try_record_start` at the same moment. This method writes `_REVOKED` and then
+        reads `_BEGAN`, while `try_record_start` does the reverse, so at least one side sees the other's write.
         The sleep substitutes for a memory barrier, which Python lacks.
         """
         for ticket in tickets:
             self._numbers[ticket * _FIELDS_PER_SLOT + _REVOKED] = 1
         if tickets:
             time.sleep(_WRITE_VISIBILITY_S)
-        return [ticket for ticket in tickets if not self.began(ticket)]
+        return [ticket for ticket in tickets if not self.started_at(ticket)]
 
-    def began(self, ticket: int) -> int:
+    def started_at(self, ticket: int) -> int:
         """Returns when the handler started, or 0 if it has not."""
         return self._numbers[ticket * _FIELDS_PER_SLOT + _BEGAN]
 
     def timeout_ms(self, ticket: int) -> int:
         return self._numbers[ticket * _FIELDS_PER_SLOT + _TIMEOUT]
 
-    def once(self, ticket: int) -> bool:
+    def is_at_most_once(self, ticket: int) -> bool:
         """Returns whether the job must never be started twice."""
         return bool(self._numbers[ticket * _FIELDS_PER_SLOT + _ONCE])
 
-    def note_memory(self, ticket: int, size: int) -> None:
-        """Records the child's memory use. The child calls this before `begin`."""
+    def set_memory_bytes_at_start(self, ticket: int, size: int) -> None:
+        """Records the child's memory use. The child calls this before `try_record_start`."""
         self._numbers[ticket * _FIELDS_PER_SLOT + _MEMORY] = size
 
-    def memory(self, ticket: int) -> int:
+    def memory_bytes_at_start(self, ticket: int) -> int:
         """Returns the child's memory use before the handler started. It is recorded only with a
         memory limit."""
         return self._numbers[ticket * _FIELDS_PER_SLOT + _MEMORY]
 
-    def note_starved(self, ticket: int) -> None:
+    def mark_event_loop_blocked(self, ticket: int) -> None:
         """Records, in the child, that another task occupied the event loop when the handler timed
         out."""
         self._numbers[ticket * _FIELDS_PER_SLOT + _STARVED] = 1
 
-    def starved(self, ticket: int) -> bool:
+    def was_event_loop_blocked(self, ticket: int) -> bool:
         """Returns whether another task occupied the event loop when the handler timed out."""
         return bool(self._numbers[ticket * _FIELDS_PER_SLOT + _STARVED])
 
     def max_attempts(self, ticket: int) -> int:
         return self._numbers[ticket * _FIELDS_PER_SLOT + _MAX_ATTEMPTS]
 
-    def deadline(self, ticket: int) -> int:
+    def lease_deadline(self, ticket: int) -> int:
         """Returns the time until which the lease is known to be valid."""
         return self._numbers[ticket * _FIELDS_PER_SLOT + _DEADLINE]
 
-    def extend(self, ticket: int, deadline: int) -> None:
+    def set_lease_deadline(self, ticket: int, deadline: int) -> None:
         """Records the lease's new end after a renewal."""
         self._numbers[ticket * _FIELDS_PER_SLOT + _DEADLINE] = deadline
 

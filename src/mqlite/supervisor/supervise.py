@@ -1,7 +1,7 @@
 """The entry points of the supervisor, the worker's process whose children run the handlers.
 
 `start_child` starts the first child, which reports the application's queues. `Supervisor.run` then
-runs the dispatcher (a `Run`), which receives messages for all children.
+runs the dispatcher (a `Dispatcher`), which receives messages for all children.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ import msgspec
 
 from mqlite.clock import SystemClock
 from mqlite.errors import MqliteError, Unavailable
-from mqlite.receiver.dispatcher.run_loop import Run
+from mqlite.receiver.dispatcher.run_loop import Dispatcher
 from mqlite.receiver.dispatcher.timers import Timer
-from mqlite.receiver.frontend.shutdown import watch_here
-from mqlite.receiver.logins import LOGIN_RETRY_MS, LoginWatch
+from mqlite.receiver.frontend.shutdown import run_with_watchdog_on_this_thread
+from mqlite.receiver.logins import LOGIN_RETRY_MS, LoginRefusalTracker
 from mqlite.receiver.reports import Counts, log
 from mqlite.supervisor import protocol
 from mqlite.supervisor.child_selector import ChildSelector
 from mqlite.supervisor.children import ChildHandle, ChildOptions
 from mqlite.supervisor.log_relay import LogRelay
 from mqlite.supervisor.monitor import Monitor
-from mqlite.supervisor.pool import ChildPool, Offenders, SharedByPools
+from mqlite.supervisor.pool import ChildPool, CrashedMessageKeys, SharedByPools
 from mqlite.supervisor.processes import describe_exit
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 _POLL_S: Final = 0.2
 _EXIT_S: Final = 10
-"""How long `dismiss` waits for a child to exit before it kills the child."""
+"""How long `stop_unused_child` waits for a child to exit before it kills the child."""
 _GC_THRESHOLD: Final = 50_000
 
 
@@ -43,7 +43,7 @@ class StartFailed(MqliteError):
     """A child has ended before it was ready."""
 
 
-def start_child(options: ChildOptions, relay: LogRelay, *, joins: bool) -> ChildHandle:
+def start_child(options: ChildOptions, relay: LogRelay, *, worker_is_running: bool) -> ChildHandle:
     """Starts a child and waits until it is ready. Retries while the database is locked. Raises
     StartFailed.
 
@@ -52,7 +52,7 @@ def start_child(options: ChildOptions, relay: LogRelay, *, joins: bool) -> Child
     """
     while True:
         try:
-            return _start_child(options, relay, joins)
+            return _start_child(options, relay, worker_is_running)
         except Unavailable as error:
             log.warning("waiting to start: %s", error)
             # No child is ready yet, so let the held log records go to stderr sooner.
@@ -61,7 +61,7 @@ def start_child(options: ChildOptions, relay: LogRelay, *, joins: bool) -> Child
 
 def _start_child(options: ChildOptions, relay: LogRelay, joins: bool) -> ChildHandle:
     try:
-        child = ChildHandle(options, SystemClock().elapsed(), joins=joins)
+        child = ChildHandle(options, SystemClock().elapsed(), joins_running_worker=joins)
     except OSError as error:
         raise StartFailed(f"cannot start a process: {error}") from None
     try:
@@ -80,7 +80,7 @@ def _wait_for_hello(child: ChildHandle, relay: LogRelay) -> None:
             child.flush()
             # No child is ready to take log records. This call only writes to stderr those records
             # that have waited too long.
-            relay.pump((), SystemClock().elapsed())
+            relay.offer_held_records((), SystemClock().elapsed())
             selector.select(_POLL_S)
             code = child.process.poll()
             for message in child.read():
@@ -90,7 +90,7 @@ def _wait_for_hello(child: ChildHandle, relay: LogRelay) -> None:
                     raise StartFailed(message.reason)
                 if isinstance(message, protocol.Hello):
                     child.hello = message
-                    child.greet(SystemClock().elapsed())  # marks the child as ready
+                    child.mark_ready(SystemClock().elapsed())  # marks the child as ready
                     return
             if code is not None:
                 raise StartFailed(f"the worker's process {describe_exit(code)} as it started")
@@ -99,7 +99,7 @@ def _wait_for_hello(child: ChildHandle, relay: LogRelay) -> None:
                 time.sleep(_POLL_S / 10)
 
 
-def dismiss(child: ChildHandle) -> None:
+def stop_unused_child(child: ChildHandle) -> None:
     """Ends a child from `start_child` that no `ChildPool` has taken over."""
     child.send(protocol.Exit())
     until = time.monotonic() + _EXIT_S
@@ -120,16 +120,16 @@ class Supervisor:
         self._relay = relay
         self._options = options
         self._processes = processes
-        self._runs: list[Run] = []
-        self._offenders: Offenders = {}
+        self._runs: list[Dispatcher] = []
+        self._offenders: CrashedMessageKeys = {}
         """The messages that have crashed a child, and therefore run in a process of their own."""
 
     def run(
         self,
         mq: BaseMQ,
         first: ChildHandle,
-        follow: Callable[[Any], bool],
-        show: Callable[[], float] | None = None,
+        adopt_connection_settings: Callable[[Any], bool],
+        show_status: Callable[[], float] | None = None,
     ) -> bool:
         """Runs until a signal or a permanent error. Returns whether every handler finished, or
         raises the error.
@@ -137,10 +137,10 @@ class Supervisor:
         `first` is the child from `start_child`. If a later child declares other handlers, this
         raises Redeclared, and can be called again with a new child.
 
-        `follow` is called with each new child's connection settings. It makes the supervisor use
+        `adopt_connection_settings` is called with each new child's connection settings. It makes the supervisor use
         that child's credentials, and returns False if the child uses another database.
 
-        `show` is called periodically to display the status, and returns the number of seconds
+        `show_status` is called periodically to display the status, and returns the number of seconds
         until its next call.
         """
         assert first.hello is not None
@@ -150,29 +150,41 @@ class Supervisor:
         # own objects, which form few cycles.
         gc.freeze()
         gc.set_threshold(_GC_THRESHOLD)
-        start_ms = first.ready_at - first.started
+        start_ms = first.ready_at - first.started_at
         # If the database refuses the login, only a new child can read new credentials. So before
         # giving up, allow enough time for a few children to start.
-        login = LoginWatch(LOGIN_RETRY_MS + 3 * start_ms)
+        login = LoginRefusalTracker(LOGIN_RETRY_MS + 3 * start_ms)
         selector = ChildSelector()
         shared = SharedByPools(
-            self._offenders, self._stop, selector, self._relay, login, follow, start_ms
+            self._offenders,
+            self._stop,
+            selector,
+            self._relay,
+            login,
+            adopt_connection_settings,
+            start_ms,
         )
-        # The dispatcher sleeps on its `bell`. That is the selector, so a child's report wakes it.
+        # The dispatcher sleeps on its `wakeup_event`. That is the selector, so a child's report wakes it.
         pools = [ChildPool(mq, first.hello, shared) for _ in range(self._processes or 1)]
-        run = Run(mq, [p.group for p in pools], wait_for_queues=True, login=login, bell=selector)
+        run = Dispatcher(
+            mq, [p.group for p in pools], wait_for_queues=True, login=login, wakeup_event=selector
+        )
         self._runs.append(run)
         monitors = []
         for pool in pools:
-            pool.run = run
+            pool.dispatcher = run
             monitor = Monitor(pool, self._options, mq.clock, first if pool is pools[0] else None)
             pool.monitor = monitor
             monitors.append(monitor)
-        if show is not None:
-            timer: Timer = run.watchdog.add(lambda now: timer.due_in(show()))
+        if show_status is not None:
+            timer: Timer = run.watchdog.add(
+                lambda now: timer.schedule_within_seconds(show_status())
+            )
             timer.wake()
         try:
-            return watch_here(run)  # starts the dispatcher, and waits for its end
+            return run_with_watchdog_on_this_thread(
+                run
+            )  # starts the dispatcher, and waits for its end
         finally:
             for monitor in monitors:
                 monitor.close()

@@ -12,27 +12,27 @@ from mqlite.engine.names import check_name
 from mqlite.errors import InvalidArgument, PermissionDenied
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.frontend.lifecycle_hooks import Hooks
-from mqlite.receiver.options import MAX_CONCURRENCY, RunOptions, read_options
+from mqlite.receiver.options import MAX_CONCURRENCY, RunOptions, validate_receiver_options
 from mqlite.receiver.outcomes import H
 from mqlite.receiver.reports import log
 from mqlite.receiver.routes import Route
-from mqlite.receiver.signatures import is_async, is_generator, signature_of
+from mqlite.receiver.signatures import effective_signature, is_async, is_generator
 from mqlite.requests import checks, jobs
-from mqlite.requests.base import RequestSteps
+from mqlite.requests.base import RequestGenerator
 from mqlite.requests.queues import list_queues
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.tasks import periodic, unattended
 from mqlite.tasks.arguments import UnknownParameter
-from mqlite.tasks.connection import AppConnection, AppLocation, create_queues
-from mqlite.tasks.execution import DEFAULT_UNKNOWN_WAIT, UnknownTasks, route_of
+from mqlite.tasks.connection import AppConnection, AppLocation, create_missing_queues
+from mqlite.tasks.execution import DEFAULT_UNKNOWN_WAIT, UnknownTasks, build_task_route
 from mqlite.tasks.names import Declaration, default_name
 from mqlite.tasks.options import (
     DEFAULT_QUEUE,
     AppOptions,
     TaskBehavior,
     TaskOptions,
-    warn,
-    warn_of_unused,
+    warn_at_user_code,
+    warn_of_ineffective_options,
 )
 from mqlite.tasks.rules import TaskRules
 from mqlite.tasks.task import PreparedJob, Task, TaskJob
@@ -106,16 +106,16 @@ class App:
         max_result_bytes: int | None = None,
         **defaults: Unpack[AppOptions],
     ) -> None:
-        checks.check_known(defaults, AppOptions, "option")
+        checks.check_known_keys(defaults, AppOptions, "option")
         # Validate the defaults now, by building the rules of a dummy task.
         TaskRules("app", lambda: None, cast(TaskBehavior, defaults))
         self._connection = AppConnection(location, token, schema, max_result_bytes)
         self._defaults = defaults
-        self._include = checks.collection(include, "include")
+        self._include = checks.validate_collection(include, "include")
         self._unknown = UnknownTasks(unknown_wait, "unknown_wait")
         """Decides what happens to a job whose task or parameters this worker does not know."""
         self._queues = dict.fromkeys(
-            _validated_name(q, "queue") for q in checks.collection(queues, "queues")
+            _validated_name(q, "queue") for q in checks.validate_collection(queues, "queues")
         )
         """The queue names, as an ordered set."""
         self._tasks: dict[str, Task[..., Any, Any]] = {}
@@ -126,14 +126,14 @@ class App:
         """For each task name, the handler that workers call, with its timeout and retry rules."""
         self._aliases: dict[str, str] = {}
         """Maps each alias to its task's name."""
-        self._concurrency = checks.integer(concurrency, "concurrency", 1, MAX_CONCURRENCY)
-        self._strict_order = checks.flag(strict_order, "strict_order")
+        self._concurrency = checks.validate_integer(concurrency, "concurrency", 1, MAX_CONCURRENCY)
+        self._strict_order = checks.validate_bool(strict_order, "strict_order")
         self._weights: dict[str, int] = {**queues} if isinstance(queues, Mapping) else {}
         for queue, weight in self._weights.items():
-            read_options(queue, {"weight": weight})  # only to validate the weight
+            validate_receiver_options(queue, {"weight": weight})  # only to validate the weight
         if strict_order and len({*self._weights.values()}) > 1:
-            warn("the weights of queues have no effect with strict_order")
-        warn_of_unused(defaults)
+            warn_at_user_code("the weights of queues have no effect with strict_order")
+        warn_of_ineffective_options(defaults)
         self._hooks = Hooks()
         self._running: Workers | None = None
         """The workers of the latest `run` or `arun`, for `stop`."""
@@ -183,10 +183,10 @@ class App:
 
         Raises InvalidArgument.
         """
-        checks.check_known(options, TaskOptions, "option")
-        warn_of_unused(options)
+        checks.check_known_keys(options, TaskOptions, "option")
+        warn_of_ineffective_options(options)
         if "timezone" in options and "cron" not in options:
-            warn("timezone has no effect without cron")
+            warn_at_user_code("timezone has no effect without cron")
         merged = cast(TaskOptions, {**self._defaults, **options})
         if function is None:
             return lambda function: self._declare(function, merged)
@@ -234,7 +234,7 @@ class App:
 
     def get_job(self, id: str | UUID) -> TaskJob[Any]:
         """Return the `TaskJob` with this id, whichever task it belongs to."""
-        return TaskJob(self, checks.job_id(id, "id"))
+        return TaskJob(self, checks.validate_job_id(id, "id"))
 
     def on_child_start(self, hook: H) -> H:
         """Call the decorated function in each worker process, before its first job."""
@@ -297,7 +297,7 @@ class App:
         if is_generator(function):
             raise InvalidArgument("a task must not be a generator: calling it would do nothing")
         try:
-            signature_of(function)
+            effective_signature(function)
         except (TypeError, ValueError) as error:
             raise InvalidArgument(
                 f"cannot read the parameters of this task ({error}); call it from a plain function"
@@ -309,7 +309,7 @@ class App:
         self._check_name_available(name, declaration, options)
         aliases = self._validated_aliases(name, options.get("aliases", ()))
         queue = _validated_name(options.get("queue", DEFAULT_QUEUE), "queue")
-        priority = checks.integer(
+        priority = checks.validate_integer(
             options.get("priority", 0), "priority", -MAX_PRIORITY, MAX_PRIORITY
         )
         task: Task[..., Any, Any] = Task(
@@ -320,11 +320,11 @@ class App:
             try:
                 args, kwargs = task._arguments.decode(message.body, message.properties)
             except UnknownParameter as error:
-                raise self._unknown.outcome(message, str(error)) from None
+                raise self._unknown.postpone_or_reject(message, str(error)) from None
             return function(*args, **kwargs)
 
-        self._routes[name] = route_of(
-            task._rules, call, is_async=is_async(function), decode=self._decode_result
+        self._routes[name] = build_task_route(
+            task._rules, call, is_async=is_async(function), decode_result=self._decode_result
         )
         self._tasks[name] = task
         self._aliases |= dict.fromkeys(aliases, name)
@@ -340,16 +340,16 @@ class App:
         if name not in self._declarations:
             return
         earlier, earlier_options = self._declarations[name]
-        if declaration.replaces(earlier):
+        if declaration.is_newer_version_of(earlier):
             return
-        if not declaration.is_same(earlier):
+        if not declaration.has_same_callable(earlier):
             raise InvalidArgument(
                 f"there is already a task {name!r}; give one of them another name="
             )
         if changed := [
             key for key in _WORKER_SIDE_OPTIONS if options.get(key) != earlier_options.get(key)
         ]:
-            warn(
+            warn_at_user_code(
                 f"task {name!r} is declared again with another {changed[0]}, which now applies to all"
                 " its jobs; to keep both, give one of them another name="
             )
@@ -357,7 +357,9 @@ class App:
     def _validated_aliases(self, name: str, option: str | Iterable[str]) -> list[str]:
         """Returns the validated aliases. Raises InvalidArgument if a name would refer to two
         tasks."""
-        candidates = [option] if isinstance(option, str) else checks.collection(option, "aliases")
+        candidates = (
+            [option] if isinstance(option, str) else checks.validate_collection(option, "aliases")
+        )
         aliases = [_validated_name(alias, "aliases") for alias in candidates]
         for each in (name, *aliases):
             # The task to which `each` refers so far. An unused name counts as this task's own.
@@ -379,7 +381,7 @@ class App:
         uses_loop = any(is_async(route.handler) for route in self._routes.values())
         # If the whole worker is killed, a prefetched job loses an attempt without having started.
         # So do not prefetch if any task has only one attempt.
-        prefetch = all(route.repeatable for route in self._routes.values())
+        prefetch = all(route.may_restart_after_crash for route in self._routes.values())
         for queue in self.queues:
             options: RunOptions = {"concurrency": self._concurrency}
             if queue in self._weights:
@@ -394,13 +396,13 @@ class App:
         (None if the command should open one itself). `endpoint` and `token` come from that
         command's flags and environment."""
         self._running = self._workers()
-        return self._running, self._connection.opener(endpoint, token)
+        return self._running, self._connection.worker_handle_opener(endpoint, token)
 
-    def _start(self, mq: MQ | AsyncMQ) -> RequestSteps[None]:
+    def _start(self, mq: MQ | AsyncMQ) -> RequestGenerator[None]:
         """Yields the requests that a worker makes when it starts."""
-        self._connection.adopt(mq)
+        self._connection.use_worker_handle(mq)
         yield from self._create_queues_and_schedules()
-        yield from unattended.check_other_queues(self.queues)
+        yield from unattended.warn_of_unserved_queues(self.queues)
 
     def _route(self, message: BaseMessage) -> Route:
         """Returns the handler for a message, whose subject is the task's name."""
@@ -420,7 +422,7 @@ class App:
         for module in self._include:
             import_module(module)
 
-    def _check_delivery_limits(self) -> RequestSteps[None]:
+    def _check_delivery_limits(self) -> RequestGenerator[None]:
         """Warns if a queue, such as one created by hand, allows fewer deliveries than a task has
         attempts."""
         try:
@@ -430,24 +432,26 @@ class App:
         except PermissionDenied:
             return
         for task in self._tasks.values():
-            if (attempts := task._rules.retry.attempts) > max_deliveries.get(task.queue, attempts):
+            if (attempts := task._rules.retry_policy.max_attempts) > max_deliveries.get(
+                task.queue, attempts
+            ):
                 log.warning(
                     "task %s has %d attempts, but queue %r allows only %d; raise its max_delivery_count",
                     *(task.name, attempts, task.queue, max_deliveries[task.queue]),
                 )
 
-    def _create_queues_and_schedules(self) -> RequestSteps[None]:
+    def _create_queues_and_schedules(self) -> RequestGenerator[None]:
         """Yields the requests that create the app's queues and schedules."""
-        yield from create_queues(self.queues)
+        yield from create_missing_queues(self.queues)
         yield from self._check_delivery_limits()
         schedules = {
-            (task.queue, task.name): task._rules.schedule(task.priority)
+            (task.queue, task.name): task._rules.build_schedule(task.priority)
             for task in self._tasks.values()
             if task._rules.cron
         }
         try:
             known = {*self._tasks, *self._aliases}
-            yield from periodic.establish(schedules, self.queues, known.__contains__)
+            yield from periodic.sync_schedules(schedules, self.queues, known.__contains__)
         except PermissionDenied:
             if schedules:
                 log.warning(
@@ -457,7 +461,7 @@ class App:
 
 
 def _validated_name(name: str, field: str) -> str:
-    check_name(checks.text(name, field), field)
+    check_name(checks.validate_text(name, field), field)
     return name
 
 

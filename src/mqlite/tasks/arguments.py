@@ -16,22 +16,27 @@ import msgspec
 from mqlite.errors import InvalidArgument
 from mqlite.receiver.outcomes import InvalidPayload
 from mqlite.receiver.signatures import (
-    POSITIONAL,
-    declared_signature,
+    POSITIONAL_KINDS,
+    effective_signature,
     is_wrapped,
-    resolved,
-    returned,
-    signature_of,
+    resolve_annotation,
+    return_type_of,
+    undecorated_signature,
 )
-from mqlite.runtime.text_input import without_bom
-from mqlite.serialization.decoders import annotation_decoder, describe_mismatch
-from mqlite.serialization.encoders import check_size, checked_json, refuse_oversized, to_json
-from mqlite.types.limits import MAX_MESSAGE_BYTES
+from mqlite.runtime.text_input import to_utf8_without_bom
+from mqlite.serialization.decoders import describe_mismatch, make_annotation_decoder
+from mqlite.serialization.encoders import (
+    check_estimated_size,
+    check_json_round_trip,
+    check_size,
+    to_json,
+)
+from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
 
 Decode = Callable[[bytes], Any]
 _Call = tuple[tuple[Any, ...], dict[str, Any]]
 
-POSITIONAL_COUNT: Final = "mqlite.positional"
+POSITIONAL_COUNT_PROPERTY: Final = "mqlite.positional"
 """The message property that says how many arguments of a decorated task were passed by position.
 
 The body stores arguments by name. But a decorator's wrapper can tell `args` from `kwargs`, so the
@@ -69,7 +74,7 @@ class _ParameterCodec(NamedTuple):
     """Whether the parameter has an annotation other than `Any` that could be resolved."""
 
 
-class Arguments:
+class ArgumentCodec:
     """Encodes and decodes the arguments and the result of one task."""
 
     def __init__(self, task: str, function: Callable[..., Any]) -> None:
@@ -77,13 +82,15 @@ class Arguments:
         self._function = function
         self._wrapped = is_wrapped(function)
         """Whether a decorator has wrapped the function."""
-        self._outer_parameters = _Parameters(task, function, signature_of(function, lenient=True))
+        self._outer_parameters = _Parameters(
+            task, function, effective_signature(function, lenient=True)
+        )
         """The parameters of the function as it is called, with its decorators applied."""
-        self._inner_parameters = _Parameters(task, function, declared_signature(function))
+        self._inner_parameters = _Parameters(task, function, undecorated_signature(function))
         """The parameters of the undecorated function."""
 
     def encode(
-        self, args: Sequence[Any], kwargs: Mapping[str, Any], limit: Callable[[], int]
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], get_max_body_bytes: Callable[[], int]
     ) -> tuple[bytes, dict[str, str]]:
         """Returns the body and the properties of the message. `limit` returns the maximum body
         size.
@@ -91,17 +98,17 @@ class Arguments:
         Raises TypeError as a direct call would, MessageTooLarge, or InvalidArgument for a value
         that would not arrive unchanged.
         """
-        body = self._outer_parameters.encode(args, kwargs, limit)
-        return body, {POSITIONAL_COUNT: str(len(args))} if self._wrapped else {}
+        body = self._outer_parameters.encode(args, kwargs, get_max_body_bytes)
+        return body, {POSITIONAL_COUNT_PROPERTY: str(len(args))} if self._wrapped else {}
 
     def decode(self, data: bytes, properties: dict[str, str]) -> _Call:
         """Returns the call's args and kwargs. Raises InvalidPayload or UnknownParameter, neither of
         which quotes a value."""
         try:
-            body = _read_body(without_bom(data) or b"{}")
+            body = _read_body(to_utf8_without_bom(data) or b"{}")
         except _DECODE_ERRORS as error:
             raise InvalidPayload(describe_mismatch(error)) from None
-        positional_count = properties.pop(POSITIONAL_COUNT, "")
+        positional_count = properties.pop(POSITIONAL_COUNT_PROPERTY, "")
         if not self._wrapped:
             return self._outer_parameters.decode(body)
         # The length check keeps `int` from failing on a huge number in a malformed message.
@@ -117,15 +124,15 @@ class Arguments:
                     return args, kwargs
         return self._outer_parameters.decode_as_called(body, len(body.args))
 
-    def by_name(self, data: bytes, properties: dict[str, str]) -> dict[str, Any]:
+    def decode_by_name(self, data: bytes, properties: dict[str, str]) -> dict[str, Any]:
         """Returns a message's arguments by parameter name. Raises the errors of `decode`."""
         return self._outer_parameters.by_name(*self.decode(data, properties))
 
     @cached_property
     def _result_decoder(self) -> Decode | None:
-        kind = returned(self._function)
+        kind = return_type_of(self._function)
         try:
-            return None if kind is Any else annotation_decoder(kind)
+            return None if kind is Any else make_annotation_decoder(kind)
         except (InvalidArgument, NameError, TypeError):
             return None
 
@@ -161,7 +168,7 @@ class _Parameters:
         """The name of the `*args` parameter, or "" if there is none."""
         self._var_kwargs = by_kind.get(inspect.Parameter.VAR_KEYWORD, "")
         """The name of the `**kwargs` parameter, or "" if there is none."""
-        self._positional = [p.name for p in self._parameters.values() if p.kind in POSITIONAL]
+        self._positional = [p.name for p in self._parameters.values() if p.kind in POSITIONAL_KINDS]
         """The names of the parameters that can be passed by position, in order."""
         self._keywords = {
             each.name
@@ -198,7 +205,7 @@ class _Parameters:
                 self._signature.bind(*args, **kwargs)
             except TypeError as error:
                 raise TypeError(f"{self._task}(): {error}") from None
-        refuse_oversized((*args, *kwargs.values()), limit)
+        check_estimated_size((*args, *kwargs.values()), limit)
         # If some arguments go to `*args`, those before them must stay positional too.
         uses_var_args = len(args) > len(self._positional)
         # Each entry is (name, key, value). `name` is the parameter that receives the value. `key`
@@ -209,7 +216,7 @@ class _Parameters:
         ]
         entries += [(self._parameter_of(key), key, value) for key, value in kwargs.items()]
         encoded = [self._encode_value(*each) for each in entries]
-        if (size := sum(map(len, encoded))) > MAX_MESSAGE_BYTES:
+        if (size := sum(map(len, encoded))) > DEFAULT_MAX_MESSAGE_BYTES:
             check_size(size, limit())
         body = TaskBody()
         for (name, key, value), data in zip(entries, encoded, strict=True):
@@ -272,7 +279,7 @@ class _Parameters:
             return msgspec.Raw(data)
         codec = self._codec(name)
         try:
-            return checked_json(codec.decode, value, data, exact=codec.exact)
+            return check_json_round_trip(codec.decode, value, data, require_same_types=codec.exact)
         except InvalidArgument as error:
             raise self._argument_error(name, key, error) from None
 
@@ -293,9 +300,11 @@ class _Parameters:
         """Returns a parameter's cached codec. Raises InvalidArgument if its type cannot be
         decoded."""
         if name not in self._codecs:
-            kind = resolved(self._function, self._parameters[name].annotation, extras=True)
+            kind = resolve_annotation(
+                self._function, self._parameters[name].annotation, include_extras=True
+            )
             try:
-                decode = annotation_decoder(kind)
+                decode = make_annotation_decoder(kind)
             except (InvalidArgument, NameError, TypeError) as error:
                 raise InvalidArgument(
                     f"parameter {name!r} of {self._task}: {error}; for a database row, pass its id"

@@ -19,32 +19,38 @@ from urllib.parse import parse_qs
 import mqlite
 from mqlite.errors import InvalidArgument, NotFound, PermissionDenied
 from mqlite.queue import MQ, AsyncMQ
-from mqlite.receiver.payloads import body_limit
+from mqlite.receiver.payloads import max_body_bytes
 from mqlite.receiver.reports import log
 from mqlite.requests import checks, jobs, queues
-from mqlite.requests.base import Request, RequestOrSteps, RequestSteps, run, run_async
+from mqlite.requests.base import (
+    Request,
+    RequestGenerator,
+    RequestOrGenerator,
+    run_requests,
+    run_requests_async,
+)
 from mqlite.runtime import forks
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
-from mqlite.runtime.text_input import unwrapped
-from mqlite.stores.factory import packages_of_postgres
-from mqlite.stores.transactions.orm import on_postgres
+from mqlite.runtime.text_input import strip_quotes_and_whitespace
+from mqlite.stores.factory import explain_missing_postgres_extra
+from mqlite.stores.transactions.orm import is_postgres_connection
 from mqlite.stores.urls import (
     UrlObject,
     current_directory,
-    normalized,
-    on_libsql,
-    on_server,
-    relative_to,
-    url_text,
+    is_libsql_url,
+    is_server_url,
+    normalize_server_url,
+    url_object_to_text,
+    using_base_directory,
 )
 from mqlite.tasks import unattended
 from mqlite.tasks.execution import QUEUE_SETTINGS
-from mqlite.tasks.options import warn
-from mqlite.tasks.transactions import is_async_connection, is_handle
-from mqlite.transport.endpoint import same_endpoint
-from mqlite.types.jobs import LARGEST_RESULT_BYTES, MAX_RESULT_BYTES, Job, OutJob
-from mqlite.types.limits import MAX_MESSAGE_BYTES
+from mqlite.tasks.options import warn_at_user_code
+from mqlite.tasks.transactions import is_async_connection, is_mqlite_handle
+from mqlite.transport.endpoint import is_same_endpoint
+from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, MAX_CONFIGURABLE_RESULT_BYTES, Job, OutJob
+from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
 from mqlite.types.times import Duration
 from mqlite.wire.codec import MAX_REQUEST_BYTES
 
@@ -56,7 +62,7 @@ _DEFAULT_SCHEMA: Final = "public"
 _BROKER_URL: Final = re.compile(r"(https?|mqlites?)://", re.IGNORECASE)
 
 
-def create_queues(names: Collection[str]) -> RequestSteps[None]:
+def create_missing_queues(names: Collection[str]) -> RequestGenerator[None]:
     """Creates the missing queues, if permitted. Existing queues keep their settings."""
     with suppress(PermissionDenied):
         present = {queue.name for queue in (yield queues.list_queues())}
@@ -64,10 +70,12 @@ def create_queues(names: Collection[str]) -> RequestSteps[None]:
             yield queues.create_queue(name, **QUEUE_SETTINGS)
 
 
-def _create_queues_for_jobs(new_jobs: list[OutJob], names: Collection[str]) -> RequestSteps[None]:
+def _create_queues_for_jobs(
+    new_jobs: list[OutJob], names: Collection[str]
+) -> RequestGenerator[None]:
     """Creates the app's missing queues, and warns if no running worker serves a new job's queue."""
-    yield from create_queues(names)
-    yield from unattended.check_new_queues({job.queue for job in new_jobs})
+    yield from create_missing_queues(names)
+    yield from unattended.warn_of_unserved_new_queues({job.queue for job in new_jobs})
 
 
 class AppConnection:
@@ -86,7 +94,7 @@ class AppConnection:
         max_result_bytes: int | None = None,
     ) -> None:
         """Raises InvalidArgument."""
-        location = url_text(location)
+        location = url_object_to_text(location)
         if not (
             location is None or callable(location) or isinstance(location, str | os.PathLike | MQ)
         ):
@@ -111,14 +119,17 @@ class AppConnection:
         A broker's client works on only one event loop, so its key is that loop. A handle on a
         database serves all loops, and has the key None.
         """
-        checks.text(schema, "schema")
+        checks.validate_text(schema, "schema")
         if max_result_bytes is not None:
-            checks.integer(
-                max_result_bytes, "max_result_bytes", MAX_RESULT_BYTES, LARGEST_RESULT_BYTES
+            checks.validate_integer(
+                max_result_bytes,
+                "max_result_bytes",
+                DEFAULT_MAX_RESULT_BYTES,
+                MAX_CONFIGURABLE_RESULT_BYTES,
             )
         if location is not None:
             for problem in self._option_warnings(self._mq):
-                warn(problem)
+                warn_at_user_code(problem)
 
     @property
     def mq(self) -> MQ:
@@ -127,12 +138,14 @@ class AppConnection:
             # Use a separate lock for each process id and each `threading.Lock` class. A lock from
             # before a fork may stay held forever in the new process. A lock from before gevent
             # replaced `threading.Lock` would block all greenlets, not only the waiting one.
-            with self._open_locks.setdefault((forks.current_pid(), threading.Lock), new_lock()):
+            with self._open_locks.setdefault(
+                (forks.reset_if_forked_and_get_pid(), threading.Lock), new_lock()
+            ):
                 if self._mq is None:
                     self._mq = self.open()
         return self._mq
 
-    def adopt(self, handle: MQ | AsyncMQ) -> None:
+    def use_worker_handle(self, handle: MQ | AsyncMQ) -> None:
         """Uses a worker's handle as the app's own, unless the app has one open already. Tasks then
         enqueue to the database or broker that the worker's flags have selected."""
         if self._mq is None:
@@ -144,7 +157,7 @@ class AppConnection:
         if isinstance(location, MQ):
             return location.blocking()
         if callable(location):
-            with relative_to(self._directory):
+            with using_base_directory(self._directory):
                 opened = location()
             if not isinstance(opened, MQ):
                 raise InvalidArgument(
@@ -160,7 +173,7 @@ class AppConnection:
     def _token_for(self, endpoint: str) -> str:
         """Returns the token for this broker. If the app has none, MQLITE_TOKEN is used, but only
         for the broker in MQLITE_ENDPOINT, so that it is never sent to another one."""
-        is_env_endpoint = same_endpoint(endpoint, _env("MQLITE_ENDPOINT"))
+        is_env_endpoint = is_same_endpoint(endpoint, _env("MQLITE_ENDPOINT"))
         return self._token or (_env("MQLITE_TOKEN") if is_env_endpoint else "")
 
     def configured_location(self) -> tuple[str, str | None] | None:
@@ -174,7 +187,7 @@ class AppConnection:
             return endpoint, self._token_for(endpoint)
         return os.fspath(self._database()), None
 
-    def relocated(self, database: str) -> AppConnection:
+    def for_database(self, database: str) -> AppConnection:
         """Returns a connection to another database, with the same schema and result limit."""
         return AppConnection(lambda: _open(self._resolve(database), self._max_result_bytes))
 
@@ -184,7 +197,7 @@ class AppConnection:
                 log.warning("%s", problem)
         return _open(self._database(), self._max_result_bytes)
 
-    def opener(self, endpoint: str, token: str) -> Callable[[], MQ] | None:
+    def worker_handle_opener(self, endpoint: str, token: str) -> Callable[[], MQ] | None:
         """Returns the function with which `mqlite worker` opens its handle. `endpoint` and `token`
         come from that command's flags and environment.
 
@@ -192,7 +205,7 @@ class AppConnection:
         its usual way.
         """
         if self.location is not None:
-            if endpoint and not same_endpoint(endpoint, self._endpoint()):
+            if endpoint and not is_same_endpoint(endpoint, self._endpoint()):
                 log.warning(
                     "the app has its own location; --endpoint and MQLITE_ENDPOINT are ignored"
                 )
@@ -209,16 +222,16 @@ class AppConnection:
             else self._open_database
         )
 
-    def result_limit(self) -> int:
+    def max_result_bytes(self) -> int:
         """The `max_result_bytes` with which the app would open a database."""
         return int(size_limits(self._max_result_bytes)["max_result_bytes"])
 
-    def body_limit(self) -> int:
+    def max_body_bytes(self) -> int:
         """Returns the maximum body size. A broker's limit is unknown here, so the request size
         limit is used instead."""
         if self._mq is None and not callable(self.location):
             return MAX_REQUEST_BYTES if self._endpoint() else _max_message_bytes()
-        return MAX_REQUEST_BYTES if isinstance(self.mq, mqlite.Client) else body_limit(self.mq)
+        return MAX_REQUEST_BYTES if isinstance(self.mq, mqlite.Client) else max_body_bytes(self.mq)
 
     def _option_warnings(self, mq: MQ | None) -> Iterator[str]:
         """Yields a warning for each option that has no effect on this location. `mq` is the
@@ -237,7 +250,7 @@ class AppConnection:
             yield from filter(None, [self._schema_warning(mq)])
         elif self._schema != _DEFAULT_SCHEMA and not (callable(self.location) or self._endpoint()):
             database = self._configured_database()
-            if not on_server(database) or on_libsql(database):
+            if not is_server_url(database) or is_libsql_url(database):
                 yield "schema has no effect, because the app's database is not PostgreSQL"
             elif _schema_in(database) not in ("", self._schema):
                 yield "schema has no effect, because the URL names another schema"
@@ -257,11 +270,11 @@ class AppConnection:
             mq, self._mq = self._mq, None
             mq.close()
 
-    def run(self, request: RequestOrSteps[T]) -> T:
-        return run(self.mq, request)
+    def run(self, request: RequestOrGenerator[T]) -> T:
+        return run_requests(self.mq, request)
 
-    async def run_async(self, request: RequestOrSteps[T]) -> T:
-        return await run_async(await self.async_handle(), request)
+    async def run_async(self, request: RequestOrGenerator[T]) -> T:
+        return await run_requests_async(await self.async_handle(), request)
 
     def wait(self, job_id: str, timeout: Duration | None) -> Job:
         """Returns the job when it has finished, or when the timeout expires."""
@@ -276,16 +289,16 @@ class AppConnection:
         refuse_async_connection(on)
         target = self.mq if on is None else self._join(on)
         try:
-            return run(target, jobs.Enqueue(jobs=new_jobs))
+            return run_requests(target, jobs.Enqueue(jobs=new_jobs))
         except NotFound:
             # A queue is missing. On PostgreSQL, create it with the app's own handle. On SQLite,
             # create it inside the application's transaction, which may hold the write lock and
             # would then block the app's handle.
-            run(
-                self.mq if on_postgres(on) else target,
+            run_requests(
+                self.mq if is_postgres_connection(on) else target,
                 _create_queues_for_jobs(new_jobs, queue_names),
             )
-        return run(target, jobs.Enqueue(jobs=new_jobs))
+        return run_requests(target, jobs.Enqueue(jobs=new_jobs))
 
     async def enqueue_async(
         self, new_jobs: list[OutJob], queue_names: Collection[str], on: Any
@@ -293,39 +306,43 @@ class AppConnection:
         if on is None:
             target: Any = await self.async_handle()
         elif is_async_connection(on):
-            if self._mq is None and on_postgres(on):
+            if self._mq is None and is_postgres_connection(on):
                 await self.async_handle()  # open now, or `_join` would block the loop to do so
             target = self._join(on)
         else:
             # `on` is a sync connection that belongs to this thread, so use it here, blocking.
             return self.enqueue(new_jobs, queue_names, on)
         try:
-            return await run_async(target, jobs.Enqueue(jobs=new_jobs))
+            return await run_requests_async(target, jobs.Enqueue(jobs=new_jobs))
         except NotFound:
-            creator = await self.async_handle() if on_postgres(on) else target
-            await run_async(creator, _create_queues_for_jobs(new_jobs, queue_names))
-        return await run_async(target, jobs.Enqueue(jobs=new_jobs))
+            creator = await self.async_handle() if is_postgres_connection(on) else target
+            await run_requests_async(creator, _create_queues_for_jobs(new_jobs, queue_names))
+        return await run_requests_async(target, jobs.Enqueue(jobs=new_jobs))
 
-    def signal(self, request: Request[Job], on: Any) -> Job:
+    def signal_in_transaction(self, request: Request[Job], on: Any) -> Job:
         """Makes a request that signals a job, inside the transaction `on`."""
-        return run(self._join(on), request)
+        return run_requests(self._join(on), request)
 
-    async def signal_async(self, request: Request[Job], on: Any) -> Job:
-        if on_postgres(on):
+    async def signal_in_transaction_async(self, request: Request[Job], on: Any) -> Job:
+        if is_postgres_connection(on):
             await self.async_handle()  # open now, or `_join` would block the loop to do so
-        return await run_async(self._join(on), request)
+        return await run_requests_async(self._join(on), request)
 
     def _join(self, on: Any) -> Any:
         """Returns a handle whose requests run in the transaction `on`."""
-        if is_handle(on):
+        if is_mqlite_handle(on):
             return on
         unopened = self._mq is None and not callable(self.location) and not self._endpoint()
-        if unopened and not (on_server(self._configured_database()) or on_postgres(on)):
+        if unopened and not (
+            is_server_url(self._configured_database()) or is_postgres_connection(on)
+        ):
             # Opening the SQLite file now could wait for a lock that `on` itself holds, so
-            # `first_outbox` decides whether to open it.
-            from mqlite.embedded.joined import first_outbox
+            # `outbox_creating_tables` decides whether to open it.
+            from mqlite.embedded.joined import outbox_creating_tables
 
-            return first_outbox(on, self._database(), lambda: self.mq, _max_message_bytes())
+            return outbox_creating_tables(
+                on, self._database(), lambda: self.mq, _max_message_bytes()
+            )
         if join := getattr(self.mq, "join", None):
             return join(on)
         # A broker's client cannot join a transaction, so write to the tables through `on` itself.
@@ -335,7 +352,9 @@ class AppConnection:
         """Returns the broker's URL, or "" if the location is not a broker."""
         if self.location is None:
             return _env("MQLITE_ENDPOINT")
-        is_broker = isinstance(self.location, str) and _BROKER_URL.match(unwrapped(self.location))
+        is_broker = isinstance(self.location, str) and _BROKER_URL.match(
+            strip_quotes_and_whitespace(self.location)
+        )
         return str(self.location) if is_broker else ""
 
     def _configured_database(self) -> str | os.PathLike[str]:
@@ -354,16 +373,16 @@ class AppConnection:
 
     def _resolve(self, database: str | os.PathLike[str]) -> str | os.PathLike[str]:
         """Makes a path absolute, or adds the app's schema to a PostgreSQL URL that has none."""
-        if not on_server(database):
-            from mqlite.stores.sqlite.location import anchored
+        if not is_server_url(database):
+            from mqlite.stores.sqlite.location import resolve_in_directory
 
-            return anchored(database, self._directory)
-        if self._schema == _DEFAULT_SCHEMA or on_libsql(database) or _schema_in(database):
+            return resolve_in_directory(database, self._directory)
+        if self._schema == _DEFAULT_SCHEMA or is_libsql_url(database) or _schema_in(database):
             return database
-        with packages_of_postgres():  # explains what to install if the import fails
+        with explain_missing_postgres_extra():  # explains what to install if the import fails
             from mqlite.stores.postgres.earlier_schema import with_schema
 
-        return with_schema(normalized(database), self._schema)
+        return with_schema(normalize_server_url(database), self._schema)
 
     async def async_handle(self) -> AsyncMQ:
         """Returns an async handle for the running event loop. If the sync handle is not open yet,
@@ -406,7 +425,7 @@ def refuse_async_connection(on: Any) -> None:
 
 
 def _schema_in(url: str) -> str:
-    return parse_qs(unwrapped(url).rpartition("?")[2]).get("schema", [""])[-1]
+    return parse_qs(strip_quotes_and_whitespace(url).rpartition("?")[2]).get("schema", [""])[-1]
 
 
 def size_limits(max_result_bytes: int | None = None) -> dict[str, Any]:
@@ -415,12 +434,12 @@ def size_limits(max_result_bytes: int | None = None) -> dict[str, Any]:
     return {
         "max_message_bytes": _max_message_bytes(),
         "max_result_bytes": max_result_bytes
-        or _size_from_env("MQLITE_MAX_RESULT_BYTES", MAX_RESULT_BYTES),
+        or _size_from_env("MQLITE_MAX_RESULT_BYTES", DEFAULT_MAX_RESULT_BYTES),
     }
 
 
 def _max_message_bytes() -> int:
-    return _size_from_env("MQLITE_MAX_MESSAGE_BYTES", MAX_MESSAGE_BYTES)
+    return _size_from_env("MQLITE_MAX_MESSAGE_BYTES", DEFAULT_MAX_MESSAGE_BYTES)
 
 
 def _size_from_env(variable: str, default: int) -> int:
@@ -433,4 +452,4 @@ def _size_from_env(variable: str, default: int) -> int:
 
 
 def _env(name: str) -> str:
-    return unwrapped(os.environ.get(name, ""))
+    return strip_quotes_and_whitespace(os.environ.get(name, ""))

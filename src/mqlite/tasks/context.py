@@ -3,7 +3,7 @@
 A job that waits is parked: it gives up its worker, and later runs its task again from the top.
 Steps and checkpoints are stored values that let such a run, or a retry, skip finished work.
 
-`RequestSteps` has nothing to do with a task's steps: it is the type of a generator that yields
+`RequestGenerator` has nothing to do with a task's steps: it is the type of a generator that yields
 database requests. `_run` and `_run_async` execute such generators, so that the sync and async
 methods share their logic.
 """
@@ -19,15 +19,20 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, overload
 from mqlite.api.messages import AsyncMessage
 from mqlite.errors import InvalidArgument
 from mqlite.receiver.deliveries import AsyncDelivery, Delivery
-from mqlite.receiver.outcomes import Parking, Reject
+from mqlite.receiver.outcomes import ParkOutcome, Reject
 from mqlite.requests import jobs
-from mqlite.requests.base import RequestOrSteps, RequestSteps, run, run_async
+from mqlite.requests.base import (
+    RequestGenerator,
+    RequestOrGenerator,
+    run_requests,
+    run_requests_async,
+)
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.tasks import step_calls, transactions
-from mqlite.tasks.resumable import JobRun, saved
-from mqlite.tasks.retries import attempt_of
-from mqlite.tasks.step_calls import decoded
-from mqlite.types.jobs import MAX_LISTED, Job, OutJob
+from mqlite.tasks.resumable import JobRun, save_with_retries
+from mqlite.tasks.retries import attempt_number_of
+from mqlite.tasks.step_calls import decode_stored_value
+from mqlite.types.jobs import MAX_JOBS_PER_PAGE, Job, OutJob
 from mqlite.types.times import Duration
 
 if TYPE_CHECKING:
@@ -63,7 +68,7 @@ class TaskContext:
         self.message = message
         self.id = message.job_id if message else ""
         self.name = message.subject if message else ""
-        self.attempt = attempt_of(message) if message else 1
+        self.attempt = attempt_number_of(message) if message else 1
         self.max_attempts = max_attempts
         self._decode = decode
 
@@ -112,16 +117,16 @@ class TaskContext:
         step_calls.check_function(name, fn)
         if self.message is None:
             return step_calls.require_sync_result(name, fn(*args, **kwargs))
-        job_run = self._steps
+        job_run = self._job_run
         if stored := self._run(job_run.begin_step(name)):
-            return step_calls.result_of(name, fn, stored.value)
-        transactions.check_transaction(self.message.mq, self._on, awaited=False)
-        with job_run.inside(name):
-            request = job_run.result(
+            return step_calls.decode_step_result(name, fn, stored.value)
+        transactions.check_transaction(self.message.mq, self._on, allow_async=False)
+        with job_run.executing_step(name):
+            request = job_run.build_result_request(
                 name, step_calls.require_sync_result(name, fn(*args, **kwargs))
             )
             self._save(request, self._on)
-        return step_calls.result_of(name, fn, request.value)
+        return step_calls.decode_step_result(name, fn, request.value)
 
     @overload
     async def astep(
@@ -137,17 +142,19 @@ class TaskContext:
         if self.message is None:
             result = fn(*args, **kwargs)
             return await result if isawaitable(result) else result
-        job_run = self._steps
+        job_run = self._job_run
         async with job_run.finish_steps_before_parking():
             with job_run.async_step_in_progress():
                 if stored := await self._run_async(job_run.begin_step(name)):
-                    return step_calls.result_of(name, fn, stored.value)
-                transactions.check_transaction(self.message.mq, self._on, awaited=True)
-                with job_run.inside(name):
+                    return step_calls.decode_step_result(name, fn, stored.value)
+                transactions.check_transaction(self.message.mq, self._on, allow_async=True)
+                with job_run.executing_step(name):
                     result = fn(*args, **kwargs)
-                    request = job_run.result(name, await result if isawaitable(result) else result)
+                    request = job_run.build_result_request(
+                        name, await result if isawaitable(result) else result
+                    )
                     await self._save_async(request, self._on)
-        return step_calls.result_of(name, fn, request.value)
+        return step_calls.decode_step_result(name, fn, request.value)
 
     def checkpoint(self, name: str, value: Any, *, on: Any = None) -> None:
         """Store a value for `restore`, replacing the previous value of this name. With `on`, the
@@ -159,16 +166,18 @@ class TaskContext:
         """
         if self.message is not None:
             on = self._on if on is None else on
-            self._save(self._run(self._steps.checkpoint(name, value)), on)
-            self._steps.stop_if_draining()
+            self._save(self._run(self._job_run.build_checkpoint_request(name, value)), on)
+            self._job_run.stop_if_draining()
 
     async def acheckpoint(self, name: str, value: Any, *, on: Any = None) -> None:
         """`checkpoint` for async tasks."""
         if self.message is not None:
             on = self._on if on is None else on
-            await self._save_async(await self._run_async(self._steps.checkpoint(name, value)), on)
-            async with self._steps.finish_steps_before_parking():
-                self._steps.stop_if_draining()
+            await self._save_async(
+                await self._run_async(self._job_run.build_checkpoint_request(name, value)), on
+            )
+            async with self._job_run.finish_steps_before_parking():
+                self._job_run.stop_if_draining()
 
     @overload
     def restore(self, name: str, default: D, *, type: type[T]) -> T | D: ...
@@ -271,13 +280,13 @@ class TaskContext:
         transaction.
         """
         if self.message is not None:
-            _ = self._steps  # create the `JobRun` now, so that both contexts share it
+            _ = self._job_run  # create the `JobRun` now, so that both contexts share it
         other = copy(self)
         other._on = on
         return other
 
     @property
-    def _steps(self) -> JobRun:
+    def _job_run(self) -> JobRun:
         """The `JobRun`, which holds the state of this run's steps and waits.
 
         Most tasks have no steps, so it is created at first use, and cached in the attribute
@@ -291,25 +300,25 @@ class TaskContext:
         return job_run
 
     @property
-    def _parking(self) -> Parking | None:
+    def _park_request(self) -> ParkOutcome | None:
         """The request to park the job, if this run has reached a point at which it must stop."""
-        return self._steps.parking if "_job_run" in vars(self) else None
+        return self._job_run.park_request if "_job_run" in vars(self) else None
 
-    def _blame(self, error: BaseException) -> None:
+    def _mark_records_that_caused(self, error: BaseException) -> None:
         """Marks the stored timeouts, signals or failed gathers that caused the attempt's error, so
         that a retry of the job or a new signal can replace them."""
         if "_job_run" in vars(self):
-            self._run(self._steps.blame(error))
+            self._run(self._job_run.mark_fatal_records(error))
 
-    async def _ablame(self, error: BaseException) -> None:
+    async def _mark_records_that_caused_async(self, error: BaseException) -> None:
         if "_job_run" in vars(self) and isinstance(error, Exception):
-            await self._run_async(self._steps.blame(error))
+            await self._run_async(self._job_run.mark_fatal_records(error))
 
-    def _rejection(self, error: BaseException) -> Reject | None:
+    def _rejection_for_unstorable_result(self, error: BaseException) -> Reject | None:
         """Returns a `Reject` if the error means that a step's result cannot be stored, and
         otherwise None. Such a job must not be retried: it would call the step's function again,
         repeat its side effects, and fail in the same way."""
-        if "_job_run" in vars(self) and error is self._steps.unstorable:
+        if "_job_run" in vars(self) and error is self._job_run.unstorable_result_error:
             return Reject("InvalidResult", str(error))
         return None
 
@@ -321,57 +330,63 @@ class TaskContext:
                 f"{what} parks a job, but this function was called directly; enqueue it, in a test"
                 " inside testing.open_app"
             )
-        return self._steps
+        return self._job_run
 
-    async def _wait_async(self, requests: RequestSteps[T]) -> T:
+    async def _wait_async(self, requests: RequestGenerator[T]) -> T:
         """Executes the requests of a sleep, signal wait or gather. If they park the job, the async
         steps that are in progress finish first."""
         if self.message is None:
             return self._run(requests)
         await asyncio.sleep(0)  # let steps that were scheduled together with this wait begin
-        async with self._steps.finish_steps_before_parking():
+        async with self._job_run.finish_steps_before_parking():
             return await self._run_async(requests)
 
-    def _restore_checkpoint(self, name: str, default: Any, value_type: Any) -> RequestSteps[Any]:
-        stored = None if self.message is None else (yield from self._steps.restore(name))
+    def _restore_checkpoint(
+        self, name: str, default: Any, value_type: Any
+    ) -> RequestGenerator[Any]:
+        stored = None if self.message is None else (yield from self._job_run.load_checkpoint(name))
         return (
-            default if stored is None else decoded(stored.value, value_type, f"checkpoint {name!r}")
+            default
+            if stored is None
+            else decode_stored_value(stored.value, value_type, f"checkpoint {name!r}")
         )
 
     def _receive_signal(
         self, name: str, timeout: Duration | None, value_type: Any
-    ) -> RequestSteps[Any]:
-        decoded_as = step_calls.checked_type(value_type)
+    ) -> RequestGenerator[Any]:
+        decoded_as = step_calls.require_decodable_type(value_type)
         signal = yield from self._job_run_for_wait("wait_signal").wait_signal(name, timeout)
-        return (yield from self._steps.decode_signal(signal, decoded_as))
+        return (yield from self._job_run.decode_signal(signal, decoded_as))
 
     def _save(self, request: SaveCheckpoint, on: Any) -> None:
         """Stores a step or checkpoint, in the transaction `on` if there is one. Raises LockLost."""
         message: Any = self.message
-        message.claim.check()  # raises if the worker has lost the job's lease
+        message.claim.raise_if_lost()  # raises if the worker has lost the job's lease
         if on is None:
-            self._run(saved(request))  # `saved` retries after a transient error
+            self._run(
+                save_with_retries(request)
+            )  # `save_with_retries` retries after a transient error
         else:
             transactions.save_step(message.mq, on, request)
-            self._steps.note_transaction(on)
+            self._job_run.track_transaction(on)
 
     async def _save_async(self, request: SaveCheckpoint, on: Any) -> None:
         message: Any = self.message
-        message.claim.check()
+        message.claim.raise_if_lost()
         if on is None:
-            await self._run_async(saved(request))
+            await self._run_async(save_with_retries(request))
         elif transactions.is_async_connection(on):
             await transactions.save_step_async(message.mq, on, request)
-            self._steps.note_transaction(on)
+            self._job_run.track_transaction(on)
         else:
             # A sync connection belongs to this thread, so use it here although that blocks.
             self._save(request, on)
 
-    def _report_progress(self, progress: float, note: str) -> RequestSteps[None]:
+    def _report_progress(self, progress: float, note: str) -> RequestGenerator[None]:
         if self.message is not None:
             yield jobs.report_progress(self.message.queue, *self.message.lease, progress, note)
 
-    def _inputs(self) -> RequestSteps[list[Any]]:
+    def _inputs(self) -> RequestGenerator[list[Any]]:
         results = []
         predecessor_ids = (yield from jobs.get_job(self.id)).after if self.id else ()
         for id_ in predecessor_ids:
@@ -382,44 +397,49 @@ class TaskContext:
         """Returns another job's decoded result, or None if that job has not completed."""
         return self._decode(job) if job.state == "completed" else None
 
-    def _failed_jobs(self) -> RequestSteps[list[Job]]:
+    def _failed_jobs(self) -> RequestGenerator[list[Job]]:
         """Returns the failed jobs that this job directly depends on, oldest first. They are picked
         from its workflow, which is all jobs that are connected to it by dependencies."""
         if not self.id:
             return []
         predecessor_ids = set((yield from jobs.get_job(self.id)).after)
         failed: list[Job] = []
-        page: list[Job] = yield jobs.list_jobs(workflow=self.id, state="failed", limit=MAX_LISTED)
-        while len(page) == MAX_LISTED:
+        page: list[Job] = yield jobs.list_jobs(
+            workflow=self.id, state="failed", limit=MAX_JOBS_PER_PAGE
+        )
+        while len(page) == MAX_JOBS_PER_PAGE:
             failed += page
             page = yield jobs.list_jobs(
-                workflow=self.id, state="failed", before_seq=page[-1].seq_number, limit=MAX_LISTED
+                workflow=self.id,
+                state="failed",
+                before_seq=page[-1].seq_number,
+                limit=MAX_JOBS_PER_PAGE,
             )
         return [job for job in reversed(failed + page) if job.id in predecessor_ids]
 
-    def _run(self, requests: RequestOrSteps[T]) -> T:
+    def _run(self, requests: RequestOrGenerator[T]) -> T:
         """Executes requests synchronously, on the database or broker that delivered the message."""
         message = self.message
         if message is None:
             # Outside of a job, the generators yield no request, so they need no runner.
-            return run(None, requests)  # type: ignore[arg-type]
+            return run_requests(None, requests)  # type: ignore[arg-type]
         if not isinstance(message, AsyncMessage):
-            return run(message._runner, requests)
+            return run_requests(message._runner, requests)
         with message.mq.blocking() as mq:
-            return run(mq, requests)
+            return run_requests(mq, requests)
 
-    async def _run_async(self, requests: RequestOrSteps[T]) -> T:
+    async def _run_async(self, requests: RequestOrGenerator[T]) -> T:
         if isinstance(self.message, AsyncMessage):
-            return await run_async(self.message._runner, requests)
+            return await run_requests_async(self.message._runner, requests)
         return await asyncio.to_thread(self._run, requests)
 
     def __repr__(self) -> str:
         return f"<TaskContext {self.name} job {self.id} attempt {self.attempt}>"
 
 
-_CALLED_DIRECTLY: Final = TaskContext()
+_NO_JOB_CONTEXT: Final = TaskContext()
 """The context outside of any job."""
-_running: Final[ContextVar[TaskContext]] = ContextVar("mqlite_task")
+_current_task_context: Final[ContextVar[TaskContext]] = ContextVar("mqlite_task")
 
 
 class TaskScope:
@@ -437,11 +457,11 @@ class TaskScope:
         self._context = outer if shared else TaskContext(message, max_attempts, decode)
 
     def __enter__(self) -> TaskContext:
-        self._token = _running.set(self._context)
+        self._token = _current_task_context.set(self._context)
         return self._context
 
     def __exit__(self, *_: object) -> None:
-        _running.reset(self._token)
+        _current_task_context.reset(self._token)
 
 
 def current_task() -> TaskContext:
@@ -451,4 +471,4 @@ def current_task() -> TaskContext:
     simply call their function, progress and checkpoints are ignored, and waits raise
     InvalidArgument.
     """
-    return _running.get(_CALLED_DIRECTLY)
+    return _current_task_context.get(_NO_JOB_CONTEXT)

@@ -13,14 +13,16 @@ from types import CoroutineType
 from typing import Any, TypeVar, cast
 
 from mqlite.receiver.reports import log
-from mqlite.requests.base import RequestSteps
-from mqlite.tasks.context import _CALLED_DIRECTLY, TaskContext, _running, current_task
+from mqlite.requests.base import RequestGenerator
+from mqlite.tasks.context import _NO_JOB_CONTEXT, TaskContext, _current_task_context, current_task
 from mqlite.tasks.resumable import JobRun
 
 T = TypeVar("T")
 
 
-def call(function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]) -> T:
+def call_task_directly(
+    function: Callable[..., T], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> T:
     """Calls a task's function. Inside a running job, the function gets a context that stores
     nothing."""
     if (caller := current_task()).message is None:
@@ -41,11 +43,11 @@ async def _await_in_context(context: TaskContext, coroutine: Coroutine[Any, Any,
 
 @contextmanager
 def _as_current_task(context: TaskContext) -> Generator[None]:
-    token = _running.set(context)
+    token = _current_task_context.set(context)
     try:
         yield
     finally:
-        _running.reset(token)
+        _current_task_context.reset(token)
 
 
 class _DirectCall(TaskContext):
@@ -58,11 +60,11 @@ class _DirectCall(TaskContext):
 
     def step(self, name: str, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         self._warn_of_step(name)
-        return _CALLED_DIRECTLY.step(name, fn, *args, **kwargs)
+        return _NO_JOB_CONTEXT.step(name, fn, *args, **kwargs)
 
     async def astep(self, name: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._warn_of_step(name)
-        return await _CALLED_DIRECTLY.astep(name, fn, *args, **kwargs)
+        return await _NO_JOB_CONTEXT.astep(name, fn, *args, **kwargs)
 
     def checkpoint(self, name: str, value: Any, *, on: Any = None) -> None:
         pass
@@ -70,16 +72,16 @@ class _DirectCall(TaskContext):
     async def acheckpoint(self, name: str, value: Any, *, on: Any = None) -> None:
         pass
 
-    def _restore_checkpoint(self, name: str, default: Any, kind: Any) -> RequestSteps[Any]:
-        return _CALLED_DIRECTLY._restore_checkpoint(name, default, kind)
+    def _restore_checkpoint(self, name: str, default: Any, kind: Any) -> RequestGenerator[Any]:
+        return _NO_JOB_CONTEXT._restore_checkpoint(name, default, kind)
 
     def _job_run_for_wait(self, what: str) -> JobRun:
-        return _CALLED_DIRECTLY._job_run_for_wait(what)
+        return _NO_JOB_CONTEXT._job_run_for_wait(what)
 
     def _warn_of_step(self, name: str) -> None:
         """Warns once per run that a step is not stored, unless the call is inside a stored step."""
-        if not (self._steps.has_warned or self._steps.outer_step()):
-            self._steps.has_warned = True
+        if not (self._job_run.has_warned_of_unstored_step or self._job_run.enclosing_step_name()):
+            self._job_run.has_warned_of_unstored_step = True
             log.warning(
                 "step %r is not stored, because task %s called its task directly; make that call a"
                 " step, or use gather",

@@ -15,10 +15,10 @@ from typing import Any, Final
 import msgspec
 
 from mqlite.errors import InvalidArgument
-from mqlite.receiver.signatures import SUPPLIED, signature_of
+from mqlite.receiver.signatures import SUPPLIED_BY_DECORATOR, effective_signature
 from mqlite.requests import jobs
 from mqlite.serialization.encoders import canonical_json
-from mqlite.tasks.options import TaskBehavior, warn
+from mqlite.tasks.options import TaskBehavior, warn_at_user_code
 from mqlite.types.jobs import Limit
 from mqlite.types.limits import MAX_NAME_BYTES
 
@@ -26,7 +26,7 @@ _PLACEHOLDER: Final = re.compile(r"(?:\$|%\(|\{|<)\s*(\w+)")
 """A variable in the syntax of any common template language."""
 
 
-def storable(key: str) -> str:
+def to_storable_key(key: str) -> str:
     """Returns the key, or its digest if it is too long or has control characters."""
     data = key.encode(errors="surrogatepass")
     if len(data) <= MAX_NAME_BYTES and key.isprintable():
@@ -40,7 +40,7 @@ class TaskKeys:
     def __init__(self, task: str, function: Callable[..., Any], options: TaskBehavior) -> None:
         """`task` is the task's name. Raises InvalidArgument for an invalid option."""
         self._task = task
-        self._signature = signature_of(function, lenient=True)
+        self._signature = effective_signature(function, lenient=True)
         # Debouncing merges calls by their unique key, so it implies `unique=True`.
         self._unique = unique = options.get("unique", False) or bool(options.get("debounce"))
         limit = options.get("limit")
@@ -61,14 +61,14 @@ class TaskKeys:
                 f"limit must be a number, made by mqlite.limit, or a function, got {limit!r}"
             )
 
-    def check_literal(self, options: Mapping[str, Any]) -> None:
+    def warn_if_key_looks_like_template(self, options: Mapping[str, Any]) -> None:
         """Warns if a key that is passed to `using` looks like a template, because it is used
         literally."""
         limit = options.get("limit")
         keys = {"unique": options.get("unique"), "limit": getattr(limit, "key", None)}
         for option, key in keys.items():
             if isinstance(key, str) and (name := self._named_parameter(key)):
-                warn(
+                warn_at_user_code(
                     f"the {option} key given to using() names the parameter {name!r} of"
                     f" {self._task}, but it is not a template; pass the value itself"
                 )
@@ -86,22 +86,26 @@ class TaskKeys:
             return words[0]
         return next((name for name in _PLACEHOLDER.findall(key) if name in parameters), "")
 
-    def scoped(self, key: str) -> str:
+    def prefix_with_task_name(self, key: str) -> str:
         """Prefixes a unique key with the task's name. Unique keys are compared across a whole
         queue, so the keys of two tasks in one queue could otherwise collide."""
-        return storable(f"{self._task}:{key}")
+        return to_storable_key(f"{self._task}:{key}")
 
-    def unique(self, args: Sequence[Any], kwargs: Mapping[str, Any], *, always: bool) -> str:
-        """Returns the unique key of a call, or "" if it has none. With `always`, a task without a
+    def unique_key_of_call(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], *, default_to_all_arguments: bool
+    ) -> str:
+        """Returns the unique key of a call, or "" if it has none. With `default_to_all_arguments`, a task without a
         `unique` option gets a key from all its arguments."""
         if isinstance(self._unique, str):
-            return self.scoped(self._filled(self._unique, "unique", args, kwargs))
+            return self.prefix_with_task_name(self._filled(self._unique, "unique", args, kwargs))
         if callable(self._unique):
             key = self._unique(*args, **kwargs)
             if key is None:
                 return ""
-            return self.scoped(key if isinstance(key, str) else canonical_json(key).decode())
-        if not (self._unique or always):
+            return self.prefix_with_task_name(
+                key if isinstance(key, str) else canonical_json(key).decode()
+            )
+        if not (self._unique or default_to_all_arguments):
             return ""
         # Omit default values, so that adding a parameter does not change existing keys.
         declared = self._signature.parameters
@@ -110,16 +114,18 @@ class TaskKeys:
             for name, value in self._signature.bind(*args, **kwargs).arguments.items()
             if not _is_default(value, declared[name].default)
         }
-        return self.scoped(hashlib.sha256(canonical_json(arguments)).hexdigest()[:32])
+        return self.prefix_with_task_name(
+            hashlib.sha256(canonical_json(arguments)).hexdigest()[:32]
+        )
 
-    def limit(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Limit | None:
+    def limit_of_call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Limit | None:
         """Returns the limit of a call, with its key filled in, or None if it has no limit."""
         limit = self._limit
         if limit is None:
             return None
         if isinstance(limit, Limit):
             key = self._filled(limit.key, "limit", args, kwargs)
-            return msgspec.structs.replace(limit, key=storable(key))
+            return msgspec.structs.replace(limit, key=to_storable_key(key))
         returned_limit = limit(*args, **kwargs)
         if not isinstance(returned_limit, Limit | None):
             raise InvalidArgument(
@@ -127,7 +133,7 @@ class TaskKeys:
                 f" {type(returned_limit).__name__}"
             )
         return returned_limit and msgspec.structs.replace(
-            returned_limit, key=storable(returned_limit.key)
+            returned_limit, key=to_storable_key(returned_limit.key)
         )
 
     def _filled(
@@ -137,8 +143,12 @@ class TaskKeys:
         errors."""
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
-        # `SUPPLIED` is not a real value: it stands for an argument that a decorator may supply.
-        values = {name: value for name, value in bound.arguments.items() if value is not SUPPLIED}
+        # `SUPPLIED_BY_DECORATOR` is not a real value: it stands for an argument that a decorator may supply.
+        values = {
+            name: value
+            for name, value in bound.arguments.items()
+            if value is not SUPPLIED_BY_DECORATOR
+        }
         try:
             return template.format_map(values)
         except (AttributeError, LookupError, TypeError, ValueError) as error:
@@ -154,7 +164,7 @@ class TaskKeys:
                 f"{option} {template!r} is not a valid template: {error}"
             ) from None
         if not fields and (name := self._named_parameter(template)):
-            warn(
+            warn_at_user_code(
                 f"{option} {template!r} of {self._task} is one constant key for all calls; for a key"
                 f" per {name}, write '{{{name}}}'"
             )

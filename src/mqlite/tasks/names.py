@@ -12,7 +12,7 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from mqlite.errors import InvalidArgument
-from mqlite.receiver.schedules import module_of
+from mqlite.receiver.schedules import module_name_of
 
 
 def default_name(function: Callable[..., Any]) -> str:
@@ -21,7 +21,7 @@ def default_name(function: Callable[..., Any]) -> str:
     name = getattr(function, "__qualname__", "<lambda>")
     if name.endswith("<lambda>"):
         raise InvalidArgument("this task has no name of its own; give it one with name=")
-    return ".".join([*_packages(function), module_of(function), name.replace("<locals>.", "")])
+    return ".".join([*_packages(function), module_name_of(function), name.replace("<locals>.", "")])
 
 
 def _packages(function: Callable[..., Any]) -> list[str]:
@@ -82,13 +82,13 @@ class Declaration:
         self._statement = frame and frame.f_code
         """The compiled top-level code of that module, or None if none is on the call stack."""
 
-    def is_same(self, earlier: Declaration) -> bool:
+    def has_same_callable(self, earlier: Declaration) -> bool:
         """Returns whether both have the same callable. Bound methods are compared with `==`,
         because each access creates a new object."""
         new, old = self._function, earlier._function
         return new is old or (inspect.ismethod(new) and new == old)
 
-    def replaces(self, earlier: Declaration) -> bool:
+    def is_newer_version_of(self, earlier: Declaration) -> bool:
         """Returns whether this is a newer version of the earlier task, not a different task."""
         # The declaring module is being executed again, so it declares all its tasks again.
         if self._declared_in.repeats(earlier._declared_in):

@@ -18,7 +18,7 @@ RetryOn = type[BaseException] | tuple[type[BaseException], ...] | Callable[[Base
 _PACKAGE: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
 
 
-def warn(text: str) -> None:
+def warn_at_user_code(text: str) -> None:
     """Issues a warning about an option, attributed to the first caller outside of mqlite."""
     level, frame = 1, sys._getframe()
     while frame.f_back is not None and frame.f_code.co_filename.startswith(_PACKAGE):
@@ -26,10 +26,12 @@ def warn(text: str) -> None:
     warnings.warn(text, stacklevel=level)
 
 
-def warn_of_unused(options: Mapping[str, Any]) -> None:
+def warn_of_ineffective_options(options: Mapping[str, Any]) -> None:
     """Warns if options that were passed together make one of them ineffective."""
     if callable(options.get("backoff")) and options.get("max_backoff") is not None:
-        warn("max_backoff has no effect on a backoff function; limit the pause in the function")
+        warn_at_user_code(
+            "max_backoff has no effect on a backoff function; limit the pause in the function"
+        )
 
 
 class HasId(Protocol):

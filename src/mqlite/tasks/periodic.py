@@ -9,17 +9,17 @@ from msgspec.structs import replace
 
 from mqlite.receiver.reconciler import DeclaredSchedules, Schedules, reconcile
 from mqlite.receiver.reports import log
-from mqlite.receiver.schedules import PERIODIC
-from mqlite.requests.base import RequestSteps
+from mqlite.receiver.schedules import PERIODIC_TASK_PROPERTY
+from mqlite.requests.base import RequestGenerator
 from mqlite.types.schedules import Schedule
 
-_PERIODIC_PROPERTIES: Final = {PERIODIC: "1"}
+_PERIODIC_PROPERTIES: Final = {PERIODIC_TASK_PROPERTY: "1"}
 """The message properties that distinguish a task's schedule from one that was created by hand."""
 
 
-def establish(
+def sync_schedules(
     declared: Schedules, queues: Collection[str], is_task: Callable[[str], bool]
-) -> RequestSteps[None]:
+) -> RequestGenerator[None]:
     """Yields the requests that create or update the declared schedules.
 
     A stored schedule is deleted if its task has moved to another queue or is no longer periodic.
@@ -35,7 +35,7 @@ class _PeriodicTasks(DeclaredSchedules):
     def __init__(
         self, declared: Schedules, queues: Collection[str], is_task: Callable[[str], bool]
     ) -> None:
-        self.wanted = {
+        self.configs = {
             key: replace(config, message=replace(config.message, properties=_PERIODIC_PROPERTIES))
             for key, config in declared.items()
         }
@@ -43,7 +43,7 @@ class _PeriodicTasks(DeclaredSchedules):
         self._queues = queues
         self._is_task = is_task
 
-    def updated(self, schedule: Schedule) -> None:
+    def log_update(self, schedule: Schedule) -> None:
         log.info("the schedule of task %s was updated", schedule.name)
 
     def is_obsolete(self, undeclared: Schedule) -> bool:

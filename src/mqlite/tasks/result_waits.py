@@ -15,7 +15,7 @@ from typing import Any, Final
 from mqlite.errors import MqliteError, PermissionDenied, Unavailable, Unsupported
 from mqlite.receiver.reports import log
 from mqlite.requests import activity, jobs, values
-from mqlite.requests.base import RequestSteps
+from mqlite.requests.base import RequestGenerator
 from mqlite.runtime.lazy_imports import hashlib
 from mqlite.tasks.context import current_task
 from mqlite.types.activity import WorkerInfo
@@ -25,10 +25,10 @@ _CHECK_INTERVAL_S: Final = 1
 _MARKER_TTL_S: Final = 5
 
 
-def guarded(job_id: str, *, forever: bool) -> RequestSteps[Job] | None:
+def deadlock_detecting_wait(job_id: str, *, has_no_timeout: bool) -> RequestGenerator[Job] | None:
     """Returns the requests of a wait that detects deadlocks, or None if a plain wait will do.
 
-    Detection needs a wait without a timeout (`forever`), in a job whose worker sends heartbeats.
+    Detection needs a wait without a timeout (`has_no_timeout`), in a job whose worker sends heartbeats.
     Any call inside a task also logs a warning, once per attempt.
     """
     task = current_task()
@@ -44,12 +44,14 @@ def guarded(job_id: str, *, forever: bool) -> RequestSteps[Job] | None:
         )
     batch = message.claim.batch
     # The worker's id is empty if it sends no heartbeats.
-    if not (forever and batch and batch.lane.worker.id and message.job_id):
+    if not (has_no_timeout and batch and batch.lane.worker_stamp.id and message.job_id):
         return None
-    return _wait_unless_deadlocked(job_id, message.job_id, batch.lane.worker.id)
+    return _wait_unless_deadlocked(job_id, message.job_id, batch.lane.worker_stamp.id)
 
 
-def _wait_unless_deadlocked(awaited_id: str, caller_id: str, worker_id: str) -> RequestSteps[Job]:
+def _wait_unless_deadlocked(
+    awaited_id: str, caller_id: str, worker_id: str
+) -> RequestGenerator[Job]:
     job = yield from jobs.get_job(awaited_id, wait=_CHECK_INTERVAL_S)
     if job.finished:
         return job
@@ -70,7 +72,7 @@ def _wait_unless_deadlocked(awaited_id: str, caller_id: str, worker_id: str) -> 
     )
 
 
-def _is_deadlocked(awaited: Job, caller_id: str, worker_id: str) -> RequestSteps[bool]:
+def _is_deadlocked(awaited: Job, caller_id: str, worker_id: str) -> RequestGenerator[bool]:
     """Returns whether marked jobs fill every slot of the workers that serve the awaited job's
     queue. `worker_id` is the caller's worker."""
     workers: list[WorkerInfo] = yield activity.list_workers()

@@ -14,7 +14,7 @@ Terms:
 A wait only raises `Parked`. The job is parked after the task's function and hooks have returned, so
 their `finally` blocks and transactions end while the lease is still held.
 
-`RequestSteps` has nothing to do with a job's steps. It is the type of a generator that yields
+`RequestGenerator` has nothing to do with a job's steps. It is the type of a generator that yields
 requests and receives their responses, so that sync and async tasks can share the same code.
 """
 
@@ -38,16 +38,16 @@ from mqlite.errors import (
     OutcomeUnknown,
     Unavailable,
 )
-from mqlite.receiver.outcomes import Parked, Parking, Reject
+from mqlite.receiver.outcomes import Parked, ParkOutcome, Reject
 from mqlite.requests import checks, jobs, resumable
-from mqlite.requests.base import RequestSteps
+from mqlite.requests.base import RequestGenerator
 from mqlite.requests.resumable import Gather, ListSteps, Park, SaveCheckpoint
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
-from mqlite.tasks.step_calls import decoded
+from mqlite.tasks.step_calls import decode_stored_value
 from mqlite.tasks.transactions import StepTransaction
 from mqlite.types.job_steps import MAX_STEPS, JobStep, StepKind, StepPage
-from mqlite.types.jobs import MAX_ENQUEUE, NOT_NEEDED, Job, OutJob
+from mqlite.types.jobs import HANDLER_NOT_NEEDED_ERROR, MAX_JOBS_PER_ENQUEUE, Job, OutJob
 from mqlite.types.times import Duration
 
 _current_step: Final[ContextVar[tuple[JobRun, str] | None]] = ContextVar(
@@ -57,7 +57,7 @@ _current_step: Final[ContextVar[tuple[JobRun, str] | None]] = ContextVar(
 _SAVE_RETRIES: Final = 2
 
 
-def only_parked(error: BaseException) -> bool:
+def is_only_parked(error: BaseException) -> bool:
     """Returns whether the error is `Parked`, or an exception group that contains only `Parked`."""
     if isinstance(error, BaseExceptionGroup):
         return error.split(Parked)[1] is None
@@ -73,7 +73,7 @@ def timeout_count(wait: JobStep) -> int:
     return int(wait.value or wait.state == "timed_out")
 
 
-def saved(request: SaveCheckpoint) -> RequestSteps[None]:
+def save_with_retries(request: SaveCheckpoint) -> RequestGenerator[None]:
     """Sends a save request, and retries it after a transient error, so that the job need not repeat
     finished work. It does not sleep between tries, because each request already waits for the
     database."""
@@ -89,14 +89,14 @@ class JobRun:
     object."""
 
     def __init__(self, message: Any) -> None:
-        self.parking: Parking | None = None
+        self.park_request: ParkOutcome | None = None
         """The wait at which the job stops. Once it is set, the job stops even if the task catches
         `Parked`."""
-        self.unstorable: BaseException | None = None
+        self.unstorable_result_error: BaseException | None = None
         """The error that was raised because a step's result cannot be stored. If this error ends
         the attempt, the job is rejected, because another attempt would only repeat the step's side
         effects."""
-        self.has_warned = False
+        self.has_warned_of_unstored_step = False
         """Whether this run has warned that a directly called task's step is not stored."""
         self._message = message
         self._lease: dict[str, Any] = {
@@ -123,24 +123,24 @@ class JobRun:
         """The task's own transactions in which this run has stored steps or checkpoints. They are
         rolled back if they are still open when the job is parked."""
         self._record_errors: list[tuple[BaseException, JobStep]] = []
-        """The record errors that this run has raised, each with its record, for `blame`."""
+        """The record errors that this run has raised, each with its record, for `mark_fatal_records`."""
         self._last_record_error: BaseException | None = None
         """The latest of `_record_errors`. It is reset to None when the task begins another step or
         wait, because the task has then handled the error."""
         self._step_function_errors: list[BaseException] = []
-        """The errors that steps have raised since the first record error. `blame` does not look for
+        """The errors that steps have raised since the first record error. `mark_fatal_records` does not look for
         causes behind these errors."""
 
-    def begin_step(self, name: str) -> RequestSteps[JobStep | None]:
+    def begin_step(self, name: str) -> RequestGenerator[JobStep | None]:
         """Returns the stored step, or None if its function must run now. Raises Parked and
         LockLost."""
         if (stored := (yield from self._begin("step", name))) is None:
-            self._message.claim.check()  # raises LockLost if the lease is gone
+            self._message.claim.raise_if_lost()  # raises LockLost if the lease is gone
             self.stop_if_draining()
         return stored
 
     @contextmanager
-    def inside(self, name: str) -> Generator[None]:
+    def executing_step(self, name: str) -> Generator[None]:
         """Marks the named step as executing, so that nested steps are detected."""
         token = _current_step.set((self, name))
         try:
@@ -152,22 +152,22 @@ class JobRun:
         finally:
             _current_step.reset(token)
 
-    def result(self, name: str, value: Any) -> SaveCheckpoint:
+    def build_result_request(self, name: str, value: Any) -> SaveCheckpoint:
         """Returns the request that stores a step's result."""
         try:
             return self._save_request("step", name, value, f"the result of step {name!r}")
         except (InvalidArgument, MessageTooLarge) as error:
-            self.unstorable = error
+            self.unstorable_result_error = error
             raise
 
-    def checkpoint(self, name: str, value: Any) -> RequestSteps[SaveCheckpoint]:
+    def build_checkpoint_request(self, name: str, value: Any) -> RequestGenerator[SaveCheckpoint]:
         """Returns the request that stores a checkpoint."""
         yield from self._find("checkpoint", name)  # validates the name and loads the records
         self._count_toward_limit("checkpoint", name)
         self._written_checkpoints.add(name)
         return self._save_request("checkpoint", name, value, f"checkpoint {name!r}")
 
-    def restore(self, name: str) -> RequestSteps[JobStep | None]:
+    def load_checkpoint(self, name: str) -> RequestGenerator[JobStep | None]:
         """Returns the last committed checkpoint of this name, or None."""
         stored = yield from self._find("checkpoint", name)
         if name in self._written_checkpoints:
@@ -176,14 +176,14 @@ class JobRun:
             return (yield from self._find("checkpoint", name))
         return stored
 
-    def sleep(self, name: str, duration: Duration) -> RequestSteps[None]:
+    def sleep(self, name: str, duration: Duration) -> RequestGenerator[None]:
         """Parks the job, unless an earlier run has already finished this sleep."""
         ms = to_ms(duration, "duration")
         stored = yield from self._begin("sleep", name)
         if stored is None or stored.state != "completed":
             self._park(Park(**self._lease, kind="sleep", name=name, after_ms=ms), f"sleep {name!r}")
 
-    def wait_signal(self, name: str, timeout: Duration | None) -> RequestSteps[JobStep]:
+    def wait_signal(self, name: str, timeout: Duration | None) -> RequestGenerator[JobStep]:
         """Returns the signal, raises TimeoutError, or parks the job.
 
         A task may wait for one name repeatedly, and every run must take the same branches. So if N
@@ -216,7 +216,7 @@ class JobRun:
         self._timeouts_raised[name] += 1
         self._raise_for_record(TimeoutError(f"signal {name!r} did not arrive in time"), wait)
 
-    def decode_signal(self, signal: JobStep, kind: Any) -> RequestSteps[Any]:
+    def decode_signal(self, signal: JobStep, kind: Any) -> RequestGenerator[Any]:
         """Returns the signal's value, decoded to the Python type `kind`. Raises a record error if
         the value does not fit that type."""
         if signal.fatal:
@@ -226,21 +226,21 @@ class JobRun:
             yield from self._refresh(signal.name)
             signal = (yield from self._find("signal", signal.name)) or signal
         try:
-            return decoded(signal.value, kind, f"signal {signal.name!r}")
+            return decode_stored_value(signal.value, kind, f"signal {signal.name!r}")
         except InvalidArgument as error:
             self._raise_for_record(error, signal)
 
-    def gather(self, name: str, calls: Iterable[OutJob]) -> RequestSteps[list[Job]]:
+    def gather(self, name: str, calls: Iterable[OutJob]) -> RequestGenerator[list[Job]]:
         """Parks the job until its child jobs have finished, and then returns them. The first run
         also enqueues them.
 
         Raises JobFailed if a child failed or was canceled. An `on_failure` job that was canceled
-        because nothing failed (`NOT_NEEDED`) does not count.
+        because nothing failed (`HANDLER_NOT_NEEDED_ERROR`) does not count.
         """
         new_jobs = cast(jobs.Enqueue, jobs.enqueue_batch(calls)).jobs
-        if len(new_jobs) > MAX_ENQUEUE:
+        if len(new_jobs) > MAX_JOBS_PER_ENQUEUE:
             raise MessageTooLarge(
-                f"gather {name!r} has {len(new_jobs)} children, the limit is {MAX_ENQUEUE}; split them"
+                f"gather {name!r} has {len(new_jobs)} children, the limit is {MAX_JOBS_PER_ENQUEUE}; split them"
                 " over several calls"
             )
         stored = yield from self._begin("gather", name)
@@ -254,7 +254,9 @@ class JobRun:
                 self._park(Gather(**self._lease, name=name), f"children {name!r}")
             if not (
                 unsuccessful := [
-                    c for c in children if c.state != "completed" and c.error != NOT_NEEDED
+                    c
+                    for c in children
+                    if c.state != "completed" and c.error != HANDLER_NOT_NEEDED_ERROR
                 ]
             ):
                 return children
@@ -264,7 +266,7 @@ class JobRun:
             stored = yield from self._store_failure("gather", name, msgspec.to_builtins(cause))
         self._raise_for_record(JobFailed(msgspec.convert(stored.value, Job)), stored)
 
-    def note_transaction(self, on: Any) -> None:
+    def track_transaction(self, on: Any) -> None:
         """Remembers that the task has stored a record in its own transaction `on`, so that the
         transaction can be rolled back if it is still open when the job is parked."""
         with self._lock:
@@ -275,9 +277,9 @@ class JobRun:
         """Raises `Parked` if the worker is shutting down. The `Park` request names no wait, so
         another worker can continue the job immediately."""
         if self._message.claim.draining:
-            self._stop(Parking(Park(**self._lease), "the worker is draining"))
+            self._stop(ParkOutcome(Park(**self._lease), "the worker is draining"))
 
-    def blame(self, error: BaseException) -> RequestSteps[None]:
+    def mark_fatal_records(self, error: BaseException) -> RequestGenerator[None]:
         """Marks the records that caused the attempt's `error` as fatal, and unmarks the others.
 
         A record caused `error` if its record error is in the exception chain of `error`.
@@ -327,24 +329,24 @@ class JobRun:
         try:
             yield
         except Parked:
-            if self._async_steps and not self.outer_step():
+            if self._async_steps and not self.enclosing_step_name():
                 await asyncio.wait(self._async_steps)
             raise
 
-    def outer_step(self) -> str:
+    def enclosing_step_name(self) -> str:
         """Returns the name of this run's step whose function the calling code is running in, or ""
         outside of a step."""
         step = _current_step.get()
         return step[1] if step is not None and step[0] is self else ""
 
-    def _begin(self, kind: StepKind, name: str) -> RequestSteps[JobStep | None]:
+    def _begin(self, kind: StepKind, name: str) -> RequestGenerator[JobStep | None]:
         """Checks that a step or wait may begin now, and returns its stored record, if any."""
-        if outer := self.outer_step():
+        if outer := self.enclosing_step_name():
             raise InvalidArgument(
                 f"{kind} {name!r} is nested in step {outer!r}; call it from the task itself"
             )
-        if self.parking is not None:
-            self._stop(self.parking)
+        if self.park_request is not None:
+            self._stop(self.park_request)
         stored = yield from self._find(kind, name)
         self._count_toward_limit(kind, name)
         self._last_record_error = None
@@ -358,7 +360,7 @@ class JobRun:
                 self._used_names.add(name)
         return stored
 
-    def _find(self, kind: StepKind, name: str) -> RequestSteps[JobStep | None]:
+    def _find(self, kind: StepKind, name: str) -> RequestGenerator[JobStep | None]:
         """Returns a stored record, or None. The first call of a run reads all of the job's
         records."""
         check_name(name)
@@ -376,7 +378,7 @@ class JobRun:
                     self._records = {(record.kind, record.name): record for record in records}
         return self._records.get((kind, name))
 
-    def _refresh(self, name: str) -> RequestSteps[int]:
+    def _refresh(self, name: str) -> RequestGenerator[int]:
         """Reads the records of this name again, and returns the database's time in milliseconds."""
         assert self._records is not None
         page: StepPage = yield ListSteps(id=self._message.job_id, name=name)
@@ -394,9 +396,11 @@ class JobRun:
     def _save_request(
         self, kind: str, name: str, value: Any, what: str = "the value"
     ) -> SaveCheckpoint:
-        return SaveCheckpoint(**self._lease, kind=kind, name=name, value=checks.result(value, what))
+        return SaveCheckpoint(
+            **self._lease, kind=kind, name=name, value=checks.encode_result(value, what)
+        )
 
-    def _store_failure(self, kind: StepKind, name: str, value: Any) -> RequestSteps[JobStep]:
+    def _store_failure(self, kind: StepKind, name: str, value: Any) -> RequestGenerator[JobStep]:
         """Stores a timeout or a failed gather, and returns the record.
 
         Later runs then take the same branch, even if the signal arrives or the child is retried.
@@ -408,7 +412,7 @@ class JobRun:
         return stored
 
     def _raise_for_record(self, error: Exception, record: JobStep) -> NoReturn:
-        """Raises the error, and remembers for `blame` which stored record it came from."""
+        """Raises the error, and remembers for `mark_fatal_records` which stored record it came from."""
         # Drop any earlier error of the same record (`number` identifies a record): of several
         # timeouts of one wait, only the latest can fail the job.
         self._record_errors = [
@@ -419,10 +423,10 @@ class JobRun:
         raise error
 
     def _park(self, request: Park | Gather, what: str) -> NoReturn:
-        self._stop(Parking(request, f"waiting for {what}"))
+        self._stop(ParkOutcome(request, f"waiting for {what}"))
 
-    def _stop(self, parking: Parking) -> NoReturn:
+    def _stop(self, parking: ParkOutcome) -> NoReturn:
         """Raises `Parked`. The first wait that stops a run determines how the job is parked."""
-        self.parking = self.parking or parking
-        self.parking.rollbacks = [each.roll_back for each in self._transactions]
-        raise Parked(self.parking)
+        self.park_request = self.park_request or parking
+        self.park_request.rollbacks = [each.roll_back for each in self._transactions]
+        raise Parked(self.park_request)

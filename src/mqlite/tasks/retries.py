@@ -30,12 +30,12 @@ _random: Final = random.SystemRandom()
 forked processes would share its state."""
 
 
-def attempt_of(message: BaseMessage) -> int:
+def attempt_number_of(message: BaseMessage) -> int:
     """Returns the number of this attempt, from 1. Snoozes and releases do not count."""
     return message.failure_count + 1
 
 
-def describe(error: BaseException) -> tuple[str, str]:
+def error_type_and_text(error: BaseException) -> tuple[str, str]:
     """Returns an exception's class name, as a traceback shows it, and its text."""
     kind = type(error)
     module = "" if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}."
@@ -47,15 +47,15 @@ def describe(error: BaseException) -> tuple[str, str]:
 
 
 class RetryPolicy:
-    """The retry options of one task. `spare_crashes` is the number of extra attempts that are
+    """The retry options of one task. `extra_attempts_after_crash` is the number of extra attempts that are
     allowed only after a worker was lost."""
 
-    def __init__(self, options: TaskDefaults, spare_crashes: int = 0) -> None:
+    def __init__(self, options: TaskDefaults, extra_attempts_after_crash: int = 0) -> None:
         """Raises InvalidArgument."""
         retries = options.get("retries", DEFAULT_RETRIES)
-        self.attempts = 1 + checks.integer(retries, "retries", 0, MAX_ATTEMPTS - 1)
+        self.max_attempts = 1 + checks.validate_integer(retries, "retries", 0, MAX_ATTEMPTS - 1)
         """The limit on attempts, without the extra ones after crashes."""
-        self.max_starts = self.attempts + spare_crashes
+        self.max_attempts_with_crashes = self.max_attempts + extra_attempts_after_crash
         """The limit on attempts, including the extra ones after crashes."""
         self._retry_on = retry_on = options.get("retry_on", BaseException)
         # Anything but a predicate function is converted to a tuple of exception classes.
@@ -71,28 +71,31 @@ class RetryPolicy:
                 )
         self._backoff = backoff = options.get("backoff", DEFAULT_BACKOFF)
         self._first_delay_ms = to_ms(DEFAULT_BACKOFF if callable(backoff) else backoff, "backoff")
-        self._max_delay_ms = checks.positive_ms(options.get("max_backoff"), "max_backoff") or max(
-            DEFAULT_MAX_BACKOFF_MS, self._first_delay_ms
-        )
+        self._max_delay_ms = checks.to_positive_ms(
+            options.get("max_backoff"), "max_backoff"
+        ) or max(DEFAULT_MAX_BACKOFF_MS, self._first_delay_ms)
 
-    def admit(self, message: BaseMessage) -> None:
+    def reject_if_no_attempts_left(self, message: BaseMessage) -> None:
         """Raises Reject if the job has no attempt left. Such a job is still delivered if the lease
         of its last attempt expired, because no worker was there to reject it, or if `retries` has
         been lowered since."""
-        if attempt_of(message) > self.max_starts:
+        if attempt_number_of(message) > self.max_attempts_with_crashes:
             raise Reject(
                 "MaxDeliveryCountExceeded",
                 f"{NO_ATTEMPTS_LEFT}; the last attempt's worker was lost, or retries was lowered",
             )
 
-    def failed(
-        self, message: BaseMessage, error: BaseException, *, lost: bool = False
+    def outcome_of_failure(
+        self, message: BaseMessage, error: BaseException, *, counts_as_crash: bool = False
     ) -> Abandon | Reject:
-        """Returns the outcome of an attempt that raised, timed out or crashed. With `lost`, the
+        """Returns the outcome of an attempt that raised, timed out or crashed. With `counts_as_crash`, the
         attempt counts as a crash whatever the error is."""
-        attempt, crashed = attempt_of(message), lost or isinstance(error, WorkerCrashed)
-        error_type, text = describe(error)
-        if attempt < (self.max_starts if crashed else self.attempts) and (
+        attempt, crashed = (
+            attempt_number_of(message),
+            counts_as_crash or isinstance(error, WorkerCrashed),
+        )
+        error_type, text = error_type_and_text(error)
+        if attempt < (self.max_attempts_with_crashes if crashed else self.max_attempts) and (
             crashed or self._is_retryable(error)
         ):
             return Abandon(
@@ -100,10 +103,10 @@ class RetryPolicy:
             )
         return Reject(error_type, text)
 
-    def requested(self, message: BaseMessage, retry: Abandon) -> Abandon | Reject:
+    def outcome_of_requested_retry(self, message: BaseMessage, retry: Abandon) -> Abandon | Reject:
         """Returns the outcome of an attempt that requested a retry with `Abandon`."""
-        attempt = attempt_of(message)
-        if attempt >= self.attempts:
+        attempt = attempt_number_of(message)
+        if attempt >= self.max_attempts:
             return Reject("MaxDeliveryCountExceeded", retry.error)
         return Abandon(retry.delay or self._delay_ms(attempt) / 1000, retry.error)
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from mqlite.cron import Cron
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument
-from mqlite.receiver.signatures import signature_of
+from mqlite.receiver.signatures import effective_signature
 from mqlite.requests import checks, jobs
 from mqlite.runtime.uuids import new_uuid
 from mqlite.tasks.keys import TaskKeys
@@ -27,7 +27,7 @@ _OPTIONS_STORED_IN_JOB: Final = ("ttl", "retain", "keep_arguments", "debounce", 
 class JobTemplate(NamedTuple):
     """A validated job that still lacks its body, id, unique key and concurrency limit.
 
-    A `has_` flag is true if the application has set that field with `Task.using`. `fill` then
+    A `has_` flag is true if the application has set that field with `Task.using`. `build_job` then
     keeps the field instead of computing it.
     """
 
@@ -37,15 +37,17 @@ class JobTemplate(NamedTuple):
     has_unique: bool
     has_limit: bool
 
-    def fill(self, body: bytes, args: Sequence[Any], kwargs: Mapping[str, Any]) -> OutJob:
+    def build_job(self, body: bytes, args: Sequence[Any], kwargs: Mapping[str, Any]) -> OutJob:
         """Returns the job for one call. `body` is the encoded form of `args` and `kwargs`."""
         job = replace(self.job, message=replace(self.job.message, body=body))
         if not self.has_id:
             job.id = new_uuid(time_ns() // 1_000_000)
         if not self.has_unique:
-            job.unique = self.keys.unique(args, kwargs, always=job.debounce_ms > 0)
+            job.unique = self.keys.unique_key_of_call(
+                args, kwargs, default_to_all_arguments=job.debounce_ms > 0
+            )
         if not self.has_limit:
-            job.limit = self.keys.limit(args, kwargs)
+            job.limit = self.keys.limit_of_call(args, kwargs)
         if not job.unique:  # debouncing merges calls by their unique key
             job.debounce_ms = job.max_debounce_ms = 0
         return job
@@ -55,13 +57,17 @@ class TaskRules:
     """The rules for enqueueing and retrying one task, shared by `App` and the Django backend."""
 
     def __init__(
-        self, name: str, function: Callable[..., Any], options: TaskBehavior, spare_crashes: int = 0
+        self,
+        name: str,
+        function: Callable[..., Any],
+        options: TaskBehavior,
+        extra_attempts_after_crash: int = 0,
     ) -> None:
-        """Raises InvalidArgument. `spare_crashes` is the number of extra attempts that are allowed
+        """Raises InvalidArgument. `extra_attempts_after_crash` is the number of extra attempts that are allowed
         only after a worker has crashed."""
         self.name = name
-        self.retry = RetryPolicy(options, spare_crashes)
-        self.timeout_ms = checks.positive_ms(options.get("timeout"), "timeout")
+        self.retry_policy = RetryPolicy(options, extra_attempts_after_crash)
+        self.timeout_ms = checks.to_positive_ms(options.get("timeout"), "timeout")
         self.keys = TaskKeys(name, function, options)
         self._job_options: dict[str, Any] = {
             key: value for key, value in options.items() if key in _OPTIONS_STORED_IN_JOB
@@ -71,16 +77,16 @@ class TaskRules:
         self.cron = _cron_expression(options)
         if self.cron:
             # Validate the expression, and check that the task can be called without arguments.
-            # `short_steps` refuses an interval that exceeds its field, such as `*/90` for minutes.
-            Cron.parse(self.cron, self._timezone, short_steps=True)
+            # `reject_oversized_steps` refuses an interval that exceeds its field, such as `*/90` for minutes.
+            Cron.parse(self.cron, self._timezone, reject_oversized_steps=True)
             try:
-                signature_of(function, lenient=True).bind()
+                effective_signature(function, lenient=True).bind()
             except TypeError as error:
                 raise InvalidArgument(
                     f"periodic task {name} is called without arguments: {error}"
                 ) from None
 
-    def template(self, fields: Mapping[str, Any]) -> JobTemplate:
+    def build_job_template(self, fields: Mapping[str, Any]) -> JobTemplate:
         """Builds a job template. `fields` holds the queue and other arguments of `mqlite.job`,
         which override the task's options. Raises InvalidArgument."""
         options: dict[str, Any] = {**self._job_options, **fields}
@@ -90,7 +96,9 @@ class TaskRules:
         if "max_debounce" not in fields and not options.get("debounce"):
             options.pop("max_debounce", None)
         if options.get("unique"):
-            options["unique"] = self.keys.scoped(checks.text(options["unique"], "unique"))
+            options["unique"] = self.keys.prefix_with_task_name(
+                checks.validate_text(options["unique"], "unique")
+            )
         if after := options.get("after"):
             is_collection = isinstance(after, Iterable) and not isinstance(after, str)
             options["after"] = [
@@ -105,12 +113,12 @@ class TaskRules:
             job, self.keys, bool(options.get("id")), "unique" in options, "limit" in options
         )
 
-    def schedule(self, priority: int, body: bytes = b"{}") -> ScheduleConfig:
+    def build_schedule(self, priority: int, body: bytes = b"{}") -> ScheduleConfig:
         """Returns the schedule of a periodic task. If the task has a `ttl`, a run that was missed
         by more than the `ttl` is skipped."""
-        job = self.template({"queue": "", "priority": priority, "debounce": None}).fill(
-            body, (), {}
-        )
+        job = self.build_job_template(
+            {"queue": "", "priority": priority, "debounce": None}
+        ).build_job(body, (), {})
         return ScheduleConfig(
             name=self.name,
             cron=self.cron,
@@ -126,7 +134,7 @@ class TaskRules:
 def _cron_expression(options: TaskBehavior) -> str:
     """The cron expression of `cron` or `every`; empty for a task that is not periodic."""
     if "every" not in options:
-        if "cron" in options and not checks.text(options["cron"], "cron").strip():
+        if "cron" in options and not checks.validate_text(options["cron"], "cron").strip():
             raise InvalidArgument("cron must not be empty")
         return options.get("cron", "")
     if "cron" in options:

@@ -15,12 +15,12 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from mqlite.errors import InvalidArgument
-from mqlite.receiver.signatures import is_wrapped, returned
-from mqlite.serialization.decoders import annotation_decoder, describe_mismatch
+from mqlite.receiver.signatures import is_wrapped, return_type_of
+from mqlite.serialization.decoders import describe_mismatch, make_annotation_decoder
 
 T = TypeVar("T")
 
-_cached_decoder: Final = lru_cache(256)(annotation_decoder)
+_cached_decoder: Final = lru_cache(256)(make_annotation_decoder)
 _result_types: Final[WeakKeyDictionary[Any, Any]] = WeakKeyDictionary()
 
 
@@ -41,7 +41,7 @@ def require_sync_result(name: str, result: T) -> T:
     return result
 
 
-def result_of(name: str, fn: Callable[..., T], value: Any) -> T:
+def decode_step_result(name: str, fn: Callable[..., T], value: Any) -> T:
     """Decodes a step's stored result to the return type of its function.
 
     The run that stores the result decodes it too, so that all runs get the same value.
@@ -49,7 +49,7 @@ def result_of(name: str, fn: Callable[..., T], value: Any) -> T:
     if isinstance(value, msgspec.Raw):  # the result is still encoded as JSON
         value = msgspec.json.decode(value)
     try:
-        return cast(T, decoded(value, _result_type(fn), f"the result of step {name!r}"))
+        return cast(T, decode_stored_value(value, _result_type(fn), f"the result of step {name!r}"))
     except InvalidArgument:
         # A decorator may return another type than the function that it wraps, whose annotation
         # was used. In that case, return the plain JSON value. If `fn` is a `Task`, its `function`
@@ -66,7 +66,7 @@ def _result_type(fn: Callable[..., Any]) -> Any:
     with suppress(KeyError, TypeError):  # TypeError: `fn` cannot be a weak dictionary's key
         return _result_types[key]
     try:
-        annotation = checked_type(fn if isinstance(fn, type) else returned(fn))
+        annotation = require_decodable_type(fn if isinstance(fn, type) else return_type_of(fn))
     except InvalidArgument:
         annotation = Any
     with suppress(TypeError):
@@ -74,7 +74,7 @@ def _result_type(fn: Callable[..., Any]) -> Any:
     return annotation
 
 
-def checked_type(kind: Any) -> Any:
+def require_decodable_type(kind: Any) -> Any:
     """Returns the type annotation `kind` unchanged. Raises InvalidArgument if JSON cannot be
     decoded to that type."""
     try:
@@ -84,7 +84,7 @@ def checked_type(kind: Any) -> Any:
     return kind
 
 
-def decoded(value: Any, kind: Any, what: str) -> Any:
+def decode_stored_value(value: Any, kind: Any, what: str) -> Any:
     """Converts a stored value to the type annotation `kind`. Raises InvalidArgument, whose message
     calls the value `what`."""
     if kind is Any or kind is None:
@@ -102,4 +102,4 @@ def _decoder(annotation: Any) -> Callable[[bytes], Any]:
     try:
         return _cached_decoder(annotation)
     except TypeError:  # an annotation need not be hashable
-        return annotation_decoder(annotation)
+        return make_annotation_decoder(annotation)

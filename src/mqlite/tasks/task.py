@@ -15,7 +15,7 @@ from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument, JobFailed
 from mqlite.requests import checks, jobs, resumable
 from mqlite.tasks import direct_calls, result_waits, transactions
-from mqlite.tasks.arguments import Arguments
+from mqlite.tasks.arguments import ArgumentCodec
 from mqlite.tasks.connection import AppConnection
 from mqlite.tasks.options import EnqueueOptions
 from mqlite.tasks.rules import TaskRules
@@ -72,10 +72,10 @@ class TaskJob(Generic[V_co]):
         Inside a task, use `gather` instead, which frees the worker while it waits.
         """
         connection = self._app._connection
-        # Inside a task, a wait without a timeout could deadlock the workers. In that case `guarded`
+        # Inside a task, a wait without a timeout could deadlock the workers. In that case `deadlock_detecting_wait`
         # returns a wait that detects the deadlock; otherwise it returns None.
-        if guarded_wait := result_waits.guarded(
-            self.id, forever=_validated_timeout(timeout) is None
+        if guarded_wait := result_waits.deadlock_detecting_wait(
+            self.id, has_no_timeout=_validated_timeout(timeout) is None
         ):
             return self._result(connection.run(guarded_wait))
         return self._result(connection.wait(self.id, timeout))
@@ -83,8 +83,8 @@ class TaskJob(Generic[V_co]):
     async def aresult(self, timeout: Duration | None = None) -> V_co:  # noqa: ASYNC109
         """`result` for async callers."""
         connection = self._app._connection
-        if guarded_wait := result_waits.guarded(
-            self.id, forever=_validated_timeout(timeout) is None
+        if guarded_wait := result_waits.deadlock_detecting_wait(
+            self.id, has_no_timeout=_validated_timeout(timeout) is None
         ):
             return self._result(await connection.run_async(guarded_wait))
         return self._result(await connection.wait_async(self.id, timeout))
@@ -104,7 +104,7 @@ class TaskJob(Generic[V_co]):
             return connection.run(request)
         if transactions.is_async_connection(on):
             raise InvalidArgument("on= is an async connection or transaction; await asignal")
-        return connection.signal(request, on)
+        return connection.signal_in_transaction(request, on)
 
     async def asignal(self, name: str, value: Any = None, *, on: Any = None) -> Job:
         """`signal` for async callers."""
@@ -114,7 +114,7 @@ class TaskJob(Generic[V_co]):
         request, connection = resumable.signal_job(self.id, name, value), self._app._connection
         if on is None:
             return await connection.run_async(request)
-        return await connection.signal_async(request, on)
+        return await connection.signal_in_transaction_async(request, on)
 
     def status(self) -> Job:
         """Return the job's current state, attempts, progress and error. Raises NotFound."""
@@ -170,7 +170,7 @@ class TaskCaller(Generic[P, V_co]):
         self,
         app: TaskOwner,
         rules: TaskRules,
-        arguments: Arguments,
+        arguments: ArgumentCodec,
         fields: Mapping[str, Any],
         on: Any = None,
     ) -> None:
@@ -180,7 +180,7 @@ class TaskCaller(Generic[P, V_co]):
         self._fields = fields
         """The queue, the priority and the options from `using`, as arguments of `mqlite.job`."""
         self._on = on
-        self._template = rules.template(fields)
+        self._template = rules.build_job_template(fields)
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskJob[V_co]:
         """Have a worker call the task with these arguments. Raises TypeError as a direct call
@@ -211,14 +211,14 @@ class TaskCaller(Generic[P, V_co]):
 
         The task itself is unchanged. Raises InvalidArgument.
         """
-        checks.check_known(options, EnqueueOptions, "option")
+        checks.check_known_keys(options, EnqueueOptions, "option")
         on = options.pop("on", self._on)
         if options.get("queue", self._fields["queue"]) not in self._app.queues:
             raise InvalidArgument(
                 f"no worker of this app would run queue {options['queue']!r}; list it in"
                 " App(queues=[...])"
             )
-        self._rules.keys.check_literal(options)
+        self._rules.keys.warn_if_key_looks_like_template(options)
         if isinstance(after := options.get("after"), Iterator):
             options["after"] = [*after]  # a later `using` call iterates over it again
         return TaskCaller(self._app, self._rules, self._arguments, {**self._fields, **options}, on)
@@ -231,8 +231,10 @@ class TaskCaller(Generic[P, V_co]):
 
     def _prepare(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> OutJob:
         """Encodes the arguments of one call, and returns the job to enqueue."""
-        body, properties = self._arguments.encode(args, kwargs, self._app._connection.body_limit)
-        job = self._template.fill(body, args, kwargs)
+        body, properties = self._arguments.encode(
+            args, kwargs, self._app._connection.max_body_bytes
+        )
+        job = self._template.build_job(body, args, kwargs)
         if properties:
             job.message.properties = job.message.properties | properties
         return job
@@ -253,18 +255,18 @@ class Task(TaskCaller[P, V_co], Generic[P, Ret_co, V_co]):
         # Copies the function's name and docstring, but not its `__dict__`.
         update_wrapper(self, function, updated=())
         fields = {"queue": queue, "priority": priority}
-        super().__init__(app, rules, Arguments(rules.name, function), fields)
+        super().__init__(app, rules, ArgumentCodec(rules.name, function), fields)
         self.function = function
         self.name = rules.name
         self.queue = queue
         self.priority = priority
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Ret_co:
-        return direct_calls.call(self.function, args, kwargs)
+        return direct_calls.call_task_directly(self.function, args, kwargs)
 
     def get_job(self, id: str | UUID) -> TaskJob[V_co]:
         """Return the `TaskJob` of a job that was enqueued earlier, perhaps by another process."""
-        return TaskJob(self._app, checks.job_id(id, "id"))
+        return TaskJob(self._app, checks.validate_job_id(id, "id"))
 
     def __reduce__(self) -> str:
         """Pickles the task by name, like a function."""

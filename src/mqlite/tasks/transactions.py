@@ -14,9 +14,9 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Final, Protocol
 
-from mqlite.api.operations import AsyncSending
+from mqlite.api.operations import AsyncOutboxOperations
 from mqlite.errors import InvalidArgument, TransactionConflict
-from mqlite.requests.base import Request, run, run_async
+from mqlite.requests.base import Request, run_requests, run_requests_async
 from mqlite.requests.resumable import SaveCheckpoint
 from mqlite.stores.transactions import orm
 
@@ -25,67 +25,69 @@ class RequestHolder(Protocol):
     """A stand-in, in tests, for joining a transaction that the test's database cannot join. It
     holds back the requests for such a transaction until the transaction commits."""
 
-    def takes(self, on: Any) -> bool:
+    def should_hold(self, on: Any) -> bool:
         """Returns whether the requests for `on` must be held."""
         ...
 
-    def add_request(self, on: Any, request: Request[bool]) -> bool:
+    def hold_request(self, on: Any, request: Request[bool]) -> bool:
         """Holds the request, and returns whether the step counts as stored."""
         ...
 
 
-holder_in_test: Final[ContextVar[RequestHolder | None]] = ContextVar("mqlite_holder", default=None)
+test_request_holder: Final[ContextVar[RequestHolder | None]] = ContextVar(
+    "mqlite_holder", default=None
+)
 """Set while `mqlite.testing` runs a task."""
 
 
 def is_async_connection(on: Any) -> bool:
     """Returns whether `on` is async."""
-    return isinstance(on, AsyncSending) if is_handle(on) else orm.is_async(on)
+    return isinstance(on, AsyncOutboxOperations) if is_mqlite_handle(on) else orm.is_async(on)
 
 
-def is_handle(on: Any) -> bool:
+def is_mqlite_handle(on: Any) -> bool:
     """Returns whether `on` is one of mqlite's own transactions or handles."""
     return hasattr(on, "enqueue_batch")
 
 
-def check_transaction(mq: Any, on: Any, *, awaited: bool) -> None:
+def check_transaction(mq: Any, on: Any, *, allow_async: bool) -> None:
     """Raises if the transaction cannot be joined, so that the step fails before it has any effects.
-    `awaited` is true for `astep`, which can also use an async connection."""
+    `allow_async` is true for `astep`, which can also use an async connection."""
     if on is None:
         return
-    if not awaited:
+    if not allow_async:
         _refuse_async(on)
-    packages = orm.packages_of(on)  # the libraries that define its class and base classes
+    packages = orm.class_packages_of(on)  # the libraries that define its class and base classes
     # Skip the check for SQLAlchemy on SQLite: joining would begin the session's transaction, which
     # may lock the file while the step runs.
     is_sqlite_file = not mq.remote and getattr(mq.opened.location, "path", None)
     if _holder_for(on) or ("sqlalchemy" in packages and is_sqlite_file):
         return
     _join(mq, on)  # only for the errors that it raises
-    if library := _autocommit_library(orm.unproxied(on), packages):
-        raise orm.no_transaction(library)
+    if library := _autocommit_library(orm.strip_tracing_proxies(on), packages):
+        raise orm.no_transaction_error(library)
 
 
 def save_step(mq: Any, on: Any, request: SaveCheckpoint) -> None:
     """Stores a step or checkpoint in the transaction `on`."""
     _refuse_async(on)
     holder = _holder_for(on)
-    stored = holder.add_request(on, request) if holder else run(_join(mq, on), request)
+    stored = holder.hold_request(on, request) if holder else run_requests(_join(mq, on), request)
     _check_stored(request.name, stored)
 
 
 async def save_step_async(mq: Any, on: Any, request: SaveCheckpoint) -> None:
     """`save_step` for an async connection or transaction."""
     if holder := _holder_for(on):
-        stored = holder.add_request(on, request)
+        stored = holder.hold_request(on, request)
     else:
-        stored = await run_async(_join(mq, on), request)
+        stored = await run_requests_async(_join(mq, on), request)
     _check_stored(request.name, stored)
 
 
 def _holder_for(on: Any) -> RequestHolder | None:
-    holder = holder_in_test.get()
-    return holder if holder and holder.takes(on) else None
+    holder = test_request_holder.get()
+    return holder if holder and holder.should_hold(on) else None
 
 
 def _refuse_async(on: Any) -> None:
@@ -98,7 +100,7 @@ def _refuse_async(on: Any) -> None:
 def _join(mq: Any, on: Any) -> Any:
     """Returns a handle whose requests run inside the transaction `on`. Raises the errors of
     `mq.join`."""
-    if is_handle(on):
+    if is_mqlite_handle(on):
         return on
     if not hasattr(mq, "join"):
         raise InvalidArgument(
@@ -135,8 +137,8 @@ class StepTransaction:
 
     def __init__(self, on: Any) -> None:
         self.on = on
-        self._connection = orm.unproxied(on)
-        if "sqlalchemy" in orm.packages_of(on) and hasattr(on, "session_factory"):
+        self._connection = orm.strip_tracing_proxies(on)
+        if "sqlalchemy" in orm.class_packages_of(on) and hasattr(on, "session_factory"):
             self._connection = on()  # a `scoped_session` returns its current session when called
         self._transaction_id = self._current_transaction_id()
 
@@ -154,7 +156,7 @@ class StepTransaction:
     def _current_transaction_id(self) -> Any:
         """Returns a value that identifies the open transaction; None if there is none, or if the
         library offers no such value."""
-        connection, packages = self._connection, orm.packages_of(self._connection)
+        connection, packages = self._connection, orm.class_packages_of(self._connection)
         if "sqlalchemy" in packages:
             sync_connection = getattr(connection, "sync_session", None) or getattr(
                 connection, "sync_connection", connection

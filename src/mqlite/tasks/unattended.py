@@ -9,13 +9,13 @@ from typing import Final
 from mqlite.errors import MqliteError
 from mqlite.receiver.reports import log
 from mqlite.requests import activity, queues, receiving
-from mqlite.requests.base import RequestSteps
+from mqlite.requests.base import RequestGenerator
 from mqlite.tasks.retries import MAX_ATTEMPTS
 
 _ADVICE: Final = "no running worker has that queue; is the task's module in App(include=[...])?"
 
 
-def check_other_queues(own_queues: Collection[str]) -> RequestSteps[None]:
+def warn_of_unserved_queues(own_queues: Collection[str]) -> RequestGenerator[None]:
     """Warns, when a worker starts, of other task queues that have jobs but no worker.
 
     A task queue is recognized by its `max_delivery_count`, which apps set to `MAX_ATTEMPTS`.
@@ -33,7 +33,7 @@ def check_other_queues(own_queues: Collection[str]) -> RequestSteps[None]:
                 log.warning("task %r waits in queue %r, but %s", message.subject, name, _ADVICE)
 
 
-def check_new_queues(names: Collection[str]) -> RequestSteps[None]:
+def warn_of_unserved_new_queues(names: Collection[str]) -> RequestGenerator[None]:
     """Warns if an enqueue had to create queues that no running worker serves. Workers create their
     own queues when they start."""
     with suppress(MqliteError):
@@ -42,7 +42,7 @@ def check_new_queues(names: Collection[str]) -> RequestSteps[None]:
                 log.warning("queue %r was created for a job, but %s", name, _ADVICE)
 
 
-def _served_queues() -> RequestSteps[set[str]]:
+def _served_queues() -> RequestGenerator[set[str]]:
     """Returns the names of the queues that have a running worker."""
     workers = yield activity.list_workers()
     return {queue for worker in workers if worker.state == "running" for queue in worker.queues}

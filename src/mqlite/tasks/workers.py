@@ -7,7 +7,7 @@ from typing import Any
 
 from mqlite.receiver.frontend.workers import Workers
 from mqlite.receiver.routes import Router
-from mqlite.requests.base import RequestSteps
+from mqlite.requests.base import RequestGenerator
 
 
 class TaskWorkers(Workers):
@@ -17,7 +17,7 @@ class TaskWorkers(Workers):
     of `Workers`.
     """
 
-    def __init__(self, on_start: Callable[[Any], RequestSteps[None]], **pool: Any) -> None:
+    def __init__(self, on_start: Callable[[Any], RequestGenerator[None]], **pool: Any) -> None:
         super().__init__(**pool)
         self._on_start = on_start
 
@@ -26,7 +26,7 @@ class TaskWorkers(Workers):
         # The log names each queue's handler. Show "tasks" instead of the router's own name.
         vars(self._workers[queue])["__qualname__"] = "tasks"
 
-    def establish(self, mq: Any) -> RequestSteps[None]:
+    def establish(self, mq: Any) -> RequestGenerator[None]:
         """Yields the startup requests: those for schedules declared on `Workers`, then those of
         `on_start`."""
         if self._schedules:

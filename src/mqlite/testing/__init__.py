@@ -15,17 +15,17 @@ from mqlite.durations import to_ms
 from mqlite.embedded import AsyncEmbedded, Embedded, open as open_queue
 from mqlite.errors import InvalidArgument
 from mqlite.receiver.attempts import QueueHandler
-from mqlite.receiver.frontend.receivers import check_async, check_sync
+from mqlite.receiver.frontend.receivers import require_async_handle, require_sync_handle
 from mqlite.receiver.frontend.workers import Workers
-from mqlite.receiver.options import PoolSettings, ReceiverOptions, read_options
+from mqlite.receiver.options import PoolSettings, ReceiverOptions, validate_receiver_options
 from mqlite.receiver.outcomes import Handler
 from mqlite.receiver.reports import Counts
 from mqlite.receiver.state import QueueLane
-from mqlite.requests.base import run, run_async
+from mqlite.requests.base import run_requests, run_requests_async
 from mqlite.tasks.app import App
 from mqlite.tasks.task import Task
 from mqlite.testing import apps
-from mqlite.testing.inline import Inline
+from mqlite.testing.inline import InlineRunner
 from mqlite.types.times import Duration
 
 __all__ = [
@@ -79,14 +79,16 @@ def open_app(
         if isinstance(test_mq.clock, _OffsetClock):  # the handle comes from `open_file`
             # When the block ends, release the file for the next test. The handle reopens the file
             # if the handle is used again.
-            stack.callback(test_mq.opened.suspend)
+            stack.callback(test_mq.opened.close_until_next_use)
         # Raise the handle's limit on result sizes to the app's, and restore it when the block ends.
         sender = test_mq.core.sender
         stack.callback(setattr, sender, "max_result_bytes", sender.max_result_bytes)
-        sender.max_result_bytes = max(sender.max_result_bytes, app._connection.result_limit())
+        sender.max_result_bytes = max(sender.max_result_bytes, app._connection.max_result_bytes())
         if empty:
-            apps.empty(app, test_mq)
-        stack.enter_context(apps.connected(app, test_mq, raise_errors=raise_errors, hooks=hooks))
+            apps.clear_app_queues(app, test_mq)
+        stack.enter_context(
+            apps.use_inline_connection(app, test_mq, raise_errors=raise_errors, hooks=hooks)
+        )
         yield test_mq
 
 
@@ -98,7 +100,7 @@ def enqueued(task: Task[..., Any, Any]) -> list[dict[str, Any]]:
     """
     if not isinstance(task, Task):
         raise InvalidArgument(f"enqueued takes a task, got {type(task).__name__}")
-    return apps.inline(task._app).enqueued(task)
+    return apps.require_inline_connection(task._app).enqueued(task)
 
 
 class _OffsetClock(ManualClock):
@@ -123,7 +125,7 @@ class _OffsetClock(ManualClock):
 def later(mq: Embedded | AsyncEmbedded | App, duration: Duration) -> None:
     """Advance the clock and run what falls due: schedules, lease expiry and time to live."""
     if isinstance(mq, App):
-        mq = apps.inline(mq).embedded
+        mq = apps.require_inline_connection(mq).embedded
     clock = mq.clock
     if not isinstance(clock, ManualClock):
         raise InvalidArgument(
@@ -139,9 +141,9 @@ def drain(mq: Embedded, queue: str, handler: Handler, **options: Unpack[Receiver
 
     Without a retry delay, a failing message is handled again until it is dead-lettered.
     """
-    check_sync(mq, instead="drain_async")
-    inline = Inline(mq, _require_sync(_queue_handler(queue, handler, options)))
-    while inline.run():
+    require_sync_handle(mq, suggested_method="drain_async")
+    inline = InlineRunner(mq, _require_sync(_queue_handler(queue, handler, options)))
+    while inline.handle_next_batch():
         pass
     return inline.counts
 
@@ -150,10 +152,10 @@ async def drain_async(
     mq: AsyncEmbedded, queue: str, handler: Handler, **options: Unpack[ReceiverOptions]
 ) -> Counts:
     """`drain` for an async handle. The handler may be sync or async."""
-    check_async(mq, instead="drain")
+    require_async_handle(mq, suggested_method="drain")
     with mq.blocking() as sync_mq:
-        inline = Inline(sync_mq, _queue_handler(queue, handler, options), mq)
-        while await inline.run_async():
+        inline = InlineRunner(sync_mq, _queue_handler(queue, handler, options), mq)
+        while await inline.handle_next_batch_async():
             pass
     return inline.counts
 
@@ -168,13 +170,13 @@ def work(mq: Embedded | App, workers: Workers | None = None) -> dict[str, Counts
     Given an app inside `open_app`, it runs that app's jobs, sync and async.
     """
     if isinstance(mq, App):
-        return apps.inline(mq).work()
-    check_sync(mq, instead="work_async")
+        return apps.require_inline_connection(mq).work()
+    require_sync_handle(mq, suggested_method="work_async")
     workers = workers or mq.workers
     queue_handlers = workers.prepare()
-    run(mq, workers.establish(mq))
-    inlines = [Inline(mq, _require_sync(each)) for each in queue_handlers]
-    while any(inline.run() for inline in inlines):
+    run_requests(mq, workers.establish(mq))
+    inlines = [InlineRunner(mq, _require_sync(each)) for each in queue_handlers]
+    while any(inline.handle_next_batch() for inline in inlines):
         pass
     return {inline.queue: inline.counts for inline in inlines}
 
@@ -182,29 +184,31 @@ def work(mq: Embedded | App, workers: Workers | None = None) -> dict[str, Counts
 async def work_async(mq: AsyncEmbedded | App, workers: Workers | None = None) -> dict[str, Counts]:
     """`work` for an async handle. The handlers may be sync or async."""
     if isinstance(mq, App):
-        return await apps.inline(mq).work_async()
-    check_async(mq, instead="work")
+        return await apps.require_inline_connection(mq).work_async()
+    require_async_handle(mq, suggested_method="work")
     workers = workers or mq.workers
     queue_handlers = workers.prepare()
-    await run_async(mq, workers.establish(mq))
+    await run_requests_async(mq, workers.establish(mq))
     with mq.blocking() as sync_mq:
-        inlines = [Inline(sync_mq, each, mq) for each in queue_handlers]
+        inlines = [InlineRunner(sync_mq, each, mq) for each in queue_handlers]
         while await _run_one(inlines):
             pass
     return {inline.queue: inline.counts for inline in inlines}
 
 
-async def _run_one(inlines: list[Inline]) -> bool:
+async def _run_one(inlines: list[InlineRunner]) -> bool:
     """Handles one message or batch from the first queue that has one. Returns whether any queue had
     one."""
     for inline in inlines:
-        if await inline.run_async():
+        if await inline.handle_next_batch_async():
             return True
     return False
 
 
 def _queue_handler(queue: str, handler: Handler, options: ReceiverOptions) -> QueueHandler:
-    return QueueHandler(QueueLane(read_options(queue, options), PoolSettings()), handler)
+    return QueueHandler(
+        QueueLane(validate_receiver_options(queue, options), PoolSettings()), handler
+    )
 
 
 def _require_sync(queue_handler: QueueHandler) -> QueueHandler:

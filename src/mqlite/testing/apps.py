@@ -1,7 +1,7 @@
 """Runs the tasks of an app in the test's own thread.
 
-`connected` gives the app an `InlineConnection`, which runs jobs when the test waits for them. It
-uses one *runner* (an `Inline`) for each queue, which runs that queue's due messages.
+`use_inline_connection` gives the app an `InlineConnection`, which runs jobs when the test waits for them. It
+uses one *runner* (an `InlineRunner`) for each queue, which runs that queue's due messages.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from mqlite.receiver.reports import Counts, log
 from mqlite.requests.base import Request
 from mqlite.requests.resumable import ListSteps
 from mqlite.tasks.app import App
-from mqlite.tasks.connection import AppConnection, create_queues, refuse_async_connection
+from mqlite.tasks.connection import AppConnection, create_missing_queues, refuse_async_connection
 from mqlite.tasks.task import Task
-from mqlite.tasks.transactions import holder_in_test
-from mqlite.testing.inline import Inline
+from mqlite.tasks.transactions import test_request_holder
+from mqlite.testing.inline import InlineRunner
 from mqlite.testing.sessions import HeldJobs
-from mqlite.types.jobs import MAX_LISTED, Job, JobState, OutJob
-from mqlite.types.limits import MAX_PEEK
+from mqlite.types.jobs import MAX_JOBS_PER_PAGE, Job, JobState, OutJob
+from mqlite.types.limits import MAX_PEEK_MESSAGES
 from mqlite.types.times import Duration
 
 _RATE_LIMIT_STEP_MS: Final = 1000
@@ -41,7 +41,9 @@ _in_hooks: Final = ContextVar("mqlite_in_hooks", default=False)
 
 
 @contextmanager
-def connected(app: App, mq: Embedded, *, raise_errors: bool, hooks: bool) -> Generator[None]:
+def use_inline_connection(
+    app: App, mq: Embedded, *, raise_errors: bool, hooks: bool
+) -> Generator[None]:
     """Replaces the app's connection with an `InlineConnection` for the duration of the block."""
     connection = InlineConnection(app, mq, raise_errors=raise_errors, hooks=hooks)
     real_connection, app._connection = app._connection, connection
@@ -49,14 +51,14 @@ def connected(app: App, mq: Embedded, *, raise_errors: bool, hooks: bool) -> Gen
         with ExitStack() as stack:
             stack.enter_context(closing(connection.held))
             app.prepare()
-            if hooks and not app._hooks.use_loop:
-                stack.enter_context(app._hooks.started())
+            if hooks and not app._hooks.needs_event_loop:
+                stack.enter_context(app._hooks.lifespan())
             yield
     finally:
         app._connection = real_connection
 
 
-def empty(app: App, mq: Embedded) -> None:
+def clear_app_queues(app: App, mq: Embedded) -> None:
     """Delete the jobs, messages and schedules of the app's queues."""
     app._import_tasks()
     for queue in {*app.queues} & {each.name for each in mq.list_queues()}:
@@ -71,7 +73,9 @@ def _in_workflow(mq: Embedded, job_id: str, state: JobState) -> Generator[Job]:
     """Yields the jobs in this state from the job's workflow, which is all jobs that are connected
     to it by dependencies."""
     before = 0
-    while page := mq.list_jobs(workflow=job_id, state=state, before_seq=before, limit=MAX_LISTED):
+    while page := mq.list_jobs(
+        workflow=job_id, state=state, before_seq=before, limit=MAX_JOBS_PER_PAGE
+    ):
         yield from page
         before = page[-1].seq_number
 
@@ -94,7 +98,7 @@ def _waiting_for_time(mq: Embedded, job_id: str) -> Generator[Job]:
                     pending += [child.id for child in children if not child.finished]
 
 
-def inline(app: Any) -> InlineConnection:
+def require_inline_connection(app: Any) -> InlineConnection:
     """Returns the app's test connection. Raises InvalidArgument if it has none, so that a test
     cannot run the jobs of a real database."""
     if not isinstance(app._connection, InlineConnection):
@@ -122,7 +126,7 @@ class InlineConnection(AppConnection):
         """The id of the job that ran last, or "" if that was a plain message or none has run."""
 
     def enqueue(self, wanted: list[OutJob], queue_names: Collection[str], on: Any) -> list[Job]:
-        if not self.held.takes(on):
+        if not self.held.should_hold(on):
             return super().enqueue(wanted, queue_names, on)
         refuse_async_connection(on)
         return self._hold(wanted, on)
@@ -130,23 +134,23 @@ class InlineConnection(AppConnection):
     async def enqueue_async(
         self, wanted: list[OutJob], queue_names: Collection[str], on: Any
     ) -> list[Job]:
-        if not self.held.takes(on):
+        if not self.held.should_hold(on):
             return await super().enqueue_async(wanted, queue_names, on)
         return self._hold(wanted, on)
 
-    def signal(self, request: Request[Job], on: Any) -> Job:
-        if not self.held.takes(on):
-            return super().signal(request, on)
-        return self.held.add_request(on, request)
+    def signal_in_transaction(self, request: Request[Job], on: Any) -> Job:
+        if not self.held.should_hold(on):
+            return super().signal_in_transaction(request, on)
+        return self.held.hold_request(on, request)
 
-    async def signal_async(self, request: Request[Job], on: Any) -> Job:
-        if not self.held.takes(on):
-            return await super().signal_async(request, on)
-        return self.held.add_request(on, request)
+    async def signal_in_transaction_async(self, request: Request[Job], on: Any) -> Job:
+        if not self.held.should_hold(on):
+            return await super().signal_in_transaction_async(request, on)
+        return self.held.hold_request(on, request)
 
     def _hold(self, new_jobs: list[OutJob], on: Any) -> list[Job]:
-        self.run(create_queues(self._app.queues))
-        return self.held.add(on, new_jobs)
+        self.run(create_missing_queues(self._app.queues))
+        return self.held.hold_jobs(on, new_jobs)
 
     def enqueued(self, task: Task[..., Any, Any]) -> list[dict[str, Any]]:
         """Returns the arguments of the task's jobs, both those that have run and those still in a
@@ -158,14 +162,14 @@ class InlineConnection(AppConnection):
             with suppress(NotFound):
                 while True:
                     page = self.embedded.peek(
-                        queue, subject=task.name, from_seq=from_seq, max_messages=MAX_PEEK
+                        queue, subject=task.name, from_seq=from_seq, max_messages=MAX_PEEK_MESSAGES
                     )
                     messages |= {m.seq_number: (m.subject, m.body, m.properties) for m in page}
                     if not (from_seq := page.next_from_seq):
                         break
         # Take the body and properties of this task's messages, oldest first.
         calls = [messages[seq][1:] for seq in sorted(messages) if messages[seq][0] == task.name]
-        return [task._arguments.by_name(body, {**properties}) for body, properties in calls]
+        return [task._arguments.decode_by_name(body, {**properties}) for body, properties in calls]
 
     def work(self) -> dict[str, Counts]:
         if self._needs_loop():
@@ -195,17 +199,17 @@ class InlineConnection(AppConnection):
                 await self.work_async()
         return self.embedded.get_job(job_id)
 
-    def _run_next(self, queue: Inline) -> bool:
+    def _run_next(self, queue: InlineRunner) -> bool:
         """Has a queue's runner run one due message. Returns whether there was one."""
         with self._raising_failures(queue):
-            return queue.run()
+            return queue.handle_next_batch()
 
-    async def _run_next_async(self, queue: Inline) -> bool:
+    async def _run_next_async(self, queue: InlineRunner) -> bool:
         with self._raising_failures(queue):
-            return await queue.run_async(in_thread=True)
+            return await queue.handle_next_batch_async(in_thread=True)
 
     @contextmanager
-    def _raising_failures(self, queue: Inline) -> Iterator[None]:
+    def _raising_failures(self, queue: InlineRunner) -> Iterator[None]:
         """With `raise_errors`, raises the failure of the attempt that runs in the block.
 
         The attempt has been settled by then, so a test that expects the error can continue.
@@ -220,7 +224,7 @@ class InlineConnection(AppConnection):
             raise JobFailed(self.embedded.get_job(self._last_job_id))
 
     def _must_start_async_hooks(self) -> bool:
-        return self._hooks and self._app._hooks.use_loop and not _in_hooks.get()
+        return self._hooks and self._app._hooks.needs_event_loop and not _in_hooks.get()
 
     def _needs_loop(self) -> bool:
         """Returns whether async hooks require a new event loop. Raises InvalidArgument if they do
@@ -241,13 +245,13 @@ class InlineConnection(AppConnection):
             return
         token = _in_hooks.set(True)
         try:
-            async with self._app._hooks.started_async():
+            async with self._app._hooks.lifespan_async():
                 yield
         finally:
             _in_hooks.reset(token)
 
     def _warn_of_uncommitted(self) -> None:
-        if held_ids := self.held.uncommitted():
+        if held_ids := self.held.enqueue_visible_and_list_held_ids():
             log.warning("%d jobs are not enqueued until their session commits", len(held_ids))
 
     def _advance_until_finished(self, job_id: str, timeout: Duration | None) -> Generator[None]:
@@ -257,7 +261,7 @@ class InlineConnection(AppConnection):
         It stops when the job has finished, when nothing that the job depends on is waiting for a
         time, or when the next such time is beyond the timeout.
         """
-        if job_id in self.held.uncommitted():
+        if job_id in self.held.enqueue_visible_and_list_held_ids():
             raise NotFound(f"job {job_id} does not exist until its session commits")
         mq, clock = self.embedded, self.embedded.clock
         deadline = MAX_MS if timeout is None else clock.now() + to_ms(timeout, "timeout")
@@ -274,18 +278,20 @@ class InlineConnection(AppConnection):
             clock.set(max(min(due_times), now))
             mq.maintain()
 
-    def _queue_runners(self) -> list[Inline]:
+    def _queue_runners(self) -> list[InlineRunner]:
         mq, workers = self.embedded, self._app._workers()
-        self.run(create_queues(self._app.queues))  # tasks may have been declared since the start
+        self.run(
+            create_missing_queues(self._app.queues)
+        )  # tasks may have been declared since the start
         self._warn_of_uncommitted()
-        # Give these workers only the `around_job` hooks. `connected` and `_async_hooks` run the
+        # Give these workers only the `around_job` hooks. `use_inline_connection` and `_async_hooks` run the
         # start and stop hooks.
         workers.hooks = Hooks()
         workers.hooks.around = [self._record_job, *self._app._hooks.around]
         if self._raise_errors:
             workers.limit(on_error=lambda error, _: self._errors.append(error))
         handlers = workers.prepare() if self._app.queues else []
-        return [Inline(mq, handler, AsyncEmbedded(mq.opened)) for handler in handlers]
+        return [InlineRunner(mq, handler, AsyncEmbedded(mq.opened)) for handler in handlers]
 
     @contextmanager
     def _record_job(self, message: Any) -> Iterator[None]:
@@ -296,9 +302,9 @@ class InlineConnection(AppConnection):
             message.body,
             {**message.properties},
         )
-        token = holder_in_test.set(self.held)
+        token = test_request_holder.set(self.held)
         try:
             yield
         finally:
-            holder_in_test.reset(token)
+            test_request_holder.reset(token)
             self._last_job_id = message.job_id

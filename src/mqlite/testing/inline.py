@@ -11,18 +11,18 @@ from typing import Literal
 
 from mqlite.errors import InvalidArgument, LockLost
 from mqlite.queue import MQ, AsyncMQ
-from mqlite.receiver.attempt_reports import report_of
+from mqlite.receiver.attempt_reports import build_attempt_report
 from mqlite.receiver.attempts import QueueHandler
 from mqlite.receiver.deliveries import AsyncDelivery
 from mqlite.receiver.outcomes import HandlerResult, Outcome, settle
-from mqlite.receiver.replies import failure_of, send_replies
+from mqlite.receiver.replies import build_error_reply, send_replies
 from mqlite.receiver.reports import Counts
 from mqlite.receiver.state import Batch, Claim
 from mqlite.types.activity import AttemptReport
-from mqlite.types.limits import MAX_BATCH
+from mqlite.types.limits import MAX_RECEIVE_BATCH
 
 
-class Inline:
+class InlineRunner:
     """Passes the due messages of one queue to a handler, and settles them as a receiver would."""
 
     def __init__(
@@ -38,7 +38,7 @@ class Inline:
     def counts(self) -> Counts:
         return self._reporter.counts
 
-    def run(self) -> bool:
+    def handle_next_batch(self) -> bool:
         """Handles the next message or batch. Returns whether there was one."""
         batch = self._receive_batch()
         if not _has_async_handler(batch):
@@ -50,7 +50,7 @@ class Inline:
             batch, asyncio.run(self._handler.call_async(batch, lambda error: error))
         )
 
-    async def run_async(self, *, in_thread: bool = False) -> bool:
+    async def handle_next_batch_async(self, *, in_thread: bool = False) -> bool:
         """Like `run`, but awaits an async handler. `in_thread` runs a plain function in a thread,
         so that it can start its own event loop."""
         batch = self._receive_batch()
@@ -64,7 +64,7 @@ class Inline:
 
     def _receive_batch(self) -> Batch:
         lane = self._handler.lane
-        batch_size = min(lane.settings.batch or 1, MAX_BATCH)
+        batch_size = min(lane.settings.batch or 1, MAX_RECEIVE_BATCH)
         messages = self._mq.receive(self.queue, max_messages=batch_size)
         return Batch(lane, self._handler.make_claims(messages, self._mq, self._async_mq), 0)
 
@@ -74,8 +74,12 @@ class Inline:
 
         It always returns True, which `run` passes on to say that it has handled a batch.
         """
-        for claim, outcome in self._handler.outcomes(batch, results):
-            self._settle(claim, outcome, report_of(batch, claim.message, 0, claim.raised))
+        for claim, outcome in self._handler.resolve_outcomes(batch, results):
+            self._settle(
+                claim,
+                outcome,
+                build_attempt_report(batch, claim.message, 0, claim.exception_details),
+            )
         for each in results:
             if not isinstance(each, Exception):
                 raise each
@@ -84,24 +88,24 @@ class Inline:
     def _settle(self, claim: Claim, outcome: Outcome, report: AttemptReport) -> None:
         send_replies(self._mq, [claim])
         if claim.settled:  # the message was settled before the handler returned
-            self._report_settled(claim, claim.outcome, dead=claim.dead)
+            self._report_settled(claim, claim.outcome, dead=claim.is_dead_lettered)
             return
         try:
-            if not claim.hold():  # acquires the right to settle the message
+            if not claim.try_begin_settlement():  # acquires the right to settle the message
                 raise LockLost(f"the lease on {claim} expired")
             dead = settle(self._mq, claim.queue, claim.lease, outcome, claim.result, report)
         except LockLost as error:
-            self._reporter.add("lost")
+            self._reporter.increment_count("lost")
             self._reporter.report_message_error("lease lost", error, claim.message)
         else:
-            claim.confirm()
+            claim.confirm_settlement()
             self._report_settled(claim, outcome, dead=dead)
 
     def _report_settled(self, claim: Claim, outcome: Outcome, *, dead: bool) -> None:
-        self._reporter.add(outcome.counted_as)
+        self._reporter.increment_count(outcome.counted_as)
         if dead:
-            self._reporter.dead_lettered(claim.message, outcome.why)
-            claim.reply = failure_of(claim.message, outcome.why)
+            self._reporter.report_dead_letter(claim.message, outcome.why)
+            claim.reply = build_error_reply(claim.message, outcome.why)
             send_replies(self._mq, [claim])
 
 

@@ -12,7 +12,7 @@ In both cases this module holds the jobs back, enqueues them when the session co
 them when it rolls back. Signals and steps are held in the same way.
 
 A test that uses the application's connection can read its rows before the commit, and expects to
-see the jobs too. So `HeldJobs.uncommitted` enqueues such jobs early, and a rollback deletes them.
+see the jobs too. So `HeldJobs.enqueue_visible_and_list_held_ids` enqueues such jobs early, and a rollback deletes them.
 
 `on` is always the session or connection that the application passed as `on=`.
 """
@@ -25,8 +25,8 @@ from typing import Any, TypeVar
 
 from mqlite.embedded import Embedded
 from mqlite.errors import InvalidArgument, LockLost, NotFound
-from mqlite.requests.base import Request, run
-from mqlite.stores.transactions.orm import on_postgres, packages_of
+from mqlite.requests.base import Request, run_requests
+from mqlite.stores.transactions.orm import class_packages_of, is_postgres_connection
 from mqlite.types.jobs import Job, OutJob
 
 T = TypeVar("T")
@@ -49,7 +49,7 @@ class _HeldBatch:
             enqueued: list[Job] = target.enqueue_batch(self.jobs)
             return enqueued
         with suppress(NotFound, LockLost):  # the job or its attempt ended before the commit
-            run(target, self.request)
+            run_requests(target, self.request)
         return []
 
 
@@ -100,16 +100,16 @@ class HeldJobs:
         """For each rollback fixture's connection, the ids of the jobs to delete when it rolls
         back."""
 
-    def takes(self, on: Any) -> bool:
+    def should_hold(self, on: Any) -> bool:
         """Returns whether jobs for the transaction `on` must be held here. Raises InvalidArgument
         if mqlite can neither hold the jobs nor write them in that transaction."""
         # An object with `enqueue_batch` is one of mqlite's own handles or transactions.
         if on is None or hasattr(on, "enqueue_batch"):
             return False
-        in_memory = self._mq.opened.database is None
-        if "sqlalchemy" in packages_of(on):
+        in_memory = self._mq.opened.reopen_target is None
+        if "sqlalchemy" in class_packages_of(on):
             return in_memory or (
-                on_postgres(on)
+                is_postgres_connection(on)
                 and _fixture_connection_of(_sync_session_or_connection(on)) is not None
             )
         if in_memory:
@@ -119,7 +119,7 @@ class HeldJobs:
             )
         return False
 
-    def add(self, on: Any, new_jobs: list[OutJob]) -> list[Job]:
+    def hold_jobs(self, on: Any, new_jobs: list[OutJob]) -> list[Job]:
         """Holds these jobs. Returns and raises what enqueueing them would.
 
         To find that out, it enqueues them in a trial transaction, after the held batches that could
@@ -139,19 +139,19 @@ class HeldJobs:
         held.levels[-1].append(_HeldBatch(new_jobs))
         return enqueued
 
-    def add_request(self, on: Any, request: Request[T]) -> T:
+    def hold_request(self, on: Any, request: Request[T]) -> T:
         """Holds a signal or a step. Returns and raises what sending it would."""
         held = self._batches_of(_sync_session_or_connection(on))
         with suppress(_Undo), self._mq.transaction() as trial:
             for batch in held.batches():
                 if batch.enqueued_ids is None:
                     batch.send(trial)
-            result = run(trial, request)
+            result = run_requests(trial, request)
             raise _Undo
         held.levels[-1].append(_HeldBatch([], request))
         return result
 
-    def uncommitted(self) -> list[str]:
+    def enqueue_visible_and_list_held_ids(self) -> list[str]:
         """Returns the ids of the jobs that are still held.
 
         It first enqueues the jobs whose connection the test may be using too: those of a session in
@@ -275,7 +275,7 @@ class HeldJobs:
 
 
 def _sync_session_or_connection(on: Any) -> Any:
-    """The `Session` or `Connection` behind a scoped or async one."""
+    """The `CommandContext` or `Connection` behind a scoped or async one."""
     if hasattr(on, "session_factory"):
         on = on()
     return getattr(on, "sync_session", None) or getattr(on, "sync_connection", None) or on

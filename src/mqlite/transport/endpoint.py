@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from mqlite.errors import InvalidArgument
-from mqlite.runtime.text_input import unwrapped
+from mqlite.runtime.text_input import strip_quotes_and_whitespace
 
 DEFAULT_PORT: Final = 6754
 
@@ -43,7 +43,7 @@ def parse_endpoint(text: str) -> Endpoint:
     default to port 6754, and take `?tls=true` or `?tls=false`; their path is dropped. Raises
     InvalidArgument, whose message never includes a credential.
     """
-    text = unwrapped(text)
+    text = strip_quotes_and_whitespace(text)
     parts = _split(text)
     options = _options(parts)
     if parts.scheme in _HTTP_SCHEMES:
@@ -66,7 +66,7 @@ def without_credentials(text: str) -> str:
     return f"{head}{separator}{host}{tail[len(authority) :]}"
 
 
-def same_endpoint(one: str, other: str) -> bool:
+def is_same_endpoint(one: str, other: str) -> bool:
     """Whether both strings have the same base URL. False if either is invalid."""
     try:
         return parse_endpoint(one).base_url == parse_endpoint(other).base_url

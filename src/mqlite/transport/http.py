@@ -21,7 +21,7 @@ import msgspec
 if TYPE_CHECKING:
     import ssl
 
-IDLE_SECONDS: Final = 30.0
+MAX_IDLE_SECONDS: Final = 30.0
 """How long an idle connection may still be reused. Brokers keep one open for 120 s, but a proxy or
 firewall may silently drop it sooner."""
 _MAX_SINGLE_WRITE: Final = 64 * 1024
@@ -37,24 +37,24 @@ class Response(msgspec.Struct, frozen=True):
     body: bytes
 
 
-class Lost(NamedTuple):
+class ResponseNotReceived(NamedTuple):
     """The request was sent, but no response arrived, so its outcome is unknown."""
 
     reason: str
 
 
-class Unreached(NamedTuple):
+class RequestNotSent(NamedTuple):
     """The server cannot have received the whole request, so it was not executed."""
 
     reason: str
 
 
-AttemptResult = Response | Lost | Unreached
+AttemptResult = Response | ResponseNotReceived | RequestNotSent
 
-CUT_OFF: Final = Lost("the response was cut off, or has no length")
+CUT_OFF: Final = ResponseNotReceived("the response was cut off, or has no length")
 """The connection closed before the response was complete. A response without a length counts as cut
 off too, because brokers always send a length."""
-TIMED_OUT: Final = Lost("timed out waiting for the response")
+TIMED_OUT: Final = ResponseNotReceived("timed out waiting for the response")
 
 
 class Origin:
@@ -73,7 +73,7 @@ class Origin:
         escaped = [each.replace("%", "%%") for each in (f"POST {parts.path}", "\r\n".join(lines))]
         self._head_template = "{}%s HTTP/1.1\r\n{}\r\nContent-Length: %d\r\n\r\n".format(*escaped)
 
-    def request(self, path: str, body: bytes) -> tuple[bytes, ...]:
+    def encode_request(self, path: str, body: bytes) -> tuple[bytes, ...]:
         """Returns a POST request as the byte strings to write. A small request is a single string,
         because each write wakes the server."""
         head = (self._head_template % (path, len(body))).encode()
@@ -158,11 +158,11 @@ class HttpClientConnection:
     def send_request(self, path: str, body: bytes) -> None:
         """Sends a whole request. Raises OSError."""
         assert self.sock is not None
-        for piece in self._origin.request(path, body):
+        for piece in self._origin.encode_request(path, body):
             self.sock.sendall(piece)
 
-    def read_response(self) -> Response | Lost:
-        """Reads the response to the request that was sent, or returns `Lost`."""
+    def read_response(self) -> Response | ResponseNotReceived:
+        """Reads the response to the request that was sent, or returns `ResponseNotReceived`."""
         assert self.sock is not None
         try:
             while data := self.sock.recv(_READ_SIZE):
@@ -176,7 +176,7 @@ class HttpClientConnection:
                 raise
             return TIMED_OUT
         except (OSError, ValueError, MemoryError) as error:
-            return Lost(f"the connection broke ({reason(error)})")
+            return ResponseNotReceived(f"the connection broke ({describe_network_error(error)})")
         return CUT_OFF
 
     def close(self) -> None:
@@ -192,7 +192,7 @@ def is_signal_timeout(error: Exception) -> bool:
     return isinstance(error, TimeoutError) and error.errno is None and "timed out" not in str(error)
 
 
-def reason(error: Exception) -> str:
+def describe_network_error(error: Exception) -> str:
     """Returns a short description of a network error."""
     return (isinstance(error, OSError) and error.strerror) or str(error) or type(error).__name__
 
@@ -221,7 +221,7 @@ class IdleConnections:
             sock = connection.sock
             if (
                 sock is not None
-                and time.monotonic() - idle_since < IDLE_SECONDS
+                and time.monotonic() - idle_since < MAX_IDLE_SECONDS
                 and not _readable(sock)
             ):
                 return connection

@@ -9,25 +9,25 @@ from typing import Annotated, Final, Literal
 
 import msgspec
 
-HEARTBEAT_MS: Final = 5_000
-DEAD_AFTER_MS: Final = 30_000
-REMOVED_AFTER_MS: Final = 5 * 60_000
+HEARTBEAT_INTERVAL_MS: Final = 5_000
+WORKER_DEAD_AFTER_MS: Final = 30_000
+WORKER_REMOVED_AFTER_MS: Final = 5 * 60_000
 """A worker that has sent no heartbeat for this long is no longer listed."""
-MAX_WORKERS: Final = 10_000
+MAX_LISTED_WORKERS: Final = 10_000
 """The most workers that are listed."""
-MAX_RUNNING: Final = 1_000
+MAX_RUNNING_JOBS_PER_HEARTBEAT: Final = 1_000
 """The most running jobs that one heartbeat lists."""
 MAX_TRACEBACK_BYTES: Final = 16 * 1024
 MAX_TASK_CHARS: Final = 255
 MAX_TASKS: Final = 2_000
 MAX_TASKS_OF_QUEUE: Final = 200
-OTHER: Final = "(other)"
+OTHER_TASKS_NAME: Final = "(other)"
 """The name under which tasks beyond `MAX_TASKS` or `MAX_TASKS_OF_QUEUE` are counted."""
-MAX_WINDOW_MS: Final = 7 * 24 * 3600 * 1000
+MAX_STATS_WINDOW_MS: Final = 7 * 24 * 3600 * 1000
 """The longest period that task statistics can cover."""
-DEFAULT_WINDOW_MS: Final = 3600 * 1000
+DEFAULT_STATS_WINDOW_MS: Final = 3600 * 1000
 
-BOUNDS_MS: Final[tuple[int, ...]] = tuple(
+HISTOGRAM_BOUNDS_MS: Final[tuple[int, ...]] = tuple(
     sorted(
         {
             step * 10**power // 10
@@ -39,7 +39,7 @@ BOUNDS_MS: Final[tuple[int, ...]] = tuple(
 """The upper bounds of the buckets of a duration histogram: about ten for each power of ten, from 1
 ms. Do not change them: stored histograms refer to them by index."""
 
-Amount = Annotated[int, msgspec.Meta(ge=0, le=2**53)]
+JsonSafeCount = Annotated[int, msgspec.Meta(ge=0, le=2**53)]
 """A count or time that every JSON parser can represent exactly."""
 WorkerState = Literal["running", "draining", "dead"]
 AttemptOutcome = Literal[
@@ -54,7 +54,7 @@ AttemptOutcome = Literal[
     "deferred",
 ]
 """The outcome of an attempt. The last four do not count toward the limit of attempts."""
-UNKNOWN_TASK: Final = "UnknownTask"
+UNKNOWN_TASK_REASON_PREFIX: Final = "UnknownTask"
 """The prefix of the reason that a worker gives when it releases a job whose task it does not
 know."""
 
@@ -69,10 +69,10 @@ class AttemptReport(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
     """
 
     worker: str = ""
-    waited_ms: Amount | None = None
-    ran_ms: Amount | None = None
-    number: Amount = 0
-    max_attempts: Amount = 0
+    waited_ms: JsonSafeCount | None = None
+    ran_ms: JsonSafeCount | None = None
+    number: JsonSafeCount = 0
+    max_attempts: JsonSafeCount = 0
     error_type: str = ""
     location: str = ""
     traceback: str = ""
@@ -102,15 +102,15 @@ class RunningJob(msgspec.Struct, kw_only=True, omit_defaults=True):
     `job_id` is empty for a plain message."""
 
     queue: str
-    seq_number: Amount
+    seq_number: JsonSafeCount
     job_id: str = ""
     task: str = ""
-    delivery_count: Amount = 0
-    number: Amount = 0
-    max_attempts: Amount = 0
-    pid: Amount = 0
-    started_at_ms: Amount = 0
-    waited_ms: Amount | None = None
+    delivery_count: JsonSafeCount = 0
+    number: JsonSafeCount = 0
+    max_attempts: JsonSafeCount = 0
+    pid: JsonSafeCount = 0
+    started_at_ms: JsonSafeCount = 0
+    waited_ms: JsonSafeCount | None = None
 
 
 class WorkerReport(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -121,12 +121,12 @@ class WorkerReport(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     id: str
     host: str = ""
-    pid: Amount = 0
+    pid: JsonSafeCount = 0
     version: str = ""
     queues: list[str] = []
-    capacity: Amount = 0
-    busy: Amount = 0
-    memory_bytes: Amount = 0
+    capacity: JsonSafeCount = 0
+    busy: JsonSafeCount = 0
+    memory_bytes: JsonSafeCount = 0
     running: list[RunningJob] = []
     problem: str = ""
     process_mark: str = ""
@@ -142,10 +142,12 @@ class WorkerInfo(WorkerReport, kw_only=True, omit_defaults=True):
 
 
 class TimeHistogram(msgspec.Struct, omit_defaults=True):
-    """A histogram. `buckets` maps an index into `BOUNDS_MS` to a count."""
+    """A histogram. `buckets` maps an index into `HISTOGRAM_BOUNDS_MS` to a count."""
 
-    buckets: dict[Annotated[int, msgspec.Meta(ge=0, lt=len(BOUNDS_MS))], Amount] = {}
-    sum_ms: Amount = 0
+    buckets: dict[
+        Annotated[int, msgspec.Meta(ge=0, lt=len(HISTOGRAM_BOUNDS_MS))], JsonSafeCount
+    ] = {}
+    sum_ms: JsonSafeCount = 0
 
     def add(self, other: TimeHistogram) -> None:
         for bucket, count in other.buckets.items():
@@ -162,10 +164,10 @@ class TimeHistogram(msgspec.Struct, omit_defaults=True):
         """Returns the duration at this rank, interpolated within its bucket."""
         for bucket, count in sorted(self.buckets.items()):
             if count >= rank:
-                low = BOUNDS_MS[bucket - 1] if bucket else 0
-                return round(low + (BOUNDS_MS[bucket] - low) * rank / count)
+                low = HISTOGRAM_BOUNDS_MS[bucket - 1] if bucket else 0
+                return round(low + (HISTOGRAM_BOUNDS_MS[bucket] - low) * rank / count)
             rank -= count
-        return BOUNDS_MS[-1]
+        return HISTOGRAM_BOUNDS_MS[-1]
 
 
 class Percentiles(msgspec.Struct, frozen=True):
@@ -182,8 +184,8 @@ class TaskSample(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     queue: str = ""
     task: str = ""
-    succeeded: Amount = 0
-    failed: Amount = 0
+    succeeded: JsonSafeCount = 0
+    failed: JsonSafeCount = 0
     waiting: TimeHistogram = msgspec.field(default_factory=TimeHistogram)
     running: TimeHistogram = msgspec.field(default_factory=TimeHistogram)
 

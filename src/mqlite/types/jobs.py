@@ -27,20 +27,24 @@ JobState = Literal[
 ]
 JOB_STATES: Final[tuple[JobState, ...]] = get_args(JobState)
 
-STATE_OF_JOB: Final = {"active": "queued", "locked": "running", "dead_lettered": "failed"}
+JOB_STATE_BY_MESSAGE_STATE: Final = {
+    "active": "queued",
+    "locked": "running",
+    "dead_lettered": "failed",
+}
 """Maps a message's state to its job's state, for the states whose names differ."""
 
-NOT_NEEDED: Final = "not needed: no job before it has failed"
+HANDLER_NOT_NEEDED_ERROR: Final = "not needed: no job before it has failed"
 """The error of a failure handler (`if_failed`) that is canceled because nothing failed."""
 
-MAX_ENQUEUE: Final = 10_000
+MAX_JOBS_PER_ENQUEUE: Final = 10_000
 MAX_DEPENDENCIES: Final = 100_000
 """The most ids in all `after` lists of one request."""
-MAX_LIMIT: Final = 10_000
+MAX_CONCURRENCY_OR_RATE: Final = 10_000
 """The largest `concurrency` or `rate` of a `Limit`."""
-MAX_RESULT_BYTES: Final = 64 * 1024
+DEFAULT_MAX_RESULT_BYTES: Final = 64 * 1024
 """The default of `max_result_bytes`."""
-LARGEST_RESULT_BYTES: Final = 30 * 1024 * 1024
+MAX_CONFIGURABLE_RESULT_BYTES: Final = 30 * 1024 * 1024
 """The upper limit of `max_result_bytes`, because a result must fit into one HTTP request."""
 MAX_RESULT_DEPTH: Final = 100
 """The limit on the nesting of a result's JSON."""
@@ -48,9 +52,9 @@ MAX_ARGUMENT_BYTES: Final = 4096
 """How many bytes of its body a job shows as `arguments`, and keeps after it has finished."""
 MAX_NOTE_CHARS: Final = 1000
 """The longest note of a progress report."""
-MAX_LISTED: Final = 1000
+MAX_JOBS_PER_PAGE: Final = 1000
 """The most jobs or job ids that one listing returns."""
-DEFAULT_LISTED: Final = 100
+DEFAULT_JOBS_PER_PAGE: Final = 100
 DEFAULT_RETAIN_MS: Final = 24 * 3600 * 1000
 """How long a finished job is kept if its `retain_ms` is 0."""
 

@@ -17,7 +17,13 @@ from mqlite.types.times import from_epoch_ms
 State = Literal["active", "locked", "deferred", "scheduled", "dead_lettered"]
 ReceiveMode = Literal["peek_lock", "receive_and_delete"]
 
-STATES: Final[tuple[State, ...]] = ("active", "locked", "deferred", "scheduled", "dead_lettered")
+MESSAGE_STATES: Final[tuple[State, ...]] = (
+    "active",
+    "locked",
+    "deferred",
+    "scheduled",
+    "dead_lettered",
+)
 RECEIVE_MODES: Final[tuple[ReceiveMode, ...]] = ("peek_lock", "receive_and_delete")
 
 TRACE_PROPERTIES: Final = frozenset({"traceparent", "tracestate", "baggage", "sentry-trace"})
@@ -57,8 +63,8 @@ class OutMessage(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknow
     priority: Int64 = 0
 
 
-MESSAGE_TEXTS: Final = [each.name for each in fields(OutMessage) if each.type is str]
-texts_of: Final = attrgetter(*MESSAGE_TEXTS)
+MESSAGE_TEXT_FIELDS: Final = [each.name for each in fields(OutMessage) if each.type is str]
+get_text_fields: Final = attrgetter(*MESSAGE_TEXT_FIELDS)
 """Returns the values of a message's text fields, as a tuple."""
 
 
@@ -195,7 +201,7 @@ class MessageData(msgspec.Struct, omit_defaults=True):
 
 
 class Hold(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Why a message is not being delivered now; `reason` is one of `HOLDS`. `until_ms` is when a
+    """Why a message is not being delivered now; `reason` is one of `HOLD_REASONS`. `until_ms` is when a
     scheduled message is due or a lease expires. `seq_number` is the message that must be delivered
     first."""
 
@@ -204,7 +210,7 @@ class Hold(msgspec.Struct, frozen=True, omit_defaults=True):
     seq_number: int = 0
 
 
-HOLDS: Final = (
+HOLD_REASONS: Final = (
     "ready",
     "queue_paused",
     "topic_paused",

@@ -52,7 +52,7 @@ class QueueConfig(msgspec.Struct, kw_only=True, frozen=True):
 
 
 SETTING_TYPES: Final[dict[str, Any]] = get_type_hints(QueueConfig)
-EXTENSION_SETTINGS: Final = frozenset(
+PYTHON_ONLY_SETTINGS: Final = frozenset(
     dropwhile(lambda name: name != "retry_initial_delay_ms", SETTING_TYPES)
 )
 """The settings that Go mqlite, the original implementation, lacks: `retry_initial_delay_ms` and all

@@ -14,8 +14,8 @@ from mqlite.types.messages import Body, OutMessage, SendFields
 from mqlite.types.times import Duration, from_epoch_ms
 
 # The largest and the default `limit` when listing past runs, and when listing upcoming run times.
-MAX_RUNS: Final = 1000
-DEFAULT_RUNS: Final = 100
+MAX_LISTED_RUNS: Final = 1000
+DEFAULT_LISTED_RUNS: Final = 100
 MAX_NEXT_RUNS: Final = 100
 DEFAULT_NEXT_RUNS: Final = 5
 

@@ -9,13 +9,13 @@ from typing import Final, NamedTuple
 import msgspec
 
 ROUTES_KEY: Final = "kombu/routing"
-IN_USE_PREFIX: Final = "kombu/in-use/"
+QUEUE_IN_USE_KEY_PREFIX: Final = "kombu/in-use/"
 """This prefix plus the digest of a temporary queue's name is the key of a stored value that marks
 the queue as in use."""
-DIGEST_PREFIX: Final = "celery-"
+HASHED_RESULT_KEY_PREFIX: Final = "celery-"
 """A result backend key that is too long or not printable is replaced by this prefix plus its
 digest."""
-ENVELOPE: Final = "kombu"
+ENVELOPE_PROPERTY: Final = "kombu"
 """The property that holds the encoding, headers and properties of the kombu message."""
 
 

@@ -18,7 +18,7 @@ import msgspec
 
 from mqlite.errors import InvalidArgument, MessageTooLarge
 from mqlite.requests.base import Request
-from mqlite.runtime.text_input import decode_text, without_bom
+from mqlite.runtime.text_input import decode_text, to_utf8_without_bom
 from mqlite.types.job_steps import ChildPage, StepPage
 from mqlite.types.messages import OutMessage, PeekedMessage
 
@@ -80,7 +80,7 @@ def _as_utf8(body: bytes, problem: Exception) -> bytes:
         utf8_body = decode_text(body).encode()
     except ValueError as error:
         raise InvalidArgument(f"the request cannot be read: {error}") from None
-    if not utf8_body or utf8_body == body or without_bom(utf8_body) != utf8_body:
+    if not utf8_body or utf8_body == body or to_utf8_without_bom(utf8_body) != utf8_body:
         raise InvalidArgument(str(problem)) from None
     return utf8_body
 

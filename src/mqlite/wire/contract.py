@@ -45,7 +45,7 @@ from mqlite.types.queues import FilterTest, QueueOverview, QueueStats, Subscript
 from mqlite.types.schedules import Schedule, ScheduleRun
 from mqlite.types.values import StoredValue
 from mqlite.wire import responses
-from mqlite.wire.responses import response_with
+from mqlite.wire.responses import single_field_response_type
 
 PREFIX: Final = "/mqlite.v1."
 RequiredPermission = Literal[
@@ -55,7 +55,7 @@ RequiredPermission = Literal[
 keys."""
 
 
-class Safety(Enum):
+class RetrySafety(Enum):
     """Whether a client may retry a request whose response was lost."""
 
     READ = auto()
@@ -68,7 +68,7 @@ class Safety(Enum):
     """Not safe to retry: the request might take effect twice."""
 
 
-READ, REPEATABLE, ONCE = Safety
+READ, REPEATABLE, ONCE = RetrySafety
 
 
 class Rpc(msgspec.Struct, frozen=True, dict=True):
@@ -85,7 +85,7 @@ class Rpc(msgspec.Struct, frozen=True, dict=True):
     request: type[Request[Any]]
     response_type: type[msgspec.Struct]
     permission: RequiredPermission
-    safety: Safety
+    safety: RetrySafety
     settles: bool = False
     work_ms: int = 0
     done_if: tuple[type[MqliteError], ...] = ()
@@ -97,7 +97,7 @@ class Rpc(msgspec.Struct, frozen=True, dict=True):
     def build_response(self, result: Any) -> msgspec.Struct:
         """Builds the response body from the result of executing the request."""
         body: msgspec.Struct = (
-            self.response_type.of(result)
+            self.response_type.from_result(result)
             if issubclass(self.response_type, responses.ResponseBody)
             else result
         )
@@ -109,7 +109,7 @@ class Rpc(msgspec.Struct, frozen=True, dict=True):
         return bool(self.request.__struct_fields__)
 
     @cached_property
-    def requests(self) -> msgspec.json.Decoder[Request[Any]]:
+    def request_decoder(self) -> msgspec.json.Decoder[Request[Any]]:
         """The decoder for request bodies."""
         return msgspec.json.Decoder(self.request)
 
@@ -122,7 +122,7 @@ def _rpc(
     service: str,
     request: type[Request[Any]],
     response_type: type[msgspec.Struct],
-    safety: Safety,
+    safety: RetrySafety,
     permission: RequiredPermission,
     method: str = "",
     **options: Any,
@@ -158,11 +158,11 @@ _ALREADY_DELETED: Final = (NotFound, QueueChanged)
 #   these can be retried.
 # - A broker remembers a settlement for 30 minutes, and gives a retry the same response. A renewal
 #   never shortens a lease.
-TABLE: Final = (
+RPCS: Final = (
     _queue(sending.Send, responses.Sent, ONCE, permission="send"),
     _queue(receiving.Receive, responses.Claimed, REPEATABLE),
     _settle(settling.Complete),
-    _settle(settling.CompleteBatch, response_with("results", list[SettleResult])),
+    _settle(settling.CompleteBatch, single_field_response_type("results", list[SettleResult])),
     _settle(settling.RenewBatch, responses.Renewed),
     _settle(settling.Abandon, responses.Abandoned),
     _settle(settling.Reject),
@@ -176,72 +176,94 @@ TABLE: Final = (
     _admin(queues.CreateQueue, responses.Done, REPEATABLE),
     _admin(topics.Subscribe, responses.Done, REPEATABLE),
     _admin(queues.ListQueues, responses.Queues, READ),
-    _admin(topics.ListSubscriptions, response_with("subscriptions", list[SubscriptionInfo]), READ),
+    _admin(
+        topics.ListSubscriptions,
+        single_field_response_type("subscriptions", list[SubscriptionInfo]),
+        READ,
+    ),
     _admin(topics.TestFilter, FilterTest, READ),
-    _admin(deadletters.Redrive, responses.Redriven, ONCE, work_ms=responses.MOVE_MS),
-    _admin(deadletters.Purge, responses.Purged, ONCE, work_ms=responses.MOVE_MS),
+    _admin(
+        deadletters.Redrive, responses.Redriven, ONCE, work_ms=responses.REDRIVE_PURGE_TIME_LIMIT_MS
+    ),
+    _admin(
+        deadletters.Purge, responses.Purged, ONCE, work_ms=responses.REDRIVE_PURGE_TIME_LIMIT_MS
+    ),
     _admin(reports.Status, responses.BrokerStatus, READ),
     _admin(queues.DeleteQueue, responses.Deleted, REPEATABLE, done_if=_ALREADY_DELETED),
     _admin(topics.Unsubscribe, responses.Deleted, REPEATABLE, done_if=_ALREADY_DELETED),
     _admin(queues.PauseQueue, responses.Done, REPEATABLE),
     _admin(queues.ResumeQueue, responses.Done, REPEATABLE),
     _settle(settling.Release),
-    _settle(settling.ReleaseBatch, response_with("results", list[SettleResult])),
+    _settle(settling.ReleaseBatch, single_field_response_type("results", list[SettleResult])),
     _settle(receiving.CancelReceive),
     _admin(reports.Observe, Observation, READ, permission="observe"),
     _admin(reports.History, Samples, READ, permission="observe"),
     _admin(
-        reports.ListStats, response_with("queues", list[QueueOverview]), READ, permission="observe"
+        reports.ListStats,
+        single_field_response_type("queues", list[QueueOverview]),
+        READ,
+        permission="observe",
     ),
     _queue(
-        publishing.Publish, response_with("published", list[Published]), ONCE, permission="send"
+        publishing.Publish,
+        single_field_response_type("published", list[Published]),
+        ONCE,
+        permission="send",
     ),
     _queue(publishing.GetMessage, MessageStatus, READ),
-    _queue(receiving.Failures, response_with("failures", list[Failure]), READ),
-    _admin(sending.DeliverNow, response_with("moved", int), REPEATABLE),
+    _queue(receiving.Failures, single_field_response_type("failures", list[Failure]), READ),
+    _admin(sending.DeliverNow, single_field_response_type("moved", int), REPEATABLE),
     _admin(sending.ForceCancel, responses.Settled, ONCE),
-    _admin(publishing.CancelMessage, response_with("deliveries", list[DeliveryStatus]), ONCE),
+    _admin(
+        publishing.CancelMessage,
+        single_field_response_type("deliveries", list[DeliveryStatus]),
+        ONCE,
+    ),
     _admin(topics.CreateTopic, responses.Done, REPEATABLE),
     _admin(topics.DeleteTopic, responses.Deleted, ONCE),
     _admin(topics.PauseTopic, responses.Done, REPEATABLE),
     _admin(topics.ResumeTopic, responses.Done, REPEATABLE),
-    _admin(topics.ListTopics, response_with("topics", list[TopicInfo]), READ),
+    _admin(topics.ListTopics, single_field_response_type("topics", list[TopicInfo]), READ),
     _admin(schedules.CreateSchedule, Schedule, ONCE),
     _admin(schedules.UpdateSchedule, Schedule, ONCE),
     _admin(schedules.DeleteSchedule, responses.Done, ONCE),
     _admin(schedules.PauseSchedule, responses.Done, REPEATABLE),
     _admin(schedules.ResumeSchedule, responses.Done, REPEATABLE),
     _admin(schedules.RunSchedule, ScheduleRun, ONCE),
-    _admin(schedules.ScheduleRuns, response_with("runs", list[ScheduleRun]), READ),
-    _admin(schedules.NextRuns, response_with("at_ms", list[int]), READ),
-    _admin(schedules.ListSchedules, response_with("schedules", list[Schedule]), READ),
-    _admin(schedules.PageSchedules, response_with("schedules", list[Schedule]), READ),
+    _admin(schedules.ScheduleRuns, single_field_response_type("runs", list[ScheduleRun]), READ),
+    _admin(schedules.NextRuns, single_field_response_type("at_ms", list[int]), READ),
+    _admin(schedules.ListSchedules, single_field_response_type("schedules", list[Schedule]), READ),
+    _admin(schedules.PageSchedules, single_field_response_type("schedules", list[Schedule]), READ),
     # Our clients give every job an id, so a retry cannot enqueue it twice.
-    _queue(jobs.Enqueue, response_with("jobs", list[Job]), REPEATABLE, permission="send"),
+    _queue(
+        jobs.Enqueue, single_field_response_type("jobs", list[Job]), REPEATABLE, permission="send"
+    ),
     _queue(jobs.GetJob, Job, READ, permission="send or listen"),
-    _queue(jobs.ListJobs, response_with("jobs", list[Job]), READ),
+    _queue(jobs.ListJobs, single_field_response_type("jobs", list[Job]), READ),
     _queue(jobs.CancelJob, Job, REPEATABLE, permission="send"),
-    _queue(jobs.CanceledJobs, response_with("ids", list[str]), READ),
+    _queue(jobs.CanceledJobs, single_field_response_type("ids", list[str]), READ),
     _settle(jobs.ReportProgress),
     _queue(receiving.WaitForMessages, receiving.Readiness, READ),
-    _values(values.SetValue, response_with("version", int), ONCE),
-    _values(values.GetValues, response_with("values", list[StoredValue]), READ),
+    _values(values.SetValue, single_field_response_type("version", int), ONCE),
+    _values(values.GetValues, single_field_response_type("values", list[StoredValue]), READ),
     _values(values.DeleteValues, responses.Done, REPEATABLE),
-    _values(values.AppendItem, response_with("position", int), REPEATABLE),
-    _values(values.ListItems, response_with("items", list[bytes]), READ),
+    _values(values.AppendItem, single_field_response_type("position", int), REPEATABLE),
+    _values(values.ListItems, single_field_response_type("items", list[bytes]), READ),
     _queue(jobs.FindJobs, JobPage, READ),
     _queue(activity.Heartbeat, HeartbeatReply, REPEATABLE),
-    _queue(activity.ListAttempts, response_with("attempts", list[JobAttempt]), READ),
-    _queue(activity.ListFailureGroups, response_with("groups", list[FailureGroup]), READ),
+    _queue(activity.ListAttempts, single_field_response_type("attempts", list[JobAttempt]), READ),
+    _queue(
+        activity.ListFailureGroups, single_field_response_type("groups", list[FailureGroup]), READ
+    ),
     _admin(
         activity.ListWorkers,
-        response_with("workers", list[WorkerInfo]),
+        single_field_response_type("workers", list[WorkerInfo]),
         READ,
         permission="listen or observe",
     ),
     _admin(
         activity.ListTaskStats,
-        response_with("tasks", list[TaskStats]),
+        single_field_response_type("tasks", list[TaskStats]),
         READ,
         permission="listen or observe",
     ),
@@ -251,12 +273,12 @@ TABLE: Final = (
     _admin(reports.ObserveRecent, Observation, READ, permission="observe"),
     _admin(
         reports.ListRecentStats,
-        response_with("queues", list[QueueOverview]),
+        single_field_response_type("queues", list[QueueOverview]),
         READ,
         permission="observe",
     ),
-    _queue(reports.GetResultLimit, response_with("max_result_bytes", int), READ),
-    _settle(resumable.SaveCheckpoint, response_with("stored", bool)),
+    _queue(reports.GetResultLimit, single_field_response_type("max_result_bytes", int), READ),
+    _settle(resumable.SaveCheckpoint, single_field_response_type("stored", bool)),
     _settle(resumable.Park),
     # Gather enqueues jobs, so it needs "send". "listen" is not checked, because the request's lock
     # token proves that the client has received the message.
@@ -272,5 +294,5 @@ TABLE: Final = (
 """The operations, in the order in which `GET /` lists them: first those of Go mqlite, the original
 implementation of this API, and then ours."""
 
-BY_REQUEST: Final = {rpc.request: rpc for rpc in TABLE}
-BY_PATH: Final = {rpc.path: rpc for rpc in TABLE}
+RPC_BY_REQUEST_TYPE: Final = {rpc.request: rpc for rpc in RPCS}
+RPC_BY_PATH: Final = {rpc.path: rpc for rpc in RPCS}

@@ -23,7 +23,7 @@ class Arrival(msgspec.Struct, frozen=True):
     sent: int
     date: str
 
-    def deadline(self, lease: MessageData | RenewResult, waited_ms: int = 0) -> float:
+    def lease_deadline_s(self, lease: MessageData | RenewResult, waited_ms: int = 0) -> float:
         """Returns when a lease in the response ends, in seconds of `Clock.elapsed`. Returns 0 if
         there is no lease, or if its remaining time is unknown."""
         if not lease.locked_until_ms:

@@ -12,7 +12,7 @@ from typing import Any, Final, Generic, Self, TypeVar
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from mqlite.errors import LockLost, MqliteError, Unavailable, refused_with
+from mqlite.errors import LockLost, MqliteError, Unavailable, error_from_code
 from mqlite.types.messages import (
     MessageData,
     MoveResult,
@@ -26,7 +26,7 @@ from mqlite.wire.lease_deadlines import Arrival
 
 T = TypeVar("T")
 
-MOVE_MS: Final = 20_000
+REDRIVE_PURGE_TIME_LIMIT_MS: Final = 20_000
 """Redrive and Purge stop after this time, and report what they have done so far. It is shorter than
 a client's timeout, and than the time that a stopping broker waits for requests."""
 
@@ -42,16 +42,16 @@ class ResponseBody(msgspec.Struct, Generic[T], omit_defaults=True):
     result."""
 
     @classmethod
-    def of(cls, result: T) -> Self:
+    def from_result(cls, result: T) -> Self:
         return cls(result)
 
-    def result(self, arrival: Arrival) -> T:
+    def to_result(self, arrival: Arrival) -> T:
         """Converts the response back to the result, on the client."""
         value: T = getattr(self, self.__struct_fields__[0])
         return value
 
 
-def response_with(field: str, kind: type) -> type[msgspec.Struct]:
+def single_field_response_type(field: str, kind: type) -> type[msgspec.Struct]:
     """Creates a response class whose only field holds the result."""
     return msgspec.defstruct("Holding", [(field, kind)], bases=(ResponseBody,))
 
@@ -60,10 +60,10 @@ class Done(ResponseBody[None]):
     """The empty response of a request without a result, such as creating or pausing a queue."""
 
     @classmethod
-    def of(cls, result: None) -> Self:
+    def from_result(cls, result: None) -> Self:
         return cls()
 
-    def result(self, arrival: Arrival) -> None:
+    def to_result(self, arrival: Arrival) -> None:
         return None
 
 
@@ -78,7 +78,7 @@ class Settled(Done, omit_defaults=False):
 
     ok: bool = True
 
-    def result(self, arrival: Arrival) -> None:
+    def to_result(self, arrival: Arrival) -> None:
         if not self.ok:
             raise LockLost("the message is not locked under this token")
 
@@ -90,11 +90,11 @@ class Abandoned(ResponseBody[bool], omit_defaults=False):
     dead_lettered: bool | UnsetType = UNSET
 
     @classmethod
-    def of(cls, result: bool) -> Self:
+    def from_result(cls, result: bool) -> Self:
         return cls(dead_lettered=result or UNSET)
 
-    def result(self, arrival: Arrival) -> bool:
-        Settled(self.ok).result(arrival)  # This raises LockLost unless `ok` is set.
+    def to_result(self, arrival: Arrival) -> bool:
+        Settled(self.ok).to_result(arrival)  # This raises LockLost unless `ok` is set.
         return self.dead_lettered is True
 
 
@@ -118,12 +118,12 @@ class Sent(ResponseBody[list[int | MqliteError]]):
     seq_numbers: list[int] | None
     results: list[SlotResult] | UnsetType = UNSET
 
-    def result(self, arrival: Arrival) -> list[int | MqliteError]:
+    def to_result(self, arrival: Arrival) -> list[int | MqliteError]:
         numbers = self.seq_numbers or []
         if self.results is UNSET or len(self.results) != len(numbers):
             return [*numbers]
         return [
-            refused_with(item.code, item.message) if item.code else number
+            error_from_code(item.code, item.message) if item.code else number
             for item, number in zip(self.results, numbers, strict=True)
         ]
 
@@ -135,10 +135,10 @@ class Claimed(ResponseBody[Received]):
     messages: list[MessageData]
     waited_ms: int = 0
 
-    def result(self, arrival: Arrival) -> Received:
+    def to_result(self, arrival: Arrival) -> Received:
         waited_ms = self.waited_ms
         return Received(
-            self.messages, [arrival.deadline(each, waited_ms) for each in self.messages]
+            self.messages, [arrival.lease_deadline_s(each, waited_ms) for each in self.messages]
         )
 
 
@@ -149,8 +149,8 @@ class Undeferred(ResponseBody[Received]):
     messages: list[MessageData]
     truncated: bool = False
 
-    def result(self, arrival: Arrival) -> Received:
-        return Received(self.messages, [arrival.deadline(each) for each in self.messages])
+    def to_result(self, arrival: Arrival) -> Received:
+        return Received(self.messages, [arrival.lease_deadline_s(each) for each in self.messages])
 
 
 class Peeked(ResponseBody[PeekedMessages]):
@@ -162,19 +162,19 @@ class Peeked(ResponseBody[PeekedMessages]):
     examined: int = 0
 
     @classmethod
-    def of(cls, result: PeekedMessages) -> Self:
+    def from_result(cls, result: PeekedMessages) -> Self:
         return cls(result, result.next_from_seq, result.examined)
 
-    def result(self, arrival: Arrival) -> PeekedMessages:
+    def to_result(self, arrival: Arrival) -> PeekedMessages:
         return PeekedMessages(self.messages, self.next_from_seq, self.examined)
 
 
 class Renewed(ResponseBody[list[RenewResult]]):
     results: list[RenewResult]
 
-    def result(self, arrival: Arrival) -> list[RenewResult]:
+    def to_result(self, arrival: Arrival) -> list[RenewResult]:
         return [
-            msgspec.structs.replace(each, lease_deadline=arrival.deadline(each))
+            msgspec.structs.replace(each, lease_deadline=arrival.lease_deadline_s(each))
             for each in self.results
         ]
 
@@ -185,10 +185,10 @@ class Queues(ResponseBody[list[QueueInfo]]):
     queues: list[dict[str, Any]]
 
     @classmethod
-    def of(cls, result: list[QueueInfo]) -> Self:
-        return cls([listed(queue) for queue in result])
+    def from_result(cls, result: list[QueueInfo]) -> Self:
+        return cls([flatten_queue_info(queue) for queue in result])
 
-    def result(self, arrival: Arrival) -> list[QueueInfo]:
+    def to_result(self, arrival: Arrival) -> list[QueueInfo]:
         return [
             # The flat object supplies both the queue's fields and its `config`. A broker may omit
             # `generation`.
@@ -197,7 +197,7 @@ class Queues(ResponseBody[list[QueueInfo]]):
         ]
 
 
-def listed(queue: QueueInfo) -> dict[str, Any]:
+def flatten_queue_info(queue: QueueInfo) -> dict[str, Any]:
     """Flattens a queue and its settings into one dict, as listings show it."""
     queue_fields = msgspec.structs.asdict(queue)
     config = msgspec.structs.asdict(queue_fields.pop("config"))
@@ -213,10 +213,10 @@ class Redriven(ResponseBody[MoveResult]):
     still_canceled: tuple[str, ...] | UnsetType = UNSET
 
     @classmethod
-    def of(cls, result: MoveResult) -> Self:
+    def from_result(cls, result: MoveResult) -> Self:
         return cls(result.count, result.complete, result.still_canceled or UNSET)
 
-    def result(self, arrival: Arrival) -> MoveResult:
+    def to_result(self, arrival: Arrival) -> MoveResult:
         return MoveResult(self.moved, self.complete, self.still_canceled or ())
 
 
@@ -227,10 +227,10 @@ class Purged(ResponseBody[MoveResult]):
     complete: bool = True
 
     @classmethod
-    def of(cls, result: MoveResult) -> Self:
+    def from_result(cls, result: MoveResult) -> Self:
         return cls(result.count, result.complete)
 
-    def result(self, arrival: Arrival) -> MoveResult:
+    def to_result(self, arrival: Arrival) -> MoveResult:
         return MoveResult(self.purged, self.complete)
 
 
@@ -252,7 +252,7 @@ class ErrorBody(msgspec.Struct, omit_defaults=True):
     reason: str = ""
 
     @classmethod
-    def of(cls, problem: MqliteError) -> ErrorBody:
+    def from_error(cls, problem: MqliteError) -> ErrorBody:
         """Builds the body for an error. Its text is truncated, because it may quote a name that is
         as long as the request."""
         reason = problem.reason if isinstance(problem, Unavailable) else ""

@@ -156,7 +156,11 @@ def test_falling_back_to_the_normal_path_repeats_no_work(
         return counting
 
     monkeypatch.setattr("mqlite.broker.rpc.decode", counted("decode", decode))
-    monkeypatch.setattr(Authenticator, "identify", counted("identify", Authenticator.identify))
+    monkeypatch.setattr(
+        Authenticator,
+        "rights_or_key_digest",
+        counted("identify", Authenticator.rights_or_key_digest),
+    )
     monkeypatch.setattr(keys, "look_up", counted("look up", keys.look_up))
     assert exchange(queues.url, whole(request_, CLOSE, token=token)).startswith(b"HTTP/1.1 200 ")
     assert done == ["identify", *(["look up"] if token != TOKEN else []), "decode"]
@@ -247,7 +251,7 @@ def test_a_failure_of_the_request_log_does_not_affect_other_sends(
         all_sent.wait(PATIENCE_S)  # meanwhile the others come, and will be one batch
         raise RuntimeError("can't start new thread")
 
-    monkeypatch.setattr(Broker, "record", fail)
+    monkeypatch.setattr(Broker, "record_finished_request", fail)
     with ExitStack() as stack:
         first, *others = [stack.enter_context(connect(queues.url)) for _ in range(10)]
         first.sendall(whole(GOOD))
@@ -350,14 +354,14 @@ def test_batched_publications_succeed_or_fail_independently(mq: Embedded) -> Non
     mq.create_queue("a", kind="subscription", ordering_mode="group_fifo")
     mq.subscribe("t", "a")
     mq.publish("t", b"known", group_id="g")
-    topic = mq.core.store.names.known("t")
+    topic = mq.core.store.name_cache.get_by_name("t")
     assert isinstance(topic, Topic)
 
     async def publish(*messages: Publication) -> list[Any]:
         loop = asyncio.get_running_loop()
         told: list[asyncio.Future[Any]] = [loop.create_future() for _ in messages]
         for message, waiter in zip(messages, told, strict=True):
-            mq.core.background.add(loop, topic, message, waiter)
+            mq.core.publish_buffer.enqueue_from_loop(loop, topic, message, waiter)
         return await asyncio.gather(*told, return_exceptions=True)
 
     first, large = Publication(body=b"1", group_id="g"), Publication(body=bytes(2**24))
@@ -366,7 +370,7 @@ def test_batched_publications_succeed_or_fail_independently(mq: Embedded) -> Non
     assert (type(one), type(refused), type(other)) == (Published, MessageTooLarge, Published)
     nowhere = Publication(body=b"3")
     asyncio.run(publish(nowhere, Publication(body=b"4", group_id="g")))
-    mq.core.background.finish()
+    mq.core.publish_buffer.flush_and_close()
     assert sorted(message.body for message in mq.peek("a")) == [b"1", b"2", b"4", b"known"]
 
 

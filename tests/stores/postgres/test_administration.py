@@ -142,7 +142,7 @@ def test_a_url_has_all_that_libpq_takes() -> None:
     )
     assert str(location) == "postgresql://one:5433,::1:5434/my%2Fdb?schema=s"
     assert "hunter2" not in repr(location)
-    assert location.connections == 3
+    assert location.pool_size == 3
     assert location.parameters["password"] == "hunter2?"
     assert location.parameters["sslmode"] == "verify-full"
     assert location.parameters["application_name"] == "a+b"

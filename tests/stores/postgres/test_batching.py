@@ -17,7 +17,7 @@ import postgres
 from mqlite.clock import ManualClock
 from mqlite.embedded.handles import AsyncEmbedded
 from mqlite.stores.futures import AsyncTicket
-from mqlite.stores.store import Contended
+from mqlite.stores.store import LockContended
 from mqlite.stores.thread_pool import OperationPool
 from patience import PATIENCE_S, eventually, start
 from stores.toys import put
@@ -60,7 +60,7 @@ def together(mq: mqlite.Embedded, work: Callable[[int], Any], busy: int = _BUSY)
         for index in range(CALLERS):
             running.append(start(run, index))
             if index < busy:
-                eventually(lambda under_way=index + 1: store.pool().in_use == under_way)
+                eventually(lambda under_way=index + 1: store.pool_stats().in_use == under_way)
         eventually(lambda: insight.gathered(store) == CALLERS - busy)
     return [each.result() for each in running]
 
@@ -156,7 +156,7 @@ def test_claims_that_are_cancelled_on_their_way_are_undone(mq: mqlite.Embedded) 
         receiving = [asyncio.create_task(handle.receive("q")) for _ in range(CALLERS)]
         with postgres.frozen():
             await asyncio.sleep(0)  # in which all of them ask
-            await asyncio.to_thread(eventually, lambda: mq.core.store.pool().in_use)
+            await asyncio.to_thread(eventually, lambda: mq.core.store.pool_stats().in_use)
             for each in receiving[::2]:
                 each.cancel()
         return await asyncio.gather(*receiving, return_exceptions=True)
@@ -173,16 +173,16 @@ def test_a_canceled_caller_of_a_contended_operation_has_nothing_to_undo() -> Non
     def run(*_: object) -> None:
         began.set()
         assert left.wait(PATIENCE_S)
-        raise Contended
+        raise LockContended
 
     async def leave() -> None:
         line = OperationPool(run, 1, 0)
         ticket = AsyncTicket(put(b""), monotonic() + PATIENCE_S, given_back.append)
-        line.join(ticket)
+        line.enqueue(ticket)
         assert await asyncio.to_thread(began.wait, PATIENCE_S)
         ticket.waiter.cancel()
         left.set()
-        assert await asyncio.to_thread(line.finish, PATIENCE_S)
+        assert await asyncio.to_thread(line.close_and_wait, PATIENCE_S)
 
     asyncio.run(leave())
     assert given_back == []

@@ -259,7 +259,7 @@ def test_buffered_publications_are_written_once_after_a_cut_commit(
     wire.cut = COMMIT
     for body in ("x", "y", "z"):
         mq.publish("t", body, wait=False)
-    mq.core.background.finish()
+    mq.core.publish_buffer.flush_and_close()
     assert wire.cut is None
     assert [message.text for message in mq.receive("s", max_messages=9)][1:] == ["x", "y", "z"]
     assert "not published" not in caplog.text

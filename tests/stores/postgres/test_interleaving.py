@@ -40,7 +40,7 @@ def overtaken(
     pending = [other]
 
     def start() -> Generator[Any, Any, Any]:
-        steps, answer = operation.start(), None
+        steps, answer = operation.create_steps(), None
         while True:
             try:
                 step = steps.send(answer)
@@ -50,7 +50,7 @@ def overtaken(
             if pending and getattr(step, "sql", None) is after:
                 pending.pop()()
 
-    return mq.core.store.run(replace(operation, start=start))
+    return mq.core.store.run(replace(operation, create_steps=start))
 
 
 @pytest.mark.parametrize("beside_a_young_one", [False, True])
@@ -64,18 +64,23 @@ def test_a_message_dead_lettered_during_the_retention_pass_is_kept(
     dying, young = mq.receive("q", max_messages=2)
     if beside_a_young_one:
         young.reject()
-    plan, answer = retention.retain(retention.Bounds(max_age_ms=HOUR)), None
+    plan, answer = (
+        retention.delete_excess_dead_letters(retention.DeadLetterLimits(max_age_ms=HOUR)),
+        None,
+    )
     with suppress(StopIteration):
         while operation := plan.send(answer):
             assert isinstance(operation, Operation)
-            if not operation.reads:
+            if not operation.read_only:
                 dying.reject()
             answer = mq.core.store.run(operation)
     assert [each.body for each in mq.peek("q")] == [b"dying", b"young"]
 
 
 @pytest.mark.parametrize(
-    "after", [delivery_status.SELECT_DELIVERIES, delivery_status.SELECT_MESSAGE[0]], ids="12"
+    "after",
+    [delivery_status.SELECT_DELIVERIES_BY_MESSAGE_ID, delivery_status.SELECT_MESSAGE[0]],
+    ids="12",
 )
 def test_a_message_is_completed_while_its_status_is_read(mq: mqlite.Embedded, after: Sql) -> None:
     published = mq.publish("t", bytes(2000))
@@ -92,7 +97,10 @@ def test_a_delivery_is_settled_while_its_message_is_canceled(
     mq.subscribe("t", "other")
     cancel = delivery_status.cancel_message("t", mq.publish("t", "x").message_id, "")
     told = overtaken(
-        mq, cancel, delivery_status.SELECT_DELIVERIES, getattr(one(mq, "q"), settlement)
+        mq,
+        cancel,
+        delivery_status.SELECT_DELIVERIES_BY_MESSAGE_ID,
+        getattr(one(mq, "q"), settlement),
     )
     assert [each.state for each in told] == ["canceled", *left]
     assert [each.state for each in mq.peek("q")] == left
@@ -128,12 +136,12 @@ def test_a_message_that_changes_its_state_is_listed_once(mq: mqlite.Embedded, li
     """The message becomes active after each step of the listing in turn."""
     mq.send("q", "x", delay="1h")
     if listing == "peek":
-        operation: Operation[Any] = browse.look("q", browse.Wanted(), 0, 10)
+        operation: Operation[Any] = browse.look("q", browse.PeekCriteria(), 0, 10)
     else:
         operation = deliveries.list_deliveries("t", "q", dead=False, before=100, limit=10)
 
     def start(moment: int) -> Generator[Any, Any, Any]:
-        steps, answer = operation.start(), None
+        steps, answer = operation.create_steps(), None
         while True:
             try:
                 step = steps.send(answer)
@@ -148,7 +156,7 @@ def test_a_message_that_changes_its_state_is_listed_once(mq: mqlite.Embedded, li
             answer = results if type(step) is tuple else results[0]
 
     for moment in range(1, 9):
-        assert len(mq.core.store.run(replace(operation, start=partial(start, moment)))) == 1
+        assert len(mq.core.store.run(replace(operation, create_steps=partial(start, moment)))) == 1
         for message in mq.receive("q"):
             message.abandon(delay="1h")
 
@@ -164,11 +172,11 @@ def test_a_long_catalog_change_is_not_restarted_forever(clock: ManualClock) -> N
 
     def start() -> Generator[Any, Any, Any]:
         assert next(attempts) < 10
-        result = yield from operation.start()
+        result = yield from operation.create_steps()
         postgres.rows(url, bump)
         return result
 
     url = postgres.fresh_schema()
     with mqlite.open(url, clock=clock) as mq:
-        mq.core.store.run(replace(operation, start=start))
+        mq.core.store.run(replace(operation, create_steps=start))
         assert [each.name for each in mq.list_queues()] == ["big/a"]

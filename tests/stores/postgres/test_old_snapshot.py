@@ -10,7 +10,7 @@ import pytest
 import mqlite
 import postgres
 from mqlite.engine.messages import receive
-from mqlite.stores.postgres import floors
+from mqlite.stores.postgres import scan_floors
 from patience import eventually
 
 PASSED = 3000
@@ -25,8 +25,8 @@ def url():
 @pytest.fixture
 def mq(url, monkeypatch):
     """A queue `q` through which many messages of two priorities have passed under a snapshot."""
-    monkeypatch.setattr(floors, "SLOW_S", 0)
-    monkeypatch.setattr(floors, "_IDLE_PAUSE_S", 0)
+    monkeypatch.setattr(scan_floors, "SLOW_CLAIM_SECONDS", 0)
+    monkeypatch.setattr(scan_floors, "_IDLE_PAUSE_S", 0)
     with mqlite.open(url) as mq, psycopg.connect(postgres.server()) as report:
         mq.create_queue("q", lock_duration="1h")
         report.execute("DECLARE report CURSOR FOR SELECT 1")
@@ -46,10 +46,10 @@ def churn(mq):
 def test_claims_do_not_visit_finished_messages(url, mq, monkeypatch, options):
     churn(mq)
     mq.send_batch("q", ["x"] * 50)
-    monkeypatch.setattr(floors, "_MIN_PAUSE_S", 0)
-    monkeypatch.setattr(floors, "_PAUSE_FACTOR", 0)
+    monkeypatch.setattr(scan_floors, "_MIN_PAUSE_S", 0)
+    monkeypatch.setattr(scan_floors, "_PAUSE_FACTOR", 0)
     assert mq.receive("q", **options)
-    monkeypatch.setattr(floors, "_MIN_PAUSE_S", 3600)
+    monkeypatch.setattr(scan_floors, "_MIN_PAUSE_S", 3600)
     request = receive.claim(
         "q", options.get("max_messages", 1), mode=options.get("mode", "peek_lock")
     )

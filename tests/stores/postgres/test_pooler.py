@@ -29,6 +29,6 @@ def test_everything_works_and_receivers_elsewhere_wake_up(caplog: pytest.LogCapt
         assert sorted(received, key=int) == [str(number) for number in range(20)]
         waiting = start(lambda: there.receive("q", wait="20s"))
         eventually(lambda: "notifications do not arrive" in caplog.text)
-        eventually(lambda: there.core.store.waiters.queues())
+        eventually(lambda: there.core.store.waiters.active_channels())
         here.send("q", "late", group_id="1")
         assert [message.text for message in waiting.result()] == ["late"]

@@ -105,7 +105,7 @@ def test_a_job_can_be_read_in_any_transaction():
         mq.create_queue("q")
         job = mq.enqueue("q", "x")
         connection.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
-        joined = factory.join(connection, SystemClock(), "public")
+        joined = factory.join_transaction(connection, SystemClock(), "public")
         assert joined.run(job_tracking.get_job(job.id)).state == job.state
 
 
@@ -242,7 +242,10 @@ def test_a_setting_that_changes_values_is_refused(setting):
     with pytest.raises(mqlite.InvalidArgument, match=name):
         mqlite.open(url)
     mqlite.open(f"{url}&options=-c{name}%3D1").close()
-    with psycopg.connect(url) as connection, pytest.raises(mqlite.InvalidArgument, match=name):
+    with (
+        psycopg.connect(url) as connection,
+        pytest.raises(mqlite.InvalidArgument, match=name),
+    ):
         mqlite.outbox(connection).send("q", "never")
 
 

@@ -72,7 +72,7 @@ class Proxy:
 
 @pytest.fixture
 def proxy(monkeypatch):
-    monkeypatch.setattr(silence, "SILENT_S", 1.0)
+    monkeypatch.setattr(silence, "SILENCE_BEFORE_CHECK_S", 1.0)
     proxy = Proxy(postgres.fresh_schema())
     yield proxy
     proxy.close()
@@ -123,6 +123,6 @@ def test_a_long_statement_and_a_pause_in_a_transaction_are_not_cut_off(proxy):
 
 
 def test_a_long_statement_behind_a_pooler_is_not_cut_off(monkeypatch):
-    monkeypatch.setattr(silence, "SILENT_S", 1.0)
+    monkeypatch.setattr(silence, "SILENCE_BEFORE_CHECK_S", 1.0)
     with pooler() as url, connect(parse_location(f"{url}schema=public")) as connection:
         assert connection.execute("SELECT 7 FROM pg_sleep(3)").fetchall() == [(7,)]

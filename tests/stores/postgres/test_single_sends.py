@@ -47,15 +47,15 @@ def test_a_single_send_or_enqueue_takes_one_round_trip(mq, url, monkeypatch, met
     [message] = mq.receive("q")
     assert (message.body, message.properties, message.subject) == (body, {"a": "b"}, "s")
     assert bool(message.job_id) == (method == "enqueue")
-    assert mq.core.store.examine() == []
+    assert mq.core.store.find_problems() == []
 
 
 def test_an_enqueue_waits_for_a_transaction_that_has_its_id(mq, monkeypatch):
-    attempts, begin = [], PostgresRunner.begin
+    attempts, begin = [], PostgresRunner.reset
     with psycopg.connect(postgres.server()) as connection:
         first = mq.join(connection).enqueue("q", "first", id="same")
         monkeypatch.setattr(
-            PostgresRunner, "begin", lambda *a, **k: (attempts.append(1), begin(*a, **k))[1]
+            PostgresRunner, "reset", lambda *a, **k: (attempts.append(1), begin(*a, **k))[1]
         )
         second = start(mq.enqueue, "q", "second", id="same")
         eventually(lambda: len(attempts) > 2)
@@ -75,8 +75,8 @@ def test_an_interrupt_leaves_no_connection_or_lock_taken(mq, monkeypatch, group,
         with suppress(Interrupt):
             acknowledged.add(interrupts.run(lambda: mq.enqueue("q", group_id=group)).seq_number)
         interrupted = interrupts.raised
-        assert mq.core.store.pool().in_use == 0
+        assert mq.core.store.pool_stats().in_use == 0
         acknowledged.add(mq.enqueue("q", group_id=group).seq_number)
     assert point > 50
     assert acknowledged <= {job.seq_number for job in mq.list_jobs(limit=1000)}
-    assert mq.core.store.examine() == []
+    assert mq.core.store.find_problems() == []

@@ -67,7 +67,7 @@ def test_one_transaction_stores_a_step_and_completes_the_job(mq, own) -> None:
 def test_a_signal_that_commits_after_the_parking_wakes_the_job(mq, own, after_ms) -> None:
     message = running(mq)
     mq.join(own).signal_job("j", "go")
-    assert postgres.rows(mq.opened.database, "SELECT 1 FROM mqlite_jobs FOR UPDATE NOWAIT")
+    assert postgres.rows(mq.opened.reopen_target, "SELECT 1 FROM mqlite_jobs FOR UPDATE NOWAIT")
     ask(mq, Park, message, kind="wait", name="go", after_ms=after_ms)
     assert mq.receive("q") == []
     own.commit()

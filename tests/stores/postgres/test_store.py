@@ -271,7 +271,9 @@ def test_a_job_waiter_is_woken_without_a_notification() -> None:
     url = postgres.fresh_schema()
     with mqlite.open(url) as mq:
         mq.create_queue("q")
-        with mq.core.store.waiters.join(job_state.end_signal("job").channel) as place:
+        with mq.core.store.waiters.register_thread(
+            job_state.job_ended_signal("job").channel
+        ) as place:
             eventually(lambda: place.woken)
 
 
@@ -283,7 +285,7 @@ def test_others_begin_transactions_while_a_call_is_admitted(clock: ManualClock) 
             if event == "call":
                 others.append(Context().run(mq.core.store.begin))
 
-        admit = mq.core.store.admit
+        admit = mq.core.store.check_usable
         sys.setprofile(switch_threads)
         try:
             admit()

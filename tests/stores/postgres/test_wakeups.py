@@ -36,7 +36,7 @@ def listening(monkeypatch):
 
 
 def begin_to_listen(receiver):
-    with receiver.core.store.waiters.join(1):
+    with receiver.core.store.waiters.register_thread(1):
         pass
 
 
@@ -58,12 +58,12 @@ def listener(url, listening):
 def assert_wakes(receiver, send):
     store = receiver.core.store
     waiting = start(receiver.receive, "q", wait="20s")
-    eventually(lambda: store.waiters.queues() and not insight.merging(store))
-    woken, wake_one = [], store.waiters.wake_one
-    store.waiters.wake_one = lambda id_: (woken.append(id_), wake_one(id_))
+    eventually(lambda: store.waiters.active_channels() and not insight.merging(store))
+    woken, wake_one = [], store.waiters.wake_one_receiver
+    store.waiters.wake_one_receiver = lambda id_: (woken.append(id_), wake_one(id_))
     send()
     [message] = waiting.result()
-    del store.waiters.wake_one
+    del store.waiters.wake_one_receiver
     assert message.text == "x"
     assert 1 in woken  # the queue's id; a receive also claims once more when its wait ends
     message.complete()

@@ -75,7 +75,7 @@ def test_a_file_is_refused_while_a_crash_log_exists_under_its_other_name(
         with pytest.raises(mqlite.DatabaseLocked, match=str(path)):
             mqlite.open(other)
     with pytest.raises(mqlite.DatabaseLocked):
-        backup.take(parse_location(other), parse_location(path.with_name("copy.db")))
+        backup.take_snapshot(parse_location(other), parse_location(path.with_name("copy.db")))
     with mqlite.open(path) as mq:
         assert mq.stats("q").total == 1
     with mqlite.open(other) as mq:

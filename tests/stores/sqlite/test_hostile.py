@@ -13,7 +13,7 @@ import pytest
 
 import mqlite
 from mqlite.engine.maintenance import janitor
-from mqlite.types.limits import MAX_SEND
+from mqlite.types.limits import MAX_SEND_MESSAGES
 from patience import eventually
 
 SECOND = 1000
@@ -116,8 +116,8 @@ def test_a_path_the_system_refuses_is_an_invalid_argument(name: str) -> None:
 def test_more_messages_than_a_send_may_hold_are_refused_whole() -> None:
     with mqlite.open(":memory:") as mq:
         mq.create_queue("q")
-        with pytest.raises(mqlite.MessageTooLarge, match=str(MAX_SEND)):
-            mq.send_batch("q", [b""] * (MAX_SEND + 1))
+        with pytest.raises(mqlite.MessageTooLarge, match=str(MAX_SEND_MESSAGES)):
+            mq.send_batch("q", [b""] * (MAX_SEND_MESSAGES + 1))
         assert mq.stats("q").total == 0
 
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import Insert, Operation, Statement, Steps
+from mqlite.engine.steps import Insert, Operation, OperationSteps, Statement
 from mqlite.errors import Unavailable
 from mqlite.stores.sqlite import SqliteStore
 from mqlite.stores.sqlite.loop_stalls import StallDetector
@@ -25,12 +25,12 @@ SLOW_S = 0.05
 def where(*, size: int = 0, brief: bool = True, lasting: float = 0) -> Operation[str]:
     """Writes a row, and tells the thread that does it."""
 
-    def steps() -> Steps[str]:
+    def steps() -> OperationSteps[str]:
         yield Insert(INTO_PAYLOADS, PAYLOAD, [(b"x",)])
         time.sleep(lasting)
         return threading.current_thread().name
 
-    return Operation("where", steps, size=size, brief=brief)
+    return Operation("where", steps, estimated_bytes=size, is_quick=brief)
 
 
 HERE = threading.main_thread().name
@@ -78,7 +78,7 @@ def test_each_kind_of_operation_runs_on_the_expected_thread(
             if not alone:
                 return await store.run_async(operation)
             told = asyncio.get_running_loop().create_future()
-            store.submit(operation, told, alone=True)
+            store.submit(operation, told, is_only_request=True)
             assert told.done() == (thread == HERE)
             return await told
 
@@ -116,10 +116,10 @@ def test_a_loop_that_stalls_repeatedly_hands_writes_to_the_writer_thread(
 def test_only_three_stalls_in_a_row_stop_inline_writes() -> None:
     stalls = StallDetector()
     for seconds in (1.0, 1.0, 0.0, 1.0, 1.0):
-        stalls.took(seconds)
-        assert not stalls.expected
-    stalls.took(1.0)
-    assert stalls.expected
+        stalls.record_duration(seconds)
+        assert not stalls.is_stall_likely
+    stalls.record_duration(1.0)
+    assert stalls.is_stall_likely
 
 
 def test_other_tasks_run_between_two_inline_operations(store: SqliteStore) -> None:
@@ -143,14 +143,14 @@ def test_other_tasks_run_between_two_inline_operations(store: SqliteStore) -> No
 
 
 def test_a_failed_inline_operation_writes_nothing(store: SqliteStore) -> None:
-    def failing() -> Steps[Any]:
+    def failing() -> OperationSteps[Any]:
         yield Insert(INTO_PAYLOADS, PAYLOAD, [(b"never",)])
         yield Statement(Sql.write("INSERT INTO nowhere VALUES (1)"))
 
     async def scenario() -> None:
         await store.run_async(put(b"first"))
         with pytest.raises(Exception, match="nowhere"):
-            await store.run_async(Operation("failing", failing, brief=True))
+            await store.run_async(Operation("failing", failing, is_quick=True))
         call = asyncio.ensure_future(store.run_async(where()))
         await asyncio.sleep(0)
         call.cancel()

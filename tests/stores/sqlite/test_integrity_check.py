@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 import mqlite
-from mqlite.engine.migrations import migrations
+from mqlite.engine.migrations import load_migrations
 from mqlite.errors import InvalidArgument, MqliteError, SchemaMismatch, Unavailable
-from mqlite.stores.sqlite.admin.integrity_check import examine
+from mqlite.stores.sqlite.admin.integrity_check import find_problems
 from mqlite.stores.sqlite.file import migration_ledger
 from mqlite.stores.sqlite.location import parse_location
 
@@ -100,7 +100,7 @@ def test_unrepairable_damage_is_still_reported_after_a_repair(
 def test_a_repair_wakes_the_receivers_of_a_stuck_group(mq: mqlite.Embedded, path: Path) -> None:
     spoil(path, "UPDATE mqlite_messages SET head = 0 WHERE line = 'h'")
     woken: list[int] = []
-    mq.core.store.waiters.ready = lambda _, number: woken.append(number)  # type: ignore[method-assign]
+    mq.core.store.waiters.wake_for_new_messages = lambda _, number: woken.append(number)  # type: ignore[method-assign]
     mq.repair()
     assert woken == [3]
 
@@ -128,7 +128,7 @@ def test_no_damaged_page_goes_unnoticed(mq: mqlite.Embedded, path: Path) -> None
             continue
         found += 1
         with pytest.raises(MqliteError):
-            examine(parse_location(damaged))
+            find_problems(parse_location(damaged))
     assert found > 20
 
 
@@ -164,17 +164,17 @@ def test_examine_does_not_change_the_file(mq: mqlite.Embedded, path: Path, tmp_p
     alone.mkdir()
     shutil.copy(path, alone / "queue.db")
     before = (alone / "queue.db").read_bytes()
-    assert examine(parse_location(alone / "queue.db")) == []
+    assert find_problems(parse_location(alone / "queue.db")) == []
     assert {file.name: file.read_bytes() for file in alone.iterdir()} == {"queue.db": before}
 
 
 def test_a_file_without_a_queue_is_not_called_sound(path: Path) -> None:
     with pytest.raises(InvalidArgument, match="does not exist"):
-        examine(parse_location(path))
+        find_problems(parse_location(path))
     assert not path.exists()
     spoil(path, "CREATE TABLE mine (x)")
     with pytest.raises(SchemaMismatch, match="holds no queue"):
-        examine(parse_location(path))
+        find_problems(parse_location(path))
 
 
 EARLIER = """
@@ -197,13 +197,15 @@ EARLIER = """
 def test_lines_that_an_earlier_version_left_without_a_head_are_healed_on_opening(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    every = migrations()
+    every = load_migrations()
     with monkeypatch.context() as earlier:
-        earlier.setattr(migration_ledger, "migrations", lambda: every[:2])
+        earlier.setattr(migration_ledger, "load_migrations", lambda: every[:2])
         with closing(sqlite3.connect(path, isolation_level=None)) as connection:
-            migration_ledger.migrate(connection, 0)
+            migration_ledger.apply_missing_migrations(connection, 0)
             connection.executescript(EARLIER)
-    assert examine(parse_location(path)) == ["a FIFO group has no head, or more than one: (1, 'g')"]
+    assert find_problems(parse_location(path)) == [
+        "a FIFO group has no head, or more than one: (1, 'g')"
+    ]
     with mqlite.open(path) as mq:
         assert mq.receive("q")[0].body == b"1"
         assert mq.examine() == []

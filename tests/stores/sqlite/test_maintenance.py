@@ -19,26 +19,26 @@ import mqlite
 from mqlite.clock import ManualClock, SystemClock
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
-    Changed,
-    Due,
-    Earliest,
-    Event,
+    CatalogChanged,
+    CountMessageEvent,
+    GetEarliestDueTime,
+    MaintenancePass,
+    MessagesReady,
     Operation,
-    Pass,
+    OperationSteps,
     Pause,
-    Plan,
-    Ready,
     Statement,
-    Steps,
+    TransactionPlan,
+    WorkDue,
 )
 from mqlite.errors import Canceled, NotFound, Unavailable
 from mqlite.observation.maintenance import MaintenanceMeter
 from mqlite.observation.reporting import FailureLog
 from mqlite.runtime.interrupts import try_acquire
-from mqlite.stores.deadlines import NEVER, UNKNOWN, Deadlines
+from mqlite.stores.deadlines import NEVER, UNKNOWN_DEADLINE, MaintenanceDueTimes
 from mqlite.stores.effects import decode, encode
 from mqlite.stores.maintenance import Maintenance
-from mqlite.stores.plan_driver import Stop, drive, drive_async
+from mqlite.stores.plan_driver import StopRequest, run_plan, run_plan_async
 from mqlite.stores.sqlite import SqliteStore
 from mqlite.stores.sqlite.connection import has_log_reset_bug
 from patience import PATIENCE_S, eventually, start
@@ -47,7 +47,7 @@ from stores.toys import bodies, failing, foreign, put
 INSERT_EFFECTS = "INSERT INTO mqlite_effects (effects) VALUES (CAST(? AS TEXT))"
 
 
-def moving(done: list[int]) -> Plan[tuple[int, bool]]:
+def moving(done: list[int]) -> TransactionPlan[tuple[int, bool]]:
     try:
         for number in range(3):
             done += yield put(bytes([number]))
@@ -59,7 +59,7 @@ def moving(done: list[int]) -> Plan[tuple[int, bool]]:
 
 def test_a_plan_runs_its_operations_and_pauses(store: SqliteStore, clock: ManualClock) -> None:
     done: list[int] = []
-    driven = start(lambda: drive(moving(done), store.run, clock, Stop(threading.Event())))
+    driven = start(lambda: run_plan(moving(done), store.run, clock, StopRequest(threading.Event())))
     for count in (1, 2, 3):
         eventually(lambda: clock.waiting == 1)
         assert len(done) == count
@@ -69,8 +69,8 @@ def test_a_plan_runs_its_operations_and_pauses(store: SqliteStore, clock: Manual
 
 
 def test_a_stopped_plan_returns_its_partial_result(store: SqliteStore, clock: ManualClock) -> None:
-    stop, done = Stop(threading.Event()), []
-    driven = start(lambda: drive(moving(done), store.run, clock, stop))
+    stop, done = StopRequest(threading.Event()), []
+    driven = start(lambda: run_plan(moving(done), store.run, clock, stop))
     eventually(lambda: clock.waiting == 1)
     stop.request()
     assert driven.result() == (1, False)
@@ -79,33 +79,33 @@ def test_a_stopped_plan_returns_its_partial_result(store: SqliteStore, clock: Ma
 def test_a_plan_that_does_not_handle_the_stop_raises_canceled(
     store: SqliteStore, clock: ManualClock
 ) -> None:
-    def plan() -> Plan[None]:
+    def plan() -> TransactionPlan[None]:
         yield put(b"never")
 
-    stop = Stop(threading.Event())
+    stop = StopRequest(threading.Event())
     stop.request()
     with pytest.raises(Canceled):
-        drive(plan(), store.run, clock, stop)
+        run_plan(plan(), store.run, clock, stop)
     assert store.run(bodies()) == []
 
 
 def test_a_plan_can_catch_the_error_of_its_operation(
     store: SqliteStore, clock: ManualClock
 ) -> None:
-    def plan() -> Plan[str]:
+    def plan() -> TransactionPlan[str]:
         try:
             yield failing(NotFound("no"))
         except NotFound:
             return "handled"
         return "not raised"
 
-    assert drive(plan(), store.run, clock, Stop(threading.Event())) == "handled"
+    assert run_plan(plan(), store.run, clock, StopRequest(threading.Event())) == "handled"
 
 
 def test_a_plan_runs_and_stops_in_an_async_task(store: SqliteStore, clock: ManualClock) -> None:
     async def scenario() -> None:
-        stop, done = Stop(asyncio.Event()), []
-        driven = asyncio.ensure_future(drive_async(moving(done), store.run_async, clock, stop))
+        stop, done = StopRequest(asyncio.Event()), []
+        driven = asyncio.ensure_future(run_plan_async(moving(done), store.run_async, clock, stop))
         await asyncio.to_thread(eventually, lambda: clock.waiting == 1)
         clock.advance(1000)
         await asyncio.to_thread(eventually, lambda: len(done) == 2 and clock.waiting == 1)
@@ -116,39 +116,39 @@ def test_a_plan_runs_and_stops_in_an_async_task(store: SqliteStore, clock: Manua
 
 
 def test_deadlines_are_unknown_until_a_pass_has_checked_them() -> None:
-    deadlines, sooner = Deadlines(), []
-    deadlines.on_sooner = lambda: sooner.append(True)
-    deadlines.note("lock", 50)
-    assert deadlines.earliest("lock") == UNKNOWN
+    deadlines, sooner = MaintenanceDueTimes(), []
+    deadlines.on_deadline_moved_earlier = lambda: sooner.append(True)
+    deadlines.record_due_time("lock", 50)
+    assert deadlines.earliest("lock") == UNKNOWN_DEADLINE
     with deadlines.refreshing("lock"):
-        assert deadlines.earliest("lock") == UNKNOWN
-        deadlines.note("lock", 90)
+        assert deadlines.earliest("lock") == UNKNOWN_DEADLINE
+        deadlines.record_due_time("lock", 90)
     assert deadlines.earliest("lock") == 90
-    deadlines.note("lock", 95)
+    deadlines.record_due_time("lock", 95)
     assert (deadlines.earliest("lock"), sooner) == (90, [])
-    deadlines.note("lock", 70)
+    deadlines.record_due_time("lock", 70)
     assert (deadlines.earliest("lock"), sooner) == (70, [True])
     with deadlines.refreshing("lock"):
         pass
     assert deadlines.earliest("lock") == NEVER
     with pytest.raises(ValueError, match="broken"), deadlines.refreshing("lock"):
         raise ValueError("broken")
-    assert deadlines.earliest("lock") == UNKNOWN
+    assert deadlines.earliest("lock") == UNKNOWN_DEADLINE
 
 
 def test_committed_deadlines_reach_the_operations(any_store: SqliteStore) -> None:
     def due(at: int) -> Operation[int]:
-        def steps() -> Steps[int]:
-            yield Due("lock", at)
-            return (yield Earliest("lock"))
+        def steps() -> OperationSteps[int]:
+            yield WorkDue("lock", at)
+            return (yield GetEarliestDueTime("lock"))
 
         return Operation("due", steps)
 
-    def sweep() -> Plan[None]:
+    def sweep() -> TransactionPlan[None]:
         yield due(500)
 
-    any_store.maintain_with([Pass("locks", 1000, sweep, "lock")])
-    assert any_store.run(due(900)) == UNKNOWN
+    any_store.install_maintenance_passes([MaintenancePass("locks", 1000, sweep, "lock")])
+    assert any_store.run(due(900)) == UNKNOWN_DEADLINE
     any_store.maintain()
     assert any_store.run(due(400)) == 500
     assert any_store.run(due(900)) == 400
@@ -159,7 +159,7 @@ def test_all_passes_run_once_in_order_and_failures_are_logged(
 ) -> None:
     ran: list[str] = []
 
-    def plan(name: str) -> Plan[None]:
+    def plan(name: str) -> TransactionPlan[None]:
         ran.append(name)
         if name == "second":
             raise ValueError("broken")
@@ -168,7 +168,9 @@ def test_all_passes_run_once_in_order_and_failures_are_logged(
         yield put(name.encode())
 
     names = ["first", "second", "third", "fourth"]
-    any_store.maintain_with([Pass(name, 1000, lambda name=name: plan(name)) for name in names])
+    any_store.install_maintenance_passes(
+        [MaintenancePass(name, 1000, lambda name=name: plan(name)) for name in names]
+    )
     any_store.maintain()
     assert ran == names
     assert any_store.run(bodies()) == [b"first", b"fourth"]
@@ -181,10 +183,10 @@ class Background:
 
     def __init__(self, every_ms: int, due: str | None) -> None:
         self.runs = 0
-        self.deadlines = Deadlines()
+        self.deadlines = MaintenanceDueTimes()
         self.clock = SystemClock()
         self.maintenance = Maintenance(
-            [Pass("pass", every_ms, self.plan, due)],
+            [MaintenancePass("pass", every_ms, self.plan, due)],
             lambda operation: None,
             self.clock,
             self.deadlines,
@@ -201,7 +203,7 @@ def test_a_pass_runs_when_work_falls_due_long_before_its_cadence() -> None:
     background = Background(3_600_000, "lock")
     eventually(lambda: background.deadlines.earliest("lock") == NEVER)
     assert background.runs == 1
-    background.deadlines.note("lock", background.clock.now() + 20)
+    background.deadlines.record_due_time("lock", background.clock.now() + 20)
     eventually(lambda: background.runs == 2)
     background.maintenance.stop()
 
@@ -211,7 +213,7 @@ def test_a_pass_runs_at_its_interval_and_on_request() -> None:
     eventually(lambda: background.runs >= 3)
     background.maintenance.stop()
     background = Background(3_600_000, None)
-    background.maintenance.request("pass")
+    background.maintenance.request_pass("pass")
     eventually(lambda: background.runs == 1)
     background.maintenance.stop()
 
@@ -219,18 +221,23 @@ def test_a_pass_runs_at_its_interval_and_on_request() -> None:
 def test_a_store_with_its_own_clock_maintains_itself(path: Path) -> None:
     store, ran = SqliteStore(path), threading.Event()
 
-    def plan() -> Plan[None]:
+    def plan() -> TransactionPlan[None]:
         yield put(b"swept")
         ran.set()
 
-    store.maintain_with([Pass("sweep", 1000, plan, "lock")])
+    store.install_maintenance_passes([MaintenancePass("sweep", 1000, plan, "lock")])
     store.start()
     assert ran.wait(PATIENCE_S)
     store.close()
 
 
 def test_effects_survive_the_database() -> None:
-    effects = [Ready(1, 2), Event("put", 1), Due("lock", 5), Changed("q")]
+    effects = [
+        MessagesReady(1, 2),
+        CountMessageEvent("put", 1),
+        WorkDue("lock", 5),
+        CatalogChanged("q"),
+    ]
     assert decode(encode(effects)) == effects
     for text in (b"{", b"[1]", b'[["Unknown", 1]]', b'[["Ready"]]', b"\xff", b"[" * 100_000):
         with pytest.raises(ValueError, match=r"Expected|Invalid|malformed|truncated|deeply"):
@@ -240,21 +247,24 @@ def test_effects_survive_the_database() -> None:
 def test_effects_of_other_connections_commits_are_published(
     store: SqliteStore, path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    told: list[Event] = []
-    store.events.append(told.extend)
+    told: list[CountMessageEvent] = []
+    store.event_listeners.append(told.extend)
     other = foreign(path)
     other.execute("BEGIN IMMEDIATE")
-    other.execute(INSERT_EFFECTS, (encode([Event("put", 1), Ready(1, 1)]),))
+    other.execute(INSERT_EFFECTS, (encode([CountMessageEvent("put", 1), MessagesReady(1, 1)]),))
     other.execute("ROLLBACK")
     store.refresh()
     assert told == []
-    first, last = encode([Event("put", 1), Ready(1, 1)]), encode([Event("put", 2)])
+    first, last = (
+        encode([CountMessageEvent("put", 1), MessagesReady(1, 1)]),
+        encode([CountMessageEvent("put", 2)]),
+    )
     for text in (first, "nonsense", b"\xff", b"[" * 100_000, last):
         other.execute(INSERT_EFFECTS, (text,))
-    with store.waiters.join(1) as place:
+    with store.waiters.register_thread(1) as place:
         store.refresh()
         assert place.woken
-    assert told == [Event("put", 1), Event("put", 2)]
+    assert told == [CountMessageEvent("put", 1), CountMessageEvent("put", 2)]
     assert "unreadable" in caplog.text
     assert other.execute("SELECT count(*) FROM mqlite_effects").fetchone() == (0,)
     warned = any("WAL-reset" in text for text in store.status().warnings)
@@ -265,7 +275,7 @@ def test_effects_of_other_connections_commits_are_published(
 def test_effects_left_by_a_crash_are_consumed_on_open(path: Path) -> None:
     SqliteStore(path).close()
     other = foreign(path)
-    other.execute(INSERT_EFFECTS, (encode([Changed("q")]),))
+    other.execute(INSERT_EFFECTS, (encode([CatalogChanged("q")]),))
     store = SqliteStore(path)
     assert other.execute("SELECT count(*) FROM mqlite_effects").fetchone() == (0,)
     other.close()
@@ -274,13 +284,13 @@ def test_effects_left_by_a_crash_are_consumed_on_open(path: Path) -> None:
 
 def test_a_commit_of_another_connection_is_noticed_automatically(path: Path) -> None:
     store = SqliteStore(path)
-    store.maintain_with([])
+    store.install_maintenance_passes([])
     store.start()
     other = foreign(path)
-    with store.waiters.join(1) as place:
+    with store.waiters.register_thread(1) as place:
         waiting = start(place.wait, 2**62)
-        store.join(other)
-        other.execute(INSERT_EFFECTS, (encode([Ready(1, 1)]),))
+        store.join_transaction(other)
+        other.execute(INSERT_EFFECTS, (encode([MessagesReady(1, 1)]),))
         waiting.result()
     other.close()
     store.close()
@@ -295,7 +305,7 @@ def test_a_checkpoint_lets_the_log_start_again(store: SqliteStore, path: Path) -
         store.run(put(b"x" * 1_000_000))
     assert store.status().wal_size_bytes == log_frames(path) > 8 * 1024 * 1024
     house = insight.housekeeper(store)
-    assert house.is_urgent()
+    assert house.is_checkpoint_urgent()
     assert house.checkpoint()
     store.run(put(b"y"))
     assert log_frames(path) <= 8 * 1024 * 1024
@@ -310,9 +320,9 @@ def test_a_checkpoint_is_due_by_what_is_in_the_log_not_by_its_file(
         before = log_frames(path)
         store.run(put(b"x" * 4_500_000))
         assert log_frames(path) >= before
-        assert not house.is_urgent()
+        assert not house.is_checkpoint_urgent()
         store.run(put(b"x" * 1_000_000))
-        assert house.is_urgent()
+        assert house.is_checkpoint_urgent()
 
 
 def test_writers_go_on_while_the_log_is_pushed_to_the_disk(
@@ -343,7 +353,7 @@ def test_a_foreign_snapshot_keeps_the_log_but_stops_nothing(
     store.run(put(b"x" * 9_000_000))
     house = insight.housekeeper(store)
     assert not house.checkpoint()
-    assert not house.is_urgent()
+    assert not house.is_checkpoint_urgent()
     other.execute("COMMIT")
     assert house.checkpoint()
     other.close()
@@ -355,7 +365,7 @@ def test_a_checkpoint_waits_for_a_read_of_ours(
     """Else the log only grows while one read follows the other."""
     looked, waited_for = threading.Event(), threading.Event()
 
-    def steps() -> Steps[None]:
+    def steps() -> OperationSteps[None]:
         yield Statement(Sql.no_lock("SELECT count(*) FROM mqlite_payloads"))
         looked.set()
         assert waited_for.wait(PATIENCE_S)
@@ -364,11 +374,11 @@ def test_a_checkpoint_waits_for_a_read_of_ours(
         waited_for.set()
         return try_acquire(lock, timeout)
 
-    reading = start(lambda: store.run(Operation("slow", steps, reads=True)))
+    reading = start(lambda: store.run(Operation("slow", steps, read_only=True)))
     assert looked.wait(PATIENCE_S)
     store.run(put(b"behind its snapshot"))
     monkeypatch.setattr("mqlite.stores.sqlite.reader.try_acquire", take)
-    monkeypatch.setattr("mqlite.stores.sqlite.maintenance.checkpoints.READERS_S", PATIENCE_S)
+    monkeypatch.setattr("mqlite.stores.sqlite.maintenance.checkpoints.READER_WAIT_S", PATIENCE_S)
     copied = insight.housekeeper(store).checkpoint()
     waited_for.set()
     reading.result()
@@ -388,7 +398,7 @@ def test_a_quiet_moment_is_used_for_a_checkpoint(path: Path) -> None:
 
 def test_a_large_log_calls_for_a_checkpoint(path: Path) -> None:
     store = SqliteStore(path)
-    store.maintain_with([])
+    store.install_maintenance_passes([])
     for _ in range(65):
         store.run(put(b"x" * 200_000))
     eventually(lambda: path.stat().st_size > 1_000_000)
@@ -396,7 +406,7 @@ def test_a_large_log_calls_for_a_checkpoint(path: Path) -> None:
 
 
 def clear(store: SqliteStore) -> None:
-    def steps() -> Steps[None]:
+    def steps() -> OperationSteps[None]:
         yield Statement(Sql.write("DELETE FROM mqlite_payloads"))
 
     store.run(Operation("clear", steps))
@@ -452,19 +462,24 @@ def test_status_of_a_file(store: SqliteStore, path: Path) -> None:
 def test_a_long_pass_does_not_hold_up_what_falls_due(path: Path) -> None:
     long, served = threading.Event(), threading.Event()
 
-    def endless() -> Plan[None]:
+    def endless() -> TransactionPlan[None]:
         long.set()
         while True:
             yield bodies()
 
-    def urgent() -> Plan[None]:
+    def urgent() -> TransactionPlan[None]:
         if long.is_set():
             served.set()
         yield from ()
 
     with closing(SqliteStore(path)) as store:
-        store.maintain_with([Pass("urgent", 3_600_000, urgent, "lock"), Pass("long", 1, endless)])
+        store.install_maintenance_passes(
+            [
+                MaintenancePass("urgent", 3_600_000, urgent, "lock"),
+                MaintenancePass("long", 1, endless),
+            ]
+        )
         store.start()
         assert long.wait(PATIENCE_S)
-        store.deadlines.note("lock", store.clock.now())
+        store.deadlines.record_due_time("lock", store.clock.now())
         assert served.wait(PATIENCE_S)

@@ -37,7 +37,7 @@ def replace(path: Path) -> None:
 def overwrite(path: Path) -> None:
     """As who copies a snapshot over a running queue."""
     snapshot = path.with_name("snapshot.db")
-    backup.take(parse_location(path), parse_location(snapshot))
+    backup.take_snapshot(parse_location(path), parse_location(snapshot))
     shutil.copyfile(snapshot, path)
 
 
@@ -146,7 +146,7 @@ def test_a_deleted_file_is_detected_in_the_background(path: Path) -> None:
         mq.create_queue("q")
         mq.create_queue("empty")
         polling = start(mq.receive, "empty", wait=20)
-        eventually(lambda: mq.core.store.waiters.waiting(2))
+        eventually(lambda: mq.core.store.waiters.count_waiters(2))
         path.unlink()
         eventually(lambda: refused(lambda: mq.send("q", "x")))
         assert refused(polling.result)
@@ -170,7 +170,7 @@ def test_an_open_transaction_does_not_commit_to_a_moved_file(
     tx = transaction.__enter__()
     tx.send("q", "lost")
     moved = path.rename(beside(path, ".old"))
-    mq.core.store.presence.refresh()
+    mq.core.store.presence.inspect_files()
     assert refused(lambda: transaction.__exit__(None, None, None))
     moved.rename(path)
     mq.maintain()
@@ -206,7 +206,7 @@ def test_a_damaged_log_is_not_checkpointed_into_the_file(
     """Also where what is written before it is noticed makes the log long again."""
     let_rest(mq)
     mq.send_batch("q", ["in the log only" * 1000] * 100)
-    mq.core.store.presence.refresh()
+    mq.core.store.presence.inspect_files()
     HARMS[harm](path)
     with suppress(mqlite.Unavailable):
         for _ in range(after):

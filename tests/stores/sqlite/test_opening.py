@@ -26,7 +26,7 @@ from mqlite.errors import (
     Unavailable,
     WrongProcess,
 )
-from mqlite.stores.name_cache import NoNames
+from mqlite.stores.name_cache import NullNameCache
 from mqlite.stores.sqlite import SqliteStore
 from mqlite.stores.sqlite.connection import has_log_reset_bug
 from mqlite.stores.sqlite.file import migration_ledger, preflight as preflights
@@ -346,27 +346,27 @@ def test_a_file_held_exclusively_is_unavailable(
 def test_a_file_of_an_earlier_version_is_brought_up_to_date(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    every = migration_ledger.migrations()
+    every = migration_ledger.load_migrations()
     with monkeypatch.context() as earlier:
-        earlier.setattr(migration_ledger, "migrations", lambda: every[:1])
+        earlier.setattr(migration_ledger, "load_migrations", lambda: every[:1])
         with closing(foreign(path)) as connection:
-            migration_ledger.migrate(connection, 0)
-            SqliteRunner(connection.cursor(), ManualClock(), NoNames()).run(put(b"kept"))
+            migration_ledger.apply_missing_migrations(connection, 0)
+            SqliteRunner(connection.cursor(), ManualClock(), NullNameCache()).run(put(b"kept"))
         assert sorted(applied(path)) == [1]
     store = SqliteStore(path)
     assert store.run(bodies()) == [b"kept"]
     store.close()
     assert applied(path) == {each.version: each.checksum for each in every}
     connection = foreign(path)
-    assert migration_ledger.schema(connection) == migration_ledger.expected_schema(len(every))
+    assert migration_ledger.read_schema(connection) == migration_ledger.expected_schema(len(every))
     connection.close()
     SqliteStore(path).close()
 
 
 def test_a_file_of_a_later_version_is_refused(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    every = migration_ledger.migrations()
+    every = migration_ledger.load_migrations()
     SqliteStore(path).close()
-    monkeypatch.setattr(preflights, "migrations", lambda: every[:1])
+    monkeypatch.setattr(preflights, "load_migrations", lambda: every[:1])
     with pytest.raises(SchemaMismatch, match=r"newer version.*upgrade the package"):
         SqliteStore(path)
 
@@ -384,27 +384,27 @@ def applied(path: Path) -> dict[int, str]:
 
 
 def test_a_failed_migration_leaves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    first, *_ = migration_ledger.migrations()
+    first, *_ = migration_ledger.load_migrations()
     broken = migration_ledger.Migration(
         2, "broken", "CREATE TABLE mqlite_half (x); CREATE NONSENSE;"
     )
-    monkeypatch.setattr(migration_ledger, "migrations", lambda: (first, broken))
+    monkeypatch.setattr(migration_ledger, "load_migrations", lambda: (first, broken))
     connection = sqlite3.connect(":memory:", isolation_level=None)
     with pytest.raises(sqlite3.OperationalError):
-        migration_ledger.migrate(connection, 0)
-    assert migration_ledger.schema(connection) == {}
+        migration_ledger.apply_missing_migrations(connection, 0)
+    assert migration_ledger.read_schema(connection) == {}
     connection.close()
 
 
 def test_a_new_database_is_what_the_migrations_would_make() -> None:
     """A new database gets only the final tables, so no migration may add rows or triggers."""
     scripts = [
-        migration_ledger.LEDGER_TABLES,
-        *(each.script for each in migration_ledger.migrations()),
+        migration_ledger.CREATE_LEDGER_TABLES,
+        *(each.script for each in migration_ledger.load_migrations()),
     ]
     with closing(sqlite3.connect(":memory:")) as stepwise, closing(foreign(":memory:")) as new:
         stepwise.executescript("".join(scripts))
-        migration_ledger.migrate(new, 0)
+        migration_ledger.apply_missing_migrations(new, 0)
         new.executescript("DELETE FROM mqlite_ledger; DELETE FROM mqlite_meta")
         stepwise.executescript("DELETE FROM sqlite_sequence WHERE seq = 0")
         assert [*new.iterdump()] == [*stepwise.iterdump()]
@@ -412,8 +412,8 @@ def test_a_new_database_is_what_the_migrations_would_make() -> None:
 
 def test_the_schema_is_pinned() -> None:
     """A released migration never changes: add another."""
-    assert [migration.version for migration in migration_ledger.migrations()] == list(
-        range(1, len(migration_ledger.migrations()) + 1)
+    assert [migration.version for migration in migration_ledger.load_migrations()] == list(
+        range(1, len(migration_ledger.load_migrations()) + 1)
     )
 
 

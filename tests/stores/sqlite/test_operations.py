@@ -14,18 +14,18 @@ from mqlite.engine.catalog import Queue
 from mqlite.engine.messages.renew import Renewal
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
-    NOW,
-    Changed,
-    Earliest,
-    Event,
+    GET_TIME,
+    CatalogChanged,
+    CountMessageEvent,
+    ExecuteMany,
+    FinalStatement,
+    GetEarliestDueTime,
+    GetQueueById,
     Insert,
-    Last,
-    Many,
     Operation,
-    QueueById,
-    Resolve,
+    OperationSteps,
+    ResolveName,
     Statement,
-    Steps,
 )
 from mqlite.errors import LockLost, NotFound, Unavailable
 from mqlite.stores.sqlite import SqliteStore
@@ -48,19 +48,19 @@ class Thrown(BaseException):
 
 
 def test_every_kind_of_step_gets_its_result(any_store: SqliteStore) -> None:
-    def steps() -> Steps[list[Any]]:
-        answers: list[Any] = [(yield NOW)]
+    def steps() -> OperationSteps[list[Any]]:
+        answers: list[Any] = [(yield GET_TIME)]
         answers.append((yield Statement(Sql.no_lock("SELECT ?, 'text', x'00'"), (1,))))
         answers.append(
             (yield (Statement(Sql.no_lock("SELECT 1")), Statement(Sql.no_lock("SELECT 2"))))
         )
-        answers.append((yield Many(INSERT_PAYLOAD, [(b"a",), (b"b",)])))
+        answers.append((yield ExecuteMany(INSERT_PAYLOAD, [(b"a",), (b"b",)])))
         answers.append((yield Insert(INTO_PAYLOADS, PAYLOAD, [(b"c",), (b"d",), (b"e",)])))
         answers.append((yield Insert(INTO_PAYLOADS, PAYLOAD, [])))
-        answers.append((yield Resolve("unknown")))
-        answers.append((yield Earliest("lock")))
-        answers.append((yield Last(Statement(Sql.no_lock("SELECT 3")))))
-        answers.append((yield Last((Statement(Sql.no_lock("SELECT 4")),))))
+        answers.append((yield ResolveName("unknown")))
+        answers.append((yield GetEarliestDueTime("lock")))
+        answers.append((yield FinalStatement(Statement(Sql.no_lock("SELECT 3")))))
+        answers.append((yield FinalStatement((Statement(Sql.no_lock("SELECT 4")),))))
         return answers
 
     assert any_store.run(Operation("all", steps)) == [
@@ -78,27 +78,27 @@ def test_every_kind_of_step_gets_its_result(any_store: SqliteStore) -> None:
 
 
 def test_names_are_cached_until_they_change(any_store: SqliteStore) -> None:
-    def look() -> Steps[list[Any]]:
-        return [(yield Resolve("q")), (yield QueueById(7))]
+    def look() -> OperationSteps[list[Any]]:
+        return [(yield ResolveName("q")), (yield GetQueueById(7))]
 
-    def pause() -> Steps[Any]:
+    def pause() -> OperationSteps[Any]:
         yield Statement(Sql.write("UPDATE mqlite_queues SET paused = 1 WHERE id = 7"))
-        yield Changed("q")
-        return (yield Resolve("q"))
+        yield CatalogChanged("q")
+        return (yield ResolveName("q"))
 
     any_store.run(queue(7, "q"))
     by_name, by_id = any_store.run(Operation("look", look))
     assert isinstance(by_name, Queue)
     assert by_name is by_id
     assert any_store.run(Operation("look", look))[0] is by_name
-    version = any_store.names.version
+    version = any_store.name_cache.version
     assert any_store.run(Operation("pause", pause)).paused
-    assert any_store.names.version > version
+    assert any_store.name_cache.version > version
     assert any_store.run(Operation("look", look))[1].paused
 
 
 def test_a_rollback_forgets_the_names_that_it_cached(any_store: SqliteStore) -> None:
-    def create_and_fail() -> Steps[None]:
+    def create_and_fail() -> OperationSteps[None]:
         yield Statement(
             Sql.write(
                 "INSERT INTO mqlite_queues SELECT 8, 'r', kind, paused, lock_duration_ms, "
@@ -106,15 +106,15 @@ def test_a_rollback_forgets_the_names_that_it_cached(any_store: SqliteStore) -> 
                 "max_counts, 0, 0, claim_order, 0, 0, NULL FROM mqlite_queues"
             )
         )
-        yield Changed("r")
-        assert (yield Resolve("r")) is not None
+        yield CatalogChanged("r")
+        assert (yield ResolveName("r")) is not None
         raise NotFound("undone")
 
     any_store.run(queue())
     with pytest.raises(NotFound):
         any_store.run(Operation("create", create_and_fail))
-    assert any_store.names.known("r") is None
-    assert any_store.names.known_queue(8) is None
+    assert any_store.name_cache.get_by_name("r") is None
+    assert any_store.name_cache.get_queue_by_id(8) is None
 
 
 @pytest.mark.parametrize("error", [NotFound("no"), ValueError("own"), KeyboardInterrupt()])
@@ -129,13 +129,13 @@ def test_a_failing_operation_writes_nothing_and_frees_the_writer(
 
 
 def test_effects_are_published_only_after_the_commit(any_store: SqliteStore) -> None:
-    told: list[Event] = []
-    any_store.events.append(told.extend)
+    told: list[CountMessageEvent] = []
+    any_store.event_listeners.append(told.extend)
     with pytest.raises(NotFound):
         any_store.run(failing(NotFound("no"), after=b"torn"))
     assert told == []
     any_store.run(put(b"a", b"b"))
-    assert told == [Event("put", 1, 2)]
+    assert told == [CountMessageEvent("put", 1, 2)]
 
 
 def test_a_listener_that_fails_does_not_fail_the_caller(
@@ -144,18 +144,18 @@ def test_a_listener_that_fails_does_not_fail_the_caller(
     def listen(events: object) -> None:
         raise ValueError("listener")
 
-    any_store.events.append(listen)
+    any_store.event_listeners.append(listen)
     assert any_store.run(put(b"a")) == [1]
     assert "listener" in caplog.text
 
 
 def test_a_lease_is_rechecked_after_the_commit(any_store: SqliteStore, clock: Any) -> None:
     class Lease:
-        def recheck(self, now: int) -> str:
+        def check_leases_after_commit(self, now: int) -> str:
             return f"at {now}"
 
-    def steps() -> Steps[Any]:
-        yield NOW
+    def steps() -> OperationSteps[Any]:
+        yield GET_TIME
         clock.advance(5)
         return Lease()
 
@@ -174,8 +174,8 @@ def test_tasks_and_threads_share_the_writer(any_store: SqliteStore) -> None:
 
 
 def test_a_member_of_a_group_fails_alone(any_store: SqliteStore) -> None:
-    told: list[Event] = []
-    any_store.events.append(told.extend)
+    told: list[CountMessageEvent] = []
+    any_store.event_listeners.append(told.extend)
 
     async def group() -> list[Any]:
         with held(any_store) as gate:
@@ -198,11 +198,11 @@ def test_a_member_of_a_group_fails_alone(any_store: SqliteStore) -> None:
     assert isinstance(own, NotFound)
     assert isinstance(base, Thrown)
     assert any_store.run(bodies()) == [b"first", b"last"]
-    assert told == [Event("put", 1, 1), Event("put", 1, 1)]
+    assert told == [CountMessageEvent("put", 1, 1), CountMessageEvent("put", 1, 1)]
 
 
 def test_members_run_again_when_their_transaction_is_lost(any_store: SqliteStore) -> None:
-    def lose() -> Steps[None]:
+    def lose() -> OperationSteps[None]:
         yield Insert(INTO_PAYLOADS, PAYLOAD, [(b"lost",)])
         yield Statement(Sql.write("ROLLBACK"))
         yield Statement(Sql.no_lock("SELECT no_such_column"))
@@ -225,7 +225,7 @@ def test_members_run_again_when_their_transaction_is_lost(any_store: SqliteStore
 
 def test_a_full_disk_has_its_own_reason_and_reads_still_work(store: SqliteStore) -> None:
     def limit(pages: int) -> Operation[Any]:
-        def steps() -> Steps[Any]:
+        def steps() -> OperationSteps[Any]:
             return (yield Statement(Sql.write(f"PRAGMA max_page_count = {pages}")))
 
         return Operation("limit", steps)
@@ -257,7 +257,7 @@ def test_a_full_disk_has_its_own_reason_and_reads_still_work(store: SqliteStore)
 
 def test_an_unwritable_file_is_reported_as_read_only(store: SqliteStore) -> None:
     def query_only(on: str) -> Operation[None]:
-        def steps() -> Steps[None]:
+        def steps() -> OperationSteps[None]:
             yield Statement(Sql.write(f"PRAGMA query_only = {on}"))
 
         return Operation("query_only", steps)
@@ -292,12 +292,12 @@ def test_a_big_operation_runs_alone(any_store: SqliteStore) -> None:
 
 
 def test_a_posted_operation_runs_without_a_waiting_caller(any_store: SqliteStore) -> None:
-    any_store.post(put(b"left behind"))
+    any_store.submit_cleanup(put(b"left behind"))
     eventually(lambda: any_store.run(bodies()) == [b"left behind"])
 
 
 def test_a_lease_that_ends_during_the_commit_fails_no_other_operation(store: SqliteStore) -> None:
-    def renew() -> Steps[Renewal]:
+    def renew() -> OperationSteps[Renewal]:
         yield from ()
         return Renewal(1, True, store.clock.now())
 
@@ -324,13 +324,13 @@ def test_an_event_loop_that_has_ended_is_forgotten(store: SqliteStore) -> None:
 
 
 def test_a_posted_operation_runs_even_after_its_timeout(store: SqliteStore) -> None:
-    store.post(put(b"put back"), timeout=0)
+    store.submit_cleanup(put(b"put back"), timeout=0)
     assert store.run(bodies(reads=False)) == [b"put back"]
 
 
 def test_a_savepoint_does_not_let_a_send_use_the_disk_reserve(store: SqliteStore) -> None:
     transaction, send = store.begin(), put(b"x")
-    send.size = 2**62
+    send.estimated_bytes = 2**62
     try:
         transaction.execute("SAVEPOINT own")
         with pytest.raises(Unavailable, match="disk is full"):

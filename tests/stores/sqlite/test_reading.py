@@ -13,8 +13,8 @@ import pytest
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     Operation,
+    OperationSteps,
     Statement,
-    Steps,
 )
 from mqlite.errors import Unavailable
 from mqlite.stores.sqlite import SqliteStore
@@ -35,7 +35,7 @@ def test_reads_run_while_the_writer_is_busy(store: SqliteStore) -> None:
 
 def test_a_read_operation_cannot_write(store: SqliteStore) -> None:
     operation = put(b"never")
-    operation.reads = True
+    operation.read_only = True
     with pytest.raises(Unavailable) as refused:
         store.run(operation)
     assert refused.value.reason == "read_only"
@@ -46,14 +46,14 @@ def test_too_many_reads_are_refused(path: Path, monkeypatch: pytest.MonkeyPatch)
     store = SqliteStore(path)
     entered, go_on = threading.Event(), threading.Event()
 
-    def slow() -> Steps[str]:
+    def slow() -> OperationSteps[str]:
         entered.set()
         assert go_on.wait(PATIENCE_S)
         return "read"
         yield
 
     async def scenario() -> None:
-        reading = asyncio.ensure_future(store.run_async(Operation("slow", slow, reads=True)))
+        reading = asyncio.ensure_future(store.run_async(Operation("slow", slow, read_only=True)))
         await asyncio.to_thread(entered.wait)
         for refused in (
             store.run_async(bodies()),
@@ -73,11 +73,11 @@ def test_too_many_reads_are_refused(path: Path, monkeypatch: pytest.MonkeyPatch)
 def test_a_long_read_goes_on_in_a_new_snapshot(
     store: SqliteStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mqlite.stores.sqlite.reader.SNAPSHOT_S", 0.0)
+    monkeypatch.setattr("mqlite.stores.sqlite.reader.MAX_SNAPSHOT_AGE_S", 0.0)
 
-    def pages() -> Steps[list[Any]]:
+    def pages() -> OperationSteps[list[Any]]:
         first = yield Statement(Sql.no_lock("SELECT count(*) FROM mqlite_payloads"))
         store.run(put(b"between"))
         return first + (yield Statement(Sql.no_lock("SELECT count(*) FROM mqlite_payloads")))
 
-    assert store.run(Operation("pages", pages, reads=True)) == [(0,), (1,)]
+    assert store.run(Operation("pages", pages, read_only=True)) == [(0,), (1,)]

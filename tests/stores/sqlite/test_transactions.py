@@ -15,7 +15,7 @@ import pytest
 import insight
 import mqlite
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import Event, Operation, Statement, Steps
+from mqlite.engine.steps import CountMessageEvent, Operation, OperationSteps, Statement
 from mqlite.errors import (
     Closed,
     DatabaseLocked,
@@ -31,8 +31,8 @@ from stores.toys import bodies, failing, held, put, running
 
 
 def test_operations_and_the_callers_sql_commit_together(any_store: SqliteStore) -> None:
-    told: list[Event] = []
-    any_store.events.append(told.extend)
+    told: list[CountMessageEvent] = []
+    any_store.event_listeners.append(told.extend)
     tx = any_store.begin()
     tx.connection.execute("CREATE TABLE orders (x)")
     tx.run(put(b"order"))
@@ -40,13 +40,13 @@ def test_operations_and_the_callers_sql_commit_together(any_store: SqliteStore) 
         tx.run(failing(NotFound("alone"), after=b"torn"))
     assert told == []
     tx.commit()
-    assert told == [Event("put", 1, 1)]
+    assert told == [CountMessageEvent("put", 1, 1)]
     assert any_store.run(bodies()) == [b"order"]
 
 
 def test_a_rollback_leaves_nothing(any_store: SqliteStore) -> None:
-    told: list[Event] = []
-    any_store.events.append(told.extend)
+    told: list[CountMessageEvent] = []
+    any_store.event_listeners.append(told.extend)
     tx = any_store.begin()
     tx.run(put(b"never"))
     tx.rollback()
@@ -105,7 +105,7 @@ def test_a_transaction_can_be_committed_from_another_context(any_store: SqliteSt
 
 
 def test_commit_fails_after_an_error_has_ended_the_transaction(any_store: SqliteStore) -> None:
-    def lose() -> Steps[None]:
+    def lose() -> OperationSteps[None]:
         yield Statement(Sql.write("ROLLBACK"))
         raise NotFound("cause")
 
@@ -180,7 +180,7 @@ def test_a_timed_out_and_canceled_task_does_not_release_the_writer_lock(
 def test_a_long_transaction_is_logged_and_shown_in_the_status(
     any_store: SqliteStore, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(explicit, "LONG_S", 0.0)
+    monkeypatch.setattr(explicit, "LONG_TRANSACTION_S", 0.0)
     tx = any_store.begin()
     if any_store.location.path is not None:
         shown = start(any_store.status).result()
@@ -192,7 +192,7 @@ def test_a_long_transaction_is_logged_and_shown_in_the_status(
 
 def test_close_refuses_new_work_finishes_admitted_work_and_frees_the_file(path: Path) -> None:
     store = SqliteStore(path)
-    place = store.waiters.join(1)
+    place = store.waiters.register_thread(1)
     poll = start(place.wait, 2**62)
     with held(store) as gate:
         admitted = start(lambda: store.run(put(b"admitted")))
@@ -206,19 +206,19 @@ def test_close_refuses_new_work_finishes_admitted_work_and_frees_the_file(path: 
             lambda: asyncio.run(store.run_async(put(b"late"))),
             store.begin,
             store.status,
-            lambda: store.waiters.join(1),
+            lambda: store.waiters.register_thread(1),
         ):
             with pytest.raises(Closed):
                 refused()
         with pytest.raises(DatabaseLocked):
             SqliteStore(path)
-        store.post(put(b"left behind"))
+        store.submit_cleanup(put(b"left behind"))
         assert not closing.done()
         gate.opened.set()
     admitted.result()
     closing.result()
     store.close()
-    store.post(put(b"too late"))
+    store.submit_cleanup(put(b"too late"))
     assert not path.with_name("mq.db-wal").exists()
     again = SqliteStore(path)
     assert again.run(bodies()) == [b"admitted", b"left behind"]
@@ -255,13 +255,13 @@ def test_close_waits_for_running_reads(path: Path) -> None:
     store = SqliteStore(path)
     entered, go_on = threading.Event(), threading.Event()
 
-    def slow() -> Steps[Any]:
+    def slow() -> OperationSteps[Any]:
         yield Statement(Sql.no_lock("SELECT 1"))
         entered.set()
         assert go_on.wait(PATIENCE_S)
         return (yield Statement(Sql.no_lock("SELECT 2")))
 
-    reading = start(lambda: store.run(Operation("slow", slow, reads=True)))
+    reading = start(lambda: store.run(Operation("slow", slow, read_only=True)))
     assert entered.wait(PATIENCE_S)
     with running(store.close) as closing:
         eventually(lambda: store.closing)
@@ -279,6 +279,9 @@ def test_check_constraints_hold_for_the_callers_sql(tmp_path, many):
         mq.create_queue("q")
         for _ in range(2):
             mq.send("q", "before")
-            with pytest.raises(sqlite3.IntegrityError, match="CHECK"), mq.transaction() as tx:
+            with (
+                pytest.raises(sqlite3.IntegrityError, match="CHECK"),
+                mq.transaction() as tx,
+            ):
                 tx.executemany(insert, [(1,), (-1,)]) if many else tx.execute(insert, (-1,))
         assert mq.stats("q").total == 2

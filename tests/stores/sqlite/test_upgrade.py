@@ -14,7 +14,7 @@ from msgspec import msgpack
 
 import mqlite
 from mqlite.embedded import Embedded
-from mqlite.engine.migrations import migrations
+from mqlite.engine.migrations import load_migrations
 from mqlite.stores.sqlite.file import migration_ledger
 from mqlite.types.messages import ReceiveMode
 
@@ -24,10 +24,10 @@ WRITTEN_AT = 1_800_000_000_000
 
 @pytest.fixture
 def earlier(path: Path) -> Path:
-    schema = "".join(each.script for each in migrations()[:2])
+    schema = "".join(each.script for each in load_migrations()[:2])
     with closing(sqlite3.connect(path)) as connection:
         connection.executescript(
-            f"BEGIN; {migration_ledger.LEDGER_TABLES} {schema} {ROWS.read_text()} COMMIT;"
+            f"BEGIN; {migration_ledger.CREATE_LEDGER_TABLES} {schema} {ROWS.read_text()} COMMIT;"
         )
     return path
 
@@ -92,7 +92,7 @@ def test_an_upgrade_that_fails_at_its_end_leaves_the_file_to_the_earlier_version
     with closing(sqlite3.connect(earlier)) as connection:
         connection.execute(
             "CREATE TRIGGER failing BEFORE INSERT ON mqlite_ledger"
-            f" WHEN new.version = {len(migrations())} BEGIN SELECT raise(ABORT, 'at its end'); END"
+            f" WHEN new.version = {len(load_migrations())} BEGIN SELECT raise(ABORT, 'at its end'); END"
         )
         before = list(connection.iterdump())
     with pytest.raises(sqlite3.IntegrityError, match="at its end"):
@@ -108,4 +108,4 @@ def test_only_an_open_that_upgrades_logs_an_upgrade(
     for database in (earlier, earlier, earlier.with_name("new.db")):
         mqlite.open(database).close()
     [told] = [text for text in caplog.messages if "upgraded" in text]
-    assert f"from migration 2 to {len(migrations())}" in told
+    assert f"from migration 2 to {len(load_migrations())}" in told

@@ -12,10 +12,10 @@ import pytest
 
 import insight
 from mqlite.engine.steps import (
-    NOW,
+    GET_TIME,
     Insert,
     Operation,
-    Steps,
+    OperationSteps,
 )
 from mqlite.errors import Unavailable
 from mqlite.stores.sqlite import SqliteStore
@@ -44,7 +44,7 @@ def test_the_result_of_a_canceled_call_goes_to_the_abandoned_callback(
     back: list[Any] = []
     started, go_on = threading.Event(), threading.Event()
 
-    def claim() -> Steps[str]:
+    def claim() -> OperationSteps[str]:
         yield Insert(INTO_PAYLOADS, PAYLOAD, [(b"claimed",)])
         started.set()
         assert go_on.wait(PATIENCE_S)
@@ -52,7 +52,7 @@ def test_the_result_of_a_canceled_call_goes_to_the_abandoned_callback(
 
     async def scenario() -> None:
         call = asyncio.ensure_future(
-            any_store.run_async(Operation("claim", claim), abandoned=back.append)
+            any_store.run_async(Operation("claim", claim), on_abandoned=back.append)
         )
         await asyncio.to_thread(started.wait)
         call.cancel()
@@ -71,15 +71,15 @@ def test_the_result_for_a_closed_loop_goes_to_the_abandoned_callback(
     back: list[Any] = []
     started, go_on = threading.Event(), threading.Event()
 
-    def claim() -> Steps[str]:
-        yield NOW
+    def claim() -> OperationSteps[str]:
+        yield GET_TIME
         started.set()
         assert go_on.wait(PATIENCE_S)
         return "lease"
 
     async def leave() -> None:
         task = asyncio.ensure_future(
-            any_store.run_async(Operation("claim", claim), abandoned=back.append)
+            any_store.run_async(Operation("claim", claim), on_abandoned=back.append)
         )
         await asyncio.to_thread(started.wait)
         task.cancel()
@@ -98,8 +98,8 @@ def test_an_interrupted_thread_leaves_the_write_queue_or_abandons_its_result(
     back: list[Any] = []
     claiming, go_on = threading.Event(), threading.Event()
 
-    def claim() -> Steps[str]:
-        yield NOW
+    def claim() -> OperationSteps[str]:
+        yield GET_TIME
         claiming.set()
         assert go_on.wait(PATIENCE_S)
         return "lease"
@@ -117,7 +117,7 @@ def test_an_interrupted_thread_leaves_the_write_queue_or_abandons_its_result(
         running(lambda: interrupt(gate)),
         pytest.raises(KeyboardInterrupt),
     ):
-        any_store.run(Operation("claim", claim), abandoned=back.append)
+        any_store.run(Operation("claim", claim), on_abandoned=back.append)
     assert back == (["lease"] if started else [])
     any_store.run(put(b"the writer is free"))
 

@@ -12,10 +12,10 @@ from functools import cache
 from importlib.resources import files
 from typing import Final
 
-from mqlite.broker.asgi import Header, Scope, header
+from mqlite.broker.asgi import Header, Scope, get_header
 from mqlite.broker.routes import HttpResponse
 
-ROOT: Final = "/ui"
+CONSOLE_PATH: Final = "/ui"
 
 _CONTENT_TYPES: Final = {
     ".html": b"text/html; charset=utf-8",
@@ -54,26 +54,26 @@ _ASSET_HEADERS: Final[tuple[Header, ...]] = (
 )
 
 
-def page_for(path: str, scope: Scope) -> HttpResponse | None:
+def console_response(path: str, scope: Scope) -> HttpResponse | None:
     """Returns the response for a console path, or None for any other. A browser that opens `/` is
     redirected to the console."""
     if scope["method"] not in ("GET", "HEAD"):
         return None
     # Only browsers are redirected; programs get the JSON description of the broker. Java's HTTP
     # clients also accept text/html by default, so a browser is recognized by accepting XHTML.
-    if path == "/" and b"application/xhtml+xml" in (header(scope, b"accept") or b""):
+    if path == "/" and b"application/xhtml+xml" in (get_header(scope, b"accept") or b""):
         return HttpResponse(302, b"", None, _REDIRECT_HEADERS)
-    return pages().get(path)
+    return responses_by_path().get(path)
 
 
 def is_page_request(path: str, scope: Scope) -> bool:
     """Whether this is a GET or HEAD under `/ui`, which needs no token even if the file does not
     exist."""
-    return scope["method"] in ("GET", "HEAD") and f"{path}/".startswith(f"{ROOT}/")
+    return scope["method"] in ("GET", "HEAD") and f"{path}/".startswith(f"{CONSOLE_PATH}/")
 
 
 @cache
-def pages() -> dict[str, HttpResponse]:
+def responses_by_path() -> dict[str, HttpResponse]:
     """Returns the responses for the console's page and its assets, by path.
 
     Asset paths contain a hash of all assets, so a browser can cache them indefinitely and never
@@ -93,10 +93,10 @@ def pages() -> dict[str, HttpResponse]:
     page = page.replace(b"<!-- modules -->", modules.encode())
     page = page.replace(b'"static/', f'"{version}/'.encode())
     return {
-        ROOT: HttpResponse(301, b"", None, _REDIRECT_HEADERS),
-        f"{ROOT}/": HttpResponse(200, page, _content_type("index.html"), _PAGE_HEADERS),
+        CONSOLE_PATH: HttpResponse(301, b"", None, _REDIRECT_HEADERS),
+        f"{CONSOLE_PATH}/": HttpResponse(200, page, _content_type("index.html"), _PAGE_HEADERS),
         **{
-            f"{ROOT}/{version}/{name}": HttpResponse(
+            f"{CONSOLE_PATH}/{version}/{name}": HttpResponse(
                 200, content, _content_type(name), _ASSET_HEADERS
             )
             for name, content in contents.items()

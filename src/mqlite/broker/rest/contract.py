@@ -15,15 +15,15 @@ from mqlite.broker.asgi import Header
 from mqlite.broker.rest import deliveries, messages, schedules, topics
 from mqlite.broker.rest.endpoints import (
     PREFIX,
+    EndpointTable,
     RestEndpoint,
-    Table,
     TopicNotFound,
-    parameters,
-    topic_of,
+    extract_path_parameters,
+    require_topic,
 )
 from mqlite.broker.routes import (
-    Contract,
-    DirectRoute,
+    FastPathRoute,
+    HttpApi,
     HttpResponse,
     HttpRoute,
     ServerCall,
@@ -40,7 +40,7 @@ from mqlite.errors import (
     Unavailable,
     Unsupported,
 )
-from mqlite.stores.futures import Waiter
+from mqlite.stores.futures import ResultSink
 from mqlite.wire.blockqueue import outputs
 
 _PROBLEM_CONTENT_TYPE: Final[Header] = (b"content-type", b"application/problem+json")
@@ -59,7 +59,9 @@ class MethodNotAllowed(Unsupported):
         super().__init__(f"this path accepts only {self.allow}")
 
 
-TABLE: Final[Table] = Table.of(topics.TABLE, messages.TABLE, deliveries.TABLE, schedules.TABLE)
+TABLE: Final[EndpointTable] = EndpointTable.merge(
+    topics.TABLE, messages.TABLE, deliveries.TABLE, schedules.TABLE
+)
 """All endpoints of `/v1`."""
 
 
@@ -85,8 +87,8 @@ def _find_route(method: str, target: str) -> HttpRoute:
             "",
             takes_body=False,
         )
-    path_parameters = parameters(endpoint, segments)
-    route = endpoint.route(method, path_parameters, query, raw_path)
+    path_parameters = extract_path_parameters(endpoint, segments)
+    route = endpoint.build_route(method, path_parameters, query, raw_path)
     return (
         _with_fast_path(route, path_parameters, query, raw_path) if endpoint is _PUBLISH else route
     )
@@ -106,7 +108,7 @@ async def _no_endpoint(
     over a wrong method or path."""
     match raw_path[len(PREFIX) :].split("/"):
         case ["topics", name, *_] if name:
-            await topic_of(call, unquote(name))
+            await require_topic(call, unquote(name))
     if endpoints_by_method:
         raise MethodNotAllowed(
             [*endpoints_by_method, "HEAD"]
@@ -120,13 +122,13 @@ def _with_fast_path(
     route: HttpRoute, path_parameters: dict[str, str], query: str, raw_path: str
 ) -> HttpRoute:
     """Returns the publish route with support for the fast path, which needs no asyncio task."""
-    return DirectRoute(
+    return FastPathRoute(
         route.label,
-        route.right,
-        route.read,
+        route.required_permission,
+        route.decode_body,
         route.handle,
         route.method,
-        begin=partial(_begin_publish, path_parameters["topic"], query),
+        try_submit=partial(_begin_publish, path_parameters["topic"], query),
         to_response=lambda call, request, published: messages.publish_reply(
             published[0], raw_path
         ).to_response(),
@@ -134,17 +136,17 @@ def _with_fast_path(
 
 
 def _begin_publish(
-    name: str, query: str, call: ServerCall, body: bytes | bytearray, waiter: Waiter
+    name: str, query: str, call: ServerCall, body: bytes | bytearray, waiter: ResultSink
 ) -> bool:
     """Submits a publish to the topic `name` on the fast path. Returns False, so that the request
     runs in a task, unless the topic is in the store's cache and has no filters."""
     core = call.core
-    topic = core.store.names.known(name)
-    if not isinstance(topic, Topic) or topic.filtered:
+    topic = core.store.name_cache.get_by_name(name)
+    if not isinstance(topic, Topic) or topic.has_filters:
         return False
-    message = messages.publication(_PUBLISH.read(body))
-    call.notes = ("topic", name, "n", 1)
-    core.submit_publish(topic, message, waiter, wait=messages.waits(query))
+    message = messages.to_publication(_PUBLISH.decode_body(body))
+    call.log_fields = ("topic", name, "n", 1)
+    core.submit_publish(topic, message, waiter, wait=messages.should_wait_for_commit(query))
     return True
 
 
@@ -209,7 +211,7 @@ def _code_and_status(problem: MqliteError) -> tuple[outputs.Code, int]:
     return ("service_unavailable", 503) if problem.status == 503 else ("internal_error", 500)
 
 
-CONTRACT: Final[Contract] = Contract(
+CONTRACT: Final[HttpApi] = HttpApi(
     PREFIX,
     [_NO_ENDPOINT, *(endpoint.name for endpoint in TABLE.endpoints)],
     _route,

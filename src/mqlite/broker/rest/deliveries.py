@@ -6,18 +6,30 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from mqlite.broker.rest.endpoints import PAGE, SUBSCRIBER, Reply, RestRequest, Table, page
-from mqlite.durations import rfc3339
-from mqlite.engine.ids import uuid_of
+from mqlite.broker.rest.endpoints import (
+    PAGING_PARAMETERS,
+    SUBSCRIBER_PATH,
+    EndpointTable,
+    RestReply,
+    RestRequest,
+    split_page,
+)
+from mqlite.durations import format_rfc3339
+from mqlite.engine.ids import encode_row_uuid
 from mqlite.engine.messages import deliveries
 from mqlite.engine.messages.claimed import ClaimedMessages
-from mqlite.engine.messages.deliveries import Item, Listed, shown_id
-from mqlite.engine.messages.undo_claims import undo
+from mqlite.engine.messages.deliveries import DeliveryListEntry, SettlementItem, api_message_id
+from mqlite.engine.messages.undo_claims import make_undo_operation
 from mqlite.errors import Closed, LockLost, MqliteError
 from mqlite.types.messages import MessageData
 from mqlite.wire.blockqueue import inputs, notation, outputs
-from mqlite.wire.blockqueue.fields import LONGEST_LEASE, LONGEST_POLL, STATES, DeliveryState
-from mqlite.wire.blockqueue.notation import milliseconds, optional_time
+from mqlite.wire.blockqueue.fields import (
+    DELIVERY_STATE_BY_ENGINE_STATE,
+    LONGEST_LEASE,
+    LONGEST_POLL,
+    DeliveryState,
+)
+from mqlite.wire.blockqueue.notation import format_optional_time, parse_duration_ms
 
 # A delivery is a published message in one subscriber's queue. To claim it is to lease it, which
 # yields a receipt token; settling it (ack, nack, snooze) needs that token.
@@ -25,14 +37,16 @@ from mqlite.wire.blockqueue.notation import milliseconds, optional_time
 # `endpoint` registers a handler with its method, path and required permission. `body` and `data`
 # are the types of the request and the response, and `optional` allows an empty body. The docstrings
 # of this module and its handlers are published in the OpenAPI document.
-TABLE: Final[Table] = Table()
+TABLE: Final[EndpointTable] = EndpointTable()
 endpoint = TABLE.endpoint
 
-_DELIVERY: Final = SUBSCRIBER + "/messages/{id}"
+_DELIVERY: Final = SUBSCRIBER_PATH + "/messages/{id}"
 _DEFAULT_TIMEOUT: Final = "30s"
 _DEFAULT_CLAIM_LIMIT: Final = 10
 _NOT_FOUND: Final = "delivery not found"
-_settlement: Final = partial(endpoint, "POST", right="listen", statuses=(200, 409), settles=True)
+_settlement: Final = partial(
+    endpoint, "POST", required_permission="listen", statuses=(200, 409), settles=True
+)
 """Like `endpoint`, with the options that the settlements of a single delivery share."""
 
 
@@ -41,7 +55,7 @@ def _delivery_fields(
 ) -> dict[str, Any]:
     """Returns the response fields that claimed and listed deliveries share."""
     return {
-        "id": shown_id(message, message.seq_number),
+        "id": api_message_id(message, message.seq_number),
         "message": message.body.decode(errors="replace"),
         "headers": message.properties,
         "correlation_id": message.correlation_id,
@@ -50,55 +64,62 @@ def _delivery_fields(
         "failure_count": message.failure_count,
         "priority": message.priority,
         "receipt_token": token,
-        "lease_expires_at": optional_time(message.locked_until_ms),
+        "lease_expires_at": format_optional_time(message.locked_until_ms),
         # `visible_at` is 0 for a redriven message, so its creation time is shown instead.
-        "visible_at": rfc3339(visible_at or message.enqueued_at_ms),
-        "created_at": rfc3339(message.enqueued_at_ms),
+        "visible_at": format_rfc3339(visible_at or message.enqueued_at_ms),
+        "created_at": format_rfc3339(message.enqueued_at_ms),
     }
 
 
 @endpoint(
     "POST",
-    f"{SUBSCRIBER}/claim",
+    f"{SUBSCRIBER_PATH}/claim",
     "listen",
     data=list[outputs.Delivery],
     statuses=(200, 409),
     query=("timeout", "lease", "limit"),
 )
-async def claim_deliveries(request: RestRequest) -> Reply:
+async def claim_deliveries(request: RestRequest) -> RestReply:
     """Claim deliveries, by priority and then by due time.
 
     Waits up to `timeout` (30s, at most 60s) for the first, and returns up to `limit` (10). Each has
     a receipt token for settling it.
     """
-    call, limit = request.call, request.limit(_DEFAULT_CLAIM_LIMIT)
-    timeout_ms = milliseconds(
-        request.parameter("timeout") or _DEFAULT_TIMEOUT, "timeout", above="0", at_most=LONGEST_POLL
+    call, limit = request.call, request.page_size(_DEFAULT_CLAIM_LIMIT)
+    timeout_ms = parse_duration_ms(
+        request.query_parameter("timeout") or _DEFAULT_TIMEOUT,
+        "timeout",
+        above="0",
+        at_most=LONGEST_POLL,
     )
-    lease_text = request.parameter("lease")
+    lease_text = request.query_parameter("lease")
     # 0 means the subscriber's own lease duration.
     lease_ms = (
-        milliseconds(lease_text, "lease", above="0", at_most=LONGEST_LEASE) if lease_text else 0
+        parse_duration_ms(lease_text, "lease", above="0", at_most=LONGEST_LEASE)
+        if lease_text
+        else 0
     )
-    operation = deliveries.claim(*request.subscriber, limit, lease_ms, call.reservation.reserve)
+    operation = deliveries.claim(
+        *request.topic_and_subscriber, limit, lease_ms, call.reservation.reserve_for_bodies
+    )
 
     async def poll() -> ClaimedMessages:
         """Claims deliveries. The broker undoes the claim if the client does not get the
         response."""
-        claimed = await call.core.receiving.claim_async(operation, timeout_ms, call.polls.waits)
-        call.undo = undo(claimed)
+        claimed = await call.core.receiving.claim_async(operation, timeout_ms, call.polls.stopper)
+        call.undo_if_undelivered = make_undo_operation(claimed)
         return claimed
 
     claimed = ClaimedMessages()
     with suppress(Closed):  # At shutdown, a waiting client gets an empty list instead of an error.
         claimed = await call.polls.run(poll, call.receive)
-    call.notes = ("queue", "/".join(request.subscriber), "msgs", len(claimed))
-    call.quiet = not claimed
-    return Reply(
+    call.log_fields = ("queue", "/".join(request.topic_and_subscriber), "msgs", len(claimed))
+    call.log_success_at_debug = not claimed
+    return RestReply(
         [
             outputs.Delivery(
                 **_delivery_fields(
-                    each, claimed.visible_at[each.seq_number], "delivered", each.lock_token
+                    each, claimed.visible_at_by_seq[each.seq_number], "delivered", each.lock_token
                 )
             )
             for each in claimed
@@ -107,56 +128,60 @@ async def claim_deliveries(request: RestRequest) -> Reply:
 
 
 @_settlement(f"{_DELIVERY}/ack", body=inputs.Ack, data=outputs.Outcome)
-async def ack_delivery(request: RestRequest, payload: inputs.Ack) -> Reply:
+async def ack_delivery(request: RestRequest, payload: inputs.Ack) -> RestReply:
     """Acknowledge a delivery.
 
     Safe to retry with the same receipt token.
     """
     token = payload.receipt_token
-    await request.run(deliveries.acknowledge(*request.delivery, token))
-    return Reply(outputs.Outcome(status="processed"))
+    await request.run(deliveries.acknowledge(*request.topic_subscriber_and_id, token))
+    return RestReply(outputs.Outcome(status="processed"))
 
 
 @_settlement(f"{_DELIVERY}/nack", body=inputs.Nack, data=outputs.Outcome)
-async def nack_delivery(request: RestRequest, payload: inputs.Nack) -> Reply:
+async def nack_delivery(request: RestRequest, payload: inputs.Nack) -> RestReply:
     """Report a delivery as failed.
 
     It is redelivered or dead-lettered.
     """
     token, delay = payload.receipt_token, _retry_delay(payload.retry_delay, "retry_delay")
-    retry_at = await request.run(deliveries.fail(*request.delivery, token, delay, payload.error))
-    return Reply(outputs.Outcome(status="pending", dead_letter=retry_at is None))
+    retry_at = await request.run(
+        deliveries.fail(*request.topic_subscriber_and_id, token, delay, payload.error)
+    )
+    return RestReply(outputs.Outcome(status="pending", dead_letter=retry_at is None))
 
 
 def _retry_delay(text: str, field: str) -> int | None:
     """Parses a retry delay. Returns None if it is empty or zero, and the retry policy then
     applies."""
-    return (milliseconds(text, field) or None) if text else None
+    return (parse_duration_ms(text, field) or None) if text else None
 
 
 @_settlement(f"{_DELIVERY}/lease", body=inputs.Extension, data=outputs.Lease)
-async def extend_lease(request: RestRequest, payload: inputs.Extension) -> Reply:
+async def extend_lease(request: RestRequest, payload: inputs.Extension) -> RestReply:
     """Extend a lease."""
     token = payload.receipt_token
     extension_ms = 0  # 0 means the subscriber's own lease duration.
     if payload.extension:
-        extension_ms = milliseconds(
+        extension_ms = parse_duration_ms(
             payload.extension, "extension", above="0", at_most=LONGEST_LEASE
         )
-    expires_at = await request.run(deliveries.extend(*request.delivery, token, extension_ms))
-    return Reply(outputs.Lease(lease_expires_at=rfc3339(expires_at)))
+    expires_at = await request.run(
+        deliveries.extend(*request.topic_subscriber_and_id, token, extension_ms)
+    )
+    return RestReply(outputs.Lease(lease_expires_at=format_rfc3339(expires_at)))
 
 
 @_settlement(f"{_DELIVERY}/snooze", body=inputs.Snooze, data=outputs.Snoozed)
-async def snooze_delivery(request: RestRequest, payload: inputs.Snooze) -> Reply:
+async def snooze_delivery(request: RestRequest, payload: inputs.Snooze) -> RestReply:
     """Postpone a delivery.
 
     No failure is counted.
     """
     token = payload.receipt_token
-    delay = milliseconds(payload.delay, "delay") if payload.delay else 0
-    due = await request.run(deliveries.snooze(*request.delivery, token, delay))
-    return Reply(outputs.Snoozed(status="pending", visible_at=rfc3339(due or 0)))
+    delay = parse_duration_ms(payload.delay, "delay") if payload.delay else 0
+    due = await request.run(deliveries.snooze(*request.topic_subscriber_and_id, token, delay))
+    return RestReply(outputs.Snoozed(status="pending", visible_at=format_rfc3339(due or 0)))
 
 
 @endpoint(
@@ -168,25 +193,27 @@ async def snooze_delivery(request: RestRequest, payload: inputs.Snooze) -> Reply
     statuses=(200, 409),
     optional=True,
 )
-async def cancel_delivery(request: RestRequest, payload: inputs.DeliveryCancellation) -> Reply:
+async def cancel_delivery(request: RestRequest, payload: inputs.DeliveryCancellation) -> RestReply:
     """Cancel a delivery."""
-    await request.run(deliveries.cancel(*request.delivery, payload.reason, payload.receipt_token))
-    return Reply(outputs.Outcome(status="cancelled"))
+    await request.run(
+        deliveries.cancel(*request.topic_subscriber_and_id, payload.reason, payload.receipt_token)
+    )
+    return RestReply(outputs.Outcome(status="cancelled"))
 
 
 @endpoint(
     "POST",
-    f"{SUBSCRIBER}/messages/batch/ack",
+    f"{SUBSCRIBER_PATH}/messages/batch/ack",
     "listen",
     body=inputs.Acks,
     data=list[outputs.ItemOutcome],
     settles=True,
 )
-async def ack_deliveries(request: RestRequest, payload: list[inputs.BatchAck]) -> Reply:
+async def ack_deliveries(request: RestRequest, payload: list[inputs.BatchAck]) -> RestReply:
     """Acknowledge several deliveries, each independently."""
-    items = [Item(each.message_id, each.receipt_token) for each in payload]
-    results = await request.run(deliveries.acknowledge_batch(*request.subscriber, items))
-    return Reply(
+    items = [SettlementItem(each.message_id, each.receipt_token) for each in payload]
+    results = await request.run(deliveries.acknowledge_batch(*request.topic_and_subscriber, items))
+    return RestReply(
         [
             _outcome(item, "processed" if result is None else result)
             for item, result in zip(items, results, strict=True)
@@ -196,16 +223,16 @@ async def ack_deliveries(request: RestRequest, payload: list[inputs.BatchAck]) -
 
 @endpoint(
     "POST",
-    f"{SUBSCRIBER}/messages/batch/nack",
+    f"{SUBSCRIBER_PATH}/messages/batch/nack",
     "listen",
     body=inputs.Nacks,
     data=list[outputs.ItemOutcome],
     settles=True,
 )
-async def nack_deliveries(request: RestRequest, payload: list[inputs.BatchNack]) -> Reply:
+async def nack_deliveries(request: RestRequest, payload: list[inputs.BatchNack]) -> RestReply:
     """Report several deliveries as failed, each independently."""
     items = [
-        Item(
+        SettlementItem(
             each.message_id,
             each.receipt_token,
             _retry_delay(each.retry_delay, f"[{index}].retry_delay"),
@@ -213,8 +240,8 @@ async def nack_deliveries(request: RestRequest, payload: list[inputs.BatchNack])
         )
         for index, each in enumerate(payload)
     ]
-    results = await request.run(deliveries.fail_batch(*request.subscriber, items))
-    return Reply(
+    results = await request.run(deliveries.fail_batch(*request.topic_and_subscriber, items))
+    return RestReply(
         [
             _outcome(item, _after_failure(result))
             for item, result in zip(items, results, strict=True)
@@ -230,7 +257,7 @@ def _after_failure(result: int | MqliteError | None) -> DeliveryState | MqliteEr
     return "dead_letter" if result is None else "pending"
 
 
-def _outcome(item: Item, result: DeliveryState | MqliteError) -> outputs.ItemOutcome:
+def _outcome(item: SettlementItem, result: DeliveryState | MqliteError) -> outputs.ItemOutcome:
     """Returns the entry for one item of a batch, from the delivery's new state or the error."""
     if not isinstance(result, MqliteError):
         return outputs.ItemOutcome(message_id=item.message_id, status=result)
@@ -241,58 +268,70 @@ def _outcome(item: Item, result: DeliveryState | MqliteError) -> outputs.ItemOut
     return outputs.ItemOutcome(message_id=item.message_id, status="failed", error=error)
 
 
-@endpoint("GET", f"{SUBSCRIBER}/messages", "listen", data=outputs.Deliveries, query=PAGE)
-async def list_deliveries(request: RestRequest) -> Reply:
+@endpoint(
+    "GET", f"{SUBSCRIBER_PATH}/messages", "listen", data=outputs.Deliveries, query=PAGING_PARAMETERS
+)
+async def list_deliveries(request: RestRequest) -> RestReply:
     """List deliveries that are not finished, newest message first."""
     return await _list(request, dead=False)
 
 
-@endpoint("GET", f"{SUBSCRIBER}/dlq", "listen", data=outputs.Deliveries, query=PAGE)
-async def list_dead_letters(request: RestRequest) -> Reply:
+@endpoint(
+    "GET", f"{SUBSCRIBER_PATH}/dlq", "listen", data=outputs.Deliveries, query=PAGING_PARAMETERS
+)
+async def list_dead_letters(request: RestRequest) -> RestReply:
     """List dead letters, newest message first."""
     return await _list(request, dead=True)
 
 
-async def _list(request: RestRequest, *, dead: bool) -> Reply:
+async def _list(request: RestRequest, *, dead: bool) -> RestReply:
     before, limit, reserve = (
-        request.before("message"),
-        request.limit(),
-        request.call.reservation.reserve,
+        request.cursor_row_number("message"),
+        request.page_size(),
+        request.call.reservation.reserve_for_bodies,
     )
     rows, has_more = await request.run(
         deliveries.list_deliveries(
-            *request.subscriber, dead=dead, before=before, limit=limit, reserve=reserve
+            *request.topic_and_subscriber, dead=dead, before=before, limit=limit, reserve=reserve
         )
     )
     # Only a client with `manage` sees receipt tokens, because anyone who has a token can settle
     # another consumer's delivery.
-    show_tokens = "manage" in request.call.rights
+    show_tokens = "manage" in request.call.permissions
     cursor = ""
     if has_more:
         last = rows[-1].message
-        cursor = notation.time_cursor(last.enqueued_at_ms, uuid_of("message", last.seq_number))
+        cursor = notation.encode_time_cursor(
+            last.enqueued_at_ms, encode_row_uuid("message", last.seq_number)
+        )
     messages = [_listed_delivery(each, show_tokens) for each in rows]
-    return Reply(outputs.Deliveries(messages=messages, next_cursor=cursor))
+    return RestReply(outputs.Deliveries(messages=messages, next_cursor=cursor))
 
 
-def _listed_delivery(row: Listed, show_token: bool) -> outputs.ListedDelivery:
+def _listed_delivery(row: DeliveryListEntry, show_token: bool) -> outputs.ListedDelivery:
     message = row.message
     token = row.token if show_token else ""
     return outputs.ListedDelivery(
-        **_delivery_fields(message, message.visible_at_ms, STATES[message.state], token),
+        **_delivery_fields(
+            message, message.visible_at_ms, DELIVERY_STATE_BY_ENGINE_STATE[message.state], token
+        ),
         last_error=message.dead_letter_description,
-        dead_lettered_at=optional_time(row.dead_lettered_at),
+        dead_lettered_at=format_optional_time(row.dead_lettered_at),
     )
 
 
 @endpoint(
-    "POST", f"{SUBSCRIBER}/dlq/replay", "manage", body=inputs.Replay, data=list[outputs.ItemOutcome]
+    "POST",
+    f"{SUBSCRIBER_PATH}/dlq/replay",
+    "manage",
+    body=inputs.Replay,
+    data=list[outputs.ItemOutcome],
 )
-async def replay_dead_letters(request: RestRequest, payload: inputs.Replay) -> Reply:
+async def replay_dead_letters(request: RestRequest, payload: inputs.Replay) -> RestReply:
     """Redeliver dead letters, with their failure counts reset."""
     ids = payload.message_ids
-    results = await request.run(deliveries.redrive(*request.subscriber, ids))
-    return Reply(
+    results = await request.run(deliveries.redrive(*request.topic_and_subscriber, ids))
+    return RestReply(
         [
             outputs.ItemOutcome(message_id=id_, status="pending")
             if replayed
@@ -302,27 +341,31 @@ async def replay_dead_letters(request: RestRequest, payload: inputs.Replay) -> R
     )
 
 
-@endpoint("GET", f"{_DELIVERY}/errors", "listen", data=outputs.DeliveryErrors, query=PAGE)
-async def list_delivery_errors(request: RestRequest) -> Reply:
+@endpoint(
+    "GET", f"{_DELIVERY}/errors", "listen", data=outputs.DeliveryErrors, query=PAGING_PARAMETERS
+)
+async def list_delivery_errors(request: RestRequest) -> RestReply:
     """List a delivery's failures, newest first."""
-    before, limit = request.before("failure"), request.limit()
+    before, limit = request.cursor_row_number("failure"), request.page_size()
     queue_id, failures = await request.run(
-        deliveries.list_failures(*request.delivery, before, limit + 1)
+        deliveries.list_failures(*request.topic_subscriber_and_id, before, limit + 1)
     )
-    page_items, cursor = page(
+    page_items, cursor = split_page(
         failures,
         limit,
-        lambda last: notation.time_cursor(last.failed_at_ms, uuid_of("failure", last.id)),
+        lambda last: notation.encode_time_cursor(
+            last.failed_at_ms, encode_row_uuid("failure", last.id)
+        ),
     )
     errors = [
         outputs.DeliveryError(
-            id=uuid_of("failure", each.id),
-            message_id=request.path["id"],
-            subscriber_id=uuid_of("subscription", queue_id),
+            id=encode_row_uuid("failure", each.id),
+            message_id=request.path_parameters["id"],
+            subscriber_id=encode_row_uuid("subscription", queue_id),
             failure_count=each.failure_count,
             error=each.error or deliveries.DEFAULT_ERROR,
-            failed_at=rfc3339(each.failed_at_ms),
+            failed_at=format_rfc3339(each.failed_at_ms),
         )
         for each in page_items
     ]
-    return Reply(outputs.DeliveryErrors(errors=errors, next_cursor=cursor))
+    return RestReply(outputs.DeliveryErrors(errors=errors, next_cursor=cursor))

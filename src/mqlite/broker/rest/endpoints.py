@@ -13,12 +13,12 @@ from uuid import UUID
 
 import msgspec
 
-from mqlite.broker.asgi import JSON, Header
-from mqlite.broker.requestlog import Notes
+from mqlite.broker.asgi import JSON_CONTENT_TYPE, Header
+from mqlite.broker.requestlog import LogFields
 from mqlite.broker.routes import NO_CONTENT, HttpResponse, HttpRoute, ServerCall
 from mqlite.engine import catalog
 from mqlite.engine.catalog import Topic
-from mqlite.engine.ids import IdentityKind, number_of
+from mqlite.engine.ids import RowKind, decode_row_uuid
 from mqlite.engine.steps import Operation
 from mqlite.errors import InvalidArgument, MessageTooLarge, MqliteError, NotFound
 from mqlite.types.integers import MAX_INT64
@@ -26,11 +26,11 @@ from mqlite.wire.blockqueue import fields, inputs, notation, outputs
 from mqlite.wire.contract import RequiredPermission
 
 T = TypeVar("T")
-H = TypeVar("H", bound=Callable[..., Awaitable["Reply"]])
+H = TypeVar("H", bound=Callable[..., Awaitable["RestReply"]])
 
 PREFIX: Final = "/v1/"
-SUBSCRIBER: Final = "/topics/{topic}/subscribers/{subscriber}"
-PAGE: Final = ("limit", "cursor")
+SUBSCRIBER_PATH: Final = "/topics/{topic}/subscribers/{subscriber}"
+PAGING_PARAMETERS: Final = ("limit", "cursor")
 """The query parameters of every list endpoint."""
 _MAX_PARAMETERS: Final = 100
 _ANY: Final = "{}"
@@ -43,7 +43,7 @@ class TopicNotFound(NotFound):
     """The topic in the path does not exist."""
 
 
-def first(query: str, name: str) -> str:
+def first_query_value(query: str, name: str) -> str:
     """Returns the first value of a query parameter, or an empty string. Raises InvalidArgument if
     the query has too many parameters."""
     if not query:
@@ -53,7 +53,7 @@ def first(query: str, name: str) -> str:
     return next((v for n, v in parse_qsl(query, keep_blank_values=True) if n == name), "")
 
 
-def page(
+def split_page(
     items: Sequence[T], limit: int, cursor_after: Callable[[T], str]
 ) -> tuple[Sequence[T], str]:
     """Returns the first `limit` items and the cursor of the next page, which is empty if there are
@@ -62,7 +62,7 @@ def page(
     return page_items, cursor_after(page_items[-1]) if len(items) > limit else ""
 
 
-class Reply(msgspec.Struct, frozen=True):
+class RestReply(msgspec.Struct, frozen=True):
     """A handler's result. `data` is the payload and `headers` are extra headers. Status 204 has no
     body."""
 
@@ -74,7 +74,7 @@ class Reply(msgspec.Struct, frozen=True):
         if self.status == NO_CONTENT:
             return HttpResponse(self.status, b"", None, self.headers)
         return HttpResponse(
-            self.status, _encode(outputs.Data(self.data)) + b"\n", JSON, self.headers
+            self.status, _encode(outputs.Data(self.data)) + b"\n", JSON_CONTENT_TYPE, self.headers
         )
 
 
@@ -88,9 +88,9 @@ class RestRequest(msgspec.Struct):
     """
 
     call: ServerCall
-    path: dict[str, str]
-    query: str
-    target: str
+    path_parameters: dict[str, str]
+    query_string: str
+    raw_path: str
     topic: Topic | None = None
 
     @property
@@ -100,44 +100,44 @@ class RestRequest(msgspec.Struct):
         return self.topic
 
     @property
-    def subscriber(self) -> tuple[str, str]:
+    def topic_and_subscriber(self) -> tuple[str, str]:
         """The topic name and the subscriber name in the path."""
-        return self.path["topic"], self.path["subscriber"]
+        return self.path_parameters["topic"], self.path_parameters["subscriber"]
 
     @property
-    def delivery(self) -> tuple[str, str, str]:
+    def topic_subscriber_and_id(self) -> tuple[str, str, str]:
         """The topic name, the subscriber name and the message id in the path."""
-        return *self.subscriber, self.path["id"]
+        return *self.topic_and_subscriber, self.path_parameters["id"]
 
     async def run(self, operation: Operation[T]) -> T:
         """Runs an engine operation and returns its result."""
         return await self.call.core.store.run_async(operation)
 
-    def parameter(self, name: str) -> str:
+    def query_parameter(self, name: str) -> str:
         """Returns a query parameter, or an empty string if it is missing."""
-        return first(self.query, name)
+        return first_query_value(self.query_string, name)
 
-    def after_name(self) -> str:
+    def cursor_name(self) -> str:
         """For a list sorted by name, returns the name after which the cursor continues. Raises
         InvalidArgument."""
-        cursor = self.parameter("cursor")
-        return notation.read_name_cursor(cursor) if cursor else ""
+        cursor = self.query_parameter("cursor")
+        return notation.decode_name_cursor(cursor) if cursor else ""
 
-    def before(self, kind: IdentityKind) -> int:
+    def cursor_row_number(self, kind: RowKind) -> int:
         """For a list sorted newest first, returns the row number at which the previous page ended,
         or the largest integer for the first page. The cursor encodes that row number as a UUID of
         this `kind`. Raises InvalidArgument."""
-        cursor = self.parameter("cursor")
+        cursor = self.query_parameter("cursor")
         if not cursor:
             return MAX_INT64
-        number = number_of(kind, notation.read_time_cursor(cursor)[1])
+        number = decode_row_uuid(kind, notation.decode_time_cursor(cursor)[1])
         if not number:
-            raise notation.bad_cursor()
+            raise notation.invalid_cursor_error()
         return number
 
-    def limit(self, default: int = 100) -> int:
+    def page_size(self, default: int = 100) -> int:
         """Returns the page size. A value that is not a positive integer means the default."""
-        text = self.parameter("limit")
+        text = self.query_parameter("limit")
         number = int(text) if _INTEGER.fullmatch(text) else 0
         return min(number, fields.MAX_ITEMS) if number > 0 else default
 
@@ -156,8 +156,8 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
     name: str
     method: str
     path: str
-    right: RequiredPermission
-    handler: Callable[..., Awaitable[Reply]]
+    required_permission: RequiredPermission
+    handler: Callable[..., Awaitable[RestReply]]
     body: Any = None
     data: Any = None
     statuses: tuple[int, ...] = (200,)
@@ -169,25 +169,25 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
     def decoder(self) -> msgspec.json.Decoder[Any]:
         return msgspec.json.Decoder(self.body)
 
-    def read(self, body: bytes | bytearray) -> Any:
+    def decode_body(self, body: bytes | bytearray) -> Any:
         """Decodes a request body. Raises InvalidArgument or MessageTooLarge."""
         if len(body) > fields.MAX_REQUEST_BYTES:
             raise MessageTooLarge(f"the body is larger than {fields.MAX_REQUEST_BYTES} bytes")
         if self.optional and body.strip() in (b"", b"null"):
             return self.body()
-        return inputs.read(self.decoder, body)
+        return inputs.decode_body(self.decoder, body)
 
-    def route(self, method: str, path: dict[str, str], query: str, target: str) -> HttpRoute:
+    def build_route(self, method: str, path: dict[str, str], query: str, target: str) -> HttpRoute:
         """Returns the route for one request. `method` is the endpoint's own method, or HEAD. The
         other arguments become the fields of the `RestRequest`."""
         return HttpRoute(
             self.name,
-            self.right,
+            self.required_permission,
             _raw_body,
             partial(self._handle, path, query, target),
             method,
             takes_body=self.body is not None,
-            settles=self.settles,
+            uses_reserved_capacity=self.settles,
         )
 
     async def _handle(
@@ -202,19 +202,19 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
         request = RestRequest(call, path, query, target)
         try:
             if "topic" in path:
-                request.topic = await topic_of(call, path["topic"])
-            arguments = () if self.body is None else (self.read(body),)
+                request.topic = await require_topic(call, path["topic"])
+            arguments = () if self.body is None else (self.decode_body(body),)
             return (await self.handler(request, *arguments)).to_response()
         except MqliteError as problem:
-            call.notes = call.notes or _path_notes(path)
+            call.log_fields = call.log_fields or _path_notes(path)
             if isinstance(problem, NotFound) and request.topic is not None:
                 # The topic came from the cache, and another broker may have deleted it since. In
                 # that case this lookup raises TopicNotFound, which replaces the error.
-                await topic_of(call, path["topic"], cached=False)
+                await require_topic(call, path["topic"], cached=False)
             raise
 
 
-def _path_notes(path: dict[str, str]) -> Notes:
+def _path_notes(path: dict[str, str]) -> LogFields:
     if "subscriber" in path:
         return "topic", path["topic"], "sub", path["subscriber"]
     return ("topic", path["topic"]) if "topic" in path else ()
@@ -226,17 +226,17 @@ def _raw_body(body: bytes | bytearray) -> bytes | bytearray:
     return body
 
 
-async def topic_of(call: ServerCall, name: str, *, cached: bool = True) -> Topic:
+async def require_topic(call: ServerCall, name: str, *, cached: bool = True) -> Topic:
     """Returns a topic, from this broker's cache unless `cached` is false. Raises TopicNotFound."""
     store = call.core.store
-    topic = store.names.known(name) if cached else None
+    topic = store.name_cache.get_by_name(name) if cached else None
     topic = topic or await store.run_async(catalog.look_up(name))
     if not isinstance(topic, Topic):
         raise TopicNotFound(f"topic {name!r} does not exist")
     return topic
 
 
-class Table:
+class EndpointTable:
     """A routing table of endpoints, by their paths without the `/v1` prefix."""
 
     def __init__(self) -> None:
@@ -246,19 +246,23 @@ class Table:
         method."""
 
     def endpoint(
-        self, method: str, path: str, right: RequiredPermission, **options: Any
+        self, method: str, path: str, required_permission: RequiredPermission, **options: Any
     ) -> Callable[[H], H]:
         """Returns a decorator that registers a handler. `options` are further fields of
         `RestEndpoint`."""
 
         def declare(handler: H) -> H:
-            self.add(RestEndpoint(handler.__name__, method, path, right, handler, **options))
+            self.add(
+                RestEndpoint(
+                    handler.__name__, method, path, required_permission, handler, **options
+                )
+            )
             return handler
 
         return declare
 
     @classmethod
-    def of(cls, *parts: Table) -> Table:
+    def merge(cls, *parts: EndpointTable) -> EndpointTable:
         """Merges several tables into one."""
         merged = cls()
         for part in parts:
@@ -285,7 +289,7 @@ class Table:
         return node.get(None, {}), [unquote(segment) for segment in segments]
 
 
-def parameters(endpoint: RestEndpoint, segments: list[str]) -> dict[str, str]:
+def extract_path_parameters(endpoint: RestEndpoint, segments: list[str]) -> dict[str, str]:
     """Returns the path parameters by name. An `id` that is a UUID is converted to its canonical
     form."""
     parts = endpoint.path.split("/")[1:]

@@ -20,7 +20,7 @@ _ENDPOINTS: Final = [each for each in TABLE.endpoints if not each.path.endswith(
 """The endpoints to document. Paths with a trailing slash are left out, because they are aliases,
 which would become duplicate methods in generated clients."""
 _REF: Final = "#/components/schemas/{name}"
-PROBLEMS: Final = {
+ERROR_STATUS_DESCRIPTIONS: Final = {
     400: "The request is invalid; `detail` says why.",
     401: "No valid token.",
     403: "The token does not allow this.",
@@ -97,12 +97,12 @@ has the name of the first operation as its key, and a tuple of:
 
 
 @cache
-def document(prefix: str = "") -> bytes:
+def openapi_json(prefix: str = "") -> bytes:
     """Returns the document as JSON, for a broker that is mounted under `prefix`."""
-    return msgspec.json.encode(described(prefix))
+    return msgspec.json.encode(build_openapi_document(prefix))
 
 
-def described(prefix: str = "") -> dict[str, Any]:
+def build_openapi_document(prefix: str = "") -> dict[str, Any]:
     """Returns the document as a dictionary."""
     bodies = [endpoint.body for endpoint in _ENDPOINTS if endpoint.body is not None]
     responses = [endpoint.data for endpoint in _ENDPOINTS if endpoint.data is not None]
@@ -156,7 +156,7 @@ def described(prefix: str = "") -> dict[str, Any]:
                         }
                     },
                 }
-                for status, text in PROBLEMS.items()
+                for status, text in ERROR_STATUS_DESCRIPTIONS.items()
             },
         },
     }
@@ -235,7 +235,7 @@ def _statuses(endpoint: RestEndpoint) -> list[int]:
 
 
 def _response(endpoint: RestEndpoint, status: int, schemas: dict[str, Any]) -> dict[str, Any]:
-    if status in PROBLEMS:
+    if status in ERROR_STATUS_DESCRIPTIONS:
         return {"$ref": f"#/components/responses/{status}"}
     response: dict[str, Any] = {"description": HTTPStatus(status).phrase}
     if endpoint.data is not None and status != HTTPStatus.NO_CONTENT:

@@ -7,28 +7,28 @@ from collections.abc import Sequence
 from typing import Final
 
 from mqlite.broker.rest.endpoints import (
-    PAGE,
-    SUBSCRIBER,
-    Reply,
+    PAGING_PARAMETERS,
+    SUBSCRIBER_PATH,
+    EndpointTable,
+    RestReply,
     RestRequest,
-    Table,
-    page,
-    topic_of,
+    require_topic,
+    split_page,
 )
-from mqlite.broker.routes import RETAINED_MS
-from mqlite.durations import rfc3339
+from mqlite.broker.routes import DEFAULT_RETAIN_COMPLETED_MS
+from mqlite.durations import format_rfc3339
 from mqlite.engine.admin import topics
 from mqlite.engine.catalog import Topic
-from mqlite.engine.ids import uuid_of
+from mqlite.engine.ids import encode_row_uuid
 from mqlite.errors import InvalidArgument, NameConflict
 from mqlite.types.queues import QueueConfig, TopicInfo
 from mqlite.wire.blockqueue import fields, inputs, notation, outputs
-from mqlite.wire.blockqueue.notation import duration, milliseconds
+from mqlite.wire.blockqueue.notation import format_duration, parse_duration_ms
 
 # `endpoint` registers a handler with its method, path and required permission. `body` and `data`
 # are the types of the request and the response. Lists fetch one row more than the limit, to learn
 # whether there is another page.
-TABLE: Final[Table] = Table()
+TABLE: Final[EndpointTable] = EndpointTable()
 endpoint = TABLE.endpoint
 
 _DEFAULT_ATTEMPTS: Final = 3
@@ -61,8 +61,10 @@ def checked_name(name: str, field: str) -> str:
     return name
 
 
-def settings(
-    options: inputs.SubscriberOptions, field: str = "", retain_completed_ms: int = RETAINED_MS
+def queue_config_from_options(
+    options: inputs.SubscriberOptions,
+    field: str = "",
+    retain_completed_ms: int = DEFAULT_RETAIN_COMPLETED_MS,
 ) -> QueueConfig:
     """Converts a subscriber's options to the settings of its backing queue. Raises InvalidArgument;
     `field` is the prefix for option names in the error. An option that is 0 or empty gets its
@@ -98,9 +100,9 @@ def settings(
 
 
 def _whole_ms(text: str, field: str, *, above: str = "", at_most: str = "") -> int:
-    """Like `milliseconds`, but rejects a duration below 1 ms instead of rounding it up."""
-    value = milliseconds(text, field, above=above, at_most=at_most)
-    if value and notation.below_a_millisecond(text):
+    """Like `parse_duration_ms`, but rejects a duration below 1 ms instead of rounding it up."""
+    value = parse_duration_ms(text, field, above=above, at_most=at_most)
+    if value and notation.is_below_one_millisecond(text):
         raise InvalidArgument(f"{field} must be at least 1ms")
     return value
 
@@ -116,7 +118,7 @@ def _subscribers(
         name = checked_name(each.name, f"subscribers[{index}].name")
         # Remember the first duplicate. It is reported only if all subscribers are otherwise valid.
         duplicate_name = duplicate_name or (name if name in configs else "")
-        configs[name] = settings(
+        configs[name] = queue_config_from_options(
             each.option, f"subscribers[{index}].option.", request.call.retain_completed_ms
         )
     if duplicate_name:
@@ -124,40 +126,47 @@ def _subscribers(
     return configs
 
 
-@endpoint("GET", "/topics", "listen", data=outputs.Topics, query=PAGE)
-async def list_topics(request: RestRequest) -> Reply:
+@endpoint("GET", "/topics", "listen", data=outputs.Topics, query=PAGING_PARAMETERS)
+async def list_topics(request: RestRequest) -> RestReply:
     """List topics by name."""
-    after, limit = request.after_name(), request.limit()
+    after, limit = request.cursor_name(), request.page_size()
     rows = await request.run(topics.list_topics(after, limit + 1))
-    page_items, cursor = page(rows, limit, lambda last: notation.name_cursor(last.name, last.id))
-    return Reply(
+    page_items, cursor = split_page(
+        rows, limit, lambda last: notation.encode_name_cursor(last.name, last.id)
+    )
+    return RestReply(
         outputs.Topics(topics=[_topic_output(each) for each in page_items], next_cursor=cursor)
     )
 
 
 def _topic_output(info: TopicInfo) -> outputs.Topic:
     return outputs.Topic(
-        id=info.id, name=info.name, paused=info.paused, created_at=rfc3339(info.created_at_ms)
+        id=info.id,
+        name=info.name,
+        paused=info.paused,
+        created_at=format_rfc3339(info.created_at_ms),
     )
 
 
 @endpoint(
     "POST", "/topics", "manage", body=inputs.NewTopic, data=outputs.Topic, statuses=(201, 409)
 )
-async def create_topic(request: RestRequest, payload: inputs.NewTopic) -> Reply:
+async def create_topic(request: RestRequest, payload: inputs.NewTopic) -> RestReply:
     """Create a topic with its first subscribers."""
     name = checked_name(payload.name, "name")
     topic = await request.run(
         topics.create_with_subscribers(name, _subscribers(request, payload.subscribers))
     )
-    return Reply(_topic_output(_info(topic)), 201)
+    return RestReply(_topic_output(_info(topic)), 201)
 
 
 @endpoint("GET", "/topics/{topic}", "listen", data=outputs.Topic)
-async def get_topic(request: RestRequest) -> Reply:
+async def get_topic(request: RestRequest) -> RestReply:
     """Read a topic."""
-    return Reply(
-        _topic_output(_info(await topic_of(request.call, request.path["topic"], cached=False)))
+    return RestReply(
+        _topic_output(
+            _info(await require_topic(request.call, request.path_parameters["topic"], cached=False))
+        )
     )
 
 
@@ -169,37 +178,45 @@ def _info(topic: Topic) -> TopicInfo:
 
 @endpoint("DELETE", "/topics/{topic}", "manage", statuses=(204,))
 @endpoint("DELETE", "/topics/{topic}/", "manage", statuses=(204,))
-async def delete_topic(request: RestRequest) -> Reply:
+async def delete_topic(request: RestRequest) -> RestReply:
     """Delete a topic with its subscribers, their messages, and its schedules."""
-    await request.run(topics.delete_topic(request.path["topic"]))
-    return Reply(status=204)
+    await request.run(topics.delete_topic(request.path_parameters["topic"]))
+    return RestReply(status=204)
 
 
 @endpoint("POST", "/topics/{topic}/pause", "manage", data=outputs.PauseState)
-async def pause_topic(request: RestRequest) -> Reply:
+async def pause_topic(request: RestRequest) -> RestReply:
     """Stop claims from all subscribers of a topic."""
     return await _pause_topic(request, True)
 
 
 @endpoint("POST", "/topics/{topic}/resume", "manage", data=outputs.PauseState)
-async def resume_topic(request: RestRequest) -> Reply:
+async def resume_topic(request: RestRequest) -> RestReply:
     """Allow claims again."""
     return await _pause_topic(request, False)
 
 
-async def _pause_topic(request: RestRequest, paused: bool) -> Reply:
-    await request.run(topics.set_topic_paused(request.path["topic"], paused))
-    return Reply(outputs.PauseState(paused=paused))
+async def _pause_topic(request: RestRequest, paused: bool) -> RestReply:
+    await request.run(topics.set_topic_paused(request.path_parameters["topic"], paused))
+    return RestReply(outputs.PauseState(paused=paused))
 
 
-@endpoint("GET", "/topics/{topic}/subscribers", "listen", data=outputs.Subscribers, query=PAGE)
-async def list_subscribers(request: RestRequest) -> Reply:
+@endpoint(
+    "GET",
+    "/topics/{topic}/subscribers",
+    "listen",
+    data=outputs.Subscribers,
+    query=PAGING_PARAMETERS,
+)
+async def list_subscribers(request: RestRequest) -> RestReply:
     """List a topic's subscribers by name, and how many messages each has."""
-    topic, after, limit = request.known_topic, request.after_name(), request.limit()
+    topic, after, limit = request.known_topic, request.cursor_name(), request.page_size()
     # Each row has a subscriber's name, its queue's id, and its waiting and locked message counts.
     rows = await request.run(topics.list_subscriptions_of(topic.name, after, limit + 1))
-    page_items, cursor = page(
-        rows, limit, lambda last: notation.name_cursor(last[0], uuid_of("subscription", last[1]))
+    page_items, cursor = split_page(
+        rows,
+        limit,
+        lambda last: notation.encode_name_cursor(last[0], encode_row_uuid("subscription", last[1])),
     )
     subscribers = [
         outputs.SubscriberStatus(
@@ -207,7 +224,7 @@ async def list_subscribers(request: RestRequest) -> Reply:
         )
         for name, _, waiting, locked in page_items
     ]
-    return Reply(outputs.Subscribers(subscribers=subscribers, next_cursor=cursor))
+    return RestReply(outputs.Subscribers(subscribers=subscribers, next_cursor=cursor))
 
 
 @endpoint(
@@ -218,23 +235,25 @@ async def list_subscribers(request: RestRequest) -> Reply:
     data=list[inputs.Subscriber],
     statuses=(201, 409),
 )
-async def create_subscribers(request: RestRequest, payload: list[inputs.Subscriber]) -> Reply:
+async def create_subscribers(request: RestRequest, payload: list[inputs.Subscriber]) -> RestReply:
     """Add subscribers, all or none.
 
     They get what is published from now on."""
-    name = request.path["topic"]
+    name = request.path_parameters["topic"]
     await request.run(topics.add_subscribers(name, _subscribers(request, payload)))
-    return Reply(payload, 201)
+    return RestReply(payload, 201)
 
 
-@endpoint("GET", SUBSCRIBER, "listen", data=outputs.SubscriberDetail)
-async def get_subscriber(request: RestRequest) -> Reply:
+@endpoint("GET", SUBSCRIBER_PATH, "listen", data=outputs.SubscriberDetail)
+async def get_subscriber(request: RestRequest) -> RestReply:
     """Read a subscriber with its options."""
-    queue, waiting, locked = await request.run(topics.get_subscription(*request.subscriber))
-    return Reply(
+    queue, waiting, locked = await request.run(
+        topics.get_subscription(*request.topic_and_subscriber)
+    )
+    return RestReply(
         outputs.SubscriberDetail(
             topic_id=request.known_topic.uuid,
-            name=request.path["subscriber"],
+            name=request.path_parameters["subscriber"],
             unpublished_message=waiting,
             unacked_message=locked,
             paused=queue.paused,
@@ -246,10 +265,10 @@ async def get_subscriber(request: RestRequest) -> Reply:
 def _options(config: QueueConfig) -> inputs.SubscriberOptions:
     return inputs.SubscriberOptions(
         max_attempts=config.max_delivery_count,
-        visibility_duration=duration(config.lock_duration_ms),
+        visibility_duration=format_duration(config.lock_duration_ms),
         retry_policy=inputs.RetryPolicy(
-            initial_delay=duration(config.retry_initial_delay_ms),
-            max_delay=duration(config.retry_max_delay_ms),
+            initial_delay=format_duration(config.retry_initial_delay_ms),
+            max_delay=format_duration(config.retry_max_delay_ms),
             multiplier=config.retry_multiplier,
             jitter=config.retry_jitter,
             disable_jitter=not config.retry_jitter,
@@ -257,37 +276,39 @@ def _options(config: QueueConfig) -> inputs.SubscriberOptions:
     )
 
 
-@endpoint("PUT", SUBSCRIBER, "manage", body=inputs.SubscriberOptions, data=outputs.SubscriberDetail)
-async def update_subscriber(request: RestRequest, payload: inputs.SubscriberOptions) -> Reply:
+@endpoint(
+    "PUT", SUBSCRIBER_PATH, "manage", body=inputs.SubscriberOptions, data=outputs.SubscriberDetail
+)
+async def update_subscriber(request: RestRequest, payload: inputs.SubscriberOptions) -> RestReply:
     """Replace the options of a subscriber.
 
     Existing claims keep the old ones.
     """
-    config = settings(payload)
+    config = queue_config_from_options(payload)
     changed = {name: getattr(config, name) for name in _OPTION_SETTINGS}
-    await request.run(topics.configure(*request.subscriber, changed))
+    await request.run(topics.configure(*request.topic_and_subscriber, changed))
     return await get_subscriber(request)
 
 
-@endpoint("DELETE", SUBSCRIBER, "manage", statuses=(204,))
-async def delete_subscriber(request: RestRequest) -> Reply:
+@endpoint("DELETE", SUBSCRIBER_PATH, "manage", statuses=(204,))
+async def delete_subscriber(request: RestRequest) -> RestReply:
     """Delete a subscriber with its deliveries."""
-    await request.run(topics.discard_subscription(*request.subscriber))
-    return Reply(status=204)
+    await request.run(topics.discard_subscription(*request.topic_and_subscriber))
+    return RestReply(status=204)
 
 
-@endpoint("POST", f"{SUBSCRIBER}/pause", "manage", data=outputs.PauseState)
-async def pause_subscriber(request: RestRequest) -> Reply:
+@endpoint("POST", f"{SUBSCRIBER_PATH}/pause", "manage", data=outputs.PauseState)
+async def pause_subscriber(request: RestRequest) -> RestReply:
     """Stop claims from a subscriber."""
     return await _pause_subscriber(request, True)
 
 
-@endpoint("POST", f"{SUBSCRIBER}/resume", "manage", data=outputs.PauseState)
-async def resume_subscriber(request: RestRequest) -> Reply:
+@endpoint("POST", f"{SUBSCRIBER_PATH}/resume", "manage", data=outputs.PauseState)
+async def resume_subscriber(request: RestRequest) -> RestReply:
     """Allow claims again."""
     return await _pause_subscriber(request, False)
 
 
-async def _pause_subscriber(request: RestRequest, paused: bool) -> Reply:
-    await request.run(topics.set_subscription_paused(*request.subscriber, paused))
-    return Reply(outputs.PauseState(paused=paused))
+async def _pause_subscriber(request: RestRequest, paused: bool) -> RestReply:
+    await request.run(topics.set_subscription_paused(*request.topic_and_subscriber, paused))
+    return RestReply(outputs.PauseState(paused=paused))

@@ -20,9 +20,13 @@ from urllib.parse import unquote
 import httptools
 from uvicorn.protocols.http.httptools_impl import STATUS_LINE, RequestResponseCycle
 
-from mqlite.broker.asgi import BODY, RESPOND, Header
-from mqlite.broker.server.connection_limits import Backpressure, LimitedConnection, abandon
-from mqlite.broker.server.fast_path import DirectCall, DirectHeader
+from mqlite.broker.asgi import BUFFERED_BODY_SCOPE_KEY, RESPOND_SCOPE_KEY, Header
+from mqlite.broker.server.connection_limits import (
+    Backpressure,
+    LimitedConnection,
+    signal_disconnect,
+)
+from mqlite.broker.server.fast_path import FastPathCall, FastPathHeader
 
 MAX_HEADER_BYTES: Final = 1024 * 1024
 # Lines are limited as well as bytes, because a short line takes twenty times its size once parsed.
@@ -46,31 +50,31 @@ class HttpConnection(LimitedConnection):
     a request. These attributes are inherited:
 
     - `cycle`: the newest request. Its `more_body` is true until its body has arrived completely.
-    - `running`: the request that is being handled.
-    - `pipeline`: the requests that wait for `running` to finish, newest first.
+    - `running_cycle`: the request that is being handled.
+    - `pipeline`: the requests that wait for `running_cycle` to finish, newest first.
     - `due`: the loop time at which the connection times out, or 0 if it has no deadline.
     """
 
     flow: Backpressure
     start_pending = False
-    """Whether `running` is set to a request whose task has not been started yet."""
-    direct: DirectHeader | None = None
+    """Whether `running_cycle` is set to a request whose task has not been started yet."""
+    fast_path_header: FastPathHeader | None = None
     """The header of the direct request whose body is being read."""
-    direct_cycle: RequestResponseCycle | None = None
+    fast_path_cycle: RequestResponseCycle | None = None
     """The cycle that this connection's direct requests reuse, once it has been created."""
-    completed_direct: tuple[DirectHeader, RequestResponseCycle, bytearray] | None = None
+    received_fast_path_request: tuple[FastPathHeader, RequestResponseCycle, bytearray] | None = None
     """The header, cycle and body of a direct request that has arrived completely. The request
     starts once the available data is parsed."""
     can_skip_parser = False
     """Whether the parser is between two requests, and the last one had a cached header. Only then
     may new data be compared with `cached_headers` instead of being parsed."""
-    at_boundary = False
+    data_began_between_requests = False
     """True if the current `data_received` call began between two requests, until the parser finds
-    the start of one. It is used only to compute `single_request`."""
-    single_request = False
+    the start of one. It is used only to compute `data_is_single_request`."""
+    data_is_single_request = False
     """Whether the data of the current `data_received` call starts with a request, and no second
     request begins in it. Only then can the header be cut from that data and cached."""
-    delivery: asyncio.Future[bool] | None = None
+    response_flushed: asyncio.Future[bool] | None = None
     """Set while part of a response is still buffered. The future's result is True once the
     operating system has accepted the rest, and False if the connection is lost."""
     request_began_at = 0.0
@@ -81,9 +85,9 @@ class HttpConnection(LimitedConnection):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         self.flow = Backpressure(transport)
-        self.direct_body = bytearray()
+        self.fast_path_body = bytearray()
         """The body of the direct request that is being read, as far as it has arrived."""
-        self.cached_headers: deque[DirectHeader] = deque(maxlen=_MAX_CACHED_HEADERS)
+        self.cached_headers: deque[FastPathHeader] = deque(maxlen=_MAX_CACHED_HEADERS)
         """The headers of recent direct requests, newest first."""
         # With a limit of 0, writing stays paused until the operating system has accepted the whole
         # response.
@@ -102,30 +106,35 @@ class HttpConnection(LimitedConnection):
         # If the data is exactly one request with a cached header, run it without the parser.
         if self.can_skip_parser and self.cycle.response_complete:
             for cached in self.cached_headers:
-                body = cached.body_of(data)
+                body = cached.body_if_header_matches(data)
                 if body is not None:
                     closes_after = self.config.closing_connections or cached.broker.stopping
                     cycle = self._make_direct_running(cached, not closes_after)
                     # The last argument is `alone`: if the broker's previous direct request also
                     # came from this connection, there is probably no other client.
-                    self._run_direct(cached, cycle, body, cached.broker.last_caller == id(self))
+                    self._run_direct(
+                        cached, cycle, body, cached.broker.last_fast_path_connection_id == id(self)
+                    )
                     return
         self.can_skip_parser = False
         reading_body = self.cycle is not None and self.cycle.more_body
-        self.at_boundary, self.single_request = not (self.reading_header or reading_body), False
+        self.data_began_between_requests, self.data_is_single_request = (
+            not (self.reading_header or reading_body),
+            False,
+        )
         try:
             self._parse(data)
         except httptools.HttpParserError:
             self._leave_fast_path()
-            self.refuse(400, "the request is not valid HTTP")
+            self.refuse_request(400, "the request is not valid HTTP")
         # A direct request whose body is still incomplete continues as a normal one.
         self._leave_fast_path()
-        if self.completed_direct is not None:
-            self._begin_direct(data, *self.completed_direct)
+        if self.received_fast_path_request is not None:
+            self._begin_direct(data, *self.received_fast_path_request)
         self._start()
         self.header_bytes += len(data)
         if self.header_bytes > MAX_HEADER_BYTES:
-            self.refuse(431, f"a header or trailer is larger than {MAX_HEADER_BYTES} bytes")
+            self.refuse_request(431, f"a header or trailer is larger than {MAX_HEADER_BYTES} bytes")
 
     def _parse(self, data: bytes) -> None:
         """Feeds the data to the parser. If the pipeline fills up, the rest of the data is held back
@@ -133,7 +142,7 @@ class HttpConnection(LimitedConnection):
         offset = 0
         while offset < len(data) and not self.ignoring_input:
             if len(self.pipeline) >= _MAX_PIPELINED:
-                self.flow.hold(data[offset:])
+                self.flow.hold_unparsed(data[offset:])
                 return
             try:
                 self.parser.feed_data(data[offset : offset + _PARSE_CHUNK_BYTES])
@@ -143,7 +152,9 @@ class HttpConnection(LimitedConnection):
                 offset += offer.args[0]  # The parser stopped this far into the chunk.
             if self.headers and len(self.headers) > _MAX_HEADER_LINES:
                 self._leave_fast_path()
-                self.refuse(431, f"a header or trailer has more than {_MAX_HEADER_LINES} lines")
+                self.refuse_request(
+                    431, f"a header or trailer has more than {_MAX_HEADER_LINES} lines"
+                )
 
     def _decline_upgrade(self) -> None:
         """Parses the header of an upgrade request again, without its upgrade fields. Otherwise the
@@ -151,7 +162,7 @@ class HttpConnection(LimitedConnection):
         Java's HTTP client offers an upgrade to HTTP/2 (h2c) with every request."""
         method = self.parser.get_method()
         if method == b"CONNECT":
-            self.refuse(400, "CONNECT is not served")
+            self.refuse_request(400, "CONNECT is not served")
             return
         other_headers = [header for header in self.headers if header[0] not in _UPGRADE_HEADERS]
         lines = b"".join(b"%s: %s\r\n" % header for header in other_headers)
@@ -161,8 +172,11 @@ class HttpConnection(LimitedConnection):
 
     def on_message_begin(self) -> None:
         super().on_message_begin()
-        # A second request in the same data finds `at_boundary` false.
-        self.single_request, self.at_boundary = self.at_boundary, False
+        # A second request in the same data finds `data_began_between_requests` false.
+        self.data_is_single_request, self.data_began_between_requests = (
+            self.data_began_between_requests,
+            False,
+        )
         self.reading_header = True
         self.header_bytes = 0
         self.request_began_at = self.loop.time()
@@ -178,10 +192,10 @@ class HttpConnection(LimitedConnection):
         scope["method"] = self.parser.get_method().decode()
         # The fast path keeps the raw URL as the path; `_create_normal_cycle` decodes it.
         scope["path"] = self.url.decode("latin-1")
-        scope[RESPOND] = self._respond
+        scope[RESPOND_SCOPE_KEY] = self._respond
         if idle and not self.expect_100_continue:
-            self.direct = DirectHeader.of(self.config.broker, scope)
-        if self.direct is None:
+            self.fast_path_header = FastPathHeader.for_request(self.config.broker, scope)
+        if self.fast_path_header is None:
             self._create_normal_cycle()
         # Trailers go into a new list, so that they cannot add credentials to the request.
         self.headers = []
@@ -195,7 +209,7 @@ class HttpConnection(LimitedConnection):
         scope["path"] = unquote(url.path.decode("ascii"))
         scope["raw_path"] = url.path
         scope["query_string"] = url.query or b""
-        scope[BODY] = self._buffered_body
+        scope[BUFFERED_BODY_SCOPE_KEY] = self._buffered_body
         previous_cycle, cycle = self.cycle, self._new_cycle()
         self.cycle = cycle
         if previous_cycle is None or previous_cycle.response_complete:
@@ -206,29 +220,29 @@ class HttpConnection(LimitedConnection):
 
     def _leave_fast_path(self) -> None:
         """Moves a request that was meant for the fast path to a normal cycle."""
-        if self.direct is not None:
-            self.direct = None
+        if self.fast_path_header is not None:
+            self.fast_path_header = None
             self._create_normal_cycle()
-            body, self.direct_body = self.direct_body, bytearray()
+            body, self.fast_path_body = self.fast_path_body, bytearray()
             if body:
                 super().on_body(bytes(body))
 
     def on_body(self, body: bytes) -> None:
         self.header_bytes = 0  # From here on, this counts the bytes of the trailer.
-        if self.direct is None:
+        if self.fast_path_header is None:
             super().on_body(body)
         else:
-            self.direct_body += body
-            if len(self.direct_body) > _SMALL_BODY_BYTES:
+            self.fast_path_body += body
+            if len(self.fast_path_body) > _SMALL_BODY_BYTES:
                 self._leave_fast_path()
 
     def on_message_complete(self) -> None:
         if self.parser.should_upgrade():
             return
-        if self.direct is not None:
-            header, self.direct = self.direct, None
-            body, self.direct_body = self.direct_body, bytearray()
-            self.completed_direct = (
+        if self.fast_path_header is not None:
+            header, self.fast_path_header = self.fast_path_header, None
+            body, self.fast_path_body = self.fast_path_body, bytearray()
+            self.received_fast_path_request = (
                 header,
                 self._make_direct_running(header, self._stays_open()),
                 body,
@@ -239,46 +253,52 @@ class HttpConnection(LimitedConnection):
         # The request has arrived, so the client has no deadline until it gets the response.
         self.due = self.loop.time() + self.timeouts.idle if responded else 0.0
 
-    def _make_direct_running(self, header: DirectHeader, stays_open: bool) -> RequestResponseCycle:
+    def _make_direct_running(
+        self, header: FastPathHeader, stays_open: bool
+    ) -> RequestResponseCycle:
         """Makes a direct request the running one, and returns its cycle. The cycle is reused,
         because creating a cycle and a scope would be a tenth of the request's work."""
-        cycle = self.direct_cycle
+        cycle = self.fast_path_cycle
         if cycle is None:
             # All direct requests of the connection share this cycle, because only one of them runs
             # at a time.
-            cycle = self.direct_cycle = self._new_cycle()
+            cycle = self.fast_path_cycle = self._new_cycle()
             cycle.more_body = False
         cycle.scope = header.scope  # type: ignore[assignment]  # uvicorn has its own Scope type
         cycle.keep_alive = stays_open
         cycle.response_started = cycle.response_complete = False
-        self.cycle = self.running = cycle
+        self.cycle = self.running_cycle = cycle
         self.due = 0.0
         return cycle
 
     def _begin_direct(
-        self, data: bytes, header: DirectHeader, cycle: RequestResponseCycle, body: bytearray
+        self, data: bytes, header: FastPathHeader, cycle: RequestResponseCycle, body: bytearray
     ) -> None:
         """Starts a direct request that has arrived completely in `data`, and caches its header if
         possible."""
-        self.completed_direct = None
-        # `learn` saves the header's raw bytes, and returns False if it cannot.
-        if self.single_request and cycle.keep_alive and header.learn(data, body):
+        self.received_fast_path_request = None
+        # `try_cache_raw_header` saves the header's raw bytes, and returns False if it cannot.
+        if (
+            self.data_is_single_request
+            and cycle.keep_alive
+            and header.try_cache_raw_header(data, body)
+        ):
             self.cached_headers.appendleft(header)
             self.can_skip_parser = True
         self._run_direct(header, cycle, body)
 
     def _run_direct(
         self,
-        header: DirectHeader,
+        header: FastPathHeader,
         cycle: RequestResponseCycle,
         body: bytes | bytearray,
         alone: bool = False,
     ) -> None:
         """Runs a direct request. `alone` tells the store not to wait for other requests to commit
         together with this one."""
-        header.broker.last_caller = id(self)
+        header.broker.last_fast_path_connection_id = id(self)
         receive: Any = cycle.receive
-        DirectCall(header, receive, self._start_task).begin(body, alone)
+        FastPathCall(header, receive, self._start_task).begin(body, alone)
 
     def _stays_open(self) -> bool:
         """Whether the connection stays open after the response."""
@@ -306,7 +326,7 @@ class HttpConnection(LimitedConnection):
     def _make_running(self, cycle: RequestResponseCycle) -> None:
         """Makes a request the running one, without starting it. `_start` does that after the
         available data is parsed, because the request's body may be complete by then."""
-        self.running = cycle
+        self.running_cycle = cycle
         self.start_pending = True
 
     def _start(self) -> None:
@@ -321,9 +341,11 @@ class HttpConnection(LimitedConnection):
 
     def _start_task(self, app: Any) -> None:
         """Starts a task in which an ASGI application handles the running request."""
-        cycle = self.running
+        cycle = self.running_cycle
         assert cycle is not None
-        self.direct_cycle = None  # uvicorn cannot run a cycle twice, so it is no longer reusable.
+        self.fast_path_cycle = (
+            None  # uvicorn cannot run a cycle twice, so it is no longer reusable.
+        )
         task = self.loop.create_task(cycle.run_asgi(app))
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
@@ -340,7 +362,7 @@ class HttpConnection(LimitedConnection):
             self._make_running(self.pipeline.pop()[0])
             self._start()
             if self.flow.unparsed and len(self.pipeline) < _MAX_PIPELINED:
-                self.data_received(self.flow.release())
+                self.data_received(self.flow.take_unparsed())
         elif not self.due:  # If a deadline is set, the next request is already being read.
             self.due = self.loop.time() + self.timeouts.idle
         self.finish_refusal()
@@ -348,7 +370,7 @@ class HttpConnection(LimitedConnection):
     def _buffered_body(self) -> bytes | None:
         """Returns the running request's body if it is small and complete, and otherwise None. The
         broker calls this through `scope[BODY]`, which saves it an await of the ASGI `receive`."""
-        cycle = self.running
+        cycle = self.running_cycle
         if (
             cycle is None
             or cycle.more_body
@@ -370,13 +392,13 @@ class HttpConnection(LimitedConnection):
         This is faster than uvicorn's two ASGI events, and it skips uvicorn's header validation,
         because the broker builds these headers itself.
         """
-        cycle = self.running
+        cycle = self.running_cycle
         if cycle is None or cycle.disconnected:
             return False
         if self.transport.is_closing():
-            abandon(cycle)
+            signal_disconnect(cycle)
             return False
-        lines = [STATUS_LINE[status], self.config.default_lines(self.server_state)]
+        lines = [STATUS_LINE[status], self.config.default_header_lines(self.server_state)]
         for name, value in headers:
             lines += (name, b": ", value, b"\r\n")
         if not cycle.keep_alive:
@@ -393,14 +415,14 @@ class HttpConnection(LimitedConnection):
         if body:
             self.transport.write(body)
         if self.transport.is_closing():  # The write found the connection closed.
-            abandon(cycle)
+            signal_disconnect(cycle)
             return False
         # If part of the response is still buffered, `resume_writing` or `connection_lost` resolves
         # the future later.
         if self.flow.write_paused:
-            self.delivery = self.loop.create_future()
-            self.delivery.add_done_callback(self._abort_if_canceled)
-            return self.delivery
+            self.response_flushed = self.loop.create_future()
+            self.response_flushed.add_done_callback(self._abort_if_canceled)
+            return self.response_flushed
         self._finish_response(cycle)
         return True
 
@@ -413,14 +435,14 @@ class HttpConnection(LimitedConnection):
     def resume_writing(self) -> None:
         """Called by asyncio when the operating system has accepted all written data."""
         super().resume_writing()
-        delivery, self.delivery = self.delivery, None
-        if delivery is not None and self.running is not None:
-            self._finish_response(self.running)
+        delivery, self.response_flushed = self.response_flushed, None
+        if delivery is not None and self.running_cycle is not None:
+            self._finish_response(self.running_cycle)
             _resolve_delivery(delivery, True)
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        delivery, self.delivery = self.delivery, None
+        delivery, self.response_flushed = self.response_flushed, None
         if delivery is not None:
             _resolve_delivery(delivery, False)
 
@@ -428,7 +450,7 @@ class HttpConnection(LimitedConnection):
         cycle.response_complete = True
         cycle.message_event.set()
         if not cycle.keep_alive:
-            self.close_after_response(unread=cycle.more_body)
+            self.close_after_response(client_may_be_sending=cycle.more_body)
         cycle.on_response()
 
 

@@ -24,7 +24,7 @@ from uvicorn.protocols.http.httptools_impl import (
 from uvicorn.server import ServerState
 
 from mqlite.broker.app import Broker
-from mqlite.broker.asgi import JSON, Header
+from mqlite.broker.asgi import JSON_CONTENT_TYPE, Header
 from mqlite.broker.limits import Timeouts
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.safe_logging import get_logger
@@ -46,7 +46,7 @@ class BrokerConfig(Config):
     _defaults: list[Header] | None = None
     _default_lines = b""
 
-    def default_lines(self, state: ServerState) -> bytes:
+    def default_header_lines(self, state: ServerState) -> bytes:
         """Returns the encoded headers that every response has. They are cached until uvicorn
         replaces the list, which it does every second."""
         if state.default_headers is not self._defaults:
@@ -65,11 +65,11 @@ class Backpressure(FlowControl):
 
     unparsed = b""
 
-    def hold(self, data: bytes) -> None:
+    def hold_unparsed(self, data: bytes) -> None:
         self.unparsed += data
         self.pause_reading()
 
-    def release(self) -> bytes:
+    def take_unparsed(self) -> bytes:
         """Resumes reading, and returns the held data for the caller to parse."""
         data, self.unparsed = self.unparsed, b""
         self.resume_reading()
@@ -83,11 +83,11 @@ class Backpressure(FlowControl):
 class LimitedConnection(HttpToolsProtocol):
     """uvicorn's protocol with deadlines and orderly closing. Use it only on the event loop.
 
-    The server calls `check` every `Timeouts.sweep` seconds to enforce the deadlines.
+    The server calls `enforce_deadlines` every `Timeouts.sweep` seconds to enforce the deadlines.
     """
 
     config: BrokerConfig
-    running: RequestResponseCycle | None = None
+    running_cycle: RequestResponseCycle | None = None
     """The request being handled. uvicorn's `cycle` is the newest request, which differs when
     requests are pipelined."""
     due = 0.0
@@ -97,18 +97,18 @@ class LimitedConnection(HttpToolsProtocol):
     ignoring_input = False
     """Whether incoming data is discarded, because a request was refused or the connection
     lingers."""
-    refusal: bytes | None = None
-    """The error response that `refuse` has prepared but not sent yet. If it is empty, the
+    pending_error_response: bytes | None = None
+    """The error response that `refuse_request` has prepared but not sent yet. If it is empty, the
     connection is closed without an error response."""
     lingering = False
     """Whether the last response has been sent, and the connection only waits for the client to stop
     sending."""
     linger_end = 0.0
     """The loop time at which lingering ends even if the client is still sending."""
-    unsent = 0
-    """The size of the write buffer at the last `check`."""
-    stalled_at = 0.0
-    """The time of the last `check` that found the write buffer smaller than before, or previously
+    unsent_bytes = 0
+    """The size of the write buffer at the last `enforce_deadlines`."""
+    last_write_progress_at = 0.0
+    """The time of the last `enforce_deadlines` that found the write buffer smaller than before, or previously
     empty. The stall timeout counts from this time."""
 
     def __init__(self, config: BrokerConfig, **state: Any) -> None:
@@ -118,27 +118,30 @@ class LimitedConnection(HttpToolsProtocol):
         self.timeouts = config.timeouts
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self.running is not None:
-            abandon(self.running)
+        if self.running_cycle is not None:
+            signal_disconnect(self.running_cycle)
         super().connection_lost(exc)
 
     def shutdown(self) -> None:
         super().shutdown()
-        if self.running is not None:
-            self.running.keep_alive = False
+        if self.running_cycle is not None:
+            self.running_cycle.keep_alive = False
         if self.lingering:
             self.transport.close()
 
-    def check(self, now: float) -> None:
+    def enforce_deadlines(self, now: float) -> None:
         """Ends the connection if a deadline has passed or the client has stopped reading."""
         if self.due and now >= self.due:
             self._expire(now)
         # Abort the connection if the client has stopped reading. This check also runs after
         # `transport.close`, which would otherwise wait forever to send the buffered data.
-        previously_unsent, self.unsent = self.unsent, self.transport.get_write_buffer_size()
-        if not previously_unsent or self.unsent < previously_unsent:
-            self.stalled_at = now
-        elif now - self.stalled_at >= self.timeouts.stall:
+        previously_unsent, self.unsent_bytes = (
+            self.unsent_bytes,
+            self.transport.get_write_buffer_size(),
+        )
+        if not previously_unsent or self.unsent_bytes < previously_unsent:
+            self.last_write_progress_at = now
+        elif now - self.last_write_progress_at >= self.timeouts.stall:
             self.transport.abort()
 
     def _expire(self, now: float) -> None:
@@ -149,20 +152,20 @@ class LimitedConnection(HttpToolsProtocol):
             # The client is not at fault: its request is waiting for an earlier response.
             self.due = now + self.timeouts.request
         elif self.reading_header:
-            self.refuse(408, "the request header did not arrive in time")
+            self.refuse_request(408, "the request header did not arrive in time")
         elif self.cycle is None or self.cycle.response_complete:
             self.transport.close()  # The connection is idle.
         else:
-            self.refuse(408, "the request did not arrive in time")
+            self.refuse_request(408, "the request did not arrive in time")
 
-    def refuse(self, status: int, message: str) -> None:
+    def refuse_request(self, status: int, message: str) -> None:
         """Stops parsing, sends an error after the responses that are in progress, and closes the
         connection."""
         if self.ignoring_input:  # The same data can violate two limits.
             return
         self.ignoring_input = True
         self.due = 0.0
-        self.refusal = self._error_response(status, message)
+        self.pending_error_response = self._error_response(status, message)
         cycle = self.cycle
         if cycle is not None and not self.reading_header and cycle.more_body:
             self._drop_unread(cycle)
@@ -174,31 +177,35 @@ class LimitedConnection(HttpToolsProtocol):
         if self.pipeline and self.pipeline[0][0] is cycle:
             self.pipeline.popleft()
         elif cycle.response_started:
-            self.refusal = b""  # The request already has a response, so only close.
+            self.pending_error_response = b""  # The request already has a response, so only close.
         else:
-            abandon(cycle)
+            signal_disconnect(cycle)
 
     def finish_refusal(self) -> None:
         """Sends the pending error response, if there is one and no other response is in
         progress."""
-        running_cycle = self.running
+        running_cycle = self.running_cycle
         if running_cycle is not None and not (
             running_cycle.response_complete or running_cycle.disconnected
         ):
             return
-        if self.refusal is not None and not self.transport.is_closing():
-            self.transport.write(self.refusal)
-            self.refusal = None
-            self.close_after_response(unread=True)
+        if self.pending_error_response is not None and not self.transport.is_closing():
+            self.transport.write(self.pending_error_response)
+            self.pending_error_response = None
+            self.close_after_response(client_may_be_sending=True)
 
-    def close_after_response(self, *, unread: bool) -> None:
+    def close_after_response(self, *, client_may_be_sending: bool) -> None:
         """Closes the connection.
 
-        `unread` means that the client may still be sending. Closing the socket then would reset the
+        `client_may_be_sending` means that the client may still be sending. Closing the socket then would reset the
         connection, and the client might lose the response. So the connection lingers instead: it
         discards input until the client closes it or a deadline passes.
         """
-        if not unread or self.transport.is_closing() or not self.transport.can_write_eof():
+        if (
+            not client_may_be_sending
+            or self.transport.is_closing()
+            or not self.transport.can_write_eof()
+        ):
             self.transport.close()
             return
         self.ignoring_input = self.lingering = True
@@ -215,17 +222,17 @@ class LimitedConnection(HttpToolsProtocol):
     def _error_response(self, status: int, message: str) -> bytes:
         body = encode(ErrorBody(InvalidArgument.code, message))
         headers = (
-            JSON,
+            JSON_CONTENT_TYPE,
             (b"content-length", b"%d" % len(body)),
             (b"connection", b"close"),
             *self.config.broker.cors.headers,
         )
         lines = b"".join(b"%s: %s\r\n" % header for header in headers)
-        defaults = self.config.default_lines(self.server_state)
+        defaults = self.config.default_header_lines(self.server_state)
         return STATUS_LINE[status] + defaults + lines + b"\r\n" + body
 
 
-def abandon(cycle: RequestResponseCycle) -> None:
+def signal_disconnect(cycle: RequestResponseCycle) -> None:
     """Makes the application see a disconnect, unless the response is complete."""
     if not cycle.response_complete:
         cycle.disconnected = True

@@ -20,9 +20,9 @@ from typing import Any, Final
 
 from mqlite.broker.app import LOGGER, Broker
 from mqlite.broker.asgi import Receive, Scope, Send
-from mqlite.broker.auth import Rights, verify_key
+from mqlite.broker.auth import GrantedPermissions, verify_key
 from mqlite.broker.budget import BudgetFull
-from mqlite.broker.routes import DirectRoute, HttpResponse
+from mqlite.broker.routes import FastPathRoute, HttpResponse
 from mqlite.engine.admin.keys import TokenLookup
 
 StartTask = Callable[[Callable[[Scope, Receive, Send], Awaitable[None]]], None]
@@ -35,40 +35,40 @@ _MAX_CACHED_HEADER_BYTES: Final = 8 * 1024
 """The size limit of a cached header, which stays in memory as long as its connection."""
 
 
-class DirectHeader:
+class FastPathHeader:
     """The parsed header of a request that can take the fast path, with its route and credential."""
 
     __slots__ = ("_after_length", "_before_length", "_rights", "broker", "path", "route", "scope")
 
-    def __init__(self, broker: Broker, route: DirectRoute, scope: Scope) -> None:
+    def __init__(self, broker: Broker, route: FastPathRoute, scope: Scope) -> None:
         self.broker = broker
         self.route = route
         self.scope = scope
         self.path: str = scope["path"]
-        self._rights: Rights | bytes | None = None
-        """The cached result of `identify`."""
+        self._rights: GrantedPermissions | bytes | None = None
+        """The cached result of `rights_or_key_digest`."""
         self._before_length = self._after_length = b""
 
     @classmethod
-    def of(cls, broker: Broker, scope: Scope) -> DirectHeader | None:
+    def for_request(cls, broker: Broker, scope: Scope) -> FastPathHeader | None:
         """Returns the header of a request, or None if its route does not support the fast path."""
         method, path = scope["method"], scope["path"]
         # At this point `path` is still the raw URL with its query, so it is also the raw target.
-        route = broker.contract_of(path).route(method, path, path)
-        if isinstance(route, DirectRoute) and route.method == method:
+        route = broker.contract_of(path).find_route(method, path, path)
+        if isinstance(route, FastPathRoute) and route.method == method:
             return cls(broker, route, scope)
         return None
 
-    def identify(self) -> Rights | bytes:
+    def rights_or_key_digest(self) -> GrantedPermissions | bytes:
         """Returns the request's rights, or the digest of an access key that must be looked up in
         the database. The result depends only on the header, so it is cached."""
         if self._rights is None:
-            self._rights = self.broker.auth.identify(self.path, self.scope["headers"])
+            self._rights = self.broker.auth.rights_or_key_digest(self.path, self.scope["headers"])
         return self._rights
 
-    def learn(self, request: bytes, body: bytes | bytearray) -> bool:
+    def try_cache_raw_header(self, request: bytes, body: bytes | bytearray) -> bool:
         """Remembers the raw header of `request`, as the two parts before and after the
-        Content-Length value, so that `body_of` can recognize later requests with the same header.
+        Content-Length value, so that `body_if_header_matches` can recognize later requests with the same header.
 
         Returns False if the header is too large, or if `request` is not exactly one request with
         this body.
@@ -89,7 +89,7 @@ class DirectHeader:
         )
         return True
 
-    def body_of(self, data: bytes) -> bytes | None:
+    def body_if_header_matches(self, data: bytes) -> bytes | None:
         """Returns the body if `data` is exactly one request with the cached header, apart from
         Content-Length. Otherwise returns None."""
         prefix, suffix = self._before_length, self._after_length
@@ -104,7 +104,7 @@ class DirectHeader:
         return data[body_start:] if int(length) == len(data) - body_start else None
 
 
-class DirectCall:
+class FastPathCall:
     """Runs one completely received request on the fast path. Use it only on the event loop.
 
     The store treats this object as a future, and reports the outcome by calling `set_result` or
@@ -113,11 +113,11 @@ class DirectCall:
 
     __slots__ = ("_broker", "_call", "_done", "_header", "_request", "_route", "_start")
 
-    def __init__(self, header: DirectHeader, receive: Receive, start: StartTask) -> None:
+    def __init__(self, header: FastPathHeader, receive: Receive, start: StartTask) -> None:
         self._header = header
         self._broker = broker = header.broker
         self._route = route = header.route
-        self._call = broker.call(route, header.path, header.scope, receive, time.perf_counter())
+        self._call = broker.new_call(route, header.path, header.scope, receive, time.perf_counter())
         self._start = start
         self._done = False
 
@@ -128,9 +128,9 @@ class DirectCall:
         `alone` means that no concurrent request is expected, so the store need not wait to commit
         several requests together.
         """
-        self._call.alone = alone
+        self._call.is_only_request = alone
         try:
-            rights = self._header.identify()
+            rights = self._header.rights_or_key_digest()
             if isinstance(rights, bytes):
                 lookup = self._broker.keys.submit(rights)
                 lookup.add_done_callback(partial(self._on_key_lookup, body))
@@ -149,17 +149,21 @@ class DirectCall:
         except BaseException as problem:
             self.set_exception(problem)
 
-    def _submit(self, body: bytes | bytearray, rights: Rights) -> None:
+    def _submit(self, body: bytes | bytearray, rights: GrantedPermissions) -> None:
         call, broker = self._call, self._broker
-        call.rights, call.admitted = rights, time.perf_counter()
-        share = broker.admit(call, self._route)
-        self._request = self._route.read(call.take(body, share, broker.limits.request_bytes))
-        if not self._route.begin(call, self._request, self):
+        call.permissions, call.authenticated_at_s = rights, time.perf_counter()
+        share = broker.admit_request(call, self._route)
+        self._request = self._route.decode_body(
+            call.accept_complete_body(body, share, broker.limits.request_bytes)
+        )
+        if not self._route.try_submit(call, self._request, self):
             self._continue_in_task()
 
     def _continue_in_task(self) -> None:
         self._done = True
-        self._start(partial(self._broker.resume, self._call, self._route, self._request))
+        self._start(
+            partial(self._broker.finish_fast_path_request, self._call, self._route, self._request)
+        )
 
     def done(self) -> bool:
         """Whether this call no longer waits for the store, because it has responded or moved to a
@@ -170,22 +174,22 @@ class DirectCall:
         try:
             response = self._route.to_response(self._call, self._request, result)
             if response is not None:
-                self._broker.hold(response, self._call)
+                self._broker.move_budget_to_response(response, self._call)
         except Exception as problem:
             self.set_exception(problem)
         else:
             if response is None:
                 self._continue_in_task()
-            elif self._call.undo is None:
+            elif self._call.undo_if_undelivered is None:
                 self._send_response(response)
             else:
-                # The response carries leased messages, which `undo` releases if the client is gone.
+                # The response carries leased messages, which `undo_if_undelivered` releases if the client is gone.
                 # So let the event loop check the socket for a disconnect before responding.
                 #
                 # With `alone`, this code may run inside the socket's read callback. One `call_soon`
                 # would then respond before the loop handles the socket again, so it takes two.
                 soon = asyncio.get_running_loop().call_soon
-                if self._call.alone:
+                if self._call.is_only_request:
                     soon(soon, partial(self._send_response, response))
                 else:
                     soon(self._send_response, response)
@@ -199,16 +203,16 @@ class DirectCall:
     def _send_response(self, response: HttpResponse) -> None:
         self._done = True
         try:
-            delivered = self._broker.respond(response, self._call.scope)
+            delivered = self._broker.send_via_builtin_server(response, self._call.scope)
             if isinstance(delivered, bool):
-                self._call.end(delivered=delivered)
+                self._call.release_all_budget(delivered=delivered)
             else:
                 delivered.add_done_callback(self._on_delivery)
-            self._broker.record(response, self._call)
+            self._broker.record_finished_request(response, self._call)
         except Exception:
             # The store reports a batch of results in a loop. Do not raise, so that the other
             # requests of that batch still get their responses.
             LOGGER.exception("could not send or log the response")
 
     def _on_delivery(self, delivered: asyncio.Future[bool]) -> None:
-        self._call.end(delivered=not delivered.cancelled() and delivered.result())
+        self._call.release_all_budget(delivered=not delivered.cancelled() and delivered.result())

@@ -77,7 +77,7 @@ class BrokerServer(uvicorn.Server):
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup(sockets=sockets)
         self._sweeper = asyncio.create_task(self._sweep())
-        LOGGER.info("broker started on %s", ", ".join(map(address_of, sockets or ())))
+        LOGGER.info("broker started on %s", ", ".join(map(format_listener_address, sockets or ())))
         if self._ready is not None:
             self._ready()
 
@@ -148,7 +148,7 @@ class BrokerServer(uvicorn.Server):
                 self._abort_all()
             for connection in list(self.server_state.connections):
                 if isinstance(connection, HttpConnection):
-                    connection.check(now)
+                    connection.enforce_deadlines(now)
 
     def _abort_all(self) -> None:
         for connection in list(self.server_state.connections):
@@ -217,15 +217,15 @@ def is_loopback(listener: socket.socket) -> bool:
     return ipaddress.ip_address(listener.getsockname()[0]).is_loopback
 
 
-def address_of(listener: socket.socket) -> str:
+def format_listener_address(listener: socket.socket) -> str:
     host, port = listener.getsockname()[:2]
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def url_of(listener: socket.socket) -> str:
+def local_url_for_listener(listener: socket.socket) -> str:
     """Returns the URL at which a client on this machine reaches the listener."""
     host, port = listener.getsockname()[:2]
     address = ipaddress.ip_address(host)
     if address.is_unspecified:
         return f"http://127.0.0.1:{port}"
-    return f"http://{address_of(listener)}"
+    return f"http://{format_listener_address(listener)}"

@@ -9,9 +9,9 @@ from functools import partial
 
 from mqlite.cli import connect, streams
 from mqlite.cli.command import command, flag, option, positional, with_location_options
-from mqlite.cli.serve import cannot_listen, is_loopback
+from mqlite.cli.serve import is_loopback, listen_error_message
 from mqlite.cli.streams import CommandError
-from mqlite.runtime.threads import daemon
+from mqlite.runtime.threads import new_daemon_thread
 from mqlite.types.keys import generate_token
 
 DEFAULT_ADDR = "127.0.0.1:6755"
@@ -34,7 +34,9 @@ def console(database: str | None, addr: str | None, no_browser: bool | None) -> 
             f"--addr must be a loopback address such as {DEFAULT_ADDR}, got {addr!r}; 'mqlite serve'"
             " serves other machines"
         )
-    if not (database or connect.variable("MQLITE_DB")) and connect.variable("MQLITE_ENDPOINT"):
+    if not (database or connect.read_env_var("MQLITE_DB")) and connect.read_env_var(
+        "MQLITE_ENDPOINT"
+    ):
         raise CommandError(
             "the broker of MQLITE_ENDPOINT serves its console at /ui/; to open a database instead,"
             " name it"
@@ -42,14 +44,14 @@ def console(database: str | None, addr: str | None, no_browser: bool | None) -> 
     from mqlite.broker.serve import serve
 
     token = generate_token()
-    with connect.open_existing(database) as mq:
+    with connect.open_existing_database(database) as mq:
 
         def ready(url: str) -> None:
-            streams.note(f"console for {mq.opened.location}; Ctrl-C stops it")
-            streams.note(f"console: {url}/ui/\ntoken:   {token}")
+            streams.print_note(f"console for {mq.opened.location}; Ctrl-C stops it")
+            streams.print_note(f"console: {url}/ui/\ntoken:   {token}")
             if sys.stderr.isatty() and not no_browser:
                 # The URL omits the token, because other users can read a browser's command line.
-                daemon(partial(webbrowser.open, f"{url}/ui/"), "mqlite-browser").start()
+                new_daemon_thread(partial(webbrowser.open, f"{url}/ui/"), "mqlite-browser").start()
 
         # Without `--addr`, fall back to a free port (0) if the default one is in use.
         for address in [addr] if addr else [DEFAULT_ADDR, "127.0.0.1:0"]:
@@ -59,4 +61,4 @@ def console(database: str | None, addr: str | None, no_browser: bool | None) -> 
                 raise CommandError(str(error)) from None
             except OSError as error:
                 if addr or error.errno != errno.EADDRINUSE:
-                    raise CommandError(cannot_listen(address, error)) from None
+                    raise CommandError(listen_error_message(address, error)) from None

@@ -4,61 +4,70 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from mqlite.cli.command import SEQ, Command, OneOf, flag, option, positional, several, store_command
-from mqlite.cli.connect import Session
-from mqlite.cli.deadletters import dependents, note_still_canceled
+from mqlite.cli.command import (
+    POSITIVE_INTEGER,
+    Command,
+    OneOf,
+    combine_parameters,
+    flag,
+    option,
+    positional,
+    session_command,
+)
+from mqlite.cli.connect import CommandContext
+from mqlite.cli.deadletters import dependent_job_fields, print_still_canceled_note
 from mqlite.cli.messages import read_properties
-from mqlite.cli.output import Progress, format_fields, format_value, span
-from mqlite.cli.times import moment
+from mqlite.cli.output import ProgressLine, format_fields, format_measured_duration, format_value
+from mqlite.cli.times import format_time
 from mqlite.types.activity import BulkProgress, FailureGroup, JobAttempt
 from mqlite.types.jobs import JOB_STATES
-from mqlite.types.messages import STATES
+from mqlite.types.messages import MESSAGE_STATES
 
 _MAX_ERROR_CHARS: Final = 200
 
 
-@store_command(
+@session_command(
     "attempts",
     help="Show the attempts of a job, or of the message <seq> of a queue, with their tracebacks.",
 )
 @positional("name", "<job id | queue>")
-@positional("seq", "[<seq>]", type=SEQ, required=False)
-def attempts(session: Session, name: str, seq: int | None) -> None:
+@positional("seq", "[<seq>]", type=POSITIVE_INTEGER, required=False)
+def attempts(session: CommandContext, name: str, seq: int | None) -> None:
     with session.connect_existing() as mq:
         # With `seq`, `name` is the name of a queue. Without it, `name` is the id of a job.
         job_attempts = mq.attempts(queue=name, seq_number=seq) if seq else mq.attempts(name)
-    if session.out.json or not job_attempts:
-        session.out.rows(job_attempts, str, none="(no attempts)")
+    if session.out.is_json or not job_attempts:
+        session.out.print_rows(job_attempts, str, empty_text="(no attempts)")
         return
     for attempt in job_attempts:
-        session.out.line(_attempt_line(attempt))
-        session.out.indented(attempt.traceback)
+        session.out.print_line(_attempt_line(attempt))
+        session.out.print_indented(attempt.traceback)
 
 
 def _attempt_line(attempt: JobAttempt) -> str:
     facts = {
         "worker": attempt.worker,
-        "started": moment(attempt.started_at_ms) if attempt.started_at_ms else "",
-        "waited": span(attempt.waited_ms),
-        "ran": span(attempt.ran_ms),
-        "ended": moment(attempt.finished_at_ms) if attempt.finished_at_ms else "",
+        "started": format_time(attempt.started_at_ms) if attempt.started_at_ms else "",
+        "waited": format_measured_duration(attempt.waited_ms),
+        "ran": format_measured_duration(attempt.ran_ms),
+        "ended": format_time(attempt.finished_at_ms) if attempt.finished_at_ms else "",
         "error": attempt.error,
     }
     max_suffix = f" of {attempt.max_attempts}" if attempt.max_attempts else ""
     return f"attempt {attempt.number}{max_suffix} {attempt.outcome}{format_fields(facts)}"
 
 
-@store_command(
+@session_command(
     "failure-groups",
     help="Group failed and retrying jobs and messages by task, exception type and location.",
 )
 @option("--queue", default="", help="only in this queue")
 @option("--task", default="", help="only this task")
-def failure_groups(session: Session, queue: str, task: str) -> None:
+def failure_groups(session: CommandContext, queue: str, task: str) -> None:
     with session.connect_existing() as mq:
         # Without `fresh`, large counts may be up to a minute old.
         groups = mq.failure_groups(queue, task=task, fresh=True)
-    session.out.rows(groups, _group_line, none="(no failures)")
+    session.out.print_rows(groups, _group_line, empty_text="(no failures)")
 
 
 def _group_line(group: FailureGroup) -> str:
@@ -67,22 +76,22 @@ def _group_line(group: FailureGroup) -> str:
         "task": group.task,
         "type": group.error_type,
         "location": group.location,
-        "first": moment(group.first_at_ms),
-        "last": moment(group.last_at_ms),
+        "first": format_time(group.first_at_ms),
+        "last": format_time(group.last_at_ms),
         "error": group.error.partition("\n")[0][:_MAX_ERROR_CHARS],
     }
     # The group without an id sums up the groups that are too small to be listed.
     return f"{format_value(group.id or '-')} failed={group.dead} retrying={group.retrying}{format_fields(facts)}"
 
 
-_FILTERS: Final = several(
+_FILTERS: Final = combine_parameters(
     option("--group", default="", metavar="id", help="only this group of 'mqlite failure-groups'"),
     option("--queue", default="", help="only in this queue"),
     option("--task", default="", help="only this task (the subject)"),
     option("--error", default="", metavar="text", help="only if the latest error contains this"),
     option(
         "--state",
-        type=OneOf(*dict.fromkeys((*JOB_STATES, *STATES))),
+        type=OneOf(*dict.fromkeys((*JOB_STATES, *MESSAGE_STATES))),
         multiple=True,
         help="only in this state of a job or message; may be repeated",
     ),
@@ -99,13 +108,13 @@ _FILTERS: Final = several(
 def _bulk_command(action: str, count_label: str, help: str, *extra_options: Any) -> Command:
     """Builds the command `bulk <action>`. `count_label` names its count in the output."""
 
-    @store_command(f"bulk {action}", help=f"{help} Needs a filter; all given ones must match.")
-    @several(_FILTERS, *extra_options)
-    def act(session: Session, prop: tuple[str, ...], **flags: Any) -> None:
+    @session_command(f"bulk {action}", help=f"{help} Needs a filter; all given ones must match.")
+    @combine_parameters(_FILTERS, *extra_options)
+    def act(session: CommandContext, prop: tuple[str, ...], **flags: Any) -> None:
         # Pass on only the flags that were given.
         options: Any = {name: value for name, value in flags.items() if value}
         latest_progress = BulkProgress()
-        with session.connect_existing() as mq, Progress() as progress:
+        with session.connect_existing() as mq, ProgressLine() as progress:
 
             def show(running_total: BulkProgress) -> None:
                 nonlocal latest_progress
@@ -115,13 +124,15 @@ def _bulk_command(action: str, count_label: str, help: str, *extra_options: Any)
             options |= {"properties": read_properties(prop), "progress": show}
             count = getattr(mq, f"{action}_matching")(**options)
         count_name = f"would_{action}" if flags["dry_run"] else count_label
-        dependent_fields = dependents(
+        dependent_fields = dependent_job_fields(
             session,
             restored=latest_progress.restored,
             still_canceled=latest_progress.still_canceled,
         )
-        session.out.done(action=f"bulk-{action}", **{count_name: count}, **dependent_fields)
-        note_still_canceled(latest_progress.still_canceled)
+        session.out.print_confirmation(
+            action=f"bulk-{action}", **{count_name: count}, **dependent_fields
+        )
+        print_still_canceled_note(latest_progress.still_canceled)
 
     return act
 

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from mqlite.cli.output import format_fields, format_value
-from mqlite.cli.times import moment
+from mqlite.cli.times import format_time
 from mqlite.errors import NotFound, Unsupported
 from mqlite.queue import MQ
 from mqlite.requests.resumable import ListSteps
@@ -47,17 +47,17 @@ class SavedSteps(msgspec.Struct, omit_defaults=True):
             },
         )
 
-    def awaited(self) -> str:
+    def describe_wait(self) -> str:
         """Describes what the job waits for, or returns an empty string if it is not waiting."""
         if (step := self.waiting) is None:
             return ""
-        until = f" until {moment(step.due_at_ms)}" if step.due_at_ms else ""
+        until = f" until {format_time(step.due_at_ms)}" if step.due_at_ms else ""
         if step.kind == "gather":
             unfinished_count = sum(not child.finished for child in self.children[step.name])
             return f"for {unfinished_count} of the {step.children} children of {format_value(step.name)}"
         return f"{'in sleep' if step.kind == 'sleep' else 'for signal'} {format_value(step.name)}{until}"
 
-    def lines(self, format_jobs: Callable[[list[Job]], Iterator[str]]) -> Iterator[str]:
+    def format_lines(self, format_jobs: Callable[[list[Job]], Iterator[str]]) -> Iterator[str]:
         """Yields the output lines for the latest steps. `format_jobs` formats a step's child
         jobs."""
         if not self.steps:
@@ -72,7 +72,7 @@ class SavedSteps(msgspec.Struct, omit_defaults=True):
             yield from (f"  {line}" for line in format_jobs(children))
 
 
-def awaited_signal(mq: MQ, job: Job) -> str:
+def get_awaited_signal_name(mq: MQ, job: Job) -> str:
     """Returns the name of the signal that the job waits for, or an empty string."""
     if job.state not in ("scheduled", "blocked") or job.waiting_for:
         return ""
@@ -87,7 +87,7 @@ def _details(step: JobStep, children: list[Job]) -> str:
     if step.kind == "gather":
         states = Counter(child.state for child in children)
         return format_fields({state: str(number) for state, number in states.items()})
-    text = format_fields({"due": moment(step.due_at_ms) if step.due_at_ms else ""})
+    text = format_fields({"due": format_time(step.due_at_ms) if step.due_at_ms else ""})
     if step.value is not None and step.kind != "wait":
         value = msgspec.json.encode(step.value).decode()
         text += f" value={value[:_MAX_VALUE_CHARS]}{'…' if len(value) > _MAX_VALUE_CHARS else ''}"

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from mqlite.cli.command import DURATION, option, store_command
-from mqlite.cli.connect import Session
-from mqlite.cli.output import format_fields, format_value, span
+from mqlite.cli.command import DURATION, option, session_command
+from mqlite.cli.connect import CommandContext
+from mqlite.cli.output import format_fields, format_measured_duration, format_value
 from mqlite.types.activity import Percentiles, TaskStats
 
 
-@store_command(
+@session_command(
     "task-stats",
     help="For each task: counts by state, throughput, failure rate, and the 50th, 95th and 99th"
     " percentile of waiting and running time.",
@@ -17,11 +17,11 @@ from mqlite.types.activity import Percentiles, TaskStats
 @option(
     "--window", type=DURATION, default="1h", help="how far back to count attempts (default: 1h)"
 )
-def task_stats(session: Session, queue: str, window: str) -> None:
+def task_stats(session: CommandContext, queue: str, window: str) -> None:
     with session.connect_existing() as mq:
         # Without `fresh`, large counts may be up to a minute old.
         all_stats = mq.task_stats(queue, window=window, fresh=True)
-    session.out.rows(all_stats, _stats_line, none="(no tasks)")
+    session.out.print_rows(all_stats, _stats_line, empty_text="(no tasks)")
 
 
 def _stats_line(stats: TaskStats) -> str:
@@ -41,7 +41,12 @@ def _stats_line(stats: TaskStats) -> str:
 def _percentiles_text(percentiles: Percentiles | None) -> str:
     """Formats the three durations as in `5ms/80ms/1.2s`."""
     return (
-        "/".join(map(span, (percentiles.p50_ms, percentiles.p95_ms, percentiles.p99_ms)))
+        "/".join(
+            map(
+                format_measured_duration,
+                (percentiles.p50_ms, percentiles.p95_ms, percentiles.p99_ms),
+            )
+        )
         if percentiles
         else ""
     )

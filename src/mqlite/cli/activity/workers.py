@@ -5,43 +5,45 @@ from __future__ import annotations
 import socket
 
 from mqlite.cli import streams
-from mqlite.cli.command import SEQ, flag, option, positional, store_command
-from mqlite.cli.connect import Session
+from mqlite.cli.command import POSITIVE_INTEGER, flag, option, positional, session_command
+from mqlite.cli.connect import CommandContext
 from mqlite.cli.output import format_fields, format_value
 from mqlite.cli.streams import CommandError
-from mqlite.cli.times import moment
+from mqlite.cli.times import format_time
 from mqlite.queue import MQ
-from mqlite.receiver.process_marks import has_ended
-from mqlite.types.activity import MAX_WORKERS, RunningJob, WorkerInfo
+from mqlite.receiver.process_marks import has_process_ended
+from mqlite.types.activity import MAX_LISTED_WORKERS, RunningJob, WorkerInfo
 
 _PROCESS_ENDED = "its process has ended"
 _MIB = 1024 * 1024
 _MAX_SHOWN_QUEUES = 10
 
 
-@store_command("workers list", help="List workers, each with the jobs that it runs.")
-def list_workers(session: Session) -> None:
+@session_command("workers list", help="List workers, each with the jobs that it runs.")
+def list_workers(session: CommandContext) -> None:
     with session.connect_existing() as mq:
         workers = _checked_workers(mq)
-    if session.out.json or not workers:
-        session.out.rows(workers, str, none="(no workers)")
+    if session.out.is_json or not workers:
+        session.out.print_rows(workers, str, empty_text="(no workers)")
         return
     for worker in workers:
-        session.out.line(_worker_line(worker))
+        session.out.print_line(_worker_line(worker))
         for job in worker.running:
-            session.out.line(f"  {_job_line(job)}")
+            session.out.print_line(f"  {_job_line(job)}")
 
 
 def _checked_workers(mq: MQ) -> list[WorkerInfo]:
     """Lists the workers. A worker is marked as dead if it ran on this machine and its process has
     ended."""
     workers = mq.list_workers()
-    if len(workers) >= MAX_WORKERS:
-        streams.note(f"there may be more: these are the {MAX_WORKERS:,} workers seen last")
+    if len(workers) >= MAX_LISTED_WORKERS:
+        streams.print_note(
+            f"there may be more: these are the {MAX_LISTED_WORKERS:,} workers seen last"
+        )
     # `list_workers` reports a killed worker as dead only after it has missed heartbeats. On the
     # worker's own machine, this command can tell sooner by checking the process.
     for worker in workers:
-        if worker.process_mark and has_ended(worker.pid, worker.process_mark):
+        if worker.process_mark and has_process_ended(worker.pid, worker.process_mark):
             worker.state, worker.problem = "dead", _PROCESS_ENDED
     return workers
 
@@ -62,7 +64,7 @@ def _worker_line(worker: WorkerInfo) -> str:
         "queues": ",".join(queues),
         "busy": f"{worker.busy}/{worker.capacity}",
         "memory": f"{worker.memory_bytes / _MIB:.0f}MiB" if worker.memory_bytes else "",
-        "heartbeat": moment(worker.last_heartbeat_ms),
+        "heartbeat": format_time(worker.last_heartbeat_ms),
         "problem": worker.problem,
     }
     return f"{worker.state:<8} {format_value(worker.id)}{format_fields(facts)}"
@@ -74,19 +76,19 @@ def _job_line(job: RunningJob) -> str:
         "task": job.task,
         "queue": job.queue,
         "pid": str(job.pid or ""),
-        "started": moment(job.started_at_ms),
+        "started": format_time(job.started_at_ms),
     }
     return f"seq={job.seq_number}{format_fields(facts)}"
 
 
-@store_command(
+@session_command(
     "workers drain",
     help="Tell workers to finish their running jobs and exit. Give their ids, --host or --all.",
 )
 @positional("ids", "<id>...", nargs=-1, required=False)
 @option("--host", default="", help="all workers on this host")
 @flag("--all", "everyone", help="all workers")
-def drain(session: Session, ids: tuple[str, ...], host: str, everyone: bool | None) -> None:
+def drain(session: CommandContext, ids: tuple[str, ...], host: str, everyone: bool | None) -> None:
     if sum(map(bool, (ids, host, everyone))) != 1:
         raise CommandError("give either the ids of workers, --host or --all")
     with session.connect_existing() as mq:
@@ -103,18 +105,18 @@ def drain(session: Session, ids: tuple[str, ...], host: str, everyone: bool | No
             raise CommandError(f"no worker runs on host {host!r}")
         for id_ in worker_ids:
             mq.drain_worker(id_)
-    session.out.done(action="workers-drain", workers=len(worker_ids))
+    session.out.print_confirmation(action="workers-drain", workers=len(worker_ids))
 
 
-@store_command(
+@session_command(
     "health",
     help="Exit with 0 if a worker on this host is alive and can run jobs, else"
     " with 1. For the health check of a worker's container.",
 )
 @option("--host", default="", help="check this host instead")
-@option("--pid", type=SEQ, help="only the worker with this process id")
+@option("--pid", type=POSITIVE_INTEGER, help="only the worker with this process id")
 @option("--queue", default="", help="only a worker of this queue")
-def health(session: Session, host: str, pid: int | None, queue: str) -> None:
+def health(session: CommandContext, host: str, pid: int | None, queue: str) -> None:
     host = host or socket.gethostname()
     with session.connect_existing() as mq:
         workers = [
@@ -131,6 +133,6 @@ def health(session: Session, host: str, pid: int | None, queue: str) -> None:
             raise CommandError(
                 f"worker {format_value(latest.id)} cannot run jobs: {format_value(latest.problem)}"
             )
-        last = moment(latest.last_heartbeat_ms)
+        last = format_time(latest.last_heartbeat_ms)
         raise CommandError(f"the last heartbeat of a worker on host {host!r} was at {last}")
-    session.out.done(action="health", host=host, workers=alive)
+    session.out.print_confirmation(action="health", host=host, workers=alive)

@@ -4,7 +4,7 @@ A task is identified by a `TaskKey`: a queue name and the subject of its message
 message, one that has no job, is counted too.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction.
+`engine/steps.py`. A `TransactionPlan` yields whole operations instead, each of which is one transaction.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from typing import Final
 
-from mqlite.engine.activity.task_history import TaskKey, TaskLimit
+from mqlite.engine.activity.task_history import DistinctTaskLimit, TaskKey
 from mqlite.engine.catalog import all_queues
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import Plan, Row, Statement, Steps, operation
+from mqlite.engine.steps import OperationSteps, Row, Statement, TransactionPlan, operation
 from mqlite.types.activity import MAX_TASK_CHARS, TaskSample, TaskStats
-from mqlite.types.jobs import JOB_STATES, STATE_OF_JOB
+from mqlite.types.jobs import JOB_STATE_BY_MESSAGE_STATE, JOB_STATES
 
-CHUNK: Final = 20_000
+CHUNK_ROWS: Final = 20_000
 
 StateCounts = dict[TaskKey, Counter[str]]
 """For each task, a counter with three kinds of key:
@@ -29,7 +29,7 @@ StateCounts = dict[TaskKey, Counter[str]]
 - "jobs <state>": only its jobs in that state.
 - "jobs": all its jobs.
 """
-JOBS: Final = "jobs"
+JOB_COUNT_KEY: Final = "jobs"
 """The key, and key prefix, of the job counts in `StateCounts`."""
 
 COUNT_JOBS: Final = Sql.no_lock("""
@@ -53,15 +53,15 @@ COUNT_MESSAGES: Final = Sql.no_lock(f"""
 state, because `COUNT_JOBS` has counted it."""
 
 
-def count() -> Plan[tuple[StateCounts, int]]:
+def count_by_task() -> TransactionPlan[tuple[StateCounts, int]]:
     """Returns the counts and the number of rows read. Each chunk is read in a separate
     transaction."""
     queue_names = {queue.id: queue.name for queue in (yield all_queues())}
     counts: StateCounts = defaultdict(Counter)
-    task_limit, examined = TaskLimit(), 0
+    task_limit, examined = DistinctTaskLimit(), 0
     for sql in (COUNT_JOBS, COUNT_MESSAGES):
-        after_seq, rows_in_chunk = 0, CHUNK
-        while rows_in_chunk == CHUNK:
+        after_seq, rows_in_chunk = 0, CHUNK_ROWS
+        while rows_in_chunk == CHUNK_ROWS:
             rows: list[Row] = yield _read_chunk(sql, after_seq)
             after_seq, rows_in_chunk = (
                 max((row[0] for row in rows), default=0),
@@ -74,23 +74,25 @@ def count() -> Plan[tuple[StateCounts, int]]:
                 # A deleted queue's message has no queue name here, and a job's message has no
                 # state. Skip both.
                 if queue_name and state:
-                    # If there are too many tasks, `admit` returns a shared key for the rest.
-                    task_counts = counts[task_limit.admit((queue_name, task))]
+                    # If there are too many tasks, `assign_key` returns a shared key for the rest.
+                    task_counts = counts[task_limit.assign_key((queue_name, task))]
                     # Translate a message state, such as "active", into a job state.
-                    state = STATE_OF_JOB.get(state) or state
+                    state = JOB_STATE_BY_MESSAGE_STATE.get(state) or state
                     task_counts[state] += number
                     if sql is COUNT_JOBS:
-                        task_counts.update({JOBS: number, f"{JOBS} {state}": number})
+                        task_counts.update(
+                            {JOB_COUNT_KEY: number, f"{JOB_COUNT_KEY} {state}": number}
+                        )
     return dict(counts), examined
 
 
-@operation(reads=True)
-def _read_chunk(sql: Sql, after: int) -> Steps[list[Row]]:
-    rows: list[Row] = yield Statement(sql, (after, CHUNK))
+@operation(read_only=True)
+def _read_chunk(sql: Sql, after: int) -> OperationSteps[list[Row]]:
+    rows: list[Row] = yield Statement(sql, (after, CHUNK_ROWS))
     return rows
 
 
-def combine(
+def build_task_stats(
     counts: StateCounts,
     counted_at: int,
     window_ms: int,
@@ -110,7 +112,9 @@ def combine(
                 queue=key[0],
                 task=key[1],
                 counts={state: by_state[state] for state in JOB_STATES},
-                job_counts={state: n for state in JOB_STATES if (n := by_state[f"{JOBS} {state}"])},
+                job_counts={
+                    state: n for state in JOB_STATES if (n := by_state[f"{JOB_COUNT_KEY} {state}"])
+                },
                 counted_at_ms=counted_at,
                 window_ms=window_ms,
                 succeeded=sample.succeeded,

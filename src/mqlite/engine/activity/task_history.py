@@ -19,14 +19,14 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from mqlite.engine.statements import LockKey, Sql
-from mqlite.engine.steps import NOW, Many, Statement, Steps, operation
+from mqlite.engine.statements import LockKeySpec, Sql
+from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
 from mqlite.types.activity import (
+    MAX_STATS_WINDOW_MS,
     MAX_TASK_CHARS,
     MAX_TASKS,
     MAX_TASKS_OF_QUEUE,
-    MAX_WINDOW_MS,
-    OTHER,
+    OTHER_TASKS_NAME,
     TaskSample,
     TimeHistogram,
 )
@@ -34,14 +34,16 @@ from mqlite.types.activity import (
 TaskKey = tuple[str, str]
 """A queue name and a task name."""
 
-CHUNK: Final = 1_000
+MAX_PERIODS_PER_DELETE: Final = 1_000
 _MINUTE: Final = 60_000
 _HOUR: Final = 60 * _MINUTE
-_RETENTION_MS: Final = {_MINUTE: 2 * _HOUR, _HOUR: MAX_WINDOW_MS}
+_RETENTION_MS: Final = {_MINUTE: 2 * _HOUR, _HOUR: MAX_STATS_WINDOW_MS}
 """The retention time for each period length."""
 
 _TASK_IN_LIST: Final = "task_id IN (SELECT value FROM json_each(?))"
-LOCK: Final = Sql.advisory("SELECT CAST(? AS TEXT)", key=LockKey((0,), kind="engine"))
+LOCK_TASK_HISTORY: Final = Sql.with_advisory_lock(
+    "SELECT CAST(? AS TEXT)", key=LockKeySpec((0,), kind="engine")
+)
 """Serializes calls of `add`, which reads sums, adds to them in Python and writes them back. The
 lock's key is the statement's parameter 0."""
 SELECT_TOTALS_BY_ID: Final = Sql.no_lock(
@@ -88,7 +90,7 @@ class MinuteAttempts(NamedTuple):
     failed: int
 
 
-class TaskLimit:
+class DistinctTaskLimit:
     """Limits the number of distinct tasks. A task's name is a message's subject, which senders
     choose freely, so the number would otherwise be unbounded."""
 
@@ -96,14 +98,14 @@ class TaskLimit:
         self._known: set[TaskKey] = set()
         self._by_queue: Counter[str] = Counter()
 
-    def admit(self, key: TaskKey) -> TaskKey:
-        """Returns the key under which the task is counted: its own, or an `OTHER` key once a limit
+    def assign_key(self, key: TaskKey) -> TaskKey:
+        """Returns the key under which the task is counted: its own, or an `OTHER_TASKS_NAME` key once a limit
         is reached."""
         if key not in self._known:
             if self._by_queue[key[0]] >= MAX_TASKS_OF_QUEUE:
-                key = key[0], OTHER
+                key = key[0], OTHER_TASKS_NAME
             if key not in self._known and len(self._known) >= MAX_TASKS:
-                key = OTHER, OTHER
+                key = OTHER_TASKS_NAME, OTHER_TASKS_NAME
             self.add(key)
         return key
 
@@ -113,23 +115,23 @@ class TaskLimit:
         self._known.add(key)
 
 
-def add(samples: Sequence[TaskSample], now: int) -> Steps[None]:
+def add_samples(samples: Sequence[TaskSample], now: int) -> OperationSteps[None]:
     """Adds samples to the totals, and to the current minute and hour."""
-    yield Statement(LOCK, ("task history",))
+    yield Statement(LOCK_TASK_HISTORY, ("task history",))
     keys = [(each.queue[:MAX_TASK_CHARS], each.task[:MAX_TASK_CHARS]) for each in samples]
     totals = dict((yield Statement(SELECT_TOTALS_BY_ID, (json.dumps([*map(_task_id, keys)]),))))
     # Some tasks are new, so apply the limit on the number of tasks.
     if len(totals) < len({*keys}):
-        limit = TaskLimit()
+        limit = DistinctTaskLimit()
         for _, name, _ in (yield Statement(SELECT_NAMES)):
             limit.add(_parse_key(name))
-        keys = [*map(limit.admit, keys)]
+        keys = [*map(limit.assign_key, keys)]
         totals = dict((yield Statement(SELECT_TOTALS_BY_ID, (json.dumps([*map(_task_id, keys)]),))))
     key_json_by_id = {_task_id(key): json.dumps(key) for key in keys}
     new_samples = {id_: TaskSample() for id_ in key_json_by_id}
     for key, sample in zip(keys, samples, strict=True):
         new_samples[_task_id(key)].add(sample)
-    yield Many(
+    yield ExecuteMany(
         SAVE_TASK,
         [
             (id_, key_json_by_id[id_], now, now, sum_json)
@@ -141,7 +143,9 @@ def add(samples: Sequence[TaskSample], now: int) -> Steps[None]:
         stored = dict(
             (yield Statement(SELECT_PERIOD, (span_ms, start, json.dumps([*new_samples]))))
         )
-        yield Many(SAVE_PERIOD, [(span_ms, start, *each) for each in _sums(stored, new_samples)])
+        yield ExecuteMany(
+            SAVE_PERIOD, [(span_ms, start, *each) for each in _sums(stored, new_samples)]
+        )
 
 
 def _sums(
@@ -184,15 +188,15 @@ def _parse_key(name: str) -> TaskKey:
     return queue, task
 
 
-@operation(reads=True)
-def recent(window_ms: int) -> Steps[tuple[int, dict[TaskKey, tuple[TaskSample, int]]]]:
+@operation(read_only=True)
+def recent(window_ms: int) -> OperationSteps[tuple[int, dict[TaskKey, tuple[TaskSample, int]]]]:
     """Sums up each task's samples over the last `window_ms`.
 
     The window is extended back to the start of a minute or hour. Returns the window's actual
     length, and for each task a pair of its sum and the time that the sum covers. That time is the
     task's age since its first sample, but at least a minute and at most the window's length.
     """
-    now: int = yield NOW
+    now: int = yield GET_TIME
     span = _MINUTE if window_ms <= _RETENTION_MS[_MINUTE] else _HOUR
     start = (now - window_ms) // span * span
     task_rows, rows = yield Statement(SELECT_NAMES), Statement(SELECT_SINCE, (span, start))
@@ -206,7 +210,7 @@ def recent(window_ms: int) -> Steps[tuple[int, dict[TaskKey, tuple[TaskSample, i
     }
 
 
-def by_minute(start: int, now: int) -> Steps[list[MinuteAttempts]]:
+def read_attempts_by_minute(start: int, now: int) -> OperationSteps[list[MinuteAttempts]]:
     """Returns the attempts per minute since `start`. If only an hour's sum is still stored, it is
     spread evenly over that hour's minutes."""
     # `minutes_from` is the start of the oldest hour whose minutes are all still stored. Earlier
@@ -224,7 +228,7 @@ def by_minute(start: int, now: int) -> Steps[list[MinuteAttempts]]:
     failed = succeeded.copy()
     for span, rows in ((_HOUR, hours), (_MINUTE, minutes)):
         for period_start, id_, sum_json in rows:
-            sample, queue = _decode(sum_json), queues.get(id_, OTHER)
+            sample, queue = _decode(sum_json), queues.get(id_, OTHER_TASKS_NAME)
             succeeded[span, period_start, queue] += sample.succeeded
             failed[span, period_start, queue] += sample.failed
             # An hour's sum includes its minutes, so subtract each minute that is counted by itself.
@@ -249,8 +253,8 @@ def by_minute(start: int, now: int) -> Steps[list[MinuteAttempts]]:
     return result
 
 
-@operation(reads=True)
-def totals() -> Steps[list[TaskSample]]:
+@operation(read_only=True)
+def totals() -> OperationSteps[list[TaskSample]]:
     """Returns each task's sum since it first ran, oldest task first."""
     samples = []
     for name, sum_json in (yield Statement(SELECT_TOTALS)):
@@ -260,19 +264,19 @@ def totals() -> Steps[list[TaskSample]]:
 
 
 @operation()
-def forget_history(limit: int = CHUNK) -> Steps[int]:
+def forget_history(limit: int = MAX_PERIODS_PER_DELETE) -> OperationSteps[int]:
     """Deletes expired periods, and the tasks that have not run in any retained period. Returns the
     number of periods deleted."""
-    now: int = yield NOW
+    now: int = yield GET_TIME
     *periods, idle = yield (
         *(
             Statement(SELECT_OLD_PERIODS, (span, now - span - retention_ms, limit))
             for span, retention_ms in _RETENTION_MS.items()
         ),
-        Statement(SELECT_IDLE_TASKS, (now - _HOUR - MAX_WINDOW_MS,)),
+        Statement(SELECT_IDLE_TASKS, (now - _HOUR - MAX_STATS_WINDOW_MS,)),
     )
     if expired := [row for rows in periods for row in rows]:
-        yield Many(DELETE_PERIOD, expired)
+        yield ExecuteMany(DELETE_PERIOD, expired)
     if idle:
-        yield Many(DELETE_TASK, idle)
+        yield ExecuteMany(DELETE_TASK, idle)
     return len(expired)

@@ -4,26 +4,26 @@ A *report* has a worker's details of an attempt, such as its number and timing. 
 *history* is its rows in `mqlite_failures`. A job and its message share one sequence number, `seq`.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `start()` runs another operation within the current transaction.
+`engine/steps.py`. `create_steps()` runs another operation within the current transaction.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from mqlite.engine.activity.uncounted_starts import OUTCOMES
+from mqlite.engine.activity.uncounted_starts import UNCOUNTED_OUTCOME_BY_CODE
 from mqlite.engine.activity.workers import list_workers
-from mqlite.engine.catalog import Queue, existing_queue
-from mqlite.engine.jobs.job_tracking import no_job
+from mqlite.engine.catalog import Queue, require_queue
+from mqlite.engine.jobs.job_tracking import job_not_found_error
 from mqlite.engine.messages.receive import UNLIMITED_DELIVERIES
 from mqlite.engine.names import check_name
 from mqlite.engine.state import failure_history, removal
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import NOW, QueueById, Statement, Steps, operation
+from mqlite.engine.steps import GET_TIME, GetQueueById, OperationSteps, Statement, operation
 from mqlite.errors import InvalidArgument, NotFound
 from mqlite.types.activity import AttemptOutcome, AttemptReport, JobAttempt
 
-_NON_REJECTION_REASONS: Final = (None, removal.MAX_DELIVERIES, removal.TTL_EXPIRED)
+_NON_REJECTION_REASONS: Final = (None, removal.REASON_MAX_DELIVERIES, removal.REASON_TTL_EXPIRED)
 """The dead-letter reasons that do not come from a rejection."""
 _JOB: Final = """
     SELECT seq, queue_id, subject, phase, attempts, finished_at, lease_until, last_attempt
@@ -45,7 +45,7 @@ SELECT_FAILURES: Final = Sql.no_lock("""
       FROM mqlite_failures WHERE seq = ? ORDER BY id
 """)
 """Selects a message's history, oldest first. The `rejected` column is the kind of the row: 0 for a
-failure, 1 for a rejection (which dead-letters the message), and a key of `OUTCOMES` for a run that
+failure, 1 for a rejection (which dead-letters the message), and a key of `UNCOUNTED_OUTCOME_BY_CODE` for a run that
 did not count as an attempt, such as a snooze. The `attempt` column is the report as JSON."""
 
 
@@ -95,10 +95,10 @@ class _Timeline:
         return attempt
 
 
-@operation(reads=True)
+@operation(read_only=True)
 def attempts(
     job_id: str, queue_name: str, seq: int, uncounted: bool = False
-) -> Steps[list[JobAttempt]]:
+) -> OperationSteps[list[JobAttempt]]:
     """Returns the attempts of a job or message, oldest first. With `uncounted`, it includes the
     runs that did not count as attempts. Raises InvalidArgument, NotFound."""
     if bool(job_id) == bool(queue_name or seq):
@@ -107,11 +107,11 @@ def attempts(
     if job_id:
         check_name(job_id, "id")
         if not (jobs := (yield Statement(SELECT_JOB, (job_id,)))):
-            raise no_job(job_id)
+            raise job_not_found_error(job_id)
         seq, queue_id = jobs[0][:2]
-        queue = yield QueueById(queue_id)
+        queue = yield GetQueueById(queue_id)
     else:
-        queue = yield from existing_queue(queue_name)
+        queue = yield from require_queue(queue_name)
         queue_id = queue.id
         jobs = yield Statement(SELECT_JOB_OF_MESSAGE, (seq, queue_id))
     messages, history_rows = yield (
@@ -135,12 +135,12 @@ def attempts(
     # Add the history, and then the job's final attempt or else the message's current state. `jobs`
     # and `messages` have at most one row each.
     for kind, deliveries, failures, at, report_json, *error_fields in history_rows:
-        if kind in OUTCOMES:
+        if kind in UNCOUNTED_OUTCOME_BY_CODE:
             if uncounted:
                 report = failure_history.report_from_json(report_json)
-                timeline.add(OUTCOMES[kind], deliveries, failures, at, report).error = error_fields[
-                    0
-                ]
+                timeline.add(
+                    UNCOUNTED_OUTCOME_BY_CODE[kind], deliveries, failures, at, report
+                ).error = error_fields[0]
             continue
         outcome: AttemptOutcome = "rejected" if kind else "failed"
         last_rejection = error_fields[0] if kind else None
@@ -162,7 +162,7 @@ def attempts(
             return timeline.attempts
     for state, deliveries, failures, at, reason, description in messages:
         if state == "locked" and queue is not None:
-            now: int = yield NOW
+            now: int = yield GET_TIME
             timeline.add(
                 "running",
                 deliveries,
@@ -176,14 +176,14 @@ def attempts(
             error = f"{reason}: {description}" if description else reason
             # A rejection without a report leaves no row in the history. Add this one, unless the
             # history already ends with it.
-            if failure_history.shortened(error) != last_rejection:
+            if failure_history.truncate_for_storage(error) != last_rejection:
                 timeline.add("rejected", deliveries, failures, at, AttemptReport()).error = error
     return timeline.attempts
 
 
-def _running_report(seq: int, deliveries: int, now: int) -> Steps[AttemptReport]:
+def _running_report(seq: int, deliveries: int, now: int) -> OperationSteps[AttemptReport]:
     """Returns a report of this delivery, built from the workers' latest heartbeats."""
-    for worker in (yield from list_workers().start()):
+    for worker in (yield from list_workers().create_steps()):
         for job in worker.running:
             if (job.seq_number, job.delivery_count) == (seq, deliveries):
                 return AttemptReport(

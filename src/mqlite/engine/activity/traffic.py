@@ -17,16 +17,16 @@ from collections import Counter, defaultdict
 from typing import Final, NamedTuple
 
 from mqlite.engine.activity import task_history
-from mqlite.engine.state.receipts import LIFETIME_MS
+from mqlite.engine.state.receipts import RECEIPT_LIFETIME_MS
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import Statement, Steps, operation
+from mqlite.engine.steps import OperationSteps, Statement, operation
 
 MAX_ROWS: Final = 200_000
 """How many rows of each table are read."""
-MINUTE: Final = 60_000
+MINUTE_MS: Final = 60_000
 
 SELECT_JOBS: Final = Sql.no_lock(f"""
-    SELECT queue_id, enqueued_at / {MINUTE}, count(*), max(seq) FROM (
+    SELECT queue_id, enqueued_at / {MINUTE_MS}, count(*), max(seq) FROM (
         SELECT seq, queue_id, enqueued_at FROM mqlite_jobs
          WHERE seq > ? ORDER BY seq DESC LIMIT ?) AS newest
      GROUP BY 1, 2
@@ -34,13 +34,13 @@ SELECT_JOBS: Final = Sql.no_lock(f"""
 """Counts the jobs after a sequence number by queue and minute. Each row ends with its highest
 sequence number. The next two statements do the same for plain messages and for failures."""
 SELECT_MESSAGES: Final = Sql.no_lock(f"""
-    SELECT queue_id, enqueued_at / {MINUTE}, count(*), max(seq) FROM (
+    SELECT queue_id, enqueued_at / {MINUTE_MS}, count(*), max(seq) FROM (
         SELECT seq, queue_id, enqueued_at, job_id FROM mqlite_messages
          WHERE seq > ? ORDER BY seq DESC LIMIT ?) AS newest
      WHERE job_id = '' GROUP BY 1, 2
 """)
 SELECT_FAILURES: Final = Sql.no_lock(f"""
-    SELECT queue_id, failed_at / {MINUTE}, count(*), max(id) FROM (
+    SELECT queue_id, failed_at / {MINUTE_MS}, count(*), max(id) FROM (
         SELECT id, failed_at, coalesce(
                    (SELECT m.queue_id FROM mqlite_messages AS m WHERE m.seq = f.seq),
                    (SELECT j.queue_id FROM mqlite_jobs AS j WHERE j.seq = f.seq), 0) AS queue_id
@@ -59,7 +59,7 @@ _QUEUE_ID_CASES: Final = " ".join(
     for digits in range(1, 13)
 )
 SELECT_RECEIPTS: Final = Sql.no_lock(f"""
-    SELECT queue, (expires_at - {LIFETIME_MS}) / {MINUTE}, count(*),
+    SELECT queue, (expires_at - {RECEIPT_LIFETIME_MS}) / {MINUTE_MS}, count(*),
            count(CASE WHEN expires_at = ?2 THEN 1 END),
            count(CASE WHEN seq > ?3 AND job IS NULL THEN 1 END), max(seq) FROM (
         SELECT seq, expires_at, CASE {_QUEUE_ID_CASES} END AS queue,
@@ -77,40 +77,43 @@ Parameters: `?1` and `?2` are the range of the receipts' expiry times, `?3` is t
 number already counted, `?4` is a row limit, and `?5` is a space as bytes.
 """
 
-ByMinute = defaultdict[int, Counter[int]]
+CountsByMinute = defaultdict[int, Counter[int]]
 """Maps the start of a minute to the counts by queue id."""
 
 
 class TrafficPosition(NamedTuple):
     """Where one reading ended, so that the next reading counts only new rows."""
 
-    at: int
+    read_at: int
     """The time of the reading."""
-    seq: int
+    highest_seq: int
     """The highest sequence number that has been counted."""
-    failure_id: int
+    highest_failure_id: int
     """The highest id in `mqlite_failures` that has been counted."""
-    completed_then: Counter[int]
-    """The completions in the millisecond `at` that were already counted, by queue id."""
-    attempts: dict[task_history.TaskKey, tuple[int, int]]
+    completed_in_last_ms: Counter[int]
+    """The completions in the millisecond `read_at` that were already counted, by queue id."""
+    attempt_totals: dict[task_history.TaskKey, tuple[int, int]]
     """Each task's total of successful and of failed attempts."""
 
 
 class Traffic(NamedTuple):
-    sent: ByMinute
-    completed: ByMinute
-    failed: ByMinute
+    sent: CountsByMinute
+    completed: CountsByMinute
+    failed: CountsByMinute
     attempts: list[task_history.MinuteAttempts]
     position: TrafficPosition
 
 
-@operation(reads=True)
-def since(last: TrafficPosition | None, start: int, now: int) -> Steps[Traffic]:
+@operation(read_only=True)
+def since(last: TrafficPosition | None, start: int, now: int) -> OperationSteps[Traffic]:
     """Returns the traffic after `last`, the position of the previous reading. Without one, it
     returns the traffic since `start`, as far as its rows still exist."""
-    highest_seq, failure_id = (last.seq, last.failure_id) if last else (0, 0)
-    # A receipt stores only its expiry time, which is `LIFETIME_MS` after the completion.
-    expiry_range = (last.at if last else start) + LIFETIME_MS, now + LIFETIME_MS
+    highest_seq, failure_id = (last.highest_seq, last.highest_failure_id) if last else (0, 0)
+    # A receipt stores only its expiry time, which is `RECEIPT_LIFETIME_MS` after the completion.
+    expiry_range = (
+        (last.read_at if last else start) + RECEIPT_LIFETIME_MS,
+        now + RECEIPT_LIFETIME_MS,
+    )
     # Receipts are read first, so that a message that is completed between two statements is not
     # counted twice.
     receipts, failures, *sent_rows = yield (
@@ -119,34 +122,34 @@ def since(last: TrafficPosition | None, start: int, now: int) -> Steps[Traffic]:
         Statement(SELECT_JOBS, (highest_seq, MAX_ROWS)),
         Statement(SELECT_MESSAGES, (highest_seq, MAX_ROWS)),
     )
-    sent: ByMinute = defaultdict(Counter)
-    completed: ByMinute = defaultdict(Counter)
+    sent: CountsByMinute = defaultdict(Counter)
+    completed: CountsByMinute = defaultdict(Counter)
     completed_in_last_ms: Counter[int] = Counter()
     for queue_digits, minute, count, in_last_millisecond, unseen_messages, seq in receipts:
         if queue_digits is not None and bytes(queue_digits).isdigit():
             queue_id, highest_seq = int(bytes(queue_digits)), max(highest_seq, seq)
-            completed[minute * MINUTE][queue_id] += count
+            completed[minute * MINUTE_MS][queue_id] += count
             completed_in_last_ms[queue_id] += in_last_millisecond
             # A plain message's send time is deleted with it, so use its completion time instead.
-            sent[minute * MINUTE][queue_id] += unseen_messages
+            sent[minute * MINUTE_MS][queue_id] += unseen_messages
     if last:
         # The two readings overlap by one millisecond, so subtract what the previous one counted.
-        completed[last.at - last.at % MINUTE] -= last.completed_then
+        completed[last.read_at - last.read_at % MINUTE_MS] -= last.completed_in_last_ms
     for queue_id, minute, count, seq in (row for rows in sent_rows for row in rows):
-        sent[minute * MINUTE][queue_id] += count
+        sent[minute * MINUTE_MS][queue_id] += count
         highest_seq = max(highest_seq, seq)
-    failed: ByMinute = defaultdict(Counter)
+    failed: CountsByMinute = defaultdict(Counter)
     for queue_id, minute, count, highest_id in failures:
-        failed[minute * MINUTE][queue_id] += count
+        failed[minute * MINUTE_MS][queue_id] += count
         failure_id = max(failure_id, highest_id)
     totals = {
         (each.queue, each.task): (each.succeeded, each.failed)
-        for each in (yield from task_history.totals().start())
+        for each in (yield from task_history.totals().create_steps())
     }
     if last:
         attempts = [_new_attempts(key, now, total, last) for key, total in totals.items()]
     else:
-        attempts = yield from task_history.by_minute(start, now)
+        attempts = yield from task_history.read_attempts_by_minute(start, now)
     position = TrafficPosition(now, highest_seq, failure_id, completed_in_last_ms, totals)
     return Traffic(sent, completed, failed, attempts, position)
 
@@ -155,7 +158,7 @@ def _new_attempts(
     key: task_history.TaskKey, now: int, total: tuple[int, int], last: TrafficPosition
 ) -> task_history.MinuteAttempts:
     """Returns the attempts that a task has added to its total since the previous reading."""
-    succeeded, failed = last.attempts.get(key, (0, 0))
+    succeeded, failed = last.attempt_totals.get(key, (0, 0))
     return task_history.MinuteAttempts(
         now, key[0], max(total[0] - succeeded, 0), max(total[1] - failed, 0)
     )

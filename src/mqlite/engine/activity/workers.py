@@ -4,8 +4,8 @@ To *drain* is to stop taking jobs and finish the running ones. The `drain` colum
 request to do so; `draining` is what the worker reports of itself.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it.
-`REPEATABLE` lets the store rerun an operation whose commit has an unknown outcome.
+`engine/steps.py`. `FinalStatement` marks the final statement, so that the store can commit with it.
+`MARK_SAFE_TO_RETRY` lets the store rerun an operation whose commit has an unknown outcome.
 """
 
 from __future__ import annotations
@@ -20,14 +20,23 @@ from msgspec.structs import asdict, replace
 from mqlite.engine.activity import task_history
 from mqlite.engine.names import check_name
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import NOW, POSTPONED, REPEATABLE, Last, Many, Statement, Steps, operation
+from mqlite.engine.steps import (
+    GET_EXPIRY_POSTPONED_UNTIL,
+    GET_TIME,
+    MARK_SAFE_TO_RETRY,
+    ExecuteMany,
+    FinalStatement,
+    OperationSteps,
+    Statement,
+    operation,
+)
 from mqlite.errors import InvalidArgument, MessageTooLarge, NotFound, PermissionDenied
 from mqlite.types.activity import (
-    DEAD_AFTER_MS,
-    MAX_RUNNING,
+    MAX_LISTED_WORKERS,
+    MAX_RUNNING_JOBS_PER_HEARTBEAT,
     MAX_TASKS,
-    MAX_WORKERS,
-    REMOVED_AFTER_MS,
+    WORKER_DEAD_AFTER_MS,
+    WORKER_REMOVED_AFTER_MS,
     HeartbeatReply,
     TaskSample,
     WorkerInfo,
@@ -48,12 +57,12 @@ REGISTER: Final = Sql.write(
      WHERE coalesce(mqlite_workers.key_id, excluded.key_id) = excluded.key_id
     RETURNING counted, drain
 """,
-    own_row=True,
+    never_locked_by_app=True,
 )
 """Inserts or updates a worker's row. Parameters: the worker id, the access key's id, the current
 time, `draining`, `stopped` and the report. It returns no row if the worker belongs to another
 credential."""
-DISOWN: Final = Sql.write("""
+DETACH_FROM_INVALID_KEY: Final = Sql.write("""
     UPDATE mqlite_workers SET key_id = NULL
      WHERE worker_id = ?1 AND EXISTS (
         SELECT 1 FROM mqlite_keys AS k
@@ -61,7 +70,9 @@ DISOWN: Final = Sql.write("""
 """)
 """Detaches a worker from its access key, if that key is revoked or has expired by the time `?2`. An
 `expires_at` of 0 means that the key never expires."""
-SET_COUNTED: Final = Sql.write("UPDATE mqlite_workers SET counted = ? WHERE worker_id = ?")
+SET_LAST_COUNTED_BATCH: Final = Sql.write(
+    "UPDATE mqlite_workers SET counted = ? WHERE worker_id = ?"
+)
 """Stores the number of the last batch of samples that was added for a worker. A sample is the
 worker's statistics for one task."""
 SELECT_WORKERS: Final = Sql.no_lock("""
@@ -85,7 +96,7 @@ def heartbeat(
     draining: bool,
     stopped: bool,
     key_id: str = "",
-) -> Steps[HeartbeatReply]:
+) -> OperationSteps[HeartbeatReply]:
     """Stores a worker's report, and adds its samples unless this `batch` was added before. A
     stopped worker's row is kept for a while, so that a retried heartbeat is still recognized.
 
@@ -100,46 +111,46 @@ def heartbeat(
         raise MessageTooLarge(
             f"{len(samples)} samples in a heartbeat, the limit is {2 * MAX_TASKS}"
         )
-    yield REPEATABLE
-    now: int = yield NOW
+    yield MARK_SAFE_TO_RETRY
+    now: int = yield GET_TIME
     # `sent_at` and the jobs' start times come from the worker's clock, so convert them to ours.
     clock_skew = sent_at - now if sent_at else 0
     running = [
         replace(job, started_at_ms=min(max(job.started_at_ms - clock_skew, 0), now))
-        for job in worker.running[:MAX_RUNNING]
+        for job in worker.running[:MAX_RUNNING_JOBS_PER_HEARTBEAT]
     ]
     # `json.dumps` writes only ASCII, which every database encoding can store.
     report = json.dumps(msgspec.to_builtins(replace(worker, running=running)))
     if len(report) > _MAX_REPORT_BYTES:
         raise MessageTooLarge(f"the report of a worker must be at most {_MAX_REPORT_BYTES} bytes")
     register = Statement(REGISTER, (worker.id, key_id, now, int(draining), int(stopped), report))
-    if not (registered := (yield register if samples else Last(register))):
+    if not (registered := (yield register if samples else FinalStatement(register))):
         # The worker belongs to another credential. Detach it if that is no longer valid, and retry.
-        yield Many(DISOWN, [(worker.id, now)])
+        yield ExecuteMany(DETACH_FROM_INVALID_KEY, [(worker.id, now)])
         if not (registered := (yield register)):
             raise PermissionDenied(
                 f"worker {worker.id!r} was registered with another credential; use a new worker id"
             )
     [(last_counted_batch, drain)] = registered
     if samples and batch > last_counted_batch:
-        yield Many(SET_COUNTED, [(batch, worker.id)])
-        yield from task_history.add(samples, now)
+        yield ExecuteMany(SET_LAST_COUNTED_BATCH, [(batch, worker.id)])
+        yield from task_history.add_samples(samples, now)
     return HeartbeatReply(now, bool(drain))
 
 
-@operation(reads=True)
-def list_workers() -> Steps[list[WorkerInfo]]:
+@operation(read_only=True)
+def list_workers() -> OperationSteps[list[WorkerInfo]]:
     """Returns the workers that have not stopped, sorted by host and process id."""
-    now: int = yield NOW
-    rows = yield Statement(SELECT_WORKERS, (now - REMOVED_AFTER_MS, MAX_WORKERS))
+    now: int = yield GET_TIME
+    rows = yield Statement(SELECT_WORKERS, (now - WORKER_REMOVED_AFTER_MS, MAX_LISTED_WORKERS))
     # While the database is locked, workers cannot write heartbeats, so none is reported as dead.
-    # `POSTPONED` is the time until which leases do not expire because of such a lock.
-    database_locked = (yield POSTPONED) > now
+    # `GET_EXPIRY_POSTPONED_UNTIL` is the time until which leases do not expire because of such a lock.
+    database_locked = (yield GET_EXPIRY_POSTPONED_UNTIL) > now
     workers = []
     for started_at, seen_at, is_draining, report_json in rows:
         state: WorkerState = "draining" if is_draining else "running"
         report = msgspec.json.decode(report_json, type=WorkerReport)
-        if now - seen_at >= DEAD_AFTER_MS and not database_locked:
+        if now - seen_at >= WORKER_DEAD_AFTER_MS and not database_locked:
             state, report.problem = "dead", ""
         workers.append(
             WorkerInfo(
@@ -155,19 +166,19 @@ def list_workers() -> Steps[list[WorkerInfo]]:
 
 
 @operation()
-def drain_worker(worker_id: str) -> Steps[None]:
+def drain_worker(worker_id: str) -> OperationSteps[None]:
     """Marks a worker to be drained; the response to its next heartbeat reports this. Raises
     InvalidArgument, NotFound."""
     check_name(worker_id, "id")
-    yield REPEATABLE
-    now: int = yield NOW
-    if not (yield Statement(DRAIN, (worker_id, now - REMOVED_AFTER_MS))):
+    yield MARK_SAFE_TO_RETRY
+    now: int = yield GET_TIME
+    if not (yield Statement(DRAIN, (worker_id, now - WORKER_REMOVED_AFTER_MS))):
         raise NotFound(f"worker {worker_id!r} does not exist")
 
 
 @operation()
-def forget_workers() -> Steps[None]:
-    """Deletes the workers that have sent no heartbeat for `REMOVED_AFTER_MS`."""
-    now: int = yield NOW
-    if rows := (yield Statement(SELECT_SILENT, (now - REMOVED_AFTER_MS,))):
-        yield Many(DELETE, rows)
+def forget_workers() -> OperationSteps[None]:
+    """Deletes the workers that have sent no heartbeat for `WORKER_REMOVED_AFTER_MS`."""
+    now: int = yield GET_TIME
+    if rows := (yield Statement(SELECT_SILENT, (now - WORKER_REMOVED_AFTER_MS,))):
+        yield ExecuteMany(DELETE, rows)

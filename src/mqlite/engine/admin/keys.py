@@ -1,10 +1,10 @@
 """Creates, lists and revokes access keys, and looks up the permissions of a token.
 
-Revoking and looking up are marked `settles=True`, although they settle no message. That lets them
+Revoking and looking up are marked `is_settlement=True`, although they settle no message. That lets them
 use the capacity that the store reserves for settlements, so a flood of sends cannot block them.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it.
+`engine/steps.py`. `FinalStatement` marks the final statement, so that the store can commit with it.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Final, Literal
 from mqlite.durations import MAX_MS
 from mqlite.engine.names import check_choice
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import NOW, Last, Row, Statement, Steps, operation
+from mqlite.engine.steps import GET_TIME, FinalStatement, OperationSteps, Row, Statement, operation
 from mqlite.errors import InvalidArgument, KeyConflict, NotFound
 from mqlite.types.keys import (
     DEFAULT_KEY_PAGE,
@@ -65,27 +65,29 @@ SET_REVOKED: Final = Sql.write("UPDATE mqlite_keys SET revoked_at = ? WHERE id =
 _ID: Final = re.compile(r"[0-9a-f]{32}")
 
 
-def digest_of(token: bytes) -> bytes:
+def hash_token(token: bytes) -> bytes:
     """Returns the digest that is stored instead of the token."""
     return hashlib.sha256(token).digest()
 
 
 @operation()
-def create(id_: str, name: str, permissions: Sequence[str], expires_at: int) -> Steps[CreatedKey]:
+def create(
+    id_: str, name: str, permissions: Sequence[str], expires_at: int
+) -> OperationSteps[CreatedKey]:
     """Creates a key with a new token. `expires_at` is in epoch milliseconds, or 0 for no expiry.
 
     Raises InvalidArgument, KeyConflict.
     """
-    check_id(id_)
+    check_key_id(id_)
     _check_name(name)
     granted = _normalize_permissions(permissions)
-    now: int = yield NOW
+    now: int = yield GET_TIME
     if not (expires_at == 0 or now < expires_at <= MAX_MS):
         hint = "; it counts milliseconds, not seconds" if now < expires_at * 1000 <= MAX_MS else ""
         raise InvalidArgument(f"expires_at_ms must be in the future, or 0 for no expiry{hint}")
     token = generate_token()
-    row = (digest_of(token.encode()), id_, name, ",".join(granted), now, expires_at)
-    if not (yield Last(Statement(INSERT_KEY, row))):
+    row = (hash_token(token.encode()), id_, name, ",".join(granted), now, expires_at)
+    if not (yield FinalStatement(Statement(INSERT_KEY, row))):
         raise KeyConflict(f"a key with the id {id_} exists; its token cannot be shown again")
     key = AccessKey(
         id=id_, name=name, permissions=granted, created_at_ms=now, expires_at_ms=expires_at
@@ -93,11 +95,11 @@ def create(id_: str, name: str, permissions: Sequence[str], expires_at: int) -> 
     return CreatedKey(key, token)
 
 
-@operation(reads=True)
-def list_page(after_id: str, limit: int, sort: str) -> Steps[KeyPage]:
+@operation(read_only=True)
+def list_page(after_id: str, limit: int, sort: str) -> OperationSteps[KeyPage]:
     """Returns a page of keys. A `limit` of 0 means the default. Raises InvalidArgument."""
     if after_id:
-        check_id(after_id, "after_id")
+        check_key_id(after_id, "after_id")
     limit = limit or DEFAULT_KEY_PAGE
     if not 1 <= limit <= MAX_KEY_PAGE:
         raise InvalidArgument(f"limit must be 1 to {MAX_KEY_PAGE}, got {limit}")
@@ -114,7 +116,7 @@ def list_page(after_id: str, limit: int, sort: str) -> Steps[KeyPage]:
     return KeyPage(keys, keys[-1].id if len(rows) > limit else "")
 
 
-def _older_than(id_: str, limit: int) -> Steps[list[Row]]:
+def _older_than(id_: str, limit: int) -> OperationSteps[list[Row]]:
     times = yield Statement(SELECT_KEY_TIMES, (id_,))
     if not times:
         raise InvalidArgument("after_id must be the id of a key when sort is created_desc")
@@ -122,26 +124,26 @@ def _older_than(id_: str, limit: int) -> Steps[list[Row]]:
     return rows
 
 
-@operation(settles=True)
-def revoke(id_: str) -> Steps[None]:
+@operation(is_settlement=True)
+def revoke(id_: str) -> OperationSteps[None]:
     """Revokes a key; revoking it again has no effect. Raises InvalidArgument, NotFound."""
-    check_id(id_)
+    check_key_id(id_)
     times = yield Statement(SELECT_KEY_TIMES, (id_,))
     if not times:
         raise NotFound(f"key {id_} does not exist")
     [(_, revoked_at)] = times
     if not revoked_at:
-        now: int = yield NOW
+        now: int = yield GET_TIME
         # The stored time is at least 1, because 0 means "not revoked".
-        yield Last(Statement(SET_REVOKED, (max(now, 1), id_)))
+        yield FinalStatement(Statement(SET_REVOKED, (max(now, 1), id_)))
 
 
-@operation(reads=True, settles=True)
-def look_up(digests: Sequence[bytes]) -> Steps[list[TokenLookup]]:
+@operation(read_only=True, is_settlement=True)
+def look_up(digests: Sequence[bytes]) -> OperationSteps[list[TokenLookup]]:
     """Looks up tokens by their digests. A key is already expired at the exact time of its
     expiry."""
     row_lists = yield tuple(Statement(SELECT_BY_DIGEST, (digest,)) for digest in digests)
-    now: int = yield NOW
+    now: int = yield GET_TIME
     return [_lookup_result(rows, now) for rows in row_lists]
 
 
@@ -157,7 +159,7 @@ def _lookup_result(rows: list[Row], now: int) -> TokenLookup:
     return id_, _parse_permissions(permissions)
 
 
-def check_id(value: str, field: str = "id") -> None:
+def check_key_id(value: str, field: str = "id") -> None:
     """Raises InvalidArgument, naming `field`, unless the value has the form of a key id."""
     if not isinstance(value, str) or not _ID.fullmatch(value):
         raise InvalidArgument(f"{field} must be 32 lower-case hexadecimal characters")

@@ -7,9 +7,9 @@ A *subscriber* is a subscription that was created through the `/v1` API. Its bac
 `<topic>/<name>`; any other subscription has the same name as its backing queue.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `REPEATABLE` lets the store rerun an operation whose commit has an unknown
-outcome. `Resolve(name)` looks up a queue or topic through the store's cache, and `Changed(name)`
-removes it from that cache. `start()` runs another operation within the current transaction.
+`engine/steps.py`. `MARK_SAFE_TO_RETRY` lets the store rerun an operation whose commit has an unknown
+outcome. `ResolveName(name)` looks up a queue or topic through the store's cache, and `CatalogChanged(name)`
+removes it from that cache. `create_steps()` runs another operation within the current transaction.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ from uuid import uuid4
 import msgspec
 
 from mqlite.engine.admin import queues
-from mqlite.engine.catalog import Queue, Topic, backing_queue, existing_topic, resolve_queue
+from mqlite.engine.catalog import Queue, Topic, require_backing_queue, require_topic, resolve_queue
 from mqlite.engine.filters import compile_or_raise
-from mqlite.engine.names import check_name, check_present
+from mqlite.engine.names import check_name, check_nonempty_text
 from mqlite.engine.schedules import schedules
 from mqlite.engine.sizes import check_text
-from mqlite.engine.state.fifo import count_sql
+from mqlite.engine.state.fifo import count_in_state_sql
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
-    NOW,
-    REPEATABLE,
-    Changed,
-    QueueById,
-    Resolve,
+    GET_TIME,
+    MARK_SAFE_TO_RETRY,
+    CatalogChanged,
+    GetQueueById,
+    OperationSteps,
+    ResolveName,
     Statement,
-    Steps,
     operation,
 )
 from mqlite.errors import InvalidArgument, NameConflict, NotFound
@@ -66,7 +66,7 @@ UPDATE_EXPR: Final = Sql.write(
 )
 DELETE_SUBSCRIPTION: Final = Sql.write("DELETE FROM mqlite_subscriptions WHERE queue_id = ?")
 COUNT_UNFINISHED: Final = Sql.no_lock(f"""
-    SELECT {count_sql("active")} + {count_sql("scheduled")} + {count_sql("deferred")}, {count_sql("locked")}
+    SELECT {count_in_state_sql("active")} + {count_in_state_sql("scheduled")} + {count_in_state_sql("deferred")}, {count_in_state_sql("locked")}
 """)
 """Counts a queue's waiting (active, scheduled or deferred) messages, and its locked ones."""
 SELECT_SUBSCRIPTIONS: Final = Sql.no_lock("""
@@ -76,7 +76,7 @@ SELECT_SUBSCRIPTIONS: Final = Sql.no_lock("""
 
 
 @operation()
-def subscribe(topic: str, name: str, expr: str = "") -> Steps[None]:
+def subscribe(topic: str, name: str, expr: str = "") -> OperationSteps[None]:
     """Creates a subscription and a backing queue of the same name, or replaces an existing
     subscription's filter.
 
@@ -88,9 +88,9 @@ def subscribe(topic: str, name: str, expr: str = "") -> Steps[None]:
         raise NameConflict("a subscription cannot have the name of its topic")
     compile_or_raise(expr)
     check_text(expr, "expr")  # Checks the length, which compiling skips for a blank filter.
-    yield REPEATABLE
+    yield MARK_SAFE_TO_RETRY
     yield from ensure_topic(topic, lasting=False)
-    queue: Queue | Topic | None = yield Resolve(name)
+    queue: Queue | Topic | None = yield ResolveName(name)
     if isinstance(queue, Topic):
         raise NameConflict(f"{name!r} is a topic")
     if queue is None:
@@ -100,16 +100,16 @@ def subscribe(topic: str, name: str, expr: str = "") -> Steps[None]:
             f"{name!r} is a queue; a subscription needs an unused name for its own queue"
         )
     yield from _attach(queue, topic, expr)
-    yield Changed(topic)
+    yield CatalogChanged(topic)
 
 
-def ensure_topic(name: str, *, lasting: bool) -> Steps[None]:
+def ensure_topic(name: str, *, lasting: bool) -> OperationSteps[None]:
     """Creates the topic if it does not exist. Raises NameConflict if a queue has this name."""
     if (yield from resolve_queue(name)) is not None:
         raise NameConflict(f"topic {name!r} already names a queue or subscription")
-    now: int = yield NOW
+    now: int = yield GET_TIME
     yield Statement(INSERT_TOPIC, (str(uuid4()), name, lasting, now))
-    yield Changed(name)
+    yield CatalogChanged(name)
 
 
 def _check_subscription_limit(topic: Topic, additional: int) -> None:
@@ -120,24 +120,24 @@ def _check_subscription_limit(topic: Topic, additional: int) -> None:
         )
 
 
-def _new_queue(name: str, config: QueueConfig) -> Steps[Queue]:
+def _new_queue(name: str, config: QueueConfig) -> OperationSteps[Queue]:
     yield from queues.insert_queue(name, "subscription", config)
-    queue: Queue = yield Resolve(name)
+    queue: Queue = yield ResolveName(name)
     return queue
 
 
-def _attach(queue: Queue, topic: str, expr: str) -> Steps[None]:
+def _attach(queue: Queue, topic: str, expr: str) -> OperationSteps[None]:
     """Subscribes the backing queue to the topic, or updates its filter if it is already subscribed.
     Raises NameConflict if it belongs to another topic."""
-    now: int = yield NOW
+    now: int = yield GET_TIME
     owner_rows = yield Statement(SELECT_TOPIC_OF, (queue.id,))
     if not owner_rows:
-        stored_topic = yield from existing_topic(topic)
+        stored_topic = yield from require_topic(topic)
         if queue.name in [subscription.name for subscription in stored_topic.subscriptions]:
             raise NameConflict(f"topic {topic!r} already has a subscription {queue.name!r}")
         _check_subscription_limit(stored_topic, 1)
         yield Statement(INSERT_SUBSCRIPTION, (queue.id, topic, queue.name, expr, now, now))
-        yield Changed(queue.name)
+        yield CatalogChanged(queue.name)
     elif owner_rows[0][0] != topic:
         raise NameConflict(f"{queue.name!r} is a subscription of topic {owner_rows[0][0]!r}")
     else:
@@ -145,7 +145,9 @@ def _attach(queue: Queue, topic: str, expr: str) -> Steps[None]:
 
 
 @operation()
-def unsubscribe(topic: str, name: str, expected: str, discard_messages: bool) -> Steps[None]:
+def unsubscribe(
+    topic: str, name: str, expected: str, discard_messages: bool
+) -> OperationSteps[None]:
     """Removes the backing queue `name` and its subscription, if the queue's generation is still the
     `expected` one. The generation is the queue's id as a string, which changes if the queue is
     deleted and created again. A topic that is not `lasting` is deleted with its last subscription.
@@ -153,16 +155,16 @@ def unsubscribe(topic: str, name: str, expected: str, discard_messages: bool) ->
     Raises InvalidArgument, NotFound, QueueChanged, QueueNotEmpty.
     """
     queue = yield from _subscribed_queue(topic, name)
-    yield from queues.check_and_discard(queue, expected, discard_messages)
+    yield from queues.check_and_mark_deleted(queue, expected, discard_messages)
     yield Statement(DELETE_SUBSCRIPTION, (queue.id,))
     yield Statement(DELETE_UNUSED_TOPIC, (topic,))
-    yield Changed(topic)
+    yield CatalogChanged(topic)
 
 
-def _subscribed_queue(topic: str, name: str) -> Steps[Queue]:
+def _subscribed_queue(topic: str, name: str) -> OperationSteps[Queue]:
     """Returns the backing queue of this name. Raises NotFound unless it belongs to the topic."""
-    check_present(topic, "topic")
-    check_present(name, "name")
+    check_nonempty_text(topic, "topic")
+    check_nonempty_text(name, "name")
     queue = yield from resolve_queue(name)
     owner = (yield Statement(SELECT_TOPIC_OF, (queue.id,))) if queue else []
     if queue is None or not owner or owner[0][0] != topic:
@@ -170,36 +172,38 @@ def _subscribed_queue(topic: str, name: str) -> Steps[Queue]:
     return queue
 
 
-@operation(reads=True)
-def list_subscriptions() -> Steps[list[SubscriptionInfo]]:
+@operation(read_only=True)
+def list_subscriptions() -> OperationSteps[list[SubscriptionInfo]]:
     """Returns all subscriptions, named after their backing queues, sorted by topic and name."""
     rows = yield Statement(SELECT_SUBSCRIPTIONS)
     return [SubscriptionInfo(topic=row[0], name=row[1], expr=row[2]) for row in rows]
 
 
 @operation()
-def create_topic(name: str) -> Steps[None]:
+def create_topic(name: str) -> OperationSteps[None]:
     """Creates a topic that exists until it is deleted, or marks an existing topic as `lasting`.
     Raises InvalidArgument, NameConflict."""
     check_name(name)
-    yield REPEATABLE
+    yield MARK_SAFE_TO_RETRY
     yield from ensure_topic(name, lasting=True)
 
 
 @operation()
-def create_with_subscribers(name: str, subscribers: Mapping[str, QueueConfig]) -> Steps[Topic]:
+def create_with_subscribers(
+    name: str, subscribers: Mapping[str, QueueConfig]
+) -> OperationSteps[Topic]:
     """Creates a new topic with subscribers. Raises NameConflict, and then creates nothing."""
-    if (yield Resolve(name)) is not None:
+    if (yield ResolveName(name)) is not None:
         raise NameConflict(f"the name {name!r} is taken")
     yield from ensure_topic(name, lasting=True)
     yield from _add_subscribers(name, subscribers)
-    return (yield from existing_topic(name))
+    return (yield from require_topic(name))
 
 
 @operation()
-def add_subscribers(topic: str, subscribers: Mapping[str, QueueConfig]) -> Steps[None]:
+def add_subscribers(topic: str, subscribers: Mapping[str, QueueConfig]) -> OperationSteps[None]:
     """Adds new subscribers to a topic. Raises NotFound or NameConflict, and then adds none."""
-    stored_topic = yield from existing_topic(topic)
+    stored_topic = yield from require_topic(topic)
     existing_names = {
         subscription.name for subscription in stored_topic.subscriptions
     } & subscribers.keys()
@@ -209,63 +213,63 @@ def add_subscribers(topic: str, subscribers: Mapping[str, QueueConfig]) -> Steps
 
 
 @operation()
-def configure(topic: str, name: str, settings: Mapping[str, Any]) -> Steps[None]:
+def configure(topic: str, name: str, settings: Mapping[str, Any]) -> OperationSteps[None]:
     """Changes the given settings of a subscription's backing queue, and keeps the others. Raises
     NotFound."""
-    queue = yield from backing_queue(topic, name)
-    yield from queues.update(queue, msgspec.structs.replace(queue.config, **settings))
+    queue = yield from require_backing_queue(topic, name)
+    yield from queues.update_settings(queue, msgspec.structs.replace(queue.config, **settings))
 
 
-def _add_subscribers(topic: str, subscribers: Mapping[str, QueueConfig]) -> Steps[None]:
+def _add_subscribers(topic: str, subscribers: Mapping[str, QueueConfig]) -> OperationSteps[None]:
     """Adds subscriptions whose backing queues are named `<topic>/<name>`."""
-    _check_subscription_limit((yield from existing_topic(topic)), len(subscribers))
-    now: int = yield NOW
+    _check_subscription_limit((yield from require_topic(topic)), len(subscribers))
+    now: int = yield GET_TIME
     for name, config in subscribers.items():
         queue_name = f"{topic}/{name}"
-        if (yield Resolve(queue_name)) is not None:
+        if (yield ResolveName(queue_name)) is not None:
             raise NameConflict(f"the name {queue_name!r} is taken")
         queue = yield from _new_queue(queue_name, config)
         yield Statement(INSERT_SUBSCRIPTION, (queue.id, topic, name, "", now, now))
-        yield Changed(queue_name)
-    yield Changed(topic)
+        yield CatalogChanged(queue_name)
+    yield CatalogChanged(topic)
 
 
 @operation()
-def discard_subscription(topic: str, name: str) -> Steps[None]:
+def discard_subscription(topic: str, name: str) -> OperationSteps[None]:
     """Removes a subscription with all its messages. Raises NotFound."""
-    queue = yield from backing_queue(topic, name)
-    yield from queues.discard(queue)
+    queue = yield from require_backing_queue(topic, name)
+    yield from queues.mark_deleted(queue)
     yield Statement(DELETE_SUBSCRIPTION, (queue.id,))
     yield Statement(DELETE_UNUSED_TOPIC, (topic,))
-    yield Changed(topic)
+    yield CatalogChanged(topic)
 
 
 @operation()
-def delete_topic(name: str) -> Steps[None]:
+def delete_topic(name: str) -> OperationSteps[None]:
     """Removes a topic with its subscriptions and all their messages. Raises NotFound."""
-    topic = yield from existing_topic(name)
+    topic = yield from require_topic(name)
     for subscription in topic.subscriptions:
-        yield from queues.discard((yield QueueById(subscription.queue_id)))
+        yield from queues.mark_deleted((yield GetQueueById(subscription.queue_id)))
         yield Statement(DELETE_SUBSCRIPTION, (subscription.queue_id,))
     yield Statement(DELETE_TOPIC, (name,))
-    yield from schedules.forget(name)
-    yield Changed(name)
+    yield from schedules.delete_schedules_of_target(name)
+    yield CatalogChanged(name)
 
 
 @operation()
-def set_topic_paused(name: str, paused: bool) -> Steps[None]:
+def set_topic_paused(name: str, paused: bool) -> OperationSteps[None]:
     """Pauses or resumes delivery from all subscriptions of a topic. Each subscription's own pause
     flag is unchanged. Raises NotFound."""
-    yield REPEATABLE
-    topic = yield from existing_topic(name)
+    yield MARK_SAFE_TO_RETRY
+    topic = yield from require_topic(name)
     yield Statement(SET_TOPIC_PAUSED, (paused, name))
-    yield Changed(name)
+    yield CatalogChanged(name)
     for subscription in topic.subscriptions:
-        yield from queues.announce_pause((yield QueueById(subscription.queue_id)), paused)
+        yield from queues.announce_pause((yield GetQueueById(subscription.queue_id)), paused)
 
 
-@operation(reads=True)
-def list_topics(after: str = "", limit: int = -1) -> Steps[list[TopicInfo]]:
+@operation(read_only=True)
+def list_topics(after: str = "", limit: int = -1) -> OperationSteps[list[TopicInfo]]:
     """Returns the topics whose names sort after `after`, ordered by the bytes of their names. A
     `limit` of -1 means all."""
     rows = yield Statement(SELECT_TOPICS, (after, limit))
@@ -276,28 +280,28 @@ def list_topics(after: str = "", limit: int = -1) -> Steps[list[TopicInfo]]:
 
 
 @operation()
-def set_subscription_paused(topic: str, name: str, paused: bool) -> Steps[None]:
+def set_subscription_paused(topic: str, name: str, paused: bool) -> OperationSteps[None]:
     """Pauses or resumes delivery from one subscription. Raises NotFound."""
-    queue = yield from backing_queue(topic, name)
-    yield from queues.set_paused(queue.name, paused).start()
+    queue = yield from require_backing_queue(topic, name)
+    yield from queues.set_paused(queue.name, paused).create_steps()
 
 
-@operation(reads=True)
-def get_subscription(topic: str, subscription: str) -> Steps[tuple[Queue, int, int]]:
+@operation(read_only=True)
+def get_subscription(topic: str, subscription: str) -> OperationSteps[tuple[Queue, int, int]]:
     """Returns a subscription's backing queue, and its numbers of waiting and of locked messages.
     Raises NotFound."""
-    queue = yield from backing_queue(topic, subscription)
+    queue = yield from require_backing_queue(topic, subscription)
     [(waiting, locked)] = yield Statement(COUNT_UNFINISHED, (queue.id,))
     return queue, waiting, locked
 
 
-@operation(reads=True)
+@operation(read_only=True)
 def list_subscriptions_of(
     topic: str, after: str, limit: int
-) -> Steps[list[tuple[str, int, int, int]]]:
+) -> OperationSteps[list[tuple[str, int, int, int]]]:
     """Returns a page of a topic's subscriptions whose names sort after `after`. Each is a tuple of
     name, queue id, waiting messages and locked messages. Raises NotFound."""
-    stored_topic = yield from existing_topic(topic)
+    stored_topic = yield from require_topic(topic)
     page = []
     for each in [each for each in stored_topic.subscriptions if each.name > after][:limit]:
         [(waiting, locked)] = yield Statement(COUNT_UNFINISHED, (each.queue_id,))

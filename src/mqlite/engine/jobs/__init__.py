@@ -2,10 +2,10 @@
 
 from typing import TYPE_CHECKING
 
-from mqlite.runtime.lazy_imports import defer
+from mqlite.runtime.lazy_imports import defer_submodules
 
 if not TYPE_CHECKING:
-    __getattr__ = defer(
+    __getattr__ = defer_submodules(
         __name__,
         "checkpoints",
         "job_arguments",

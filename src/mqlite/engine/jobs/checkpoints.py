@@ -11,7 +11,7 @@ starts waits, and `state/waits.py` ends them. A checkpoint is `fatal` if it made
 fail; a retry may then reset or replace it.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py` (its `Steps` type is unrelated to a job's steps). In SQL, no-ops such as `+ 0`
+`engine/steps.py` (its `OperationSteps` type is unrelated to a job's steps). In SQL, no-ops such as `+ 0`
 keep the planner from choosing a worse index.
 """
 
@@ -23,28 +23,28 @@ from typing import Final
 
 import msgspec
 
-from mqlite.engine.catalog import existing_queue
+from mqlite.engine.catalog import require_queue
 from mqlite.engine.jobs import job_tracking
 from mqlite.engine.messages import settle
 from mqlite.engine.names import check_choice, check_name, check_range
 from mqlite.engine.state import follow_ups, job_state, waits
-from mqlite.engine.state.failure_history import SMALL_BYTES
+from mqlite.engine.state.failure_history import MAX_BYTES_ON_FULL_DISK
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
-    IN_CALLER,
-    NOW,
-    REPEATABLE,
-    HasSpace,
-    Last,
-    Many,
+    GET_TIME,
+    IN_APP_TRANSACTION,
+    MARK_SAFE_TO_RETRY,
+    ExecuteMany,
+    FinalStatement,
+    HasDiskSpace,
+    OperationSteps,
     Row,
     Statement,
-    Steps,
     operation,
 )
 from mqlite.errors import InvalidArgument, MessageTooLarge, Unavailable
 from mqlite.types.job_steps import MAX_STEPS, ChildPage, JobStep, StepPage
-from mqlite.types.jobs import MAX_ENQUEUE, MAX_LISTED, Job
+from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE, MAX_JOBS_PER_PAGE, Job
 
 _PAGE_BYTES: Final = 2 * 1024 * 1024
 _SAVED_STATES: Final = {
@@ -57,10 +57,12 @@ _SAVED_STATES: Final = {
 """The state that `save` stores for each kind of checkpoint. A worker saves the kind "wait" only to
 record a timeout, and "gather" only to record a failure."""
 
-_SELECT_LEASED: Final = f"SELECT job_id, expires_at, {{}} FROM mqlite_messages WHERE {settle.FENCE}"
-"""Selects a message's job id and expiry time, if the worker still holds its lease (`settle.FENCE`).
+_SELECT_LEASED: Final = (
+    f"SELECT job_id, expires_at, {{}} FROM mqlite_messages WHERE {settle.HOLDS_LIVE_LEASE}"
+)
+"""Selects a message's job id and expiry time, if the worker still holds its lease (`settle.HOLDS_LIVE_LEASE`).
 No code reads the third column; it only lets `CHECK_LEASED` call `set_config`."""
-LOCK_LEASED: Final = Sql.keep(_SELECT_LEASED.format("0"))
+LOCK_LEASED: Final = Sql.for_key_share(_SELECT_LEASED.format("0"))
 """Checks the lease. Its row lock allows renewals, but stops the message from being claimed again
 before the commit."""
 CHECK_LEASED: Final = Sql.no_lock(
@@ -87,9 +89,9 @@ because a sender may just have replaced it.
 SAVE: Final = Sql.write(_SAVE.format("VALUES (?, ?, ?, ?, ?, ?, ?)"))
 _ROW_IF_LEASED: Final = f"""
     SELECT ?, ?, ?, ?, ?, ?, job_id FROM mqlite_messages
-     WHERE {settle.FENCE} AND expires_at = 0 AND job_id <> ''
+     WHERE {settle.HOLDS_LIVE_LEASE} AND expires_at = 0 AND job_id <> ''
 """
-SAVE_IF_HELD: Final = Sql.write(
+SAVE_IF_LEASED: Final = Sql.write(
     _SAVE.format(_ROW_IF_LEASED),
     postgres=_SAVE.format(
         f"{_ROW_IF_LEASED} AND set_config('lock_timeout', '50', true) = '50ms' FOR KEY SHARE SKIP LOCKED"
@@ -115,7 +117,7 @@ SELECT_SIGNAL: Final = Sql.no_lock(
 COUNT_SIGNALS: Final = Sql.no_lock(
     "SELECT count(*) FROM mqlite_checkpoints WHERE job_id = ? AND kind = 'signal'"
 )
-SELECT_JOB: Final = Sql.no_lock("""
+SELECT_WAIT_AND_ANY_CHECKPOINT: Final = Sql.no_lock("""
     SELECT CASE WHEN forget_at = 0 THEN parked_in ELSE 0 END,
            (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = j.job_id LIMIT 1)
       FROM mqlite_jobs AS j WHERE job_id = ?
@@ -132,7 +134,7 @@ SELECT_SIZES: Final = Sql.no_lock(_SIZES.format(""))
 SELECT_NAMED_SIZES: Final = Sql.no_lock(_SIZES.format("AND name = ?"))
 SELECT_STEPS: Final = Sql.no_lock(f"""
     SELECT c.id, c.kind, c.name,
-           CASE WHEN c.state = 'waiting' AND {waits.IS_OVER} THEN 'completed' ELSE c.state END,
+           CASE WHEN c.state = 'waiting' AND {waits.WAIT_IS_OVER_SQL} THEN 'completed' ELSE c.state END,
            c.saved_at, c.due_at, c.children, c.fatal, c.value
       FROM mqlite_checkpoints AS c WHERE c.id IN (SELECT value FROM json_each(?))
 """)
@@ -145,72 +147,72 @@ SELECT_CHILD_SIZES: Final = Sql.no_lock("""
      WHERE d.job_id = ? AND d.place >= ? AND d.place < ? ORDER BY d.place LIMIT ?
 """)
 """Selects the sequence number, result size and `place` of a gather's children. Each child has a row
-in `mqlite_dependencies`, whose `place` is `waits.first_place` plus the child's index."""
+in `mqlite_dependencies`, whose `place` is `waits.first_child_place` plus the child's index."""
 SELECT_CHILDREN: Final = Sql.no_lock(f"""
-    SELECT j.seq, j.result, {job_tracking.COLUMNS} FROM {job_tracking.JOBS}
+    SELECT j.seq, j.result, {job_tracking.JOB_COLUMNS} FROM {job_tracking.JOBS_WITH_MESSAGES}
      WHERE j.seq IN (SELECT value FROM json_each(?))
 """)
 
 
-def not_a_job(seq: int) -> InvalidArgument:
+def not_a_job_error(seq: int) -> InvalidArgument:
     return InvalidArgument(f"message {seq} is no job, so it has no steps; enqueue it instead")
 
 
-@operation(settles=True, brief=True)
+@operation(is_settlement=True, is_quick=True)
 def save(
     queue_name: str, seq: int, token: str, kind: str, name: str, value: bytes | None, fatal: bool
-) -> Steps[bool]:
+) -> OperationSteps[bool]:
     """Stores a checkpoint on behalf of the holder of the job's lease, and clears the job's time to
     live. Returns False if this step was already stored. Raises InvalidArgument, NotFound,
     LockLost."""
     check_choice("kind", kind, (*_SAVED_STATES,))
     check_name(name)
-    queue = yield from existing_queue(queue_name)
-    now: int = yield NOW
-    if value and len(value) > SMALL_BYTES and not (yield HasSpace(len(value))):
+    queue = yield from require_queue(queue_name)
+    now: int = yield GET_TIME
+    if value and len(value) > MAX_BYTES_ON_FULL_DISK and not (yield HasDiskSpace(len(value))):
         raise Unavailable("the disk is full; the step cannot be stored", reason="disk_full")
     row, lease = (
         (kind, name, _SAVED_STATES[kind], now, int(fatal), value),
         (seq, queue.id, token, now),
     )
     # This is true inside an application's own PostgreSQL transaction; see `CHECK_LEASED`.
-    in_app_transaction = yield IN_CALLER
+    in_app_transaction = yield IN_APP_TRANSACTION
     # Try the fast path. It stores nothing if the lease is lost or the step exists. It also stores
     # nothing if another transaction has locked the message, or if the message has a time to live or
-    # no job. `Last` lets the store commit with the statement.
-    if not in_app_transaction and (yield Last(Statement(SAVE_IF_HELD, (*row, *lease)))):
+    # no job. `FinalStatement` lets the store commit with the statement.
+    if not in_app_transaction and (yield FinalStatement(Statement(SAVE_IF_LEASED, (*row, *lease)))):
         return True
     if not (
         message_rows := (
             yield Statement(CHECK_LEASED if in_app_transaction else LOCK_LEASED, lease)
         )
     ):
-        raise settle.lock_lost(seq)
+        raise settle.lock_lost_error(seq)
     [(job_id, expires_at, _)] = message_rows
     if not job_id:
-        raise not_a_job(seq)
+        raise not_a_job_error(seq)
     stored = yield Statement(SAVE, (*row, job_id))
     # Clear the time to live. That update locks the message, so an application's transaction leaves
     # it to a follow-up, which runs after the commit.
     if expires_at and in_app_transaction:
         yield from follow_ups.record("waits", [job_id])
     elif expires_at:
-        yield Many(waits.CLEAR_TTL, [(json.dumps([seq]),)])
+        yield ExecuteMany(waits.CLEAR_TTL, [(json.dumps([seq]),)])
     return bool(stored)
 
 
 @operation()
-def signal(job_id: str, name: str, value: bytes | None, call_id: int) -> Steps[Job]:
+def signal(job_id: str, name: str, value: bytes | None, call_id: int) -> OperationSteps[Job]:
     """Stores a signal, and wakes the job if it is waiting for it. The signal is also stored for a
     failed or canceled job, because a retry may run that job again. Raises InvalidArgument,
     NotFound, MessageTooLarge. `call_id` identifies the request, so that its retry is not reported
     as a duplicate."""
     check_name(job_id, "id")
     check_name(name)
-    yield REPEATABLE  # the store may rerun this if the outcome of its commit is unknown
-    if (job := (yield from job_tracking.find([job_id])).get(job_id)) is None:
-        raise job_tracking.no_job(job_id)
-    now: int = yield NOW
+    yield MARK_SAFE_TO_RETRY  # the store may rerun this if the outcome of its commit is unknown
+    if (job := (yield from job_tracking.find_jobs([job_id])).get(job_id)) is None:
+        raise job_tracking.job_not_found_error(job_id)
+    now: int = yield GET_TIME
     row = (job_id, name, now, call_id, value)
     if job.state == "completed" or not (
         (yield Statement(INSERT_SIGNAL, row)) or (yield Statement(REPLACE_SIGNAL, row))
@@ -225,22 +227,24 @@ def signal(job_id: str, name: str, value: bytes | None, call_id: int) -> Steps[J
     [(signal_count,)] = yield Statement(COUNT_SIGNALS, (job_id,))
     if signal_count > MAX_STEPS:
         raise MessageTooLarge(f"job {job_id!r} already has {MAX_STEPS} signals, which is the limit")
-    if (yield from job_state.wake([job_id])):
-        return (yield from job_tracking.find([job_id]))[job_id]
+    if (yield from job_state.resume_parked_jobs([job_id])):
+        return (yield from job_tracking.find_jobs([job_id]))[job_id]
     return job
 
 
-@operation(reads=True)
-def list_steps(job_id: str, name: str, after: int, limit: int) -> Steps[StepPage]:
+@operation(read_only=True)
+def list_steps(job_id: str, name: str, after: int, limit: int) -> OperationSteps[StepPage]:
     """Returns a page of a job's checkpoints of all kinds, which the API calls steps, and the wait
     in which the job is parked. Raises InvalidArgument, NotFound."""
     check_name(job_id, "id")
     if name:
         check_name(name)
-    if not (job_rows := (yield Last(Statement(SELECT_JOB, (job_id,))))):
-        raise job_tracking.no_job(job_id)
+    if not (
+        job_rows := (yield FinalStatement(Statement(SELECT_WAIT_AND_ANY_CHECKPOINT, (job_id,))))
+    ):
+        raise job_tracking.job_not_found_error(job_id)
     [(parked_in, any_checkpoint)] = job_rows
-    now: int = yield NOW
+    now: int = yield GET_TIME
     if any_checkpoint is None:
         return StepPage(now_ms=now)
     limit = _page_size(limit)
@@ -281,19 +285,19 @@ def _step_from_row(row: Row, parked_in: int, now: int) -> JobStep:
     )
 
 
-@operation(reads=True)
-def list_children(job_id: str, name: str, offset: int, limit: int) -> Steps[ChildPage]:
+@operation(read_only=True)
+def list_children(job_id: str, name: str, offset: int, limit: int) -> OperationSteps[ChildPage]:
     """Returns a page of the child jobs of the gather called `name`, as far as they are still
     retained. Raises InvalidArgument, NotFound."""
     check_name(job_id, "id")
     check_name(name)
-    check_range("offset", offset, 0, MAX_ENQUEUE)
+    check_range("offset", offset, 0, MAX_JOBS_PER_ENQUEUE)
     if not (gathers := (yield Statement(SELECT_GATHER, (job_id, name)))):
-        if not (yield Statement(SELECT_JOB, (job_id,))):
-            raise job_tracking.no_job(job_id)
+        if not (yield Statement(SELECT_WAIT_AND_ANY_CHECKPOINT, (job_id,))):
+            raise job_tracking.job_not_found_error(job_id)
         return ChildPage()
     [(gather_id, child_count)] = gathers
-    first_place, limit = waits.first_place(gather_id), _page_size(limit)
+    first_place, limit = waits.first_child_place(gather_id), _page_size(limit)
     sizes = yield Statement(
         SELECT_CHILD_SIZES, (job_id, first_place + offset, first_place + child_count, limit + 1)
     )
@@ -309,7 +313,7 @@ def list_children(job_id: str, name: str, offset: int, limit: int) -> Steps[Chil
 
 
 def _page_size(limit: int) -> int:
-    return min(limit, MAX_LISTED) if limit > 0 else MAX_LISTED
+    return min(limit, MAX_JOBS_PER_PAGE) if limit > 0 else MAX_JOBS_PER_PAGE
 
 
 def _ids_on_page(sizes: Sequence[Row], limit: int) -> list[int]:

@@ -18,28 +18,28 @@ from typing import Final
 
 from mqlite.engine.state import job_state
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import Statement, Steps
+from mqlite.engine.steps import OperationSteps, Statement
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES, Job
 
-READ_BYTES: Final = 32 * 1024 * 1024
+MAX_BYTES_PER_LISTING: Final = 32 * 1024 * 1024
 """The most bytes that one listing or search reads. Whole bodies count, because SQLite loads a whole
 body even to return its beginning."""
 
-STORED_ARGUMENTS: Final = """
+STORED_ARGUMENTS_SQL: Final = """
     CASE WHEN j.keep_arguments = 1 THEN coalesce(j.arguments, {}) END
-""".format(job_state.ARGUMENTS.format("j"))
+""".format(job_state.JOB_ARGUMENTS_SQL.format("j"))
 """SQL for the beginning of the arguments of the job `j`; NULL if the job does not keep them."""
-BYTES_READ: Final = """
+READ_SIZE_SQL: Final = """
     CASE WHEN j.keep_arguments = 1 THEN coalesce(length(j.arguments), m.body_size, 0) ELSE 0 END
 """
-"""SQL for the number of bytes that `STORED_ARGUMENTS` reads. It needs the job's message as `m`."""
+"""SQL for the number of bytes that `STORED_ARGUMENTS_SQL` reads. It needs the job's message as `m`."""
 SELECT_ARGUMENTS: Final = Sql.no_lock(
-    f"SELECT j.seq, {STORED_ARGUMENTS} FROM mqlite_jobs AS j WHERE j.seq IN (SELECT value FROM json_each(?))"
+    f"SELECT j.seq, {STORED_ARGUMENTS_SQL} FROM mqlite_jobs AS j WHERE j.seq IN (SELECT value FROM json_each(?))"
 )
 
 
-def fill(job: Job, stored: bytes | None) -> None:
-    """Sets the job's `arguments` from a value of `STORED_ARGUMENTS`."""
+def set_arguments(job: Job, stored: bytes | None) -> None:
+    """Sets the job's `arguments` from a value of `STORED_ARGUMENTS_SQL`."""
     if stored:
         job.arguments_cut = len(stored) > MAX_ARGUMENT_BYTES
         # The cut may fall inside a character. Passing False for the decoder's third parameter,
@@ -49,14 +49,14 @@ def fill(job: Job, stored: bytes | None) -> None:
         )
 
 
-def read(jobs: Sequence[Job]) -> Steps[None]:
+def load_arguments(jobs: Sequence[Job]) -> OperationSteps[None]:
     """Loads the `arguments` of these jobs."""
     if by_seq := {job.seq_number: job for job in jobs}:
         for seq, stored in (yield Statement(SELECT_ARGUMENTS, (json.dumps([*by_seq]),))):
-            fill(by_seq[seq], stored)
+            set_arguments(by_seq[seq], stored)
 
 
-def contain(job: Job, text: str) -> bool:
+def arguments_contain(job: Job, text: str) -> bool:
     """Whether the job's arguments contain the text, plain or JSON-escaped, ignoring case."""
     arguments = job.arguments
     if not text.isascii():

@@ -8,9 +8,9 @@ To *redrive* a failed job is to make its dead letter active again; a *retry* als
 steps. A job's *phase* is its own state, such as "blocked" or "failed". A job and its message share
 one sequence number, `seq`.
 
-A generator of type `Steps` (unrelated to the steps above) yields SQL to the store, which runs it
-and sends back the rows; see `engine/steps.py`. A `Plan` yields whole operations instead, each of
-which is one transaction. `start()` runs another operation within the current transaction.
+A generator of type `OperationSteps` (unrelated to the steps above) yields SQL to the store, which runs it
+and sends back the rows; see `engine/steps.py`. A `TransactionPlan` yields whole operations instead, each of
+which is one transaction. `create_steps()` runs another operation within the current transaction.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from mqlite.engine import columns
 from mqlite.engine.catalog import Queue
 from mqlite.engine.jobs import job_enqueueing, job_tracking, parking, unique_jobs
 from mqlite.engine.messages import deadletters, dependents
-from mqlite.engine.messages.dependents import CanceledStep, Dependents
+from mqlite.engine.messages.dependents import CanceledDependent, RestoreOutcome
 from mqlite.engine.names import check_name
 from mqlite.engine.state import (
     canceled_steps,
@@ -36,19 +36,19 @@ from mqlite.engine.state import (
 )
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
-    ACTIVATION_DUE,
-    NOW,
-    Due,
-    Event,
-    Many,
-    Plan,
-    QueueById,
+    GET_TIME,
+    SCHEDULED_MESSAGE_DUE,
+    CountMessageEvent,
+    ExecuteMany,
+    GetQueueById,
+    OperationSteps,
     Statement,
-    Steps,
+    TransactionPlan,
+    WorkDue,
     operation,
 )
 from mqlite.errors import InvalidArgument, NotFound
-from mqlite.types.jobs import MAX_LISTED, Job
+from mqlite.types.jobs import MAX_JOBS_PER_PAGE, Job
 
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 
@@ -58,7 +58,7 @@ SELECT_FORMER_KEYS: Final = Sql.no_lock(f"""
      WHERE {_SEQ_IN_LIST} AND former_key <> '' AND debounce_key = ''
 """)
 """Selects the unique keys that these jobs gave up when they ended, except for debounced jobs."""
-SELECT_HOLDER: Final = Sql.no_lock(
+SELECT_UNIQUE_KEY_HOLDER: Final = Sql.no_lock(
     "SELECT seq FROM mqlite_jobs WHERE queue_id = ?1 AND unique_key = ?2 AND unique_key <> ''"
 )
 """Selects the job that holds a unique key now."""
@@ -97,10 +97,10 @@ RESTORE_JOBS: Final = Sql.write(f"""
      WHERE {_SEQ_IN_LIST}
 """)
 """Makes canceled steps unfinished again. A restored job first waits for all its predecessors.
-`job_state.recount` then subtracts those that have ended."""
+`job_state.recount_predecessors` then subtracts those that have ended."""
 
 
-def retry_job(job_id: str) -> Plan[Job]:
+def retry_job(job_id: str) -> TransactionPlan[Job]:
     """Retries a failed job, or restores a canceled step whose predecessors were redriven. Raises
     InvalidArgument for any other job, and NotFound."""
     check_name(job_id, "id")
@@ -109,36 +109,38 @@ def retry_job(job_id: str) -> Plan[Job]:
     return job
 
 
-@operation(optimistic=True)
-def settle_follow_ups() -> Steps[None]:
+@operation(try_without_write_lock=True)
+def settle_follow_ups() -> OperationSteps[None]:
     """Runs pending follow-ups: work that earlier transactions recorded, to be run after their
     commit. This must precede a retry, because that work can cancel steps or merge workflows (sets
     of linked jobs). If another process is running them, this waits for it."""
-    yield from follow_up_runner.run_due(waits=True).start()
+    yield from follow_up_runner.run_due(wait_for_lock=True).create_steps()
 
 
 @operation()
-def _retry_job(job_id: str) -> Steps[Job]:
+def _retry_job(job_id: str) -> OperationSteps[Job]:
     if not (rows := (yield Statement(SELECT_JOB, (job_id,)))):
-        raise job_tracking.no_job(job_id)
+        raise job_tracking.job_not_found_error(job_id)
     [(seq, phase, queue_id)] = rows
     outcome = None
     if phase == "failed":
-        if successor := (yield from superseded.successors([seq])).get(job_id):
+        if successor := (yield from superseded.find_successor_ids([seq])).get(job_id):
             raise InvalidArgument(
                 f"job {job_id!r} cannot be retried: job {successor!r}, a later call with its"
                 " debounce key, has replaced it"
             )
-        queue: Queue | None = yield QueueById(queue_id)
-        if queue is not None and (yield from deadletters.revive(queue, [seq])):  # redrives the job
-            outcome = yield from resume({job_id: seq})
+        queue: Queue | None = yield GetQueueById(queue_id)
+        if queue is not None and (
+            yield from deadletters.redrive_messages(queue, [seq])
+        ):  # redrives the job
+            outcome = yield from restore_dependents_and_waits({job_id: seq})
     elif phase == "canceled":
-        outcome = yield from resume({job_id: seq})
-    job = yield from job_tracking.get_job(job_id).start()
+        outcome = yield from restore_dependents_and_waits({job_id: seq})
+    job = yield from job_tracking.get_job(job_id).create_steps()
     if outcome is None or job.state == "canceled":
         raise _refusal(job)
-    job.restored = [id_ for id_ in outcome.restored if id_ != job_id][:MAX_LISTED]
-    job.still_canceled = outcome.still_canceled[:MAX_LISTED]
+    job.restored = [id_ for id_ in outcome.restored if id_ != job_id][:MAX_JOBS_PER_PAGE]
+    job.still_canceled = outcome.still_canceled[:MAX_JOBS_PER_PAGE]
     return job
 
 
@@ -151,7 +153,7 @@ def _refusal(job: Job) -> InvalidArgument | NotFound:
     return InvalidArgument(f"job {job.id!r} is {job.state}{reason}; only a failed job is retried")
 
 
-def resume(jobs: dict[str, int]) -> Steps[Dependents]:
+def restore_dependents_and_waits(jobs: dict[str, int]) -> OperationSteps[RestoreOutcome]:
     """Finishes a retry. `jobs` maps the ids of redriven jobs or canceled steps to sequence numbers.
 
     It restores the canceled steps among and after these jobs, and gives the jobs their unique keys
@@ -162,8 +164,8 @@ def resume(jobs: dict[str, int]) -> Steps[Dependents]:
     while failed_children := (yield from parking.clear_fatal_waits(jobs)):
         jobs = {}
         for queue_id, children in sorted(failed_children.items()):
-            if (queue := (yield QueueById(queue_id))) is not None:
-                revived = yield from deadletters.revive(queue, children.values())
+            if (queue := (yield GetQueueById(queue_id))) is not None:
+                revived = yield from deadletters.redrive_messages(queue, children.values())
                 jobs |= {id_: seq for id_, seq in children.items() if seq in revived}
         child_outcome = yield from _restore_dependents(jobs)
         outcome.restored.extend(child_outcome.restored)
@@ -171,72 +173,78 @@ def resume(jobs: dict[str, int]) -> Steps[Dependents]:
     return outcome
 
 
-def _restore_dependents(jobs: dict[str, int]) -> Steps[Dependents]:
+def _restore_dependents(jobs: dict[str, int]) -> OperationSteps[RestoreOutcome]:
     """Restores the canceled steps that follow these jobs, as far as they can still run."""
-    steps = yield from dependents.find_canceled_steps(jobs)
+    steps = yield from dependents.find_canceled_dependents(jobs)
     seqs = [*{*jobs.values(), *(step.seq for step in steps)}]
     # Lock unique keys and FIFO groups first. We might have to wait for them, and must not hold a
     # predecessor's lock meanwhile. `MARK_FOLLOWED` then locks the steps and their predecessors.
     former_keys = yield from _lock_former_keys(seqs)
     queues = yield from _lock_groups(steps)
     phases: dict[str, str] = {}
-    if ids_to_lock := {id_ for step in steps if step.kept for id_ in (step.id, *step.after)}:
+    if ids_to_lock := {
+        id_ for step in steps if step.message_is_kept for id_ in (step.id, *step.predecessor_ids)
+    }:
         rows = yield Statement(job_enqueueing.MARK_FOLLOWED, (json.dumps([*ids_to_lock]),))
         phases = {id_: phase for id_, phase, *_ in rows}
         # Read the steps again, because they may have changed before they were locked.
-        steps = yield from dependents.find_canceled_steps(jobs)
+        steps = yield from dependents.find_canceled_dependents(jobs)
     chosen, key_holder_seqs = _choose_restorable(
         steps, phases, queues, former_keys, {*jobs.values()}
     )
     yield from _restore(chosen, queues)
     if key_holder_seqs:
-        yield Many(RETAKE_KEYS, [(json.dumps(key_holder_seqs),)])
+        yield ExecuteMany(RETAKE_KEYS, [(json.dumps(key_holder_seqs),)])
     yield from _recount(chosen)
     restored = dict.fromkeys(step.id for step in chosen)
-    # Report only undone work (`is_missed`): no failure handlers, and no steps enqueued anew.
-    still_canceled = [step.id for step in steps if step.is_missed and step.id not in restored]
-    return Dependents([*restored], still_canceled)
+    # Report only undone work (`leaves_work_undone`): no failure handlers, and no steps enqueued anew.
+    still_canceled = [
+        step.id for step in steps if step.leaves_work_undone and step.id not in restored
+    ]
+    return RestoreOutcome([*restored], still_canceled)
 
 
 _UniqueKey = tuple[int, str]
 """A queue's id and a unique key in it."""
 
 
-def _lock_former_keys(seqs: Sequence[int]) -> Steps[dict[int, _UniqueKey | None]]:
+def _lock_former_keys(seqs: Sequence[int]) -> OperationSteps[dict[int, _UniqueKey | None]]:
     """Locks the unique keys that these jobs used to hold, and returns them by sequence number. The
     value is None if another job now holds the key."""
     rows = yield Statement(SELECT_FORMER_KEYS, (json.dumps(seqs),))
     if not (keys := {seq: (queue_id, key) for seq, queue_id, key in rows}):
         return {}
-    yield unique_jobs.lock_keys(keys.values())
-    holder_rows = yield tuple(Statement(SELECT_HOLDER, key) for key in keys.values())
+    yield unique_jobs.lock_keys_statement(keys.values())
+    holder_rows = yield tuple(Statement(SELECT_UNIQUE_KEY_HOLDER, key) for key in keys.values())
     return {
         seq: None if holder else key
         for (seq, key), holder in zip(keys.items(), holder_rows, strict=True)
     }
 
 
-def _lock_groups(steps: Collection[CanceledStep]) -> Steps[dict[int, Queue]]:
+def _lock_groups(steps: Collection[CanceledDependent]) -> OperationSteps[dict[int, Queue]]:
     """Locks the FIFO groups of these steps, and returns those of their queues that still exist.
-    `fifo.head_flags` is called only for the locks that it takes."""
+    `fifo.compute_head_flags` is called only for the locks that it takes."""
     groups: dict[int, set[str]] = defaultdict(set)
     for step in steps:
         groups[step.queue_id].add(step.group_id)
     queues: dict[int, Queue] = {}
     for queue_id in sorted(groups):
-        if (queue := (yield QueueById(queue_id))) is not None:
+        if (queue := (yield GetQueueById(queue_id))) is not None:
             queues[queue_id] = queue
-            yield from fifo.head_flags(queue_id, [*map(queue.line_of, groups[queue_id])])
+            yield from fifo.compute_head_flags(
+                queue_id, [*map(queue.fifo_group_of, groups[queue_id])]
+            )
     return queues
 
 
 def _choose_restorable(
-    steps: Sequence[CanceledStep],
+    steps: Sequence[CanceledDependent],
     phases: dict[str, str],
     queues: dict[int, Queue],
     former_keys: dict[int, _UniqueKey | None],
     retried_seqs: set[int],
-) -> tuple[list[CanceledStep], list[int]]:
+) -> tuple[list[CanceledDependent], list[int]]:
     """Returns the steps that can be restored, and the sequence numbers of the jobs that get their
     unique keys back.
 
@@ -257,10 +265,15 @@ def _choose_restorable(
         # Skip a step if its message or queue is gone, or the application has enqueued it anew. Also
         # skip it if it has a concurrency or rate limit, and its queue has since become strict,
         # which forbids such limits.
-        if not step.kept or step.replaced or queue is None or (step.limit_key and queue.strict):
+        if (
+            not step.message_is_kept
+            or step.is_replaced
+            or queue is None
+            or (step.limit_key and queue.is_strict_fifo)
+        ):
             continue
-        predecessor_phases = {phases.get(id_, "deleted") for id_ in step.after}
-        if step.if_failed:
+        predecessor_phases = {phases.get(id_, "deleted") for id_ in step.predecessor_ids}
+        if step.is_failure_handler:
             # A failure handler needs a predecessor that has failed or can still fail.
             can_run = "deleted" not in predecessor_phases and not predecessor_phases <= {
                 "completed",
@@ -282,32 +295,32 @@ def _choose_restorable(
     return chosen, [*holders.values()]
 
 
-def _restore(steps: Sequence[CanceledStep], queues: dict[int, Queue]) -> Steps[None]:
+def _restore(steps: Sequence[CanceledDependent], queues: dict[int, Queue]) -> OperationSteps[None]:
     """Reinserts the steps' messages under their old sequence numbers, which preserves their order
     in FIFO groups."""
     if not steps:
         return
-    now: int = yield NOW
-    by_queue: dict[int, list[CanceledStep]] = defaultdict(list)
+    now: int = yield GET_TIME
+    by_queue: dict[int, list[CanceledDependent]] = defaultdict(list)
     for step in steps:
         by_queue[step.queue_id].append(step)
     for queue_id, queue_steps in by_queue.items():
         queue, seqs = queues[queue_id], json.dumps([step.seq for step in queue_steps])
-        strict = int(queue.strict)
+        strict = int(queue.is_strict_fifo)
         rows = yield Statement(RESTORE_MESSAGES, (queue_id, now, strict, strict, seqs))
         if times := [at for state, at in rows if state == "scheduled"]:
-            yield Due(ACTIVATION_DUE, min(times))
-        yield Event("restored", queue_id, len(queue_steps))
-        lines = {queue.line_of(step.group_id) for step in queue_steps}
+            yield WorkDue(SCHEDULED_MESSAGE_DUE, min(times))
+        yield CountMessageEvent("restored", queue_id, len(queue_steps))
+        lines = {queue.fifo_group_of(step.group_id) for step in queue_steps}
         yield from fifo.correct_heads(queue_id, {line for line in lines if line is not None})
-    yield Many(RESTORE_JOBS, [(json.dumps([step.seq for step in steps]),)])
-    yield from canceled_steps.drop([step.seq for step in steps])
+    yield ExecuteMany(RESTORE_JOBS, [(json.dumps([step.seq for step in steps]),)])
+    yield from canceled_steps.delete_kept_messages([step.seq for step in steps])
 
 
-def _recount(steps: Sequence[CanceledStep]) -> Steps[None]:
+def _recount(steps: Sequence[CanceledDependent]) -> OperationSteps[None]:
     """Recounts what the restored steps wait for, and makes failure handlers that are still blocked
     wait for these steps again."""
-    canceled, _ = yield from job_state.recount([step.seq for step in steps])
-    yield from removal.remove_canceled(canceled)
-    canceled = yield from job_state.update_followers([step.id for step in steps])
-    yield from removal.remove_canceled(canceled)
+    canceled, _ = yield from job_state.recount_predecessors([step.seq for step in steps])
+    yield from removal.delete_canceled_job_messages(canceled)
+    canceled = yield from job_state.update_dependents([step.id for step in steps])
+    yield from removal.delete_canceled_job_messages(canceled)

@@ -17,18 +17,18 @@ from typing import Final
 
 import msgspec
 
-from mqlite.engine.catalog import SELECT_QUEUES, existing_queue, resolve_queue
+from mqlite.engine.catalog import SELECT_QUEUES, require_queue, resolve_queue
 from mqlite.engine.jobs import job_arguments
-from mqlite.engine.jobs.job_tracking import COLUMNS, JOBS, job_from_row
+from mqlite.engine.jobs.job_tracking import JOB_COLUMNS, JOBS_WITH_MESSAGES, job_from_row
 from mqlite.engine.messages import browse
 from mqlite.engine.names import check_choice, check_name
 from mqlite.engine.state import fifo
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import Statement, Steps, operation
+from mqlite.engine.steps import OperationSteps, Statement, operation
 from mqlite.types.integers import MAX_INT64
-from mqlite.types.jobs import DEFAULT_LISTED, JOB_STATES, MAX_LISTED, Job, JobPage
+from mqlite.types.jobs import DEFAULT_JOBS_PER_PAGE, JOB_STATES, MAX_JOBS_PER_PAGE, Job, JobPage
 
-MAX_EXAMINED: Final = 10_000
+MAX_EXAMINED_JOBS: Final = 10_000
 _MAX_WINDOW: Final = 2_000
 """A search starts with a window of about one page, and quadruples it up to this size."""
 _MESSAGE_STATES: Final = {
@@ -40,7 +40,7 @@ _MESSAGE_STATES: Final = {
 """An unblocked, unfinished job (phase "open") has the state of its message. This maps those job
 states to message states."""
 
-SELECT_LATEST: Final = {
+SELECT_NEWEST_JOBS_BY_INDEX: Final = {
     by: Sql.no_lock(
         f"SELECT seq FROM mqlite_jobs WHERE {condition} AND seq < ? ORDER BY seq DESC LIMIT ?"
     )
@@ -61,7 +61,7 @@ SELECT_LOCKED: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages WHERE state = 'locked' AND +seq < ? ORDER BY +seq DESC LIMIT ?
 """)
 SELECT_CANDIDATES: Final = Sql.no_lock(f"""
-    SELECT {job_arguments.BYTES_READ}, {COLUMNS} FROM {JOBS}
+    SELECT {job_arguments.READ_SIZE_SQL}, {JOB_COLUMNS} FROM {JOBS_WITH_MESSAGES}
      WHERE j.seq IN (SELECT value FROM json_each(?)) AND ? IN ('', j.queue_name) AND ? IN ('', j.subject)
 """)
 """Selects the given jobs, each preceded by the bytes that reading its arguments would cost. The
@@ -80,20 +80,22 @@ class JobFilter(msgspec.Struct, frozen=True, kw_only=True):
     arguments: str = ""
 
 
-@operation(reads=True)
-def list_jobs(wanted: JobFilter, before: int, limit: int) -> Steps[list[Job]]:
+@operation(read_only=True)
+def list_jobs(wanted: JobFilter, before: int, limit: int) -> OperationSteps[list[Job]]:
     """Like `find_jobs`, but with no limit on the number of jobs examined."""
     return (yield from _search(wanted, before, limit, MAX_INT64)).jobs
 
 
-@operation(reads=True)
-def find_jobs(wanted: JobFilter, before: int, limit: int) -> Steps[JobPage]:
-    """Returns the matches among the next `MAX_EXAMINED` jobs. Raises InvalidArgument, and NotFound
+@operation(read_only=True)
+def find_jobs(wanted: JobFilter, before: int, limit: int) -> OperationSteps[JobPage]:
+    """Returns the matches among the next `MAX_EXAMINED_JOBS` jobs. Raises InvalidArgument, and NotFound
     if the queue does not exist and has no retained jobs."""
-    return (yield from _search(wanted, before, limit, MAX_EXAMINED))
+    return (yield from _search(wanted, before, limit, MAX_EXAMINED_JOBS))
 
 
-def _search(wanted: JobFilter, before_seq: int, limit: int, max_examined: int) -> Steps[JobPage]:
+def _search(
+    wanted: JobFilter, before_seq: int, limit: int, max_examined: int
+) -> OperationSteps[JobPage]:
     """Reads windows of candidates below the sequence number `before_seq` (0 for the newest), and
     filters them. It stops when the page is full, `max_examined` is reached, or the byte budget for
     arguments is used up."""
@@ -102,11 +104,11 @@ def _search(wanted: JobFilter, before_seq: int, limit: int, max_examined: int) -
             check_name(name, field)
     if wanted.state:
         check_choice("state", wanted.state, JOB_STATES)
-    limit = min(limit, MAX_LISTED) if limit > 0 else DEFAULT_LISTED
+    limit = min(limit, MAX_JOBS_PER_PAGE) if limit > 0 else DEFAULT_JOBS_PER_PAGE
     page = JobPage(next_before_seq=before_seq or MAX_INT64)
     window_size, error_substring = limit + 1, wanted.error.casefold()
     argument_bytes: dict[int, int] = {}
-    budget = job_arguments.READ_BYTES
+    budget = job_arguments.MAX_BYTES_PER_LISTING
     while (
         page.next_before_seq
         and len(page.jobs) < limit
@@ -132,7 +134,11 @@ def _search(wanted: JobFilter, before_seq: int, limit: int, max_examined: int) -
             # If the byte budget ran out, the next page continues after the last job loaded.
             if loaded < len(jobs):
                 page.next_before_seq = jobs[loaded - 1].seq_number
-            jobs = [job for job in jobs[:loaded] if job_arguments.contain(job, wanted.arguments)]
+            jobs = [
+                job
+                for job in jobs[:loaded]
+                if job_arguments.arguments_contain(job, wanted.arguments)
+            ]
         page.jobs += jobs
         page.examined += sum(seq >= page.next_before_seq for seq in seqs)
         window_size = max(min(4 * window_size, _MAX_WINDOW), window_size)
@@ -143,28 +149,32 @@ def _search(wanted: JobFilter, before_seq: int, limit: int, max_examined: int) -
         loaded, _ = yield from _read_arguments(page.jobs, argument_bytes, budget)
         for job in page.jobs[loaded:]:
             job.arguments_cut = argument_bytes[job.seq_number] > 0
-    # An empty result may mean that the queue is unknown, in which case `existing_queue` raises
+    # An empty result may mean that the queue is unknown, in which case `require_queue` raises
     # NotFound.
-    any_job = Statement(SELECT_LATEST["queue"], (wanted.queue, MAX_INT64, 1))
+    any_job = Statement(SELECT_NEWEST_JOBS_BY_INDEX["queue"], (wanted.queue, MAX_INT64, 1))
     if wanted.queue and not page.jobs and not (yield any_job):
-        yield from existing_queue(wanted.queue)
+        yield from require_queue(wanted.queue)
     return page
 
 
 def _read_arguments(
     jobs: list[Job], argument_bytes: dict[int, int], budget: int
-) -> Steps[tuple[int, int]]:
+) -> OperationSteps[tuple[int, int]]:
     """Loads the arguments of the jobs in order, until the byte budget is used up. Returns the
     number of jobs loaded and the remaining budget."""
     loaded = 0
     while loaded < len(jobs) and budget > 0:
         budget -= argument_bytes[jobs[loaded].seq_number]
         loaded += 1
-    yield from job_arguments.read([job for job in jobs[:loaded] if argument_bytes[job.seq_number]])
+    yield from job_arguments.load_arguments(
+        [job for job in jobs[:loaded] if argument_bytes[job.seq_number]]
+    )
     return loaded, budget
 
 
-def _candidates(wanted: JobFilter, before: int, size: int, *, narrow: bool) -> Steps[list[int]]:
+def _candidates(
+    wanted: JobFilter, before: int, size: int, *, narrow: bool
+) -> OperationSteps[list[int]]:
     """Returns the sequence numbers of the next `size` candidate jobs in descending order, or fewer
     at the end. With `narrow`, it also tries the message indexes, which costs statements for every
     queue."""
@@ -172,13 +182,15 @@ def _candidates(wanted: JobFilter, before: int, size: int, *, narrow: bool) -> S
     lookups = {"workflow": wanted.workflow, "phase": phase, "queue": wanted.queue}
     # Each source is a group of statements whose combined rows form one window.
     sources: list[tuple[Statement, ...]] = [
-        (Statement(SELECT_LATEST[index_name], (key, before, size)),)
+        (Statement(SELECT_NEWEST_JOBS_BY_INDEX[index_name], (key, before, size)),)
         for index_name, key in lookups.items()
         if key
-    ] or [(Statement(SELECT_LATEST["number"], (0, before, size)),)]
+    ] or [(Statement(SELECT_NEWEST_JOBS_BY_INDEX["number"], (0, before, size)),)]
     # A job without predecessors or followers is not in the workflow index, so look it up by id too.
     if wanted.workflow:
-        sources[0] += (Statement(SELECT_LATEST["id"], (wanted.workflow, before, size)),)
+        sources[0] += (
+            Statement(SELECT_NEWEST_JOBS_BY_INDEX["id"], (wanted.workflow, before, size)),
+        )
     if wanted.state == "running":
         sources.insert(0, (Statement(SELECT_LOCKED, (before, size)),))
     elif narrow and wanted.state in _MESSAGE_STATES:

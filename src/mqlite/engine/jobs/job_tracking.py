@@ -5,7 +5,7 @@ means that the job is unfinished. Its `step` column is its depth in a workflow, 
 if the job runs after other jobs.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it. `start()`
+`engine/steps.py`. `FinalStatement` marks the final statement, so that the store can commit with it. `create_steps()`
 runs another operation within the current transaction. In SQL, no-ops such as `+ 0` keep the planner
 from choosing a worse index.
 """
@@ -18,15 +18,24 @@ from typing import Final
 
 import msgspec
 
-from mqlite.engine.catalog import Queue, existing_queue
+from mqlite.engine.catalog import Queue, require_queue
 from mqlite.engine.jobs import job_arguments
 from mqlite.engine.messages import settle
-from mqlite.engine.messages.deliveries import cancel_live
-from mqlite.engine.messages.readiness import check_names
+from mqlite.engine.messages.deliveries import cancel_unfinished_message
+from mqlite.engine.messages.readiness import check_queue_names
 from mqlite.engine.names import check_name
 from mqlite.engine.state import canceled_steps, failure_history, fifo, removal
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import NOW, Last, Many, QueueById, Row, Statement, Steps, operation
+from mqlite.engine.steps import (
+    GET_TIME,
+    ExecuteMany,
+    FinalStatement,
+    GetQueueById,
+    OperationSteps,
+    Row,
+    Statement,
+    operation,
+)
 from mqlite.errors import InvalidArgument, NotFound
 from mqlite.types.jobs import MAX_NOTE_CHARS, Job
 
@@ -54,14 +63,14 @@ _FIELD_SQL: Final = {
     "step": "j.step",
 }
 """The SQL for each field of `Job` that both listings and single lookups return."""
-COLUMNS: Final = ", ".join(_FIELD_SQL.values())
-JOBS: Final = "mqlite_jobs AS j LEFT JOIN mqlite_messages AS m ON m.seq = j.seq"
+JOB_COLUMNS: Final = ", ".join(_FIELD_SQL.values())
+JOBS_WITH_MESSAGES: Final = "mqlite_jobs AS j LEFT JOIN mqlite_messages AS m ON m.seq = j.seq"
 
 SELECT_JOB: Final = Sql.no_lock(
-    f"SELECT j.error, j.result, {job_arguments.STORED_ARGUMENTS}, {COLUMNS} FROM {JOBS} WHERE j.job_id = ?"
+    f"SELECT j.error, j.result, {job_arguments.STORED_ARGUMENTS_SQL}, {JOB_COLUMNS} FROM {JOBS_WITH_MESSAGES} WHERE j.job_id = ?"
 )
 SELECT_JOBS: Final = Sql.no_lock(f"""
-    SELECT {COLUMNS} FROM {JOBS} WHERE j.job_id IN (SELECT value FROM json_each(?))
+    SELECT {JOB_COLUMNS} FROM {JOBS_WITH_MESSAGES} WHERE j.job_id IN (SELECT value FROM json_each(?))
 """)
 SELECT_PREDECESSORS: Final = Sql.no_lock(
     "SELECT after_id FROM mqlite_dependencies WHERE job_id = ? AND place >= 0 ORDER BY place"
@@ -74,11 +83,11 @@ COUNT_CHILDREN: Final = Sql.no_lock("""
 """)
 """Counts a job's unfinished child jobs, which are its dependencies with a negative `place`."""
 SELECT_UNFINISHED: Final = Sql.for_update(f"""
-    SELECT {fifo.REF}, queue_id FROM mqlite_messages
+    SELECT {fifo.MESSAGE_REF_COLUMNS}, queue_id FROM mqlite_messages
      WHERE seq = (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = ? AND j.forget_at = 0)
        AND state <> 'dead_lettered'
 """)
-"""Locks the message of an unfinished job. The row has the columns from which `fifo.ref` builds a
+"""Locks the message of an unfinished job. The row has the columns from which `fifo.message_ref_from_row` builds a
 reference to the message, followed by the queue id."""
 LOCK_CANCELED: Final = Sql.write(
     "UPDATE mqlite_jobs SET former_key = '' WHERE seq = ? AND phase = 'canceled' RETURNING seq"
@@ -96,38 +105,38 @@ SELECT_INTERRUPTED_IN: Final = Sql.no_lock("""
 """)
 SET_PROGRESS: Final = Sql.write(
     "UPDATE mqlite_jobs SET progress = ?, note = ? WHERE seq = ? AND forget_at = 0",
-    diagnostics=True,
+    stores_error_text=True,
 )
 
 
 def job_from_row(row: Row) -> Job:
-    """Builds a job from a row of `COLUMNS`. Zero values are left to the field's default, because
+    """Builds a job from a row of `JOB_COLUMNS`. Zero values are left to the field's default, because
     the JSON encoder omits only the default object itself, not an equal 0.0."""
     return Job(**{field: value for field, value in zip(_FIELD_SQL, row, strict=True) if value})
 
 
-def no_job(job_id: str) -> NotFound:
+def job_not_found_error(job_id: str) -> NotFound:
     return NotFound(f"job {job_id!r} does not exist, or is no longer retained")
 
 
-def find(ids: Collection[str]) -> Steps[dict[str, Job]]:
-    """Returns the jobs that exist, by id, with only the fields of `COLUMNS`."""
+def find_jobs(ids: Collection[str]) -> OperationSteps[dict[str, Job]]:
+    """Returns the jobs that exist, by id, with only the fields of `JOB_COLUMNS`."""
     rows = yield Statement(SELECT_JOBS, (json.dumps([*ids]),))
     return {job.id: job for job in map(job_from_row, rows)}
 
 
-@operation(reads=True)
-def get_job(job_id: str, *, alone: bool = False) -> Steps[Job]:
-    """Returns a job with all its fields. Pass `alone` if this is not called from within another
+@operation(read_only=True)
+def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
+    """Returns a job with all its fields. Pass `is_outermost` if this is not called from within another
     operation; that can save a round trip. Raises InvalidArgument, NotFound."""
     check_name(job_id, "id")
     select = Statement(SELECT_JOB, (job_id,))
-    rows = yield Last(select) if alone else select
+    rows = yield FinalStatement(select) if is_outermost else select
     if not rows:
-        raise no_job(job_id)
+        raise job_not_found_error(job_id)
     job = job_from_row(rows[0][3:])
     job.error, result, arguments = rows[0][:3]
-    job_arguments.fill(job, arguments)
+    job_arguments.set_arguments(job, arguments)
     if result is not None:
         job.result = msgspec.json.decode(result)
     # A blocked job that waits for no predecessor is waiting for a signal or for child jobs. Report
@@ -139,8 +148,8 @@ def get_job(job_id: str, *, alone: bool = False) -> Steps[Job]:
     return job
 
 
-@operation(settles=True)
-def cancel_job(job_id: str, reason: str) -> Steps[Job]:
+@operation(is_settlement=True)
+def cancel_job(job_id: str, reason: str) -> OperationSteps[Job]:
     """Cancels a job, even a running one. Raises InvalidArgument, NotFound.
 
     A job that has already ended keeps its state. But if it was canceled because a predecessor
@@ -149,52 +158,56 @@ def cancel_job(job_id: str, reason: str) -> Steps[Job]:
     check_name(job_id, "id")
     unfinished = yield Statement(SELECT_UNFINISHED, (job_id,))
     for row in unfinished:
-        queue: Queue | None = yield QueueById(row[-1])
+        queue: Queue | None = yield GetQueueById(row[-1])
         if queue is None:
-            yield from removal.discard([fifo.ref(row)])
+            yield from removal.purge_messages_of_deleted_queue([fifo.message_ref_from_row(row)])
         else:
-            yield from cancel_live(queue, fifo.ref(row), reason)
-    job = yield from get_job(job_id).start()
+            yield from cancel_unfinished_message(queue, fifo.message_ref_from_row(row), reason)
+    job = yield from get_job(job_id).create_steps()
     if job.step and job.state == "canceled" and not unfinished:
         # Lock the job first, because a concurrent retry may be restoring it. If that has happened,
         # start over.
         if not (yield Statement(LOCK_CANCELED, (job.seq_number,))):
-            return (yield from cancel_job(job_id, reason).start())
-        yield from canceled_steps.drop([job.seq_number])
+            return (yield from cancel_job(job_id, reason).create_steps())
+        yield from canceled_steps.delete_kept_messages([job.seq_number])
     return job
 
 
-@operation(reads=True)
-def interrupted(queue_name: str) -> Steps[list[str]]:
+@operation(read_only=True)
+def interrupted(queue_name: str) -> OperationSteps[list[str]]:
     """Returns the ids of a queue's jobs that were canceled while running, so that their workers can
     stop them. A job is listed until its lease would have expired. Raises NotFound."""
-    queue = yield from existing_queue(queue_name)
-    now: int = yield NOW
+    queue = yield from require_queue(queue_name)
+    now: int = yield GET_TIME
     return [id_ for (id_,) in (yield Statement(SELECT_INTERRUPTED, (queue.id, now)))]
 
 
-@operation(reads=True)
-def interrupted_in(queue_names: Sequence[str]) -> Steps[list[str]]:
+@operation(read_only=True)
+def interrupted_in(queue_names: Sequence[str]) -> OperationSteps[list[str]]:
     """Like `interrupted`, for several queues. Unknown queues are ignored. Raises
     InvalidArgument."""
-    check_names(queue_names)
-    now: int = yield NOW
-    rows = yield Last(Statement(SELECT_INTERRUPTED_IN, (json.dumps(queue_names), now)))
+    check_queue_names(queue_names)
+    now: int = yield GET_TIME
+    rows = yield FinalStatement(Statement(SELECT_INTERRUPTED_IN, (json.dumps(queue_names), now)))
     return [id_ for (id_,) in rows]
 
 
-@operation(settles=True, brief=True)
+@operation(is_settlement=True, is_quick=True)
 def report_progress(
     queue_name: str, seq: int, token: str, progress: float, note: str
-) -> Steps[None]:
+) -> OperationSteps[None]:
     """Records the progress of a leased message's job; it does nothing for a plain message. Raises
     InvalidArgument, NotFound, LockLost."""
     if not 0 <= progress <= 1:
         raise InvalidArgument(f"progress must be 0 to 1, got {progress}")
     if len(note) > MAX_NOTE_CHARS:
         raise InvalidArgument(f"note must be at most {MAX_NOTE_CHARS} characters, got {len(note)}")
-    queue = yield from existing_queue(queue_name)
-    now: int = yield NOW
-    if not (yield Statement(settle.SELECT_HELD, (seq, queue.id, token, now))):
-        raise settle.lock_lost(seq)
-    yield Last(Many(SET_PROGRESS, [(float(progress), failure_history.shortened(note), seq)]))
+    queue = yield from require_queue(queue_name)
+    now: int = yield GET_TIME
+    if not (yield Statement(settle.SELECT_LEASED, (seq, queue.id, token, now))):
+        raise settle.lock_lost_error(seq)
+    yield FinalStatement(
+        ExecuteMany(
+            SET_PROGRESS, [(float(progress), failure_history.truncate_for_storage(note), seq)]
+        )
+    )

@@ -5,7 +5,7 @@ or "gather" (for child jobs). It is `fatal` if its timeout, or a failed child, m
 `state/waits.py` explains how waits end. A job and its message share one sequence number, `seq`.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `start()` runs another operation within the current transaction. In SQL, no-ops
+`engine/steps.py`. `create_steps()` runs another operation within the current transaction. In SQL, no-ops
 such as `|| ''` keep the planner from choosing a worse index.
 """
 
@@ -17,22 +17,22 @@ from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Final
 
-from mqlite.engine.catalog import Queue, existing_queue
+from mqlite.engine.catalog import Queue, require_queue
 from mqlite.engine.jobs import checkpoints, job_enqueueing
 from mqlite.engine.messages import send, settle
 from mqlite.engine.names import check_choice, check_name, check_range
 from mqlite.engine.state import fifo, job_limits, lease_expiry, receipts, superseded, waits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
-    ACTIVATION_DUE,
-    NOW,
-    REPEATABLE,
-    Due,
-    Event,
-    Many,
+    GET_TIME,
+    MARK_SAFE_TO_RETRY,
+    SCHEDULED_MESSAGE_DUE,
+    CountMessageEvent,
+    ExecuteMany,
     Operation,
+    OperationSteps,
     Statement,
-    Steps,
+    WorkDue,
     operation,
 )
 from mqlite.errors import InvalidArgument
@@ -52,7 +52,7 @@ INSERT_WAIT: Final = Sql.write("""
 """Starts a wait. A wait that has timed out starts again, and keeps its count of timeouts in
 `value`."""
 SELECT_WAIT: Final = Sql.no_lock(f"""
-    SELECT c.id, c.due_at, CASE WHEN c.state <> 'waiting' OR {waits.IS_OVER} THEN 1 ELSE 0 END
+    SELECT c.id, c.due_at, CASE WHEN c.state <> 'waiting' OR {waits.WAIT_IS_OVER_SQL} THEN 1 ELSE 0 END
       FROM mqlite_checkpoints AS c WHERE c.job_id = ? AND c.name = ? AND c.kind = ?
 """)
 """Selects a wait's id, its deadline (0 for none), and whether it is over."""
@@ -73,7 +73,7 @@ state, the wait's deadline or else the current time, and the sequence number.
 for weeks would otherwise lose its dead letter immediately.
 """
 CLEAR_TTL: Final = Sql.write("UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE seq = ?")
-ADOPT: Final = Sql.write("""
+MARK_CHILDREN_AWAITED: Final = Sql.write("""
     UPDATE mqlite_jobs
        SET awaited = max(awaited, 1), parent_id = CASE WHEN parent_id = '' THEN ? ELSE parent_id END
      WHERE job_id IN (SELECT value FROM json_each(?))
@@ -99,11 +99,13 @@ SELECT_FAILED_CHILDREN: Final = Sql.no_lock("""
      WHERE d.job_id = ?1 AND d.place >= ?2 AND d.place < ?3 AND a.phase || '' = 'failed'
 """)
 """Selects a gather's failed children. Each child has a row in `mqlite_dependencies`, whose `place`
-is `waits.first_place` plus the child's index."""
+is `waits.first_child_place` plus the child's index."""
 
 
-@operation(settles=True)
-def park(queue_name: str, seq: int, token: str, kind: str, name: str, after_ms: int) -> Steps[None]:
+@operation(is_settlement=True)
+def park(
+    queue_name: str, seq: int, token: str, kind: str, name: str, after_ms: int
+) -> OperationSteps[None]:
     """Parks a job until its sleep or its wait for a signal is over, for at most `after_ms`. With an
     empty `kind`, the job is ready again immediately. Raises InvalidArgument, LockLost."""
     if kind:
@@ -118,7 +120,9 @@ def gather(
     """Enqueues a job's children, unless an earlier run did, and parks the job until they have
     ended. Raises LockLost, and the errors of an enqueue."""
     steps = partial(_park, queue_name, seq, token, "gather", name, 0, children, max_bytes)
-    return Operation("gather", steps, size=send.weight([child.message for child in children]))
+    return Operation(
+        "gather", steps, estimated_bytes=send.estimate_bytes([child.message for child in children])
+    )
 
 
 def _park(
@@ -130,21 +134,21 @@ def _park(
     after_ms: int,
     children: Sequence[OutJob],
     max_bytes: int,
-) -> Steps[None]:
+) -> OperationSteps[None]:
     """Implements `park` and `gather`. It stores the wait unless it exists, and then parks the job.
     If the wait is already over, the job is requeued immediately."""
     if kind:
         check_name(name)
-    yield REPEATABLE  # the store may rerun this if the outcome of its commit is unknown
-    queue = yield from settle.settlement_queue(queue_name, seq, token)
-    now: int = yield NOW
+    yield MARK_SAFE_TO_RETRY  # the store may rerun this if the outcome of its commit is unknown
+    queue = yield from settle.resolve_settlement_queue(queue_name, seq, token)
+    now: int = yield GET_TIME
     # On success, this function stores the request's digest in a row called a receipt. If the
-    # request is a retry, `lock_leased` finds that receipt and returns None.
+    # request is a retry, `lock_leased_row` finds that receipt and returns None.
     request_digest = receipts.digest(queue.id, seq, token, "parked", kind, name)
-    if (row := (yield from settle.lock_leased(queue, seq, token, now, request_digest))) is None:
+    if (row := (yield from settle.lock_leased_row(queue, seq, token, now, request_digest))) is None:
         return
-    if not (job_id := fifo.ref(row).job_id):
-        raise checkpoints.not_a_job(seq)
+    if not (job_id := fifo.message_ref_from_row(row).job_id):
+        raise checkpoints.not_a_job_error(seq)
     wait_id, due_at, is_over = 0, 0, True
     if kind:
         # With an `after_ms` of 0, a sleep ends now, and other waits have no deadline (`due_at` 0).
@@ -154,14 +158,14 @@ def _park(
             yield from _enqueue_children(job_id, inserted[0][0], children, max_bytes)
         [(wait_id, due_at, is_over)] = yield Statement(SELECT_WAIT, (job_id, name, kind))
     if is_over or 0 < due_at <= now:
-        yield Many(CLEAR_TTL, [(seq,)])
+        yield ExecuteMany(CLEAR_TTL, [(seq,)])
         yield from lease_expiry.release(queue, [(seq, token)], now)
     else:
         yield from _park_job_and_message(queue, seq, wait_id, due_at, now)
-    yield receipts.insert_step(seq, request_digest, now)
+    yield receipts.final_insert_statement(seq, request_digest, now)
 
 
-def clear_fatal_waits(ids: Collection[str]) -> Steps[dict[int, dict[str, int]]]:
+def clear_fatal_waits(ids: Collection[str]) -> OperationSteps[dict[int, dict[str, int]]]:
     """Resets the timed-out waits and failed gathers that made these jobs fail, so that a retry
     waits again. Returns the failed children of those gathers as `{queue id: {job id: sequence
     number}}`."""
@@ -174,7 +178,7 @@ def clear_fatal_waits(ids: Collection[str]) -> Steps[dict[int, dict[str, int]]]:
             yield Statement(checkpoints.SAVE, row)
     failed_children: dict[int, dict[str, int]] = defaultdict(dict)
     for job_id, gather_id, child_count in (yield Statement(CLEAR_GATHERS, (ids_json,))):
-        first = waits.first_place(gather_id)
+        first = waits.first_child_place(gather_id)
         rows = yield Statement(SELECT_FAILED_CHILDREN, (job_id, first, first + child_count))
         for queue_id, child_id, seq in rows:
             failed_children[queue_id][child_id] = seq
@@ -189,38 +193,38 @@ def _timeouts_in(value: bytes) -> int:
 
 def _park_job_and_message(
     queue: Queue, seq: int, wait_id: int, due_at: int, now: int
-) -> Steps[None]:
+) -> OperationSteps[None]:
     """Schedules the job's message for the wait's deadline, or defers it if there is none."""
     limit_keys = yield Statement(PARK_JOB, (wait_id, "open" if due_at else "blocked", seq))
     # Free the job's share of its concurrency or rate limit before `PARK_MESSAGE` lowers the
-    # delivery count. Otherwise `vacate` would conclude from the count that this run never started,
+    # delivery count. Otherwise `vacate_slots` would conclude from the count that this run never started,
     # and would not charge it to the rate limit.
-    yield from job_limits.vacate(dict(limit_keys))
-    yield Many(PARK_MESSAGE, [("scheduled" if due_at else "deferred", due_at or now, seq)])
+    yield from job_limits.vacate_slots(dict(limit_keys))
+    yield ExecuteMany(PARK_MESSAGE, [("scheduled" if due_at else "deferred", due_at or now, seq)])
     # Cancel the job if a later job with the same debounce key has replaced it.
     yield from superseded.cancel_if_superseded([seq])
-    yield Event("released", queue.id)
+    yield CountMessageEvent("released", queue.id)
     if due_at:
-        yield Due(ACTIVATION_DUE, due_at)
+        yield WorkDue(SCHEDULED_MESSAGE_DUE, due_at)
 
 
 def _enqueue_children(
     parent_id: str, gather_id: int, requested: Sequence[OutJob], max_bytes: int
-) -> Steps[None]:
-    children: list[Job] = yield from job_enqueueing.enqueue(requested, max_bytes).start()
+) -> OperationSteps[None]:
+    children: list[Job] = yield from job_enqueueing.enqueue(requested, max_bytes).create_steps()
     yield from _refuse_deadlock(parent_id, requested, children)
     # A duplicate is an existing job that this parent did not create, so it gets no `parent_id`.
     for new_parent_id, duplicate in ((parent_id, False), ("", True)):
         if ids := [child.id for child in children if child.duplicate == duplicate]:
-            yield Many(ADOPT, [(new_parent_id, json.dumps(ids))])
-    places = enumerate(children, waits.first_place(gather_id))
+            yield ExecuteMany(MARK_CHILDREN_AWAITED, [(new_parent_id, json.dumps(ids))])
+    places = enumerate(children, waits.first_child_place(gather_id))
     rows = [(parent_id, place, child.id) for place, child in places]
-    yield Many(job_enqueueing.INSERT_DEPENDENCY, rows)
+    yield ExecuteMany(job_enqueueing.INSERT_DEPENDENCY, rows)
 
 
 def _refuse_deadlock(
     job_id: str, requested: Sequence[OutJob], children: Sequence[Job]
-) -> Steps[None]:
+) -> OperationSteps[None]:
     """Raises InvalidArgument if a child could only end after its parent or another ancestor has
     ended."""
     # Collect the existing jobs that are children, or that a child must run after.
@@ -228,8 +232,8 @@ def _refuse_deadlock(
     prerequisite_ids.update(id_ for job in requested for id_ in job.after)
     child_groups = set()
     for name, group_id in {(job.queue, job.message.group_id) for job in requested}:
-        queue = yield from existing_queue(name)
-        if (line := queue.line_of(group_id)) is not None:
+        queue = yield from require_queue(name)
+        if (line := queue.fifo_group_of(group_id)) is not None:
             child_groups.add((queue.id, line))
     # Walk up through the ancestors. The topmost job has the parent id "".
     seen = {""}

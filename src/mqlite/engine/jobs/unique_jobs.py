@@ -17,7 +17,7 @@ forms* that never collide:
   ids of these predecessors, so steps with different predecessors do not duplicate each other.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. (Their type, `Steps`, is unrelated to the jobs that are called steps.)
+`engine/steps.py`. (Their type, `OperationSteps`, is unrelated to the jobs that are called steps.)
 """
 
 from __future__ import annotations
@@ -31,8 +31,16 @@ from msgspec.structs import replace
 from mqlite.engine import content
 from mqlite.engine.catalog import Queue
 from mqlite.engine.state import job_limits, waits
-from mqlite.engine.statements import LockKey, Sql
-from mqlite.engine.steps import ACTIVATION_DUE, EXPIRY_DUE, Due, Event, Many, Statement, Steps
+from mqlite.engine.statements import LockKeySpec, Sql
+from mqlite.engine.steps import (
+    SCHEDULED_MESSAGE_DUE,
+    TTL_EXPIRY_DUE,
+    CountMessageEvent,
+    ExecuteMany,
+    OperationSteps,
+    Statement,
+    WorkDue,
+)
 from mqlite.runtime.lazy_imports import hashlib
 from mqlite.types.jobs import OutJob
 
@@ -52,22 +60,24 @@ Tab, newline and vertical tab are consecutive characters, so two ranges separate
 - from `key` to `key <newline>`: the usual form and the tab form;
 - from `key <newline>` to `key <vertical tab>`: the steps.
 """
-LOCK_KEYS: Final = Sql.advisory(
-    "SELECT length(CAST(? AS TEXT))", key=LockKey((), each=0, kind="unique")
+LOCK_KEYS: Final = Sql.with_advisory_lock(
+    "SELECT length(CAST(? AS TEXT))", key=LockKeySpec((), json_list_index=0, kind="unique")
 )
 """On PostgreSQL, takes a lock for each key in a JSON list. The SELECT itself does nothing."""
 SELECT_HOLDERS: Final = Sql.no_lock(_SELECT_HOLDERS_IN_RANGE)
-SELECT_READY_STEP: Final = Sql.no_lock(f"{_SELECT_HOLDERS_IN_RANGE} AND waiting_for = 0 LIMIT 1")
+SELECT_READY_DEPENDENT: Final = Sql.no_lock(
+    f"{_SELECT_HOLDERS_IN_RANGE} AND waiting_for = 0 LIMIT 1"
+)
 SELECT_LAST_DEBOUNCED: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_jobs WHERE queue_id = ?1 AND debounce_key = ?2 AND debounce_key <> ''
      ORDER BY seq DESC LIMIT 1
 """)
 LOCK_UNSTARTED: Final = Sql.for_update(f"""
     SELECT seq, payload_id FROM mqlite_messages
-     WHERE {_SEQ_IN_LIST} AND delivery_count = 0 AND state <> 'dead_lettered' AND NOT {waits.HAS_STEPS}
+     WHERE {_SEQ_IN_LIST} AND delivery_count = 0 AND state <> 'dead_lettered' AND NOT {waits.HAS_CHECKPOINTS_SQL}
 """)
 """Locks each given message whose job has never run, and returns its sequence number and the id of
-its *payload*, the separate row for a large body. `HAS_STEPS` detects a job that has saved a
+its *payload*, the separate row for a large body. `HAS_CHECKPOINTS_SQL` detects a job that has saved a
 checkpoint, and so has run even if its delivery count is 0."""
 REPLACE_CONTENT: Final = Sql.write("""
     UPDATE mqlite_messages
@@ -80,7 +90,7 @@ POSTPONE: Final = Sql.write("""
            expires_at = CASE WHEN expires_at > 0 THEN ?1 + ttl_ms ELSE 0 END
      WHERE seq = ?2
 """)
-WAIT_FOR_TIME: Final = Sql.write(f"""
+STOP_WAITING_FOR_LIMIT: Final = Sql.write(f"""
     UPDATE mqlite_jobs SET phase = 'open' WHERE {_SEQ_IN_LIST}
     RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq)
 """)
@@ -103,31 +113,31 @@ class _KeyHolder(NamedTuple):
     """True if the job is not waiting for other jobs, and no debounced job has superseded it."""
 
 
-class ScreenedJobs(NamedTuple):
-    """The result of `screen`.
+class DeduplicatedJobs(NamedTuple):
+    """The result of `deduplicate_jobs`.
 
     - `new`: the jobs to insert, with their keys in stored form, and with duplicates in `after`
       replaced by their stand-ins.
     - `stand_ins`: maps the id of each duplicate to the id of its stand-in.
-    - `replaced`: the ids of stored jobs that the new debounced jobs might supersede.
+    - `supersedable_ids`: the ids of stored jobs that the new debounced jobs might supersede.
     """
 
     new: list[OutJob]
-    stand_ins: dict[str, str]
-    replaced: set[str]
+    original_id_by_duplicate_id: dict[str, str]
+    supersedable_ids: set[str]
 
 
-def plain_key(stored: str) -> str:
+def key_without_debounce_suffix(stored: str) -> str:
     """Returns the plain key from the stored key of a debounced job."""
     return stored.partition("\t")[0]
 
 
-def lock_keys(keys: Iterable[_Key]) -> Statement:
+def lock_keys_statement(keys: Iterable[_Key]) -> Statement:
     """Returns the statement that makes other writers of these keys wait for this transaction."""
     return Statement(LOCK_KEYS, (json.dumps([f"{id_} {key}" for id_, key in keys]),))
 
 
-def debounce_delay(job: OutJob, waited_ms: int = 0) -> int:
+def debounce_delay_ms(job: OutJob, waited_ms: int = 0) -> int:
     """Returns how many milliseconds from now a debounced job waits, given that it was first
     enqueued `waited_ms` ago. The result is 0 once the job has reached its maximum wait."""
     if not job.max_debounce_ms:
@@ -135,11 +145,13 @@ def debounce_delay(job: OutJob, waited_ms: int = 0) -> int:
     return max(min(job.debounce_ms, job.max_debounce_ms - waited_ms), 0)
 
 
-def screen(jobs: Sequence[OutJob], queues: Mapping[str, Queue], now: int) -> Steps[ScreenedJobs]:
+def deduplicate_jobs(
+    jobs: Sequence[OutJob], queues: Mapping[str, Queue], now: int
+) -> OperationSteps[DeduplicatedJobs]:
     """Separates new jobs from duplicates. No stored job may have the id of one of `jobs`. A
     debounced duplicate updates the content and due time of its stand-in."""
     if not any(job.unique for job in jobs):
-        return ScreenedJobs([*jobs], {}, set())
+        return DeduplicatedJobs([*jobs], {}, set())
     stored_keys = _StoredKeys(queues, now)
     yield from stored_keys.load(jobs)
     # `new_jobs` has the jobs to insert, by id, and `first_in_batch` has the id of the new job for
@@ -171,10 +183,10 @@ def screen(jobs: Sequence[OutJob], queues: Mapping[str, Queue], now: int) -> Ste
             new_jobs[job.id] = replace(job, unique=f"{key[1]}\t{job.id}" if key_in_use else key[1])
     for job in jobs:
         if job.id in stand_ins:
-            yield Event("deduplicated", queues[job.queue].id)
+            yield CountMessageEvent("deduplicated", queues[job.queue].id)
     yield from _update_stand_ins(debounced_duplicates, stored_keys.unstarted, now)
     new_debounced_keys = [key for key, id_ in first_in_batch.items() if new_jobs[id_].debounce_ms]
-    return ScreenedJobs(
+    return DeduplicatedJobs(
         [*new_jobs.values()], stand_ins, (yield from stored_keys.earlier_jobs(new_debounced_keys))
     )
 
@@ -222,9 +234,9 @@ class _StoredKeys:
         overlapping transactions could keep it locked forever, and no worker could claim it.
         """
         holder = max(self._holders.get(key, ()), default=None)
-        return holder if holder and debounce_delay(job, self._now - holder.enqueued_at) else None
+        return holder if holder and debounce_delay_ms(job, self._now - holder.enqueued_at) else None
 
-    def load(self, jobs: Sequence[OutJob]) -> Steps[None]:
+    def load(self, jobs: Sequence[OutJob]) -> OperationSteps[None]:
         """Reads the holders of the jobs' keys.
 
         A step's key includes the ids of its predecessors, and a predecessor that is a duplicate is
@@ -249,7 +261,7 @@ class _StoredKeys:
             stand_ins |= {id_: holder.id for id_, holder in holders.items() if holder}
             pending = [job for job in pending if job.id not in keys]
 
-    def _read_and_lock(self, jobs_with_keys: Sequence[tuple[OutJob, _Key]]) -> Steps[None]:
+    def _read_and_lock(self, jobs_with_keys: Sequence[tuple[OutJob, _Key]]) -> OperationSteps[None]:
         """Reads the holders of these keys, and locks only the keys that will be written. A
         duplicate that is not debounced writes nothing, so it blocks no other transaction."""
         yield from self._read_holders([key for job, key in jobs_with_keys if not job.debounce_ms])
@@ -260,7 +272,7 @@ class _StoredKeys:
             return
         # Read the holders after taking the locks, even those that were read above: another
         # transaction may have inserted a holder in between.
-        yield lock_keys(to_write)
+        yield lock_keys_statement(to_write)
         yield from self._read_holders(to_write)
         postponable = [
             self._postponable(job, key) for job, key in jobs_with_keys if job.debounce_ms
@@ -268,7 +280,7 @@ class _StoredKeys:
         if seqs := [holder.seq for holder in postponable if holder]:
             self.unstarted |= dict((yield Statement(LOCK_UNSTARTED, (json.dumps(seqs),))))
 
-    def _read_holders(self, requested: Sequence[_Key]) -> Steps[None]:
+    def _read_holders(self, requested: Sequence[_Key]) -> OperationSteps[None]:
         """Reads the holders of these keys. For a plain key without a holder, it then looks for a
         step with that key that is ready to run."""
         if not (keys := [*dict.fromkeys(requested)]):
@@ -290,13 +302,13 @@ class _StoredKeys:
             self._holders[key] = holders
         if unheld_keys:
             row_lists = yield tuple(
-                Statement(SELECT_READY_STEP, (id_, f"{key}\n", f"{key}\v"))
+                Statement(SELECT_READY_DEPENDENT, (id_, f"{key}\n", f"{key}\v"))
                 for id_, key in unheld_keys
             )
             steps = zip(unheld_keys, row_lists, strict=True)
             self._steps |= {key: _KeyHolder(*rows[0]) for key, rows in steps if rows}
 
-    def earlier_jobs(self, keys: Sequence[_Key]) -> Steps[set[str]]:
+    def earlier_jobs(self, keys: Sequence[_Key]) -> OperationSteps[set[str]]:
         """Returns the ids of the stored jobs that new debounced jobs with these keys can supersede.
 
         These are the keys' holders, and the latest debounced job with each key. The second lookup
@@ -326,23 +338,25 @@ def _with_later_content(earlier: OutJob, later: OutJob) -> OutJob:
 
 def _update_stand_ins(
     updates: Mapping[_KeyHolder, OutJob], unstarted: Mapping[int, int | None], now: int
-) -> Steps[None]:
+) -> OperationSteps[None]:
     """Gives each stored job in `updates` the content and the due time of its debounced duplicate.
     `unstarted` maps the sequence numbers of the stored jobs to the ids of their old payloads."""
     if not updates:
         return
-    contents = yield from content.store([job.message for job in updates.values()])
+    contents = yield from content.store_contents([job.message for job in updates.values()])
     rows, due_times = [], {}
     for (holder, job), stored in zip(updates.items(), contents, strict=True):
         rows.append((job.message.content_type, len(job.message.body), *stored, holder.seq))
-        due_times[holder.seq] = now + debounce_delay(job, now - holder.enqueued_at)
-    yield Many(REPLACE_CONTENT, rows)
-    yield Many(SET_DEBOUNCE_KEY, [(job.unique, holder.seq) for holder, job in updates.items()])
-    yield from content.drop(unstarted[holder.seq] for holder in updates)
-    yield Many(POSTPONE, [(at, seq) for seq, at in due_times.items()])
-    job_rows = yield Statement(WAIT_FOR_TIME, (json.dumps([*due_times]),))
+        due_times[holder.seq] = now + debounce_delay_ms(job, now - holder.enqueued_at)
+    yield ExecuteMany(REPLACE_CONTENT, rows)
+    yield ExecuteMany(
+        SET_DEBOUNCE_KEY, [(job.unique, holder.seq) for holder, job in updates.items()]
+    )
+    yield from content.delete_unreferenced_payloads(unstarted[holder.seq] for holder in updates)
+    yield ExecuteMany(POSTPONE, [(at, seq) for seq, at in due_times.items()])
+    job_rows = yield Statement(STOP_WAITING_FOR_LIMIT, (json.dumps([*due_times]),))
     # A postponed job cannot run yet, so it gives up its share of a concurrency or rate limit.
-    yield from job_limits.vacate({seq: key for seq, key, _ in job_rows})
-    yield Due(ACTIVATION_DUE, min(due_times.values()))
+    yield from job_limits.vacate_slots({seq: key for seq, key, _ in job_rows})
+    yield WorkDue(SCHEDULED_MESSAGE_DUE, min(due_times.values()))
     if expiry_times := [expires_at for _, _, expires_at in job_rows if expires_at]:
-        yield Due(EXPIRY_DUE, min(expiry_times))
+        yield WorkDue(TTL_EXPIRY_DUE, min(expiry_times))

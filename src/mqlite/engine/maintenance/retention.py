@@ -4,8 +4,8 @@ Each transaction deletes one *chunk* of dead letters. Chunks are small, so that 
 wait long.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction. After
-the commit, `Event` updates a metric.
+`engine/steps.py`. A `TransactionPlan` yields whole operations instead, each of which is one transaction. After
+the commit, `CountMessageEvent` updates a metric.
 """
 
 from __future__ import annotations
@@ -15,16 +15,23 @@ from typing import Final, NamedTuple
 
 from mqlite.engine.catalog import Queue, all_queues
 from mqlite.engine.state import chunks, removal
-from mqlite.engine.state.fifo import REF, MessageRef
+from mqlite.engine.state.fifo import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import NOW, Event, Plan, Statement, Steps, operation
+from mqlite.engine.steps import (
+    GET_TIME,
+    CountMessageEvent,
+    OperationSteps,
+    Statement,
+    TransactionPlan,
+    operation,
+)
 from mqlite.types.integers import MAX_INT64
 
-CHUNK: Final = 1000
+CHUNK_SIZE: Final = 1000
 CHUNKS_PER_PASS: Final = 100
 """One pass deletes at most about `CHUNKS_PER_PASS * CHUNK` dead letters from each queue."""
 
-FIRST_YOUNG: Final = Sql.no_lock("""
+SELECT_FIRST_WITHIN_MAX_AGE: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND enqueued_at >= ? ORDER BY seq LIMIT 1
 """)
@@ -50,12 +57,12 @@ FIRST_OVER_BYTES: Final = Sql.no_lock("""
 """Adds up body sizes from the newest dead letter backwards, and selects the first at which the sum
 exceeds the limit."""
 SELECT_DEAD_UP_TO: Final = Sql.skip_locked(f"""
-    SELECT {REF} FROM mqlite_messages
+    SELECT {MESSAGE_REF_COLUMNS} FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND seq <= ? ORDER BY seq LIMIT ?
 """)
 
 
-class Bounds(NamedTuple):
+class DeadLetterLimits(NamedTuple):
     """Limits on a queue's dead letters; 0 means unlimited."""
 
     max_age_ms: int = 0
@@ -63,44 +70,44 @@ class Bounds(NamedTuple):
     max_bytes: int = 0
 
 
-def effective(own: int, inherited: int) -> int:
+def effective_limit(own: int, inherited: int) -> int:
     """Returns a queue's limit: `own` if positive, 0 (unlimited) if negative, and `inherited` if
     0."""
     return max(own, 0) if own else inherited
 
 
-def retain(defaults: Bounds) -> Plan[None]:
+def delete_excess_dead_letters(defaults: DeadLetterLimits) -> TransactionPlan[None]:
     """Deletes the excess dead letters of all queues. `defaults` has the limits for queues that set
     none."""
     queues: list[Queue] = yield all_queues()
     for queue in queues:
         config = queue.config
-        bounds = Bounds(
-            effective(config.dlq_max_age_ms, defaults.max_age_ms),
-            effective(config.dlq_max_count, defaults.max_count),
-            effective(config.dlq_max_bytes, defaults.max_bytes),
+        bounds = DeadLetterLimits(
+            effective_limit(config.dlq_max_age_ms, defaults.max_age_ms),
+            effective_limit(config.dlq_max_count, defaults.max_count),
+            effective_limit(config.dlq_max_bytes, defaults.max_bytes),
         )
         if not any(bounds):
             continue
         last_excess_seq: int = yield find_excess(queue, bounds)
         # `quota` is how many more dead letters this pass may delete from the queue, and is 0 if no
         # excess is left. `size` is the chunk size, which shrinks if the disk is too full.
-        quota, size = CHUNKS_PER_PASS * CHUNK if last_excess_seq else 0, CHUNK
+        quota, size = CHUNKS_PER_PASS * CHUNK_SIZE if last_excess_seq else 0, CHUNK_SIZE
         while quota > 0:
             chunk = partial(delete_up_to, queue.id, last_excess_seq)
-            (deleted, more), size = yield from chunks.run_shrinking(chunk, size)
+            (deleted, more), size = yield from chunks.run_chunk_shrinking_on_full_disk(chunk, size)
             quota = quota - deleted if more else 0
 
 
-@operation(reads=True)
-def find_excess(queue: Queue, bounds: Bounds) -> Steps[int]:
+@operation(read_only=True)
+def find_excess(queue: Queue, bounds: DeadLetterLimits) -> OperationSteps[int]:
     """Returns the sequence number of the newest dead letter that exceeds a limit, or 0 if none
     does. That dead letter and all older ones are to be deleted."""
     candidates = [0]
     if bounds.max_age_ms:
-        now: int = yield NOW
+        now: int = yield GET_TIME
         cutoff = now - bounds.max_age_ms
-        first_young = yield Statement(FIRST_YOUNG, (queue.id, cutoff))
+        first_young = yield Statement(SELECT_FIRST_WITHIN_MAX_AGE, (queue.id, cutoff))
         first_young_seq = first_young[0][0] if first_young else MAX_INT64
         # Look up the last dead letter that is too old, instead of using `first_young_seq - 1`. A
         # young message between the two could become a dead letter before the deletion runs, and
@@ -117,12 +124,14 @@ def find_excess(queue: Queue, bounds: Bounds) -> Steps[int]:
 
 
 @operation()
-def delete_up_to(queue_id: int, last: int, limit: int = CHUNK) -> Steps[tuple[int, bool]]:
+def delete_up_to(
+    queue_id: int, last: int, limit: int = CHUNK_SIZE
+) -> OperationSteps[tuple[int, bool]]:
     """Deletes a chunk of the oldest dead letters, up to the sequence number `last`. Returns how
     many it deleted, and whether more may be left."""
     rows = yield Statement(SELECT_DEAD_UP_TO, (queue_id, last, limit))
-    count = yield from chunks.count_that_fits([row[0] for row in rows])
+    count = yield from chunks.count_fitting_in_chunk([row[0] for row in rows])
     if count:
-        yield from removal.remove(queue_id, [MessageRef(*row) for row in rows[:count]])
-        yield Event("retention_deleted", queue_id, count)
+        yield from removal.delete_and_clean_up(queue_id, [MessageRef(*row) for row in rows[:count]])
+        yield CountMessageEvent("retention_deleted", queue_id, count)
     return count, count < len(rows) or len(rows) == limit

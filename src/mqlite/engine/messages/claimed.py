@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from mqlite.engine.messages.restoring import Taken
+from mqlite.engine.messages.restoring import DeletedMessage
 from mqlite.types.messages import Lease, MessageData
 
 
@@ -13,19 +13,19 @@ class ClaimedMessages(list[MessageData]):
     """The messages that a claim returns to a receiver.
 
     - `queue_id`: the queue that they were claimed from.
-    - `more`: that queue has further claimable messages.
+    - `has_more`: that queue has further claimable messages.
     - `replayed`: this is the batch of an earlier receive with the same attempt id.
     - `truncated`: the size limit ended the batch.
-    - `deferred`: the messages were deferred before the claim.
-    - `taken`: the data needed to restore the messages of a receive-and-delete.
+    - `were_deferred`: the messages were deferred before the claim.
+    - `deleted_messages`: the data needed to restore the messages of a receive-and-delete.
     - `batch_id`: identifies this batch in the record of the receive attempt.
-    - `visible_at`: when each locked message became claimable, by sequence number.
+    - `visible_at_by_seq`: when each locked message became claimable, by sequence number.
     """
 
-    more = False
+    has_more = False
     replayed = False
     truncated = False
-    deferred = False
+    were_deferred = False
     batch_id = b""
 
     def __init__(
@@ -34,13 +34,13 @@ class ClaimedMessages(list[MessageData]):
         self.extend(messages)
         self.queue_id = queue_id
         self.attempt_id = attempt_id
-        self.taken: list[Taken] = []
-        self.visible_at: dict[int, int] = {}
+        self.deleted_messages: list[DeletedMessage] = []
+        self.visible_at_by_seq: dict[int, int] = {}
 
     def leases(self) -> list[Lease]:
         return [(message.seq_number, message.lock_token) for message in self]
 
-    def recheck(self, now: int) -> ClaimedMessages:
+    def check_leases_after_commit(self, now: int) -> ClaimedMessages:
         """Drops the messages whose leases have expired by `now`, and sets `lease_ms` of the others
         to their remaining time. A deleted message has no lease (`locked_until_ms` is 0), and
         stays."""

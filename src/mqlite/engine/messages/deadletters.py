@@ -7,8 +7,8 @@ The column `line` names a message's FIFO group. It is '' in a strict queue, wher
 one group. Only a message with `head = 1` can be claimed: the first of a group, or one in no group.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction. After
-the commit, `Ready` wakes receivers, `Due` sets a maintenance timer and `Event` updates a metric. In
+`engine/steps.py`. A `TransactionPlan` yields whole operations instead, each of which is one transaction. After
+the commit, `MessagesReady` wakes receivers, `WorkDue` sets a maintenance timer and `CountMessageEvent` updates a metric. In
 SQL, no-ops such as `+seq` keep the planner from choosing a worse index.
 """
 
@@ -22,35 +22,35 @@ from typing import Final, NamedTuple
 
 from mqlite.durations import MAX_MS
 from mqlite.engine import columns
-from mqlite.engine.catalog import Queue, existing_queue
+from mqlite.engine.catalog import Queue, require_queue
 from mqlite.engine.messages import dependents
-from mqlite.engine.messages.browse import COUNT
+from mqlite.engine.messages.browse import COUNT_BY_STATE
 from mqlite.engine.state import chunks, failure_history, fifo, job_state, removal, superseded
-from mqlite.engine.state.fifo import REF, REF_WIDTH, MessageRef
+from mqlite.engine.state.fifo import MESSAGE_REF_COLUMN_COUNT, MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
-    EXPIRY_DUE,
-    NOW,
-    Due,
-    Event,
+    GET_TIME,
+    TTL_EXPIRY_DUE,
+    CountMessageEvent,
+    MessagesReady,
     Operation,
+    OperationSteps,
     Pause,
-    Plan,
-    Ready,
     Row,
     Statement,
-    Steps,
+    TransactionPlan,
+    WorkDue,
     operation,
 )
 from mqlite.errors import Canceled, InvalidArgument, MqliteError
-from mqlite.types.jobs import MAX_LISTED
+from mqlite.types.jobs import MAX_JOBS_PER_PAGE
 from mqlite.types.messages import MoveResult
 
-CHUNK: Final = 500
+CHUNK_ROWS: Final = 500
 _MAX_PREVIEWED: Final = 10_000
 
 SELECT_DEAD: Final = Sql.skip_locked(f"""
-    SELECT {REF}, enqueued_at, group_id FROM mqlite_messages
+    SELECT {MESSAGE_REF_COLUMNS}, enqueued_at, group_id FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND seq > ? AND seq <= ?
      ORDER BY seq LIMIT ?
 """)
@@ -58,14 +58,14 @@ SELECT_DEAD: Final = Sql.skip_locked(f"""
 links to other rows), the enqueue time and the group id. Parameters: the queue id, the sequence
 numbers after which to start and at which to stop, and a limit."""
 LOCK_CHOSEN_DEAD: Final = Sql.for_update(f"""
-    SELECT {REF}, enqueued_at, group_id FROM mqlite_messages
+    SELECT {MESSAGE_REF_COLUMNS}, enqueued_at, group_id FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'dead_lettered'
 """)
 SELECT_LAST_DEAD: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' ORDER BY seq DESC LIMIT 1
 """)
-COUNT_OLD: Final = Sql.no_lock("""
+COUNT_ENQUEUED_BEFORE: Final = Sql.no_lock("""
     SELECT count(*) FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND enqueued_at < ?
 """)
@@ -83,7 +83,7 @@ SELECT_CHOSEN_DEAD_JOBS: Final = Sql.no_lock("""
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'dead_lettered'
        AND enqueued_at < ? ORDER BY +seq LIMIT ?
 """)
-REVIVE: Final = Sql.write("""
+REDRIVE_IN_PLACE: Final = Sql.write("""
     UPDATE mqlite_messages
        SET state = 'active', line = CASE WHEN ? = 1 THEN '' ELSE group_id END,
            head = CASE WHEN ? = 1 OR group_id IS NOT NULL THEN 0 ELSE 1 END,
@@ -97,10 +97,10 @@ REVIVE: Final = Sql.write("""
 """Makes dead letters active in their own queue, and restarts a time to live that has run out. A
 message in a FIFO group gets `head = 0`; `_make_claimable` then marks the first of each group.
 
-Parameters: whether the queue is strict (twice), the result of `Queue.sort_at` (twice), the current
+Parameters: whether the queue is strict (twice), the result of `Queue.sort_time_for` (twice), the current
 time (twice), and the sequence numbers. The column `sort_at` orders the messages of equal priority.
 """
-COPY: Final = Sql.write(f"""
+COPY_TO_QUEUE: Final = Sql.write(f"""
     INSERT INTO mqlite_messages (
         queue_id, state, head, line, sort_at, visible_at, enqueued_at, ttl_ms, expires_at,
         job_id, {columns.SENDER_COLUMN_LIST})
@@ -116,21 +116,21 @@ COPY: Final = Sql.write(f"""
 is strict (twice), `sort_at`, the current time (twice), and the sequence numbers."""
 
 
-class Scope(NamedTuple):
+class DeadLetterScope(NamedTuple):
     """The dead letters that a redrive or purge applies to.
 
     - `last`: the highest sequence number among the dead letters when the request began, or 0.
-    - `before`: only messages that were enqueued before this time are included. It is `MAX_MS` if
+    - `enqueued_before_ms`: only messages that were enqueued before this time are included. It is `MAX_MS` if
       the request has no age limit.
     - `chosen`: if given, only these sequence numbers, which are sorted.
     """
 
-    last: int
-    before: int
-    chosen: Sequence[int] | None = None
+    last_seq: int
+    enqueued_before_ms: int
+    chosen_seqs: Sequence[int] | None = None
 
 
-class Chunk(NamedTuple):
+class ChunkResult(NamedTuple):
     """The result of one transaction of a redrive or purge.
 
     - `number`: how many messages it moved or deleted.
@@ -140,9 +140,9 @@ class Chunk(NamedTuple):
       A redrive does not restore them.
     """
 
-    number: int
-    after: int
-    more: bool
+    message_count: int
+    resume_after_seq: int
+    has_more: bool
     still_canceled: Sequence[str] = ()
 
 
@@ -152,9 +152,9 @@ def redrive(
     target: str = "",
     limit: int = 0,
     older_than_ms: int = 0,
-    rate: int = 0,
-    chosen: Iterable[int] | None = None,
-) -> Plan[MoveResult]:
+    rate_per_sec: int = 0,
+    chosen_seqs: Iterable[int] | None = None,
+) -> TransactionPlan[MoveResult]:
     """Makes all or the `chosen` dead letters active again, oldest first, in their own queue or in
     `target`. A `limit` of 0 means unlimited.
 
@@ -163,14 +163,14 @@ def redrive(
     mqlite. `rate` is in messages per second, and 0 means unlimited. Raises InvalidArgument,
     NotFound.
     """
-    _check_not_negative(max=limit, older_than_ms=older_than_ms, rate_per_sec=rate)
+    _check_not_negative(max=limit, older_than_ms=older_than_ms, rate_per_sec=rate_per_sec)
     target = "" if target == queue_name else target
 
-    def chunk(scope: Scope, after: int, count: int) -> Operation[Chunk]:
+    def chunk(scope: DeadLetterScope, after: int, count: int) -> Operation[ChunkResult]:
         return redrive_chunk(queue_name, target, scope, after, count)
 
-    scope: Scope = yield survey(queue_name, target, older_than_ms, chosen)
-    return (yield from _run_chunks(chunk, scope, limit, rate))
+    scope: DeadLetterScope = yield survey(queue_name, target, older_than_ms, chosen_seqs)
+    return (yield from _run_chunks(chunk, scope, limit, rate_per_sec))
 
 
 def purge(
@@ -178,16 +178,16 @@ def purge(
     *,
     limit: int = 0,
     older_than_ms: int = 0,
-    chosen: Iterable[int] | None = None,
-) -> Plan[MoveResult]:
+    chosen_seqs: Iterable[int] | None = None,
+) -> TransactionPlan[MoveResult]:
     """Deletes all or the `chosen` dead letters, oldest first. A `limit` of 0 means unlimited.
     Raises InvalidArgument, NotFound."""
     _check_not_negative(max=limit, older_than_ms=older_than_ms)
 
-    def chunk(scope: Scope, after: int, count: int) -> Operation[Chunk]:
+    def chunk(scope: DeadLetterScope, after: int, count: int) -> Operation[ChunkResult]:
         return purge_chunk(queue_name, scope, after, count)
 
-    scope: Scope = yield survey(queue_name, "", older_than_ms, chosen)
+    scope: DeadLetterScope = yield survey(queue_name, "", older_than_ms, chosen_seqs)
     return (yield from _run_chunks(chunk, scope, limit, 0))
 
 
@@ -197,46 +197,48 @@ def preview(
     target: str = "",
     limit: int = 0,
     older_than_ms: int = 0,
-    chosen: Iterable[int] | None = None,
-    redrive: bool = False,
-) -> Plan[MoveResult]:
+    chosen_seqs: Iterable[int] | None = None,
+    is_redrive: bool = False,
+) -> TransactionPlan[MoveResult]:
     """Returns how many dead letters a redrive or purge would affect. With `redrive`, it also lists
     the dependent jobs that would stay canceled. Raises InvalidArgument, NotFound."""
     _check_not_negative(max=limit, older_than_ms=older_than_ms)
-    scope: Scope = yield survey(queue_name, target, older_than_ms, chosen)
+    scope: DeadLetterScope = yield survey(queue_name, target, older_than_ms, chosen_seqs)
     number: int = yield count(queue_name, scope)
     number = min(number, limit) if limit else number
     still_canceled: list[str] = (
-        (yield _jobs_left_canceled(queue_name, scope, number)) if redrive and number else []
+        (yield _jobs_left_canceled(queue_name, scope, number)) if is_redrive and number else []
     )
-    return MoveResult(number, still_canceled=tuple(still_canceled[:MAX_LISTED]))
+    return MoveResult(number, still_canceled=tuple(still_canceled[:MAX_JOBS_PER_PAGE]))
 
 
-@operation(reads=True)
-def _jobs_left_canceled(queue_name: str, scope: Scope, number: int) -> Steps[list[str]]:
+@operation(read_only=True)
+def _jobs_left_canceled(
+    queue_name: str, scope: DeadLetterScope, number: int
+) -> OperationSteps[list[str]]:
     """Returns the ids of the jobs that a redrive would leave canceled. Only the first `_MAX_PREVIEWED`
     dead letters are examined."""
-    queue = yield from existing_queue(queue_name)
-    bounds = queue.id, scope.before, min(number, _MAX_PREVIEWED)
-    if scope.chosen is None:
+    queue = yield from require_queue(queue_name)
+    bounds = queue.id, scope.enqueued_before_ms, min(number, _MAX_PREVIEWED)
+    if scope.chosen_seqs is None:
         rows = yield Statement(SELECT_DEAD_JOBS, bounds)
     else:
-        rows = yield Statement(SELECT_CHOSEN_DEAD_JOBS, (json.dumps(scope.chosen), *bounds))
+        rows = yield Statement(SELECT_CHOSEN_DEAD_JOBS, (json.dumps(scope.chosen_seqs), *bounds))
     ids = {id_ for (id_,) in rows if id_}
-    return (yield from dependents.leave_canceled(ids, dry_run=True)).still_canceled
+    return (yield from dependents.mark_dependents_left_canceled(ids, dry_run=True)).still_canceled
 
 
-@operation(reads=True)
-def count(queue_name: str, scope: Scope) -> Steps[int]:
+@operation(read_only=True)
+def count(queue_name: str, scope: DeadLetterScope) -> OperationSteps[int]:
     """Returns the number of dead letters in the scope."""
-    queue = yield from existing_queue(queue_name)
-    if scope.chosen is not None:
-        chosen = json.dumps(scope.chosen)
-        rows = yield Statement(COUNT_CHOSEN, (chosen, queue.id, scope.before))
-    elif scope.before < MAX_MS:
-        rows = yield Statement(COUNT_OLD, (queue.id, scope.before))
+    queue = yield from require_queue(queue_name)
+    if scope.chosen_seqs is not None:
+        chosen = json.dumps(scope.chosen_seqs)
+        rows = yield Statement(COUNT_CHOSEN, (chosen, queue.id, scope.enqueued_before_ms))
+    elif scope.enqueued_before_ms < MAX_MS:
+        rows = yield Statement(COUNT_ENQUEUED_BEFORE, (queue.id, scope.enqueued_before_ms))
     else:
-        rows = yield Statement(COUNT["dead_lettered"], (queue.id,))
+        rows = yield Statement(COUNT_BY_STATE["dead_lettered"], (queue.id,))
     number: int = rows[0][0]
     return number
 
@@ -248,31 +250,38 @@ def _check_not_negative(**bounds: int) -> None:
 
 
 def _run_chunks(
-    make_chunk: Callable[[Scope, int, int], Operation[Chunk]], scope: Scope, limit: int, rate: int
-) -> Plan[MoveResult]:
+    make_chunk: Callable[[DeadLetterScope, int, int], Operation[ChunkResult]],
+    scope: DeadLetterScope,
+    limit: int,
+    rate: int,
+) -> TransactionPlan[MoveResult]:
     """Runs one chunk after another, up to `limit` messages and at `rate` messages per second; 0
     means unlimited. `make_chunk` takes the scope, the sequence number to start after, and a size.
 
     If the plan is canceled, or fails after moving some messages, raising would lose the count. So
     it returns the count so far, with `complete` (the second field) set to False.
     """
-    moved, after, more, size = 0, 0, True, min(rate or CHUNK, CHUNK)
+    moved, after, more, size = 0, 0, True, min(rate or CHUNK_ROWS, CHUNK_ROWS)
     still_canceled: tuple[str, ...] = ()
     try:
         while more and (not limit or moved < limit):
             requested_size = min(size, limit - moved) if limit else size
-            result, used_size = yield from chunks.run_shrinking(
+            result, used_size = yield from chunks.run_chunk_shrinking_on_full_disk(
                 partial(make_chunk, scope, after), requested_size
             )
             # If a full disk forced a smaller chunk, keep that size for the following chunks.
             size = used_size if used_size < requested_size else size
-            moved, after, more = moved + result.number, result.after, result.more
+            moved, after, more = (
+                moved + result.message_count,
+                result.resume_after_seq,
+                result.has_more,
+            )
             # Append the new ids without repeating any, up to the most that a result may list.
             still_canceled = tuple(dict.fromkeys((*still_canceled, *result.still_canceled)))[
-                :MAX_LISTED
+                :MAX_JOBS_PER_PAGE
             ]
             if rate and more:
-                yield Pause(1000 * max(result.number, 1) // rate)
+                yield Pause(1000 * max(result.message_count, 1) // rate)
     except Canceled:
         return MoveResult(moved, False, still_canceled)
     except MqliteError:
@@ -285,14 +294,14 @@ def _run_chunks(
 @operation()
 def survey(
     queue_name: str, target: str, older_than_ms: int, chosen: Iterable[int] | None = None
-) -> Steps[Scope]:
+) -> OperationSteps[DeadLetterScope]:
     """Checks that the queues exist, and returns the scope of the request."""
-    queue = yield from existing_queue(queue_name)
+    queue = yield from require_queue(queue_name)
     if target:
-        yield from existing_queue(target)
-    now: int = yield NOW
+        yield from require_queue(target)
+    now: int = yield GET_TIME
     last = yield Statement(SELECT_LAST_DEAD, (queue.id,))
-    return Scope(
+    return DeadLetterScope(
         last[0][0] if last else 0,
         now - older_than_ms if older_than_ms else MAX_MS,
         None if chosen is None else sorted({*chosen}),
@@ -301,34 +310,38 @@ def survey(
 
 @operation()
 def redrive_chunk(
-    queue_name: str, target: str, scope: Scope, after: int, limit: int
-) -> Steps[Chunk]:
+    queue_name: str, target: str, scope: DeadLetterScope, after: int, limit: int
+) -> OperationSteps[ChunkResult]:
     """Redrives up to `limit` dead letters that follow the sequence number `after`."""
-    queue = yield from existing_queue(queue_name)
+    queue = yield from require_queue(queue_name)
     selected = yield from _lock_chunk(queue, scope, after, limit)
     if not selected.refs:
         return selected.chunk
     if target:
-        superseded_ids = yield from _move_to_queue((yield from existing_queue(target)), selected)
+        superseded_ids = yield from _move_to_queue((yield from require_queue(target)), selected)
     else:
         superseded_ids = yield from _revive(queue, selected)
-    yield Event("redriven", queue.id, len(selected.refs))
-    dependent_jobs = yield from dependents.leave_canceled(
+    yield CountMessageEvent("redriven", queue.id, len(selected.refs))
+    dependent_jobs = yield from dependents.mark_dependents_left_canceled(
         {ref.job_id for ref in selected.refs if ref.job_id}
     )
     # A job is superseded if a later job has the same debounce key. The redrive has canceled such
     # jobs instead of running them again, so they do not count.
     number = len(selected.refs) - len(superseded_ids)
-    return selected.chunk._replace(number=number, still_canceled=dependent_jobs.still_canceled)
+    return selected.chunk._replace(
+        message_count=number, still_canceled=dependent_jobs.still_canceled
+    )
 
 
 @operation()
-def purge_chunk(queue_name: str, scope: Scope, after: int, limit: int) -> Steps[Chunk]:
-    queue = yield from existing_queue(queue_name)
+def purge_chunk(
+    queue_name: str, scope: DeadLetterScope, after: int, limit: int
+) -> OperationSteps[ChunkResult]:
+    queue = yield from require_queue(queue_name)
     selected = yield from _lock_chunk(queue, scope, after, limit)
     if selected.refs:
-        yield from removal.remove(queue.id, selected.refs)
-        yield Event("purged", queue.id, len(selected.refs))
+        yield from removal.delete_and_clean_up(queue.id, selected.refs)
+        yield CountMessageEvent("purged", queue.id, len(selected.refs))
     return selected.chunk
 
 
@@ -336,104 +349,112 @@ class SelectedDeadLetters(NamedTuple):
     """The dead letters of one chunk.
 
     - `refs`: the messages.
-    - `grouped`: how many of them have a group id.
-    - `groups`: their group ids.
+    - `grouped_count`: how many of them have a group id.
+    - `group_ids`: their group ids.
     - `chunk`: the result to report for this chunk.
     """
 
     refs: list[MessageRef]
-    grouped: int
-    groups: set[str]
-    chunk: Chunk
+    grouped_count: int
+    group_ids: set[str]
+    chunk: ChunkResult
 
 
-def _lock_chunk(queue: Queue, scope: Scope, after: int, limit: int) -> Steps[SelectedDeadLetters]:
+def _lock_chunk(
+    queue: Queue, scope: DeadLetterScope, after: int, limit: int
+) -> OperationSteps[SelectedDeadLetters]:
     """Locks and returns the next chunk of dead letters in scope."""
-    if scope.chosen is None:
-        rows = yield Statement(SELECT_DEAD, (queue.id, after, scope.last, limit))
-        last_seq = rows[-1][0] if rows else scope.last
+    if scope.chosen_seqs is None:
+        rows = yield Statement(SELECT_DEAD, (queue.id, after, scope.last_seq, limit))
+        last_seq = rows[-1][0] if rows else scope.last_seq
     else:
-        start = bisect_right(scope.chosen, after)
-        seqs = scope.chosen[start : start + limit]
+        start = bisect_right(scope.chosen_seqs, after)
+        seqs = scope.chosen_seqs[start : start + limit]
         rows = yield Statement(LOCK_CHOSEN_DEAD, (json.dumps(seqs), queue.id))
-        last_seq = seqs[-1] if seqs else scope.last
+        last_seq = seqs[-1] if seqs else scope.last_seq
     rows.sort()
     # If the messages are too large for one transaction, end the chunk early.
-    if (count := (yield from chunks.count_that_fits([row[0] for row in rows]))) < len(rows):
+    if (count := (yield from chunks.count_fitting_in_chunk([row[0] for row in rows]))) < len(rows):
         rows, last_seq = rows[:count], rows[count - 1][0]
-    # The column after `REF` is `enqueued_at`.
-    in_scope = [row for row in rows if row[0] <= scope.last and row[REF_WIDTH] < scope.before]
-    return _from_rows(in_scope, Chunk(len(in_scope), last_seq, last_seq < scope.last))
+    # The column after `MESSAGE_REF_COLUMNS` is `enqueued_at`.
+    in_scope = [
+        row
+        for row in rows
+        if row[0] <= scope.last_seq and row[MESSAGE_REF_COLUMN_COUNT] < scope.enqueued_before_ms
+    ]
+    return _from_rows(in_scope, ChunkResult(len(in_scope), last_seq, last_seq < scope.last_seq))
 
 
-def _from_rows(rows: list[Row], chunk: Chunk) -> SelectedDeadLetters:
+def _from_rows(rows: list[Row], chunk: ChunkResult) -> SelectedDeadLetters:
     """Builds a `SelectedDeadLetters` from rows of `SELECT_DEAD`, whose last column is the group id."""
     return SelectedDeadLetters(
-        [fifo.ref(row) for row in rows],
+        [fifo.message_ref_from_row(row) for row in rows],
         sum(row[-1] is not None for row in rows),
         {row[-1] for row in rows if row[-1] is not None},
         chunk,
     )
 
 
-def revive(queue: Queue, seqs: Iterable[int]) -> Steps[set[int]]:
+def redrive_messages(queue: Queue, seqs: Iterable[int]) -> OperationSteps[set[int]]:
     """Redrives each of these messages that is a dead letter of the queue. Returns the sequence
     numbers that will run again, which excludes superseded jobs; see `_revive`."""
     rows = yield Statement(LOCK_CHOSEN_DEAD, (json.dumps([*seqs]), queue.id))
     dead_seqs = {row[0] for row in rows}
     if not dead_seqs:
         return dead_seqs
-    # The `Chunk` is only a placeholder: `_revive` does not read it.
-    selected = _from_rows(rows, Chunk(len(rows), 0, False))
+    # The `ChunkResult` is only a placeholder: `_revive` does not read it.
+    selected = _from_rows(rows, ChunkResult(len(rows), 0, False))
     superseded_ids = yield from _revive(queue, selected)
-    yield Event("redriven", queue.id, len(dead_seqs))
+    yield CountMessageEvent("redriven", queue.id, len(dead_seqs))
     return {ref.seq for ref in selected.refs if ref.job_id not in superseded_ids}
 
 
-def _revive(queue: Queue, selected: SelectedDeadLetters) -> Steps[Collection[str]]:
+def _revive(queue: Queue, selected: SelectedDeadLetters) -> OperationSteps[Collection[str]]:
     """Redrives dead letters within their queue. Returns the ids of the jobs that are canceled
     instead, because a later debounced job has superseded them."""
-    now: int = yield NOW
+    now: int = yield GET_TIME
     seqs = _seqs_json(selected)
-    strict, sort_at = queue.strict, queue.sort_at(now)
-    rows = yield Statement(REVIVE, (strict, strict, sort_at, sort_at, now, now, seqs))
+    strict, sort_at = queue.is_strict_fifo, queue.sort_time_for(now)
+    rows = yield Statement(REDRIVE_IN_PLACE, (strict, strict, sort_at, sort_at, now, now, seqs))
     deadlines = [expires_at for _, expires_at in rows if expires_at]
     if deadlines:
-        yield Due(EXPIRY_DUE, min(deadlines))
+        yield WorkDue(TTL_EXPIRY_DUE, min(deadlines))
     yield from _make_claimable(queue, selected, sum(head for head, _ in rows))
     jobs = {ref.job_id: ref.seq for ref in selected.refs if ref.job_id}
-    yield from job_state.reopen(queue, jobs)
-    superseded_ids = yield from superseded.successors([*jobs.values()])
-    yield from superseded.cancel(superseded_ids)
+    yield from job_state.reopen_failed_jobs(queue, jobs)
+    superseded_ids = yield from superseded.find_successor_ids([*jobs.values()])
+    yield from superseded.cancel_superseded_jobs(superseded_ids)
     return superseded_ids
 
 
-def _move_to_queue(target: Queue, selected: SelectedDeadLetters) -> Steps[Collection[str]]:
+def _move_to_queue(target: Queue, selected: SelectedDeadLetters) -> OperationSteps[Collection[str]]:
     """Copies dead letters to `target` as new messages, and deletes the originals in the same
     transaction. Returns the ids of superseded jobs, as `_revive` does."""
-    now: int = yield NOW
+    now: int = yield GET_TIME
     seqs = _seqs_json(selected)
-    strict, sort_at = target.strict, target.sort_at(now)
-    superseded_ids = yield from superseded.successors(
+    strict, sort_at = target.is_strict_fifo, target.sort_time_for(now)
+    superseded_ids = yield from superseded.find_successor_ids(
         [ref.seq for ref in selected.refs if ref.job_id]
     )
-    copies = yield Statement(COPY, (target.id, strict, strict, sort_at, now, now, seqs))
-    yield removal.delete(selected.refs)
-    ungrouped = 0 if strict else len(selected.refs) - selected.grouped
+    copies = yield Statement(COPY_TO_QUEUE, (target.id, strict, strict, sort_at, now, now, seqs))
+    yield removal.delete_rows_step(selected.refs)
+    ungrouped = 0 if strict else len(selected.refs) - selected.grouped_count
     yield from _make_claimable(target, selected, ungrouped)
-    yield from job_state.reopen(target, {id_: seq for id_, seq in copies if id_})
-    yield from failure_history.forget_if_failed(selected.refs)
-    yield from superseded.cancel(superseded_ids)
+    yield from job_state.reopen_failed_jobs(target, {id_: seq for id_, seq in copies if id_})
+    yield from failure_history.delete_history_if_failed(selected.refs)
+    yield from superseded.cancel_superseded_jobs(superseded_ids)
     return superseded_ids
 
 
-def _make_claimable(queue: Queue, selected: SelectedDeadLetters, ungrouped: int) -> Steps[None]:
+def _make_claimable(
+    queue: Queue, selected: SelectedDeadLetters, ungrouped: int
+) -> OperationSteps[None]:
     """Wakes receivers for the redriven messages, and corrects the heads of their FIFO groups.
     `ungrouped` is the number of messages that are in no group."""
     if ungrouped:
-        yield Ready(queue.id, ungrouped)
+        yield MessagesReady(queue.id, ungrouped)
     # The only FIFO group of a strict queue is named "".
-    yield from fifo.correct_heads(queue.id, {""} if queue.strict else selected.groups)
+    yield from fifo.correct_heads(queue.id, {""} if queue.is_strict_fifo else selected.group_ids)
 
 
 def _seqs_json(selected: SelectedDeadLetters) -> str:

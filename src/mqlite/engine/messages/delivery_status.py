@@ -16,39 +16,41 @@ from typing import Final
 import msgspec
 
 from mqlite.engine import columns
-from mqlite.engine.catalog import Queue, Topic, existing_topic
-from mqlite.engine.ids import number_of
+from mqlite.engine.catalog import Queue, Topic, require_topic
+from mqlite.engine.ids import decode_row_uuid
 from mqlite.engine.messages.deliveries import (
-    BY_ID,
-    DEAD_SINCE,
+    DEAD_LETTERED_AT_SQL,
+    MESSAGE_ID_CONDITION,
     SELECT_LIVE_BY_SEQ,
-    WAITING,
-    cancel_live,
+    WAITING_STATES,
+    cancel_unfinished_message,
 )
 from mqlite.engine.state import failure_history
 from mqlite.engine.state.fifo import MessageRef
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import NOW, QueueById, Statement, Steps, operation
+from mqlite.engine.steps import GET_TIME, GetQueueById, OperationSteps, Statement, operation
 from mqlite.errors import NotFound
 from mqlite.types.messages import DeliveryStatus, MessageStatus
 
-_UNFINISHED: Final = (*WAITING, "locked")
+_UNFINISHED: Final = (*WAITING_STATES, "locked")
 _sort_key: Final = attrgetter("subscription", "seq_number")
 _STATUS: Final = "queue_id, seq, {state}, delivery_count, failure_count, visible_at, {rest}"
 """The columns of a delivery's status. `state` and `rest` differ between live and finished
 deliveries; `rest` is the time at which the delivery ended and the reason."""
-_LIVE_STATUS: Final = _STATUS.format(state="state", rest=f"{DEAD_SINCE}, ''")
+_LIVE_STATUS: Final = _STATUS.format(state="state", rest=f"{DEAD_LETTERED_AT_SQL}, ''")
 _FINISHED_STATUS: Final = _STATUS.format(state="outcome", rest="finished_at, coalesce(reason, '')")
-SELECT_DELIVERIES: Final = Sql.no_lock(f"""
-    SELECT {_LIVE_STATUS} FROM mqlite_messages WHERE {BY_ID}
-    UNION ALL SELECT {_FINISHED_STATUS} FROM mqlite_finished WHERE {BY_ID}
+SELECT_DELIVERIES_BY_MESSAGE_ID: Final = Sql.no_lock(f"""
+    SELECT {_LIVE_STATUS} FROM mqlite_messages WHERE {MESSAGE_ID_CONDITION}
+    UNION ALL SELECT {_FINISHED_STATUS} FROM mqlite_finished WHERE {MESSAGE_ID_CONDITION}
 """)
-SELECT_DELIVERY: Final = Sql.no_lock(f"""
+SELECT_DELIVERY_BY_SEQ: Final = Sql.no_lock(f"""
     SELECT {_LIVE_STATUS} FROM mqlite_messages WHERE seq = ?
     UNION ALL SELECT {_FINISHED_STATUS} FROM mqlite_finished WHERE seq = ?
 """)
 SELECT_MESSAGE: Final = tuple(
-    Sql.no_lock(f"SELECT enqueued_at, payload_id, {columns.OUT_MESSAGE} FROM {table} WHERE seq = ?")
+    Sql.no_lock(
+        f"SELECT enqueued_at, payload_id, {columns.OUT_MESSAGE_COLUMNS} FROM {table} WHERE seq = ?"
+    )
     for table in ("mqlite_messages", "mqlite_finished")
 )
 """Two statements that read a message: the first from a live delivery, the second from a finished
@@ -62,29 +64,31 @@ with other content. They are stored in the payload row, which the message's deli
 
 
 @operation()
-def cancel_message(topic: str, message_id: str, reason: str) -> Steps[list[DeliveryStatus]]:
+def cancel_message(
+    topic: str, message_id: str, reason: str
+) -> OperationSteps[list[DeliveryStatus]]:
     """Cancels every unfinished delivery of a message, and returns the status of all its deliveries.
     Raises NotFound."""
-    stored_topic = yield from existing_topic(topic)
-    now: int = yield NOW
+    stored_topic = yield from require_topic(topic)
+    now: int = yield GET_TIME
     canceled: dict[int, DeliveryStatus] = {}
     for delivery in (yield from _deliveries(stored_topic, message_id)):
         if delivery.state not in _UNFINISHED:
             continue
         # A delivery's `generation` is the id of its queue, as a string.
-        queue: Queue = yield QueueById(int(delivery.generation))
+        queue: Queue = yield GetQueueById(int(delivery.generation))
         # The listing took no lock, so on PostgreSQL the delivery may have been settled since. Lock
         # it and check again.
         rows = yield Statement(SELECT_LIVE_BY_SEQ, (delivery.seq_number, queue.id))
         for seq, state, _, *ref in rows:
             if state in _UNFINISHED:
-                yield from cancel_live(queue, MessageRef(*ref), reason)
+                yield from cancel_unfinished_message(queue, MessageRef(*ref), reason)
                 # The status is built here, because the queue may not retain a canceled delivery.
                 canceled[seq] = msgspec.structs.replace(
                     delivery,
                     state="canceled",
                     finished_at_ms=now,
-                    reason=failure_history.shortened(reason),
+                    reason=failure_history.truncate_for_storage(reason),
                 )
     remaining = {
         each.seq_number: each for each in (yield from _deliveries(stored_topic, message_id))
@@ -94,10 +98,10 @@ def cancel_message(topic: str, message_id: str, reason: str) -> Steps[list[Deliv
     return sorted((remaining | canceled).values(), key=_sort_key)
 
 
-@operation(reads=True)
-def get_message(topic: str, message_id: str) -> Steps[MessageStatus]:
+@operation(read_only=True)
+def get_message(topic: str, message_id: str) -> OperationSteps[MessageStatus]:
     """Returns a published message with the status of each delivery. Raises NotFound."""
-    stored_topic = yield from existing_topic(topic)
+    stored_topic = yield from require_topic(topic)
     deliveries = yield from _deliveries(stored_topic, message_id)
     for delivery in deliveries:
         if status := (yield from _read_message_status(delivery.seq_number, deliveries)):
@@ -105,7 +109,9 @@ def get_message(topic: str, message_id: str) -> Steps[MessageStatus]:
     raise _no_message(topic, message_id)
 
 
-def _read_message_status(seq: int, deliveries: list[DeliveryStatus]) -> Steps[MessageStatus | None]:
+def _read_message_status(
+    seq: int, deliveries: list[DeliveryStatus]
+) -> OperationSteps[MessageStatus | None]:
     """Reads the message from its delivery with the sequence number `seq`. Returns None if that
     delivery has been deleted since it was listed. That can happen on a database server, where each
     statement sees the latest commits of other transactions."""
@@ -121,7 +127,7 @@ def _read_message_status(seq: int, deliveries: list[DeliveryStatus]) -> Steps[Me
             return None
         [(key, scheduled_at, conflicts)] = rows
     return MessageStatus(
-        message=columns.out_message(tuple(fields)),
+        message=columns.out_message_from_row(tuple(fields)),
         idempotency_key=key,
         scheduled_at_ms=published_at if scheduled_at is None else scheduled_at,
         published_at_ms=published_at,
@@ -130,15 +136,15 @@ def _read_message_status(seq: int, deliveries: list[DeliveryStatus]) -> Steps[Me
     )
 
 
-def _deliveries(topic: Topic, message_id: str) -> Steps[list[DeliveryStatus]]:
+def _deliveries(topic: Topic, message_id: str) -> OperationSteps[list[DeliveryStatus]]:
     """Returns the live and retained deliveries of a message, sorted by subscription name."""
     subscription_names = {each.queue_id: each.name for each in topic.subscriptions}
     # A message whose own id is not a UUID is shown with a UUID that encodes its sequence number.
-    # `number_of` decodes such a UUID, and returns 0 for any other id.
-    if encoded_seq := number_of("message", message_id):
-        rows = yield Statement(SELECT_DELIVERY, (encoded_seq, encoded_seq))
+    # `decode_row_uuid` decodes such a UUID, and returns 0 for any other id.
+    if encoded_seq := decode_row_uuid("message", message_id):
+        rows = yield Statement(SELECT_DELIVERY_BY_SEQ, (encoded_seq, encoded_seq))
     else:
-        rows = yield Statement(SELECT_DELIVERIES, (message_id, message_id))
+        rows = yield Statement(SELECT_DELIVERIES_BY_MESSAGE_ID, (message_id, message_id))
     statuses = [
         DeliveryStatus(
             subscription=subscription_names[queue_id],

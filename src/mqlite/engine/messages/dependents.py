@@ -8,7 +8,7 @@ For that purpose, `state/canceled_steps.py` *keeps* the message of a canceled st
 `mqlite_finished`, under the queue id 0.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. (Their type, `Steps`, is unrelated to the jobs that are called steps.) In SQL,
+`engine/steps.py`. (Their type, `OperationSteps`, is unrelated to the jobs that are called steps.) In SQL,
 no-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse index.
 """
 
@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import Many, Statement, Steps
+from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement
 
 _CANCELED_BY_ANOTHER: Final = "it comes after job "
 """How the error of a step begins if a predecessor's end canceled it."""
@@ -51,7 +51,7 @@ SELECT_STEPS: Final = Sql.no_lock(f"""
      WHERE {_CANCELED_STEPS} AND ({_kept_column("seq")} IS NOT NULL
             OR (j.attempts = 0 AND j.error LIKE '{_CANCELED_BY_ANOTHER}%'))
 """)
-"""Selects the canceled steps of these workflows, as the fields of `CanceledStep`. It also finds the
+"""Selects the canceled steps of these workflows, as the fields of `CanceledDependent`. It also finds the
 steps that version 0.2 canceled, whose messages were not kept."""
 SELECT_PREDECESSORS: Final = Sql.no_lock(f"""
     SELECT j.job_id, d.after_id FROM mqlite_jobs AS j
@@ -74,17 +74,17 @@ MARK_LEFT_CANCELED: Final = Sql.write("""
     UPDATE mqlite_finished SET redriven_after = (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0)
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id + 0 = 0
 """)
-"""Records that a redrive has left these steps canceled; see `CanceledStep.redriven_after`."""
+"""Records that a redrive has left these steps canceled; see `CanceledDependent.last_seq_at_redrive`."""
 
 
-class Dependents(NamedTuple):
+class RestoreOutcome(NamedTuple):
     """The ids of the canceled steps that a retry has restored, and of those that stay canceled."""
 
     restored: list[str]
     still_canceled: list[str]
 
 
-class CanceledStep(msgspec.Struct):
+class CanceledDependent(msgspec.Struct):
     """A step that was canceled because a job before it did not complete."""
 
     depth: int
@@ -92,13 +92,13 @@ class CanceledStep(msgspec.Struct):
     """The sequence number of its message, which is also the key of the job's row."""
     id: str
     queue_id: int
-    if_failed: int
+    is_failure_handler: int
     """1 for a failure handler, which runs only if a predecessor failed."""
     limit_key: str
     former_key: str
     """The unique key that the step held before it was canceled."""
     group_id: str
-    redriven_after: int | None
+    last_seq_at_redrive: int | None
     """One of:
 
     - None: the step's message is not kept.
@@ -106,24 +106,24 @@ class CanceledStep(msgspec.Struct):
     - Otherwise, the highest sequence number of any job when a redrive left the step canceled. A job
       with a higher number was enqueued after that redrive.
     """
-    after: list[str] = []
+    predecessor_ids: list[str] = []
     """The ids of its predecessors."""
-    replaced: bool = False
+    is_replaced: bool = False
     """Whether the application has enqueued this step, or a step before it, again since that
     redrive."""
 
     @property
-    def kept(self) -> bool:
-        return self.redriven_after is not None
+    def message_is_kept(self) -> bool:
+        return self.last_seq_at_redrive is not None
 
     @property
-    def is_missed(self) -> bool:
+    def leaves_work_undone(self) -> bool:
         """Whether leaving this step canceled leaves work undone. That is not so for a failure
         handler or a replaced step."""
-        return not (self.if_failed or self.replaced)
+        return not (self.is_failure_handler or self.is_replaced)
 
 
-def find_canceled_steps(ids: Collection[str]) -> Steps[list[CanceledStep]]:
+def find_canceled_dependents(ids: Collection[str]) -> OperationSteps[list[CanceledDependent]]:
     """Returns the canceled steps among these jobs and their descendants, each after its
     predecessors. It reads whole workflows, because one statement per level would make long chains
     slow."""
@@ -136,11 +136,11 @@ def find_canceled_steps(ids: Collection[str]) -> Steps[list[CanceledStep]]:
         Statement(SELECT_PREDECESSORS, (workflows,)),
     )
     # A row begins with the step's depth, so sorting puts each step after its predecessors.
-    steps = {step.id: step for step in (CanceledStep(*row) for row in sorted(rows))}
+    steps = {step.id: step for step in (CanceledDependent(*row) for row in sorted(rows))}
     followers: dict[str, list[str]] = defaultdict(list)
     for id_, predecessor in links:
         if id_ in steps:
-            steps[id_].after.append(predecessor)
+            steps[id_].predecessor_ids.append(predecessor)
             followers[predecessor].append(id_)
     # Collect the given jobs, and all canceled steps that follow them directly or indirectly.
     reached, pending = set(), [*ids]
@@ -150,24 +150,26 @@ def find_canceled_steps(ids: Collection[str]) -> Steps[list[CanceledStep]]:
     descendants = [step for step in steps.values() if step.id in reached]
     # A step counts as replaced if it, or a step before it, was enqueued again after a redrive.
     if left_canceled := [
-        step.seq for step in descendants if step.redriven_after and step.id not in ids
+        step.seq for step in descendants if step.last_seq_at_redrive and step.id not in ids
     ]:
         replaced = {
             id_ for (id_,) in (yield Statement(SELECT_REPLACED, (json.dumps(left_canceled),)))
         }
         for step in descendants:
-            if step.id in replaced or not replaced.isdisjoint(step.after):
-                step.replaced = True
+            if step.id in replaced or not replaced.isdisjoint(step.predecessor_ids):
+                step.is_replaced = True
                 replaced.add(step.id)
     return descendants
 
 
-def leave_canceled(ids: Collection[str], *, dry_run: bool = False) -> Steps[Dependents]:
+def mark_dependents_left_canceled(
+    ids: Collection[str], *, dry_run: bool = False
+) -> OperationSteps[RestoreOutcome]:
     """Returns the steps that stay canceled when these jobs are redriven without their dependents.
     Unless this is a dry run, it marks them, so that a later retry can detect whether the
     application has enqueued replacements."""
-    steps = [step for step in (yield from find_canceled_steps(ids)) if step.id not in ids]
-    unmarked = [step.seq for step in steps if step.redriven_after == 0]
+    steps = [step for step in (yield from find_canceled_dependents(ids)) if step.id not in ids]
+    unmarked = [step.seq for step in steps if step.last_seq_at_redrive == 0]
     if unmarked and not dry_run:
-        yield Many(MARK_LEFT_CANCELED, [(json.dumps(unmarked),)])
-    return Dependents([], [step.id for step in steps if step.is_missed])
+        yield ExecuteMany(MARK_LEFT_CANCELED, [(json.dumps(unmarked),)])
+    return RestoreOutcome([], [step.id for step in steps if step.leaves_work_undone])

@@ -10,19 +10,19 @@ import json
 from collections.abc import Sequence
 from typing import Final
 
-from mqlite.engine.state.failure_history import SMALL_BYTES
+from mqlite.engine.state.failure_history import MAX_BYTES_ON_FULL_DISK
 from mqlite.engine.state.fifo import MessageRef
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import HasSpace, Many, Statement, Steps
+from mqlite.engine.steps import ExecuteMany, HasDiskSpace, OperationSteps, Statement
 from mqlite.errors import Unavailable
 
 _SHORT_RESULT_BYTES: Final = 256
-"""Results up to this size are written by `job_state.END`, the statement that ends the jobs. That
+"""Results up to this size are written by `job_state.END_JOBS`, the statement that ends the jobs. That
 statement gets all results in one JSON parameter, which SQLite searches once for every job. Long
 results would make this slow."""
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 
-KEEP_RESULT: Final = Sql.write("UPDATE mqlite_jobs SET result = ? WHERE seq = ? AND forget_at = 0")
+STORE_RESULT: Final = Sql.write("UPDATE mqlite_jobs SET result = ? WHERE seq = ? AND forget_at = 0")
 """Stores the result of a job that has not ended yet, which is what `forget_at = 0` means."""
 SELECT_FREED_BYTES: Final = Sql.no_lock(f"""
     SELECT coalesce(sum(body_size), 0) FROM mqlite_messages
@@ -32,31 +32,33 @@ SELECT_FREED_BYTES: Final = Sql.no_lock(f"""
 them."""
 
 
-def is_short(result: bytes) -> bool:
+def can_embed_in_json(result: bytes) -> bool:
     """Whether the result can be embedded in a JSON parameter. It must be ASCII, which PostgreSQL
     can parse in every database encoding."""
     return len(result) <= _SHORT_RESULT_BYTES and result.isascii()
 
 
-def keep_results(results: Sequence[tuple[bytes, MessageRef]]) -> Steps[dict[int, str]]:
+def store_long_results(
+    results: Sequence[tuple[bytes, MessageRef]],
+) -> OperationSteps[dict[int, str]]:
     """Stores the long results, and returns the short ones by sequence number. The calling code
-    passes the short ones to `job_state.end`, which updates the jobs' rows anyway.
+    passes the short ones to `job_state.end_jobs_and_update_followers`, which updates the jobs' rows anyway.
 
     Raises Unavailable if the disk is nearly full, and the results need more space than deleting
     their messages frees. The last free space is reserved, so that consumers can still settle
     messages.
     """
     rows = [(result, ref.seq) for result, ref in results if ref.job_id]
-    # Each settlement may store `SMALL_BYTES` even on a full disk, so only the excess needs space.
-    growth = sum(len(result) - SMALL_BYTES for result, _ in rows)
-    if growth > 0 and not (yield HasSpace(growth)):
+    # Each settlement may store `MAX_BYTES_ON_FULL_DISK` even on a full disk, so only the excess needs space.
+    growth = sum(len(result) - MAX_BYTES_ON_FULL_DISK for result, _ in rows)
+    if growth > 0 and not (yield HasDiskSpace(growth)):
         [(freed,)] = yield Statement(SELECT_FREED_BYTES, (json.dumps([seq for _, seq in rows]),))
         if growth > freed:
             raise Unavailable(
                 "the disk is full; there is no space for a result that is larger than its message",
                 reason="disk_full",
             )
-    short_results = {seq: data.decode() for data, seq in rows if is_short(data)}
+    short_results = {seq: data.decode() for data, seq in rows if can_embed_in_json(data)}
     if len(short_results) < len(rows):
-        yield Many(KEEP_RESULT, [row for row in rows if row[1] not in short_results])
+        yield ExecuteMany(STORE_RESULT, [row for row in rows if row[1] not in short_results])
     return short_results

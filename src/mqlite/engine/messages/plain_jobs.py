@@ -6,7 +6,7 @@ something. Its message has no FIFO group (`line`), separately stored body (`payl
 failure.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it. In SQL,
+`engine/steps.py`. `FinalStatement` marks the final statement, so that the store can commit with it. In SQL,
 no-ops such as `+ 0` and `|| ''` keep the planner from choosing a worse index.
 """
 
@@ -19,9 +19,15 @@ from typing import Final
 from mqlite.engine.catalog import Queue
 from mqlite.engine.messages import job_results
 from mqlite.engine.state import failure_history, job_state, receipts, removal
-from mqlite.engine.state.worker_leases import live
+from mqlite.engine.state.worker_leases import lease_is_live_sql
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import COMBINES, Last, Many, Statement, Steps
+from mqlite.engine.steps import (
+    SUPPORTS_COMBINED_WRITES,
+    ExecuteMany,
+    FinalStatement,
+    OperationSteps,
+    Statement,
+)
 from mqlite.types.activity import AttemptReport
 from mqlite.types.messages import Lease
 
@@ -32,7 +38,7 @@ _PLAIN_JOB: Final = """
 job is to run after this one (`followed`), no parent job waits for it (`awaited`), and it has never
 been suspended (`parked_in`)."""
 _PLAIN_MESSAGE: Final = f"""
-    m.queue_id = ?2 AND m.state || '' = 'locked' AND {live("?3", "m.")}
+    m.queue_id = ?2 AND m.state || '' = 'locked' AND {lease_is_live_sql("?3", "m.")}
     AND m.line IS NULL AND m.payload_id IS NULL AND m.failure_count = 0 AND m.dead_lettered_at = 0
 """
 """The SQL condition that the message `m` is plain and has a live lease in the queue."""
@@ -43,7 +49,7 @@ with 0 for the lock token, 1 for the result, or 2 for the timing."""
 
 def _completion_assignments(result: str, timing: str) -> str:
     """Returns the SET clause that completes a job, given SQL for its result and its timing."""
-    return job_state.end_assignments(
+    return job_state.end_job_set_clause(
         phase="'completed'",
         error="''",
         now="?3",
@@ -86,7 +92,7 @@ COMPLETE: Final = Sql.write(
         RETURNING seq, convert_to(queue_id || ' ' || lock_token, 'UTF8') AS digest),
     noted AS (
         INSERT INTO mqlite_receipts (seq, digest, expires_at)
-        SELECT seq, digest, ?3 + {receipts.LIFETIME_MS} FROM gone {receipts.ON_CONFLICT_EXTEND})
+        SELECT seq, digest, ?3 + {receipts.RECEIPT_LIFETIME_MS} FROM gone {receipts.ON_CONFLICT_EXTEND})
     SELECT seq, job_id FROM ended
     """,
 )
@@ -95,7 +101,7 @@ COMPLETE: Final = Sql.write(
 - `?1`: a JSON object, `{seq: [lock token, result, timing]}`.
 - `?2`: the queue id.
 - `?3`: the current time.
-- `?4`: the result of `job_state.keep_arguments_flag`.
+- `?4`: the result of `job_state.keep_arguments_match_value`.
 
 The PostgreSQL version also deletes the messages and writes the receipts, by which a retry of the
 same request is recognized. Its innermost query finds the plain jobs, the query around that locks
@@ -110,31 +116,31 @@ def complete(
     results: Mapping[Lease, bytes],
     reports: Mapping[int, AttemptReport],
     now: int,
-) -> Steps[list[Lease]]:
+) -> OperationSteps[list[Lease]]:
     """Completes the plain jobs that have no result or a short one, and returns their leases. A
     lease is a message's sequence number and lock token; `reports` is keyed by sequence number."""
     entries = {}
     for seq, token in leases:
         result, report = results.get((seq, token)) or b"", reports.get(seq)
-        if job_results.is_short(result):
-            timing = report and failure_history.timing(report)
+        if job_results.can_embed_in_json(result):
+            timing = report and failure_history.attempt_summary_values(report)
             entries[seq] = token, result.decode() or None, timing
     if not entries:
         return []
-    keep_flag = yield from job_state.keep_arguments_flag(len(entries))
+    keep_flag = yield from job_state.keep_arguments_match_value(len(entries))
     statement = Statement(COMPLETE, (json.dumps(entries), queue.id, now, keep_flag))
-    # `COMBINES` is true if the store runs the PostgreSQL version, which does all the work.
-    single_statement = yield COMBINES
-    rows = yield Last(statement) if single_statement else statement
+    # `SUPPORTS_COMBINED_WRITES` is true if the store runs the PostgreSQL version, which does all the work.
+    single_statement = yield SUPPORTS_COMBINED_WRITES
+    rows = yield FinalStatement(statement) if single_statement else statement
     completed = [(seq, entries[seq][0]) for seq, _ in rows]
     if completed and not single_statement:
         digests = [
             (seq, receipts.digest(queue.id, seq, token, "completed")) for seq, token in completed
         ]
-        yield Many(
+        yield ExecuteMany(
             receipts.INSERT_RECEIPT, [receipts.insert_parameters(*each, now) for each in digests]
         )
-        yield removal.delete_by_seq([seq for seq, _ in completed])
+        yield removal.delete_rows_by_seq_step([seq for seq, _ in completed])
     for _, job_id in rows:
-        yield job_state.end_signal(job_id)
+        yield job_state.job_ended_signal(job_id)
     return completed

@@ -27,15 +27,24 @@ import msgspec
 
 from mqlite.durations import MAX_MS
 from mqlite.engine import content
-from mqlite.engine.catalog import Queue, Topic, existing_topic, queue_exists_sql
-from mqlite.engine.content import Content, encode_properties
-from mqlite.engine.ids import message_id_of
+from mqlite.engine.catalog import Queue, Topic, queue_exists_sql, require_topic
+from mqlite.engine.content import ContentColumns, encode_properties
+from mqlite.engine.ids import message_id_for_idempotency_key
 from mqlite.engine.messages import send
-from mqlite.engine.messages.routing import Routes, route
+from mqlite.engine.messages.routing import Routes, compute_routes
 from mqlite.engine.sizes import check_fan_out, check_text
 from mqlite.engine.state import dedup
-from mqlite.engine.statements import LockKey, Sql
-from mqlite.engine.steps import NOW, Event, Insert, Operation, QueueById, Row, Statement, Steps
+from mqlite.engine.statements import LockKeySpec, Sql
+from mqlite.engine.steps import (
+    GET_TIME,
+    CountMessageEvent,
+    GetQueueById,
+    Insert,
+    Operation,
+    OperationSteps,
+    Row,
+    Statement,
+)
 from mqlite.errors import DedupConflict, InvalidArgument, NoSubscription
 from mqlite.runtime.uuids import new_uuid
 from mqlite.types.messages import TRACE_PROPERTIES, MessageData, OutMessage, Publication, Published
@@ -45,14 +54,14 @@ _PAYLOAD_OF: Final = f"""
      WHERE d.message_id = ?1 AND d.message_id <> '' AND p.fingerprint IS NOT NULL
        AND {queue_exists_sql("d")}
 """
-SELECT_EARLIER_PUBLICATION: Final = Sql.advisory(
+SELECT_EARLIER_PUBLICATION: Final = Sql.with_advisory_lock(
     f"""
     SELECT p.id, p.fingerprint, p.scheduled_at {_PAYLOAD_OF.format(table="mqlite_messages")}
     UNION ALL
     SELECT p.id, p.fingerprint, p.scheduled_at {_PAYLOAD_OF.format(table="mqlite_finished")}
      LIMIT 1
     """,
-    key=LockKey((0,)),
+    key=LockKeySpec((0,)),
 )
 """Locks a message id, and finds the payload that was published with it under an idempotency key. A
 consumer can forward the message under the same id with another payload, which has no fingerprint
@@ -60,14 +69,14 @@ and is ignored."""
 COUNT_CONFLICT: Final = Sql.write("""
     UPDATE mqlite_payloads SET conflicts = coalesce(conflicts, 0) + 1 WHERE id = ?
 """)
-INTO_PAYLOADS: Final = Sql.write("""
+INSERT_PAYLOADS_PREFIX: Final = Sql.write("""
     INSERT INTO mqlite_payloads (
         body, properties, idempotency_key, fingerprint, scheduled_at, conflicts
     ) VALUES
 """)
-PAYLOAD: Final = "(?, ?, ?, ?, ?, ?)"
-"""The placeholders of one row for `INTO_PAYLOADS`."""
-TERMS: Final = """
+PAYLOAD_PLACEHOLDERS: Final = "(?, ?, ?, ?, ?, ?)"
+"""The placeholders of one row for `INSERT_PAYLOADS_PREFIX`."""
+PUBLISH_OPTIONS_JSON_SQL: Final = """
     coalesce((
         SELECT CAST(json_array(
                    p.idempotency_key, hex(p.fingerprint), p.scheduled_at, p.conflicts) AS TEXT)
@@ -108,10 +117,10 @@ def publish(
     Raises InvalidArgument, MessageTooLarge, NotFound, NoSubscription, GroupRequired, DedupConflict.
     """
     steps = partial(_publish, topic, messages, max_bytes, routes, all_or_none, caller_waits)
-    return Operation("publish", steps, size=send.weight(messages))
+    return Operation("publish", steps, estimated_bytes=send.estimate_bytes(messages))
 
 
-def due_at(message: Publication, now: int) -> int:
+def compute_visible_at(message: Publication, now: int) -> int:
     """Returns when the message becomes visible: by default `now`, and possibly a time in the past.
     Raises InvalidArgument."""
     if message.scheduled_at_ms is not None:
@@ -124,7 +133,7 @@ def due_at(message: Publication, now: int) -> int:
     return now + delay
 
 
-def accept(
+def validate_and_assign_ids(
     topic: Topic,
     messages: Sequence[Publication],
     max_bytes: int | None,
@@ -140,7 +149,7 @@ def accept(
     send.check_messages(messages, max_bytes)
     if not topic.subscriptions:
         raise NoSubscription(f"topic {topic.name!r} has no subscription that would get the message")
-    if not topic.filtered:
+    if not topic.has_filters:
         check_fan_out(len(messages) * len(topic.subscriptions))
     accepted: list[Published] = []
     for message in messages:
@@ -148,8 +157,10 @@ def accept(
             check_text(message.idempotency_key, "idempotency_key")
         if not message.message_id:
             key = message.idempotency_key
-            message.message_id = message_id_of(topic.uuid, key) if key else new_uuid(now)
-        due = now if _terms_of(message) == _NO_TERMS else due_at(message, now)
+            message.message_id = (
+                message_id_for_idempotency_key(topic.uuid, key) if key else new_uuid(now)
+            )
+        due = now if _terms_of(message) == _NO_TERMS else compute_visible_at(message, now)
         accepted.append(Published(message.message_id, due, duplicate))
     return accepted
 
@@ -161,44 +172,46 @@ def _publish(
     routes: Routes | None,
     all_or_none: bool,
     caller_waits: bool,
-) -> Steps[PublishResults]:
-    topic = yield from existing_topic(name)
-    now: int = yield NOW
-    results = PublishResults(accept(topic, messages, max_bytes, now, duplicate=False))
+) -> OperationSteps[PublishResults]:
+    topic = yield from require_topic(name)
+    now: int = yield GET_TIME
+    results = PublishResults(
+        validate_and_assign_ids(topic, messages, max_bytes, now, duplicate=False)
+    )
     due_times = [each.scheduled_at_ms for each in results]
     queues = yield from _fast_path_queues(topic, messages)
     if queues:
-        contents = yield from content.store(messages, [len(queues)] * len(messages))
+        contents = yield from content.store_contents(messages, [len(queues)] * len(messages))
         for queue in queues:
-            yield from send.insert(queue, messages, contents, send.SendTimes(now, now, 0))
+            yield from send.insert_messages(queue, messages, contents, send.SendTimes(now, now, 0))
         return results
     new_indexes = yield from _screen(messages, results, all_or_none, caller_waits)
     if new_indexes:
         if routes is None or routes.topic != topic:
-            routes = route(topic, messages, now, due_times)
+            routes = compute_routes(topic, messages, now, due_times)
         yield from _store(routes, messages, new_indexes, due_times, now)
     return results
 
 
-def _fast_path_queues(topic: Topic, messages: Sequence[Publication]) -> Steps[list[Queue]]:
+def _fast_path_queues(topic: Topic, messages: Sequence[Publication]) -> OperationSteps[list[Queue]]:
     """Returns the backing queues if the fast path applies: no filter, terms or deduplication is
     involved, so every subscription gets every message immediately. Otherwise returns an empty
     list."""
-    if topic.filtered or set(map(_terms_of, messages)) != {_NO_TERMS}:
+    if topic.has_filters or set(map(_terms_of, messages)) != {_NO_TERMS}:
         return []
     queues: list[Queue] = []
     for subscription in topic.subscriptions:
-        queue: Queue = yield QueueById(subscription.queue_id)
+        queue: Queue = yield GetQueueById(subscription.queue_id)
         if queue.config.dedup_window_ms:
             return []
-        send.check_groups(queue, messages)
+        send.check_group_ids(queue, messages)
         queues.append(queue)
     return queues
 
 
 def _screen(
     messages: Sequence[Publication], results: PublishResults, all_or_none: bool, caller_waits: bool
-) -> Steps[list[int]]:
+) -> OperationSteps[list[int]]:
     """Returns the indexes of the new messages, and records duplicates and conflicts in `results`.
 
     With `all_or_none`, it raises DedupConflict for a conflict with a stored message, and
@@ -261,51 +274,53 @@ def _store(
     new_indexes: Sequence[int],
     due_times: list[int],
     now: int,
-) -> Steps[None]:
+) -> OperationSteps[None]:
     """Inserts the deliveries of the new messages into the queues that `routes` selects, and reports
     filter errors. `due_times` has the time at which each message becomes visible."""
     new_set = set(new_indexes)
     delivery_counts = dict.fromkeys(new_indexes, 0)
-    screened_by_queue: list[tuple[Queue, dedup.Screened]] = []
+    screened_by_queue: list[tuple[Queue, dedup.DedupResult]] = []
     for failure in routes.failures:
         yield failure
-        yield Event(send.FILTER_FAILURE_EVENTS[failure.stage], failure.queue_id, failure.number)
-    for subscription, accepted in routes.accepted:
-        queue: Queue = yield QueueById(subscription.queue_id)
+        yield CountMessageEvent(
+            send.FILTER_FAILURE_EVENTS[failure.stage], failure.queue_id, failure.count
+        )
+    for subscription, accepted in routes.indexes_by_subscription:
+        queue: Queue = yield GetQueueById(subscription.queue_id)
         indexes = [index for index in accepted if index in new_set]
-        send.check_groups(queue, [messages[index] for index in indexes])
-        screened = yield from dedup.screen(queue, messages, indexes, now)
+        send.check_group_ids(queue, [messages[index] for index in indexes])
+        screened = yield from dedup.find_duplicates(queue, messages, indexes, now)
         screened_by_queue.append((queue, screened))
-        for index in screened.new:
+        for index in screened.new_indexes:
             delivery_counts[index] += 1
     contents = yield from _store_contents(messages, delivery_counts, due_times)
     for queue, screened in screened_by_queue:
         seqs: dict[int, int] = {}
-        # `send.insert` takes one due time, so the messages are grouped by theirs.
+        # `send.insert_messages` takes one due time, so the messages are grouped by theirs.
         by_time: dict[int, list[int]] = {}
-        for index in screened.new:
+        for index in screened.new_indexes:
             by_time.setdefault(due_times[index], []).append(index)
         for at, same_time in by_time.items():
             times = send.SendTimes(now, at, 0)
-            new_seqs = yield from send.insert(
+            new_seqs = yield from send.insert_messages(
                 queue,
                 [messages[index] for index in same_time],
                 [contents[index] for index in same_time],
                 times,
             )
             seqs.update(zip(same_time, new_seqs, strict=True))
-        yield from dedup.remember(queue, screened, seqs, now)
+        yield from dedup.record_keys(queue, screened, seqs, now)
 
 
 def _store_contents(
     messages: Sequence[Publication], delivery_counts: dict[int, int], due_times: list[int]
-) -> Steps[dict[int, Content]]:
-    """Stores the content of the messages that have deliveries, and returns a `Content` for each by
+) -> OperationSteps[dict[int, ContentColumns]]:
+    """Stores the content of the messages that have deliveries, and returns a `ContentColumns` for each by
     its index. A message with terms always gets a payload row, because only that row can hold the
     terms."""
     delivered = [index for index, number in delivery_counts.items() if number]
     without_terms = [index for index in delivered if _terms_of(messages[index]) == _NO_TERMS]
-    stored = yield from content.store(
+    stored = yield from content.store_contents(
         [messages[index] for index in without_terms],
         [delivery_counts[index] for index in without_terms],
     )
@@ -317,22 +332,22 @@ def _store_contents(
             rows.append(
                 _payload_row(message, key, key and _fingerprint(message), due_times[index], None)
             )
-        ids: list[int] = yield Insert(INTO_PAYLOADS, PAYLOAD, rows)
-        # A `Content` is a payload id, properties and a body. The last two are empty here, because
+        ids: list[int] = yield Insert(INSERT_PAYLOADS_PREFIX, PAYLOAD_PLACEHOLDERS, rows)
+        # A `ContentColumns` is a payload id, properties and a body. The last two are empty here, because
         # the payload holds them.
         contents.update((index, (id_, "", b"")) for index, id_ in zip(with_terms, ids, strict=True))
     return contents
 
 
 def _payload_row(message: OutMessage | MessageData, *terms: Any) -> Row:
-    """Returns a row for `INTO_PAYLOADS`. `terms` has the remaining columns: the idempotency key,
+    """Returns a row for `INSERT_PAYLOADS_PREFIX`. `terms` has the remaining columns: the idempotency key,
     the fingerprint, the due time and the number of conflicts."""
     return (message.body, encode_properties(message.properties), *terms)
 
 
-def restore_content(message: MessageData, terms: str) -> Steps[Content]:
+def restore_content(message: MessageData, terms: str) -> OperationSteps[ContentColumns]:
     """Stores the content of a deleted message that is being restored. `terms` is the JSON array
-    that `TERMS` selected. If the message has an idempotency key and another delivery of it is still
+    that `PUBLISH_OPTIONS_JSON_SQL` selected. If the message has an idempotency key and another delivery of it is still
     stored, this returns that delivery's payload instead."""
     key, fingerprint_hex, scheduled_at, conflicts = json.loads(terms)
     fingerprint = bytes.fromhex(fingerprint_hex) if fingerprint_hex else None
@@ -340,5 +355,5 @@ def restore_content(message: MessageData, terms: str) -> Steps[Content]:
     if earlier and earlier[0][1] == fingerprint:
         return earlier[0][0], "", b""
     row = _payload_row(message, key, fingerprint, scheduled_at, conflicts)
-    [payload_id] = yield Insert(INTO_PAYLOADS, PAYLOAD, [row])
+    [payload_id] = yield Insert(INSERT_PAYLOADS_PREFIX, PAYLOAD_PLACEHOLDERS, [row])
     return payload_id, "", b""

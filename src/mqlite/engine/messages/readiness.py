@@ -10,9 +10,9 @@ import json
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from mqlite.engine.names import check_present
+from mqlite.engine.names import check_nonempty_text
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import NOW, Statement, Steps, operation
+from mqlite.engine.steps import GET_TIME, OperationSteps, Statement, operation
 from mqlite.errors import InvalidArgument
 
 MAX_QUEUES: Final = 10_000
@@ -34,28 +34,28 @@ FIFO group. Parameters: the current time and the names."""
 
 
 class QueueState(NamedTuple):
-    """A queue and its next delivery. `next` identifies the delivery that a claim would get, as
+    """A queue and its next delivery. `next_delivery` identifies the delivery that a claim would get, as
     "<sequence number>.<delivery count>". It is empty if there is none, or if the queue or its topic
     is paused."""
 
     id: int
     name: str
     max_delivery_count: int
-    next: str
+    next_delivery: str
 
 
-def check_names(names: Sequence[str]) -> None:
+def check_queue_names(names: Sequence[str]) -> None:
     if not 0 < len(names) <= MAX_QUEUES:
         raise InvalidArgument(f"queues must be 1 to {MAX_QUEUES} names, got {len(names)}")
     for name in names:
-        check_present(name)
+        check_nonempty_text(name)
 
 
-@operation(reads=True)
-def queue_states(names: Sequence[str]) -> Steps[list[QueueState]]:
+@operation(read_only=True)
+def queue_states(names: Sequence[str]) -> OperationSteps[list[QueueState]]:
     """Returns the state of each named queue that exists. Raises InvalidArgument."""
-    check_names(names)
-    now: int = yield NOW
+    check_queue_names(names)
+    now: int = yield GET_TIME
     rows = yield Statement(SELECT_NEXT, (now, json.dumps(names)))
     return [
         QueueState(

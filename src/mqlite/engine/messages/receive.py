@@ -13,9 +13,9 @@ can make it take nothing at first:
 A leased message has the state "locked". That is distinct from a database lock on its row.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it. After the
-commit, `Ready` wakes receivers, `Due` sets a maintenance timer and `Event` updates a metric.
-`start()` runs another operation within the current transaction.
+`engine/steps.py`. `FinalStatement` marks the final statement, so that the store can commit with it. After the
+commit, `MessagesReady` wakes receivers, `WorkDue` sets a maintenance timer and `CountMessageEvent` updates a metric.
+`create_steps()` runs another operation within the current transaction.
 """
 
 from __future__ import annotations
@@ -27,12 +27,17 @@ from operator import itemgetter
 from typing import Final
 
 from mqlite.engine import columns
-from mqlite.engine.catalog import Queue, existing_queue
+from mqlite.engine.catalog import Queue, require_queue
 from mqlite.engine.content import ReserveMemory
 from mqlite.engine.messages import receive_attempts, restoring
 from mqlite.engine.messages.claimed import ClaimedMessages as ClaimedMessages
-from mqlite.engine.names import key_of
-from mqlite.engine.sizes import SIZE, page, portions, size_of
+from mqlite.engine.names import index_key_of
+from mqlite.engine.sizes import (
+    MESSAGE_SIZE_SQL,
+    count_rows_fitting_response,
+    size_of,
+    split_into_read_batches,
+)
 from mqlite.engine.state import (
     follow_up_runner,
     job_state,
@@ -42,31 +47,31 @@ from mqlite.engine.state import (
     standbys,
     worker_leases,
 )
-from mqlite.engine.state.fifo import REF, MessageRef
+from mqlite.engine.state.fifo import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.state.ttl_expiry import expire_active
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
-    EXPIRY_DUE,
     FOLLOW_UPS_EXPECTED,
-    HOLDER,
-    LOCK_DUE,
-    NOW,
-    REPEATABLE,
-    UNLOCKED,
-    Due,
-    Earliest,
-    Event,
-    Last,
-    Many,
-    Ready,
+    GET_PROCESS_MARK,
+    GET_TIME,
+    LEASE_EXPIRY_DUE,
+    MARK_SAFE_TO_RETRY,
+    RUNS_WITHOUT_WRITE_LOCK,
+    TTL_EXPIRY_DUE,
+    CountMessageEvent,
+    ExecuteMany,
+    FinalStatement,
+    GetEarliestDueTime,
+    MessagesReady,
+    OperationSteps,
     Row,
     Statement,
-    Steps,
+    WorkDue,
     operation,
 )
 from mqlite.errors import InvalidArgument
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES
-from mqlite.types.limits import MAX_DEFERRED_BATCH, RESPONSE_BODY_BYTES
+from mqlite.types.limits import MAX_DEFERRED_BATCH, MAX_RESPONSE_BYTES
 from mqlite.types.messages import MessageData, ReceiveMode
 
 _READY: Final = """
@@ -83,7 +88,7 @@ _MORE_READY: Final = """
 """SQL for a RETURNING clause: whether other ready messages remain. For all rows but the last,
 it can see messages that the same statement goes on to take. So more messages remain only if it is
 true in every returned row."""
-_RETURNED_COLUMNS: Final = f"{columns.CLAIMED}, sort_at, visible_at"
+_RETURNED_COLUMNS: Final = f"{columns.CLAIM_COLUMNS}, sort_at, visible_at"
 """The columns that a claim returns for each message that it leases."""
 _PG_READY: Final = """
     queue_id = $3 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $4)
@@ -116,7 +121,7 @@ candidate's sequence number, and `before` is the total size of the candidates ah
 _PG_IN_FIT_TABLE: Final = "seq = ANY (ARRAY(SELECT place FROM fit))"
 """The SQL condition that a message is in `fit`. It uses an array instead of a join: the planner
 cannot know how few rows `fit` has, so a join might scan the whole table."""
-CLAIM_ONE: Final = Sql.write(
+LEASE_ONE: Final = Sql.write(
     f"""
     UPDATE mqlite_messages
        SET state = 'locked', locked_until = ?, lock_token = ?, delivery_count = delivery_count + 1
@@ -131,7 +136,7 @@ CLAIM_ONE: Final = Sql.write(
      WHERE {_PG_IN_FIT_TABLE} AND standby = 0
     RETURNING {_RETURNED_COLUMNS}, {_PG_MORE_READY.format(queue="queue_id = $3", limit="1")}
     """,
-    lease=True,
+    only_changes_leases=True,
 )
 """Leases the next message. Parameters: the deadline, the token, the queue id and the current
 time."""
@@ -146,7 +151,7 @@ _BATCH_TEMPLATE: Final = f"""(
 """
 """Selects the ready messages that fit into one response, including the one that crosses the size
 limit. It selects none if any candidate is a standby; see `_resolve_obstacles`."""
-_BATCH: Final = _BATCH_TEMPLATE.format(size=SIZE)
+_BATCH: Final = _BATCH_TEMPLATE.format(size=MESSAGE_SIZE_SQL)
 SELECT_BATCH_BYTES: Final = Sql.no_lock(f"SELECT coalesce(sum(size), 0) FROM {_BATCH}")
 """Selects the total size of the batch that a claim would get. Parameters: the queue id, the current
 time, and the most messages and bytes."""
@@ -157,14 +162,14 @@ _SET_LEASE: Final = """
 """Leases the messages of a batch. Each token is the batch's random prefix, followed by the
 message's sequence number as eight hex digits. So only a client that holds another token of the same
 batch could guess a token."""
-CLAIM: Final = Sql.write(
+LEASE_BATCH: Final = Sql.write(
     f"""
     UPDATE mqlite_messages {_SET_LEASE} WHERE seq IN (SELECT seq FROM {_BATCH})
     RETURNING {_RETURNED_COLUMNS}, {_MORE_READY}
     """,
     postgres=f"""
     WITH next AS MATERIALIZED (
-        SELECT seq, {SIZE} AS size, priority, sort_at, standby FROM mqlite_messages
+        SELECT seq, {MESSAGE_SIZE_SQL} AS size, priority, sort_at, standby FROM mqlite_messages
          WHERE {_PG_READY} LIMIT $5 FOR UPDATE SKIP LOCKED),
     {_PG_FIT_TABLE.format(budget="$6")}
     UPDATE mqlite_messages
@@ -173,41 +178,41 @@ CLAIM: Final = Sql.write(
      WHERE {_PG_IN_FIT_TABLE}
     RETURNING {_RETURNED_COLUMNS}, {_PG_MORE_READY.format(queue="queue_id = $3", limit="$5")}
     """,
-    lease=True,
+    only_changes_leases=True,
 )
 """Leases a batch. Parameters: the deadline, the token prefix, and those of `SELECT_BATCH_BYTES`."""
-LOCK: Final = Sql.write(
+LEASE_BY_SEQ: Final = Sql.write(
     f"""
     UPDATE mqlite_messages {_SET_LEASE} WHERE seq IN (SELECT value FROM json_each(?))
     RETURNING {_RETURNED_COLUMNS}
     """,
-    lease=True,
+    only_changes_leases=True,
 )
 """Leases the given messages. Parameters: the deadline, the token prefix and the sequence
 numbers."""
-SIZE_OR_END: Final = f"""
+SIZE_OR_BATCH_TERMINATOR: Final = f"""
     CASE WHEN line IS NOT NULL AND (
             SELECT next.seq FROM mqlite_messages AS next
              WHERE next.queue_id = this.queue_id AND next.line = this.line AND next.seq > this.seq
              ORDER BY next.seq LIMIT 1) IS NOT NULL
-         THEN {2**40} ELSE {SIZE} END
+         THEN {2**40} ELSE {MESSAGE_SIZE_SQL} END
 """
 """SQL for a message's size, or for a huge number if another message follows it in its FIFO group.
 The huge number ends the batch after this message. That is needed because deleting the message makes
 its follower ready, and the follower might precede the remaining candidates in claim order."""
-TAKE: Final = Sql.write(
+DELETE_BATCH: Final = Sql.write(
     f"""
     DELETE FROM mqlite_messages
-     WHERE seq IN (SELECT seq FROM {_BATCH_TEMPLATE.format(size=SIZE_OR_END)})
-    RETURNING {restoring.TAKEN}, {REF}, {_MORE_READY}
+     WHERE seq IN (SELECT seq FROM {_BATCH_TEMPLATE.format(size=SIZE_OR_BATCH_TERMINATOR)})
+    RETURNING {restoring.DELETED_MESSAGE_COLUMNS}, {MESSAGE_REF_COLUMNS}, {_MORE_READY}
     """,
     postgres=f"""
     WITH next AS MATERIALIZED (
-        SELECT seq, {SIZE_OR_END} AS size, priority, sort_at, standby FROM mqlite_messages AS this
+        SELECT seq, {SIZE_OR_BATCH_TERMINATOR} AS size, priority, sort_at, standby FROM mqlite_messages AS this
          WHERE {_PG_READY.replace("$3", "$1").replace("$4", "$2")} LIMIT $3 FOR UPDATE SKIP LOCKED),
     {_PG_FIT_TABLE.format(budget="$4")}
     DELETE FROM mqlite_messages WHERE {_PG_IN_FIT_TABLE}
-    RETURNING {restoring.TAKEN}, {REF}, {_PG_MORE_READY.format(queue="queue_id = $1", limit="$3")}
+    RETURNING {restoring.DELETED_MESSAGE_COLUMNS}, {MESSAGE_REF_COLUMNS}, {_PG_MORE_READY.format(queue="queue_id = $1", limit="$3")}
     """,
 )
 """Deletes and returns a batch, for receive-and-delete. It has the parameters of `SELECT_BATCH_BYTES`."""
@@ -218,15 +223,15 @@ SELECT_OBSTACLES: Final = Sql.no_lock(f"""
 """)
 """Selects whether any of the next messages is a standby (NULL if there are no messages), and the id
 of a due follow-up."""
-LOCK_FIRST: Final = Sql.skip_locked(
+LOCK_NEXT_READY_ROWS: Final = Sql.skip_locked(
     f"SELECT seq, standby FROM mqlite_messages WHERE {_READY} LIMIT ?"
 )
 """Locks the rows of the next ready messages, without leasing them, and selects whether each is a
 standby."""
 SELECT_DEFERRED: Final = Sql.for_update(f"""
-    SELECT seq, {SIZE} FROM mqlite_messages
+    SELECT seq, {MESSAGE_SIZE_SQL} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'deferred'
-       AND coalesce({job_state.PHASE}, 'open') = 'open'
+       AND coalesce({job_state.JOB_PHASE_SQL}, 'open') = 'open'
 """)
 """Locks deferred messages, except those of jobs that are blocked or wait for a slot."""
 _PRIORITY_INDEX: Final = MessageData.__struct_fields__.index("priority")
@@ -237,8 +242,8 @@ the claim need a transaction, which costs two extra round trips."""
 _MAX_TRIES: Final = 100
 """The most tries of one claim. It bounds the transaction if the claim keeps meeting standbys that
 get no slot."""
-_VISIBLE_AT_INDEX: Final = columns.WIDTH + 1
-"""The position of `visible_at` in `_RETURNED_COLUMNS`."""
+_VISIBLE_AT_INDEX: Final = columns.MESSAGE_COLUMN_COUNT + 1
+"""The position of `visible_at_by_seq` in `_RETURNED_COLUMNS`."""
 
 
 ClaimCallback = Callable[[ClaimedMessages], object]
@@ -246,7 +251,7 @@ ClaimCallback = Callable[[ClaimedMessages], object]
 claim if the call is interrupted. The callback runs again if the operation is retried."""
 
 
-@operation(optimistic=True)
+@operation(try_without_write_lock=True)
 def claim(
     queue_name: str,
     limit: int,
@@ -254,14 +259,14 @@ def claim(
     mode: ReceiveMode = "peek_lock",
     attempt_id: str = "",
     lease_ms: int = 0,
-    reserve: ReserveMemory | None = None,
+    reserve_memory: ReserveMemory | None = None,
     remote: bool = False,
     on_claimed: ClaimCallback | None = None,
-    worker: bool = False,
-    max_last: int | None = None,
+    for_worker: bool = False,
+    max_last_deliveries: int | None = None,
     served_queues: Sequence[str] = (),
     strict_order: bool = False,
-) -> Steps[ClaimedMessages]:
+) -> OperationSteps[ClaimedMessages]:
     """Claims up to `limit` messages, by priority, then `sort_at`, then sequence number. The batch
     ends at 32 MiB, but has at least one message if any is ready.
 
@@ -269,7 +274,7 @@ def claim(
     - `reserve`: a callback that reserves memory for this many bytes of messages, or raises.
     - `attempt_id`: a retry with the same id returns the first batch again.
     - `remote`: the receiver is an HTTP client, so its leases outlive this process.
-    - `worker`: the receiver is a worker, whose leases stay live after their deadline until
+    - `for_worker`: the receiver is a worker, whose leases stay live after their deadline until
       maintenance reclaims them; see `worker_leases`.
     - `max_last`: the most messages in the batch that may be on their last allowed delivery.
     - `served_queues`: the receiver's queues, if it has several. `strict_order` means that it always
@@ -277,65 +282,71 @@ def claim(
 
     Raises NotFound, InvalidArgument, and any error from `reserve`; then nothing is claimed.
     """
-    queue = yield from existing_queue(queue_name)
-    now: int = yield NOW
-    claimed = ClaimedMessages(queue_id=queue.id, attempt_id=attempt_id and key_of(attempt_id))
+    queue = yield from require_queue(queue_name)
+    now: int = yield GET_TIME
+    claimed = ClaimedMessages(queue_id=queue.id, attempt_id=attempt_id and index_key_of(attempt_id))
     if mode == "peek_lock" or attempt_id:
         # The store may rerun this claim if the outcome of its commit is unknown. That loses no
         # message: either the first batch is replayed, or its leases expire.
-        yield REPEATABLE
-    if attempt_id and (yield from receive_attempts.replay(queue, claimed, attempt_id, mode, now)):
-        if reserve is not None:
-            reserve(sum(map(size_of, claimed)))
+        yield MARK_SAFE_TO_RETRY
+    if attempt_id and (
+        yield from receive_attempts.replay_attempt(queue, claimed, attempt_id, mode, now)
+    ):
+        if reserve_memory is not None:
+            reserve_memory(sum(map(size_of, claimed)))
         # A replay takes no new message. This receiver may have been woken for one, so wake another.
-        yield Ready(queue.id, 1)
+        yield MessagesReady(queue.id, 1)
         return claimed
     # If every delivery is a last one, `max_last` is simply a limit on the batch.
-    if max_last is not None and queue.config.max_delivery_count == 1:
-        limit, max_last = min(limit, max_last), None
+    if max_last_deliveries is not None and queue.config.max_delivery_count == 1:
+        limit, max_last_deliveries = min(limit, max_last_deliveries), None
     elif queue.config.max_delivery_count >= UNLIMITED_DELIVERIES:
-        max_last = None
-    if queue.held_back or not limit:  # `held_back`: the queue or its topic is paused
+        max_last_deliveries = None
+    if (
+        queue.is_delivery_paused or not limit
+    ):  # `is_delivery_paused`: the queue or its topic is paused
         return claimed
     # The store remembers the earliest time at which a time to live can run out.
-    if (yield Earliest(EXPIRY_DUE)) <= now:
+    if (yield GetEarliestDueTime(TTL_EXPIRY_DUE)) <= now:
         yield from expire_active(queue, now)
     # While the store tries this operation without the database's write lock, check first, so that
     # polling an empty queue does not take the lock.
-    if (yield UNLOCKED) and not (yield Statement(ANY_READY, (queue.id, now))):
+    if (yield RUNS_WITHOUT_WRITE_LOCK) and not (yield Statement(ANY_READY, (queue.id, now))):
         return claimed
     if (yield FOLLOW_UPS_EXPECTED):
         # An application's transaction has recently recorded follow-ups. Run them now, because a
         # program that commits and then claims must see all effects of its commit.
-        yield from follow_up_runner.run_due(waits=True).start()
+        yield from follow_up_runner.run_due(wait_for_lock=True).create_steps()
     lease_deadline = now + (lease_ms or queue.config.lock_duration_ms)
-    # `HOLDER` identifies this process, so that its leases can be reclaimed when it ends.
-    token = lease_expiry.new_token(None if remote else (yield HOLDER))
-    token = worker_leases.marked(token) if worker else token
+    # `GET_PROCESS_MARK` identifies this process, so that its leases can be reclaimed when it ends.
+    token = lease_expiry.new_lease_token(None if remote else (yield GET_PROCESS_MARK))
+    token = worker_leases.add_worker_mark(token) if for_worker else token
     # If no statement follows a successful claim, the store can commit with the claim's statement.
-    ends_operation = not attempt_id and max_last is None
+    ends_operation = not attempt_id and max_last_deliveries is None
     lease = _lease_one if limit == 1 else partial(_lease_several, limit=limit)
     for try_number in range(_MAX_TRIES):
         if mode == "receive_and_delete":
-            yield from _receive_and_delete(queue, claimed, limit, now, reserve)
+            yield from _receive_and_delete(queue, claimed, limit, now, reserve_memory)
         else:
-            yield from lease(queue, claimed, now, lease_deadline, reserve, token, ends_operation)
+            yield from lease(
+                queue, claimed, now, lease_deadline, reserve_memory, token, ends_operation
+            )
         if claimed:
             break
-        claimant = standbys.Claimant(worker, served_queues, strict_order)
+        claimant = standbys.Claimant(for_worker, served_queues, strict_order)
         if not (
             yield from _resolve_obstacles(queue, limit, now, claimant, try_number, ends_operation)
         ):
             break
     else:
         # The tries are used up, but ready messages might remain.
-        claimed.more = True
-    if max_last is not None and mode == "peek_lock":
-        yield from _limit_last_deliveries(queue, claimed, max_last, now)
+        claimed.has_more = True
+    if max_last_deliveries is not None and mode == "peek_lock":
+        yield from _limit_last_deliveries(queue, claimed, max_last_deliveries, now)
     if claimed and attempt_id:
-        yield from receive_attempts.record(queue, claimed, mode, now)
-    if claimed.more:
-        yield Ready(queue.id, 1)
+        yield from receive_attempts.record_attempt(queue, claimed, mode, now)
+    if claimed.has_more:
+        yield MessagesReady(queue.id, 1)
     if on_claimed is not None:
         on_claimed(claimed)
     return claimed
@@ -348,7 +359,7 @@ def _resolve_obstacles(
     claimant: standbys.Claimant,
     try_number: int,
     ends_operation: bool,
-) -> Steps[bool]:
+) -> OperationSteps[bool]:
     """Deals with the obstacles after a claim took nothing, and returns whether to try it again.
 
     If there are standbys among the next messages, it decides which jobs get their slots. Otherwise
@@ -356,17 +367,17 @@ def _resolve_obstacles(
     """
     check = Statement(SELECT_OBSTACLES, (queue.id, now, limit, now))
     [(any_standby, follow_up_id)] = (
-        yield Last(check) if ends_operation and not try_number else check
+        yield FinalStatement(check) if ends_operation and not try_number else check
     )
     if any_standby:
-        rows = yield Statement(LOCK_FIRST, (queue.id, now, limit))
+        rows = yield Statement(LOCK_NEXT_READY_ROWS, (queue.id, now, limit))
         if seqs := [seq for seq, is_standby in rows if is_standby]:
-            yield from standbys.take_over(queue, seqs, limit, claimant)
+            yield from standbys.reassign_slots(queue, seqs, limit, claimant)
             return True
     if try_number:
         return False
     if follow_up_id:
-        yield from follow_up_runner.run_due(waits=True).start()
+        yield from follow_up_runner.run_due(wait_for_lock=True).create_steps()
     # Try again if follow-ups were due, or if a message is ready now (`any_standby` is not None).
     # Another transaction can have run the follow-ups since the claim found nothing.
     return follow_up_id is not None or any_standby is not None
@@ -374,7 +385,7 @@ def _resolve_obstacles(
 
 def _limit_last_deliveries(
     queue: Queue, claimed: ClaimedMessages, max_last: int, now: int
-) -> Steps[None]:
+) -> OperationSteps[None]:
     """Cuts the batch so that at most `max_last` messages are on their last delivery, and releases
     the messages that were cut off. A batch rarely needs cutting, so this is done afterwards instead
     of in the claim's SQL."""
@@ -397,22 +408,22 @@ def _lease_one(
     reserve: ReserveMemory | None,
     token: str,
     ends_operation: bool,
-) -> Steps[None]:
+) -> OperationSteps[None]:
     """Leases one message, and adds it to `claimed`. It calls `reserve` only after reading the body,
     because one body is small enough. `ends_operation` means that no statement follows."""
-    claim = Statement(CLAIM_ONE, (lease_deadline, token, queue.id, now))
+    claim = Statement(LEASE_ONE, (lease_deadline, token, queue.id, now))
     # If `reserve` raises, the claim must be rolled back, so it must not commit before that call.
-    rows: list[Row] = yield Last(claim) if ends_operation and reserve is None else claim
+    rows: list[Row] = yield FinalStatement(claim) if ends_operation and reserve is None else claim
     if rows:
-        claimed.more = bool(rows[0][-1])
-        claimed.append(columns.message(rows[0]))
-        claimed.visible_at[rows[0][0]] = rows[0][_VISIBLE_AT_INDEX]
+        claimed.has_more = bool(rows[0][-1])
+        claimed.append(columns.message_from_row(rows[0]))
+        claimed.visible_at_by_seq[rows[0][0]] = rows[0][_VISIBLE_AT_INDEX]
         if reserve is not None:
             reserve(size_of(claimed[0]))
-        yield Due(LOCK_DUE, lease_deadline)
-        yield Event("delivered", queue.id)
+        yield WorkDue(LEASE_EXPIRY_DUE, lease_deadline)
+        yield CountMessageEvent("delivered", queue.id)
         if claimed[0].delivery_count > 1:
-            yield Event("redelivered", queue.id)
+            yield CountMessageEvent("redelivered", queue.id)
 
 
 def _lease_several(
@@ -425,20 +436,20 @@ def _lease_several(
     ends_operation: bool,
     *,
     limit: int,
-) -> Steps[None]:
+) -> OperationSteps[None]:
     """Like `_lease_one`, for up to `limit` messages. It calls `reserve` before reading them."""
-    batch_parameters = (queue.id, now, limit, RESPONSE_BODY_BYTES)
+    batch_parameters = (queue.id, now, limit, MAX_RESPONSE_BYTES)
     if reserve is not None:
         reserve(int((yield Statement(SELECT_BATCH_BYTES, batch_parameters))[0][0]))
     # SQL replaces the token's last eight characters with the sequence number.
-    claim = Statement(CLAIM, (lease_deadline, token[:-8], *batch_parameters))
-    rows: list[Row] = yield Last(claim) if ends_operation else claim
+    claim = Statement(LEASE_BATCH, (lease_deadline, token[:-8], *batch_parameters))
+    rows: list[Row] = yield FinalStatement(claim) if ends_operation else claim
     if rows:
         _sort_in_claim_order(rows)
-        claimed.more = all(map(itemgetter(-1), rows))
-        claimed.extend(map(columns.message, rows))
-        claimed.visible_at = {row[0]: row[_VISIBLE_AT_INDEX] for row in rows}
-        yield Due(LOCK_DUE, lease_deadline)
+        claimed.has_more = all(map(itemgetter(-1), rows))
+        claimed.extend(map(columns.message_from_row, rows))
+        claimed.visible_at_by_seq = {row[0]: row[_VISIBLE_AT_INDEX] for row in rows}
+        yield WorkDue(LEASE_EXPIRY_DUE, lease_deadline)
         yield from _count_deliveries(queue, claimed)
 
 
@@ -446,53 +457,53 @@ def _sort_in_claim_order(rows: list[Row]) -> None:
     """Sorts rows into claim order: by priority, then `sort_at`, then sequence number."""
     # Sorting is stable, so sort by the least significant column first.
     rows.sort(key=itemgetter(0))
-    rows.sort(key=itemgetter(columns.WIDTH))
+    rows.sort(key=itemgetter(columns.MESSAGE_COLUMN_COUNT))
     rows.sort(key=itemgetter(_PRIORITY_INDEX), reverse=True)
 
 
 def _lease_by_seq(
     queue: Queue, claimed: ClaimedMessages, seqs: Sequence[int], lease_deadline: int, remote: bool
-) -> Steps[None]:
+) -> OperationSteps[None]:
     """Leases these messages, and adds them to `claimed` in the given order."""
     if not seqs:
         return
     # SQL replaces the token's last eight characters with the sequence number.
-    token = lease_expiry.new_token(None if remote else (yield HOLDER))[:-8]
-    rows = yield Statement(LOCK, (lease_deadline, token, json.dumps(seqs)))
-    locked = {message.seq_number: message for message in map(columns.message, rows)}
+    token = lease_expiry.new_lease_token(None if remote else (yield GET_PROCESS_MARK))[:-8]
+    rows = yield Statement(LEASE_BY_SEQ, (lease_deadline, token, json.dumps(seqs)))
+    locked = {message.seq_number: message for message in map(columns.message_from_row, rows)}
     claimed.extend(locked[seq] for seq in seqs)
-    claimed.visible_at = {row[0]: row[_VISIBLE_AT_INDEX] for row in rows}
-    yield Due(LOCK_DUE, lease_deadline)
+    claimed.visible_at_by_seq = {row[0]: row[_VISIBLE_AT_INDEX] for row in rows}
+    yield WorkDue(LEASE_EXPIRY_DUE, lease_deadline)
     yield from _count_deliveries(queue, claimed)
 
 
-def _count_deliveries(queue: Queue, delivered: Sequence[MessageData]) -> Steps[None]:
-    yield Event("delivered", queue.id, len(delivered))
+def _count_deliveries(queue: Queue, delivered: Sequence[MessageData]) -> OperationSteps[None]:
+    yield CountMessageEvent("delivered", queue.id, len(delivered))
     redelivered = sum([message.delivery_count > 1 for message in delivered])
     if redelivered:
-        yield Event("redelivered", queue.id, redelivered)
+        yield CountMessageEvent("redelivered", queue.id, redelivered)
 
 
 def _receive_and_delete(
     queue: Queue, claimed: ClaimedMessages, limit: int, now: int, reserve: ReserveMemory | None
-) -> Steps[None]:
+) -> OperationSteps[None]:
     """Implements receive-and-delete. Deleting a FIFO group's head promotes the next message, so
     this repeats until the batch is full. A batch can thus hold several messages of one group, in
     order."""
-    bytes_left, unused_reservation, batch_size = RESPONSE_BODY_BYTES, 0, limit
+    bytes_left, unused_reservation, batch_size = MAX_RESPONSE_BYTES, 0, limit
     while batch_size and bytes_left > 0:
         batch_parameters = (queue.id, now, batch_size, bytes_left)
         if reserve is not None:
-            # `TAKE` can take less than was measured and reserved. The difference stays in
+            # `DELETE_BATCH` can take less than was measured and reserved. The difference stays in
             # `unused_reservation`, and counts toward the next round.
             batch_bytes = int((yield Statement(SELECT_BATCH_BYTES, batch_parameters))[0][0])
             reserve(max(batch_bytes - unused_reservation, 0))
             unused_reservation = max(batch_bytes, unused_reservation)
-        rows: list[Row] = yield Statement(TAKE, batch_parameters)
+        rows: list[Row] = yield Statement(DELETE_BATCH, batch_parameters)
         _sort_in_claim_order(rows)
-        refs = [MessageRef(*row[restoring.WIDTH : -1]) for row in rows]
-        deleted = [restoring.taken_from_row(row) for row in rows]
-        yield from restoring.keep_keys(queue, deleted, refs, now)
+        refs = [MessageRef(*row[restoring.DELETED_MESSAGE_COLUMN_COUNT : -1]) for row in rows]
+        deleted = [restoring.deleted_message_from_row(row) for row in rows]
+        yield from restoring.retain_idempotency_keys(queue, deleted, refs, now)
         yield from removal.clean_up_after_delete(queue.id, refs)
         if job_messages := [each.message for each in deleted if each.message.job_id]:
             # Ending a job normally reads its delivery count and arguments from its message. These
@@ -501,11 +512,11 @@ def _receive_and_delete(
                 (m.delivery_count, m.body[: MAX_ARGUMENT_BYTES + 1], m.seq_number)
                 for m in job_messages
             ]
-            yield Many(job_state.COPY_ATTEMPTS, job_rows)
+            yield ExecuteMany(job_state.COPY_ATTEMPTS, job_rows)
             yield from removal.end_jobs(refs, "completed")
-        claimed.taken += deleted
+        claimed.deleted_messages += deleted
         claimed.extend(each.message for each in deleted)
-        claimed.more = bool(rows) and all(row[-1] for row in rows)
+        claimed.has_more = bool(rows) and all(row[-1] for row in rows)
         used_bytes = sum([size_of(each.message) for each in deleted])
         bytes_left, unused_reservation = bytes_left - used_bytes, unused_reservation - used_bytes
         # Ask for at most twice as many as this round got, so that rounds that end early do not keep
@@ -513,7 +524,7 @@ def _receive_and_delete(
         batch_size = min(limit - len(claimed), 2 * len(rows))
     if claimed:
         yield from _count_deliveries(queue, claimed)
-        yield Event("receive_deleted", queue.id, len(claimed))
+        yield CountMessageEvent("receive_deleted", queue.id, len(claimed))
 
 
 @operation()
@@ -523,7 +534,7 @@ def receive_deferred(
     reserve: ReserveMemory | None = None,
     *,
     remote: bool = False,
-) -> Steps[ClaimedMessages]:
+) -> OperationSteps[ClaimedMessages]:
     """Leases deferred messages in the given order, and skips numbers that are not deferred messages
     of this queue.
 
@@ -534,19 +545,19 @@ def receive_deferred(
         raise InvalidArgument(
             f"seq_numbers must be at most {MAX_DEFERRED_BATCH} numbers, got {len(seqs)}"
         )
-    queue = yield from existing_queue(queue_name)
-    now: int = yield NOW
+    queue = yield from require_queue(queue_name)
+    now: int = yield GET_TIME
     requested = list(dict.fromkeys(seqs))
     found = yield Statement(SELECT_DEFERRED, (json.dumps(requested), queue.id))
     sizes = {row[0]: row[1] for row in found}
     deferred = [(seq, sizes[seq]) for seq in requested if seq in sizes]
-    fitting, total = page(deferred)
+    fitting, total = count_rows_fitting_response(deferred)
     if reserve is not None:
         reserve(total)
     claimed = ClaimedMessages(queue_id=queue.id)
-    claimed.deferred = True
+    claimed.were_deferred = True
     lease_deadline = now + queue.config.lock_duration_ms
-    for portion in portions(deferred[:fitting]):
+    for portion in split_into_read_batches(deferred[:fitting]):
         yield from _lease_by_seq(queue, claimed, portion, lease_deadline, remote)
     claimed.truncated = fitting < len(deferred)
     return claimed

@@ -20,38 +20,40 @@ import msgspec
 from mqlite.engine import columns
 from mqlite.engine.catalog import Queue
 from mqlite.engine.messages.claimed import ClaimedMessages
-from mqlite.engine.messages.restoring import Taken
-from mqlite.engine.names import stored_keys
-from mqlite.engine.statements import LockKey, Sql
-from mqlite.engine.steps import Statement, Steps
+from mqlite.engine.messages.restoring import DeletedMessage
+from mqlite.engine.names import possible_index_keys
+from mqlite.engine.statements import LockKeySpec, Sql
+from mqlite.engine.steps import OperationSteps, Statement
 from mqlite.errors import InvalidArgument
 from mqlite.types.messages import Lease, MessageData, ReceiveMode
 
-LIFETIME_MS: Final = 5 * 60 * 1000
+MIN_RECORD_LIFETIME_MS: Final = 5 * 60 * 1000
 
-SELECT_ATTEMPT: Final = Sql.advisory(
+SELECT_ATTEMPT: Final = Sql.with_advisory_lock(
     """
     SELECT mode, answer FROM mqlite_attempts
      WHERE queue_id = ? AND attempt_id = ? AND expires_at > ?
     """,
-    key=LockKey((0, 1), kind="engine"),
+    key=LockKeySpec((0, 1), kind="engine"),
 )
 """Finds an unexpired record. On PostgreSQL it first takes a lock named after parameters 0 and 1,
 the queue id and attempt id, so that a retry waits for the first request."""
 SELECT_STILL_LOCKED: Final = Sql.no_lock(f"""
-    SELECT {columns.CLAIMED} FROM mqlite_messages
+    SELECT {columns.CLAIM_COLUMNS} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
        AND locked_until > ?
 """)
-RECORD: Final = Sql.write("""
+UPSERT_ATTEMPT: Final = Sql.write("""
     INSERT INTO mqlite_attempts (queue_id, attempt_id, mode, answer, expires_at)
     VALUES (?, ?, ?, ?, ?) ON CONFLICT (queue_id, attempt_id) DO UPDATE
        SET mode = excluded.mode, answer = excluded.answer, expires_at = excluded.expires_at
 """)
-UPDATE_RECORD: Final = Sql.write("""
+UPDATE_ATTEMPT: Final = Sql.write("""
     UPDATE mqlite_attempts SET answer = ? WHERE queue_id = ? AND attempt_id = ?
 """)
-FORGET: Final = Sql.write("DELETE FROM mqlite_attempts WHERE queue_id = ? AND attempt_id = ?")
+DELETE_ATTEMPT: Final = Sql.write(
+    "DELETE FROM mqlite_attempts WHERE queue_id = ? AND attempt_id = ?"
+)
 
 
 class ReceiveAttempt(msgspec.Struct, array_like=True):
@@ -65,7 +67,7 @@ class ReceiveAttempt(msgspec.Struct, array_like=True):
     id: bytes
     repeated: bool = False
     locked: list[Lease] = []
-    taken: list[Taken] = []
+    taken: list[DeletedMessage] = []
 
 
 _encode: Final = msgspec.msgpack.encode
@@ -80,15 +82,17 @@ def _decode(mode: ReceiveMode, encoded: bytes) -> ReceiveAttempt:
         # restart for an upgrade is exactly when clients retry their receives.
         if mode == "receive_and_delete":
             messages = msgspec.msgpack.decode(encoded, type=list[MessageData])
-            # That format has no batch id and none of the four times in `Taken`.
-            return ReceiveAttempt(b"", taken=[Taken(each, 0, 0, 0, 0) for each in messages])
+            # That format has no batch id and none of the four times in `DeletedMessage`.
+            return ReceiveAttempt(
+                b"", taken=[DeletedMessage(each, 0, 0, 0, 0) for each in messages]
+            )
         claims = msgspec.msgpack.decode(encoded)
         return ReceiveAttempt(b"", locked=[(seq, token) for seq, token, *_ in claims])
 
 
-def replay(
+def replay_attempt(
     queue: Queue, claimed: ClaimedMessages, attempt_id: str, mode: ReceiveMode, now: int
-) -> Steps[bool]:
+) -> OperationSteps[bool]:
     """Fills `claimed` with the batch of an earlier receive with the same id. Returns False if there
     was none.
 
@@ -96,7 +100,7 @@ def replay(
     the earlier receive used another mode.
     """
     # A long attempt id may be stored in either of two forms, so try each.
-    for key in stored_keys(attempt_id):
+    for key in possible_index_keys(attempt_id):
         if rows := (yield Statement(SELECT_ATTEMPT, (queue.id, key, now))):
             break
     else:
@@ -110,7 +114,7 @@ def replay(
     claimed.replayed = True
     if not attempt.repeated:
         attempt.repeated = True
-        yield Statement(UPDATE_RECORD, (_encode(attempt), queue.id, key))
+        yield Statement(UPDATE_ATTEMPT, (_encode(attempt), queue.id, key))
     if attempt.taken:
         claimed.extend(each.message for each in attempt.taken)
         return True
@@ -118,28 +122,32 @@ def replay(
     locked_rows = yield Statement(SELECT_STILL_LOCKED, (seqs, queue.id, now))
     by_lease = {
         (message.seq_number, message.lock_token): message
-        for message in map(columns.message, locked_rows)
+        for message in map(columns.message_from_row, locked_rows)
     }
     claimed.extend(by_lease[lease] for lease in attempt.locked if lease in by_lease)
     return True
 
 
-def record(queue: Queue, claimed: ClaimedMessages, mode: ReceiveMode, now: int) -> Steps[None]:
+def record_attempt(
+    queue: Queue, claimed: ClaimedMessages, mode: ReceiveMode, now: int
+) -> OperationSteps[None]:
     """Records the batch for five minutes or the queue's lock duration, whichever is longer."""
     claimed.batch_id = os.urandom(8)
-    attempt = ReceiveAttempt(claimed.batch_id, taken=claimed.taken)
-    if not claimed.taken:
+    attempt = ReceiveAttempt(claimed.batch_id, taken=claimed.deleted_messages)
+    if not claimed.deleted_messages:
         attempt.locked = claimed.leases()
-    expires_at = now + max(queue.config.lock_duration_ms, LIFETIME_MS)
-    yield Statement(RECORD, (queue.id, claimed.attempt_id, mode, _encode(attempt), expires_at))
+    expires_at = now + max(queue.config.lock_duration_ms, MIN_RECORD_LIFETIME_MS)
+    yield Statement(
+        UPSERT_ATTEMPT, (queue.id, claimed.attempt_id, mode, _encode(attempt), expires_at)
+    )
 
 
-def find(queue: Queue, attempt_id: str, now: int) -> Steps[ReceiveAttempt | None]:
+def find_attempt(queue: Queue, attempt_id: str, now: int) -> OperationSteps[ReceiveAttempt | None]:
     """Returns the unexpired record of an attempt id, or None."""
     rows = yield Statement(SELECT_ATTEMPT, (queue.id, attempt_id, now))
     return _decode(*rows[0]) if rows else None
 
 
-def forget(queue: Queue, attempt_id: str) -> Steps[None]:
+def delete_attempt(queue: Queue, attempt_id: str) -> OperationSteps[None]:
     """Deletes the record of a claim that was undone, so that a retry claims a new batch."""
-    yield Statement(FORGET, (queue.id, attempt_id))
+    yield Statement(DELETE_ATTEMPT, (queue.id, attempt_id))

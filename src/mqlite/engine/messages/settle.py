@@ -1,14 +1,14 @@
 """Completes, abandons, releases, rejects or defers one message, which is identified by its sequence
 number, `seq`.
 
-Each of these *settlements* needs the message's current lock token and a live lease, which `FENCE`
+Each of these *settlements* needs the message's current lock token and a live lease, which `HOLDS_LIVE_LEASE`
 checks. A lease is live until just before its deadline, as in Go mqlite. A worker's lease stays live
 after that, until maintenance reclaims it.
 
 Each settlement also writes a *receipt*, which holds a digest of the request. A retry of the request
 has no lease, but it finds the receipt and so succeeds again.
 
-The generators here yield SQL for the store to run; see `engine/steps.py`. After the commit, `Event`
+The generators here yield SQL for the store to run; see `engine/steps.py`. After the commit, `CountMessageEvent`
 updates a metric.
 """
 
@@ -18,7 +18,7 @@ from typing import Final
 
 from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.messages import job_results
-from mqlite.engine.names import check_present
+from mqlite.engine.names import check_nonempty_text
 from mqlite.engine.state import (
     failure_history,
     fifo,
@@ -28,77 +28,87 @@ from mqlite.engine.state import (
     retries,
     superseded,
 )
-from mqlite.engine.state.worker_leases import live
+from mqlite.engine.state.worker_leases import lease_is_live_sql
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
-    NOW,
-    Counted,
-    Event,
-    Many,
-    Resolve,
+    GET_TIME,
+    CountMessageEvent,
+    ExecuteAndCount,
+    ExecuteMany,
+    OperationSteps,
+    ResolveName,
     Row,
     Statement,
-    Steps,
     operation,
 )
 from mqlite.errors import LockLost
 from mqlite.types.activity import AttemptReport
 from mqlite.types.limits import MAX_TEXT_BYTES
 
-FENCE: Final = f"""
-    seq = ? AND queue_id = ? AND state = 'locked' AND lock_token = ? AND {live()}
+HOLDS_LIVE_LEASE: Final = f"""
+    seq = ? AND queue_id = ? AND state = 'locked' AND lock_token = ? AND {lease_is_live_sql()}
 """
 """The SQL condition that the caller holds a live lease. Parameters: the sequence number, queue id,
 lock token and current time."""
-SIMPLE: Final = """
+IS_SIMPLE_MESSAGE: Final = """
     line IS NULL AND payload_id IS NULL AND failure_count = 0 AND dead_lettered_at = 0 AND job_id = ''
 """
 """The SQL condition that a message has no FIFO group, separately stored body, failure history or
 job. `dead_lettered_at` is checked because requeuing a dead letter resets `failure_count` but keeps
 the history."""
-COMPLETE: Final = Sql.write(f"DELETE FROM mqlite_messages WHERE {FENCE} AND {SIMPLE}")
-"""The fast path: a `SIMPLE` message is completed by deleting its row."""
-SELECT_HELD: Final = Sql.for_update(f"SELECT {retries.COLUMNS} FROM mqlite_messages WHERE {FENCE}")
+COMPLETE: Final = Sql.write(
+    f"DELETE FROM mqlite_messages WHERE {HOLDS_LIVE_LEASE} AND {IS_SIMPLE_MESSAGE}"
+)
+"""The fast path: a `IS_SIMPLE_MESSAGE` message is completed by deleting its row."""
+SELECT_LEASED: Final = Sql.for_update(
+    f"SELECT {retries.FAILED_MESSAGE_COLUMNS} FROM mqlite_messages WHERE {HOLDS_LIVE_LEASE}"
+)
 DEFER: Final = Sql.write("""
     UPDATE mqlite_messages SET state = 'deferred', lock_token = NULL, locked_until = 0
      WHERE seq = ?
 """)
 
 
-@operation(settles=True, brief=True)
+@operation(is_settlement=True, is_quick=True)
 def complete(
     queue_name: str, seq: int, token: str, result: bytes = b"", report: AttemptReport | None = None
-) -> Steps[None]:
+) -> OperationSteps[None]:
     """Removes the message. If it has a job, the job stores the `result`. Raises LockLost."""
-    queue = yield from settlement_queue(queue_name, seq, token)
-    now: int = yield NOW
+    queue = yield from resolve_settlement_queue(queue_name, seq, token)
+    now: int = yield GET_TIME
     request_digest = receipts.digest(queue.id, seq, token, "completed")
     queue_retains = queue.config.retain_completed_ms
     # Unless the message or a result must be kept, try the fast path, `COMPLETE`. If that is not
     # tried or deletes no row (the message is not simple, or the lease is gone), take the general
     # path below.
-    if queue_retains or result or not (yield Counted(COMPLETE, (seq, queue.id, token, now))):
-        rows: list[Row] = yield Statement(SELECT_HELD, (seq, queue.id, token, now))
+    if (
+        queue_retains
+        or result
+        or not (yield ExecuteAndCount(COMPLETE, (seq, queue.id, token, now)))
+    ):
+        rows: list[Row] = yield Statement(SELECT_LEASED, (seq, queue.id, token, now))
         if not rows:
             if not receipts.is_completed(
                 (yield from receipts.load([seq], now)), queue.id, seq, token
             ):
-                raise lock_lost(seq)
+                raise lock_lost_error(seq)
             return
-        ref = fifo.ref(rows[0])
-        short_results = (yield from job_results.keep_results([(result, ref)])) if result else None
-        yield from removal.finish(
+        ref = fifo.message_ref_from_row(rows[0])
+        short_results = (
+            (yield from job_results.store_long_results([(result, ref)])) if result else None
+        )
+        yield from removal.finish_messages(
             queue,
             [ref],
             "completed",
             reports={seq: report} if report else None,
             results=short_results,
         )
-    yield Event("completed", queue.id)
-    yield receipts.insert_step(seq, request_digest, now)
+    yield CountMessageEvent("completed", queue.id)
+    yield receipts.final_insert_statement(seq, request_digest, now)
 
 
-@operation(settles=True, brief=True)
+@operation(is_settlement=True, is_quick=True)
 def abandon(
     queue_name: str,
     seq: int,
@@ -107,7 +117,7 @@ def abandon(
     snooze: bool = False,
     error: str = "",
     report: AttemptReport | None = None,
-) -> Steps[bool]:
+) -> OperationSteps[bool]:
     """Requeues the message after a failed delivery, and records the `error` in its history.
 
     A positive `delay_ms` delays the next delivery; the message keeps its place in its FIFO group. A
@@ -115,35 +125,35 @@ def abandon(
     message is dead-lettered instead. Returns whether this call dead-lettered it, which is False for
     a retried request. Raises LockLost.
     """
-    queue = yield from settlement_queue(queue_name, seq, token)
-    now: int = yield NOW
+    queue = yield from resolve_settlement_queue(queue_name, seq, token)
+    now: int = yield GET_TIME
     outcome = "snoozed" if snooze else "abandoned"
     error_parts = [error] if error else []
     request_digest = receipts.digest(queue.id, seq, token, outcome, str(delay_ms), *error_parts)
-    row = yield from lock_leased(queue, seq, token, now, request_digest)
+    row = yield from lock_leased_row(queue, seq, token, now, request_digest)
     if row is None:
         return False
-    [retry_at] = yield from retries.fail(
+    [retry_at] = yield from retries.retry_or_dead_letter(
         queue,
         [row],
         now,
         delay_ms=delay_ms if delay_ms > 0 else None,
         visible_at=now,
         snooze=snooze,
-        error=(yield from failure_history.fit_to_disk(error)),
+        error=(yield from failure_history.truncate_to_fit_disk(error)),
         report=report,
     )
-    yield Event(outcome, queue.id)
-    yield receipts.insert_step(seq, request_digest, now)
+    yield CountMessageEvent(outcome, queue.id)
+    yield receipts.final_insert_statement(seq, request_digest, now)
     return retry_at is None
 
 
-@operation(settles=True, brief=True)
-def release(queue_name: str, seq: int, token: str, delay_ms: int = 0) -> Steps[None]:
+@operation(is_settlement=True, is_quick=True)
+def release(queue_name: str, seq: int, token: str, delay_ms: int = 0) -> OperationSteps[None]:
     """Requeues the message as if it had not been delivered. A positive `delay_ms` delays the next
     delivery. Raises LockLost."""
-    queue = yield from settlement_queue(queue_name, seq, token)
-    now: int = yield NOW
+    queue = yield from resolve_settlement_queue(queue_name, seq, token)
+    now: int = yield GET_TIME
     request_digest = receipts.digest(queue.id, seq, token, "released")
     if delay_ms > 0:
         released = yield from lease_expiry.release_later(queue, (seq, token), now, delay_ms)
@@ -152,10 +162,10 @@ def release(queue_name: str, seq: int, token: str, delay_ms: int = 0) -> Steps[N
     if not released:
         yield from _require_receipt(seq, request_digest, now)
         return
-    yield receipts.insert_step(seq, request_digest, now)
+    yield receipts.final_insert_statement(seq, request_digest, now)
 
 
-@operation(settles=True, brief=True)
+@operation(is_settlement=True, is_quick=True)
 def reject(
     queue_name: str,
     seq: int,
@@ -163,75 +173,81 @@ def reject(
     reason: str = "",
     description: str = "",
     report: AttemptReport | None = None,
-) -> Steps[None]:
+) -> OperationSteps[None]:
     """Dead-letters the message. An empty reason means "AppRequested". With a `report`, the attempt
     is recorded in the failure history. Raises LockLost."""
-    reason = reason or removal.APP_REQUESTED
-    queue = yield from settlement_queue(queue_name, seq, token)
-    now: int = yield NOW
+    reason = reason or removal.REASON_APP_REQUESTED
+    queue = yield from resolve_settlement_queue(queue_name, seq, token)
+    now: int = yield GET_TIME
     request_digest = receipts.digest(queue.id, seq, token, "dead_lettered", reason, description)
-    row = yield from lock_leased(queue, seq, token, now, request_digest)
+    row = yield from lock_leased_row(queue, seq, token, now, request_digest)
     if row is None:
         return
-    reason = yield from failure_history.fit_to_disk(reason, MAX_TEXT_BYTES)
-    description = yield from failure_history.fit_to_disk(description, MAX_TEXT_BYTES)
+    reason = yield from failure_history.truncate_to_fit_disk(reason, MAX_TEXT_BYTES)
+    description = yield from failure_history.truncate_to_fit_disk(description, MAX_TEXT_BYTES)
     if report is not None:
-        error = failure_history.shortened(f"{reason}: {description}" if description else reason)
+        error = failure_history.truncate_for_storage(
+            f"{reason}: {description}" if description else reason
+        )
         # `row[fifo.REF_WIDTH]` is the delivery count.
-        failed = [(fifo.ref(row), row[fifo.REF_WIDTH])]
-        yield from failure_history.record(failed, now, error, report, rejected=True)
+        failed = [(fifo.message_ref_from_row(row), row[fifo.MESSAGE_REF_COLUMN_COUNT])]
+        yield from failure_history.record_failures(failed, now, error, report, rejected=True)
     yield from removal.dead_letter(
-        queue.id, [fifo.ref(row)], reason, description=description or None, at=now
+        queue.id,
+        [fifo.message_ref_from_row(row)],
+        reason,
+        description=description or None,
+        at_ms=now,
     )
-    yield Event("rejected", queue.id)
-    yield receipts.insert_step(seq, request_digest, now)
+    yield CountMessageEvent("rejected", queue.id)
+    yield receipts.final_insert_statement(seq, request_digest, now)
 
 
-@operation(settles=True, brief=True)
-def defer(queue_name: str, seq: int, token: str) -> Steps[None]:
+@operation(is_settlement=True, is_quick=True)
+def defer(queue_name: str, seq: int, token: str) -> OperationSteps[None]:
     """Sets the message aside until it is fetched by number. It keeps its place in its FIFO group.
     Raises LockLost."""
-    queue = yield from settlement_queue(queue_name, seq, token)
-    now: int = yield NOW
+    queue = yield from resolve_settlement_queue(queue_name, seq, token)
+    now: int = yield GET_TIME
     request_digest = receipts.digest(queue.id, seq, token, "deferred")
-    row = yield from lock_leased(queue, seq, token, now, request_digest)
+    row = yield from lock_leased_row(queue, seq, token, now, request_digest)
     if row is None:
         return
-    yield Many(DEFER, [(seq,)])
-    if fifo.ref(row).job_id:
+    yield ExecuteMany(DEFER, [(seq,)])
+    if fifo.message_ref_from_row(row).job_id:
         # Cancel the job if a later job has replaced it.
         yield from superseded.cancel_if_superseded([seq])
-    yield Event("deferred", queue.id)
-    yield receipts.insert_step(seq, request_digest, now)
+    yield CountMessageEvent("deferred", queue.id)
+    yield receipts.final_insert_statement(seq, request_digest, now)
 
 
-def lock_lost(seq: int) -> LockLost:
+def lock_lost_error(seq: int) -> LockLost:
     return LockLost(f"the lock token does not hold a live lease on message {seq}")
 
 
-def settlement_queue(queue_name: str, seq: int, token: str) -> Steps[Queue]:
+def resolve_settlement_queue(queue_name: str, seq: int, token: str) -> OperationSteps[Queue]:
     """Returns the queue of a settlement. Raises LockLost for an unknown queue or an empty token,
     because neither can have a lease."""
-    check_present(queue_name)
-    target: Queue | Topic | None = (yield Resolve(queue_name)) if token else None
+    check_nonempty_text(queue_name)
+    target: Queue | Topic | None = (yield ResolveName(queue_name)) if token else None
     if not isinstance(target, Queue):
-        raise lock_lost(seq)
+        raise lock_lost_error(seq)
     return target
 
 
-def lock_leased(
+def lock_leased_row(
     queue: Queue, seq: int, token: str, now: int, request_digest: bytes
-) -> Steps[Row | None]:
+) -> OperationSteps[Row | None]:
     """Locks and returns the leased message's row. Returns None if the same request has already
     settled it, and otherwise raises LockLost."""
-    rows: list[Row] = yield Statement(SELECT_HELD, (seq, queue.id, token, now))
+    rows: list[Row] = yield Statement(SELECT_LEASED, (seq, queue.id, token, now))
     if rows:
         return rows[0]
     yield from _require_receipt(seq, request_digest, now)
     return None
 
 
-def _require_receipt(seq: int, request_digest: bytes, now: int) -> Steps[None]:
+def _require_receipt(seq: int, request_digest: bytes, now: int) -> OperationSteps[None]:
     """Raises LockLost unless the same request has already settled the message."""
     if not (yield from receipts.exists(seq, request_digest, now)):
-        raise lock_lost(seq)
+        raise lock_lost_error(seq)

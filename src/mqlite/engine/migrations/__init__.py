@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from importlib.resources.abc import Traversable
 
 SCHEMA_VERSION: Final = "py1"
-UNFINISHED: Final = "mqlite_copy"
+UNFINISHED_COPY_TABLE: Final = "mqlite_copy"
 """The name of a table that exists only while `mqlite copy` fills a database. It holds the name of
 the source database. Stores refuse to open a database that has this table."""
 
@@ -41,11 +41,11 @@ class Migration(NamedTuple):
     @property
     def checksum(self) -> str:
         """The digest of the script. It is the same for every git checkout, because the function
-        `migrations` normalizes line endings."""
-        return digest(self.script)
+        `load_migrations` normalizes line endings."""
+        return sha256_hex(self.script)
 
 
-def digest(text: str) -> str:
+def sha256_hex(text: str) -> str:
     """Returns the SHA-256 of the text. It avoids `hashlib` if possible, because loading OpenSSL
     would slow down opening a database."""
     try:
@@ -56,7 +56,7 @@ def digest(text: str) -> str:
 
 
 @cache
-def migrations() -> tuple[Migration, ...]:
+def load_migrations() -> tuple[Migration, ...]:
     """Returns all migrations of this version, in order."""
     loaded = []
     for file in _folder().iterdir():
@@ -75,11 +75,11 @@ def _folder() -> Traversable:
     return files(__name__)
 
 
-def not_applied(applied: Sequence[tuple[Any, ...]], where: object) -> tuple[Migration, ...]:
+def pending_migrations(applied: Sequence[tuple[Any, ...]], where: object) -> tuple[Migration, ...]:
     """Returns the migrations that a database still needs. `applied` has the rows of its ledger:
     version, name and checksum. Raises SchemaMismatch if the ledger differs from this version's
     migrations or has newer ones. `where` names the database in the error."""
-    known = migrations()
+    known = load_migrations()
     for (version, name, checksum), migration in zip(applied, known, strict=False):
         if (version, checksum) != (migration.version, migration.checksum):
             raise SchemaMismatch(
@@ -90,7 +90,7 @@ def not_applied(applied: Sequence[tuple[Any, ...]], where: object) -> tuple[Migr
     return known[len(applied) :]
 
 
-def unfinished_copy(where: object) -> SchemaMismatch:
+def unfinished_copy_error(where: object) -> SchemaMismatch:
     """Returns the error for opening a database that is still being copied."""
     return SchemaMismatch(
         f"{where} is an unfinished copy: run the same 'mqlite copy' again, or delete it"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import NOW, Statement, Steps, operation
+from mqlite.engine.steps import GET_TIME, OperationSteps, Statement, operation
 
 _WINDOW_MS: Final = 3_600_000
 
@@ -16,8 +16,8 @@ COUNT_RECENT: Final = Sql.no_lock("""
 """)
 
 
-@operation(reads=True)
-def count_recent() -> Steps[dict[str, int]]:
+@operation(read_only=True)
+def count_recent() -> OperationSteps[dict[str, int]]:
     """Counts the runs that are unfinished or finished in the last hour, by status."""
-    now: int = yield NOW
+    now: int = yield GET_TIME
     return dict((yield Statement(COUNT_RECENT, (now - _WINDOW_MS,))))

@@ -8,9 +8,9 @@ A schedule's *misfire policy* decides whether a late run still happens. Its *ove
 whether a run starts, is skipped or is *queued* while the previous run's message is unfinished. A
 queued run has sent nothing yet; it starts once that message has ended.
 
-The generators here yield SQL for the store to run; see `engine/steps.py`. A `Plan` yields whole
-operations instead, each of which is one transaction. `Work` runs a slow function outside any
-transaction. After the commit, `Due` sets a maintenance timer. `start()` runs another operation
+The generators here yield SQL for the store to run; see `engine/steps.py`. A `TransactionPlan` yields whole
+operations instead, each of which is one transaction. `BlockingCall` runs a slow function outside any
+transaction. After the commit, `WorkDue` sets a maintenance timer. `create_steps()` runs another operation
 within the current transaction.
 """
 
@@ -24,29 +24,29 @@ from uuid import uuid4
 
 import msgspec
 
-from mqlite.durations import MAX_MS, rfc3339
+from mqlite.durations import MAX_MS, format_rfc3339
 from mqlite.engine import catalog
 from mqlite.engine.catalog import Queue, Topic
-from mqlite.engine.ids import uuid_of
+from mqlite.engine.ids import encode_row_uuid
 from mqlite.engine.jobs import job_enqueueing
 from mqlite.engine.messages import publishing, send
-from mqlite.engine.messages.routing import Routes, route
+from mqlite.engine.messages.routing import Routes, compute_routes
 from mqlite.engine.schedules import schedules
 from mqlite.engine.schedules.schedules import ScheduleRef
 from mqlite.engine.state import failure_history
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
-    NOW,
-    RUN_DUE,
-    UNLOCKED,
-    Due,
+    GET_TIME,
+    RUNS_WITHOUT_WRITE_LOCK,
+    SCHEDULE_RUN_DUE,
+    BlockingCall,
     Operation,
-    Plan,
-    Resolve,
+    OperationSteps,
+    ResolveName,
     Row,
     Statement,
-    Steps,
-    Work,
+    TransactionPlan,
+    WorkDue,
     operation,
 )
 from mqlite.errors import (
@@ -63,10 +63,10 @@ from mqlite.types.messages import OutMessage, Publication
 from mqlite.types.schedules import RunStatus, Schedule, ScheduleRun
 
 CHUNK: Final = 1000
-ON_TIME_MS: Final = 60_000
+MAX_ON_TIME_DELAY_MS: Final = 60_000
 """Under the misfire policy "skip", a run that is at most this late still counts as on time."""
 MINUTE_MS: Final = 60_000
-MAX_QUEUED: Final = 100
+MAX_QUEUED_RUNS: Final = 100
 """The most queued runs of one schedule. Further runs are skipped."""
 _POLL_INTERVAL_MS: Final = 1000
 """How often to check whether a queued run can start. Without polling, finishing any message would
@@ -102,7 +102,7 @@ _FINISHED_AT: Final = """
 """
 """SQL for when the message of run `r` was finished or dead-lettered, or 0 if that is unknown."""
 
-SELECT_NEXT: Final = Sql.no_lock("""
+SELECT_NEXT_DUE_SCHEDULES: Final = Sql.no_lock("""
     SELECT id, next_run_at FROM mqlite_schedules
      WHERE paused = 0 AND next_run_at > 0 ORDER BY next_run_at LIMIT ?
 """)
@@ -127,7 +127,7 @@ UPSERT_RUN: Final = Sql.write(
         WHERE mqlite_runs.status = 'queued'
     RETURNING {_COLUMNS}
     """,
-    diagnostics=True,
+    stores_error_text=True,
 )
 """Inserts a run, or updates a queued one. It returns no row if the run exists in another status."""
 SELECT_UNFINISHED: Final = Sql.no_lock(f"""
@@ -147,7 +147,7 @@ SELECT_RUNNING: Final = Sql.no_lock("""
      WHERE status = 'running' AND (schedule_id, scheduled_for) > (?, ?)
      ORDER BY schedule_id, scheduled_for LIMIT ?
 """)
-COMPLETE: Final = Sql.write(f"""
+COMPLETE_ENDED_RUNS: Final = Sql.write(f"""
     UPDATE mqlite_runs AS r
        SET status = 'completed', finished_at = coalesce(nullif({_FINISHED_AT}, 0), ?)
      WHERE id IN (SELECT value FROM json_each(?)) AND NOT {_MESSAGE_IS_LIVE}
@@ -161,7 +161,7 @@ SELECT_AHEAD_OF_CLOCK: Final = Sql.no_lock("""
 """)
 """Finds the schedules whose last change or last run is in the future, which means that the clock
 was set back."""
-ANY_OLD: Final = Sql.no_lock(
+SELECT_ANY_OLD_RUN: Final = Sql.no_lock(
     "SELECT 1 FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= ? LIMIT 1"
 )
 DELETE_OLD: Final = Sql.write("""
@@ -171,7 +171,7 @@ DELETE_OLD: Final = Sql.write("""
 """)
 
 
-def run_due() -> Plan[None]:
+def run_due_schedules() -> TransactionPlan[None]:
     """Runs all due schedules, each in its own transaction."""
     blocked_ids: set[int] = set()
     while (due_run := (yield next_due(blocked_ids))) is not None:
@@ -180,9 +180,9 @@ def run_due() -> Plan[None]:
             routes = yield from _routes(schedule)
             run_operation = _with_message_size(run(schedule.id, at, routes), schedule)
             # An application's open transaction might hold a lock that this run needs. With
-            # `no_wait` the run then raises Unavailable, so that it does not hold up the other
+            # `fail_fast_if_locked` the run then raises Unavailable, so that it does not hold up the other
             # schedules.
-            yield msgspec.structs.replace(run_operation, no_wait=True)
+            yield msgspec.structs.replace(run_operation, fail_fast_if_locked=True)
         except _PERMANENT_ERRORS as refusal:
             yield fail(schedule.id, at, str(refusal))
         except Unavailable as error:
@@ -191,7 +191,7 @@ def run_due() -> Plan[None]:
             blocked_ids.add(schedules.row_id(schedule))
 
 
-def run_now(ref: ScheduleRef, *, force: bool = False) -> Plan[ScheduleRun]:
+def run_now(ref: ScheduleRef, *, force: bool = False) -> TransactionPlan[ScheduleRun]:
     """Runs a schedule immediately, even a paused one, without changing its regular times. `force`
     ignores the overlap policy.
 
@@ -213,38 +213,40 @@ def run_now(ref: ScheduleRef, *, force: bool = False) -> Plan[ScheduleRun]:
 def _with_message_size(sending: Operation[Any], schedule: Schedule) -> Operation[Any]:
     """Gives the operation the size of its message, so that the store treats it as a send. On a full
     disk, it then cannot use the space that is reserved for consumers."""
-    return msgspec.structs.replace(sending, size=send.weight([schedule.message]))
+    return msgspec.structs.replace(sending, estimated_bytes=send.estimate_bytes([schedule.message]))
 
 
-def _routes(schedule: Schedule) -> Plan[Routes | None]:
+def _routes(schedule: Schedule) -> TransactionPlan[Routes | None]:
     """Returns the subscriptions that the schedule's message matches if its target is a topic with
     filters, and otherwise None. The filters run here, outside any transaction."""
     target: Queue | Topic | None = yield catalog.look_up(schedule.queue)
-    if not isinstance(target, Topic) or not target.filtered:
+    if not isinstance(target, Topic) or not target.has_filters:
         return None
     now: int = yield present()
-    routes: Routes = yield Work(partial(route, target, [schedule.message], now, [now]))
+    routes: Routes = yield BlockingCall(
+        partial(compute_routes, target, [schedule.message], now, [now])
+    )
     return routes
 
 
-@operation(reads=True)
-def present() -> Steps[int]:
+@operation(read_only=True)
+def present() -> OperationSteps[int]:
     """Returns the store's current time. A plan needs this operation, because it cannot yield
-    `NOW`."""
-    now: int = yield NOW
+    `GET_TIME`."""
+    now: int = yield GET_TIME
     return now
 
 
 @operation()
-def next_due(blocked_ids: Collection[int] = ()) -> Steps[tuple[Schedule, int] | None]:
+def next_due(blocked_ids: Collection[int] = ()) -> OperationSteps[tuple[Schedule, int] | None]:
     """Returns a schedule that should run now and the time that the run is for, or None.
 
     `blocked_ids` has the row ids of schedules to skip for now, because an application's open
     transaction holds a lock that their runs need.
     """
-    now: int = yield NOW
+    now: int = yield GET_TIME
     # Read one more schedule than are blocked, so that the earliest unblocked one is among them.
-    rows = yield Statement(SELECT_NEXT, (len(blocked_ids) + 1,))
+    rows = yield Statement(SELECT_NEXT_DUE_SCHEDULES, (len(blocked_ids) + 1,))
     upcoming = [row for row in rows if row[0] not in blocked_ids]
     if upcoming and upcoming[0][1] <= now:
         id_, at = upcoming[0]
@@ -254,27 +256,27 @@ def next_due(blocked_ids: Collection[int] = ()) -> Steps[tuple[Schedule, int] | 
         if id_ not in blocked_ids and not (yield Statement(SELECT_UNFINISHED, (id_,))):
             return (yield from _schedule(id_)), at
     if upcoming:
-        yield Due(RUN_DUE, upcoming[0][1])
+        yield WorkDue(SCHEDULE_RUN_DUE, upcoming[0][1])
     if queued or blocked_ids:
-        yield Due(RUN_DUE, now + _POLL_INTERVAL_MS)
+        yield WorkDue(SCHEDULE_RUN_DUE, now + _POLL_INTERVAL_MS)
     return None
 
 
-def _schedule(id_: int) -> Steps[Schedule]:
-    return (yield from schedules.find(ScheduleRef(id=uuid_of("schedule", id_))))
+def _schedule(id_: int) -> OperationSteps[Schedule]:
+    return (yield from schedules.require_schedule(ScheduleRef(id=encode_row_uuid("schedule", id_))))
 
 
 @operation()
-def run(schedule_id: str, at: int, routes: Routes | None = None) -> Steps[None]:
+def run(schedule_id: str, at: int, routes: Routes | None = None) -> OperationSteps[None]:
     """Runs a schedule for its due or queued time `at`. If the misfire policy says that it is too
     late, the run is recorded as skipped. Raises the errors of a send."""
     schedule = yield from _still_due(schedule_id, at)
     if schedule is None:
         return
-    now: int = yield NOW
+    now: int = yield GET_TIME
     allowed_lateness_ms = {
         "fire_once": MAX_MS,
-        "skip": ON_TIME_MS,
+        "skip": MAX_ON_TIME_DELAY_MS,
         "within": schedule.misfire_grace_ms,
     }
     earliest_allowed = now - allowed_lateness_ms[schedule.misfire_policy]
@@ -293,13 +295,13 @@ def run(schedule_id: str, at: int, routes: Routes | None = None) -> Steps[None]:
 
 
 @operation()
-def fail(schedule_id: str, at: int, error: str) -> Steps[None]:
+def fail(schedule_id: str, at: int, error: str) -> OperationSteps[None]:
     """Records a failed run for the time `at`. Unless the run was queued, which has already advanced
     the schedule, this advances it."""
     schedule = yield from _still_due(schedule_id, at)
     if schedule is None:
         return
-    now: int = yield NOW
+    now: int = yield GET_TIME
     if at == schedule.next_run_at_ms:
         try:
             yield from _advance(schedule, now)
@@ -310,11 +312,11 @@ def fail(schedule_id: str, at: int, error: str) -> Steps[None]:
     yield from _record_run(schedule, at, now, "failed", error=error)
 
 
-def _still_due(schedule_id: str, at: int) -> Steps[Schedule | None]:
+def _still_due(schedule_id: str, at: int) -> OperationSteps[Schedule | None]:
     """Returns the schedule if it is still due or queued for the time `at`; None if it was changed
     or deleted since."""
     try:
-        schedule = yield from schedules.find(ScheduleRef(id=schedule_id))
+        schedule = yield from schedules.require_schedule(ScheduleRef(id=schedule_id))
     except NotFound:
         return None
     if schedule.next_run_at_ms == at and not schedule.paused:
@@ -324,25 +326,27 @@ def _still_due(schedule_id: str, at: int) -> Steps[Schedule | None]:
 
 
 @operation()
-def run_extra(schedule_id: str, force: bool, routes: Routes | None = None) -> Steps[ScheduleRun]:
+def run_extra(
+    schedule_id: str, force: bool, routes: Routes | None = None
+) -> OperationSteps[ScheduleRun]:
     """Runs a schedule now, in addition to its regular times, for `run_now`. Raises NotFound, and
     the errors of a send."""
-    schedule = yield from schedules.find(ScheduleRef(id=schedule_id))
-    now: int = yield NOW
+    schedule = yield from schedules.require_schedule(ScheduleRef(id=schedule_id))
+    now: int = yield GET_TIME
     at = yield from _unused_run_time(schedule, now)
     return (yield from _start_run(schedule, at, now, routes, forced=force))
 
 
 @operation()
-def fail_extra(schedule_id: str, error: str) -> Steps[None]:
+def fail_extra(schedule_id: str, error: str) -> OperationSteps[None]:
     """Records that a run started by `run_now` failed. Raises NotFound."""
-    schedule = yield from schedules.find(ScheduleRef(id=schedule_id))
-    now: int = yield NOW
+    schedule = yield from schedules.require_schedule(ScheduleRef(id=schedule_id))
+    now: int = yield GET_TIME
     at = yield from _unused_run_time(schedule, now)
     yield from _record_run(schedule, at, now, "failed", error=error)
 
 
-def _unused_run_time(schedule: Schedule, now: int) -> Steps[int]:
+def _unused_run_time(schedule: Schedule, now: int) -> OperationSteps[int]:
     """Returns the first millisecond from `now` for which the schedule has no run. Whole minutes are
     skipped, because regular runs use them."""
     at = now
@@ -351,15 +355,15 @@ def _unused_run_time(schedule: Schedule, now: int) -> Steps[int]:
     return at
 
 
-def _advance(schedule: Schedule, after: int) -> Steps[None]:
+def _advance(schedule: Schedule, after: int) -> OperationSteps[None]:
     """Sets the schedule's next run to its first time after `after`, or to 0 if there is none."""
-    due = schedules.due_after(schedule, after)
+    due = schedules.next_run_after(schedule, after)
     yield Statement(SET_NEXT_RUN, (due or 0, schedules.row_id(schedule)))
 
 
 def _start_run(
     schedule: Schedule, at: int, now: int, routes: Routes | None, *, forced: bool = False
-) -> Steps[ScheduleRun]:
+) -> OperationSteps[ScheduleRun]:
     """Sends a run's message, unless the run already exists or the overlap policy holds it back."""
     run_rows = yield Statement(SELECT_RUN, (schedules.row_id(schedule), at))
     if run_rows and run_rows[0][2] != "queued":
@@ -367,27 +371,29 @@ def _start_run(
     overlap = None if forced else (yield from _check_overlap(schedule, at))
     if overlap is not None:
         return (yield from _record_run(schedule, at, now, *overlap))
-    target: Queue | Topic | None = yield Resolve(schedule.queue)
+    target: Queue | Topic | None = yield ResolveName(schedule.queue)
     # The id is random. A producer that could predict it could send a message with that id first,
     # and the run's message would then be dropped as a duplicate.
     message_id = str(uuid4())
     started = yield from _record_run(schedule, at, now, "running", message_id)
     fields: dict[str, Any] = msgspec.structs.asdict(schedule.message) | {"message_id": message_id}
     if isinstance(target, Topic):
-        publication = Publication(**fields, idempotency_key=f"{schedule.id}:{rfc3339(at)}")
+        publication = Publication(**fields, idempotency_key=f"{schedule.id}:{format_rfc3339(at)}")
         yield from publishing.publish(
             target.name, [publication], max_bytes=None, routes=routes
-        ).start()
+        ).create_steps()
     elif schedule.job is not None:
-        job = schedules.job_of(schedule.job, schedule.queue, OutMessage(**fields))
+        job = schedules.build_job_for_run(schedule.job, schedule.queue, OutMessage(**fields))
         # The message was checked when the schedule was stored, so no size limit applies here.
-        yield from job_enqueueing.enqueue([job], MAX_INT64).start()
+        yield from job_enqueueing.enqueue([job], MAX_INT64).create_steps()
     else:
-        yield from send.send(schedule.queue, [OutMessage(**fields)], max_bytes=None).start()
+        yield from send.send(schedule.queue, [OutMessage(**fields)], max_bytes=None).create_steps()
     return started
 
 
-def _check_overlap(schedule: Schedule, at: int) -> Steps[tuple[RunStatus, str, str] | None]:
+def _check_overlap(
+    schedule: Schedule, at: int
+) -> OperationSteps[tuple[RunStatus, str, str] | None]:
     """Applies the overlap policy. Returns None if the run may start. Otherwise it returns the last
     three arguments for `_record_run`: the status, an empty message id, and the reason for skipping,
     if any."""
@@ -400,8 +406,8 @@ def _check_overlap(schedule: Schedule, at: int) -> Steps[tuple[RunStatus, str, s
         return None
     if schedule.overlap_policy == "skip":
         return "skipped", "", "the previous run's message is not finished"
-    if len(queued_earlier) >= MAX_QUEUED:
-        return "skipped", "", f"{MAX_QUEUED} runs are queued already"
+    if len(queued_earlier) >= MAX_QUEUED_RUNS:
+        return "skipped", "", f"{MAX_QUEUED_RUNS} runs are queued already"
     return "queued", "", ""
 
 
@@ -412,24 +418,24 @@ def _record_run(
     status: RunStatus,
     message_id: str = "",
     error: str = "",
-) -> Steps[ScheduleRun]:
+) -> OperationSteps[ScheduleRun]:
     """Writes a run with this status, and returns the stored run."""
     finished_at = 0 if status in ("queued", "running") else now
-    row = (status, message_id, now, finished_at, failure_history.shortened(error))
+    row = (status, message_id, now, finished_at, failure_history.truncate_for_storage(error))
     rows = yield Statement(UPSERT_RUN, (schedules.row_id(schedule), at, *row))
     # No row means that this time already has a run that is not queued, for example because the
     # clock was set back. That run is kept.
     if not rows:
         rows = yield Statement(SELECT_RUN, (schedules.row_id(schedule), at))
     if status == "queued":
-        yield Due(RUN_DUE, now + _POLL_INTERVAL_MS)
+        yield WorkDue(SCHEDULE_RUN_DUE, now + _POLL_INTERVAL_MS)
     return _run_from_row(schedule, rows[0])
 
 
 def _run_from_row(schedule: Schedule, row: Row) -> ScheduleRun:
     id_, scheduled_for, status, message_id, started_at, finished_at, error = row
     return ScheduleRun(
-        id=uuid_of("run", id_),
+        id=encode_row_uuid("run", id_),
         schedule_id=schedule.id,
         scheduled_for_ms=scheduled_for,
         status=status,
@@ -441,10 +447,10 @@ def _run_from_row(schedule: Schedule, row: Row) -> ScheduleRun:
 
 
 @operation()
-def list_runs(ref: ScheduleRef, before: int, limit: int) -> Steps[list[ScheduleRun]]:
+def list_runs(ref: ScheduleRef, before: int, limit: int) -> OperationSteps[list[ScheduleRun]]:
     """Returns a schedule's runs for times before `before` (epoch milliseconds; 0 for all), newest
     first. Raises NotFound."""
-    schedule = yield from schedules.find(ref)
+    schedule = yield from schedules.require_schedule(ref)
     page = (schedules.row_id(schedule), before or MAX_MS, limit)
     rows = yield Statement(SELECT_RUNS, page)
     if running := [row[0] for row in rows if row[2] == "running"]:
@@ -453,13 +459,13 @@ def list_runs(ref: ScheduleRef, before: int, limit: int) -> Steps[list[ScheduleR
     return [_run_from_row(schedule, row) for row in rows]
 
 
-def _complete(ids: Sequence[int]) -> Steps[None]:
+def _complete(ids: Sequence[int]) -> OperationSteps[None]:
     """Marks each of these runs as completed if its message is finished or dead-lettered."""
-    now: int = yield NOW
-    yield Statement(COMPLETE, (now, json.dumps(ids)))
+    now: int = yield GET_TIME
+    yield Statement(COMPLETE_ENDED_RUNS, (now, json.dumps(ids)))
 
 
-def tidy(retained_ms: int) -> Plan[None]:
+def maintain_runs(retained_ms: int) -> TransactionPlan[None]:
     """The maintenance pass for schedules. It corrects next run times after the clock was set back,
     completes the runs whose messages have ended, and deletes runs that finished more than
     `retained_ms` ago."""
@@ -473,26 +479,26 @@ def tidy(retained_ms: int) -> Plan[None]:
 
 
 @operation()
-def come_back() -> Steps[None]:
+def come_back() -> OperationSteps[None]:
     """Corrects the schedules' next run times if the clock was set back by more than a minute. Those
     times were computed from the later clock, and may now be too far ahead, so this computes them
     again from the current time. A time that already has a run is not run again."""
-    now: int = yield NOW
+    now: int = yield GET_TIME
     for (id_,) in (yield Statement(SELECT_AHEAD_OF_CLOCK, (now + MINUTE_MS,))):
         schedule = yield from _schedule(id_)
         try:
-            due = schedules.due_after(schedule, now)
+            due = schedules.next_run_after(schedule, now)
         except InvalidArgument:  # a time zone that this machine does not know
             continue
         if due is not None and due < schedule.next_run_at_ms:
             yield Statement(SET_NEXT_RUN, (due, id_))
-            yield Due(RUN_DUE, due)
+            yield WorkDue(SCHEDULE_RUN_DUE, due)
 
 
 @operation()
 def complete_after(
     schedule_id: int, scheduled_for: int, limit: int = CHUNK
-) -> Steps[tuple[int, int] | None]:
+) -> OperationSteps[tuple[int, int] | None]:
     """Completes the runs whose messages have ended, among the next `limit` running runs after the
     cursor (`schedule_id`, `scheduled_for`). Returns the next cursor, or None at the end."""
     rows = yield Statement(SELECT_RUNNING, (schedule_id, scheduled_for, limit))
@@ -502,11 +508,13 @@ def complete_after(
 
 
 @operation()
-def forget(retained_ms: int, limit: int = CHUNK) -> Steps[int]:
+def forget(retained_ms: int, limit: int = CHUNK) -> OperationSteps[int]:
     """Deletes a chunk of old runs, and returns how many."""
-    now: int = yield NOW
-    # The SQLite store first runs maintenance without the write lock (`UNLOCKED`). Return early then
+    now: int = yield GET_TIME
+    # The SQLite store first runs maintenance without the write lock (`RUNS_WITHOUT_WRITE_LOCK`). Return early then
     # if there is nothing to delete, so that the lock is not taken.
-    if (yield UNLOCKED) and not (yield Statement(ANY_OLD, (now - retained_ms,))):
+    if (yield RUNS_WITHOUT_WRITE_LOCK) and not (
+        yield Statement(SELECT_ANY_OLD_RUN, (now - retained_ms,))
+    ):
         return 0
     return len((yield Statement(DELETE_OLD, (now - retained_ms, limit))))

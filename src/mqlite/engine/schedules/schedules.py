@@ -5,7 +5,7 @@ The module `runs` sends a schedule's message when the schedule is due.
 A schedule's *target* is the name of the queue or topic that it sends to. The public
 `Schedule` has the target in its `queue` field, and its `id` is a UUID that encodes the row's id.
 
-The generators here yield SQL for the store to run; see `engine/steps.py`. After the commit, `Due`
+The generators here yield SQL for the store to run; see `engine/steps.py`. After the commit, `WorkDue`
 sets a maintenance timer.
 """
 
@@ -18,13 +18,22 @@ import msgspec
 
 from mqlite.cron import Cron
 from mqlite.engine.catalog import Queue, Topic
-from mqlite.engine.ids import number_of, uuid_of
+from mqlite.engine.ids import decode_row_uuid, encode_row_uuid
 from mqlite.engine.jobs import job_enqueueing
 from mqlite.engine.messages import send
-from mqlite.engine.names import check_choice, check_present, no_queue
-from mqlite.engine.sizes import page
+from mqlite.engine.names import check_choice, check_nonempty_text, queue_not_found_error
+from mqlite.engine.sizes import count_rows_fitting_response
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import NOW, RUN_DUE, Due, Resolve, Row, Statement, Steps, operation
+from mqlite.engine.steps import (
+    GET_TIME,
+    SCHEDULE_RUN_DUE,
+    OperationSteps,
+    ResolveName,
+    Row,
+    Statement,
+    WorkDue,
+    operation,
+)
 from mqlite.errors import InvalidArgument, NameConflict, NotFound, VersionConflict
 from mqlite.types.jobs import OutJob
 from mqlite.types.limits import MAX_NAME_BYTES
@@ -81,7 +90,7 @@ UPDATE_SCHEDULE: Final = Sql.write(f"""
 SET_PAUSED: Final = Sql.write("""
     UPDATE mqlite_schedules SET paused = ?, version = version + 1, updated_at = ? WHERE id = ?
 """)
-KEEP_TOPIC: Final = Sql.write("UPDATE mqlite_topics SET lasting = 1 WHERE name = ?")
+MAKE_TOPIC_PERMANENT: Final = Sql.write("UPDATE mqlite_topics SET lasting = 1 WHERE name = ?")
 """Marks a topic as `lasting`, so that it is not deleted with its last subscription."""
 DELETE_QUEUED_RUNS: Final = Sql.write("""
     DELETE FROM mqlite_runs WHERE status = 'queued'
@@ -105,32 +114,32 @@ class ScheduleRef(NamedTuple):
 
 
 @operation()
-def create(target: str, config: ScheduleConfig, max_bytes: int) -> Steps[Schedule]:
+def create(target: str, config: ScheduleConfig, max_bytes: int) -> OperationSteps[Schedule]:
     """Creates a schedule for a queue or topic. From then on, the topic is kept even without
     subscriptions. Raises InvalidArgument, MessageTooLarge, GroupRequired, NotFound,
     NameConflict."""
-    now: int = yield NOW
+    now: int = yield GET_TIME
     due = _validate_and_first_run(config, max_bytes, now)
     yield from _check_target(target, config)
     if (yield Statement(SELECT_NAMED, (target, config.name))):
         raise _name_conflict(target, config.name)
     yield Statement(INSERT_SCHEDULE, (target, now, *_config_values(config, due, now)))
-    yield Statement(KEEP_TOPIC, (target,))
-    yield Due(RUN_DUE, due)
-    return (yield from find(ScheduleRef(target, config.name)))
+    yield Statement(MAKE_TOPIC_PERMANENT, (target,))
+    yield WorkDue(SCHEDULE_RUN_DUE, due)
+    return (yield from require_schedule(ScheduleRef(target, config.name)))
 
 
 @operation()
 def update(
     ref: ScheduleRef, config: ScheduleConfig, version: int | None, max_bytes: int
-) -> Steps[Schedule]:
+) -> OperationSteps[Schedule]:
     """Replaces a schedule's whole configuration, and computes its next run from now. If `version`
     is given, it must be the current one. Raises VersionConflict, and the errors of `create`."""
-    now: int = yield NOW
+    now: int = yield GET_TIME
     due = _validate_and_first_run(config, max_bytes, now)
-    schedule = yield from find(ref)
+    schedule = yield from require_schedule(ref)
     if not ref.id:  # only a lookup by id locks the row on PostgreSQL
-        schedule = yield from find(ScheduleRef(id=schedule.id))
+        schedule = yield from require_schedule(ScheduleRef(id=schedule.id))
     yield from _check_target(schedule.queue, config)
     if version is not None and version != schedule.version:
         raise VersionConflict(
@@ -141,83 +150,85 @@ def update(
     ):
         raise _name_conflict(schedule.queue, config.name)
     yield Statement(UPDATE_SCHEDULE, (*_config_values(config, due, now), row_id(schedule)))
-    yield Due(RUN_DUE, due)
-    return (yield from find(ScheduleRef(id=schedule.id)))
+    yield WorkDue(SCHEDULE_RUN_DUE, due)
+    return (yield from require_schedule(ScheduleRef(id=schedule.id)))
 
 
 @operation()
-def set_paused(ref: ScheduleRef, paused: bool) -> Steps[None]:
+def set_paused(ref: ScheduleRef, paused: bool) -> OperationSteps[None]:
     """Pauses or resumes a schedule. Raises NotFound."""
-    schedule = yield from find(ref)
-    now: int = yield NOW
+    schedule = yield from require_schedule(ref)
+    now: int = yield GET_TIME
     yield Statement(SET_PAUSED, (paused, now, row_id(schedule)))
     if not paused and schedule.next_run_at_ms:
-        yield Due(RUN_DUE, schedule.next_run_at_ms)
+        yield WorkDue(SCHEDULE_RUN_DUE, schedule.next_run_at_ms)
 
 
 @operation()
-def delete(ref: ScheduleRef) -> Steps[None]:
+def delete(ref: ScheduleRef) -> OperationSteps[None]:
     """Deletes a schedule, but not the messages that it has sent. Raises NotFound."""
-    schedule = yield from find(ref)
-    yield from forget(schedule.queue, schedule.name)
+    schedule = yield from require_schedule(ref)
+    yield from delete_schedules_of_target(schedule.queue, schedule.name)
 
 
-def forget(target: str, name: str | None = None) -> Steps[None]:
+def delete_schedules_of_target(target: str, name: str | None = None) -> OperationSteps[None]:
     """Deletes one schedule of a queue or topic, or all of them if `name` is None. Runs that are
     queued (waiting to start) are deleted too; maintenance deletes the other runs later."""
     yield Statement(DELETE_QUEUED_RUNS, (target, name))
     yield Statement(DELETE_SCHEDULES, (target, name))
 
 
-@operation(reads=True)
-def get(ref: ScheduleRef) -> Steps[Schedule]:
+@operation(read_only=True)
+def get(ref: ScheduleRef) -> OperationSteps[Schedule]:
     """Returns a schedule. Raises NotFound."""
-    return (yield from find(ref))
+    return (yield from require_schedule(ref))
 
 
-@operation(reads=True)
-def list_all() -> Steps[list[Schedule]]:
+@operation(read_only=True)
+def list_all() -> OperationSteps[list[Schedule]]:
     """Returns all schedules, sorted by queue or topic and then by name."""
-    return [from_row(row) for row in (yield Statement(SELECT_SCHEDULES))]
+    return [schedule_from_row(row) for row in (yield Statement(SELECT_SCHEDULES))]
 
 
-@operation(reads=True)
-def list_after(target: str, name: str, limit: int) -> Steps[list[Schedule]]:
+@operation(read_only=True)
+def list_after(target: str, name: str, limit: int) -> OperationSteps[list[Schedule]]:
     """Returns the page of `list_all` that begins after the given schedule. A page ends at 32
     MiB."""
     schedules, _ = yield from _page(SELECT_SIZES, target, name, limit)
     return schedules
 
 
-@operation(reads=True)
-def list_of(target: str, after: str, limit: int) -> Steps[tuple[list[Schedule], bool]]:
+@operation(read_only=True)
+def list_of(target: str, after: str, limit: int) -> OperationSteps[tuple[list[Schedule], bool]]:
     """Returns a page of a queue's or topic's schedules whose names sort after `after`, and whether
     there are more. A page ends at 32 MiB."""
     return (yield from _page(SELECT_SIZES_OF_TARGET, target, after, limit))
 
 
-def _page(select: Sql, target: str, after: str, limit: int) -> Steps[tuple[list[Schedule], bool]]:
+def _page(
+    select: Sql, target: str, after: str, limit: int
+) -> OperationSteps[tuple[list[Schedule], bool]]:
     """Returns a page of schedules, and whether there are more. `select` finds their ids and
     sizes."""
     # Reading one extra row shows whether there are more.
     while sizes := (yield Statement(select, (target, after, limit + 1))):
-        count, _ = page(sizes[:limit])  # how many fit into one response
+        count, _ = count_rows_fitting_response(sizes[:limit])  # how many fit into one response
         ids = [id_ for id_, _ in sizes[:count]]
         # If all these schedules were deleted in the meantime, try again, because the calling code
         # takes an empty page for the end of the listing.
         if rows := (yield Statement(SELECT_BY_IDS, (json.dumps(ids),))):
-            return [from_row(row) for row in rows], len(ids) < len(sizes)
+            return [schedule_from_row(row) for row in rows], len(ids) < len(sizes)
     return [], False
 
 
-def find(ref: ScheduleRef) -> Steps[Schedule]:
+def require_schedule(ref: ScheduleRef) -> OperationSteps[Schedule]:
     """Returns a schedule. Raises NotFound, and InvalidArgument if the name is ambiguous."""
     target, name, id_ = ref
     if id_:
-        rows = yield Statement(SELECT_SCHEDULE, (number_of("schedule", id_),))
+        rows = yield Statement(SELECT_SCHEDULE, (decode_row_uuid("schedule", id_),))
         rows = [row for row in rows if target in ("", row[1])]  # `row[1]` is the row's target
     else:
-        check_present(name, "name")
+        check_nonempty_text(name, "name")
         if target:
             rows = yield Statement(SELECT_NAMED, (target, name))
         else:
@@ -229,15 +240,15 @@ def find(ref: ScheduleRef) -> Steps[Schedule]:
         raise InvalidArgument(
             f"queue must be given: {rows[0][1]!r} and {rows[1][1]!r} both have a schedule {name!r}"
         )
-    return from_row(rows[0])
+    return schedule_from_row(rows[0])
 
 
-def from_row(row: Row) -> Schedule:
+def schedule_from_row(row: Row) -> Schedule:
     """Builds a schedule from a row of `_COLUMNS`."""
     id_, target, version, paused, created_at, name, cron, timezone, message, *rest = row
     misfire, grace, overlap, next_run_at, updated_at, clock_change, job = rest
     return Schedule(
-        id=uuid_of("schedule", id_),
+        id=encode_row_uuid("schedule", id_),
         queue=target,
         version=version,
         paused=bool(paused),
@@ -258,7 +269,7 @@ def from_row(row: Row) -> Schedule:
 
 def row_id(schedule: Schedule) -> int:
     """Returns the id of the schedule's row."""
-    return number_of("schedule", schedule.id)
+    return decode_row_uuid("schedule", schedule.id)
 
 
 def _config_values(config: ScheduleConfig, due: int, now: int) -> Row:
@@ -278,16 +289,16 @@ def _config_values(config: ScheduleConfig, due: int, now: int) -> Row:
     )
 
 
-def due_after(config: ScheduleConfig, instant: int) -> int | None:
+def next_run_after(config: ScheduleConfig, instant: int) -> int | None:
     """Returns the schedule's first run time after `instant`, or None if it finds none. Raises
     InvalidArgument."""
-    # With `once`, a local time that daylight saving skips or repeats is due once; see `Cron.after`.
-    return Cron.parse(config.cron, config.timezone).after(
-        instant, once=config.clock_change == "once"
+    # With `once_at_dst_change`, a local time that daylight saving skips or repeats is due once; see `Cron.next_due_after`.
+    return Cron.parse(config.cron, config.timezone).next_due_after(
+        instant, once_at_dst_change=config.clock_change == "once"
     )
 
 
-def job_of(options: RunJob, queue: str, message: OutMessage) -> OutJob:
+def build_job_for_run(options: RunJob, queue: str, message: OutMessage) -> OutJob:
     """Returns the job that a run enqueues."""
     return OutJob(
         id=message.message_id, queue=queue, message=message, **msgspec.structs.asdict(options)
@@ -297,7 +308,7 @@ def job_of(options: RunJob, queue: str, message: OutMessage) -> OutJob:
 def _validate_and_first_run(config: ScheduleConfig, max_bytes: int, now: int) -> int:
     """Validates the configuration, and returns its first run time. Raises InvalidArgument,
     MessageTooLarge."""
-    check_present(config.name, "name")
+    check_nonempty_text(config.name, "name")
     if len(config.name.encode()) > MAX_NAME_BYTES:
         raise InvalidArgument(f"name must be 1 to {MAX_NAME_BYTES} bytes of UTF-8")
     send.check_messages([config.message], max_bytes)
@@ -307,10 +318,10 @@ def _validate_and_first_run(config: ScheduleConfig, max_bytes: int, now: int) ->
     check_choice("overlap_policy", config.overlap_policy, get_args(OverlapPolicy))
     check_choice("clock_change", config.clock_change, get_args(ClockChange))
     if config.job is not None:
-        job_enqueueing.check_jobs([job_of(config.job, "", config.message)], max_bytes)
+        job_enqueueing.check_jobs([build_job_for_run(config.job, "", config.message)], max_bytes)
     if (config.misfire_grace_ms > 0) != (config.misfire_policy == "within"):
         raise InvalidArgument("misfire_grace and misfire_policy 'within' must be used together")
-    due = due_after(config, now)
+    due = next_run_after(config, now)
     if due is None:
         raise InvalidArgument(f"cron is not due within the next five years: {config.cron!r}")
     return due
@@ -320,20 +331,20 @@ def next_runs(cron: str, timezone: str, now: int, limit: int) -> list[int]:
     """Returns the next `limit` times of a cron expression. Raises InvalidArgument."""
     expression = Cron.parse(cron, timezone)
     times: list[int] = []
-    while len(times) < limit and (due := expression.after(times[-1] if times else now)):
+    while len(times) < limit and (due := expression.next_due_after(times[-1] if times else now)):
         times.append(due)
     return times
 
 
-def _check_target(target: str, config: ScheduleConfig) -> Steps[None]:
+def _check_target(target: str, config: ScheduleConfig) -> OperationSteps[None]:
     """Checks that the queue or topic exists and can take the schedule's message. Raises
     InvalidArgument, NotFound, GroupRequired."""
-    check_present(target, "queue")
-    destination: Queue | Topic | None = yield Resolve(target)
+    check_nonempty_text(target, "queue")
+    destination: Queue | Topic | None = yield ResolveName(target)
     if destination is None:
-        raise no_queue(target)
+        raise queue_not_found_error(target)
     if isinstance(destination, Queue):
-        send.check_groups(destination, [config.message])
+        send.check_group_ids(destination, [config.message])
     elif config.job is not None:
         raise InvalidArgument(f"a job goes to a queue, and {target!r} is a topic")
 

@@ -8,7 +8,7 @@ A *kept* step has its message in `mqlite_finished` with the queue id 0, so that 
 message or applies its retention to it. A large body is in a separate *payload* row. Older versions
 that share the database do not delete a payload that `mqlite_finished` refers to.
 
-The generators here yield SQL for the store to run; see `engine/steps.py` (its `Steps` type is
+The generators here yield SQL for the store to run; see `engine/steps.py` (its `OperationSteps` type is
 unrelated to these steps). In SQL, no-ops such as `+ 0` and `|| ''` keep the planner from choosing a
 worse index.
 """
@@ -22,17 +22,17 @@ from typing import Final
 
 from mqlite.engine import columns, content
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import NOW, Many, Statement, Steps, operation
+from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
 
 _CHUNK: Final = 500
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
-IS_KEPT: Final = """
+IS_KEPT_SQL_TEMPLATE: Final = """
     (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = {}.seq AND f.queue_id + 0 = 0) IS NOT NULL
 """
 """The SQL condition that a job's message is kept. Format it with the job's table alias."""
 
-SELECT_CAUSES: Final = Sql.no_lock(f"""
-    SELECT j.seq, a.seq, CASE WHEN a.phase = 'failed' OR {IS_KEPT.format("a")} THEN 1 ELSE 0 END
+SELECT_UNSUCCESSFUL_PREDECESSORS: Final = Sql.no_lock(f"""
+    SELECT j.seq, a.seq, CASE WHEN a.phase = 'failed' OR {IS_KEPT_SQL_TEMPLATE.format("a")} THEN 1 ELSE 0 END
       FROM mqlite_jobs AS j
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
      CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
@@ -48,14 +48,14 @@ KEEP_MESSAGES: Final = Sql.write(f"""
       FROM mqlite_messages WHERE {_SEQ_IN_LIST}
 """)
 """Copies messages to `mqlite_finished`. Parameters: the time and the sequence numbers."""
-DELETE: Final = Sql.write(
+DELETE_KEPT_MESSAGES: Final = Sql.write(
     f"DELETE FROM mqlite_finished WHERE {_SEQ_IN_LIST} AND queue_id + 0 = 0 RETURNING payload_id"
 )
 SELECT_KEPT_OR_PREDECESSOR: Final = Sql.no_lock(f"""
     SELECT job_id, workflow FROM mqlite_jobs AS j
-     WHERE job_id IN (SELECT value FROM json_each(?)) AND ({IS_KEPT.format("j")} OR (
+     WHERE job_id IN (SELECT value FROM json_each(?)) AND ({IS_KEPT_SQL_TEMPLATE.format("j")} OR (
         SELECT n.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS n ON n.job_id = d.job_id
-         WHERE d.after_id = j.job_id AND {IS_KEPT.format("n")} LIMIT 1) IS NOT NULL)
+         WHERE d.after_id = j.job_id AND {IS_KEPT_SQL_TEMPLATE.format("n")} LIMIT 1) IS NOT NULL)
 """)
 """Selects each given job that is a kept step, or a direct predecessor of a kept step."""
 SELECT_RETRYABLE: Final = Sql.no_lock("""
@@ -76,7 +76,7 @@ SELECT_ORPHANS: Final = Sql.no_lock("""
 """)
 
 
-def keep(seqs: Sequence[int]) -> Steps[None]:
+def keep_messages_for_retry(seqs: Sequence[int]) -> OperationSteps[None]:
     """Keeps the message of each of these steps that depends, directly or indirectly, on a failed
     job. Call it after the steps are canceled and before their messages are deleted."""
     if not seqs:
@@ -84,7 +84,7 @@ def keep(seqs: Sequence[int]) -> Steps[None]:
     steps_by_predecessor: dict[int, list[int]] = defaultdict(list)
     pending = []
     for seq, predecessor, caused_by_failure in (
-        yield Statement(SELECT_CAUSES, (json.dumps(seqs),))
+        yield Statement(SELECT_UNSUCCESSFUL_PREDECESSORS, (json.dumps(seqs),))
     ):
         steps_by_predecessor[predecessor].append(seq)
         if caused_by_failure:
@@ -96,18 +96,18 @@ def keep(seqs: Sequence[int]) -> Steps[None]:
         to_keep.add(seq := pending.pop())
         pending += steps_by_predecessor.pop(seq, ())
     if to_keep:
-        now: int = yield NOW
-        yield Many(KEEP_MESSAGES, [(now, json.dumps([*to_keep]))])
+        now: int = yield GET_TIME
+        yield ExecuteMany(KEEP_MESSAGES, [(now, json.dumps([*to_keep]))])
 
 
-def drop(seqs: Sequence[int]) -> Steps[None]:
+def delete_kept_messages(seqs: Sequence[int]) -> OperationSteps[None]:
     """Deletes the kept messages of these jobs, if there are any."""
     if seqs:
-        rows = yield Statement(DELETE, (json.dumps(seqs),))
-        yield from content.drop([payload_id for (payload_id,) in rows])
+        rows = yield Statement(DELETE_KEPT_MESSAGES, (json.dumps(seqs),))
+        yield from content.delete_unreferenced_payloads([payload_id for (payload_id,) in rows])
 
 
-def needed_for_retry(ids: Collection[str]) -> Steps[set[str]]:
+def find_jobs_needed_for_retry(ids: Collection[str]) -> OperationSteps[set[str]]:
     """Returns the ids of those finished jobs that a retry may need: kept steps, which it restores,
     and their predecessors, whose results are their inputs."""
     rows = (yield Statement(SELECT_KEPT_OR_PREDECESSOR, (json.dumps([*ids]),))) if ids else []
@@ -121,9 +121,9 @@ def needed_for_retry(ids: Collection[str]) -> Steps[set[str]]:
 
 
 @operation()
-def drop_orphaned_steps() -> Steps[int]:
+def drop_orphaned_steps() -> OperationSteps[int]:
     """Deletes a chunk of kept messages whose jobs no longer exist, and returns how many. Version
     0.2, which may share the database, deletes jobs without deleting their kept messages."""
     rows = yield Statement(SELECT_ORPHANS, (_CHUNK,))
-    yield from drop([seq for (seq,) in rows])
+    yield from delete_kept_messages([seq for (seq,) in rows])
     return len(rows)

@@ -7,7 +7,7 @@ Terms:
 - `seq`: a message's sequence number, the key of its row.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. A `Plan` yields whole operations instead, each of which is one transaction.
+`engine/steps.py`. A `TransactionPlan` yields whole operations instead, each of which is one transaction.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
 
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import Operation, Plan, Statement, Steps
+from mqlite.engine.steps import Operation, OperationSteps, Statement, TransactionPlan
 from mqlite.errors import Unavailable
 
 T = TypeVar("T")
 
-MAX_BYTES: Final = 32 * 1024 * 1024
+MAX_CHUNK_BYTES: Final = 32 * 1024 * 1024
 """The most bytes of message bodies, or of checkpoint values, that a chunk may have."""
-MAX_RELATED: Final = 4_000
+MAX_RELATED_ROWS: Final = 4_000
 """The most rows of each kind that may belong to a chunk's messages and jobs: recorded failures,
 links to the jobs before and after them, and saved checkpoints."""
 _SHRINK_FACTOR: Final = 4
@@ -36,18 +36,18 @@ _DEPENDENCIES: Final = "mqlite_jobs AS j CROSS JOIN mqlite_dependencies AS d ON 
 _CHECKPOINTS: Final = "mqlite_jobs AS j CROSS JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id"
 _LIMIT_CHECKS: Final = [
     *(
-        f"(SELECT coalesce(sum(body_size), 0) FROM {table} WHERE {_SEQ_IN_LIST}) > {MAX_BYTES}"
+        f"(SELECT coalesce(sum(body_size), 0) FROM {table} WHERE {_SEQ_IN_LIST}) > {MAX_CHUNK_BYTES}"
         for table in ("mqlite_messages", "mqlite_finished")
     ),
     *(
-        f"(SELECT 1 FROM {rows} WHERE {_SEQ_IN_LIST} LIMIT 1 OFFSET {MAX_RELATED}) IS NOT NULL"
+        f"(SELECT 1 FROM {rows} WHERE {_SEQ_IN_LIST} LIMIT 1 OFFSET {MAX_RELATED_ROWS}) IS NOT NULL"
         for rows in (
             "mqlite_failures",
             *map(_DEPENDENCIES.format, ("job_id", "after_id")),
             _CHECKPOINTS,
         )
     ),
-    f"(SELECT coalesce(sum(length(c.value)), 0) FROM {_CHECKPOINTS} WHERE {_SEQ_IN_LIST}) > {MAX_BYTES}",
+    f"(SELECT coalesce(sum(length(c.value)), 0) FROM {_CHECKPOINTS} WHERE {_SEQ_IN_LIST}) > {MAX_CHUNK_BYTES}",
 ]
 """One SQL condition for each limit, true if the chunk exceeds it. Each takes the chunk's sequence
 numbers as a JSON list."""
@@ -55,7 +55,7 @@ SELECT_IF_TOO_LARGE: Final = Sql.no_lock(f"SELECT 1 WHERE {' OR '.join(_LIMIT_CH
 """Returns a row if the chunk exceeds any limit."""
 
 
-def count_that_fits(seqs: Sequence[int]) -> Steps[int]:
+def count_fitting_in_chunk(seqs: Sequence[int]) -> OperationSteps[int]:
     """Returns how many of these messages or jobs, counted from the first, one transaction may
     handle. That is at least one, unless there are none."""
     if len(seqs) < 2 or not (yield _select_if_too_large(seqs)):
@@ -72,7 +72,9 @@ def _select_if_too_large(seqs: Sequence[int]) -> Statement:
     return Statement(SELECT_IF_TOO_LARGE, [json.dumps(seqs)] * len(_LIMIT_CHECKS))
 
 
-def run_shrinking(make_chunk: Callable[[int], Operation[T]], size: int) -> Plan[tuple[T, int]]:
+def run_chunk_shrinking_on_full_disk(
+    make_chunk: Callable[[int], Operation[T]], size: int
+) -> TransactionPlan[tuple[T, int]]:
     """Runs a chunk of this size, and retries with smaller sizes while the disk is too full. Returns
     the result and the size that worked, with which the caller should continue."""
     while True:

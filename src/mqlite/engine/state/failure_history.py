@@ -5,7 +5,7 @@ did not count as attempts, and are not listed here; see `activity/uncounted_star
 
 Terms:
 - `AttemptReport`: what a worker reports about one attempt, such as its timing and traceback.
-- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+- `MessageRef` (columns `MESSAGE_REF_COLUMNS`): a message's sequence number, with its links to other rows.
 - disk reserve: the last free space, which is kept so that consumers can still settle messages.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
@@ -19,23 +19,23 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
-from mqlite.engine.catalog import existing_queue
+from mqlite.engine.catalog import require_queue
 from mqlite.engine.state.fifo import MessageRef
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import HasSpace, Many, Row, Statement, Steps, operation
+from mqlite.engine.steps import ExecuteMany, HasDiskSpace, OperationSteps, Row, Statement, operation
 from mqlite.errors import NotFound
 from mqlite.types.activity import MAX_TRACEBACK_BYTES, AttemptReport
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.limits import MAX_ERROR_BYTES, MAX_NAME_BYTES
 from mqlite.types.messages import Failure
 
-MAX_KEPT: Final = 100
+MAX_FAILURES_PER_MESSAGE: Final = 100
 """How many of a message's latest failures are kept."""
-SMALL_BYTES: Final = 256
+MAX_BYTES_ON_FULL_DISK: Final = 256
 """A settlement may store this many bytes even on a full disk. It is about the size of a message's
 row."""
 _TRUNCATION_MARK: Final = "…[truncated]"
-LEASE_EXPIRED: Final = "delivery lease expired"
+LEASE_EXPIRED_ERROR: Final = "delivery lease expired"
 
 INSERT_FAILURE: Final = Sql.write(
     """
@@ -44,7 +44,7 @@ INSERT_FAILURE: Final = Sql.write(
         traceback)
     VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
     """,
-    diagnostics=True,
+    stores_error_text=True,
 )
 DELETE_OLDEST: Final = Sql.write("""
     DELETE FROM mqlite_failures WHERE seq = ? AND rejected < 2 AND id <= (
@@ -62,7 +62,7 @@ MESSAGE_EXISTS: Final = Sql.no_lock("""
     UNION ALL SELECT 1 FROM mqlite_finished WHERE seq = ? AND queue_id = ?
 """)
 """Returns a row if the queue has this message, live or retained."""
-UNUSED: Final = """
+IS_ORPHANED_SQL: Final = """
     NOT EXISTS (SELECT 1 FROM mqlite_messages AS m WHERE m.seq = mqlite_failures.seq)
     AND NOT EXISTS (SELECT 1 FROM mqlite_finished AS f WHERE f.seq = mqlite_failures.seq)
     AND NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = mqlite_failures.seq)
@@ -70,21 +70,21 @@ UNUSED: Final = """
 """The SQL condition that a failure can be deleted: its live message, finished message and job are
 all gone."""
 DELETE_FAILURES: Final = Sql.write(f"""
-    DELETE FROM mqlite_failures WHERE seq IN (SELECT value FROM json_each(?)) AND {UNUSED}
+    DELETE FROM mqlite_failures WHERE seq IN (SELECT value FROM json_each(?)) AND {IS_ORPHANED_SQL}
 """)
 
 
-@operation(reads=True)
-def failures(queue_name: str, seq: int) -> Steps[list[Failure]]:
+@operation(read_only=True)
+def failures(queue_name: str, seq: int) -> OperationSteps[list[Failure]]:
     """Returns the recorded failures of a live or retained message, newest first. Raises
     NotFound."""
-    queue = yield from existing_queue(queue_name)
+    queue = yield from require_queue(queue_name)
     if not (yield Statement(MESSAGE_EXISTS, (seq, queue.id) * 2)):
         raise NotFound(f"queue {queue_name!r} has no message {seq}")
-    return (yield from read(seq, MAX_INT64, MAX_KEPT))
+    return (yield from read_failures(seq, MAX_INT64, MAX_FAILURES_PER_MESSAGE))
 
 
-def shortened(text: str, max_bytes: int = MAX_ERROR_BYTES) -> str:
+def truncate_for_storage(text: str, max_bytes: int = MAX_ERROR_BYTES) -> str:
     """Prepares text from outside for storage. It replaces NUL, which PostgreSQL cannot store. Text
     over `max_bytes` bytes of UTF-8 is cut at a character boundary, and marked as truncated."""
     text = text[: max_bytes + 1].replace("\0", "\ufffd")
@@ -97,35 +97,35 @@ def shortened(text: str, max_bytes: int = MAX_ERROR_BYTES) -> str:
     )
 
 
-def fit_to_disk(text: str, max_bytes: int = MAX_ERROR_BYTES) -> Steps[str]:
-    """Like `shortened`, but cuts the text to `SMALL_BYTES` if storing more would use the disk
+def truncate_to_fit_disk(text: str, max_bytes: int = MAX_ERROR_BYTES) -> OperationSteps[str]:
+    """Like `truncate_for_storage`, but cuts the text to `MAX_BYTES_ON_FULL_DISK` if storing more would use the disk
     reserve."""
-    text = shortened(text, max_bytes)
+    text = truncate_for_storage(text, max_bytes)
     size = len(text.encode())
-    if size <= SMALL_BYTES or (yield HasSpace(size)):
+    if size <= MAX_BYTES_ON_FULL_DISK or (yield HasDiskSpace(size)):
         return text
-    return shortened(text, SMALL_BYTES)
+    return truncate_for_storage(text, MAX_BYTES_ON_FULL_DISK)
 
 
-def record(
+def record_failures(
     failed: Sequence[tuple[MessageRef, int]],
     now: int,
     error: str,
     report: AttemptReport | None = None,
     *,
     rejected: bool = False,
-) -> Steps[None]:
+) -> OperationSteps[None]:
     """Records a failure of each message. `failed` has pairs of a message and its delivery count. A
     rejection does not increase the failure count."""
     report_columns = "", "", "", ""
     if report is not None:
         report_columns = (
-            json.dumps(timing(report)),
-            shortened(report.error_type, MAX_NAME_BYTES),
-            shortened(report.location, MAX_NAME_BYTES),
-            (yield from fit_to_disk(report.traceback, MAX_TRACEBACK_BYTES)),
+            json.dumps(attempt_summary_values(report)),
+            truncate_for_storage(report.error_type, MAX_NAME_BYTES),
+            truncate_for_storage(report.location, MAX_NAME_BYTES),
+            (yield from truncate_to_fit_disk(report.traceback, MAX_TRACEBACK_BYTES)),
         )
-    yield Many(
+    yield ExecuteMany(
         INSERT_FAILURE,
         [
             (
@@ -143,14 +143,14 @@ def record(
     # Trim the histories that may be too long. A redrive resets the failure count but keeps the
     # history, so a message that has been a dead letter is trimmed whatever its count is.
     if to_trim := [
-        (ref.seq, ref.seq, MAX_KEPT)
+        (ref.seq, ref.seq, MAX_FAILURES_PER_MESSAGE)
         for ref, _ in failed
-        if ref.failure_count >= MAX_KEPT or ref.dead_lettered_at
+        if ref.failure_count >= MAX_FAILURES_PER_MESSAGE or ref.dead_lettered_at
     ]:
-        yield Many(DELETE_OLDEST, to_trim)
+        yield ExecuteMany(DELETE_OLDEST, to_trim)
 
 
-def timing(report: AttemptReport) -> Row:
+def attempt_summary_values(report: AttemptReport) -> Row:
     """Returns a report's worker, waiting time, running time, attempt number and maximum attempts,
     which are stored as a JSON array."""
     worker = _printable_ascii(report.worker[:MAX_NAME_BYTES])
@@ -165,7 +165,7 @@ def _printable_ascii(name: str) -> str:
 
 
 def report_from_json(stored: str | None) -> AttemptReport:
-    """Rebuilds a report from the JSON of `timing`. Returns an empty report if nothing was
+    """Rebuilds a report from the JSON of `attempt_summary_values`. Returns an empty report if nothing was
     stored."""
     if not stored:
         return AttemptReport()
@@ -175,18 +175,18 @@ def report_from_json(stored: str | None) -> AttemptReport:
     )
 
 
-def read(seq: int, before_id: int, limit: int) -> Steps[list[Failure]]:
+def read_failures(seq: int, before_id: int, limit: int) -> OperationSteps[list[Failure]]:
     """Returns a message's latest failures with ids below `before_id`, newest first."""
     rows: list[Row] = yield Statement(SELECT_FAILURES, (seq, before_id, limit))
     return [Failure(*row) for row in rows]
 
 
-def forget(seqs: Sequence[int]) -> Steps[None]:
+def delete_history(seqs: Sequence[int]) -> OperationSteps[None]:
     """Deletes the history of deleted messages, unless their jobs are still retained."""
     if seqs:
-        yield Many(DELETE_FAILURES, [(json.dumps(seqs),)])
+        yield ExecuteMany(DELETE_FAILURES, [(json.dumps(seqs),)])
 
 
-def forget_if_failed(refs: Sequence[MessageRef]) -> Steps[None]:
-    """Calls `forget` for each of the messages that has ever failed."""
-    yield from forget([ref.seq for ref in refs if ref.failed])
+def delete_history_if_failed(refs: Sequence[MessageRef]) -> OperationSteps[None]:
+    """Calls `delete_history` for each of the messages that has ever failed."""
+    yield from delete_history([ref.seq for ref in refs if ref.may_have_failure_history])

@@ -5,7 +5,7 @@ A message that was published with an idempotency key is retained in every queue,
 publish finds the key through it.
 
 Terms:
-- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+- `MessageRef` (columns `MESSAGE_REF_COLUMNS`): a message's sequence number, with its links to other rows.
 - payload: a separate row for a message's body and properties, if they are large or shared.
 - chunk: the rows that one transaction handles. Chunks are small, so that other writers never wait
   long.
@@ -25,10 +25,10 @@ from mqlite.engine.catalog import Queue
 from mqlite.engine.state import chunks, failure_history
 from mqlite.engine.state.fifo import MessageRef
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import NOW, Many, Row, Statement, Steps, operation
+from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Row, Statement, operation
 
-CHUNK: Final = 1000
-KEY_RETAINED_MS: Final = 24 * 3600 * 1000
+CHUNK_ROWS: Final = 1000
+IDEMPOTENCY_KEY_RETENTION_MS: Final = 24 * 3600 * 1000
 """How long a message with an idempotency key is retained in a queue without
 `retain_completed_ms`."""
 
@@ -53,7 +53,7 @@ RETAIN: Final = Sql.write(
            {columns.SENDER_COLUMN_LIST}
       FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
     """,
-    diagnostics=True,
+    stores_error_text=True,
 )
 """Copies messages to `mqlite_finished`. Parameters: the outcome, the reason, the time and the
 sequence numbers."""
@@ -61,7 +61,7 @@ SELECT_RETAINED_TOO_LONG: Final = Sql.no_lock(f"""
     SELECT f.seq, f.payload_id FROM mqlite_queues AS q
       JOIN mqlite_finished AS f
         ON f.queue_id = q.id
-       AND f.finished_at <= ? - coalesce(nullif(q.retain_completed_ms, 0), {KEY_RETAINED_MS})
+       AND f.finished_at <= ? - coalesce(nullif(q.retain_completed_ms, 0), {IDEMPOTENCY_KEY_RETENTION_MS})
      WHERE q.deleted_at IS NULL LIMIT ?
 """)
 """Selects the messages whose retention has expired. Parameters: the current time and a limit."""
@@ -78,16 +78,16 @@ def retain(
     outcome: Literal["completed", "canceled"],
     reason: str,
     *,
-    keys_only: bool = False,
-) -> Steps[list[MessageRef]]:
+    only_with_idempotency_key: bool = False,
+) -> OperationSteps[list[MessageRef]]:
     """Copies messages that are about to be deleted to `mqlite_finished`, and returns the messages
     that it did not copy.
 
-    If the queue retains nothing, or `keys_only` is set, it copies only the messages that have an
+    If the queue retains nothing, or `only_with_idempotency_key` is set, it copies only the messages that have an
     idempotency key.
     """
     to_retain = {ref.seq for ref in refs}
-    if keys_only or not queue.config.retain_completed_ms:
+    if only_with_idempotency_key or not queue.config.retain_completed_ms:
         with_payload = [ref.seq for ref in refs if ref.payload_id is not None]
         rows = (
             (yield Statement(SELECT_WITH_IDEMPOTENCY_KEY, (json.dumps(with_payload),)))
@@ -96,32 +96,32 @@ def retain(
         )
         to_retain = {seq for (seq,) in rows}
     if to_retain:
-        now: int = yield NOW
-        yield Many(RETAIN, [(outcome, reason, now, json.dumps(sorted(to_retain)))])
+        now: int = yield GET_TIME
+        yield ExecuteMany(RETAIN, [(outcome, reason, now, json.dumps(sorted(to_retain)))])
     return [ref for ref in refs if ref.seq not in to_retain]
 
 
 @operation()
-def forget(limit: int = CHUNK) -> Steps[int]:
+def forget(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
     """Deletes a chunk of messages whose retention has expired, and returns how many. If the rows
     were too large for one transaction, it returns `limit`, so that the caller runs another
     chunk."""
-    now: int = yield NOW
+    now: int = yield GET_TIME
     rows = yield Statement(SELECT_RETAINED_TOO_LONG, (now, limit))
     deleted = (yield from _delete(rows)) if rows else 0
     return limit if deleted < len(rows) else deleted
 
 
-def clear(queue_id: int, limit: int) -> Steps[int]:
+def delete_retained_of_queue(queue_id: int, limit: int) -> OperationSteps[int]:
     """Deletes a chunk of a deleted queue's retained messages, and returns how many."""
     return (yield from _delete((yield Statement(SELECT_OF_QUEUE, (queue_id, limit)))))
 
 
-def _delete(rows: list[Row]) -> Steps[int]:
+def _delete(rows: list[Row]) -> OperationSteps[int]:
     """Deletes as many of the messages as fit into one transaction, and returns how many. Each row
     is a sequence number and a payload id."""
-    rows = rows[: (yield from chunks.count_that_fits([seq for seq, _ in rows]))]
-    yield Many(DELETE, [(seq,) for seq, _ in rows])
-    yield from failure_history.forget([seq for seq, _ in rows])
-    yield from content.drop([payload_id for _, payload_id in rows])
+    rows = rows[: (yield from chunks.count_fitting_in_chunk([seq for seq, _ in rows]))]
+    yield ExecuteMany(DELETE, [(seq,) for seq, _ in rows])
+    yield from failure_history.delete_history([seq for seq, _ in rows])
+    yield from content.delete_unreferenced_payloads([payload_id for _, payload_id in rows])
     return len(rows)

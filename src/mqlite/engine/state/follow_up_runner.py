@@ -3,7 +3,7 @@
 Each has a `kind` and a `name`. The name identifies a FIFO group, a concurrency or rate limit, or a
 job. Only a group's follow-up has a `queue_id`.
 
-The generators here yield SQL for the store to run; see `engine/steps.py`. After the commit, `Due`
+The generators here yield SQL for the store to run; see `engine/steps.py`. After the commit, `WorkDue`
 sets a maintenance timer.
 """
 
@@ -23,22 +23,29 @@ from mqlite.engine.state import (
     waits as job_waits,
     workflows,
 )
-from mqlite.engine.statements import LockKey, Sql
-from mqlite.engine.steps import NOW, SLOT_DUE, Due, Statement, Steps, operation
+from mqlite.engine.statements import LockKeySpec, Sql
+from mqlite.engine.steps import (
+    GET_TIME,
+    LIMIT_SLOT_DUE,
+    OperationSteps,
+    Statement,
+    WorkDue,
+    operation,
+)
 
-CHUNK: Final = 500
+MAX_FOLLOW_UPS_PER_TRANSACTION: Final = 500
 
 SELECT_EARLIEST: Final = Sql.no_lock("""
     SELECT id, queue_id, name, due_at FROM mqlite_follow_ups
      WHERE due_at >= 0 ORDER BY due_at LIMIT ?
 """)
-LOCK_AND_DELETE: Final = Sql.advisory(
+LOCK_AND_DELETE: Final = Sql.with_advisory_lock(
     """
     DELETE FROM mqlite_follow_ups
      WHERE id IN (SELECT value FROM json_each(?)) AND length(CAST(? AS TEXT)) > 0
     RETURNING kind, queue_id, name
     """,
-    key=LockKey((), each=1, kind="named"),
+    key=LockKeySpec((), json_list_index=1, kind="named"),
 )
 """Deletes follow-ups by id, and returns them. The second parameter is a JSON list of lock names,
 which the store locks first on PostgreSQL; the SQL mentions it only so that it can be bound.
@@ -49,21 +56,23 @@ follow-ups. A claim that comes next therefore sees the results of those follow-u
 
 
 @operation()
-def run_due(limit: int = CHUNK, *, waits: bool = False) -> Steps[int]:
+def run_due(
+    limit: int = MAX_FOLLOW_UPS_PER_TRANSACTION, *, wait_for_lock: bool = False
+) -> OperationSteps[int]:
     """Runs up to `limit` due follow-ups, and returns how many.
 
     If another process is already running follow-ups, this returns 0, or with `waits=True` blocks
     until that process is done.
     """
-    now: int = yield NOW
+    now: int = yield GET_TIME
     rows = yield Statement(SELECT_EARLIEST, (limit,))
     due = [row for row in rows if row[-1] <= now]  # the last column is `due_at`
     if len(due) < len(rows):
-        # Set the timer for the first that is not due. Follow-ups share `SLOT_DUE` with job limits.
-        yield Due(SLOT_DUE, rows[len(due)][-1])
+        # Set the timer for the first that is not due. Follow-ups share `LIMIT_SLOT_DUE` with job limits.
+        yield WorkDue(LIMIT_SLOT_DUE, rows[len(due)][-1])
     if not due:
         return 0
-    if not (waits or (yield from follow_ups.try_pass_lock())):
+    if not (wait_for_lock or (yield from follow_ups.try_lock_maintenance_pass())):
         return 0
     # These are the names under which other operations lock a FIFO group or a limit key.
     lock_names = [f"{queue_id}\n{name}" if queue_id else name for _, queue_id, name, _ in due]
@@ -81,19 +90,21 @@ def run_due(limit: int = CHUNK, *, waits: bool = False) -> Steps[int]:
     yield from superseded.cancel_after_enqueue(names_by_kind["superseded"])
     # Attach new jobs to the jobs that they run after, update the jobs that run after ended ones,
     # and cancel the children of canceled jobs. Each call returns the messages of jobs it canceled.
-    yield from removal.remove_canceled((yield from workflows.link(names_by_kind["link"])))
-    yield from removal.remove_canceled(
-        (yield from job_state.update_followers(names_by_kind["followers"]))
+    yield from removal.delete_canceled_job_messages(
+        (yield from workflows.link_to_predecessors(names_by_kind["link"]))
     )
-    yield from removal.remove_canceled(
+    yield from removal.delete_canceled_job_messages(
+        (yield from job_state.update_dependents(names_by_kind["followers"]))
+    )
+    yield from removal.delete_canceled_job_messages(
         (yield from job_state.cancel_children(names_by_kind["waits"]))
     )
     # Resume the paused jobs whose wait is over, and delete the checkpoints of deleted jobs.
-    yield from job_state.wake(
-        names_by_kind["waits"] | (yield from job_waits.parents_of(names_by_kind["waits"]))
+    yield from job_state.resume_parked_jobs(
+        names_by_kind["waits"] | (yield from job_waits.select_parent_ids(names_by_kind["waits"]))
     )
-    yield from job_waits.delete_orphans(names_by_kind["waits"])
+    yield from job_waits.delete_orphaned_checkpoints(names_by_kind["waits"])
     for queue_id, groups in groups_by_queue.items():
-        yield from fifo.promote_heads(queue_id, groups)
-    yield from admission.admit(names_by_kind["limit"])
+        yield from fifo.make_group_heads_claimable(queue_id, groups)
+    yield from admission.assign_slots(names_by_kind["limit"])
     return len(due)

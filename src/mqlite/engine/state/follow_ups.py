@@ -8,10 +8,10 @@ A follow-up only names what to examine, so running one twice is harmless. `follo
 them.
 
 Follow-ups run in the same maintenance pass that frees the slots of job limits, and so use its
-timer, `SLOT_DUE`.
+timer, `LIMIT_SLOT_DUE`.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. After the commit, `Due` sets a maintenance timer.
+`engine/steps.py`. After the commit, `WorkDue` sets a maintenance timer.
 """
 
 from __future__ import annotations
@@ -20,7 +20,14 @@ from collections.abc import Iterable
 from typing import Final, Literal
 
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import NOW, SLOT_DUE, Due, Many, Statement, Steps
+from mqlite.engine.steps import (
+    GET_TIME,
+    LIMIT_SLOT_DUE,
+    ExecuteMany,
+    OperationSteps,
+    Statement,
+    WorkDue,
+)
 
 FollowUpKind = Literal["group", "limit", "link", "followers", "superseded", "waits"]
 """What a follow-up does with the group, key or job that it names:
@@ -34,10 +41,10 @@ FollowUpKind = Literal["group", "limit", "link", "followers", "superseded", "wai
   children.
 """
 
-RETRY_MS: Final = 50
+LOCKED_ROW_RETRY_MS: Final = 50
 """The delay before retrying work on a row that another transaction has locked."""
 
-INSERT: Final = Sql.write(
+INSERT_FOLLOW_UP: Final = Sql.write(
     "INSERT INTO mqlite_follow_ups (kind, queue_id, name, due_at) VALUES (?, ?, ?, ?)"
 )
 TRY_PASS_LOCK: Final = Sql.no_lock(
@@ -48,23 +55,27 @@ TRY_PASS_LOCK: Final = Sql.no_lock(
 did. On a database with a single writer, it always succeeds."""
 
 
-def record(kind: FollowUpKind, names: Iterable[str], queue_id: int = 0, at: int = 0) -> Steps[None]:
-    """Records a follow-up for each name. They are due right after the commit, or at the time `at`
+def record(
+    kind: FollowUpKind, names: Iterable[str], queue_id: int = 0, due_at_ms: int = 0
+) -> OperationSteps[None]:
+    """Records a follow-up for each name. They are due right after the commit, or at the time `due_at_ms`
     if that is given. Only a FIFO group needs a `queue_id`."""
-    if rows := [(kind, queue_id, name, at) for name in dict.fromkeys(names)]:
-        yield Many(INSERT, rows)
-        yield Due(SLOT_DUE, at or (yield NOW))
+    if rows := [(kind, queue_id, name, due_at_ms) for name in dict.fromkeys(names)]:
+        yield ExecuteMany(INSERT_FOLLOW_UP, rows)
+        yield WorkDue(LIMIT_SLOT_DUE, due_at_ms or (yield GET_TIME))
 
 
-def retry(kind: FollowUpKind, names: Iterable[str], queue_id: int = 0) -> Steps[None]:
-    """Records follow-ups that are due after `RETRY_MS`, for rows that another transaction has
+def record_retry(
+    kind: FollowUpKind, names: Iterable[str], queue_id: int = 0
+) -> OperationSteps[None]:
+    """Records follow-ups that are due after `LOCKED_ROW_RETRY_MS`, for rows that another transaction has
     locked."""
     if locked_names := [*names]:
-        now: int = yield NOW
-        yield from record(kind, locked_names, queue_id, now + RETRY_MS)
+        now: int = yield GET_TIME
+        yield from record(kind, locked_names, queue_id, now + LOCKED_ROW_RETRY_MS)
 
 
-def try_pass_lock() -> Steps[bool]:
+def try_lock_maintenance_pass() -> OperationSteps[bool]:
     """Tries to take the lock of the maintenance pass for follow-ups and slots. If another process
     has it, this schedules a retry and returns False.
 
@@ -73,13 +84,13 @@ def try_pass_lock() -> Steps[bool]:
     """
     [(acquired,)] = yield Statement(TRY_PASS_LOCK)
     if not acquired:
-        now: int = yield NOW
-        yield Due(SLOT_DUE, now + RETRY_MS)
+        now: int = yield GET_TIME
+        yield WorkDue(LIMIT_SLOT_DUE, now + LOCKED_ROW_RETRY_MS)
     return bool(acquired)
 
 
-def next_pass(due: int, now: int) -> int:
+def next_pass_time(due: int, now: int) -> int:
     """Returns when a maintenance pass should run again, given the `due` time of its earliest
     remaining work. If that work is overdue, the pass has skipped it because another transaction has
     locked it, so the pass pauses instead of spinning."""
-    return due if due > now else now + RETRY_MS
+    return due if due > now else now + LOCKED_ROW_RETRY_MS

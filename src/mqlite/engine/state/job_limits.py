@@ -12,7 +12,7 @@ Until the job has a slot, its message is deferred. A slot is in one of three sta
   stopped it. The worker's renewals postpone `free_at`.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. After the commit, `Due` sets a maintenance timer. In SQL, no-ops such as `+ 0`
+`engine/steps.py`. After the commit, `WorkDue` sets a maintenance timer. In SQL, no-ops such as `+ 0`
 keep the planner from choosing a worse index.
 """
 
@@ -24,14 +24,22 @@ from typing import Final
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.state import admission, follow_ups
-from mqlite.engine.state.worker_leases import held_by_worker
+from mqlite.engine.state.worker_leases import held_by_worker_sql
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import NOW, SLOT_DUE, Due, Many, Statement, Steps, operation
+from mqlite.engine.steps import (
+    GET_TIME,
+    LIMIT_SLOT_DUE,
+    ExecuteMany,
+    OperationSteps,
+    Statement,
+    WorkDue,
+    operation,
+)
 from mqlite.errors import InvalidArgument
 
-CHUNK: Final = 100
+CHUNK_ROWS: Final = 100
 
-VACATE: Final = Sql.write("""
+VACATE_SLOTS: Final = Sql.write("""
     UPDATE mqlite_slots SET seq = NULL, free_at = ? + CASE WHEN attempts = (
             SELECT m.delivery_count FROM mqlite_messages AS m WHERE m.seq = mqlite_slots.seq)
         THEN 0 ELSE per_ms END
@@ -42,12 +50,12 @@ VACATE: Final = Sql.write("""
 message's delivery count still equals the slot's `attempts`, the attempt never started, and the slot
 expires immediately."""
 _SLOT_OF_LISTED_JOB: Final = "seq IN (SELECT value FROM json_each(?)) AND seq IS NOT NULL"
-HOLD: Final = Sql.write(f"""
+PUT_SLOTS_ON_HOLD: Final = Sql.write(f"""
     UPDATE mqlite_slots SET free_at = per_ms + (
             SELECT m.locked_until FROM mqlite_messages AS m WHERE m.seq = mqlite_slots.seq)
      WHERE {_SLOT_OF_LISTED_JOB} AND (
             SELECT m.seq FROM mqlite_messages AS m
-             WHERE m.seq = mqlite_slots.seq AND {held_by_worker("m.")}) IS NOT NULL
+             WHERE m.seq = mqlite_slots.seq AND {held_by_worker_sql("m.")}) IS NOT NULL
     RETURNING seq, free_at
 """)
 """Puts the slots of jobs on hold if a worker has the job's lease. Such a slot expires when the
@@ -67,58 +75,58 @@ SELECT_ANY_LIMITED: Final = Sql.no_lock("""
 """)
 
 
-def vacate(limit_keys: Mapping[int, str]) -> Steps[None]:
+def vacate_slots(limit_keys: Mapping[int, str]) -> OperationSteps[None]:
     """Frees the slots of these jobs, and admits the next jobs. `limit_keys` maps sequence numbers
     to limit keys; a job with an empty key has no limit, and is ignored."""
     if not (seqs := [seq for seq, key in limit_keys.items() if key]):
         return
-    now: int = yield NOW
-    rows = yield Statement(VACATE, (now, json.dumps(seqs)))
+    now: int = yield GET_TIME
+    rows = yield Statement(VACATE_SLOTS, (now, json.dumps(seqs)))
     if future_expiries := [free_at for (free_at,) in rows if free_at > now]:
-        yield Due(SLOT_DUE, min(future_expiries))
-    yield from admission.admit(limit_keys[seq] for seq in seqs)
+        yield WorkDue(LIMIT_SLOT_DUE, min(future_expiries))
+    yield from admission.assign_slots(limit_keys[seq] for seq in seqs)
 
 
-def hold(limit_keys: Mapping[int, str]) -> Steps[dict[int, str]]:
+def put_running_jobs_on_hold(limit_keys: Mapping[int, str]) -> OperationSteps[dict[int, str]]:
     """Takes canceled jobs, and puts their slots on hold if a worker is still running them. Returns
     the entries of `limit_keys` for the other limited jobs, whose slots the caller must vacate."""
     if not (seqs := [seq for seq, key in limit_keys.items() if key]):
         return {}
-    free_at_by_seq = dict((yield Statement(HOLD, (json.dumps(seqs),))))
+    free_at_by_seq = dict((yield Statement(PUT_SLOTS_ON_HOLD, (json.dumps(seqs),))))
     if free_at_by_seq:
-        yield Due(SLOT_DUE, min(free_at_by_seq.values()))
+        yield WorkDue(LIMIT_SLOT_DUE, min(free_at_by_seq.values()))
     return {seq: limit_keys[seq] for seq in seqs if seq not in free_at_by_seq}
 
 
-def extend_hold(seqs: Sequence[int], until: int) -> Steps[None]:
+def extend_limit_slots(seqs: Sequence[int], until: int) -> OperationSteps[None]:
     """Extends the hold on these jobs' slots, because their worker is still running them. Slots that
     are not on hold are unchanged."""
     if seqs:
-        yield Many(EXTEND_HOLD, [(until, json.dumps(seqs))])
+        yield ExecuteMany(EXTEND_HOLD, [(until, json.dumps(seqs))])
 
 
-def end_hold(seqs: Sequence[int]) -> Steps[None]:
+def free_held_slots(seqs: Sequence[int]) -> OperationSteps[None]:
     """Frees the slots of these jobs if they are on hold, because their worker has now stopped
     them."""
     if seqs:
-        yield from vacate(dict((yield Statement(SELECT_ON_HOLD, (json.dumps(seqs),)))))
+        yield from vacate_slots(dict((yield Statement(SELECT_ON_HOLD, (json.dumps(seqs),)))))
 
 
 @operation()
-def free_slots(limit: int = CHUNK) -> Steps[int]:
+def free_slots(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
     """Gives the slots whose `free_at` has passed to waiting jobs, and returns how many it found."""
-    now: int = yield NOW
+    now: int = yield GET_TIME
     rows = yield Statement(SELECT_NEXT_TO_EXPIRE, (limit,))
     due_keys = [key for key, free_at in rows if free_at <= now]
-    if due_keys and not (yield from follow_ups.try_pass_lock()):
+    if due_keys and not (yield from follow_ups.try_lock_maintenance_pass()):
         return 0
-    yield from admission.admit(due_keys)
+    yield from admission.assign_slots(due_keys)
     if len(due_keys) < len(rows):
-        yield Due(SLOT_DUE, rows[len(due_keys)][1])
+        yield WorkDue(LIMIT_SLOT_DUE, rows[len(due_keys)][1])
     return len(due_keys)
 
 
-def check_no_limited_jobs(queue: Queue) -> Steps[None]:
+def check_no_limited_jobs(queue: Queue) -> OperationSteps[None]:
     """Raises InvalidArgument if a strict FIFO queue has a limited job. That job could hold the slot
     that a job ahead of it waits for, which would be a deadlock."""
     if found := (yield Statement(SELECT_ANY_LIMITED, (queue.name, queue.id))):

@@ -19,9 +19,9 @@ from typing import Final
 
 from mqlite.engine.state import canceled_steps, chunks, failure_history
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import NOW, Many, Statement, Steps, operation
+from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
 
-CHUNK: Final = 500
+JOBS_PER_TRANSACTION: Final = 500
 _EXTENSION_MS: Final = 3600 * 1000
 """How much longer a job is kept if it is still needed."""
 
@@ -57,7 +57,7 @@ sequence number, and whether the job is a step."""
 
 
 @operation()
-def forget_jobs(limit: int = CHUNK) -> Steps[int]:
+def forget_jobs(limit: int = JOBS_PER_TRANSACTION) -> OperationSteps[int]:
     """Deletes a chunk of jobs whose retention has expired, and returns how many it examined. If the
     rows were too large for one transaction, it returns `limit`, so that the caller runs another
     chunk.
@@ -65,38 +65,42 @@ def forget_jobs(limit: int = CHUNK) -> Steps[int]:
     A job is kept while it can be retried or restored, or while a dependent job may still read its
     result.
     """
-    now: int = yield NOW
+    now: int = yield GET_TIME
     expired = yield Statement(SELECT_EXPIRED, (now, limit))
-    count = yield from chunks.count_that_fits([seq for seq, _ in expired])
+    count = yield from chunks.count_fitting_in_chunk([seq for seq, _ in expired])
     yield from _delete_unless_needed({id_ for _, id_ in expired[:count]}, now, spare_steps=True)
     return limit if count < len(expired) else count
 
 
-def delete_finished(ids: Sequence[str], *, spare_steps: bool = False) -> Steps[int]:
+def delete_finished(
+    ids: Sequence[str], *, keep_if_needed_for_retry: bool = False
+) -> OperationSteps[int]:
     """Deletes finished jobs immediately, and returns how many.
 
     A job is kept if it or a dependent job still has a message, or if its worker may not know yet
     that it was canceled. With `spare_steps`, it is also kept if the retry of a failed job may need
     it.
     """
-    now: int = yield NOW
+    now: int = yield GET_TIME
     rows = (yield Statement(LOCK_FINISHED, (json.dumps(ids), now))) if ids else []
     return (
-        yield from _delete_unless_needed({id_ for (id_,) in rows}, now, spare_steps=spare_steps)
+        yield from _delete_unless_needed(
+            {id_ for (id_,) in rows}, now, spare_steps=keep_if_needed_for_retry
+        )
     )
 
 
-def _delete_unless_needed(ids: set[str], now: int, *, spare_steps: bool) -> Steps[int]:
+def _delete_unless_needed(ids: set[str], now: int, *, spare_steps: bool) -> OperationSteps[int]:
     """Deletes these jobs with their related rows, except for jobs that are still needed. Returns
     how many it deleted."""
-    if spare_steps and (needed_ids := (yield from canceled_steps.needed_for_retry(ids))):
-        yield Many(SET_FORGET_AT, [(now + _EXTENSION_MS, json.dumps([*needed_ids]))])
+    if spare_steps and (needed_ids := (yield from canceled_steps.find_jobs_needed_for_retry(ids))):
+        yield ExecuteMany(SET_FORGET_AT, [(now + _EXTENSION_MS, json.dumps([*needed_ids]))])
         ids = ids - needed_ids
     if not ids:
         return 0
     extended = yield Statement(EXTEND_IF_NEEDED, (now + _EXTENSION_MS, json.dumps([*ids])))
     ids_json = json.dumps([*ids - {id_ for (id_,) in extended}])
     deleted, *_ = yield tuple(Statement(sql, (ids_json,)) for sql in DELETE_JOB_ROWS)
-    yield from canceled_steps.drop([seq for seq, is_step in deleted if is_step])
-    yield from failure_history.forget([seq for seq, _ in deleted])
+    yield from canceled_steps.delete_kept_messages([seq for seq, is_step in deleted if is_step])
+    yield from failure_history.delete_history([seq for seq, _ in deleted])
     return len(deleted)

@@ -6,7 +6,7 @@ A job has an id, and also `seq`, the sequence number of its message. Its `phase`
 - "open": the state of the job's message is also the state of the job.
 - "blocked": the job cannot run until other jobs end, or until an application signals it.
 - "limited": the job needs a *slot*, which is a share of a concurrency or rate limit.
-- one of `ENDINGS`: the job has ended. `forget_at`, which is 0 until then, says when the job can be
+- one of `FINAL_PHASES`: the job has ended. `forget_at`, which is 0 until then, says when the job can be
   deleted.
 
 A *follower* is a job that runs after other jobs, its *predecessors*. A row of `mqlite_dependencies`
@@ -16,11 +16,11 @@ the predecessors that still block it. In this file, a job is *waiting* while tha
 
 With concurrent writers, a transaction must lock a job's message before it changes the job's phase.
 If another transaction has that lock, the code here records a *follow-up*, which does the work after
-the commit. It also records one inside an application's own PostgreSQL transaction (`IN_CALLER`),
+the commit. It also records one inside an application's own PostgreSQL transaction (`IN_APP_TRANSACTION`),
 which can stay open for long and so must not lock rows that others need.
 
-The generators here yield SQL for the store to run; see `engine/steps.py`. After the commit, `Ready`
-wakes receivers and `Due` sets a maintenance timer. In SQL, no-ops such as `+ 0` and `|| ''` keep
+The generators here yield SQL for the store to run; see `engine/steps.py`. After the commit, `MessagesReady`
+wakes receivers and `WorkDue` sets a maintenance timer. In SQL, no-ops such as `+ 0` and `|| ''` keep
 the planner from choosing a worse index.
 """
 
@@ -37,23 +37,23 @@ import msgspec
 from mqlite.engine import content
 from mqlite.engine.catalog import Queue
 from mqlite.engine.state import admission, failure_history, follow_ups, job_limits, waits
-from mqlite.engine.state.fifo import REF, MessageRef
+from mqlite.engine.state.fifo import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
-    EXPIRY_DUE,
-    IN_CALLER,
-    NOW,
-    Due,
-    HasSpace,
-    Many,
-    Ready,
+    GET_TIME,
+    IN_APP_TRANSACTION,
+    TTL_EXPIRY_DUE,
+    ExecuteMany,
+    HasDiskSpace,
+    MessagesReady,
+    OperationSteps,
     Row,
-    Signal,
     Statement,
-    Steps,
+    WakeWaiters,
+    WorkDue,
 )
 from mqlite.types.activity import AttemptReport
-from mqlite.types.jobs import MAX_ARGUMENT_BYTES, NOT_NEEDED
+from mqlite.types.jobs import HANDLER_NOT_NEEDED_ERROR, MAX_ARGUMENT_BYTES
 from mqlite.types.limits import MAX_WAIT_MS
 
 _MAX_DEPTH: Final = 16
@@ -68,16 +68,16 @@ _LOW_SPACE_BYTES: Final = 16 * 1024 * 1024
 it frees space."""
 
 Ending = Literal["completed", "failed", "canceled"]
-ENDINGS: Final = get_args(Ending)
-RefsByQueue = dict[int, list[MessageRef]]
+FINAL_PHASES: Final = get_args(Ending)
+CanceledMessagesByQueue = dict[int, list[MessageRef]]
 """The messages of canceled jobs, by queue id. A `MessageRef` has a message's sequence number and
 its links to other rows. Code that gets this result must delete the messages, with
-`removal.remove_canceled`."""
+`removal.delete_canceled_job_messages`."""
 
 _ORDINARY, _FAILURE_HANDLERS, _BOTH_KINDS = (0, 0), (1, 1), (0, 1)
 """Which followers to select, as bounds for `if_failed BETWEEN ? AND ?`."""
 
-PHASE: Final = """(
+JOB_PHASE_SQL: Final = """(
     SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0)"""
 """SQL for the phase of a message's job; NULL unless the message has an unfinished job. A message
 can outlive its job's end, for example when a receive-and-delete is undone. It then counts as a
@@ -85,8 +85,8 @@ plain message."""
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 _MESSAGE_COLUMN: Final = "(SELECT m.{} FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq)"
 """SQL for a column of the job's message; format it with the column's name."""
-ARGUMENTS: Final = f"""(
-    SELECT substr({content.BODY}, 1, {MAX_ARGUMENT_BYTES + 1})
+JOB_ARGUMENTS_SQL: Final = f"""(
+    SELECT substr({content.BODY_SQL}, 1, {MAX_ARGUMENT_BYTES + 1})
       FROM mqlite_messages AS b WHERE b.seq = {{}}.seq)"""
 """SQL for the beginning of a job's body; format it with the job's table alias. The extra byte
 reveals whether the body was cut."""
@@ -106,7 +106,7 @@ RESET_AFTER_FAILURE: Final = Sql.write(
     f"""
     UPDATE mqlite_jobs SET progress = 0, note = '', error = ? WHERE {_SEQ_IN_LIST} RETURNING seq, limit_key
     """,
-    diagnostics=True,
+    stores_error_text=True,
 )
 """Clears the progress of jobs whose attempt has failed, and stores the error."""
 CLEAR_PROGRESS: Final = Sql.write(
@@ -125,12 +125,12 @@ REOPEN: Final = Sql.write("""
 """Makes a failed job unfinished again. Parameters: its message's sequence number, queue id and
 queue name, and the job's id."""
 COPY_ATTEMPTS: Final = Sql.write("UPDATE mqlite_jobs SET attempts = ?, arguments = ? WHERE seq = ?")
-"""Copies the delivery count and arguments to a job whose message is deleted before `END` runs."""
+"""Copies the delivery count and arguments to a job whose message is deleted before `END_JOBS` runs."""
 _JSON_ENTRY_OF_JOB: Final = """json_extract(?, '$."' || seq || '"')"""
 """SQL for the job's entry in a parameter that is a JSON object keyed by sequence number."""
 
 
-def end_assignments(
+def end_job_set_clause(
     phase: str,
     error: str,
     now: str,
@@ -145,8 +145,8 @@ def end_assignments(
     - `canceled`: 1 if the job is canceled. If it was running, `lease_until` then records when its
       lease ends, so that its worker can be notified until that time.
     - `not_completed`: 1 if it failed or is canceled. Its unique key is then saved for a retry.
-    - `keep_flag`: the result of `keep_arguments_flag`.
-    - `timing`: the last attempt's report as JSON; see `failure_history.timing`.
+    - `keep_flag`: the result of `keep_arguments_match_value`.
+    - `timing`: the last attempt's report as JSON; see `failure_history.attempt_summary_values`.
 
     `awaited` is above 0 if a *parent* job has paused until this job ends. The clause then
     increments it, to tell a PostgreSQL trigger that this transaction wakes the parents itself.
@@ -159,27 +159,27 @@ def end_assignments(
                               THEN coalesce({_MESSAGE_COLUMN.format("locked_until")}, 0) ELSE 0 END,
            former_key = CASE WHEN {not_completed} = 1 THEN unique_key ELSE '' END,
            arguments = CASE WHEN keep_arguments = {keep_flag}
-                            THEN coalesce({ARGUMENTS.format("mqlite_jobs")}, arguments) END,
+                            THEN coalesce({JOB_ARGUMENTS_SQL.format("mqlite_jobs")}, arguments) END,
            result = coalesce({result}, result), last_attempt = {timing}"""
 
 
-END: Final = Sql.write(
+END_JOBS: Final = Sql.write(
     f"""
-    UPDATE mqlite_jobs SET {end_assignments("?", "?", "?", "?", "?", "?", f"CAST({_JSON_ENTRY_OF_JOB} AS BLOB)", _JSON_ENTRY_OF_JOB)}
+    UPDATE mqlite_jobs SET {end_job_set_clause("?", "?", "?", "?", "?", "?", f"CAST({_JSON_ENTRY_OF_JOB} AS BLOB)", _JSON_ENTRY_OF_JOB)}
      WHERE {_SEQ_IN_LIST} AND forget_at = 0
     RETURNING seq, job_id, queue_name, limit_key, followed, lease_until, parked_in, awaited
     """,
-    diagnostics=True,
+    stores_error_text=True,
 )
 """Ends unfinished jobs, and returns the fields of `_EndedJob`. The parameters are:
 
 - the phase, the error, and the current time (twice);
-- `canceled`, `not_completed` and `keep_flag`, as described in `end_assignments`;
+- `canceled`, `not_completed` and `keep_flag`, as described in `end_job_set_clause`;
 - the results and the timings, as two JSON objects keyed by sequence number;
 - the JSON list of sequence numbers.
 """
 SET_ERROR: Final = Sql.write(
-    f"UPDATE mqlite_jobs SET error = ? WHERE {_SEQ_IN_LIST}", diagnostics=True
+    f"UPDATE mqlite_jobs SET error = ? WHERE {_SEQ_IN_LIST}", stores_error_text=True
 )
 EXTEND_RETENTION: Final = Sql.write(
     "UPDATE mqlite_jobs SET forget_at = max(forget_at, ?) WHERE seq = ?"
@@ -213,7 +213,7 @@ a follower or a predecessor. The index of workflows covers only such jobs, so th
 condition to use the index.
 """
 LOCK_MESSAGES: Final = Sql.skip_locked(
-    f"SELECT queue_id, {REF} FROM mqlite_messages WHERE {_SEQ_IN_LIST} ORDER BY seq"
+    f"SELECT queue_id, {MESSAGE_REF_COLUMNS} FROM mqlite_messages WHERE {_SEQ_IN_LIST} ORDER BY seq"
 )
 _FROM_PREDECESSORS: Final = """
       FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
@@ -233,7 +233,7 @@ was canceled. The last is NULL if there is none, and for a failure handler."""
 SELECT_WAITING: Final = Sql.no_lock(
     f"SELECT seq FROM mqlite_jobs WHERE {_SEQ_IN_LIST} AND waiting_for > 0"
 )
-COUNT_DOWN: Final = Sql.write(f"""
+SUBTRACT_FROM_WAITING_FOR: Final = Sql.write(f"""
     UPDATE mqlite_jobs SET waiting_for = waiting_for - ? WHERE {_SEQ_IN_LIST}
     RETURNING seq, waiting_for, phase, if_failed
 """)
@@ -275,18 +275,18 @@ class _Follower(NamedTuple):
     predecessor_ids: list[str]
 
 
-def end_signal(job_id: str) -> Signal:
-    """Returns the `Signal` (a wake-up after the commit) for the callers that wait for this job to
+def job_ended_signal(job_id: str) -> WakeWaiters:
+    """Returns the `WakeWaiters` (a wake-up after the commit) for the callers that wait for this job to
     end."""
-    return Signal.of(f"job {job_id}")
+    return WakeWaiters.for_name(f"job {job_id}")
 
 
-def interruption_signal(queue_name: str) -> Signal:
-    """Returns the `Signal` that notifies a queue's workers that a running job was canceled."""
-    return Signal.of(f"queue {queue_name}", rare=True)
+def running_job_canceled_signal(queue_name: str) -> WakeWaiters:
+    """Returns the `WakeWaiters` that notifies a queue's workers that a running job was canceled."""
+    return WakeWaiters.for_name(f"queue {queue_name}", rare=True)
 
 
-def mark_due(seqs: Sequence[int]) -> Steps[list[int]]:
+def set_phases_of_due_jobs(seqs: Sequence[int]) -> OperationSteps[list[int]]:
     """Sets the phases of jobs that have become due, and returns the sequence numbers of the "open"
     ones. It defers the messages of the others (hides them from claims), and then gives any free
     slots to the "limited" ones."""
@@ -294,60 +294,62 @@ def mark_due(seqs: Sequence[int]) -> Steps[list[int]]:
         return []
     rows = yield Statement(SET_PHASE_WHEN_DUE, (json.dumps(seqs),))
     if not_open := [seq for seq, phase, _ in rows if phase != "open"]:
-        yield Many(admission.DEFER, [(json.dumps(not_open),)])
-        yield from admission.admit(
+        yield ExecuteMany(admission.DEFER, [(json.dumps(not_open),)])
+        yield from admission.assign_slots(
             (key for _, phase, key in rows if phase == "limited"), {*not_open}
         )
     return [seq for seq, phase, _ in rows if phase == "open"]
 
 
-def retry(due_now: Mapping[int, bool], error: str) -> Steps[None]:
+def reset_for_retry(due_now: Mapping[int, bool], error: str) -> OperationSteps[None]:
     """Prepares jobs for another attempt, which needs a new slot. `due_now` maps each sequence
     number to whether that attempt is due immediately."""
     rows = yield Statement(RESET_AFTER_FAILURE, (error, json.dumps([*due_now])))
-    yield from job_limits.vacate(dict(rows))
-    yield from mark_due([seq for seq, limit_key in rows if limit_key and due_now[seq]])
+    yield from job_limits.vacate_slots(dict(rows))
+    yield from set_phases_of_due_jobs(
+        [seq for seq, limit_key in rows if limit_key and due_now[seq]]
+    )
 
 
-def release(seqs: Sequence[int]) -> Steps[None]:
+def reset_after_release(seqs: Sequence[int]) -> OperationSteps[None]:
     """Resets jobs that were released and are claimable again. They keep their slots, but as
-    unstarted jobs they can now lose them, so `admit` decides again who gets each slot."""
+    unstarted jobs they can now lose them, so `assign_slots` decides again who gets each slot."""
     rows = yield Statement(CLEAR_PROGRESS, (json.dumps(seqs),))
-    yield from admission.admit(limit_key for (limit_key,) in rows if limit_key)
+    yield from admission.assign_slots(limit_key for (limit_key,) in rows if limit_key)
 
 
-def release_later(seq: int) -> Steps[None]:
+def reset_after_delayed_release(seq: int) -> OperationSteps[None]:
     """Resets a job that was released with a delay, and frees its slot."""
-    yield from job_limits.vacate(dict((yield Statement(CLEAR_PROGRESS_OF_ONE, (seq,)))))
+    yield from job_limits.vacate_slots(dict((yield Statement(CLEAR_PROGRESS_OF_ONE, (seq,)))))
 
 
-def reopen(queue: Queue, seqs: Mapping[str, int]) -> Steps[None]:
+def reopen_failed_jobs(queue: Queue, seqs: Mapping[str, int]) -> OperationSteps[None]:
     """Reopens failed jobs whose dead letters were redriven (requeued). `seqs` maps their ids to
     their messages' current sequence numbers."""
     if seqs:
-        yield Many(REOPEN, [(seq, queue.id, queue.name, id_) for id_, seq in seqs.items()])
-        if queue.strict:
+        yield ExecuteMany(REOPEN, [(seq, queue.id, queue.name, id_) for id_, seq in seqs.items()])
+        if queue.is_strict_fifo:
             yield from job_limits.check_no_limited_jobs(queue)
-        yield from mark_due([*seqs.values()])
+        yield from set_phases_of_due_jobs([*seqs.values()])
         # Failure handlers have counted these jobs as ended, and must now wait for them again.
         handlers = yield from _lock_followers(seqs, _FAILURE_HANDLERS)
         yield from _count_down({each.ref.seq: -len(each.predecessor_ids) for each in handlers})
 
 
-def keep_arguments_flag(job_count: int) -> Steps[int]:
+def keep_arguments_match_value(job_count: int) -> OperationSteps[int]:
     """Returns the value to compare the `keep_arguments` column with when this many jobs end: 1
     normally, or -1, which matches no job, if disk space is low."""
-    return 1 if (yield HasSpace(_LOW_SPACE_BYTES + job_count * MAX_ARGUMENT_BYTES)) else -1
+    return 1 if (yield HasDiskSpace(_LOW_SPACE_BYTES + job_count * MAX_ARGUMENT_BYTES)) else -1
 
 
-def end(
+def end_jobs_and_update_followers(
     seqs: Sequence[int],
     ending: Ending,
     error: str,
     reports: Mapping[int, AttemptReport] | None = None,
     results: Mapping[int, str] | None = None,
     depth: int = 0,
-) -> Steps[RefsByQueue]:
+) -> OperationSteps[CanceledMessagesByQueue]:
     """Ends the jobs, unless they have already finished, and starts or cancels their followers.
     Returns the messages of the other jobs that this cancels.
 
@@ -356,10 +358,10 @@ def end(
     """
     ended = yield from _mark_ended(seqs, ending, error, reports, results)
     followed_ids = [job.job_id for job in ended if job.followed]
-    canceled: RefsByQueue = {}
+    canceled: CanceledMessagesByQueue = {}
     # If the jobs completed, their followers no longer wait for them. Otherwise the followers are
     # canceled, except for failure handlers.
-    if followed_ids and (yield IN_CALLER):
+    if followed_ids and (yield IN_APP_TRANSACTION):
         yield from follow_ups.record("followers", followed_ids)
     elif ending == "completed":
         canceled = yield from _unblock(followed_ids, _BOTH_KINDS)
@@ -374,25 +376,29 @@ def end(
     limit_keys = {job.seq: job.limit_key for job in ended}
     # A job that was canceled while running keeps its slot until its worker has stopped it.
     if any(job.lease_until for job in ended):
-        limit_keys = yield from job_limits.hold(limit_keys)
-    yield from job_limits.vacate(limit_keys)
+        limit_keys = yield from job_limits.put_running_jobs_on_hold(limit_keys)
+    yield from job_limits.vacate_slots(limit_keys)
     return canceled
 
 
-def cancel_children(ids: Collection[str], depth: int = 0) -> Steps[RefsByQueue]:
+def cancel_children(
+    ids: Collection[str], depth: int = 0
+) -> OperationSteps[CanceledMessagesByQueue]:
     """For each of these jobs that is canceled, cancels its children (the jobs that it enqueued and
     waits for) and their descendants. Returns the messages of the jobs that this cancels. After
     `_MAX_DEPTH` generations, it leaves the rest to a follow-up."""
-    if depth == _MAX_DEPTH or (yield IN_CALLER):
+    if depth == _MAX_DEPTH or (yield IN_APP_TRANSACTION):
         yield from follow_ups.record("waits", ids)
         return {}
-    children = yield from waits.abandoned_children(ids)
+    children = yield from waits.lock_children_of_canceled(ids)
     seqs = [ref.seq for refs in children.values() for ref in refs]
-    descendants = yield from end(seqs, "canceled", "its parent was canceled", depth=depth + 1)
+    descendants = yield from end_jobs_and_update_followers(
+        seqs, "canceled", "its parent was canceled", depth=depth + 1
+    )
     return _merge_into(children, descendants)
 
 
-def wake(ids: Collection[str]) -> Steps[bool]:
+def resume_parked_jobs(ids: Collection[str]) -> OperationSteps[bool]:
     """Resumes each of these jobs that is parked (paused) for a signal that has arrived, or for
     children that have all ended. Returns whether any job was resumed."""
     if seqs := (yield from waits.lock_resumable(ids)):
@@ -407,13 +413,13 @@ def _cancel_reason(ending: str, predecessor_id: str) -> str:
     return f"it comes after job {predecessor_id}, which {outcome}"
 
 
-def _cancel_followers(reasons: Mapping[str, str]) -> Steps[RefsByQueue]:
+def _cancel_followers(reasons: Mapping[str, str]) -> OperationSteps[CanceledMessagesByQueue]:
     """Cancels all direct and indirect followers of jobs that have just failed or were canceled, and
     returns their messages. `reasons` maps each job's id to the error for its followers.
 
     Failure handlers are not canceled with them; those that no longer wait are started.
     """
-    canceled: RefsByQueue = defaultdict(list)
+    canceled: CanceledMessagesByQueue = defaultdict(list)
     ended_ids, depth = [*reasons], 0
     # Each round cancels one level of followers, and replaces `reasons` with those for the next
     # level.
@@ -431,7 +437,7 @@ def _cancel_followers(reasons: Mapping[str, str]) -> Steps[RefsByQueue]:
     return _merge_into(canceled, (yield from _unblock(ended_ids, _FAILURE_HANDLERS)))
 
 
-def _cancel(reasons: Mapping[int, str]) -> Steps[dict[str, str]]:
+def _cancel(reasons: Mapping[int, str]) -> OperationSteps[dict[str, str]]:
     """Cancels waiting jobs; `reasons` maps their sequence numbers to their errors. Returns the
     errors of those that have followers, by job id, as `_cancel_followers` takes them."""
     by_reason: dict[str, list[int]] = defaultdict(list)
@@ -442,27 +448,33 @@ def _cancel(reasons: Mapping[int, str]) -> Steps[dict[str, str]]:
     first_reason, *other_reasons = by_reason
     ended = yield from _mark_ended([*reasons], "canceled", first_reason)
     if other_reasons:
-        yield Many(SET_ERROR, [(reason, json.dumps(by_reason[reason])) for reason in other_reasons])
+        yield ExecuteMany(
+            SET_ERROR, [(reason, json.dumps(by_reason[reason])) for reason in other_reasons]
+        )
     return {job.job_id: reasons[job.seq] for job in ended if job.followed}
 
 
-def _merge_into(canceled: RefsByQueue, extra: RefsByQueue) -> RefsByQueue:
+def _merge_into(
+    canceled: CanceledMessagesByQueue, extra: CanceledMessagesByQueue
+) -> CanceledMessagesByQueue:
     """Adds the `extra` messages to `canceled`, in place, and returns `canceled`."""
     for queue_id, refs in extra.items():
         canceled.setdefault(queue_id, []).extend(refs)
     return canceled
 
 
-def update_followers(ids: Collection[str]) -> Steps[RefsByQueue]:
-    """Calls `recount` for the followers of jobs that have ended or were redriven. Returns the
+def update_dependents(ids: Collection[str]) -> OperationSteps[CanceledMessagesByQueue]:
+    """Calls `recount_predecessors` for the followers of jobs that have ended or were redriven. Returns the
     messages of the jobs that this cancels."""
     rows = (yield Statement(SELECT_FOLLOWERS, (json.dumps([*ids]), *_BOTH_KINDS))) if ids else []
-    canceled, skipped = yield from recount([*{seq for seq, _ in rows}])
-    yield from follow_ups.retry("followers", (id_ for seq, id_ in rows if seq in skipped))
+    canceled, skipped = yield from recount_predecessors([*{seq for seq, _ in rows}])
+    yield from follow_ups.record_retry("followers", (id_ for seq, id_ in rows if seq in skipped))
     return canceled
 
 
-def recount(seqs: Sequence[int]) -> Steps[tuple[RefsByQueue, set[int]]]:
+def recount_predecessors(
+    seqs: Sequence[int],
+) -> OperationSteps[tuple[CanceledMessagesByQueue, set[int]]]:
     """Recomputes `waiting_for` from the current phases of each job's predecessors, and starts or
     cancels the job accordingly.
 
@@ -492,10 +504,10 @@ def recount(seqs: Sequence[int]) -> Steps[tuple[RefsByQueue, set[int]]]:
     )
     # The followers of the canceled jobs are canceled in turn.
     follower_reasons = (yield from _cancel(to_cancel)) if to_cancel else {}
-    canceled: RefsByQueue = defaultdict(list)
+    canceled: CanceledMessagesByQueue = defaultdict(list)
     for queue_id, ref in map(messages.__getitem__, to_cancel):
         canceled[queue_id].append(ref)
-    if (yield IN_CALLER):
+    if (yield IN_APP_TRANSACTION):
         yield from follow_ups.record("followers", follower_reasons)
     else:
         _merge_into(canceled, (yield from _cancel_followers(follower_reasons)))
@@ -503,20 +515,22 @@ def recount(seqs: Sequence[int]) -> Steps[tuple[RefsByQueue, set[int]]]:
     return canceled, {seq for (seq,) in waiting} - messages.keys()
 
 
-def cancel_unneeded(handlers: Sequence[int]) -> Steps[RefsByQueue]:
+def cancel_unneeded_failure_handlers(
+    handlers: Sequence[int],
+) -> OperationSteps[CanceledMessagesByQueue]:
     """Cancels each of these failure handlers that has no failed predecessor, and returns the
     messages of the canceled jobs. All their predecessors must have ended."""
     rows = (yield Statement(SELECT_UNNEEDED_HANDLERS, (json.dumps(handlers),))) if handlers else []
     if not (seqs := [seq for (seq,) in rows]):
         return {}
     messages = yield Statement(LOCK_MESSAGES, (json.dumps(seqs),))
-    canceled = yield from end(seqs, "canceled", NOT_NEEDED)
+    canceled = yield from end_jobs_and_update_followers(seqs, "canceled", HANDLER_NOT_NEEDED_ERROR)
     for queue_id, *ref in messages:
         canceled.setdefault(queue_id, []).append(MessageRef(*ref))
     return canceled
 
 
-def _with_descendants(reasons: Mapping[str, str]) -> Steps[dict[str, str]]:
+def _with_descendants(reasons: Mapping[str, str]) -> OperationSteps[dict[str, str]]:
     """Returns `reasons` extended by all direct and indirect followers, each with the reason that it
     inherits. The search runs in Python, because Turso has no recursive queries."""
     rows = yield Statement(SELECT_WORKFLOWS, (json.dumps([*reasons]),))
@@ -539,41 +553,47 @@ def _mark_ended(
     error: str,
     reports: Mapping[int, AttemptReport] | None = None,
     results: Mapping[int, str] | None = None,
-) -> Steps[list[_EndedJob]]:
+) -> OperationSteps[list[_EndedJob]]:
     """Writes the end of these jobs, and returns the jobs that were still unfinished. It notifies
     the applications and parent jobs that wait for these jobs, and the workers that are running
     canceled ones. It does not handle followers or slots."""
     if not seqs:
         return []
-    now: int = yield NOW
-    keep_flag = yield from keep_arguments_flag(len(seqs))
+    now: int = yield GET_TIME
+    keep_flag = yield from keep_arguments_match_value(len(seqs))
     flags = int(ending == "canceled"), int(ending != "completed"), keep_flag
     reports, results = reports or {}, results or {}
     batch_size = _MAX_JOBS_PER_JSON if reports or results else len(seqs)
     statements = []
     for start in range(0, len(seqs), batch_size):
         batch = seqs[start : start + batch_size]
-        timings = {seq: failure_history.timing(reports[seq]) for seq in batch if seq in reports}
+        timings = {
+            seq: failure_history.attempt_summary_values(reports[seq])
+            for seq in batch
+            if seq in reports
+        }
         batch_results = {seq: results[seq] for seq in batch if seq in results}
         json_parameters = [
             msgspec.json.encode(each).decode() for each in (batch_results, timings, batch)
         ]
-        statements.append(Statement(END, (ending, error, now, now, *flags, *json_parameters)))
+        statements.append(Statement(END_JOBS, (ending, error, now, now, *flags, *json_parameters)))
     row_lists = [(yield statements[0])] if len(statements) == 1 else (yield tuple(statements))
     ended = [_EndedJob(*row) for row in sorted(chain.from_iterable(row_lists))]
     for job in ended:
-        yield end_signal(job.job_id)
+        yield job_ended_signal(job.job_id)
         if job.lease_until:
-            yield interruption_signal(job.queue_name)
+            yield running_job_canceled_signal(job.queue_name)
             # Keep the canceled job until the workers' long polls have ended, so that its id is not
             # reused. Until then, they would mistake a new job with that id for the canceled one.
-            yield Many(EXTEND_RETENTION, [(job.lease_until + MAX_WAIT_MS, job.seq)])
+            yield ExecuteMany(EXTEND_RETENTION, [(job.lease_until + MAX_WAIT_MS, job.seq)])
     if awaited_ids := [job.job_id for job in ended if job.awaited]:
-        yield from wake((yield from waits.parents_of(awaited_ids)))
+        yield from resume_parked_jobs((yield from waits.select_parent_ids(awaited_ids)))
     return ended
 
 
-def _lock_followers(ids: Collection[str], kinds: tuple[int, int]) -> Steps[list[_Follower]]:
+def _lock_followers(
+    ids: Collection[str], kinds: tuple[int, int]
+) -> OperationSteps[list[_Follower]]:
     """Locks and returns the waiting followers of these jobs. `kinds` is `_ORDINARY`,
     `_FAILURE_HANDLERS` or `_BOTH_KINDS`. A follower that another transaction has locked is left to
     a follow-up."""
@@ -593,19 +613,21 @@ def _lock_followers(ids: Collection[str], kinds: tuple[int, int]) -> Steps[list[
     return followers
 
 
-def _count_down(amounts: Mapping[int, int]) -> Steps[list[Row]]:
+def _count_down(amounts: Mapping[int, int]) -> OperationSteps[list[Row]]:
     """Subtracts an amount, possibly negative, from each job's `waiting_for`. `amounts` is keyed by
-    sequence number. Returns the rows of `COUNT_DOWN`."""
+    sequence number. Returns the rows of `SUBTRACT_FROM_WAITING_FOR`."""
     by_amount: dict[int, list[int]] = defaultdict(list)
     for seq, amount in amounts.items():
         by_amount[amount].append(seq)
     rows: list[Row] = []
     for amount, seqs in by_amount.items():
-        rows += yield Statement(COUNT_DOWN, (amount, json.dumps(seqs)))
+        rows += yield Statement(SUBTRACT_FROM_WAITING_FOR, (amount, json.dumps(seqs)))
     return rows
 
 
-def _unblock(ended_ids: Sequence[str], kinds: tuple[int, int]) -> Steps[RefsByQueue]:
+def _unblock(
+    ended_ids: Sequence[str], kinds: tuple[int, int]
+) -> OperationSteps[CanceledMessagesByQueue]:
     """Starts the followers that were waiting only for these jobs. Returns the messages of the jobs
     that this cancels; see `_start_unblocked`."""
     followers = yield from _lock_followers(ended_ids, kinds)
@@ -615,26 +637,30 @@ def _unblock(ended_ids: Sequence[str], kinds: tuple[int, int]) -> Steps[RefsByQu
     return (yield from _start_unblocked(updated_jobs))
 
 
-def _start_unblocked(updated_jobs: Sequence[Row]) -> Steps[RefsByQueue]:
-    """Takes rows of `COUNT_DOWN`, and starts the jobs whose `waiting_for` has reached 0. A failure
+def _start_unblocked(updated_jobs: Sequence[Row]) -> OperationSteps[CanceledMessagesByQueue]:
+    """Takes rows of `SUBTRACT_FROM_WAITING_FOR`, and starts the jobs whose `waiting_for` has reached 0. A failure
     handler that is not needed is canceled instead; returns the messages of the canceled jobs."""
     unblocked = [row for row in updated_jobs if not row[1]]  # `row[1]` is `waiting_for`
-    canceled = yield from cancel_unneeded([seq for seq, _, _, if_failed in unblocked if if_failed])
+    canceled = yield from cancel_unneeded_failure_handlers(
+        [seq for seq, _, _, if_failed in unblocked if if_failed]
+    )
     canceled_seqs = {ref.seq for refs in canceled.values() for ref in refs}
     if phases := {seq: phase for seq, _, phase, _ in unblocked if seq not in canceled_seqs}:
         yield from _start(phases)
     return canceled
 
 
-def _start(phases: Mapping[int, str]) -> Steps[None]:
+def _start(phases: Mapping[int, str]) -> OperationSteps[None]:
     """Makes unblocked jobs claimable, unless they need a slot first. `phases` has their current
     phases by sequence number. A job that is not "blocked" is still scheduled for later, so only its
     age is restarted."""
-    now: int = yield NOW
+    now: int = yield GET_TIME
     rows = yield Statement(RESTART_AGE, (now, now, now, json.dumps([*phases])))
     if expiry_times := [expires_at for (expires_at,) in rows if expires_at]:
-        yield Due(EXPIRY_DUE, min(expiry_times))
-    if ready := (yield from mark_due([seq for seq in phases if phases[seq] == "blocked"])):
+        yield WorkDue(TTL_EXPIRY_DUE, min(expiry_times))
+    if ready := (
+        yield from set_phases_of_due_jobs([seq for seq in phases if phases[seq] == "blocked"])
+    ):
         rows = yield Statement(ACTIVATE, (json.dumps(ready),))
         for queue_id, number in Counter(queue_id for queue_id, head in rows if head).items():
-            yield Ready(queue_id, number)
+            yield MessagesReady(queue_id, number)

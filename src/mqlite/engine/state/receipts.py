@@ -7,7 +7,7 @@ A *settlement* ends a message's lease, for example by completing or abandoning i
 message's sequence number, and `token` is its lock token.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `Last` marks the final statement, so that the store can commit with it.
+`engine/steps.py`. `FinalStatement` marks the final statement, so that the store can commit with it.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from typing import Final
 import msgspec
 
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import Last, Many, Row, Statement, Steps
+from mqlite.engine.steps import ExecuteMany, FinalStatement, OperationSteps, Row, Statement
 
-LIFETIME_MS: Final = 30 * 60 * 1000
+RECEIPT_LIFETIME_MS: Final = 30 * 60 * 1000
 
 SELECT_RECEIPTS: Final = Sql.no_lock("""
     SELECT digest, seq FROM mqlite_receipts
@@ -65,12 +65,12 @@ def _hashed(*parts: int | str) -> bytes:
     return blake2b(_encode(parts), digest_size=16).digest()
 
 
-def exists(seq: int, request_digest: bytes, now: int) -> Steps[bool]:
+def exists(seq: int, request_digest: bytes, now: int) -> OperationSteps[bool]:
     """Whether the message has an unexpired receipt with this digest."""
     return bool((yield Statement(SELECT_RECEIPT, (seq, request_digest, now))))
 
 
-def load(seqs: Iterable[int], now: int) -> Steps[set[Row]]:
+def load(seqs: Iterable[int], now: int) -> OperationSteps[set[Row]]:
     """Returns the unexpired receipts of these messages, as pairs of digest and sequence number."""
     return set((yield Statement(SELECT_RECEIPTS, (json.dumps([*seqs]), now))))
 
@@ -78,9 +78,11 @@ def load(seqs: Iterable[int], now: int) -> Steps[set[Row]]:
 def insert_parameters(seq: int, request_digest: bytes, now: int) -> Row:
     """Returns the parameters of `INSERT_RECEIPT`. Write a receipt only if the settlement changed
     the message."""
-    return seq, request_digest, now + LIFETIME_MS
+    return seq, request_digest, now + RECEIPT_LIFETIME_MS
 
 
-def insert_step(seq: int, request_digest: bytes, now: int) -> Last:
+def final_insert_statement(seq: int, request_digest: bytes, now: int) -> FinalStatement:
     """Returns the statement that writes a receipt. A settlement must yield it as its last one."""
-    return Last(Many(INSERT_RECEIPT, (insert_parameters(seq, request_digest, now),)))
+    return FinalStatement(
+        ExecuteMany(INSERT_RECEIPT, (insert_parameters(seq, request_digest, now),))
+    )

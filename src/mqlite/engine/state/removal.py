@@ -1,13 +1,13 @@
 """Removes messages from the live queue, by dead-lettering or deleting them.
 
 Terms:
-- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
-- `line`, `head`: a message's FIFO group, and whether it is first there, as it must be to be
+- `MessageRef` (columns `MESSAGE_REF_COLUMNS`): a message's sequence number, with its links to other rows.
+- `fifo_group`, `head`: a message's FIFO group, and whether it is first there, as it must be to be
   claimed. A message without a group counts as a head; a strict queue is one group.
 - payload: a separate row for a message's body and properties, if they are large or shared.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. After the commit, `Event` updates a metric.
+`engine/steps.py`. After the commit, `CountMessageEvent` updates a metric.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from mqlite.engine.catalog import Queue
 from mqlite.engine.state import canceled_steps, failure_history, fifo, finished, job_state
 from mqlite.engine.state.fifo import MessageRef
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import NOW, Event, Many, Steps
+from mqlite.engine.steps import GET_TIME, CountMessageEvent, ExecuteMany, OperationSteps
 from mqlite.types.activity import AttemptReport
 
 # The reasons for which a message becomes a dead letter.
-MAX_DELIVERIES: Final = "MaxDeliveryCountExceeded"
-TTL_EXPIRED: Final = "TTLExpired"
-APP_REQUESTED: Final = "AppRequested"
+REASON_MAX_DELIVERIES: Final = "MaxDeliveryCountExceeded"
+REASON_TTL_EXPIRED: Final = "TTLExpired"
+REASON_APP_REQUESTED: Final = "AppRequested"
 
 DEAD_LETTER: Final = Sql.write(
     """
@@ -38,7 +38,7 @@ DEAD_LETTER: Final = Sql.write(
            dead_lettered_at = ?
      WHERE seq = ?
     """,
-    diagnostics=True,
+    stores_error_text=True,
 )
 """Parameters: the number of failures to add, the reason, the description (NULL keeps the old one),
 the time and the sequence number."""
@@ -54,24 +54,26 @@ def dead_letter(
     reason: str,
     *,
     description: str | None = None,
-    failures: int = 0,
-    at: int = 0,
-) -> Steps[None]:
-    """Dead-letters live messages of one queue, fails their jobs, and adds `failures` to their
+    added_failures: int = 0,
+    at_ms: int = 0,
+) -> OperationSteps[None]:
+    """Dead-letters live messages of one queue, fails their jobs, and adds `added_failures` to their
     failure counts.
 
-    `at` is the time to record; 0 means now. A caller that has just written a rejection to the
+    `at_ms` is the time to record; 0 means now. A caller that has just written a rejection to the
     failure history passes that time, by which `failure_causes` recognizes the rejection as the
     cause.
     """
-    now: int = at or (yield NOW)
-    yield Many(DEAD_LETTER, [(failures, reason, description, now, ref.seq) for ref in refs])
-    yield Event("dead_lettered", queue_id, len(refs))
+    now: int = at_ms or (yield GET_TIME)
+    yield ExecuteMany(
+        DEAD_LETTER, [(added_failures, reason, description, now, ref.seq) for ref in refs]
+    )
+    yield CountMessageEvent("dead_lettered", queue_id, len(refs))
     job_error = description or reason
-    if description and reason != MAX_DELIVERIES:
+    if description and reason != REASON_MAX_DELIVERIES:
         job_error = f"{reason}: {description}"
     yield from end_jobs(refs, "failed", job_error)
-    yield from fifo.promote_heads(queue_id, [ref.line for ref in refs])
+    yield from fifo.make_group_heads_claimable(queue_id, [ref.fifo_group for ref in refs])
 
 
 def end_jobs(
@@ -80,79 +82,87 @@ def end_jobs(
     error: str = "",
     reports: Mapping[int, AttemptReport] | None = None,
     results: Mapping[int, str] | None = None,
-) -> Steps[None]:
+) -> OperationSteps[None]:
     """Ends the jobs of messages that are being removed, and deletes the messages of the dependent
     jobs that this cancels."""
     if seqs := [ref.seq for ref in refs if ref.job_id]:
-        error = failure_history.shortened(error)
-        canceled = yield from job_state.end(seqs, ending, error, reports, results)
-        yield from remove_canceled(canceled)
+        error = failure_history.truncate_for_storage(error)
+        canceled = yield from job_state.end_jobs_and_update_followers(
+            seqs, ending, error, reports, results
+        )
+        yield from delete_canceled_job_messages(canceled)
 
 
-def remove_canceled(by_queue: Mapping[int, Sequence[MessageRef]]) -> Steps[None]:
+def delete_canceled_job_messages(
+    by_queue: Mapping[int, Sequence[MessageRef]],
+) -> OperationSteps[None]:
     """Deletes the messages of jobs that were canceled as a consequence of another job's end."""
-    yield from canceled_steps.keep([ref.seq for refs in by_queue.values() for ref in refs])
+    yield from canceled_steps.keep_messages_for_retry(
+        [ref.seq for refs in by_queue.values() for ref in refs]
+    )
     for queue_id, refs in by_queue.items():
-        yield from remove(queue_id, refs)
-        yield Event("canceled", queue_id, len(refs))
+        yield from delete_and_clean_up(queue_id, refs)
+        yield CountMessageEvent("canceled", queue_id, len(refs))
 
 
-def delete(refs: Sequence[MessageRef]) -> Many:
+def delete_rows_step(refs: Sequence[MessageRef]) -> ExecuteMany:
     """Returns the step that deletes only the messages' own rows, not their payloads or failures."""
-    return delete_by_seq([ref.seq for ref in refs])
+    return delete_rows_by_seq_step([ref.seq for ref in refs])
 
 
-def delete_by_seq(seqs: Sequence[int]) -> Many:
-    """Like `delete`, for messages given by sequence number."""
+def delete_rows_by_seq_step(seqs: Sequence[int]) -> ExecuteMany:
+    """Like `delete_rows_step`, for messages given by sequence number."""
     if len(seqs) == 1:  # a JSON list of one takes five times as long
-        return Many(DELETE, [(seqs[0],)])
-    return Many(DELETE_SEVERAL, [(json.dumps(seqs),)])
+        return ExecuteMany(DELETE, [(seqs[0],)])
+    return ExecuteMany(DELETE_SEVERAL, [(json.dumps(seqs),)])
 
 
-def discard(refs: Sequence[MessageRef]) -> Steps[None]:
+def purge_messages_of_deleted_queue(refs: Sequence[MessageRef]) -> OperationSteps[None]:
     """Deletes messages of a deleted queue with their dependent rows, and cancels their jobs."""
     yield from end_jobs(refs, "canceled", "its queue was deleted")
-    yield delete(refs)
+    yield delete_rows_step(refs)
     yield from delete_dependent_rows(refs)
 
 
-def delete_dependent_rows(refs: Sequence[MessageRef]) -> Steps[None]:
+def delete_dependent_rows(refs: Sequence[MessageRef]) -> OperationSteps[None]:
     """Deletes the failure histories and unshared payloads of deleted messages."""
-    yield from failure_history.forget_if_failed(refs)
-    yield from content.drop([ref.payload_id for ref in refs])
+    yield from failure_history.delete_history_if_failed(refs)
+    yield from content.delete_unreferenced_payloads([ref.payload_id for ref in refs])
 
 
-def clean_up_after_delete(queue_id: int, refs: Sequence[MessageRef]) -> Steps[None]:
+def clean_up_after_delete(queue_id: int, refs: Sequence[MessageRef]) -> OperationSteps[None]:
     """Cleans up after messages were deleted: deletes their dependent rows, and promotes the next
     message in each FIFO group."""
     yield from delete_dependent_rows(refs)
-    yield from fifo.promote_heads(queue_id, [ref.line for ref in refs])
+    yield from fifo.make_group_heads_claimable(queue_id, [ref.fifo_group for ref in refs])
 
 
-def remove(queue_id: int, refs: Sequence[MessageRef]) -> Steps[None]:
+def delete_and_clean_up(queue_id: int, refs: Sequence[MessageRef]) -> OperationSteps[None]:
     """Deletes messages of an existing queue. Their jobs, if any, must have ended."""
-    yield delete(refs)
+    yield delete_rows_step(refs)
     yield from clean_up_after_delete(queue_id, refs)
 
 
-def finish(
+def finish_messages(
     queue: Queue,
     refs: Sequence[MessageRef],
     outcome: Literal["completed", "canceled"],
     reason: str = "",
     *,
-    keys_only: bool = False,
+    retain_only_with_idempotency_key: bool = False,
     reports: Mapping[int, AttemptReport] | None = None,
     results: Mapping[int, str] | None = None,
-) -> Steps[None]:
+) -> OperationSteps[None]:
     """Removes completed or canceled messages, and ends their jobs.
 
     If the queue retains finished messages, they are copied to `mqlite_finished` with the `reason`.
     With `keys_only`, only messages that have an idempotency key are copied. `results` and `reports`
     are keyed by sequence number, and are stored with the jobs.
     """
-    not_retained = yield from finished.retain(queue, refs, outcome, reason, keys_only=keys_only)
+    not_retained = yield from finished.retain(
+        queue, refs, outcome, reason, only_with_idempotency_key=retain_only_with_idempotency_key
+    )
     yield from end_jobs(refs, outcome, reason, reports, results)
-    yield delete(refs)
+    yield delete_rows_step(refs)
     yield from delete_dependent_rows(not_retained)
-    yield from fifo.promote_heads(queue.id, [ref.line for ref in refs])
+    yield from fifo.make_group_heads_claimable(queue.id, [ref.fifo_group for ref in refs])

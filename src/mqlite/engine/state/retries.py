@@ -1,12 +1,12 @@
 """Decides what follows a failed delivery: a retry, now or after a backoff, or dead-lettering.
 
 Terms:
-- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+- `MessageRef` (columns `MESSAGE_REF_COLUMNS`): a message's sequence number, with its links to other rows.
 - `line`, `head`: a message's FIFO group, and whether it is first there, as it must be to be
   claimed. A message without a group counts as a head; a strict queue is one group.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. After the commit, `Ready` wakes receivers and `Due` sets a maintenance timer.
+`engine/steps.py`. After the commit, `MessagesReady` wakes receivers and `WorkDue` sets a maintenance timer.
 """
 
 from __future__ import annotations
@@ -17,23 +17,30 @@ from typing import Final
 from mqlite.durations import MAX_MS
 from mqlite.engine.catalog import Queue
 from mqlite.engine.state import failure_history, fifo, job_state, removal, superseded
-from mqlite.engine.state.fifo import REF, MessageRef
+from mqlite.engine.state.fifo import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import ACTIVATION_DUE, Due, Many, Ready, Row, Steps
+from mqlite.engine.steps import (
+    SCHEDULED_MESSAGE_DUE,
+    ExecuteMany,
+    MessagesReady,
+    OperationSteps,
+    Row,
+    WorkDue,
+)
 from mqlite.errors import InvalidArgument
 from mqlite.types.activity import AttemptReport
 from mqlite.types.queues import QueueConfig
 
-COLUMNS: Final = f"{REF}, delivery_count, message_id, head"
-"""The columns of a message that `fail` needs."""
+FAILED_MESSAGE_COLUMNS: Final = f"{MESSAGE_REF_COLUMNS}, delivery_count, message_id, head"
+"""The columns of a message that `retry_or_dead_letter` needs."""
 
-RETRY: Final = Sql.write("""
+REQUEUE_MESSAGE: Final = Sql.write("""
     UPDATE mqlite_messages
        SET state = ?, visible_at = coalesce(?, visible_at), sort_at = ?,
            failure_count = failure_count + ?, lock_token = NULL, locked_until = 0
      WHERE seq = ?
 """)
-"""Requeues a message. Parameters: the state, `visible_at` (NULL keeps the old value), `sort_at`
+"""Requeues a message. Parameters: the state, `visible_at` (NULL keeps the old value), `sort_time_for`
 (its position in the queue), the number of failures to add, and the sequence number."""
 
 _MAX_DELAY_MS: Final = 2**62
@@ -43,7 +50,7 @@ _FNV_PRIME: Final = 0x100000001B3
 _MASK_64_BITS: Final = 0xFFFFFFFFFFFFFFFF
 
 
-def fail(
+def retry_or_dead_letter(
     queue: Queue,
     rows: Sequence[Row],
     now: int,
@@ -53,8 +60,8 @@ def fail(
     snooze: bool = False,
     error: str = "",
     report: AttemptReport | None = None,
-) -> Steps[list[int | None]]:
-    """Requeues or dead-letters locked messages, given as rows of `COLUMNS`. Returns when each
+) -> OperationSteps[list[int | None]]:
+    """Requeues or dead-letters locked messages, given as rows of `FAILED_MESSAGE_COLUMNS`. Returns when each
     becomes visible again, or None for a dead letter.
 
     - `delay_ms`: the delay before the retry. If None, the queue's retry policy decides.
@@ -71,8 +78,8 @@ def fail(
     jobs_due_now: dict[int, bool] = {}
     claimable = 0
     for row in rows:
-        ref = fifo.ref(row)
-        deliveries, message_id, head = row[fifo.REF_WIDTH :]
+        ref = fifo.message_ref_from_row(row)
+        deliveries, message_id, head = row[fifo.MESSAGE_REF_COLUMN_COUNT :]
         failed.append((ref, deliveries))
         if was_last_delivery(queue, deliveries, ref.failure_count, added_failures):
             exhausted.append(ref)
@@ -86,18 +93,20 @@ def fail(
         if due_at > MAX_MS:
             raise InvalidArgument("delay_ms ends beyond the largest time that can be stored")
         state, new_visible_at = ("scheduled", due_at) if due_at > now else ("active", visible_at)
-        retry_rows.append((state, new_visible_at, queue.sort_at(due_at), added_failures, ref.seq))
+        retry_rows.append(
+            (state, new_visible_at, queue.sort_time_for(due_at), added_failures, ref.seq)
+        )
         due_times.append(due_at)
         if due_at == now:
             claimable += head
         if ref.job_id:
             jobs_due_now[ref.seq] = due_at == now
     if added_failures:
-        yield from failure_history.record(failed, now, error, report)
+        yield from failure_history.record_failures(failed, now, error, report)
     if retry_rows:
-        yield Many(RETRY, retry_rows)
+        yield ExecuteMany(REQUEUE_MESSAGE, retry_rows)
     if jobs_due_now:
-        yield from job_state.retry(jobs_due_now, error)
+        yield from job_state.reset_for_retry(jobs_due_now, error)
         # A job gets no further attempt if a later job with its debounce key has replaced it.
         yield from superseded.cancel_if_superseded([*jobs_due_now])
     # This comes after the retries, because it may promote a retried message to the head of its FIFO
@@ -107,14 +116,14 @@ def fail(
         yield from removal.dead_letter(
             queue.id,
             exhausted,
-            removal.MAX_DELIVERIES,
+            removal.REASON_MAX_DELIVERIES,
             description=description,
-            failures=added_failures,
+            added_failures=added_failures,
         )
     if future_times := [due_at for due_at in due_times if due_at is not None and due_at > now]:
-        yield Due(ACTIVATION_DUE, min(future_times))
+        yield WorkDue(SCHEDULED_MESSAGE_DUE, min(future_times))
     if claimable:
-        yield Ready(queue.id, claimable)
+        yield MessagesReady(queue.id, claimable)
     return due_times
 
 

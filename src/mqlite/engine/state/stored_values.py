@@ -14,25 +14,33 @@ from typing import Final, TypeVar
 from urllib.parse import quote, unquote
 
 from mqlite.engine.names import check_name, check_range
-from mqlite.engine.statements import LockKey, Sql
-from mqlite.engine.steps import NOW, Operation, Row, Signal, Statement, Steps, operation
+from mqlite.engine.statements import LockKeySpec, Sql
+from mqlite.engine.steps import (
+    GET_TIME,
+    Operation,
+    OperationSteps,
+    Row,
+    Statement,
+    WakeWaiters,
+    operation,
+)
 from mqlite.errors import MessageTooLarge, VersionConflict
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.values import MAX_KEYS, PAGE_BYTES, PAGE_ITEMS, StoredValue
 
 T = TypeVar("T")
 
-CHUNK: Final = 200
+EXPIRED_KEYS_PER_CHUNK: Final = 200
 _NEVER: Final = MAX_INT64
 """The stored `expires_at` of a key that does not expire."""
-_ANY_CHANGE: Final = Signal.of("values")
-"""The signal that every set or append sends. A `Signal` wakes the waiting readers after the
+_ANY_CHANGE: Final = WakeWaiters.for_name("values")
+"""The signal that every set or append sends. A `WakeWaiters` wakes the waiting readers after the
 commit."""
 _KEY_IN_LIST: Final = "key IN (SELECT value FROM json_each(?))"
-_LOCK_EACH_KEY: Final = LockKey((), each=0)
+_LOCK_EACH_KEY: Final = LockKeySpec((), json_list_index=0)
 """On PostgreSQL, takes one lock for each key in the first parameter, a JSON list."""
 
-SELECT_FOR_WRITE: Final = Sql.advisory(
+SELECT_FOR_WRITE: Final = Sql.with_advisory_lock(
     f"SELECT version, expires_at, items FROM mqlite_values WHERE {_KEY_IN_LIST}", key=_LOCK_EACH_KEY
 )
 """Locks a key, and selects its version, expiry time and number of items. The functions below call
@@ -53,7 +61,7 @@ SELECT_VALUES: Final = Sql.no_lock(
 SELECT_EXPIRED: Final = Sql.skip_locked(
     "SELECT key FROM mqlite_values WHERE expires_at <= ? ORDER BY expires_at LIMIT ?"
 )
-DELETE_VALUES: Final = Sql.advisory(
+DELETE_VALUES: Final = Sql.with_advisory_lock(
     f"DELETE FROM mqlite_values WHERE {_KEY_IN_LIST}", key=_LOCK_EACH_KEY
 )
 DELETE_EXPIRED: Final = Sql.write(f"DELETE FROM mqlite_values WHERE {_KEY_IN_LIST}")
@@ -71,10 +79,10 @@ SELECT_ITEM_SIZES: Final = Sql.no_lock(f"SELECT length(data) {_FROM_ITEM_PAGE}")
 SELECT_ITEMS: Final = Sql.no_lock(f"SELECT data {_FROM_ITEM_PAGE}")
 
 
-def change_of(keys: Sequence[str]) -> Signal:
+def change_signal_for_keys(keys: Sequence[str]) -> WakeWaiters:
     """Returns the signal that a reader of these keys waits for. A reader of several keys is woken
     by every set or append, whatever its key."""
-    return Signal.of(f"value {keys[0]}") if len(keys) == 1 else _ANY_CHANGE
+    return WakeWaiters.for_name(f"value {keys[0]}") if len(keys) == 1 else _ANY_CHANGE
 
 
 def set_value(
@@ -85,7 +93,7 @@ def set_value(
     MessageTooLarge, VersionConflict."""
     _check_write(key, data, ttl_ms, max_bytes)
     steps = partial(_set_value, key, data, ttl_ms, if_version)
-    return Operation("set_value", steps, size=len(key) + len(data))
+    return Operation("set_value", steps, estimated_bytes=len(key) + len(data))
 
 
 def append_item(key: str, data: bytes, item_id: str, ttl_ms: int, max_bytes: int) -> Operation[int]:
@@ -94,7 +102,7 @@ def append_item(key: str, data: bytes, item_id: str, ttl_ms: int, max_bytes: int
     _check_write(key, data, ttl_ms, max_bytes)
     check_name(item_id, "id")
     steps = partial(_append_item, key, data, item_id, ttl_ms)
-    return Operation("append_item", steps, size=len(key) + len(data))
+    return Operation("append_item", steps, estimated_bytes=len(key) + len(data))
 
 
 def _check_write(key: str, data: bytes, ttl_ms: int, max_bytes: int) -> None:
@@ -104,20 +112,20 @@ def _check_write(key: str, data: bytes, ttl_ms: int, max_bytes: int) -> None:
         raise MessageTooLarge(f"data has {len(data)} bytes; max_message_bytes is {max_bytes}")
 
 
-def _set_value(key: str, data: bytes, ttl_ms: int, if_version: int | None) -> Steps[int]:
+def _set_value(key: str, data: bytes, ttl_ms: int, if_version: int | None) -> OperationSteps[int]:
     old_rows = yield Statement(SELECT_FOR_WRITE, (_keys_json([key]),))
-    now: int = yield NOW
+    now: int = yield GET_TIME
     version, _, items = old_rows[0] if _is_live(old_rows, now) else (0, 0, 0)
     if if_version is not None and if_version != version:
         raise VersionConflict(f"key {key!r} has version {version}, not {if_version}")
     return (yield from _write(UPSERT, key, data, items, ttl_ms, old_rows, now))
 
 
-def _append_item(key: str, data: bytes, item_id: str, ttl_ms: int) -> Steps[int]:
+def _append_item(key: str, data: bytes, item_id: str, ttl_ms: int) -> OperationSteps[int]:
     """Implements `append_item`. A missing or expired key starts again with an empty value and
     list."""
     old_rows = yield Statement(SELECT_FOR_WRITE, (_keys_json([key]),))
-    now: int = yield NOW
+    now: int = yield GET_TIME
     position, upsert = 1, UPSERT
     if _is_live(old_rows, now):
         if duplicate := (yield Statement(SELECT_POSITION, (_encode_key(key), item_id))):
@@ -136,7 +144,7 @@ def _is_live(old_rows: list[Row], now: int) -> bool:
 
 def _write(
     upsert: Sql, key: str, data: bytes, item_count: int, ttl_ms: int, old_rows: list[Row], now: int
-) -> Steps[int]:
+) -> OperationSteps[int]:
     """Writes the key's row, wakes its readers and returns the new version. `old_rows` is the result
     of `SELECT_FOR_WRITE`; if that row has expired, its list is deleted."""
     # The new version is the old one plus 1, but at least the current time in microseconds. So a key
@@ -146,17 +154,17 @@ def _write(
     yield Statement(upsert, (_encode_key(key), version, expires_at, item_count, data))
     if old_rows and not _is_live(old_rows, now):
         yield Statement(DELETE_ITEMS, (_keys_json([key]),))
-    yield change_of([key])
+    yield change_signal_for_keys([key])
     yield _ANY_CHANGE
     return version
 
 
-@operation(reads=True)
-def get_values(keys: Sequence[str], known: Mapping[str, int]) -> Steps[list[StoredValue]]:
+@operation(read_only=True)
+def get_values(keys: Sequence[str], known: Mapping[str, int]) -> OperationSteps[list[StoredValue]]:
     """Returns a page of the values whose versions differ from the `known` ones. Raises
     InvalidArgument."""
     sizes = yield Statement(SELECT_SIZES, (_validated_keys_json(keys),))
-    now: int = yield NOW
+    now: int = yield GET_TIME
     changed_keys = _page(
         (_decode_key(key), size)
         for key, version, size, expires_at in sizes
@@ -171,11 +179,11 @@ def get_values(keys: Sequence[str], known: Mapping[str, int]) -> Steps[list[Stor
     ]
 
 
-@operation(reads=True)
-def list_items(key: str, offset: int) -> Steps[list[bytes]]:
+@operation(read_only=True)
+def list_items(key: str, offset: int) -> OperationSteps[list[bytes]]:
     """Returns a page of the key's list, skipping `offset` items. Raises InvalidArgument."""
     value_rows = yield Statement(SELECT_SIZES, (_validated_keys_json([key]),))
-    now: int = yield NOW
+    now: int = yield GET_TIME
     if not any(expires_at > now for *_, expires_at in value_rows):
         return []
     sizes = yield Statement(SELECT_ITEM_SIZES, (_encode_key(key), offset, PAGE_ITEMS))
@@ -197,9 +205,9 @@ def _page(entries_with_sizes: Iterable[tuple[T, int]]) -> list[T]:
     return page
 
 
-# `settles` lets the store retry this, and use the write budget kept for settlements.
-@operation(settles=True)
-def delete_values(keys: Sequence[str]) -> Steps[None]:
+# `is_settlement` lets the store retry this, and use the write budget kept for settlements.
+@operation(is_settlement=True)
+def delete_values(keys: Sequence[str]) -> OperationSteps[None]:
     """Deletes keys with their lists. Raises InvalidArgument."""
     keys_json = _validated_keys_json(keys)
     yield Statement(DELETE_VALUES, (keys_json,))
@@ -207,9 +215,9 @@ def delete_values(keys: Sequence[str]) -> Steps[None]:
 
 
 @operation()
-def delete_expired(limit: int = CHUNK) -> Steps[int]:
+def delete_expired(limit: int = EXPIRED_KEYS_PER_CHUNK) -> OperationSteps[int]:
     """Deletes a chunk of expired keys, and returns how many."""
-    now: int = yield NOW
+    now: int = yield GET_TIME
     keys = [_decode_key(key) for (key,) in (yield Statement(SELECT_EXPIRED, (now, limit)))]
     if keys:
         yield Statement(DELETE_EXPIRED, (_keys_json(keys),))

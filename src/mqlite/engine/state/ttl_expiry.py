@@ -1,12 +1,12 @@
 """Time to live: dead-letters or discards expired messages, according to the queue's settings.
 
 Terms:
-- `MessageRef` (columns `REF`): a message's sequence number, with its links to other rows.
+- `MessageRef` (columns `MESSAGE_REF_COLUMNS`): a message's sequence number, with its links to other rows.
 - chunk: the rows that one transaction handles. Chunks are small, so that other writers never wait
   long.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. After the commit, `Due` sets a maintenance timer and `Event` updates a metric.
+`engine/steps.py`. After the commit, `WorkDue` sets a maintenance timer and `CountMessageEvent` updates a metric.
 """
 
 from __future__ import annotations
@@ -17,32 +17,41 @@ from typing import Final
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.state import chunks, follow_ups, removal
-from mqlite.engine.state.fifo import REF, MessageRef
+from mqlite.engine.state.fifo import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import EXPIRY_DUE, NOW, Due, Event, QueueById, Statement, Steps, operation
+from mqlite.engine.steps import (
+    GET_TIME,
+    TTL_EXPIRY_DUE,
+    CountMessageEvent,
+    GetQueueById,
+    OperationSteps,
+    Statement,
+    WorkDue,
+    operation,
+)
 
-CHUNK: Final = 500
+CHUNK_ROWS: Final = 500
 _POSTPONE_MS: Final = 1000
 """If a job's time to live ends while the job is running, its expiry is postponed by this much, as
 often as necessary."""
 
 SELECT_EXPIRED_ACTIVE: Final = Sql.skip_locked(
     f"""
-    SELECT {REF} FROM mqlite_messages
+    SELECT {MESSAGE_REF_COLUMNS} FROM mqlite_messages
      WHERE queue_id = ? AND state = 'active' AND expires_at > 0 AND expires_at <= ?
      ORDER BY expires_at LIMIT ?
     """,
-    lines=True,
+    lock_fifo_groups=True,
 )
-"""Locks one queue's expired active messages. `lines=True` also locks their FIFO groups, in which
+"""Locks one queue's expired active messages. `lock_fifo_groups=True` also locks their FIFO groups, in which
 another message is about to become the first."""
 SELECT_EXPIRED: Final = Sql.skip_locked(
     f"""
-    SELECT queue_id, {REF} FROM mqlite_messages
+    SELECT queue_id, {MESSAGE_REF_COLUMNS} FROM mqlite_messages
      WHERE expires_at > 0 AND state <> 'dead_lettered' AND expires_at <= ?
      ORDER BY expires_at LIMIT ?
     """,
-    lines=True,
+    lock_fifo_groups=True,
 )
 """The same for all queues, and for every state except dead letters."""
 POSTPONE_IF_RUNNING: Final = Sql.write("""
@@ -54,30 +63,32 @@ POSTPONE_IF_RUNNING: Final = Sql.write("""
 """Sets a later expiry time for each given message whose job is running and may finish its attempt
 (`expire_running` is off). Returns these messages. If the attempt fails, the job expires soon
 after."""
-NEXT_EXPIRY: Final = Sql.no_lock("""
+SELECT_NEXT_EXPIRY: Final = Sql.no_lock("""
     SELECT expires_at FROM mqlite_messages
      WHERE expires_at > 0 AND state <> 'dead_lettered' ORDER BY expires_at LIMIT 1
 """)
 
 
-def expire_active(queue: Queue, now: int) -> Steps[None]:
+def expire_active(queue: Queue, now: int) -> OperationSteps[None]:
     """Expires a chunk of one queue's active messages. A claim calls this first."""
-    rows = yield Statement(SELECT_EXPIRED_ACTIVE, (queue.id, now, CHUNK))
+    rows = yield Statement(SELECT_EXPIRED_ACTIVE, (queue.id, now, CHUNK_ROWS))
     if rows:
         yield from _dead_letter_or_discard(queue, [MessageRef(*row) for row in rows])
 
 
 @operation()
-def expire(limit: int = CHUNK) -> Steps[int]:
+def expire(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
     """Expires a chunk of messages, and returns how many it examined. Like Go mqlite, it also
     expires locked messages.
 
     If the rows were too large for one transaction, it returns `limit`, so that the caller runs
     another chunk.
     """
-    now: int = yield NOW
+    now: int = yield GET_TIME
     rows = yield Statement(SELECT_EXPIRED, (now, limit))
-    count = yield from chunks.count_that_fits([row[1] for row in rows])  # the sequence numbers
+    count = yield from chunks.count_fitting_in_chunk(
+        [row[1] for row in rows]
+    )  # the sequence numbers
     chunk = [(queue_id, MessageRef(*ref)) for queue_id, *ref in rows[:count]]
     postponed_seqs: set[int] = set()
     if job_seqs := [ref.seq for _, ref in chunk if ref.job_id]:
@@ -90,26 +101,32 @@ def expire(limit: int = CHUNK) -> Steps[int]:
         if ref.seq not in postponed_seqs:
             refs_by_queue[queue_id].append(ref)
     for queue_id, expired in refs_by_queue.items():
-        queue: Queue | None = yield QueueById(queue_id)
+        queue: Queue | None = yield GetQueueById(queue_id)
         if queue is None:
             # The queue was deleted.
-            yield from removal.discard(expired)
+            yield from removal.purge_messages_of_deleted_queue(expired)
         else:
             yield from _dead_letter_or_discard(queue, expired)
     if count < len(rows):
         return limit
     if len(rows) < limit:
-        next_expiry = yield Statement(NEXT_EXPIRY)
+        next_expiry = yield Statement(SELECT_NEXT_EXPIRY)
         if next_expiry:
             # This was the last chunk, so set the timer for the next expiry.
-            yield Due(EXPIRY_DUE, follow_ups.next_pass(next_expiry[0][0], now))
+            yield WorkDue(TTL_EXPIRY_DUE, follow_ups.next_pass_time(next_expiry[0][0], now))
     return len(rows)
 
 
-def _dead_letter_or_discard(queue: Queue, refs: list[MessageRef]) -> Steps[None]:
+def _dead_letter_or_discard(queue: Queue, refs: list[MessageRef]) -> OperationSteps[None]:
     if queue.config.dead_letter_on_expire:
-        yield from removal.dead_letter(queue.id, refs, removal.TTL_EXPIRED)
+        yield from removal.dead_letter(queue.id, refs, removal.REASON_TTL_EXPIRED)
     else:
-        # A discarded message is retained only if it has an idempotency key (`keys_only`).
-        yield from removal.finish(queue, refs, "canceled", removal.TTL_EXPIRED, keys_only=True)
-        yield Event("ttl_discarded", queue.id, len(refs))
+        # A discarded message is retained only if it has an idempotency key (`retain_only_with_idempotency_key`).
+        yield from removal.finish_messages(
+            queue,
+            refs,
+            "canceled",
+            removal.REASON_TTL_EXPIRED,
+            retain_only_with_idempotency_key=True,
+        )
+        yield CountMessageEvent("ttl_discarded", queue.id, len(refs))

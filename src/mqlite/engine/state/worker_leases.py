@@ -4,7 +4,7 @@ A worker renews its leases automatically. They differ from the leases of a plain
 ways:
 
 - They can still be renewed and settled after their deadline, until maintenance reclaims them.
-- They are not reclaimed while a locked database prevents renewals; see `steps.Postponed`.
+- They are not reclaimed while a locked database prevents renewals; see `steps.GetExpiryPostponedUntil`.
 - A job that is canceled while it runs still counts toward its concurrency limit, until the worker
   has stopped it.
 """
@@ -19,22 +19,22 @@ identifies the process and the suffix that differs within a batch."""
 _MARK: Final = "w"
 
 
-def marked(token: str) -> str:
+def add_worker_mark(token: str) -> str:
     """Returns the token with the worker's mark in it."""
     return token[: _MARK_POSITION - 1] + _MARK + token[_MARK_POSITION:]
 
 
-def is_marked(token: str) -> bool:
+def is_worker_token(token: str) -> bool:
     return token[_MARK_POSITION - 1 : _MARK_POSITION] == _MARK
 
 
-def held_by_worker(row: str = "") -> str:
+def held_by_worker_sql(row: str = "") -> str:
     """Returns the SQL condition that a message has a worker's lease. `row` is a table alias with
     its dot, such as "m."."""
     return f"substr({row}lock_token, {_MARK_POSITION}, 1) = '{_MARK}'"
 
 
-def live(now: str = "?", row: str = "") -> str:
+def lease_is_live_sql(now: str = "?", row: str = "") -> str:
     """Returns the SQL condition that a locked message's lease can still be renewed or settled.
-    `now` is SQL for the current time; for `row`, see `held_by_worker`."""
-    return f"({row}locked_until > {now} OR {held_by_worker(row)})"
+    `now` is SQL for the current time; for `row`, see `held_by_worker_sql`."""
+    return f"({row}locked_until > {now} OR {held_by_worker_sql(row)})"

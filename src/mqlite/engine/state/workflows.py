@@ -22,14 +22,14 @@ from typing import Final
 
 from mqlite.engine.state import follow_ups, job_state
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import Many, Statement, Steps
+from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement
 
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 _MEMBERS: Final = "workflow IN (SELECT value FROM json_each(?)) AND followed + step > 0"
 """The SQL condition that a job is in one of the listed workflows. `followed + step > 0` means that
 it has a follower or a predecessor; the index of workflows covers only such jobs."""
 
-SELECT_LINKS: Final = Sql.no_lock("""
+SELECT_DEPENDENCIES: Final = Sql.no_lock("""
     SELECT d.job_id, j.seq, a.seq FROM mqlite_dependencies AS d
      CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
      CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
@@ -37,11 +37,13 @@ SELECT_LINKS: Final = Sql.no_lock("""
 """)
 """For each predecessor of the given jobs, selects the job's id, its sequence number and the
 predecessor's sequence number."""
-LOCK_JOBS: Final = Sql.try_update(f"SELECT seq, workflow FROM mqlite_jobs WHERE {_SEQ_IN_LIST}")
+LOCK_JOBS: Final = Sql.skip_locked_no_delete(
+    f"SELECT seq, workflow FROM mqlite_jobs WHERE {_SEQ_IN_LIST}"
+)
 MARK_FOLLOWED: Final = Sql.write(
     f"UPDATE mqlite_jobs SET followed = 1 WHERE {_SEQ_IN_LIST} AND followed = 0"
 )
-LOCK_MEMBERS: Final = Sql.try_update(f"SELECT seq FROM mqlite_jobs WHERE {_MEMBERS}")
+LOCK_MEMBERS: Final = Sql.skip_locked_no_delete(f"SELECT seq FROM mqlite_jobs WHERE {_MEMBERS}")
 COUNT_MEMBERS: Final = Sql.no_lock(f"SELECT count(*) FROM mqlite_jobs WHERE {_MEMBERS}")
 RENUMBER: Final = Sql.write(f"UPDATE mqlite_jobs SET workflow = ? WHERE {_MEMBERS}")
 
@@ -61,11 +63,11 @@ class WorkflowUnion:
         self._joined_to.update(dict.fromkeys(path, workflow))
         return workflow
 
-    def join(self, *workflows: int) -> None:
+    def merge(self, *workflows: int) -> None:
         first, *others = sorted({*map(self.find, workflows)})
         self._joined_to.update(dict.fromkeys(others, first))
 
-    def renumber(self, stored_workflows: Collection[int]) -> Steps[bool]:
+    def try_renumber(self, stored_workflows: Collection[int]) -> OperationSteps[bool]:
         """Writes the new numbers to the jobs of these stored workflows. If another transaction has
         locked one of the jobs, it changes nothing and returns False."""
         old_by_new: dict[int, list[int]] = defaultdict(list)
@@ -80,13 +82,13 @@ class WorkflowUnion:
         # from the number of rows that it returned, some job was not locked.
         if [(len(locked_jobs),)] != (yield Statement(COUNT_MEMBERS, (old_json,))):
             return False
-        yield Many(
+        yield ExecuteMany(
             RENUMBER, [(new, json.dumps(old_numbers)) for new, old_numbers in old_by_new.items()]
         )
         return True
 
 
-def link(ids: Collection[str]) -> Steps[job_state.RefsByQueue]:
+def link_to_predecessors(ids: Collection[str]) -> OperationSteps[job_state.CanceledMessagesByQueue]:
     """Marks the predecessors of these jobs as followed, and merges their workflows. This is the
     follow-up of an enqueue that could not lock the predecessors.
 
@@ -95,20 +97,22 @@ def link(ids: Collection[str]) -> Steps[job_state.RefsByQueue]:
     """
     if not ids:
         return {}
-    links = yield Statement(SELECT_LINKS, (json.dumps([*ids]),))
+    links = yield Statement(SELECT_DEPENDENCIES, (json.dumps([*ids]),))
     seqs = json.dumps([*{seq for link in links for seq in link[1:]}])
     workflow_by_seq: dict[int, int] = dict((yield Statement(LOCK_JOBS, (seqs,))))
     # `LOCK_JOBS` skips rows that another transaction has locked. Jobs that need such a row are
     # retried later.
     retry_ids = {id_ for id_, *pair in links if not all(seq in workflow_by_seq for seq in pair)}
     links = [link for link in links if link[0] not in retry_ids]
-    yield Many(MARK_FOLLOWED, [(json.dumps([*{predecessor for _, _, predecessor in links}]),)])
+    yield ExecuteMany(
+        MARK_FOLLOWED, [(json.dumps([*{predecessor for _, _, predecessor in links}]),)]
+    )
     union = WorkflowUnion()
     for _, seq, predecessor in links:
-        union.join(workflow_by_seq[seq], workflow_by_seq[predecessor])
+        union.merge(workflow_by_seq[seq], workflow_by_seq[predecessor])
     ids_by_seq = {seq: id_ for id_, seq, _ in links}
-    if not (yield from union.renumber({*workflow_by_seq.values()})):
+    if not (yield from union.try_renumber({*workflow_by_seq.values()})):
         retry_ids.update(ids_by_seq.values())
-    canceled, skipped = yield from job_state.recount([*ids_by_seq])
-    yield from follow_ups.retry("link", retry_ids | {ids_by_seq[seq] for seq in skipped})
+    canceled, skipped = yield from job_state.recount_predecessors([*ids_by_seq])
+    yield from follow_ups.record_retry("link", retry_ids | {ids_by_seq[seq] for seq in skipped})
     return canceled

@@ -12,36 +12,36 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 
-from mqlite.expr.access import fetch, slice_of
+from mqlite.expr.access import get_member, slice_of
 from mqlite.expr.budget import Budget
 from mqlite.expr.errors import EvaluationError
-from mqlite.expr.gotime.clock import NAMED_INTS
-from mqlite.expr.operations import descending, equal, sort_values
-from mqlite.expr.textform import text_of
-from mqlite.expr.types import ANY, ARRAY, PAIRS_MAP, STRING, STRINGS, CheckFailed, Type
+from mqlite.expr.gotime.time_types import INTEGER_TIME_TYPES
+from mqlite.expr.operations import equal, is_descending_order, sort_values
+from mqlite.expr.textform import format_as_text
+from mqlite.expr.types import ANY, ARRAY, PAIRS_MAP, STRING, STRINGS, Type, TypeCheckError
 from mqlite.expr.values import (
-    NIL_ANYS,
+    NIL_ARRAY,
     AnyMap,
-    Ints,
     Pair,
     Pairs,
     Value,
+    WrappedIntRange,
+    go_kind_name,
     is_array,
     is_int,
     is_map,
     is_number,
-    kind_name,
 )
 
 from .registry import (
+    array_elements,
     builtin,
-    elements,
-    exactly,
+    builtin_with_type_rule,
+    check_argument_count,
     format_type,
     go_kind,
     signature,
-    takes_one,
-    typed_by,
+    single_argument_rule,
 )
 
 _MAX_DEPTH = 10_000
@@ -54,24 +54,29 @@ _EXACT_FLOAT_LIMIT = 2**53
 def _element_type(array: Type) -> Type:
     """Returns the element type that the array's Go type declares. Anything that the type check has
     inferred about the elements of a literal is ignored."""
-    return ANY if array.is_unknown else array.go_item
+    return ANY if array.is_unknown else array.declared_element
 
 
 def _kind_error(problem: str, value: Value) -> EvaluationError:
     """Returns an error whose message is `problem`, with the value's Go kind in place of `{}`."""
-    return EvaluationError(problem.format(kind_name(value)))
+    return EvaluationError(problem.format(go_kind_name(value)))
 
 
 # -- elements ------------------------------------------------------------------------------
 
 
-@typed_by("first", takes_one("cannot get first element from {}", "array", gives=_element_type))
+@builtin_with_type_rule(
+    "first",
+    single_argument_rule("cannot get first element from {}", "array", returns=_element_type),
+)
 def first(budget: Budget, value: Value) -> Value:
     """The first element, or nil."""
     return _element(budget, value, 0)
 
 
-@typed_by("last", takes_one("cannot get last element from {}", "array", gives=_element_type))
+@builtin_with_type_rule(
+    "last", single_argument_rule("cannot get last element from {}", "array", returns=_element_type)
+)
 def last(budget: Budget, value: Value) -> Value:
     """The last element, or nil."""
     return _element(budget, value, -1)
@@ -79,28 +84,28 @@ def last(budget: Budget, value: Value) -> Value:
 
 def _element(budget: Budget, value: Value, index: int) -> Value:
     try:
-        return fetch(budget, value, index)
+        return get_member(budget, value, index)
     except EvaluationError:
         return None
 
 
 def _take_type_rule(types: list[Type]) -> Type:
-    exactly(2, types)
+    check_argument_count(2, types)
     source, count = types
     if go_kind(source) not in ("array", "unknown"):
-        raise CheckFailed(f"cannot take from {format_type(source)}")
+        raise TypeCheckError(f"cannot take from {format_type(source)}")
     if go_kind(count) not in ("integer", "unknown"):
-        raise CheckFailed(f"cannot take {format_type(count)} elements")
+        raise TypeCheckError(f"cannot take {format_type(count)} elements")
     # The result has the Go type of the source. Plain `ARRAY` drops any inferred element type.
     return ARRAY if source.name == ARRAY.name else source
 
 
-@typed_by("take", _take_type_rule)
+@builtin_with_type_rule("take", _take_type_rule)
 def take(budget: Budget, value: Value, count: Value) -> Value:
     """The first `count` elements."""
     if not is_array(value):
         raise _kind_error("cannot take from {}", value)
-    if isinstance(count, NAMED_INTS):
+    if isinstance(count, INTEGER_TIME_TYPES):
         count = int(count)
     if not is_int(count):
         raise _kind_error("cannot take {} elements", count)
@@ -110,16 +115,18 @@ def take(budget: Budget, value: Value, count: Value) -> Value:
     return slice_of(budget, value, count, 0)
 
 
-@typed_by("reverse", takes_one("cannot reverse {}", "array", gives=ARRAY))
+@builtin_with_type_rule(
+    "reverse", single_argument_rule("cannot reverse {}", "array", returns=ARRAY)
+)
 def reverse(budget: Budget, value: Value) -> list[Value]:
     """The elements in reverse order."""
     if not is_array(value):
         raise _kind_error("cannot reverse {}", value)
     budget.grow(len(value))
-    return elements(value)[::-1]
+    return array_elements(value)[::-1]
 
 
-@typed_by("uniq", takes_one("cannot uniq {}", "array", gives=ARRAY))
+@builtin_with_type_rule("uniq", single_argument_rule("cannot uniq {}", "array", returns=ARRAY))
 def uniq(budget: Budget, value: Value) -> list[Value]:
     """The elements without duplicates, keeping the first of each."""
     if not is_array(value):
@@ -127,7 +134,7 @@ def uniq(budget: Budget, value: Value) -> list[Value]:
     unique_items: list[Value] = []
     seen_keys: set[Hashable] = set()
     seen_without_key: list[Value] = []
-    for item in elements(value):
+    for item in array_elements(value):
         budget.visit()
         key = _hash_key(item)
         if key is None:
@@ -157,14 +164,14 @@ def _hash_key(item: Value) -> Hashable:
 
 def _concat_type_rule(types: list[Type]) -> Type:
     if not types:
-        raise CheckFailed("invalid number of arguments (expected at least 1, got 0)")
+        raise TypeCheckError("invalid number of arguments (expected at least 1, got 0)")
     for argument_type in types:
         if go_kind(argument_type) not in ("array", "unknown"):
-            raise CheckFailed(f"cannot concat {format_type(argument_type)}")
+            raise TypeCheckError(f"cannot concat {format_type(argument_type)}")
     return ARRAY
 
 
-@typed_by("concat", _concat_type_rule)
+@builtin_with_type_rule("concat", _concat_type_rule)
 def concat(budget: Budget, *arrays: Value) -> list[Value]:
     """The elements of all arrays, in order."""
     joined: list[Value] = []
@@ -172,12 +179,14 @@ def concat(budget: Budget, *arrays: Value) -> list[Value]:
         if not is_array(array):
             raise _kind_error("cannot concat {}", array)
         budget.grow(len(array))
-        joined += elements(array)
+        joined += array_elements(array)
     # An empty result is Go's nil slice: an empty array that also equals nil.
-    return joined or NIL_ANYS
+    return joined or NIL_ARRAY
 
 
-@typed_by("flatten", takes_one("cannot flatten {}", "array", gives=ARRAY))
+@builtin_with_type_rule(
+    "flatten", single_argument_rule("cannot flatten {}", "array", returns=ARRAY)
+)
 def flatten(budget: Budget, value: Value) -> list[Value]:
     """The elements of an array, with nested arrays replaced by their elements."""
     if not is_array(value):
@@ -192,22 +201,22 @@ def flatten(budget: Budget, value: Value) -> list[Value]:
             continue
         if depth > _MAX_DEPTH:
             raise EvaluationError("recursion depth exceeded")
-        pending.extend((inner, depth + 1) for inner in reversed(elements(item)))
+        pending.extend((inner, depth + 1) for inner in reversed(array_elements(item)))
     budget.grow(len(flat))
     return flat
 
 
 @builtin(
     "sort",
-    *(signature(kind, STRING, gives=ARRAY) for kind in (ARRAY, STRINGS, _FLOATS, _INTS)),
-    *(signature(kind, gives=ARRAY) for kind in (ARRAY, STRINGS, _FLOATS, _INTS)),
+    *(signature(kind, STRING, returns=ARRAY) for kind in (ARRAY, STRINGS, _FLOATS, _INTS)),
+    *(signature(kind, returns=ARRAY) for kind in (ARRAY, STRINGS, _FLOATS, _INTS)),
 )
 def sort(budget: Budget, value: Value, order: Value = "asc") -> list[Value]:
     """The sorted elements. As in Go, a value that is not a sortable type of array gives the nil
     slice: an empty array that also equals nil."""
-    reverse_order = descending(order, "invalid order {}, expected asc or desc")
-    if type(value) not in (list, tuple, range, Ints):
-        return NIL_ANYS
+    reverse_order = is_descending_order(order, "invalid order {}, expected asc or desc")
+    if type(value) not in (list, tuple, range, WrappedIntRange):
+        return NIL_ARRAY
     budget.grow(len(value))
     return sort_values(budget, list(value), reverse_order)
 
@@ -219,7 +228,9 @@ def _entries(value: Value) -> list[tuple[Value, Value]]:
     return list(value.entries.values() if isinstance(value, AnyMap) else value.items())
 
 
-@typed_by("keys", takes_one("cannot get keys from {}", "map", gives=ARRAY))
+@builtin_with_type_rule(
+    "keys", single_argument_rule("cannot get keys from {}", "map", returns=ARRAY)
+)
 def keys(budget: Budget, value: Value) -> list[Value]:
     """The keys of a map."""
     if not is_map(value):
@@ -228,7 +239,9 @@ def keys(budget: Budget, value: Value) -> list[Value]:
     return [key for key, _ in _entries(value)]
 
 
-@typed_by("values", takes_one("cannot get values from {}", "map", gives=ARRAY))
+@builtin_with_type_rule(
+    "values", single_argument_rule("cannot get values from {}", "map", returns=ARRAY)
+)
 def values(budget: Budget, value: Value) -> list[Value]:
     """The values of a map."""
     if not is_map(value):
@@ -237,7 +250,9 @@ def values(budget: Budget, value: Value) -> list[Value]:
     return [entry_value for _, entry_value in _entries(value)]
 
 
-@typed_by("toPairs", takes_one("cannot transform {} to pairs", "map", gives=ARRAY))
+@builtin_with_type_rule(
+    "toPairs", single_argument_rule("cannot transform {} to pairs", "map", returns=ARRAY)
+)
 def to_pairs(budget: Budget, value: Value) -> Pairs:
     """A map's entries, each as an array of key and value."""
     if not is_map(value):
@@ -246,18 +261,20 @@ def to_pairs(budget: Budget, value: Value) -> Pairs:
     return Pairs(Pair(entry) for entry in _entries(value))
 
 
-@typed_by("fromPairs", takes_one("cannot transform {} from pairs", "array", gives=PAIRS_MAP))
+@builtin_with_type_rule(
+    "fromPairs", single_argument_rule("cannot transform {} from pairs", "array", returns=PAIRS_MAP)
+)
 def from_pairs(budget: Budget, value: Value) -> AnyMap:
     """A map built from [key, value] pairs. For duplicate keys, the last one wins."""
     if not is_array(value):
-        raise EvaluationError(f"cannot transform {text_of(budget, value)} from pairs")
+        raise EvaluationError(f"cannot transform {format_as_text(budget, value)} from pairs")
     result = AnyMap(PAIRS_MAP.name, None)
-    for pair in elements(value):
+    for pair in array_elements(value):
         budget.visit()
         if not is_array(pair):
-            raise EvaluationError(f"invalid pair {text_of(budget, pair)}")
+            raise EvaluationError(f"invalid pair {format_as_text(budget, pair)}")
         if len(pair) != 2:
-            raise EvaluationError(f"invalid pair length {text_of(budget, pair)}")
-        key, entry_value = elements(pair)
+            raise EvaluationError(f"invalid pair length {format_as_text(budget, pair)}")
+        key, entry_value = array_elements(pair)
         result.put(key, entry_value)
     return result

@@ -10,34 +10,34 @@ from __future__ import annotations
 import re
 from base64 import b64decode, b64encode
 
-from mqlite.expr.access import fetch
+from mqlite.expr.access import get_member
 from mqlite.expr.budget import Budget
 from mqlite.expr.errors import EvaluationError
-from mqlite.expr.gotime.clock import NAMED_INTS
-from mqlite.expr.jsontext import from_json
-from mqlite.expr.text import from_bytes, to_bytes
-from mqlite.expr.textform import text_of, to_json
+from mqlite.expr.gotime.time_types import INTEGER_TIME_TYPES
+from mqlite.expr.jsontext import parse_json_with_go_errors
+from mqlite.expr.text import decode_go_string, encode_go_string
+from mqlite.expr.textform import format_as_text, to_json
 from mqlite.expr.types import ANY, FLOAT, INT, STRING, UNKNOWN
 from mqlite.expr.values import (
     MAX_INT,
     MIN_INT,
     AnyMap,
-    Environment,
+    EnvValue,
     FunctionValue,
     Uint8,
     Value,
-    go_name,
+    go_type_name,
+    hashable_map_key,
     is_array,
     is_int,
     is_map,
     is_nil,
     is_number,
-    key_of,
-    need_string,
-    truncate,
+    require_string,
+    truncate_to_int64,
 )
 
-from .registry import builtin, signature, takes_one, typed_by
+from .registry import builtin, builtin_with_type_rule, signature, single_argument_rule
 
 # These patterns run on text from messages, and the budget cannot interrupt a slow match. So they
 # use possessive quantifiers (`*+`, `++`), which never backtrack.
@@ -55,17 +55,20 @@ _BASE64 = re.compile(r"(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{
 _JSON_CHARACTERS_PER_VISIT = 4
 
 
-@typed_by(
-    "len", takes_one("invalid argument for len (type {})", "array", "map", "string", gives=INT)
+@builtin_with_type_rule(
+    "len",
+    single_argument_rule(
+        "invalid argument for len (type {})", "array", "map", "string", returns=INT
+    ),
 )
 def length(budget: Budget, value: Value) -> int:
     """The number of characters in a string, or of elements in an array or map."""
     if isinstance(value, str) or is_array(value) or is_map(value):
         return len(value)
-    raise EvaluationError(f"invalid argument for len (type {go_name(value)})")
+    raise EvaluationError(f"invalid argument for len (type {go_type_name(value)})")
 
 
-@builtin("type", signature(ANY, gives=STRING))
+@builtin("type", signature(ANY, returns=STRING))
 def type_name(budget: Budget, value: Value) -> str:
     """The name of the value's type in the expression language."""
     if value is None:
@@ -82,27 +85,27 @@ def type_name(budget: Budget, value: Value) -> str:
         return "map"
     if isinstance(value, FunctionValue):
         return "func"
-    return go_name(value).removeprefix("*")
+    return go_type_name(value).removeprefix("*")
 
 
 # `checker` has its own method for calls of `get`, so this type rule is only a placeholder.
-@typed_by("get", lambda types: UNKNOWN)
+@builtin_with_type_rule("get", lambda types: UNKNOWN)
 def get(budget: Budget, base: Value, key: Value) -> Value:
     """Like `base[key]`, but nil if the element does not exist."""
     if is_nil(base):
         return None
-    if isinstance(base, Environment):
+    if isinstance(base, EnvValue):
         return base.read(key) if base.has(key) else None
     if isinstance(base, dict):
-        return base.get("" if key is None else need_string(key))
+        return base.get("" if key is None else require_string(key))
     if isinstance(base, AnyMap):
         # An entry is a (key, value) pair. `AnyMap.get` would not do: for a missing key it returns
         # the map's default, which need not be nil.
-        entry = base.entries.get(key_of(key))
+        entry = base.entries.get(hashable_map_key(key))
         return None if entry is None else entry[1]
     if is_array(base) or isinstance(base, str):
         try:
-            return fetch(budget, base, key)
+            return get_member(budget, base, key)
         except EvaluationError:
             # An index out of range gives nil, but a key that is not a number is still an error.
             if not is_number(key):
@@ -110,19 +113,22 @@ def get(budget: Budget, base: Value, key: Value) -> Value:
     return None
 
 
-@typed_by(
-    "int", takes_one("invalid argument for int (type {})", "integer", "float", "string", gives=INT)
+@builtin_with_type_rule(
+    "int",
+    single_argument_rule(
+        "invalid argument for int (type {})", "integer", "float", "string", returns=INT
+    ),
 )
 def to_integer(budget: Budget, value: Value) -> int:
     """Converts a number or a decimal string to an integer."""
     if isinstance(value, str):
         budget.read(value)
-    # `NAMED_INTS` are durations, months and weekdays, which Go defines as integers.
-    if is_int(value) or isinstance(value, NAMED_INTS):
+    # `INTEGER_TIME_TYPES` are durations, months and weekdays, which Go defines as integers.
+    if is_int(value) or isinstance(value, INTEGER_TIME_TYPES):
         return int(value)
     match value:
         case float():
-            return truncate(value)
+            return truncate_to_int64(value)
         case str() if integer_match := _INTEGER.fullmatch(value):
             # Twenty digits are enough to detect an overflow, so any further digits are dropped.
             # For zero the pattern leaves no digits, and `rjust` supplies one.
@@ -134,9 +140,11 @@ def to_integer(budget: Budget, value: Value) -> int:
     raise EvaluationError(f"invalid operation: int({_text_or_type_name(value)})")
 
 
-@typed_by(
+@builtin_with_type_rule(
     "float",
-    takes_one("invalid argument for float (type {})", "integer", "float", "string", gives=FLOAT),
+    single_argument_rule(
+        "invalid argument for float (type {})", "integer", "float", "string", returns=FLOAT
+    ),
 )
 def to_floating(budget: Budget, value: Value) -> float:
     """Converts a number or a string to a float."""
@@ -151,7 +159,7 @@ def to_floating(budget: Budget, value: Value) -> float:
 
 
 def _text_or_type_name(value: Value) -> str:
-    return value if isinstance(value, str) else go_name(value)
+    return value if isinstance(value, str) else go_type_name(value)
 
 
 def _parse_float(text: str) -> float | None:
@@ -178,32 +186,32 @@ def _parse_hexadecimal(hex_match: re.Match[str]) -> float | None:
 
 
 # These two builtins are implemented in `textform`, and only registered here.
-builtin("string", signature(ANY, gives=STRING))(text_of)
-builtin("toJSON", signature(ANY, gives=STRING))(to_json)
+builtin("string", signature(ANY, returns=STRING))(format_as_text)
+builtin("toJSON", signature(ANY, returns=STRING))(to_json)
 
 
-@builtin("fromJSON", signature(STRING, gives=ANY))
+@builtin("fromJSON", signature(STRING, returns=ANY))
 def from_json_text(budget: Budget, text: Value) -> Value:
     """Parses a JSON text."""
-    text = need_string(text)
+    text = require_string(text)
     budget.visit(len(text) // _JSON_CHARACTERS_PER_VISIT)
-    return from_json(budget, text)
+    return parse_json_with_go_errors(budget, text)
 
 
-@builtin("toBase64", signature(STRING, gives=STRING))
+@builtin("toBase64", signature(STRING, returns=STRING))
 def to_base64(budget: Budget, text: Value) -> str:
     """Encodes a string as base64."""
-    data = to_bytes(need_string(text))
+    data = encode_go_string(require_string(text))
     budget.build(len(data))
     return b64encode(data).decode()
 
 
-@builtin("fromBase64", signature(STRING, gives=STRING))
+@builtin("fromBase64", signature(STRING, returns=STRING))
 def from_base64(budget: Budget, text: Value) -> str:
     """Decodes base64 to a string."""
-    text = need_string(text)
+    text = require_string(text)
     budget.build(len(text))
     data = text.replace("\r", "").replace("\n", "")
     if not _BASE64.fullmatch(data):
         raise EvaluationError("illegal base64 data")
-    return from_bytes(b64decode(data))
+    return decode_go_string(b64decode(data))

@@ -3,7 +3,7 @@
 
 In `filter(xs, # > 1)`, the body is `# > 1` and `#` is the current element. Each loop is a
 generator, which `forms.LoopOver` drives. At `result = yield item`, `LoopOver` evaluates the body
-for that element and sends back the result. `truth(result)` raises unless the result is a boolean.
+for that element and sends back the result. `require_bool(result)` raises unless the result is a boolean.
 
 A *fused* loop runs `map(filter(...))` in one pass; the optimiser creates it.
 """
@@ -17,14 +17,22 @@ from typing import Any, TypeAlias
 from mqlite.expr.arithmetic import add
 from mqlite.expr.budget import Budget
 from mqlite.expr.errors import EvaluationError
-from mqlite.expr.operations import descending, sort_by_keys
-from mqlite.expr.text import to_bytes
-from mqlite.expr.types import ARRAY, BOOL, GROUPS, INT, UNKNOWN, Type, array_of
-from mqlite.expr.values import NIL_ANYS, AnyMap, Value, is_array, is_map, kind_name, truth
+from mqlite.expr.operations import is_descending_order, sort_by_keys
+from mqlite.expr.text import encode_go_string
+from mqlite.expr.types import ARRAY, BOOL, GROUP_BY_MAP, INT, UNKNOWN, Type, array_of
+from mqlite.expr.values import (
+    NIL_ARRAY,
+    AnyMap,
+    Value,
+    go_kind_name,
+    is_array,
+    is_map,
+    require_bool,
+)
 
-from .registry import BUILTINS, BuiltinFunction, LoopRule, elements
+from .registry import BUILTINS, BuiltinFunction, LoopRule, array_elements
 
-INDEX, ACCUMULATOR = 1, 2
+INDEX_SLOT_OFFSET, ACCUMULATOR_SLOT_OFFSET = 1, 2
 """A loop keeps its variables in three consecutive slots of `budget.locals`: `#`, `#index` and
 `#acc` (the accumulator of `reduce`). These are the offsets of the last two from the slot of `#`."""
 
@@ -46,12 +54,12 @@ class LoopRun:
     items: Sequence[Value]
     slot: int
     """The index of `#` in `budget.locals`, the evaluation's local variables."""
-    extra: Sequence[Value] = ()
+    extra_arguments: Sequence[Value] = ()
     """The arguments after the body: the order of `sortBy`, or the initial value of `reduce`."""
-    threshold: int | None = None
+    stop_at_count: int | None = None
     """The number of matches at which `count` may stop. The optimiser sets it if the count is only
     compared with a literal."""
-    required: bool = False
+    match_required: bool = False
     """Whether a search without a match is an error. The optimiser sets it when it rewrites
     `filter(...)[0]` or `filter(...)[-1]` to `find` or `findLast`."""
 
@@ -63,7 +71,7 @@ def _register_loop(
 
     def declare(loop: Callable[[LoopRun], Loop]) -> Callable[[LoopRun], Loop]:
         BUILTINS[name] = BuiltinFunction(
-            name, loop, shown=Type(go_type_name, "function"), loop=rule
+            name, loop, displayed_type=Type(go_type_name, "function"), loop=rule
         )
         return loop
 
@@ -75,17 +83,17 @@ def loop_items(budget: Budget, value: Value) -> Sequence[Value]:
     the value is not iterable."""
     if isinstance(value, bytes):
         budget.visit(len(value))
-        return elements(value)
+        return array_elements(value)
     if is_array(value):
         sequence: Sequence[Value] = value
         return sequence
     if isinstance(value, str):
         budget.visit(len(value))
-        return elements(to_bytes(value))
+        return array_elements(encode_go_string(value))
     if is_map(value):
         budget.visit(len(value))
         return [UNREADABLE] * len(value)
-    kind = "zero" if value is None else kind_name(value)
+    kind = "zero" if value is None else go_kind_name(value)
     raise EvaluationError(f"reflect: call of reflect.Value.Len on {kind} Value")
 
 
@@ -94,7 +102,7 @@ def initial_locals(items: Sequence[Value]) -> tuple[Value, int, None]:
     return (items[0] if len(items) else UNREADABLE), 0, None
 
 
-def readable(value: Value) -> Value:
+def require_readable(value: Value) -> Value:
     """Returns an element that is being read. Raises EvaluationError for an element of a map."""
     if value is UNREADABLE:
         raise EvaluationError("reflect: call of reflect.Value.Index on map Value")
@@ -107,12 +115,14 @@ _GO_MAPPING_LOOP = "func([]interface {}, func(interface {}) interface {}) "
 
 
 def _array_of_same_elements(collection: Type, _: Type | None) -> Type:
-    return array_of(collection.item) if collection.is_array else ARRAY
+    return array_of(collection.element_or_unknown) if collection.is_array else ARRAY
 
 
-_RETURNS_BOOL = LoopRule(lambda collection, body: BOOL, wants_bool=True)
-_RETURNS_ELEMENT = LoopRule(lambda collection, body: collection.item, wants_bool=True)
-_RETURNS_INT = LoopRule(lambda collection, body: INT, wants_bool=True)
+_RETURNS_BOOL = LoopRule(lambda collection, body: BOOL, requires_bool_body=True)
+_RETURNS_ELEMENT = LoopRule(
+    lambda collection, body: collection.element_or_unknown, requires_bool_body=True
+)
+_RETURNS_INT = LoopRule(lambda collection, body: INT, requires_bool_body=True)
 # The argument lists that the parser accepts. A "predicate" is the body, and "?" means optional.
 _OPTIONAL_BODY = ("value", "predicate?")
 _OPTIONAL_THIRD_ARGUMENT = ("value", "predicate", "value?")
@@ -125,7 +135,7 @@ def _register_short_circuit(name: str, stop_on: bool, result_on_stop: bool) -> N
     @_register_loop(name, _GO_PREDICATE_LOOP + "bool", _RETURNS_BOOL)
     def decide(run: LoopRun) -> Loop:
         for item in run.items:
-            if truth((yield item)) is stop_on:
+            if require_bool((yield item)) is stop_on:
                 return result_on_stop
         return not result_on_stop
 
@@ -139,18 +149,18 @@ _register_short_circuit("any", stop_on=True, result_on_stop=True)
 def _one(run: LoopRun) -> Loop:
     match_count = 0
     for item in run.items:
-        match_count += truth((yield item))
+        match_count += require_bool((yield item))
     return match_count == 1
 
 
 @_register_loop(
-    "count", _GO_PREDICATE_LOOP + "int", replace(_RETURNS_INT, arguments=_OPTIONAL_BODY)
+    "count", _GO_PREDICATE_LOOP + "int", replace(_RETURNS_INT, argument_kinds=_OPTIONAL_BODY)
 )
 def _count(run: LoopRun) -> Loop:
     match_count = 0
     for item in run.items:
-        match_count += truth((yield item))
-        if match_count == run.threshold:
+        match_count += require_bool((yield item))
+        if match_count == run.stop_at_count:
             break
     return match_count
 
@@ -158,13 +168,13 @@ def _count(run: LoopRun) -> Loop:
 @_register_loop(
     "filter",
     _GO_PREDICATE_LOOP + "[]interface {}",
-    LoopRule(_array_of_same_elements, wants_bool=True),
+    LoopRule(_array_of_same_elements, requires_bool_body=True),
 )
 def _filter(run: LoopRun) -> Loop:
     kept: list[Value] = []
     for item in run.items:
-        if truth((yield item)):
-            kept.append(readable(item))
+        if require_bool((yield item)):
+            kept.append(require_readable(item))
     run.budget.grow(len(kept))
     return kept
 
@@ -183,13 +193,15 @@ def filter_map(run: LoopRun) -> Loop:
 @_register_loop(
     "map",
     _GO_MAPPING_LOOP + "[]interface {}",
-    LoopRule(lambda collection, body: array_of(body or UNKNOWN), pointers={"index": INT}),
+    LoopRule(
+        lambda collection, body: array_of(body or UNKNOWN), loop_variable_types={"index": INT}
+    ),
 )
 def _map(run: LoopRun) -> Loop:
     mapped: list[Value] = []
     local_variables = run.budget.locals
     for index, item in enumerate(run.items):
-        local_variables[run.slot + INDEX] = index
+        local_variables[run.slot + INDEX_SLOT_OFFSET] = index
         mapped.append((yield item))
     run.budget.grow(len(mapped))
     return mapped
@@ -197,14 +209,14 @@ def _map(run: LoopRun) -> Loop:
 
 def _first_match(run: LoopRun, items: Iterable[Value]) -> Loop:
     for item in items:
-        if truth((yield item)):
-            return readable(item)
+        if require_bool((yield item)):
+            return require_readable(item)
     return _raise_if_required(run)
 
 
 def _raise_if_required(run: LoopRun) -> None:
     """Ends a search without a match: the result is nil, unless a match is required."""
-    if run.required:
+    if run.match_required:
         raise EvaluationError("reflect: slice index out of range")
 
 
@@ -238,7 +250,7 @@ def _first_mapped(run: LoopRun, items: Iterable[Value]) -> Loop:
 
 def _first_matching_index(run: LoopRun, indexes: Iterable[int]) -> Loop:
     for index in indexes:
-        if truth((yield run.items[index])):
+        if require_bool((yield run.items[index])):
             return index
     return None
 
@@ -256,7 +268,10 @@ def _find_last_index(run: LoopRun) -> Loop:
 @_register_loop(
     "sum",
     _GO_MAPPING_LOOP + "int",
-    LoopRule(lambda collection, body: body or collection.item, arguments=_OPTIONAL_BODY),
+    LoopRule(
+        lambda collection, body: body or collection.element_or_unknown,
+        argument_kinds=_OPTIONAL_BODY,
+    ),
 )
 def _sum(run: LoopRun) -> Loop:
     total: Value = 0
@@ -268,35 +283,35 @@ def _sum(run: LoopRun) -> Loop:
 @_register_loop(
     "groupBy",
     _GO_MAPPING_LOOP + "map[interface {}][]interface {}",
-    LoopRule(lambda collection, body: GROUPS),
+    LoopRule(lambda collection, body: GROUP_BY_MAP),
 )
 def _group_by(run: LoopRun) -> Loop:
     # The second argument is what the map gives for a key that has no group.
-    groups = AnyMap(GROUPS.name, NIL_ANYS)
+    groups = AnyMap(GROUP_BY_MAP.name, NIL_ARRAY)
     for item in run.items:
         key = yield item
         group = groups.get(key)
-        if group is NIL_ANYS:
+        if group is NIL_ARRAY:
             group = []
             groups.put(key, group)
-        group.append(readable(item))
+        group.append(require_readable(item))
     return groups
 
 
 @_register_loop(
     "sortBy",
     _GO_MAPPING_LOOP + "[]interface {}",
-    LoopRule(_array_of_same_elements, arguments=_OPTIONAL_THIRD_ARGUMENT),
+    LoopRule(_array_of_same_elements, argument_kinds=_OPTIONAL_THIRD_ARGUMENT),
 )
 def _sort_by(run: LoopRun) -> Loop:
-    reverse_order = descending(
-        run.extra[0] if run.extra else "asc", "unknown order, use asc or desc"
+    reverse_order = is_descending_order(
+        run.extra_arguments[0] if run.extra_arguments else "asc", "unknown order, use asc or desc"
     )
     keys: list[Value] = []
     for item in run.items:
         keys.append((yield item))
     run.budget.grow(len(keys))
-    return sort_by_keys(run.budget, list(map(readable, run.items)), keys, reverse_order)
+    return sort_by_keys(run.budget, list(map(require_readable, run.items)), keys, reverse_order)
 
 
 @_register_loop(
@@ -304,22 +319,22 @@ def _sort_by(run: LoopRun) -> Loop:
     "func([]interface {}, func(interface {}) interface {}, interface {}) interface {}",
     LoopRule(
         lambda collection, body: body or UNKNOWN,
-        pointers={"index": INT, "acc": UNKNOWN},
-        arguments=_OPTIONAL_THIRD_ARGUMENT,
+        loop_variable_types={"index": INT, "acc": UNKNOWN},
+        argument_kinds=_OPTIONAL_THIRD_ARGUMENT,
     ),
 )
 def _reduce(run: LoopRun) -> Loop:
     local_variables: list[Any] = run.budget.locals
-    accumulator_slot = run.slot + ACCUMULATOR
+    accumulator_slot = run.slot + ACCUMULATOR_SLOT_OFFSET
     start = 0
-    if run.extra:
-        result = run.extra[0]
+    if run.extra_arguments:
+        result = run.extra_arguments[0]
     elif len(run.items):
-        result, start = readable(run.items[0]), 1
+        result, start = require_readable(run.items[0]), 1
     else:
         raise EvaluationError("reduce of empty array with no initial value")
     for index in range(start, len(run.items)):
-        local_variables[run.slot + INDEX] = index
+        local_variables[run.slot + INDEX_SLOT_OFFSET] = index
         local_variables[accumulator_slot] = result
         result = yield run.items[index]
     return result

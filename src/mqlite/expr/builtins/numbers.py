@@ -13,37 +13,39 @@ from collections.abc import Callable
 from mqlite.expr import trampoline
 from mqlite.expr.budget import Budget
 from mqlite.expr.errors import EvaluationError
-from mqlite.expr.gotime.clock import NAMED_INTS
+from mqlite.expr.gotime.time_types import INTEGER_TIME_TYPES
 from mqlite.expr.operations import ORDERINGS
 from mqlite.expr.trampoline import Walk
-from mqlite.expr.types import ANY, FLOAT, INT, CheckFailed, Type
-from mqlite.expr.values import Value, go_name, is_array, is_int, is_number, wrap
+from mqlite.expr.types import ANY, FLOAT, INT, Type, TypeCheckError
+from mqlite.expr.values import Value, go_type_name, is_array, is_int, is_number, wrap_to_int64
 
 from .registry import (
     TypeRule,
+    array_elements,
     builtin,
-    elements,
+    builtin_with_type_rule,
     format_type,
     go_kind,
     signature,
-    takes_one,
-    typed_by,
+    single_argument_rule,
 )
 
 _MAX_DEPTH = 10_000
 
 
 def _takes_number(name: str, gives: Type | Callable[[Type], Type]) -> TypeRule:
-    return takes_one(f"invalid argument for {name} (type {{}})", "integer", "float", gives=gives)
+    return single_argument_rule(
+        f"invalid argument for {name} (type {{}})", "integer", "float", returns=gives
+    )
 
 
 def _need_number(name: str, value: Value) -> Value:
     if is_number(value):
         return value
-    raise EvaluationError(f"invalid argument for {name} (type {go_name(value)})")
+    raise EvaluationError(f"invalid argument for {name} (type {go_type_name(value)})")
 
 
-@typed_by("abs", _takes_number("abs", lambda number: number))
+@builtin_with_type_rule("abs", _takes_number("abs", lambda number: number))
 def absolute(budget: Budget, value: Value) -> Value:
     """The absolute value. For the smallest integer it overflows, which leaves the value
     unchanged."""
@@ -51,7 +53,7 @@ def absolute(budget: Budget, value: Value) -> Value:
     if isinstance(number, float):
         return -number if number < 0 else number
     # Keep the class of the integer, which represents its Go type, such as `int64`.
-    return type(number)(wrap(abs(number)))
+    return type(number)(wrap_to_int64(abs(number)))
 
 
 def _round_half_away_from_zero(number: float) -> int:
@@ -63,7 +65,7 @@ def _register_rounding(name: str, function: Callable[[float], int]) -> None:
     """Registers a rounding builtin. Its result is a float, and keeps the sign of zero, infinities
     and NaN."""
 
-    @typed_by(name, _takes_number(name, FLOAT))
+    @builtin_with_type_rule(name, _takes_number(name, FLOAT))
     def apply(budget: Budget, value: Value) -> float:
         number = float(_need_number(name, value))
         if not math.isfinite(number):
@@ -86,22 +88,22 @@ def _aggregate_type(name: str, types: list[Type]) -> Type:
     """Checks the argument types of `max`, `min`, `mean` or `median`, and returns the result
     type."""
     if not types:
-        raise CheckFailed(f"not enough arguments to call {name}")
+        raise TypeCheckError(f"not enough arguments to call {name}")
     for argument_type in types:
         if go_kind(argument_type) in ("array", "unknown"):
             return ANY
         if go_kind(argument_type) not in ("integer", "float"):
-            raise CheckFailed(f"invalid argument for {name} (type {format_type(argument_type)})")
+            raise TypeCheckError(f"invalid argument for {name} (type {format_type(argument_type)})")
     return types[0]
 
 
-@typed_by("max", lambda types: _aggregate_type("max", types))
+@builtin_with_type_rule("max", lambda types: _aggregate_type("max", types))
 def maximum(budget: Budget, *values: Value) -> Value:
     """The largest number, including those in nested arrays; nil if there is none."""
     return trampoline.run(_extreme(budget, "max", "<", values, 0))
 
 
-@typed_by("min", lambda types: _aggregate_type("min", types))
+@builtin_with_type_rule("min", lambda types: _aggregate_type("min", types))
 def minimum(budget: Budget, *values: Value) -> Value:
     """The smallest number, including those in nested arrays; nil if there is none."""
     return trampoline.run(_extreme(budget, "min", ">", values, 0))
@@ -126,16 +128,16 @@ def _extreme(
     for value in values:
         budget.visit()
         if not is_array(value):
-            # `NAMED_INTS` are durations, months and weekdays, which Go defines as integers.
-            if not is_number(value) and not isinstance(value, NAMED_INTS):
+            # `INTEGER_TIME_TYPES` are durations, months and weekdays, which Go defines as integers.
+            if not is_number(value) and not isinstance(value, INTEGER_TIME_TYPES):
                 # A single argument that is not a number is returned unchanged.
                 if len(values) == 1:
                     return value
-                raise EvaluationError(f"invalid argument for {name} (type {go_name(value)})")
+                raise EvaluationError(f"invalid argument for {name} (type {go_type_name(value)})")
             if best is None or is_worse(budget, best, value):
                 best = value
             continue
-        for item in elements(value):
+        for item in array_elements(value):
             budget.visit()
             candidate = item
             if not is_number(item):
@@ -143,13 +145,15 @@ def _extreme(
                 # unchanged, and is rejected below.
                 candidate = yield _extreme(budget, name, op, (item,), depth + 1)
             if not is_number(candidate):
-                raise EvaluationError(f"invalid argument for {name} (type {go_name(candidate)})")
+                raise EvaluationError(
+                    f"invalid argument for {name} (type {go_type_name(candidate)})"
+                )
             if best is None or is_worse(budget, best, candidate):
                 best = candidate
     return best
 
 
-@typed_by("mean", lambda types: _aggregate_type("mean", types))
+@builtin_with_type_rule("mean", lambda types: _aggregate_type("mean", types))
 def mean(budget: Budget, *values: Value) -> float:
     """The mean of the numbers, including those in nested arrays; 0 if there are none."""
     count, total = trampoline.run(_count_and_sum(budget, values, 0))
@@ -165,7 +169,7 @@ def _count_and_sum(
         budget.visit()
         if is_array(value):
             nested_count_and_sum: tuple[int, float] = yield _count_and_sum(
-                budget, tuple(elements(value)), depth + 1
+                budget, tuple(array_elements(value)), depth + 1
             )
             count, total = count + nested_count_and_sum[0], total + nested_count_and_sum[1]
         else:
@@ -173,7 +177,7 @@ def _count_and_sum(
     return count, total
 
 
-@typed_by("median", lambda types: _aggregate_type("median", types))
+@builtin_with_type_rule("median", lambda types: _aggregate_type("median", types))
 def median(budget: Budget, *values: Value) -> float:
     """The median of the numbers, including those in nested arrays; 0 if there are none."""
     numbers = sorted(_flattened_floats(budget, values))
@@ -193,7 +197,7 @@ def _flattened_floats(budget: Budget, values: tuple[Value, ...]) -> list[float]:
         budget.visit()
         if is_array(value):
             _check_depth(depth + 1)
-            pending.extend((item, depth + 1) for item in reversed(elements(value)))
+            pending.extend((item, depth + 1) for item in reversed(array_elements(value)))
         else:
             numbers.append(_as_float("median", value))
     return numbers
@@ -202,24 +206,24 @@ def _flattened_floats(budget: Budget, values: tuple[Value, ...]) -> list[float]:
 def _as_float(name: str, value: Value) -> float:
     if is_number(value):
         return float(value)
-    if isinstance(value, NAMED_INTS):
+    if isinstance(value, INTEGER_TIME_TYPES):
         return float(int(value))
-    raise EvaluationError(f"invalid argument for {name} (type {go_name(value)})")
+    raise EvaluationError(f"invalid argument for {name} (type {go_type_name(value)})")
 
 
 # -- bits ----------------------------------------------------------------------------------
 
 
 def _register_bit_operation(name: str, operation: Callable[[int, int], int]) -> None:
-    @builtin(name, signature(INT, INT, gives=INT))
+    @builtin(name, signature(INT, INT, returns=INT))
     def apply(budget: Budget, a: Value, b: Value) -> int:
-        return wrap(operation(_need_int(name, a), _need_int(name, b)))
+        return wrap_to_int64(operation(_need_int(name, a), _need_int(name, b)))
 
 
 def _need_int(name: str, value: Value) -> int:
     if is_int(value):
         return int(value)
-    raise EvaluationError(f"cannot use {go_name(value)} as argument (type int) to call {name}")
+    raise EvaluationError(f"cannot use {go_type_name(value)} as argument (type int) to call {name}")
 
 
 def _checked_shift(operation: Callable[[int, int], int]) -> Callable[[int, int], int]:
@@ -244,7 +248,7 @@ _register_bit_operation(
 )
 
 
-@builtin("bitnot", signature(INT, gives=INT))
+@builtin("bitnot", signature(INT, returns=INT))
 def bit_not(budget: Budget, value: Value) -> int:
     """The bitwise complement."""
     return ~_need_int("bitnot", value)

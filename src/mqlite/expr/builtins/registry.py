@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, TypeAlias
 
-from mqlite.expr.types import CheckFailed, Signature, Type, function_type
+from mqlite.expr.types import Signature, Type, TypeCheckError, function_type
 from mqlite.expr.values import Uint8, Value
 
 TypeRule: TypeAlias = Callable[[list[Type]], Type]
@@ -26,15 +26,15 @@ _VARIADIC_FUNCTION = Type("func(...interface {}) (interface {}, error)", "functi
 class LoopRule:
     """The syntax and type rule of a builtin that evaluates a body for each element."""
 
-    result: Callable[[Type, Type | None], Type]
+    compute_result_type: Callable[[Type, Type | None], Type]
     """Computes the result type from the collection's type and the body's type. The body's type is
     None if the call has no body."""
-    wants_bool: bool = False
+    requires_bool_body: bool = False
     """Whether the body must be boolean."""
-    pointers: Mapping[str, Type] = field(default_factory=dict)
+    loop_variable_types: Mapping[str, Type] = field(default_factory=dict)
     """The types of the variables that the body may use besides `#`, by name: "index" for `#index`,
     and "acc" for `#acc`."""
-    arguments: tuple[str, ...] = ("value", "predicate")
+    argument_kinds: tuple[str, ...] = ("value", "predicate")
     """The kind of each argument, for the parser: "value" for an ordinary expression, and
     "predicate" for the body. A trailing question mark makes the argument optional."""
 
@@ -52,13 +52,13 @@ class BuiltinFunction:
     call: Implementation
     signatures: tuple[Signature, ...] = ()
     type_rule: TypeRule | None = None
-    shown: Type | None = None
+    displayed_type: Type | None = None
     """The function type that error messages show for the builtin itself. If it is None, the `type`
     property derives one."""
     loop: LoopRule | None = None
     """Set for a builtin that takes a body. Its `call` then returns a generator; see `loops`."""
 
-    def takes(self, count: int) -> bool:
+    def accepts_argument_count(self, count: int) -> bool:
         """Returns whether `call` accepts this many arguments.
 
         The static check normally rejects a wrong number. But like the Go implementation, the check
@@ -71,8 +71,8 @@ class BuiltinFunction:
     def type(self) -> Type:
         """The type of the builtin's name when it is not called. Such a name passes the static
         check, but cannot be evaluated."""
-        if self.shown is not None:
-            return self.shown
+        if self.displayed_type is not None:
+            return self.displayed_type
         return function_type(self.signatures[0]) if self.signatures else _VARIADIC_FUNCTION
 
 
@@ -89,9 +89,9 @@ def _accepts_argument_count(call: Implementation, count: int) -> bool:
     return True
 
 
-def signature(*parameters: Type, gives: Type) -> Signature:
+def signature(*parameters: Type, returns: Type) -> Signature:
     """Builds a `Signature` from its parameter types and its result type."""
-    return Signature(parameters, gives)
+    return Signature(parameters, returns)
 
 
 def builtin(name: str, *signatures: Signature) -> Callable[[Implementation], Implementation]:
@@ -104,7 +104,9 @@ def builtin(name: str, *signatures: Signature) -> Callable[[Implementation], Imp
     return declare
 
 
-def typed_by(name: str, type_rule: TypeRule) -> Callable[[Implementation], Implementation]:
+def builtin_with_type_rule(
+    name: str, type_rule: TypeRule
+) -> Callable[[Implementation], Implementation]:
     """Declare a builtin whose argument types are checked by a function instead of signatures."""
 
     def declare(call: Implementation) -> Implementation:
@@ -120,25 +122,27 @@ def go_kind(type: Type) -> str:
     return "integer" if type.kind in ("duration", "month", "weekday") else type.kind
 
 
-def exactly(count: int, types: list[Type]) -> None:
+def check_argument_count(count: int, types: list[Type]) -> None:
     """Raises CheckFailed unless there are exactly `count` arguments."""
     if len(types) != count:
-        raise CheckFailed(f"invalid number of arguments (expected {count}, got {len(types)})")
+        raise TypeCheckError(f"invalid number of arguments (expected {count}, got {len(types)})")
 
 
-def takes_one(problem: str, *kinds: str, gives: Type | Callable[[Type], Type]) -> TypeRule:
+def single_argument_rule(
+    problem: str, *kinds: str, returns: Type | Callable[[Type], Type]
+) -> TypeRule:
     """Returns a type rule for a single argument, which must have one of the `kinds` or an unknown
     type.
 
-    `gives` is the result type, or a function that derives it from the argument's type. `problem` is
+    `returns` is the result type, or a function that derives it from the argument's type. `problem` is
     the error message, with `{}` for the argument's type.
     """
 
     def type_rule(types: list[Type]) -> Type:
-        exactly(1, types)
+        check_argument_count(1, types)
         if not types[0].is_unknown and go_kind(types[0]) not in kinds:
-            raise CheckFailed(problem.format(format_type(types[0])))
-        return gives if isinstance(gives, Type) else gives(types[0])
+            raise TypeCheckError(problem.format(format_type(types[0])))
+        return returns if isinstance(returns, Type) else returns(types[0])
 
     return type_rule
 
@@ -149,7 +153,7 @@ def format_type(type: Type) -> str:
     return "%!s(<nil>)" if type.is_nil else type.name
 
 
-def elements(value: Value) -> list[Value]:
+def array_elements(value: Value) -> list[Value]:
     """Returns the elements of any type of array as a new list."""
     if isinstance(value, bytes):
         return [Uint8(byte) for byte in value]

@@ -1,8 +1,8 @@
 """The expression language's builtin functions on strings.
 
 As in Go, a string is a sequence of bytes that may be invalid UTF-8. Two helpers deal with that.
-`searchable_forms` converts all its arguments to bytes if any of them is invalid, so that a search
-compares bytes. `normalize_concatenated` decodes a new string again, because invalid pieces may have
+`to_bytes_if_any_invalid` converts all its arguments to bytes if any of them is invalid, so that a search
+compares bytes. `redecode_utf8` decodes a new string again, because invalid pieces may have
 combined into a valid character.
 
 The `budget` argument limits the cost of an evaluation: `budget.read` charges for scanning a string,
@@ -21,18 +21,18 @@ from mqlite.expr.errors import EvaluationError
 from mqlite.expr.text import (
     WHITE_SPACE,
     byte_offset,
-    from_bytes,
-    normalize_concatenated,
-    replace_broken,
-    searchable_forms,
+    decode_go_string,
+    redecode_utf8,
+    replace_invalid_utf8,
+    to_bytes_if_any_invalid,
 )
 from mqlite.expr.types import ARRAY, BOOL, INT, STRING, STRINGS
-from mqlite.expr.values import NIL_STRINGS, Value, go_name, need_string
+from mqlite.expr.values import NIL_STRINGS, Value, go_type_name, require_string
 
 from .registry import builtin, signature
 
-_ONE_STRING = signature(STRING, gives=STRING)
-_TWO_STRINGS = signature(STRING, STRING, gives=STRING)
+_ONE_STRING = signature(STRING, returns=STRING)
+_TWO_STRINGS = signature(STRING, STRING, returns=STRING)
 
 _MAX_SHORT_ARGUMENT = 64
 """The longest argument that is passed to `str.strip` or `str.rfind`. These methods can take time
@@ -50,7 +50,7 @@ _IOTA_CAPITALS = {
 @builtin("trim", _ONE_STRING, _TWO_STRINGS)
 def trim(budget: Budget, text: Value, chars: Value = WHITE_SPACE) -> str:
     """The text without white space, or without the given characters, at its ends."""
-    text, chars = need_string(text), need_string(chars)
+    text, chars = require_string(text), require_string(chars)
     budget.build(len(text))
     if len(chars) <= _MAX_SHORT_ARGUMENT:
         return str(text.strip(chars))
@@ -63,7 +63,7 @@ def trim(budget: Budget, text: Value, chars: Value = WHITE_SPACE) -> str:
 def _register_affix_trim(name: str, remove: Callable[[Any, Any], str | bytes]) -> None:
     @builtin(name, _TWO_STRINGS, _ONE_STRING)
     def apply(budget: Budget, text: Value, affix: Value = " ") -> str:
-        whole, part = searchable_forms(need_string(text), need_string(affix))
+        whole, part = to_bytes_if_any_invalid(require_string(text), require_string(affix))
         budget.read(whole)
         return _as_str(remove(whole, part))
 
@@ -73,19 +73,19 @@ _register_affix_trim("trimSuffix", lambda text, suffix: text.removesuffix(suffix
 
 
 def _as_str(text: str | bytes) -> str:
-    return from_bytes(text) if isinstance(text, bytes) else text
+    return decode_go_string(text) if isinstance(text, bytes) else text
 
 
 @builtin("upper", _ONE_STRING)
 def upper(budget: Budget, text: Value) -> str:
     """The text in upper case, mapped one character at a time."""
-    return _change_case(budget, need_string(text), str.upper, _upper_char)
+    return _change_case(budget, require_string(text), str.upper, _upper_char)
 
 
 @builtin("lower", _ONE_STRING)
 def lower(budget: Budget, text: Value) -> str:
     """The text in lower case, mapped one character at a time."""
-    return _change_case(budget, need_string(text), str.lower, _lower_char)
+    return _change_case(budget, require_string(text), str.lower, _lower_char)
 
 
 def _change_case(
@@ -97,7 +97,7 @@ def _change_case(
     budget.build(len(text))
     if text.isascii():
         return convert_ascii(text)
-    return "".join(map(convert_char, replace_broken(text)))
+    return "".join(map(convert_char, replace_invalid_utf8(text)))
 
 
 def _upper_char(char: str) -> str:
@@ -116,8 +116,8 @@ def _lower_char(char: str) -> str:
 
 
 _SPLIT_SIGNATURES = (
-    signature(STRING, STRING, gives=STRINGS),
-    signature(STRING, STRING, INT, gives=STRINGS),
+    signature(STRING, STRING, returns=STRINGS),
+    signature(STRING, STRING, INT, returns=STRINGS),
 )
 
 
@@ -125,7 +125,7 @@ _SPLIT_SIGNATURES = (
 def split(budget: Budget, text: Value, separator: Value, count: Value = -1) -> Value:
     """The pieces of a text between separators."""
     return _split(
-        budget, need_string(text), need_string(separator), to_int(count), keep_separator=False
+        budget, require_string(text), require_string(separator), to_int(count), keep_separator=False
     )
 
 
@@ -133,7 +133,7 @@ def split(budget: Budget, text: Value, separator: Value, count: Value = -1) -> V
 def split_after(budget: Budget, text: Value, separator: Value, count: Value = -1) -> Value:
     """The pieces of a text, each with the separator after it."""
     return _split(
-        budget, need_string(text), need_string(separator), to_int(count), keep_separator=True
+        budget, require_string(text), require_string(separator), to_int(count), keep_separator=True
     )
 
 
@@ -145,7 +145,7 @@ def _split(budget: Budget, text: str, separator: str, count: int, *, keep_separa
     budget.read(text)
     if not separator:
         return _characters(budget, text, count)
-    haystack, needle = searchable_forms(text, separator)
+    haystack, needle = to_bytes_if_any_invalid(text, separator)
     budget.visit(haystack.count(needle) + 1)
     pieces = haystack.split(needle, count - 1 if count > 0 else -1)
     if keep_separator:
@@ -162,25 +162,25 @@ def _characters(budget: Budget, text: str, count: int) -> tuple[str, ...]:
 
 @builtin(
     "replace",
-    signature(STRING, STRING, STRING, gives=STRING),
-    signature(STRING, STRING, STRING, INT, gives=STRING),
+    signature(STRING, STRING, STRING, returns=STRING),
+    signature(STRING, STRING, STRING, INT, returns=STRING),
 )
 def replace(budget: Budget, text: Value, old: Value, new: Value, count: Value = -1) -> str:
     """The text with the first `count` occurrences of `old` replaced, or all if `count` is
     negative."""
-    text, old, new = need_string(text), need_string(old), need_string(new)
+    text, old, new = require_string(text), require_string(old), require_string(new)
     limit = to_int(count)
-    haystack, needle, replacement = searchable_forms(text, old, new)
+    haystack, needle, replacement = to_bytes_if_any_invalid(text, old, new)
     occurrences = haystack.count(needle)
     replace_count = occurrences if limit < 0 else min(occurrences, limit)
     budget.build(len(haystack) + replace_count * len(replacement))
-    return normalize_concatenated(_as_str(haystack.replace(needle, replacement, replace_count)))
+    return redecode_utf8(_as_str(haystack.replace(needle, replacement, replace_count)))
 
 
-@builtin("repeat", signature(STRING, INT, gives=STRING))
+@builtin("repeat", signature(STRING, INT, returns=STRING))
 def repeat(budget: Budget, text: Value, count: Value) -> str:
     """The text repeated `count` times."""
-    text, times = need_string(text), to_int(count)
+    text, times = require_string(text), to_int(count)
     if times < 0:
         raise EvaluationError(
             f"invalid argument for repeat (expected positive integer, got {times})"
@@ -189,45 +189,45 @@ def repeat(budget: Budget, text: Value, count: Value) -> str:
         raise EvaluationError("memory budget exceeded")
     # The byte offset of the text's end is its size in bytes.
     budget.grow(byte_offset(text, len(text)) * times)
-    return normalize_concatenated(text * times)
+    return redecode_utf8(text * times)
 
 
 @builtin(
     "join",
-    signature(ARRAY, STRING, gives=STRING),
-    signature(STRINGS, STRING, gives=STRING),
-    signature(ARRAY, gives=STRING),
-    signature(STRINGS, gives=STRING),
+    signature(ARRAY, STRING, returns=STRING),
+    signature(STRINGS, STRING, returns=STRING),
+    signature(ARRAY, returns=STRING),
+    signature(STRINGS, returns=STRING),
 )
 def join(budget: Budget, parts: Value, separator: Value = "") -> str:
     """The strings of an array, joined by the separator."""
-    separator = need_string(separator)
+    separator = require_string(separator)
     if type(parts) is not tuple and not isinstance(parts, list):
-        raise EvaluationError(f"invalid argument for join (type {go_name(parts)})")
+        raise EvaluationError(f"invalid argument for join (type {go_type_name(parts)})")
     budget.visit(len(parts))
-    strings = [need_string(part) for part in parts]
+    strings = [require_string(part) for part in parts]
     budget.build(sum(map(len, strings)) + len(separator) * len(strings))
-    return normalize_concatenated(separator.join(strings))
+    return redecode_utf8(separator.join(strings))
 
 
-_INDEX_SIGNATURE = signature(STRING, STRING, gives=INT)
+_INDEX_SIGNATURE = signature(STRING, STRING, returns=INT)
 
 
 @builtin("indexOf", _INDEX_SIGNATURE)
 def index_of(budget: Budget, text: Value, part: Value) -> int:
     """The byte offset of the first occurrence, or -1."""
-    return _position(budget, need_string(text), need_string(part), last=False)
+    return _position(budget, require_string(text), require_string(part), last=False)
 
 
 @builtin("lastIndexOf", _INDEX_SIGNATURE)
 def last_index_of(budget: Budget, text: Value, part: Value) -> int:
     """The byte offset of the last occurrence, or -1."""
-    return _position(budget, need_string(text), need_string(part), last=True)
+    return _position(budget, require_string(text), require_string(part), last=True)
 
 
 def _position(budget: Budget, text: str, part: str, *, last: bool) -> int:
     budget.read(text)
-    haystack, needle = searchable_forms(text, part)
+    haystack, needle = to_bytes_if_any_invalid(text, part)
     index = _find_last(haystack, needle) if last else haystack.find(needle)
     # A search in a `str` gives a character index, which must be converted. A search in bytes
     # already gives a byte offset, and 0 and -1 are the same either way.
@@ -242,9 +242,9 @@ def _find_last(text: AnyStr, part: AnyStr) -> int:
 
 
 def _register_affix_test(name: str, has: Callable[[Any, Any], bool]) -> None:
-    @builtin(name, signature(STRING, STRING, gives=BOOL))
+    @builtin(name, signature(STRING, STRING, returns=BOOL))
     def apply(budget: Budget, text: Value, affix: Value) -> bool:
-        whole, part = searchable_forms(need_string(text), need_string(affix))
+        whole, part = to_bytes_if_any_invalid(require_string(text), require_string(affix))
         budget.read(whole)
         return has(whole, part)
 

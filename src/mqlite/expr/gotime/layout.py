@@ -10,18 +10,18 @@ import re
 from collections.abc import Callable, Iterator
 from functools import lru_cache
 
-from .clock import (
+from .time_types import (
     LOCAL,
     MONTH_NAMES,
-    SECOND,
+    NS_PER_SECOND,
     UTC,
     WEEKDAY_NAMES,
-    Civil,
+    CivilDateTime,
     Time,
     TimeZone,
     civil_from_days,
     days_from_civil,
-    fixed,
+    fixed_zone,
 )
 
 RFC3339_NANO = "2006-01-02T15:04:05.999999999Z07:00"
@@ -80,7 +80,7 @@ def format_time(time: Time, layout: str) -> str:
     return "".join(parts)
 
 
-def _format_piece(time: Time, civil: Civil, piece: str) -> str:
+def _format_piece(time: Time, civil: CivilDateTime, piece: str) -> str:
     if piece[0] in "-Z":
         return _format_zone(time, piece)
     if piece[0] in ".,":
@@ -88,7 +88,7 @@ def _format_piece(time: Time, civil: Civil, piece: str) -> str:
     return _FORMATTERS[piece](time, civil)
 
 
-_FORMATTERS: dict[str, Callable[[Time, Civil], str]] = {
+_FORMATTERS: dict[str, Callable[[Time, CivilDateTime], str]] = {
     "2006": lambda time, civil: f"{'-' if civil.year < 0 else ''}{abs(civil.year):04d}",
     "06": lambda time, civil: f"{abs(civil.year):02d}"[-2:],
     "002": lambda time, civil: f"{time.year_day():03d}",
@@ -169,7 +169,7 @@ _ABBREVIATION = re.compile(r"ChST|MeST|[A-Z]{3,6}")
 _HALF_A_YEAR = 183 * 86_400
 
 
-class BadTime(ValueError):
+class TimeParseError(ValueError):
     """The text does not match the layout."""
 
 
@@ -189,7 +189,7 @@ def parse_time(text: str, layout: str, zone: TimeZone | None = None) -> Time:
             # an optional fraction of any length.
             reader.read_fraction(".9")
     if reader.rest:
-        raise BadTime("extra text")
+        raise TimeParseError("extra text")
     return reader.time(zone or UTC, zone or LOCAL)
 
 
@@ -219,12 +219,12 @@ class _LayoutReader:
         for part in re.findall(r" +|[^ ]+", plain):
             if part[0] == " ":
                 if self.rest and self.rest[0] != " ":
-                    raise BadTime("blank expected")
+                    raise TimeParseError("blank expected")
                 self.rest = self.rest.lstrip(" ")
             elif self.rest.startswith(part):
                 self.rest = self.rest[len(part) :]
             else:
-                raise BadTime("text differs")
+                raise TimeParseError("text differs")
 
     def read(self, piece: str) -> None:
         if piece[0] in "-Z":
@@ -248,14 +248,14 @@ class _LayoutReader:
         does."""
         found = re.match(pattern, self.rest)
         if found is None:
-            raise BadTime("digits expected")
+            raise TimeParseError("digits expected")
         self.rest = self.rest[found.end() :]
         return found.group()
 
     def number(self, pattern: str, least: int, greatest: int) -> int:
         value = int(self.take(pattern))
         if not least <= value <= greatest:
-            raise BadTime("out of range")
+            raise TimeParseError("out of range")
         return value
 
     def read_number(self, piece: str) -> None:
@@ -304,7 +304,7 @@ class _LayoutReader:
             if self.rest[: len(wanted)].lower() == wanted.lower():
                 self.rest = self.rest[len(wanted) :]
                 return index
-        raise BadTime("name expected")
+        raise TimeParseError("name expected")
 
     def read_am_or_pm(self, piece: str) -> None:
         am_or_pm = self.take("[AP]M" if piece == "PM" else "[ap]m")
@@ -320,7 +320,7 @@ class _LayoutReader:
         parts = [int(part) for part in re.findall("[0-9]{2}", text)] + [0, 0]
         hours, minutes, seconds = parts[:3]
         if hours > 24 or minutes > 60 or seconds > 60:
-            raise BadTime("zone offset out of range")
+            raise TimeParseError("zone offset out of range")
         offset = hours * 3600 + minutes * 60 + seconds
         self.offset = -offset if text[0] == "-" else offset
 
@@ -331,7 +331,7 @@ class _LayoutReader:
             return
         self.abbreviation = self.rest[: _abbreviation_length(self.rest)]
         if not self.abbreviation:
-            raise BadTime("zone expected")
+            raise TimeParseError("zone expected")
         self.rest = self.rest[len(self.abbreviation) :]
 
     # -- the result ------------------------------------------------------------------------
@@ -371,7 +371,7 @@ class _LayoutReader:
             days_from_civil(self.year, month + later, 1) for later in (0, 1)
         )
         if not month_start <= days < next_month_start:
-            raise BadTime("day out of range")
+            raise TimeParseError("day out of range")
         return days
 
     def days_from_year_day(self, year_day: int) -> int:
@@ -380,7 +380,7 @@ class _LayoutReader:
         days = days_from_civil(self.year, 1, year_day)
         year, month, day = civil_from_days(days)
         if (year, month, day) != (self.year, self.month or month, self.day or day):
-            raise BadTime("day-of-year does not match")
+            raise TimeParseError("day-of-year does not match")
         return days
 
     def with_offset(self, seconds: int, offset: int, local: TimeZone) -> Time:
@@ -392,8 +392,8 @@ class _LayoutReader:
             "",
             local_state.abbreviation,
         )
-        zone = local if matches_local else fixed(self.abbreviation, offset)
-        return Time(seconds * SECOND + self.nanosecond, zone)
+        zone = local if matches_local else fixed_zone(self.abbreviation, offset)
+        return Time(seconds * NS_PER_SECOND + self.nanosecond, zone)
 
     def with_abbreviation(self, seconds: int, local: TimeZone) -> Time:
         """Builds the time for a text that has a zone abbreviation but no numeric offset. `seconds`
@@ -401,10 +401,10 @@ class _LayoutReader:
         for probe in (seconds, seconds - _HALF_A_YEAR, seconds + _HALF_A_YEAR):
             local_state = local.at(probe)
             if local_state.abbreviation == self.abbreviation:
-                return Time((seconds - local_state.offset) * SECOND + self.nanosecond, local)
+                return Time((seconds - local_state.offset) * NS_PER_SECOND + self.nanosecond, local)
         # An unknown abbreviation gets the offset 0, unless it has the form "GMT+3".
         hours = self.abbreviation[3:] if self.abbreviation.startswith("GMT") else ""
-        zone = fixed(self.abbreviation, int(hours or 0) * 3600)
+        zone = fixed_zone(self.abbreviation, int(hours or 0) * 3600)
         return Time.from_local(seconds, self.nanosecond, zone)
 
 

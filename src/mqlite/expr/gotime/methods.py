@@ -11,15 +11,16 @@ from dataclasses import dataclass
 from typing import Any
 
 from mqlite.expr import types
-from mqlite.expr.text import to_bytes
+from mqlite.expr.text import encode_go_string
 from mqlite.expr.types import Signature, Type
-from mqlite.expr.values import MAX_INT, MIN_INT, Int64, wrap
+from mqlite.expr.values import MAX_INT, MIN_INT, Int64, wrap_to_int64
 
-from .clock import (
+from .layout import RFC3339_NANO, STRING_LAYOUT, format_time
+from .time_types import (
     LOCAL,
-    SECOND,
+    NS_PER_SECOND,
     UTC,
-    ZERO_SECONDS,
+    ZERO_TIME_EPOCH_SECONDS,
     Duration,
     Month,
     Time,
@@ -27,7 +28,6 @@ from .clock import (
     Weekday,
     days_from_civil,
 )
-from .layout import RFC3339_NANO, STRING_LAYOUT, format_time
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +82,7 @@ def _add_date(time: Time, years: int, months: int, days: int) -> Time:
 
 def _past_last_multiple(time: Time, step: Duration) -> int:
     """Returns the nanoseconds since the last multiple of `step`, counting from Go's zero time."""
-    return (time.ns - ZERO_SECONDS * SECOND) % step.ns
+    return (time.ns - ZERO_TIME_EPOCH_SECONDS * NS_PER_SECOND) % step.ns
 
 
 def _truncate_time(time: Time, step: Duration) -> Time:
@@ -115,7 +115,7 @@ def _go_string(time: Time) -> str:
 
 
 _TIME_METHODS: dict[str, Method] = {
-    "Year": _method(lambda t: wrap(t.civil().year), types.INT),
+    "Year": _method(lambda t: wrap_to_int64(t.civil().year), types.INT),
     "Month": _method(lambda t: Month(t.civil().month), types.MONTH),
     "Day": _method(lambda t: t.civil().day, types.INT),
     "Hour": _method(lambda t: t.civil().hour, types.INT),
@@ -140,14 +140,14 @@ _TIME_METHODS: dict[str, Method] = {
     "AddDate": _method(_add_date, types.TIME, types.INT, types.INT, types.INT),
     "Truncate": _method(_truncate_time, types.TIME, types.DURATION),
     "Round": _method(_round_time, types.TIME, types.DURATION),
-    "In": _method(lambda t, zone: Time(t.ns, zone), types.TIME, types.LOCATION),
+    "In": _method(lambda t, zone: Time(t.ns, zone), types.TIME, types.TIME_ZONE),
     "UTC": _method(lambda t: Time(t.ns, UTC), types.TIME),
     "Local": _method(lambda t: Time(t.ns, LOCAL), types.TIME),
-    "Location": _method(lambda t: t.zone, types.LOCATION),
+    "Location": _method(lambda t: t.zone, types.TIME_ZONE),
     "Format": _method(format_time, types.STRING, types.STRING),
     "String": _method(lambda t: format_time(t, STRING_LAYOUT), types.STRING),
     "GoString": _method(_go_string, types.STRING),
-    "IsZero": _method(lambda t: t.ns == ZERO_SECONDS * SECOND, types.BOOL),
+    "IsZero": _method(lambda t: t.ns == ZERO_TIME_EPOCH_SECONDS * NS_PER_SECOND, types.BOOL),
     "IsDST": _method(lambda t: t.zone.at(t.seconds).is_dst, types.BOOL),
     "MarshalText": _method(_rfc3339_bytes, types.BYTES, results=2),
     # The next two methods exist only so that calls succeed. They return text instead of Go's binary
@@ -156,7 +156,7 @@ _TIME_METHODS: dict[str, Method] = {
     "GobEncode": _method(_rfc3339_bytes, types.BYTES, results=2),
     "MarshalJSON": _method(lambda t: b'"' + _rfc3339_bytes(t) + b'"', types.BYTES, results=2),
     "AppendFormat": _method(
-        lambda t, head, layout: head + to_bytes(format_time(t, layout)),
+        lambda t, head, layout: head + encode_go_string(format_time(t, layout)),
         types.BYTES,
         types.BYTES,
         types.STRING,
@@ -203,9 +203,9 @@ def _in_units(unit: int) -> Callable[[Duration], float]:
 
 
 _DURATION_METHODS: dict[str, Method] = {
-    "Hours": _method(_in_units(3600 * SECOND), types.FLOAT),
-    "Minutes": _method(_in_units(60 * SECOND), types.FLOAT),
-    "Seconds": _method(_in_units(SECOND), types.FLOAT),
+    "Hours": _method(_in_units(3600 * NS_PER_SECOND), types.FLOAT),
+    "Minutes": _method(_in_units(60 * NS_PER_SECOND), types.FLOAT),
+    "Seconds": _method(_in_units(NS_PER_SECOND), types.FLOAT),
     "Milliseconds": _method(lambda d: Int64(_toward_zero(d.ns, 1_000_000)), types.INT64),
     "Microseconds": _method(lambda d: Int64(_toward_zero(d.ns, 1_000)), types.INT64),
     "Nanoseconds": _method(lambda d: Int64(d.ns), types.INT64),

@@ -20,7 +20,7 @@ from mqlite.integrations.celery.database import transaction
 __all__ = ["transaction"]
 
 BACKEND_ALIASES["mqlite"] = f"{__name__}.backend:ResultBackend"
-signals.worker_init.connect(hooks.prepare_worker)
+signals.worker_init.connect(hooks.patch_celery_worker)
 hooks.hide_tokens_in_reports()
-hooks.prepare_new_apps()
-celery_plugin.watch_django()
+hooks.patch_celery_app_init()
+celery_plugin.watch_django_connections()

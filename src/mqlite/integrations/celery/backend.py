@@ -27,7 +27,7 @@ from mqlite.integrations.celery.database import (
 )
 from mqlite.types.limits import MAX_NAME_BYTES, MAX_WAIT_MS
 from mqlite.types.values import MAX_KEYS
-from mqlite.wire.celery import DIGEST_PREFIX
+from mqlite.wire.celery import HASHED_RESULT_KEY_PREFIX
 
 if TYPE_CHECKING:
     from mqlite.embedded import Outbox
@@ -56,7 +56,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         conf = self.app.conf
         self._address = settings.parse_url(url)
         transport_options = conf.result_backend_transport_options or {}
-        self.options = redis_options.for_backend(self._address, transport_options)
+        self.options = redis_options.supported_backend_options(self._address, transport_options)
         settings.check_backend_options(self._address, self.options)
         broker_url = str(conf.broker_write_url)
         self._shares_broker_database = (
@@ -65,7 +65,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         if self._shares_broker_database:
             # Inherit the options with which Celery's broker opens the database. With equal options,
             # `shared_database` gives the broker and the backend the same object.
-            inherited = settings.handle_options(self._address, conf.broker_transport_options)
+            inherited = settings.select_open_options(self._address, conf.broker_transport_options)
             self.options = inherited | self.options
         self.retry_policy: dict[str, Any] = self.retry_policy | self.options.get("retry_policy", {})
         self._chords = chords.ChordCounter(self)
@@ -75,7 +75,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def as_uri(self, include_password: bool = False) -> str:
         url = self.url if self.url.startswith("mqlite") else f"mqlite+{self.url}"
-        return str(url) if include_password else settings.masked(url)
+        return str(url) if include_password else settings.mask_url_secrets(url)
 
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
         return is_transient(exc)
@@ -86,7 +86,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
     def _database(self) -> SharedDatabase:
         return shared_database(self._address, self.options)
 
-    def retrying(self, call: Callable[[MQ | Outbox], T]) -> T:
+    def call_with_retries(self, call: Callable[[MQ | Outbox], T]) -> T:
         """Calls `call` with the *handle* (the result of `mqlite.open` or `mqlite.connect`), and
         retries transient errors according to the retry policy.
 
@@ -94,15 +94,17 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         transaction, and is not retried.
         """
         database = self._database
-        # `lock_holder` finds a Django transaction that holds the write lock of the results' SQLite
+        # `django_connection_holding_lock` finds a Django transaction that holds the write lock of the results' SQLite
         # file. We must join it, because a separate connection would wait for that lock.
-        # `app_connection` also finds a connection that was passed to this package's `transaction`.
+        # `app_transaction_connection` also finds a connection that was passed to this package's `transaction`.
         # That one belongs to the broker's database, so it is usable only if the results are there.
         connection = (
-            database.app_connection() if self._shares_broker_database else database.lock_holder()
+            database.app_transaction_connection()
+            if self._shares_broker_database
+            else database.django_connection_holding_lock()
         )
         if connection is not None:
-            return call(database.sender(connection))
+            return call(database.outbox_or_handle(connection))
         policy, retries = self.retry_policy, 0
         while True:
             try:
@@ -121,9 +123,9 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         text = f"{bytes_to_str(prefix)}{bytes_to_str(id)}{key}"
         if text.isprintable() and len(text.encode()) <= MAX_NAME_BYTES:
             return text
-        return DIGEST_PREFIX + sha256(text.encode(errors="backslashreplace")).hexdigest()
+        return HASHED_RESULT_KEY_PREFIX + sha256(text.encode(errors="backslashreplace")).hexdigest()
 
-    def ttl(self, setting: str = "result_expires") -> float | None:
+    def ttl_seconds(self, setting: str = "result_expires") -> float | None:
         """Returns the Celery expiry setting with this name in seconds, or None for no expiry.
 
         If the setting is not set, `result_expires` applies, which Celery keeps in `self.expires`.
@@ -136,7 +138,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         return self.mget([key])[0]
 
     def mget(self, keys: list[str]) -> list[bytes | None]:
-        stored_values = self.retrying(
+        stored_values = self.call_with_retries(
             lambda mq: {k: v for chunk in _chunks(keys) for k, v in mq.get_values(chunk).items()}
         )
         return [stored_values[key].data if key in stored_values else None for key in keys]
@@ -145,14 +147,18 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         self._set_with_state(key, value, states.SUCCESS)
 
     def _set_with_state(self, key: str, value: str | bytes, state: str) -> None:
-        ttl = self.ttl("result_failure_expires") if state == states.FAILURE else self.ttl()
+        ttl = (
+            self.ttl_seconds("result_failure_expires")
+            if state == states.FAILURE
+            else self.ttl_seconds()
+        )
         try:
             if state == states.SUCCESS:
-                self.retrying(lambda mq: mq.set_value(key, value, ttl=ttl))
+                self.call_with_retries(lambda mq: mq.set_value(key, value, ttl=ttl))
             else:
-                self.retrying(lambda mq: self._set_unless_successful(mq, key, value, ttl))
+                self.call_with_retries(lambda mq: self._set_unless_successful(mq, key, value, ttl))
         except MessageTooLarge as error:
-            raise chords.too_large(error) from None
+            raise chords.result_too_large_error(error) from None
 
     def _set_unless_successful(
         self, mq: MQ | Outbox, key: str, value: str | bytes, ttl: float | None
@@ -173,7 +179,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
                 return
 
     def delete(self, key: str) -> None:
-        self.retrying(lambda mq: mq.delete_values([key]))
+        self.call_with_retries(lambda mq: mq.delete_values([key]))
 
     def _store_result(
         self, task_id: str, result: Any, state: str, *args: Any, **kwargs: Any
@@ -263,7 +269,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
                     max(deadline - now, 0),
                     _READ_ALL_INTERVAL_S if needs_periodic_wakeup else MAX_WAIT_MS / 1000,
                 )
-                if wait and self._database.lock_holder() is not None:
+                if wait and self._database.django_connection_holding_lock() is not None:
                     raise InTransaction(
                         "no worker can store the result while this atomic block holds SQLite's"
                         " write lock; wait for it after the block"
@@ -306,13 +312,13 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
     # Chords
 
     def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
-        self._chords.begin(*header_result_args)
+        self._chords.save_header_if_nested(*header_result_args)
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         self._chords.set_size(group_id, chord_size)
 
     def add_to_chord(self, group_id: str, result: Any) -> None:
-        self._chords.add_member(group_id)
+        self._chords.add_part(group_id)
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         self._chords.finish_part(request, state, result)

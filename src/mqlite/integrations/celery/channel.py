@@ -27,7 +27,7 @@ from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments
 from mqlite.api.messages import Message
 from mqlite.errors import MessageTooLarge, MqliteError, NotFound, PermissionDenied
 from mqlite.integrations.celery import envelope, hooks
-from mqlite.integrations.celery.commands import CommandOrder
+from mqlite.integrations.celery.commands import CommandTracker
 from mqlite.integrations.celery.database import SharedDatabase, logger
 from mqlite.integrations.celery.doorbell import Doorbell
 from mqlite.integrations.celery.fetcher import Fetcher, PrefetchWindow
@@ -35,7 +35,7 @@ from mqlite.integrations.celery.leases import LeaseKeeper, Verdict
 from mqlite.integrations.celery.queues import QueueAdmin, QueueDeclaration
 from mqlite.integrations.celery.routing import EXCHANGE_TYPES, RoutingTable
 from mqlite.integrations.celery.settings import TransportOptions
-from mqlite.types.limits import MAX_BATCH
+from mqlite.types.limits import MAX_RECEIVE_BATCH
 from mqlite.types.messages import ReceiveMode
 from mqlite.wire.celery import ExchangeBinding
 
@@ -93,26 +93,26 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         """The process that created the channel. A forked child must not release the messages or
         delete the queues of that process."""
 
-    # `service` returns the one instance of a class that all channels of the database share.
+    # `get_or_create_service` returns the one instance of a class that all channels of the database share.
 
     @property
     def _admin(self) -> QueueAdmin:
-        return self._transport.database.service(QueueAdmin)
+        return self._transport.database.get_or_create_service(QueueAdmin)
 
     @property
     def _routing(self) -> RoutingTable:
-        return self._transport.database.service(RoutingTable)
+        return self._transport.database.get_or_create_service(RoutingTable)
 
     @property
     def _leases(self) -> LeaseKeeper:
-        return self._transport.database.service(LeaseKeeper)
+        return self._transport.database.get_or_create_service(LeaseKeeper)
 
     @property
-    def _commands(self) -> CommandOrder:
-        return self._transport.database.service(CommandOrder)
+    def _commands(self) -> CommandTracker:
+        return self._transport.database.get_or_create_service(CommandTracker)
 
     @property
-    def takes_commands(self) -> bool:
+    def consumes_control_commands(self) -> bool:
         return self._command_queue is not None
 
     # Exchanges and queues
@@ -153,13 +153,13 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             # Commands arrive on ".pidbox" queues. Give each process its own, so that workers with
             # the same node name all get every command, and none gets commands from before its
             # start.
-            name, exclusive = f"{queue}.{self._transport.database.process_id}", True
-        declaration = QueueDeclaration.of(
+            name, exclusive = f"{queue}.{self._transport.database.random_process_tag}", True
+        declaration = QueueDeclaration.from_amqp_arguments(
             name, lease_ms, arguments or {}, exclusive=exclusive, auto_delete=auto_delete
         )
         declaration.bindings = self._declaration_of(queue).bindings
         self._transport.declarations[queue] = declaration
-        if declaration.expiring:  # it is exclusive, or has `x-expires`
+        if declaration.expires_when_unused:  # it is exclusive, or has `x-expires`
             self._mark(declaration)
         backlog = 0
         # In an application's transaction, do not create the queue now. If it is missing, `_send`
@@ -168,7 +168,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             self._declared_in_transaction = True
         else:
             with suppress(PermissionDenied):  # the access token might be for sending only
-                backlog = self._admin.ensure(declaration)
+                backlog = self._admin.create_if_missing(declaration)
         return queue_declare_ok_t(queue, backlog, 0)
 
     def _mark(self, queue: QueueDeclaration) -> None:
@@ -179,12 +179,14 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         instead.
         """
         with suppress(PermissionDenied):
-            self._admin.mark(queue)
+            self._admin.write_heartbeat(queue)
 
     def _declaration_of(self, queue: str) -> QueueDeclaration:
         """Returns this connection's declaration of a queue, or a default one."""
         found = self._transport.declarations.get(queue)
-        return found or QueueDeclaration.of(queue, self._transport.options.lease_ms, {})
+        return found or QueueDeclaration.from_amqp_arguments(
+            queue, self._transport.options.lease_ms, {}
+        )
 
     def _backlog(self, queue: str) -> int:
         try:
@@ -255,7 +257,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             self._declared_in_transaction = False
             self._transport.client.declared_entities.clear()
         low_first = self._transport.options.low_priority_first
-        arguments = envelope.send_arguments(message, low_priority_first=low_first)
+        arguments = envelope.to_send_arguments(message, low_priority_first=low_first)
         task = arguments["subject"]
         queues = (
             self._routing.queues_for(exchange, routing_key or "") if exchange else {routing_key}
@@ -275,7 +277,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
     def _send(self, queue: str, arguments: dict[str, Any], *, routed: bool) -> None:
         """Sends a message to one queue. `routed` is true if an exchange selected the queue, and
         false if the publisher named it."""
-        sender = self._transport.database.sender()
+        sender = self._transport.database.outbox_or_handle()
         try:
             sender.send(queue, **arguments)
         except NotFound:
@@ -283,7 +285,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             # declared the queue as permanent. But never recreate a temporary queue that an
             # exchange selected. If the queue is not created, the message is dropped.
             declaration = self._transport.declarations.get(queue)
-            worth_creating = arguments["subject"] or (declaration and not declaration.temporary)
+            worth_creating = arguments["subject"] or (declaration and not declaration.is_temporary)
             if worth_creating and not (routed and queue in self._routing.temporary_queues()):
                 self._admin.create(self._declaration_of(queue))
                 sender.send(queue, **arguments)
@@ -294,7 +296,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         self, prefetch_size: int = 0, prefetch_count: int = 0, *_: Any, **__: Any
     ) -> None:
         self._window.limit = prefetch_count or 0
-        self._window.changed.set()
+        self._window.capacity_changed.set()
         self._transport.doorbell.ring()
 
     def basic_consume(
@@ -306,14 +308,14 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         **_: Any,
     ) -> str:
         declaration = self._declaration_of(queue)
-        if declaration.temporary:
-            self._admin.keep(declaration)  # refreshes the queue's mark from now on
+        if declaration.is_temporary:
+            self._admin.start_heartbeat(declaration)  # refreshes the queue's mark from now on
         elif self._transport.options.lease_ms:
-            self._admin.set_lease(declaration)
+            self._admin.set_lease_duration(declaration)
         if queue.endswith(".pidbox") and ".reply." not in queue:
             self._command_queue = declaration.name
             # Register the command queue; none of its commands has been handled yet.
-            self._commands.handled(declaration.name, 0)
+            self._commands.record_handled(declaration.name, 0)
         self._consumers[consumer_tag] = _Consumer(declaration, callback, bool(no_ack))
         self._consumers_changed()
         return consumer_tag
@@ -324,13 +326,13 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             return
         self._consumers_changed()
         queue = consumer.queue
-        undelivered = self._window.take_back(len(self._window.undelivered))
+        undelivered = self._window.remove_undelivered(len(self._window.undelivered))
         self._leases.settle_now("release", undelivered)
         if queue.name == self._command_queue:
             self._command_queue = None
-            self._commands.forget(queue.name)
-        if queue.temporary:
-            self._admin.stop_keeping(queue)
+            self._commands.forget_queue(queue.name)
+        if queue.is_temporary:
+            self._admin.stop_heartbeat(queue)
         if queue.exclusive:
             with suppress(MqliteError):  # on failure, it is deleted when its mark expires
                 self._admin.delete(queue.name)
@@ -362,10 +364,10 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
 
     def _on_fetched(self, messages: list[Message]) -> None:
         """Takes newly received messages. Runs in the fetcher's thread."""
-        self._leases.hold(messages)
+        self._leases.keep_renewing(messages)
         # Before delivering tasks, let earlier commands such as a revoke take effect. That costs a
-        # read, so skip it while the worker is busy, which is when `_window.ahead` is not 0.
-        if messages[0].subject and not self._window.ahead:
+        # read, so skip it while the worker is busy, which is when `_window.claim_ahead_count` is not 0.
+        if messages[0].subject and not self._window.claim_ahead_count:
             self._commands.wait_for_commands()
         if messages[0].queue in self._consumers_by_queue:
             self._window.undelivered.extend(messages)
@@ -397,13 +399,13 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         window.unsettled[tag] = message
         if consumer.no_ack:
             self._settle("complete", [tag], now=False)
-        # If the prefetch limit is above `MAX_BATCH` or absent (0), the fetcher may have paused
+        # If the prefetch limit is above `MAX_RECEIVE_BATCH` or absent (0), the fetcher may have paused
         # because too many messages were undelivered. This delivery has made room for another.
-        elif not 0 < window.limit <= MAX_BATCH:
-            window.notify()
+        elif not 0 < window.limit <= MAX_RECEIVE_BATCH:
+            window.wake_fetcher_if_needed()
         consumer.callback(envelope.to_kombu(message, self, tag))
         if message.queue == self._command_queue:
-            self._commands.handled(message.queue, message.seq_number)
+            self._commands.record_handled(message.queue, message.seq_number)
         return True
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
@@ -414,7 +416,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             ):
                 tag = next(_id_counter)
                 if not no_ack:
-                    self._leases.hold([message])
+                    self._leases.keep_renewing([message])
                     self._window.unsettled[tag] = message
                 return envelope.to_kombu(message, self, tag)
         return None
@@ -447,8 +449,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
     def _settle(self, verdict: Verdict, tags: list[int], *, now: bool) -> None:
         window = self._window
         messages = [message for tag in tags if (message := window.unsettled.pop(tag, None))]
-        window.settled += len(messages)
-        window.notify()
+        window.settled_count += len(messages)
+        window.wake_fetcher_if_needed()
         if window.undelivered:
             self._transport.doorbell.ring()
         (self._leases.settle_now if now else self._leases.settle_soon)(verdict, messages)
@@ -464,8 +466,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             self.basic_cancel(consumer_tag)
         # Running tasks continue while Celery reconnects, and later acknowledge their messages on
         # this closed channel. So keep their leases.
-        running = hooks.running_tasks(self)
+        running = hooks.running_checks_by_delivery_tag(self)
         unsettled = self._window.unsettled.copy()
         for tag in running.keys() & unsettled.keys():
-            self._leases.hold_while(unsettled[tag], running[tag])
+            self._leases.keep_renewing_while(unsettled[tag], running[tag])
         self._settle("release", [tag for tag in unsettled if tag not in running], now=True)

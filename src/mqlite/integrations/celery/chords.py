@@ -37,15 +37,15 @@ class ChordBackend(Protocol):
 
     options: dict[str, Any]
 
-    def retrying(self, call: Callable[[MQ | Outbox], T]) -> T: ...
+    def call_with_retries(self, call: Callable[[MQ | Outbox], T]) -> T: ...
 
-    def ttl(self, setting: str) -> float | None: ...
+    def ttl_seconds(self, setting: str) -> float | None: ...
 
     def __getattr__(self, name: str) -> Any:
         """The members of Celery's base class, which has no type annotations."""
 
 
-def too_large(error: MessageTooLarge) -> Exception:
+def result_too_large_error(error: MessageTooLarge) -> Exception:
     """Converts the error to an EncodeError, for which Celery marks the task as failed."""
     failure: Exception = EncodeError(f"the result is too large for the mqlite backend: {error}")
     return failure
@@ -63,9 +63,9 @@ class ChordCounter:
 
     @property
     def _ttl(self) -> float | None:
-        return self._backend.ttl("result_chord_expires")
+        return self._backend.ttl_seconds("result_chord_expires")
 
-    def begin(self, group_id: str, results: Any, *rest: Any) -> None:
+    def save_header_if_nested(self, group_id: str, results: Any, *rest: Any) -> None:
         """Saves the header if it has nested groups, because the callback's argument must have the
         same structure."""
         # `_regen` is Celery's lazy list, which must not be consumed here.
@@ -74,16 +74,20 @@ class ChordCounter:
             header = self._backend.app.GroupResult(group_id, results, *rest)
             key = self._backend.get_key_for_group(group_id)
             data = self._backend.encode({"result": header.as_tuple()})
-            self._backend.retrying(lambda mq: mq.set_value(key, data, ttl=self._ttl))
+            self._backend.call_with_retries(lambda mq: mq.set_value(key, data, ttl=self._ttl))
 
     def set_size(self, group_id: str, size: int) -> None:
         chord_key = self._keys(group_id)[0]
-        self._backend.retrying(lambda mq: mq.set_value(chord_key, str(size), ttl=self._ttl))
+        self._backend.call_with_retries(
+            lambda mq: mq.set_value(chord_key, str(size), ttl=self._ttl)
+        )
 
-    def add_member(self, group_id: str) -> None:
+    def add_part(self, group_id: str) -> None:
         """Counts a part that was added to the running chord."""
         added_key, item_id = self._keys(group_id)[1], str(uuid4())
-        self._backend.retrying(lambda mq: mq.append_item(added_key, b"", id=item_id, ttl=self._ttl))
+        self._backend.call_with_retries(
+            lambda mq: mq.append_item(added_key, b"", id=item_id, ttl=self._ttl)
+        )
 
     def finish_part(self, request: Any, state: str, result: Any) -> None:
         """Records a part's result, and sends the callback if this part is the last."""
@@ -92,7 +96,7 @@ class ChordCounter:
         backend = self._backend
         chord_key, added_key = keys = self._keys(request.group)
         position = self._append(chord_key, request, state, result)
-        values = backend.retrying(lambda mq: mq.get_values(keys))
+        values = backend.call_with_retries(lambda mq: mq.get_values(keys))
         if chord_key not in values or not values[chord_key].data:
             return  # the header is still being sent, or the chord has finished
         # This part is the last if its position equals the header's size plus the number of parts
@@ -101,7 +105,7 @@ class ChordCounter:
             values[added_key].item_count if added_key in values else 0
         ):
             self._send_callback(request.group, maybe_signature(request.chord, app=backend.app))
-            backend.retrying(lambda mq: mq.delete_values(keys))
+            backend.call_with_retries(lambda mq: mq.delete_values(keys))
 
     def _append(self, key: str, request: Any, state: str, result: Any) -> int:
         """Appends `[index, task id, state, result]` to the chord's list, and returns its position,
@@ -111,13 +115,15 @@ class ChordCounter:
         # The item's id includes the part's index, because a header may contain a task id twice.
         item_id = backend.get_key_for_task(request.id, f".{index}")
         try:
-            return backend.retrying(lambda mq: mq.append_item(key, data, id=item_id, ttl=self._ttl))
+            return backend.call_with_retries(
+                lambda mq: mq.append_item(key, data, id=item_id, ttl=self._ttl)
+            )
         except MessageTooLarge as error:
             if state not in states.EXCEPTION_STATES:
-                raise too_large(error) from None
+                raise result_too_large_error(error) from None
             # The part has failed and its exception is too large, so record this short error
             # instead.
-            return self._append(key, request, state, too_large(error))
+            return self._append(key, request, state, result_too_large_error(error))
 
     def _send_callback(self, group_id: str, callback: Any) -> None:
         """Sends the callback with the parts' results, or fails the chord. `stage` tells the error
@@ -136,13 +142,14 @@ class ChordCounter:
     def _results(self, group_id: str) -> Any:
         """Returns the results of all parts. Raises ChordError if a part has failed."""
         backend = self._backend
-        # `begin` has saved the header only if it has nested groups.
+        # `save_header_if_nested` has saved the header only if it has nested groups.
         if (header := backend.restore_group(group_id, cache=False)) is not None:
             with allow_join_result():
                 return header.get(timeout=backend.app.conf.result_chord_join_timeout)
         chord_key = self._keys(group_id)[0]
         parts = [
-            backend.decode(item) for item in backend.retrying(lambda mq: mq.list_items(chord_key))
+            backend.decode(item)
+            for item in backend.call_with_retries(lambda mq: mq.list_items(chord_key))
         ]
         if backend.options.get("result_chord_ordered", True):
             # Each part is `[index, task id, state, result]`. Parts without an index go last.

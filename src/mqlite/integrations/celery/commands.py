@@ -12,7 +12,7 @@ from mqlite.integrations.celery.database import SharedDatabase
 _MAX_WAIT_S: Final = 1.0
 
 
-class CommandOrder:
+class CommandTracker:
     """Tracks which commands were handled. Commands and tasks come from different queues, so a task
     could otherwise overtake its own `revoke`."""
 
@@ -23,13 +23,13 @@ class CommandOrder:
         consumes."""
         self._changed = threading.Condition()
 
-    def handled(self, queue: str, seq_number: int) -> None:
+    def record_handled(self, queue: str, seq_number: int) -> None:
         """Records that a queue's commands up to this sequence number have been handled."""
         with self._changed:
             self._handled[queue] = seq_number
             self._changed.notify_all()
 
-    def forget(self, queue: str) -> None:
+    def forget_queue(self, queue: str) -> None:
         with self._changed:
             self._handled.pop(queue, None)
             self._changed.notify_all()

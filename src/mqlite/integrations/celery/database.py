@@ -19,11 +19,11 @@ import mqlite
 from mqlite.errors import Closed, InvalidArgument, OutcomeUnknown, Unavailable
 from mqlite.integrations import celery_plugin
 from mqlite.integrations.celery import django_site
-from mqlite.integrations.celery.directories import anchor_paths
-from mqlite.integrations.celery.settings import DatabaseAddress, handle_options
+from mqlite.integrations.celery.directories import patch_celery_path_resolution
+from mqlite.integrations.celery.settings import DatabaseAddress, select_open_options
 from mqlite.runtime import forks
 from mqlite.runtime.locks import new_lock
-from mqlite.types.limits import MAX_MESSAGE_BYTES
+from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
 
 if TYPE_CHECKING:
     from mqlite.embedded import Outbox
@@ -69,7 +69,7 @@ class SharedDatabase:
 
     def __init__(self, address: DatabaseAddress, options: Mapping[str, Any]) -> None:
         self.address = address
-        self.process_id = secrets.token_hex(4)
+        self.random_process_tag = secrets.token_hex(4)
         """A random id, not the operating system's, that makes the name of this process's
         remote-control queue unique."""
         self._options = options
@@ -78,8 +78,8 @@ class SharedDatabase:
         self._services: dict[Callable[..., Any], Any] = {}
         """The helper objects that `service` has created, by class."""
         if address.kind == "sqlite":
-            celery_plugin.watch_django()
-            django_site.adopt(address.location)
+            celery_plugin.watch_django_connections()
+            django_site.register_celery_file(address.location)
 
     @property
     def mq(self) -> MQ:
@@ -93,24 +93,26 @@ class SharedDatabase:
             return mqlite.connect(self.address.location, token=self.address.token, **self._options)
         return mqlite.open(self.address.location, **self._options)
 
-    def lock_holder(self) -> Any:
+    def django_connection_holding_lock(self) -> Any:
         """Returns this thread's Django connection if the database is a SQLite file and the
         connection's transaction holds its write lock; otherwise None."""
         on_file = self.address.kind == "sqlite"
-        return django_site.lock_holder(self.address.location) if on_file else None
+        return (
+            django_site.find_connection_with_write_lock(self.address.location) if on_file else None
+        )
 
-    def app_connection(self) -> Any:
+    def app_transaction_connection(self) -> Any:
         """The application's connection whose transaction a send joins, or None."""
         connection = _transaction_connection.get()
-        return self.lock_holder() if connection is None else connection
+        return self.django_connection_holding_lock() if connection is None else connection
 
     def in_app_transaction(self) -> bool:
-        return self.app_connection() is not None
+        return self.app_transaction_connection() is not None
 
-    def sender(self, connection: Any = None) -> MQ | Outbox:
+    def outbox_or_handle(self, connection: Any = None) -> MQ | Outbox:
         """Returns what to send with: an `Outbox` in the application's transaction if there is one,
-        otherwise the handle. `connection` defaults to `app_connection()`."""
-        connection = self.app_connection() if connection is None else connection
+        otherwise the handle. `connection` defaults to `app_transaction_connection()`."""
+        connection = self.app_transaction_connection() if connection is None else connection
         if connection is None:
             return self.mq
         if self.address.kind == "http":
@@ -119,11 +121,11 @@ class SharedDatabase:
             return cast("Outbox", self._mq.join(connection))
         # The handle is not open yet, and opening a SQLite file now would wait for the write lock of
         # the application's own transaction. `mqlite.outbox` needs no handle.
-        limit = self._options.get("max_message_bytes", MAX_MESSAGE_BYTES)
+        limit = self._options.get("max_message_bytes", DEFAULT_MAX_MESSAGE_BYTES)
         outbox = mqlite.outbox(connection, schema=self.address.schema, max_message_bytes=limit)
         return cast("Outbox", outbox)
 
-    def service(self, kind: Callable[[SharedDatabase], S]) -> S:
+    def get_or_create_service(self, kind: Callable[[SharedDatabase], S]) -> S:
         """Returns this database's single instance of a helper class. The instance is closed before
         the handle."""
         instance: S = self._services.get(kind) or self._services.setdefault(kind, kind(self))
@@ -139,8 +141,8 @@ class SharedDatabase:
 def shared_database(
     address: DatabaseAddress, transport_options: Mapping[str, Any]
 ) -> SharedDatabase:
-    forks.current_pid()  # clears `_databases` if this process is a new fork
-    options = handle_options(address, transport_options)
+    forks.reset_if_forked_and_get_pid()  # clears `_databases` if this process is a new fork
+    options = select_open_options(address, transport_options)
     # Connections share a database object only if their handle options are equal too.
     key = (address, *sorted(options.items()))
     return _databases.get(key) or _databases.setdefault(key, SharedDatabase(address, options))
@@ -148,7 +150,7 @@ def shared_database(
 
 @atexit.register
 def close_databases() -> None:
-    forks.current_pid()  # clears `_databases` in a new fork, which must not close its parent's
+    forks.reset_if_forked_and_get_pid()  # clears `_databases` in a new fork, which must not close its parent's
     while _databases:
         _databases.popitem()[1].close()
 
@@ -156,6 +158,6 @@ def close_databases() -> None:
 # A forked child must not renew, settle or delete what its parent holds.
 forks.on_fork(_databases.clear)
 # Close the databases before gevent patches the standard library.
-forks.before_patch(close_databases)
+forks.before_gevent_patch(close_databases)
 # Make Celery resolve a relative SQLite path against the directory in which its app was created.
-anchor_paths()
+patch_celery_path_resolution()

@@ -1,7 +1,7 @@
 """Resolves a relative SQLite path against the directory in which the Celery app was created.
 
 Celery parses its URLs again for each new connection and thread, and by then the current directory
-may have changed. Celery does not tell a transport which app it serves, so `anchor_paths` patches
+may have changed. Celery does not tell a transport which app it serves, so `patch_celery_path_resolution` patches
 the class `Celery` instead.
 """
 
@@ -15,10 +15,10 @@ from celery._state import _get_active_apps
 
 from mqlite.integrations import celery_plugin
 from mqlite.integrations.celery.settings import absolute_url
-from mqlite.stores.urls import current_directory, relative_to
+from mqlite.stores.urls import current_directory, using_base_directory
 
 
-def directory_of(app: Any) -> str:
+def app_directory(app: Any) -> str:
     """Returns the directory in which the app was created. If the app is older than the patch,
     returns the directory in which Celery was imported."""
     return str(vars(app).get("_mqlite_directory", celery_plugin.start_directory))
@@ -34,7 +34,7 @@ def default_directory() -> str:
     return celery_plugin.start_directory if has_unpatched_app else current_directory()
 
 
-def anchor_paths() -> None:
+def patch_celery_path_resolution() -> None:
     """Patches `Celery` to record each app's directory, and to resolve the app's URLs against it."""
     init, connection, backend = Celery.__init__, Celery._connection, Celery._get_backend
 
@@ -46,12 +46,12 @@ def anchor_paths() -> None:
     @wraps(connection)
     def anchored_connection(app: Any, url: Any, *arguments: Any, **options: Any) -> Any:
         if isinstance(url, str):
-            url = absolute_url(url, directory_of(app))
+            url = absolute_url(url, app_directory(app))
         return connection(app, url, *arguments, **options)
 
     @wraps(backend)
     def anchored_backend(app: Any) -> Any:
-        with relative_to(directory_of(app)):
+        with using_base_directory(app_directory(app)):
             return backend(app)
 
     Celery.__init__, Celery._connection = init_with_directory, anchored_connection

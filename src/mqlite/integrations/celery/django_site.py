@@ -6,7 +6,7 @@ this module *prepares* the site's connections: it makes their transactions take 
 early, as mqlite's Django app does.
 
 An `atomic` block that holds the write lock would deadlock if it sent a task on another connection.
-So `lock_holder` finds the block's connection, and the task is sent in its transaction.
+So `find_connection_with_write_lock` finds the block's connection, and the task is sent in its transaction.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from celery.exceptions import ImproperlyConfigured
 
 from mqlite.errors import InvalidArgument
 from mqlite.integrations.celery import settings
-from mqlite.integrations.celery.directories import directory_of
-from mqlite.stores.urls import relative_to
+from mqlite.integrations.celery.directories import app_directory
+from mqlite.stores.urls import using_base_directory
 
 _FILE_ATTRIBUTE: Final = "_mqlite_celery_file"
 """The attribute of a prepared connection that holds its resolved path."""
@@ -34,7 +34,7 @@ _celery_files: Final[set[str]] = set()
 """The resolved paths of the files that Celery has used in this process."""
 
 
-def adopt(path: str) -> None:
+def register_celery_file(path: str) -> None:
     """Registers a file that Celery uses, and prepares this thread's open Django connections to it.
     Later connections are prepared when they connect."""
     _celery_files.add(os.path.realpath(path))
@@ -45,14 +45,14 @@ def adopt(path: str) -> None:
 
 def prepare_if_shared(connection: Any) -> None:
     """Prepares a Django connection if Celery uses the same SQLite file."""
-    from mqlite.stores.sqlite.caller_connections import main_file
-    from mqlite.stores.transactions.orm import unproxied
+    from mqlite.stores.sqlite.caller_connections import main_database_path
+    from mqlite.stores.transactions.orm import strip_tracing_proxies
 
     if connection.is_in_memory_db():
         return
-    raw_connection = unproxied(connection.connection)
+    raw_connection = strip_tracing_proxies(connection.connection)
     try:
-        file = os.path.realpath(main_file(raw_connection))
+        file = os.path.realpath(main_database_path(raw_connection))
     except InvalidArgument:  # a temporary database has no path
         return
     if file in _celery_files or any(
@@ -71,7 +71,7 @@ def _files_of(app: Any, raw_connection: sqlite3.Connection) -> set[str]:
     if app.configured or _has_mqlite_tables(raw_connection):
         for url in (app.conf.broker_read_url, app.conf.broker_write_url, app.conf.result_backend):
             if isinstance(url, str) and url.startswith("mqlite+sqlite:"):
-                with suppress(ImproperlyConfigured), relative_to(directory_of(app)):
+                with suppress(ImproperlyConfigured), using_base_directory(app_directory(app)):
                     files.add(os.path.realpath(settings.parse_url(url).location))
     return files
 
@@ -84,30 +84,32 @@ def _has_mqlite_tables(raw_connection: sqlite3.Connection) -> bool:
 
 
 def _prepare(connection: Any, file: str) -> None:
-    from mqlite.stores.sqlite.caller_connections import remember_engine
+    from mqlite.stores.sqlite.caller_connections import mark_engine_configured
     from mqlite.stores.sqlite.transactions import connection_setup, django_setup
 
     connections = sys.modules["django.db"].connections
     # Record Django as a source of prepared connections, even while none of them is open.
-    remember_engine(connections)
+    mark_engine_configured(connections)
     setattr(connection, _FILE_ATTRIBUTE, file)
-    # The locking needs an `Aliases`: the file, whether mqlite's queues use this connection's
+    # The locking needs an `AliasContext`: the file, whether mqlite's queues use this connection's
     # alias in DATABASES (False), and a function that lists the thread's connections.
-    aliases = django_setup.Aliases(
+    aliases = django_setup.AliasContext(
         Path(file), False, partial(connections.all, initialized_only=True)
     )
-    # `current_or` keeps any lock mode and `Aliases` that mqlite's Django app has already set.
-    connection_setup.configure_for_app(connection, *django_setup.current_or(connection, aliases))
+    # `current_lock_settings` keeps any lock mode and `AliasContext` that mqlite's Django app has already set.
+    connection_setup.configure_app_locking(
+        connection, *django_setup.current_lock_settings(connection, aliases)
+    )
 
 
-def lock_holder(path: str) -> Any:
+def find_connection_with_write_lock(path: str) -> Any:
     """Returns this thread's connection whose transaction holds the file's write lock, or None."""
     for connection in _open_connections():
         file = getattr(connection, _FILE_ATTRIBUTE, None)
         if file and connection.connection.in_transaction and file == os.path.realpath(path):
             from mqlite.stores.sqlite.transactions import django_setup
 
-            if django_setup.holds_lock(connection):
+            if django_setup.holds_write_lock(connection):
                 return connection
     return None
 

@@ -33,7 +33,7 @@ class Doorbell:
     def wait(self, timeout: float | None) -> None:
         self._rung.wait(timeout)
 
-    def readable(self) -> socket.socket:
+    def wakeup_socket(self) -> socket.socket:
         """Returns a socket for an event loop, which becomes readable after `ring`."""
         if self._sockets is None:
             sockets = socket.socketpair()

@@ -1,7 +1,7 @@
 """Converts between kombu's messages and mqlite's.
 
 kombu's content encoding, headers and properties are stored as a JSON array in one message property,
-whose name is `ENVELOPE`.
+whose name is `ENVELOPE_PROPERTY`.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from kombu.utils import json
 
 from mqlite.types.limits import MAX_PRIORITY
 from mqlite.types.messages import MessageData
-from mqlite.wire.celery import ENVELOPE
+from mqlite.wire.celery import ENVELOPE_PROPERTY
 
 
-def send_arguments(message: dict[str, Any], *, low_priority_first: bool) -> dict[str, Any]:
+def to_send_arguments(message: dict[str, Any], *, low_priority_first: bool) -> dict[str, Any]:
     """Returns the arguments of `mq.send` for a message from the channel's `prepare_message`."""
     headers, properties = message["headers"], message["properties"]
     priority = max(-MAX_PRIORITY, min(int(properties["priority"]), MAX_PRIORITY))
@@ -30,7 +30,9 @@ def send_arguments(message: dict[str, Any], *, low_priority_first: bool) -> dict
         # would drop it.
         "correlation_id": str(properties.get("correlation_id") or ""),
         "priority": -priority if low_priority_first else priority,
-        "properties": {ENVELOPE: json.dumps([message["content-encoding"], headers, properties])},
+        "properties": {
+            ENVELOPE_PROPERTY: json.dumps([message["content-encoding"], headers, properties])
+        },
     }
     if "task" in headers:
         # Tasks get no TTL, because the worker must receive an expired task to mark it as revoked.
@@ -54,7 +56,7 @@ def to_kombu(stored: MessageData, channel: Any, delivery_tag: int) -> Any:
     """Converts a stored message for kombu. If kombu did not send it, its properties become the
     headers."""
     try:
-        encoding, headers, properties = json.loads(stored.properties[ENVELOPE])
+        encoding, headers, properties = json.loads(stored.properties[ENVELOPE_PROPERTY])
         delivery_info = properties["delivery_info"]
         delivery_info["redelivered"] = stored.delivery_count > 1
     except (KeyError, TypeError, ValueError):

@@ -19,8 +19,8 @@ from mqlite.errors import Closed, NotFound
 from mqlite.integrations.celery.database import SharedDatabase, is_transient, logger
 from mqlite.integrations.celery.leases import LeaseKeeper
 from mqlite.integrations.celery.queues import QueueAdmin, QueueDeclaration
-from mqlite.runtime.threads import daemon
-from mqlite.types.limits import MAX_BATCH, MAX_WAIT_MS
+from mqlite.runtime.threads import new_daemon_thread
+from mqlite.types.limits import MAX_RECEIVE_BATCH, MAX_WAIT_MS
 
 _LONG_POLL_S: Final = MAX_WAIT_MS / 1000
 _BATCH_WINDOW_S: Final = 0.002
@@ -30,7 +30,7 @@ _SAMPLE_S: Final = 0.05
 _MIN_BUSY_RATE: Final = 10
 """A channel claims ahead only if it settles at least this many messages per sample period."""
 _MAX_AHEAD: Final = 128
-"""The upper limit of `PrefetchWindow.ahead`."""
+"""The upper limit of `PrefetchWindow.claim_ahead_count`."""
 _RETRY_S: Final = (0.1, 2.0)
 """The first and the longest pause between retries."""
 _JOIN_TIMEOUT_S: Final = 2.0
@@ -38,58 +38,68 @@ _JOIN_TIMEOUT_S: Final = 2.0
 
 class PrefetchWindow:
     """The messages that a channel holds. At most `limit` may be delivered but unsettled; 0 means no
-    limit. `settled` counts all messages that the channel has settled.
+    limit. `settled_count` counts all messages that the channel has settled.
 
     Claiming many messages costs little more than claiming one. So while tasks are short, the
-    channel *claims ahead*: it claims `ahead` messages beyond the limit, as many as it expects to
+    channel *claims ahead*: it claims `claim_ahead_count` messages beyond the limit, as many as it expects to
     need in the next sample period.
     """
 
     def __init__(self) -> None:
-        self.limit = self.ahead = self.settled = 0
+        self.limit = self.claim_ahead_count = self.settled_count = 0
         self.undelivered: deque[Message] = deque()
         """The claimed messages that Celery has not been given yet, oldest first."""
         self.unsettled: dict[int, Message] = {}
         """The delivered messages, by delivery tag."""
-        self.changed = threading.Event()
+        self.capacity_changed = threading.Event()
         """Wakes the fetcher while it waits for capacity."""
-        self.exhausted = False
+        self.wake_on_next_settlement = False
         """Whether the next settlement must wake the fetcher, because there is no capacity."""
         self._sample_start = (monotonic(), 0)
-        """The time and the total `settled` count at the start of the sample period."""
+        """The time and the total `settled_count` count at the start of the sample period."""
 
     @property
     def can_deliver(self) -> bool:
         return bool(self.undelivered) and not 0 < self.limit <= len(self.unsettled)
 
     @property
-    def free(self) -> int:
+    def free_capacity(self) -> int:
         """The capacity; negative if the channel holds too many messages."""
-        below_limit = min(self.limit - len(self.unsettled), MAX_BATCH) if self.limit else MAX_BATCH
-        return max(below_limit, 0) + self.ahead - len(self.undelivered)
+        below_limit = (
+            min(self.limit - len(self.unsettled), MAX_RECEIVE_BATCH)
+            if self.limit
+            else MAX_RECEIVE_BATCH
+        )
+        return max(below_limit, 0) + self.claim_ahead_count - len(self.undelivered)
 
     @property
-    def batch(self) -> int:
+    def preferred_claim_size(self) -> int:
         """The preferred minimum size of a claim. With less free capacity, the fetcher waits briefly
         for more."""
-        return (min(self.limit or MAX_BATCH, MAX_BATCH) + self.ahead) // 2
+        return (
+            min(self.limit or MAX_RECEIVE_BATCH, MAX_RECEIVE_BATCH) + self.claim_ahead_count
+        ) // 2
 
-    def notify(self) -> None:
+    def wake_fetcher_if_needed(self) -> None:
         """Wakes the fetcher if enough capacity has become free."""
-        if not self.changed.is_set() and (self.exhausted or self.free >= self.batch):
-            self.changed.set()
+        if not self.capacity_changed.is_set() and (
+            self.wake_on_next_settlement or self.free_capacity >= self.preferred_claim_size
+        ):
+            self.capacity_changed.set()
 
-    def measure(self) -> None:
-        """Sets `ahead` from the settlement rate, once per sample period."""
+    def update_claim_ahead(self) -> None:
+        """Sets `claim_ahead_count` from the settlement rate, once per sample period."""
         now, (began, settled_before) = monotonic(), self._sample_start
         if now - began >= _SAMPLE_S:
-            settled_per_period = int((self.settled - settled_before) * _SAMPLE_S / (now - began))
+            settled_per_period = int(
+                (self.settled_count - settled_before) * _SAMPLE_S / (now - began)
+            )
             # Claim ahead only if `limit` is set, and one period's settlements exceed it.
             busy = 0 < self.limit < settled_per_period and settled_per_period >= _MIN_BUSY_RATE
-            self.ahead = min(settled_per_period, _MAX_AHEAD) if busy else 0
-            self._sample_start = (now, self.settled)
+            self.claim_ahead_count = min(settled_per_period, _MAX_AHEAD) if busy else 0
+            self._sample_start = (now, self.settled_count)
 
-    def take_back(self, count: int) -> list[Message]:
+    def remove_undelivered(self, count: int) -> list[Message]:
         """Removes and returns up to `count` undelivered messages, newest first."""
         removed = []
         with suppress(IndexError):
@@ -118,8 +128,8 @@ class Fetcher:
     ) -> None:
         # A separate handle on the database, whose `close` ends only this fetcher's long poll.
         self._mq = database.mq.blocking()
-        self._admin = database.service(QueueAdmin)
-        self._leases = database.service(LeaseKeeper)
+        self._admin = database.get_or_create_service(QueueAdmin)
+        self._leases = database.get_or_create_service(LeaseKeeper)
         self._queues = {queue.name: queue for queue in queues}
         self._window = window
         self._on_claimed = deliver
@@ -128,12 +138,12 @@ class Fetcher:
         self._ready_queues: deque[str] = deque()
         """The queues that had messages at the last check, and have not had their turn since."""
         self._stopped = threading.Event()
-        self._thread = daemon(self._run, "mqlite celery fetcher")
+        self._thread = new_daemon_thread(self._run, "mqlite celery fetcher")
         self._thread.start()
 
     def stop(self) -> None:
         self._stopped.set()
-        self._window.changed.set()
+        self._window.capacity_changed.set()
         self._mq.close()  # ends the long poll
         if self._thread is not threading.current_thread():
             self._thread.join(_JOIN_TIMEOUT_S)
@@ -145,7 +155,7 @@ class Fetcher:
         while count := self._wait_for_capacity():
             try:
                 for queue in self._queues.values() if queue_missing else ():
-                    self._admin.restore(queue)
+                    self._admin.recreate_with_bindings(queue)
                 queue_missing = False
                 if messages := self._receive(count):
                     self._on_claimed(messages)
@@ -168,36 +178,36 @@ class Fetcher:
     def _wait_for_capacity(self) -> int:
         """Waits for free capacity, and returns how many messages to claim; 0 after `stop`.
 
-        With room for a whole `window.batch`, it returns at once. With less room, it waits once for
+        With room for a whole `window.preferred_claim_size`, it returns at once. With less room, it waits once for
         more, and then returns what there is. While the channel claims ahead, a wait lasts at most
         one sample period, so that the settlement rate is measured again.
         """
         window, waited_for_batch = self._window, False
         while True:
-            window.changed.clear()
-            window.measure()
-            # Set `exhausted` before reading `free`. A settlement that happens just after the read
-            # then sets `changed`, so the wait below does not miss it.
-            window.exhausted = True
-            free = window.free
-            window.exhausted = free <= 0 and not window.ahead
+            window.capacity_changed.clear()
+            window.update_claim_ahead()
+            # Set `wake_on_next_settlement` before reading `free`. A settlement that happens just after the read
+            # then sets `capacity_changed`, so the wait below does not miss it.
+            window.wake_on_next_settlement = True
+            free = window.free_capacity
+            window.wake_on_next_settlement = free <= 0 and not window.claim_ahead_count
             if self._stopped.is_set():
                 return 0
-            if free > 0 and (waited_for_batch or free >= window.batch):
-                return min(free, MAX_BATCH)
+            if free > 0 and (waited_for_batch or free >= window.preferred_claim_size):
+                return min(free, MAX_RECEIVE_BATCH)
             # The channel holds too many messages, typically because it claimed ahead and the tasks
             # have since become slow. Release the surplus for other workers.
-            if free < 0 and not window.ahead:
-                self._leases.settle_soon("release", window.take_back(-free))
+            if free < 0 and not window.claim_ahead_count:
+                self._leases.settle_soon("release", window.remove_undelivered(-free))
             waited_for_batch = free > 0
             timeout = _BATCH_WINDOW_S if waited_for_batch else None
-            window.changed.wait(_SAMPLE_S if window.ahead else timeout)
+            window.capacity_changed.wait(_SAMPLE_S if window.claim_ahead_count else timeout)
 
     def _receive(self, count: int) -> list[Message]:
         """Claims up to `count` messages from one queue. The ready queues take turns; with
         `strict_order`, the first ready queue is always chosen."""
         # While claiming ahead, poll briefly, so that the settlement rate keeps being measured.
-        wait = _SAMPLE_S if self._window.ahead else _LONG_POLL_S
+        wait = _SAMPLE_S if self._window.claim_ahead_count else _LONG_POLL_S
         if len(self._queues) == 1:
             [name] = self._queues
             return self._mq.receive(name, max_messages=count, wait=wait)

@@ -28,7 +28,7 @@ _STORE_MODULES: Final = {
 """The modules that `_import_stores` imports besides `_COMMON_MODULES`, by the kind of URL."""
 
 
-def prepare_new_apps() -> None:
+def patch_celery_app_init() -> None:
     """Patches `Celery` so that each new app preloads its stores and watches Django's
     connections."""
     from celery import Celery
@@ -39,7 +39,7 @@ def prepare_new_apps() -> None:
     def prepared_init(app: Any, *arguments: Any, **options: Any) -> None:
         init(app, *arguments, **options)
         app.on_after_configure.connect(_import_stores)
-        celery_plugin.watch_django()  # Celery has imported Django if the program uses it
+        celery_plugin.watch_django_connections()  # Celery has imported Django if the program uses it
 
     Celery.__init__ = prepared_init
 
@@ -50,11 +50,11 @@ def _import_stores(source: Any, **_: Any) -> None:
     for url in (source.broker_write_url, source.result_backend):
         if isinstance(url, str) and url.startswith("mqlite"):
             with suppress(ImproperlyConfigured, ImportError):  # the first use will report the error
-                for module in (*_COMMON_MODULES, *_STORE_MODULES[settings.kind_of(url)]):
+                for module in (*_COMMON_MODULES, *_STORE_MODULES[settings.database_kind_of(url)]):
                     import_module(f"mqlite.{module}")
 
 
-def prepare_worker(**_: Any) -> None:
+def patch_celery_worker(**_: Any) -> None:
     """Enables mingle and gossip, the features by which Celery's workers synchronize at startup and
     follow each other's events. Celery allows them only for the transports that it lists.
 
@@ -115,7 +115,7 @@ def _warn_incomplete(queue: str) -> None:
     )
 
 
-def running_tasks(channel: Any) -> dict[int, Callable[[], bool]]:
+def running_checks_by_delivery_tag(channel: Any) -> dict[int, Callable[[], bool]]:
     """Returns a dict from the delivery tag of each of the channel's running tasks to a function
     that says whether that task is still running."""
     active = getattr(sys.modules.get("celery.worker.state"), "active_requests", ())
@@ -138,5 +138,5 @@ def hide_tokens_in_reports() -> None:
 
 def _sanitized(sanitize: Callable[..., Any], url: Any, *arguments: Any, **options: Any) -> Any:
     if isinstance(url, str) and url.startswith("mqlite"):
-        return settings.masked(url, *arguments, **options)
+        return settings.mask_url_secrets(url, *arguments, **options)
     return sanitize(url, *arguments, **options)

@@ -14,7 +14,7 @@ from mqlite.api.messages import Message
 from mqlite.errors import LockLost, MqliteError, NotFound
 from mqlite.integrations.celery.database import SharedDatabase, is_transient, logger
 from mqlite.runtime.locks import new_lock, new_rlock
-from mqlite.runtime.threads import daemon
+from mqlite.runtime.threads import new_daemon_thread
 from mqlite.types.limits import MAX_RENEW_BATCH
 from mqlite.types.messages import Lease
 
@@ -38,7 +38,7 @@ class _HeldMessage:
     renew_at: float
     """When to renew the lease, on the clock of `LeaseKeeper._now`."""
     still_needed: Callable[[], bool] | None = None
-    """Set by `hold_while`. None means that the lease is renewed until the message is settled."""
+    """Set by `keep_renewing_while`. None means that the lease is renewed until the message is settled."""
 
 
 class LeaseKeeper:
@@ -60,20 +60,20 @@ class LeaseKeeper:
         self._closed = False
         self._thread: threading.Thread | None = None
 
-    def hold(self, messages: list[Message]) -> None:
+    def keep_renewing(self, messages: list[Message]) -> None:
         """Renews these leases until the messages are settled."""
         renew_at = self._renewal_time(min(message.lease_deadline for message in messages))
         for message in messages:
             self._held[message.lease] = _HeldMessage(message, renew_at)
         with self._schedule_lock:
             if self._thread is None:
-                self._thread = daemon(self._run, "mqlite celery leases")
+                self._thread = new_daemon_thread(self._run, "mqlite celery leases")
                 self._thread.start()
             if renew_at < self._renew_at:
                 self._renew_at = renew_at
                 self._wake.set()
 
-    def hold_while(self, message: Message, still_needed: Callable[[], bool]) -> None:
+    def keep_renewing_while(self, message: Message, still_needed: Callable[[], bool]) -> None:
         """Renews the lease only while `still_needed` returns true, for a message that may never be
         settled."""
         if held := self._held.get(message.lease):

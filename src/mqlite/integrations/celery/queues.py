@@ -15,15 +15,15 @@ from msgspec.structs import asdict
 from mqlite.errors import NotFound, QueueChanged
 from mqlite.integrations.celery.database import SharedDatabase, logger
 from mqlite.integrations.celery.routing import RoutingTable
-from mqlite.requests.base import run
+from mqlite.requests.base import run_requests
 from mqlite.requests.queues import CreateQueue, create_queue
 from mqlite.requests.settings import ConfigFields
 from mqlite.runtime.locks import new_lock
-from mqlite.runtime.threads import daemon
-from mqlite.types.limits import MAX_BATCH, MAX_PEEK
+from mqlite.runtime.threads import new_daemon_thread
+from mqlite.types.limits import MAX_PEEK_MESSAGES, MAX_RECEIVE_BATCH
 from mqlite.types.queues import QueueConfig, QueueSettings
 from mqlite.types.values import MAX_KEYS
-from mqlite.wire.celery import IN_USE_PREFIX, ExchangeBinding
+from mqlite.wire.celery import QUEUE_IN_USE_KEY_PREFIX, ExchangeBinding
 
 _SUPPORTED_ARGUMENTS: Final = (
     "x-expires",
@@ -39,7 +39,7 @@ _SUPPORTED_ARGUMENTS: Final = (
 class QueueDeclaration:
     """A connection's declaration of a queue, kept so that the queue can be recreated.
 
-    A `temporary` queue is deleted when its mark expires (see `QueueAdmin`). An `expiring` one gets
+    A `temporary` queue is deleted when its mark expires (see `QueueAdmin`). An `expires_when_unused` one gets
     its mark when it is declared, and any other when it gets a consumer or a fanout binding. An
     `exclusive` queue is also deleted as soon as its consumer stops.
     """
@@ -55,7 +55,7 @@ class QueueDeclaration:
     bindings: set[ExchangeBinding] = field(default_factory=set)
 
     @classmethod
-    def of(
+    def from_amqp_arguments(
         cls, name: str, lease_ms: int | None, arguments: Mapping[str, Any], **flags: bool
     ) -> QueueDeclaration:
         """Builds a declaration from AMQP queue arguments. Raises ImproperlyConfigured for an
@@ -76,12 +76,12 @@ class QueueDeclaration:
         )
 
     @property
-    def expiring(self) -> bool:
+    def expires_when_unused(self) -> bool:
         return self.exclusive or self.expires_ms > 0
 
     @property
-    def temporary(self) -> bool:
-        return self.expiring or self.auto_delete
+    def is_temporary(self) -> bool:
+        return self.expires_when_unused or self.auto_delete
 
 
 class QueueAdmin:
@@ -94,7 +94,7 @@ class QueueAdmin:
 
     def __init__(self, database: SharedDatabase) -> None:
         self._database = database
-        self._routing = database.service(RoutingTable)
+        self._routing = database.get_or_create_service(RoutingTable)
         self._in_use: list[QueueDeclaration] = []
         """The temporary queues that this process consumes, and whose marks it refreshes."""
         self._closed = threading.Event()
@@ -106,11 +106,11 @@ class QueueAdmin:
         settings = QueueSettings(lock_duration=f"{queue.lease_ms}ms", max_counts="failures")
         if queue.ttl_ms:
             settings["default_ttl"] = f"{queue.ttl_ms}ms"
-        settings["dead_letter_on_expire"] = not queue.temporary
-        # `sender()` makes the request part of the application's transaction, if there is one.
-        run(self._database.sender(), create_queue(queue.name, **settings))
+        settings["dead_letter_on_expire"] = not queue.is_temporary
+        # `outbox_or_handle()` makes the request part of the application's transaction, if there is one.
+        run_requests(self._database.outbox_or_handle(), create_queue(queue.name, **settings))
 
-    def ensure(self, queue: QueueDeclaration) -> int:
+    def create_if_missing(self, queue: QueueDeclaration) -> int:
         """Creates the queue if it is missing, and returns its number of ready messages. An
         existing queue keeps its settings."""
         try:
@@ -119,14 +119,14 @@ class QueueAdmin:
             self.create(queue)
             return 0
 
-    def restore(self, queue: QueueDeclaration) -> None:
+    def recreate_with_bindings(self, queue: QueueDeclaration) -> None:
         """Recreates a queue and its bindings, after it was deleted while it had a consumer."""
-        if queue.temporary:
-            self.mark(queue)
-        self.ensure(queue)
+        if queue.is_temporary:
+            self.write_heartbeat(queue)
+        self.create_if_missing(queue)
         self._routing.add(queue.bindings)
 
-    def set_lease(self, queue: QueueDeclaration) -> None:
+    def set_lease_duration(self, queue: QueueDeclaration) -> None:
         """Sets the queue's lease duration to the declared one, and keeps its other settings."""
         mq = self._database.mq
         for existing in mq.list_queues():
@@ -144,13 +144,19 @@ class QueueAdmin:
             # purge.
             backlog = mq.stats(name).active
             while count < backlog and (
-                deleted := mq.receive(name, max_messages=MAX_BATCH, mode="receive_and_delete")
+                deleted := mq.receive(
+                    name, max_messages=MAX_RECEIVE_BATCH, mode="receive_and_delete"
+                )
             ):
                 count += len(deleted)
             start = 0
             while True:
                 page = mq.peek(
-                    name, state="scheduled", from_seq=start, max_messages=MAX_PEEK, body_bytes=1
+                    name,
+                    state="scheduled",
+                    from_seq=start,
+                    max_messages=MAX_PEEK_MESSAGES,
+                    body_bytes=1,
                 )
                 for message in page:
                     with suppress(NotFound):  # the message is no longer scheduled
@@ -165,27 +171,29 @@ class QueueAdmin:
         # between, a temporary queue is still listed there, so another process will clean it up.
         with suppress(NotFound, QueueChanged):
             self._database.mq.delete_queue(name, discard_messages=True)
-        self._routing.remove(lambda binding: binding.queue == name, temporary=name)
+        self._routing.remove(lambda binding: binding.queue == name, temporary_queue=name)
 
-    def mark(self, queue: QueueDeclaration) -> None:
+    def write_heartbeat(self, queue: QueueDeclaration) -> None:
         """Creates or refreshes the queue's mark, and lists the queue as temporary in the routing
         table."""
         ttl_ms = max(queue.expires_ms, queue.lease_ms)
-        self._database.sender().set_value(_mark_key(queue.name), b"", ttl=f"{ttl_ms}ms")
+        self._database.outbox_or_handle().set_value(_mark_key(queue.name), b"", ttl=f"{ttl_ms}ms")
         self._routing.add(queue.bindings, [queue.name])
 
-    def keep(self, queue: QueueDeclaration) -> None:
-        """Refreshes the queue's mark until `stop_keeping`."""
+    def start_heartbeat(self, queue: QueueDeclaration) -> None:
+        """Refreshes the queue's mark until `stop_heartbeat`."""
         # An expiring queue was already marked when it was declared.
-        if not queue.expiring:
-            self.mark(queue)
+        if not queue.expires_when_unused:
+            self.write_heartbeat(queue)
         self._in_use.append(queue)
         with self._thread_lock:
             if self._thread is None:
-                self._thread = daemon(lambda: self._run(queue.lease_ms), "mqlite celery queues")
+                self._thread = new_daemon_thread(
+                    lambda: self._run(queue.lease_ms), "mqlite celery queues"
+                )
                 self._thread.start()
 
-    def stop_keeping(self, queue: QueueDeclaration) -> None:
+    def stop_heartbeat(self, queue: QueueDeclaration) -> None:
         self._in_use.remove(queue)
 
     def close(self) -> None:
@@ -199,7 +207,7 @@ class QueueAdmin:
         while not self._closed.wait(min([lease_ms, *(q.lease_ms for q in self._in_use)]) / 4000):
             try:
                 for queue in self._in_use.copy():
-                    self.mark(queue)
+                    self.write_heartbeat(queue)
                 successful_rounds += 1
                 # Marks also expire during an outage. So delete queues only from the third
                 # successful round in a row, when other processes have had time to refresh marks.
@@ -228,7 +236,7 @@ class QueueAdmin:
             start = 0
             while True:
                 page = self._database.mq.peek(
-                    name, from_seq=start, max_messages=MAX_PEEK, body_bytes=1
+                    name, from_seq=start, max_messages=MAX_PEEK_MESSAGES, body_bytes=1
                 )
                 # Only tasks have a subject.
                 if any(message.subject for message in page):
@@ -239,4 +247,4 @@ class QueueAdmin:
 
 
 def _mark_key(name: str) -> str:
-    return IN_USE_PREFIX + sha256(name.encode()).hexdigest()[:32]
+    return QUEUE_IN_USE_KEY_PREFIX + sha256(name.encode()).hexdigest()[:32]

@@ -10,9 +10,9 @@ from typing import Any, Final
 from celery._state import _get_active_apps
 from celery.exceptions import ImproperlyConfigured
 
-from mqlite.integrations.celery.directories import directory_of
+from mqlite.integrations.celery.directories import app_directory
 from mqlite.integrations.celery.settings import DatabaseAddress, parse_url
-from mqlite.stores.urls import relative_to
+from mqlite.stores.urls import using_base_directory
 
 _IGNORED: Final = frozenset(
     [
@@ -67,7 +67,9 @@ def _ignored_by_backend(options: Mapping[str, Any]) -> set[str]:
     return options.keys() & (_IGNORED | {"queue_order_strategy"})
 
 
-def for_broker(address: DatabaseAddress, options: Mapping[str, Any]) -> dict[str, Any]:
+def supported_broker_options(
+    address: DatabaseAddress, options: Mapping[str, Any]
+) -> dict[str, Any]:
     """Returns the broker's options without the ignored ones."""
     supported = _without(address, options, _ignored_by_broker(options))
     # `priority_steps` shows that the application expects Redis's order, in which 0 is highest.
@@ -76,7 +78,9 @@ def for_broker(address: DatabaseAddress, options: Mapping[str, Any]) -> dict[str
     return supported
 
 
-def for_backend(address: DatabaseAddress, options: Mapping[str, Any]) -> dict[str, Any]:
+def supported_backend_options(
+    address: DatabaseAddress, options: Mapping[str, Any]
+) -> dict[str, Any]:
     """Returns the result backend's options without the ignored ones."""
     return _without(address, options, _ignored_by_backend(options))
 
@@ -118,6 +122,6 @@ def _ignored_by_address(app: Any) -> dict[DatabaseAddress, set[str]]:
         (conf.result_backend, _ignored_by_backend(conf.result_backend_transport_options or {})),
     ):
         if isinstance(url, str) and url.startswith("mqlite"):
-            with suppress(ImproperlyConfigured), relative_to(directory_of(app)):
+            with suppress(ImproperlyConfigured), using_base_directory(app_directory(app)):
                 names_by_address.setdefault(parse_url(url), set()).update(ignored)
     return names_by_address

@@ -37,19 +37,23 @@ class RoutingTable:
         return self._read()[1].temporary
 
     def add(
-        self, bindings: Collection[ExchangeBinding] = (), temporary: Collection[str] = ()
+        self, bindings: Collection[ExchangeBinding] = (), temporary_queues: Collection[str] = ()
     ) -> None:
         self._update(
-            lambda old: CeleryRoutes(old.bindings.union(bindings), old.temporary.union(temporary))
+            lambda old: CeleryRoutes(
+                old.bindings.union(bindings), old.temporary.union(temporary_queues)
+            )
         )
 
-    def remove(self, unwanted: Callable[[ExchangeBinding], bool], temporary: str = "") -> None:
+    def remove(
+        self, unwanted: Callable[[ExchangeBinding], bool], temporary_queue: str = ""
+    ) -> None:
         """Removes the unwanted bindings, and the queue named `temporary` from the temporary
         queues."""
 
         def without(old: CeleryRoutes) -> CeleryRoutes:
             kept = frozenset(binding for binding in old.bindings if not unwanted(binding))
-            return CeleryRoutes(kept, old.temporary - {temporary})
+            return CeleryRoutes(kept, old.temporary - {temporary_queue})
 
         self._update(without)
 
@@ -60,7 +64,7 @@ class RoutingTable:
         """Returns the stored value's version and the routes. Version 0 means that nothing is
         stored."""
         version, routes = self._cached if cached else (0, CeleryRoutes())
-        changed_values = self._database.sender().get_values(
+        changed_values = self._database.outbox_or_handle().get_values(
             [ROUTES_KEY], known={ROUTES_KEY: version}
         )
         if changed_values:
@@ -81,5 +85,5 @@ class RoutingTable:
                 return
             with suppress(VersionConflict):
                 data = msgspec.json.encode(new)
-                self._database.sender().set_value(ROUTES_KEY, data, if_version=version)
+                self._database.outbox_or_handle().set_value(ROUTES_KEY, data, if_version=version)
                 return

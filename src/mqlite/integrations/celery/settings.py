@@ -15,7 +15,7 @@ from celery.exceptions import ImproperlyConfigured
 
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument
-from mqlite.runtime.text_input import unwrapped
+from mqlite.runtime.text_input import strip_quotes_and_whitespace
 from mqlite.stores.urls import base_directory, current_directory
 from mqlite.transport.endpoint import parse_endpoint
 
@@ -89,7 +89,7 @@ class TransportOptions:
 def parse_url(url: str | None) -> DatabaseAddress:
     """Parses a broker or backend URL. Raises ImproperlyConfigured, whose message contains no
     secret."""
-    kind, (scheme, _, rest) = kind_of(url), _split(url)
+    kind, (scheme, _, rest) = database_kind_of(url), _split(url)
     if kind == "postgresql":
         return DatabaseAddress(kind, f"{scheme}://{rest}")
     return _file_address(rest) if kind == "sqlite" else _http_address(scheme, rest)
@@ -97,11 +97,13 @@ def parse_url(url: str | None) -> DatabaseAddress:
 
 def _split(url: str | None) -> tuple[str, str, str]:
     """Returns a URL's scheme without "mqlite+", the separator "://" if present, and the rest."""
-    scheme, separator, rest = unwrapped(url or "").removeprefix("mqlite+").partition("://")
+    scheme, separator, rest = (
+        strip_quotes_and_whitespace(url or "").removeprefix("mqlite+").partition("://")
+    )
     return scheme.lower(), separator, rest
 
 
-def kind_of(url: str | None) -> str:
+def database_kind_of(url: str | None) -> str:
     """Returns the URL's `DatabaseAddress.kind`. Raises ImproperlyConfigured."""
     scheme, separator, _ = _split(url)
     if separator and scheme == "sqlite":
@@ -127,21 +129,21 @@ def _file_address(rest: str) -> DatabaseAddress:
     return DatabaseAddress("sqlite", _absolute(path, base_directory.get() or current_directory()))
 
 
-# `anchored` resolves the path against `directory`, unless the file exists only relative to the
+# `resolve_in_directory` resolves the path against `directory`, unless the file exists only relative to the
 # current directory. The cache makes all connections of a process agree, even if files appear later.
 @cache
 def _absolute(path: str, directory: str) -> str:
-    from mqlite.stores.sqlite.location import anchored
+    from mqlite.stores.sqlite.location import resolve_in_directory
 
     try:
-        return os.fspath(anchored(Path(path), directory))
+        return os.fspath(resolve_in_directory(Path(path), directory))
     except InvalidArgument:  # opening the file will report the error
         return os.path.abspath(os.path.join(directory, os.path.expanduser(path)))
 
 
 def absolute_url(url: str, directory: str) -> str:
     """Returns the URL, with a relative SQLite path resolved against the directory."""
-    url_match = _SQLITE_FILE_URL.fullmatch(unwrapped(url))
+    url_match = _SQLITE_FILE_URL.fullmatch(strip_quotes_and_whitespace(url))
     if url_match is None or os.path.isabs(path := unquote(url_match[2])):
         return url
     return url_match[1] + quote(_absolute(path, directory), safe="/:\\")
@@ -157,7 +159,7 @@ def _http_address(scheme: str, rest: str) -> DatabaseAddress:
     return DatabaseAddress("http", endpoint.base_url, unquote(password or user))
 
 
-def masked(url: str, mask: str = "**") -> str:
+def mask_url_secrets(url: str, mask: str = "**") -> str:
     """Returns the URL with passwords and tokens masked, even if they contain unescaped
     delimiters."""
     scheme, separator, rest = url.partition("://")
@@ -180,12 +182,12 @@ def masked(url: str, mask: str = "**") -> str:
     return f"{scheme}://{credentials}{at}{host}"
 
 
-def handle_options(address: DatabaseAddress, options: Mapping[str, Any]) -> dict[str, Any]:
+def select_open_options(address: DatabaseAddress, options: Mapping[str, Any]) -> dict[str, Any]:
     """Selects the options to pass to `mqlite.open` or `mqlite.connect`."""
     return {name: options[name] for name in _HANDLE_OPTIONS[address.kind] if name in options}
 
 
-def broker_options(address: DatabaseAddress, options: Mapping[str, Any]) -> TransportOptions:
+def parse_broker_options(address: DatabaseAddress, options: Mapping[str, Any]) -> TransportOptions:
     """Validates the broker's transport options. Raises ImproperlyConfigured."""
     supported = (*_BROKER_OPTIONS, *_HANDLE_OPTIONS[address.kind])
     _check_names("broker_transport_options", options.keys() - _KOMBU_OPTIONS, supported)

@@ -26,7 +26,7 @@ from mqlite.integrations.celery.doorbell import Doorbell
 from mqlite.integrations.celery.queues import QueueDeclaration
 from mqlite.integrations.celery.routing import EXCHANGE_TYPES, RoutingTable
 from mqlite.runtime import forks
-from mqlite.stores.urls import relative_to
+from mqlite.stores.urls import using_base_directory
 
 _TIME_SLICE_S: Final = 0.005
 """After delivering for this long, the transport returns control to the event loop. Deliveries can
@@ -37,7 +37,7 @@ class _Bindings(base.Management):  # type: ignore[misc]
     """Implements `celery list bindings`."""
 
     def get_bindings(self) -> list[dict[str, str]]:
-        bindings = self.transport.database.service(RoutingTable).bindings()
+        bindings = self.transport.database.get_or_create_service(RoutingTable).bindings()
         rows = sorted((each.queue, each.exchange, each.pattern) for each in bindings)
         return [{"destination": q, "source": e, "routing_key": key} for q, e, key in rows]
 
@@ -57,10 +57,12 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
         self._url = _take_url(client)
         # mqlite patches Celery to make a relative SQLite path absolute. If this very connection
         # made Celery load mqlite, the patch came too late for it, so resolve the path here.
-        with relative_to(default_directory()):
+        with using_base_directory(default_directory()):
             self._address = settings.parse_url(self._url)
-        self._transport_options = redis_options.for_broker(self._address, client.transport_options)
-        self.options = settings.broker_options(self._address, self._transport_options)
+        self._transport_options = redis_options.supported_broker_options(
+            self._address, client.transport_options
+        )
+        self.options = settings.parse_broker_options(self._address, self._transport_options)
         self.doorbell = Doorbell()
         self.channels: list[KombuChannel] = []
         self.declarations: dict[str, QueueDeclaration] = {}
@@ -75,10 +77,10 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
     def database(self) -> SharedDatabase:
         """This process's database object. A forked child gets a new one, because it must not use
         its parent's handle."""
-        if self._database is None or self._pid != forks.current_pid():
+        if self._database is None or self._pid != forks.reset_if_forked_and_get_pid():
             self._database, self._pid = (
                 shared_database(self._address, self._transport_options),
-                forks.current_pid(),
+                forks.reset_if_forked_and_get_pid(),
             )
         return self._database
 
@@ -91,18 +93,20 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
         url = self._url if self._url.startswith("mqlite") else f"mqlite+{self._url}"
-        return url if include_password else settings.masked(url, mask)
+        return url if include_password else settings.mask_url_secrets(url, mask)
 
     def establish_connection(self) -> KombuTransport:
         if not self.database.in_app_transaction():
-            self.database.service(RoutingTable).bindings()  # raises if the database is unreachable
+            self.database.get_or_create_service(
+                RoutingTable
+            ).bindings()  # raises if the database is unreachable
         return self
 
     def close_connection(self, connection: Any) -> None:
         for channel in self.channels.copy():
             channel.close()
         # a forked child must not change the poller that it shares with its parent
-        if self._pid == forks.current_pid():
+        if self._pid == forks.reset_if_forked_and_get_pid():
             self.unregister_from_event_loop(connection, self._loop)
         self.doorbell.close()
 
@@ -129,7 +133,7 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         self._loop = loop
-        loop.add_reader(self.doorbell.readable(), self._on_readable)
+        loop.add_reader(self.doorbell.wakeup_socket(), self._on_readable)
         # Make the loop call `_on_readable` once. `ring` does nothing if the doorbell has already
         # rung, perhaps before it had the socket that the loop watches, so clear it first.
         self.doorbell.clear()
@@ -137,7 +141,7 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
 
     def unregister_from_event_loop(self, connection: Any, loop: Any) -> None:
         if self._loop is not None:
-            self._loop.remove(self.doorbell.readable())
+            self._loop.remove(self.doorbell.wakeup_socket())
             self._loop = None
 
     def _on_readable(self) -> None:
@@ -155,7 +159,7 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
         priority; the other channels are served round-robin."""
         channels = self.channels.copy()
         for channel in channels:
-            if channel.takes_commands and channel.deliver_next():
+            if channel.consumes_control_commands and channel.deliver_next():
                 return True
         for _ in channels:
             self._next_channel += 1
@@ -185,6 +189,6 @@ def _take_url(client: Any) -> str:
             "mqlite does not support broker_user, broker_password or broker_use_ssl; use the URL"
         )
     url = str(client.hostname or "")
-    if (masked_url := settings.masked(url)) != url:
+    if (masked_url := settings.mask_url_secrets(url)) != url:
         client.hostname, client.password = masked_url, url
     return url

@@ -21,12 +21,16 @@ from django.db import connections
 from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate, pre_migrate
 
-from mqlite.integrations.django.backend import all_backends, backends_in
+from mqlite.integrations.django.backend import all_backends, backends_stored_in
 from mqlite.integrations.django.checks import check_settings
-from mqlite.integrations.django.database import file_of, is_supported, make_absolute
-from mqlite.stores.sqlite.caller_connections import remember_engine
-from mqlite.stores.sqlite.transactions.connection_setup import configure_for_app
-from mqlite.stores.sqlite.transactions.django_setup import Aliases
+from mqlite.integrations.django.database import (
+    is_supported_database,
+    make_sqlite_name_absolute,
+    sqlite_path_of,
+)
+from mqlite.stores.sqlite.caller_connections import mark_engine_configured
+from mqlite.stores.sqlite.transactions.connection_setup import configure_app_locking
+from mqlite.stores.sqlite.transactions.django_setup import AliasContext
 
 
 class MqliteConfig(AppConfig):  # type: ignore[misc]  # Django has no types
@@ -37,7 +41,7 @@ class MqliteConfig(AppConfig):  # type: ignore[misc]  # Django has no types
         connection_created.connect(_configure_connection)
         # Record that Django's connections have mqlite's locking, even while none is open. Otherwise
         # an idle worker would assume that the commits of web requests are made without it.
-        remember_engine(self)
+        mark_engine_configured(self)
         # `pre_migrate` is needed because migrations and other apps' `post_migrate` receivers may
         # enqueue tasks. `post_migrate` is needed because Django's `flush` sends only that signal.
         pre_migrate.connect(_migrate, sender=self)
@@ -59,8 +63,8 @@ def _configure_existing_databases() -> None:
     for backend in all_backends():
         if (file := _sqlite_file_of(backend.config.database)) and file.exists():
             for settings in connections.settings.values():
-                if settings["NAME"] and file_of(settings).resolve() == file:
-                    make_absolute(settings)
+                if settings["NAME"] and sqlite_path_of(settings).resolve() == file:
+                    make_sqlite_name_absolute(settings)
     for connection in connections.all(initialized_only=True):
         if connection.connection is not None:  # an earlier app made a query at startup
             _configure_connection(connection)
@@ -70,7 +74,11 @@ def _sqlite_file_of(alias: str) -> Path | None:
     """The resolved path of the database, if it is a SQLite file."""
     if alias in connections and connections[alias].vendor == "sqlite":
         connection = connections[alias]
-        return file_of(connection.settings_dict).resolve() if is_supported(connection) else None
+        return (
+            sqlite_path_of(connection.settings_dict).resolve()
+            if is_supported_database(connection)
+            else None
+        )
     return None
 
 
@@ -79,32 +87,36 @@ def _configure_connection(connection: Any, **_: Any) -> None:
 
     That includes other aliases for the same file, because the workers' commits affect them too.
     """
-    if connection.vendor != "sqlite" or not is_supported(connection):
+    if connection.vendor != "sqlite" or not is_supported_database(connection):
         return
-    file = file_of(connection.settings_dict).resolve()
+    file = sqlite_path_of(connection.settings_dict).resolve()
     for backend in all_backends():
         if (
             backend.config.database == connection.alias
             or _sqlite_file_of(backend.config.database) == file
         ):
-            make_absolute(connection.settings_dict)
+            make_sqlite_name_absolute(connection.settings_dict)
             thread_connections = partial(connections.all, initialized_only=True)
             # The locking needs the file, whether a backend stores its tasks through this alias,
             # and a function that lists the thread's connections.
-            aliases = Aliases(file, bool(backends_in(connection)), thread_connections)
-            configure_for_app(connection, backend.config.sqlite_lock, aliases)
+            aliases = AliasContext(file, bool(backends_stored_in(connection)), thread_connections)
+            configure_app_locking(connection, backend.config.sqlite_lock, aliases)
             return
 
 
 def _migrate(using: str, **_: Any) -> None:
     """Creates or updates mqlite's tables and queues in the database with the alias `using`. For a
     SQLite test database, it also arranges to remove the lock files at exit."""
-    for backend in backends_in(connections[using]):
+    for backend in backends_stored_in(connections[using]):
         # Opening creates or updates the tables and queues.
         backend.open().close()
         settings = connections[using].settings_dict
         file, test_database_name = _sqlite_file_of(using), settings["TEST"]["NAME"]
-        if file and test_database_name and file == file_of({"NAME": test_database_name}).resolve():
+        if (
+            file
+            and test_database_name
+            and file == sqlite_path_of({"NAME": test_database_name}).resolve()
+        ):
             atexit.register(_remove_lock_files, file)
 
 

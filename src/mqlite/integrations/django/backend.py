@@ -31,21 +31,26 @@ from mqlite.integrations.django.compat import (
 )
 from mqlite.integrations.django.results import TaskCall, TaskRecord
 from mqlite.integrations.django.task_class import DjangoTask
-from mqlite.receiver.options import ReceiverOptions, read_options
+from mqlite.receiver.options import ReceiverOptions, validate_receiver_options
 from mqlite.receiver.routes import Route
-from mqlite.requests.base import RequestSteps
-from mqlite.requests.checks import positive_ms
+from mqlite.requests.base import RequestGenerator
+from mqlite.requests.checks import to_positive_ms
 from mqlite.requests.queues import create_queue
-from mqlite.requests.settings import stored as stored_settings
+from mqlite.requests.settings import to_stored_settings as stored_settings
 from mqlite.runtime.safe_logging import get_logger
-from mqlite.serialization.encoders import check_size, refuse_oversized
+from mqlite.serialization.encoders import check_estimated_size, check_size
 from mqlite.stores.sqlite.transactions.django_setup import AtomicLock
 from mqlite.tasks import periodic
 from mqlite.tasks.connection import size_limits
-from mqlite.tasks.execution import DEFAULT_UNKNOWN_WAIT, QUEUE_SETTINGS, UnknownTasks, route_of
+from mqlite.tasks.execution import (
+    DEFAULT_UNKNOWN_WAIT,
+    QUEUE_SETTINGS,
+    UnknownTasks,
+    build_task_route,
+)
 from mqlite.tasks.retries import MAX_ATTEMPTS
 from mqlite.tasks.rules import TaskRules
-from mqlite.types.limits import MAX_MESSAGE_BYTES
+from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
 from mqlite.types.queues import QueueInfo
 
 _APP: Final = "mqlite.integrations.django"
@@ -97,11 +102,11 @@ class MqliteBackend(BaseTaskBackend):
                 f"OPTIONS of {setting_name}: {error}; known are {known}"
             ) from None
         try:
-            positive_ms(self.config.retain, "RETAIN")
+            to_positive_ms(self.config.retain, "RETAIN")
             self._unknown_tasks = UnknownTasks(self.config.unknown_wait, "UNKNOWN_WAIT")
             # These two calls only validate the options: the request is built but never sent.
             create_queue(alias, **self.config.queue)
-            read_options(alias, cast(ReceiverOptions, self.config.worker))
+            validate_receiver_options(alias, cast(ReceiverOptions, self.config.worker))
         except mqlite.InvalidArgument as error:
             raise ImproperlyConfigured(f"OPTIONS of {setting_name}: {error}") from None
         if {"batch", "type"} & self.config.worker.keys():
@@ -127,7 +132,7 @@ class MqliteBackend(BaseTaskBackend):
         new_job, call = self._prepare(task, args, kwargs)
         with self._outbox() as outbox:
             [job] = outbox.enqueue_batch([new_job])
-        result = results.task_result(self.alias, job, TaskRecord(call))
+        result = results.build_task_result(self.alias, job, TaskRecord(call))
         signals.task_enqueued.send(type(self), task_result=result)
         return result
 
@@ -137,28 +142,32 @@ class MqliteBackend(BaseTaskBackend):
         """Validates a task and its arguments. Returns the job to enqueue, and the `TaskCall` that
         is encoded in the job's body."""
         self.validate_task(task)
-        if not _is_same_function(results.find_task(task.module_path).func, task.func):
+        if not _is_same_function(results.import_task(task.module_path).func, task.func):
             raise mqlite.InvalidArgument(
                 f"{task.module_path} names another task, which a worker would run instead; give "
                 "each function its own name"
             )
         _refuse_oversized(args, kwargs)
         due = task.run_after
-        call = TaskCall(results.as_json(args), results.as_json(kwargs), int(task.priority), due)
+        call = TaskCall(
+            results.round_trip_json(args), results.round_trip_json(kwargs), int(task.priority), due
+        )
         aware_due = timezone.make_aware(due) if due and timezone.is_naive(due) else due
-        # The template holds the job's options, and `fill` adds the body to make the job.
-        template = self._rules_of(task).template(
+        # The template holds the job's options, and `build_job` adds the body to make the job.
+        template = self._rules_of(task).build_job_template(
             {"queue": task.queue_name, "priority": call.priority, "at": aware_due}
         )
-        return template.fill(msgspec.json.encode(call), call.args, call.kwargs), call
+        return template.build_job(msgspec.json.encode(call), call.args, call.kwargs), call
 
     @contextmanager
     def _outbox(self) -> Iterator[mqlite.Outbox]:
         """Yields an `Outbox`, which enqueues jobs in a transaction of Django's connection. If a
         table or queue is missing, the error gets a note that recommends `migrate`."""
         with (
-            database.advising_migrate(self.config.database, mqlite.NotFound, mqlite.SchemaMismatch),
-            database.in_transaction(self.config.database) as connection,
+            database.add_migrate_hint_on_error(
+                self.config.database, mqlite.NotFound, mqlite.SchemaMismatch
+            ),
+            database.ensure_transaction(self.config.database) as connection,
         ):
             outbox: mqlite.Outbox = mqlite.outbox(connection, schema=self.config.schema)
             yield outbox
@@ -168,7 +177,9 @@ class MqliteBackend(BaseTaskBackend):
         result that is no longer retained."""
         try:
             stored = database.read_job(self.config.database, self.config.schema, str(result_id))
-            return results.task_result(self.alias, stored[0], results.record_of(*stored))
+            return results.build_task_result(
+                self.alias, stored[0], results.build_task_record(*stored)
+            )
         except (mqlite.NotFound, ImportError, msgspec.DecodeError) as error:
             raise exceptions.TaskResultDoesNotExist(result_id) from error
 
@@ -184,9 +195,11 @@ class MqliteBackend(BaseTaskBackend):
         # Do not prefetch by default: short and long tasks share a queue, so a prefetched task could
         # wait behind a long one.
         run_options: Any = {"prefetch": 0} | config.worker
-        # Inside `atomic`, `advising_commit` adds advice to the error for a lock timeout.
-        with database.advising_commit(config.database), ExitStack() as on_failure:
-            mq = mqlite.open(database.location(config.database, config.schema), **size_limits())
+        # Inside `atomic`, `add_atomic_hint_on_error` adds advice to the error for a lock timeout.
+        with database.add_atomic_hint_on_error(config.database), ExitStack() as on_failure:
+            mq = mqlite.open(
+                database.mqlite_location_of(config.database, config.schema), **size_limits()
+            )
             on_failure.callback(mq.close)
             mq.workers = TaskWorkers(self._set_up_periodic_tasks)
             # Write only if something has changed. A running task may hold a SQLite file's write
@@ -230,15 +243,17 @@ class MqliteBackend(BaseTaskBackend):
             if "retries" not in task_options or "retry_initial_delay" in config.queue:
                 merged.setdefault("backoff", 0)  # the queue's retry policy decides
             # Each attempt is one delivery. If the queue allows more than ATTEMPTS, the extra ones
-            # (`spare_crashes`) are only for crashes. A task with its own `retries` gets no extras.
+            # (`extra_attempts_after_crash`) are only for crashes. A task with its own `retries` gets no extras.
             max_deliveries = config.queue.get(
                 "max_delivery_count", config.attempts + _SPARE_CRASHES
             )
             self._rules[task.func] = TaskRules(
                 task.module_path,
-                options.as_enqueued(task.func, task.takes_context),
+                options.without_context_parameter(task.func, task.takes_context),
                 merged,
-                spare_crashes=0 if "retries" in task_options else max_deliveries - config.attempts,
+                extra_attempts_after_crash=0
+                if "retries" in task_options
+                else max_deliveries - config.attempts,
             )
         return self._rules[task.func]
 
@@ -247,36 +262,39 @@ class MqliteBackend(BaseTaskBackend):
         path = message.subject
         if path not in self._routes:
             try:
-                rules = self._rules_of(results.find_task(path))
+                rules = self._rules_of(results.import_task(path))
             except results.NotATask as error:
                 return Route(partial(_reject, str(error)))
             except Exception as error:  # importing runs the project's code
                 return self._unknown_tasks.route(f"cannot import task {path[:255]!r}: {error}")
-            retry = rules.retry
-            self._routes[path] = route_of(
+            retry = rules.retry_policy
+            self._routes[path] = build_task_route(
                 rules,
                 partial(execution.run_task, self, retry),
-                decode=lambda job: msgspec.convert(job.result, TaskRecord).return_value,
+                decode_result=lambda job: msgspec.convert(job.result, TaskRecord).return_value,
                 # Only timeouts and crashes reach this callback; `execution.run_task` handles the
-                # task's own exceptions. `max_starts` exceeds `attempts` if the task has extra
-                # attempts for crashes. `lost` then counts a timeout as a crash, so it can use them.
-                failed=partial(retry.failed, lost=retry.max_starts > retry.attempts),
+                # task's own exceptions. `max_attempts_with_crashes` exceeds `attempts` if the task has extra
+                # attempts for crashes. `counts_as_crash` then counts a timeout as a crash, so it can use them.
+                failure_to_outcome=partial(
+                    retry.outcome_of_failure,
+                    counts_as_crash=retry.max_attempts_with_crashes > retry.max_attempts,
+                ),
             )
         return self._routes[path]
 
-    def _set_up_periodic_tasks(self, _: object) -> RequestSteps[None]:
+    def _set_up_periodic_tasks(self, _: object) -> RequestGenerator[None]:
         """Yields the requests that make the stored schedules match this backend's periodic
         tasks."""
         _import_task_modules()
-        tasks = [results.find_task(path) for path in [*options.periodic_paths]]
+        tasks = [results.import_task(path) for path in [*options.periodic_task_paths]]
         schedules = {
-            (task.queue_name, task.module_path): self._rules_of(task).schedule(
+            (task.queue_name, task.module_path): self._rules_of(task).build_schedule(
                 int(task.priority), msgspec.json.encode(TaskCall(priority=int(task.priority)))
             )
             for task in tasks
             if task.backend == self.alias
         }
-        yield from periodic.establish(schedules, self.queues, self._has_loaded)
+        yield from periodic.sync_schedules(schedules, self.queues, self._has_loaded)
 
     def _has_loaded(self, path: str) -> bool:
         """Returns whether this process has imported a task of this backend with this path."""
@@ -290,14 +308,14 @@ def all_backends() -> list[MqliteBackend]:
     return [each for each in task_backends.all() if isinstance(each, MqliteBackend)]
 
 
-def backends_in(connection: Any) -> list[MqliteBackend]:
+def backends_stored_in(connection: Any) -> list[MqliteBackend]:
     """Returns the backends that store their tasks in this connection's database.
 
     An unsupported database, such as one in memory, has none, so tests that enqueue nothing need no
     file.
     """
     backends = [each for each in all_backends() if each.config.database == connection.alias]
-    return backends if backends and database.is_supported(connection) else []
+    return backends if backends and database.is_supported_database(connection) else []
 
 
 def _refuse_oversized(args: Any, kwargs: Any) -> None:
@@ -307,13 +325,13 @@ def _refuse_oversized(args: Any, kwargs: Any) -> None:
     The size is only an estimate, because Django encodes some types differently. So the estimate is
     allowed to reach twice the limit; the exact size is checked later.
     """
-    refuse_oversized((args, kwargs), lambda: MAX_MESSAGE_BYTES)
+    check_estimated_size((args, kwargs), lambda: DEFAULT_MAX_MESSAGE_BYTES)
     try:
         size = len(msgspec.json.encode((args, kwargs)))
     except (TypeError, ValueError, OverflowError):
         return  # Django decides which types are accepted
-    if size > 2 * MAX_MESSAGE_BYTES:
-        check_size(size, MAX_MESSAGE_BYTES)
+    if size > 2 * DEFAULT_MAX_MESSAGE_BYTES:
+        check_size(size, DEFAULT_MAX_MESSAGE_BYTES)
 
 
 def _is_same_function(imported: Any, enqueued: Any) -> bool:

@@ -20,20 +20,20 @@ from mqlite.engine.activity import timeline
 from mqlite.engine.admin import queues
 from mqlite.engine.jobs import job_tracking
 from mqlite.engine.messages import browse
-from mqlite.engine.migrations import migrations
+from mqlite.engine.migrations import load_migrations
 from mqlite.engine.names import check_name
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import Operation, Statement, Steps, operation
+from mqlite.engine.steps import Operation, OperationSteps, Statement, operation
 from mqlite.errors import InvalidArgument, MqliteError, NotFound, SchemaMismatch, Unavailable
 from mqlite.runtime.links import install_hint
 from mqlite.stores import factory
-from mqlite.stores.sqlite.caller_connections import main_file
+from mqlite.stores.sqlite.caller_connections import main_database_path
 from mqlite.stores.sqlite.connection import open_reader
-from mqlite.stores.sqlite.fork_safety import no_fork
+from mqlite.stores.sqlite.fork_safety import delay_forks
 from mqlite.stores.sqlite.location import SqliteLocation
 from mqlite.stores.sqlite.transactions import django_setup
 from mqlite.stores.store import AsyncJoinedTransaction
-from mqlite.stores.transactions.orm import unproxied
+from mqlite.stores.transactions.orm import strip_tracing_proxies
 from mqlite.types.activity import JobAttempt
 from mqlite.types.jobs import Job
 from mqlite.types.messages import MessageData
@@ -49,13 +49,13 @@ StoredJob = tuple[Job, MessageData | None, list[JobAttempt]]
 might have failed."""
 
 
-def is_supported(connection: Any) -> bool:
+def is_supported_database(connection: Any) -> bool:
     is_sqlite_file = connection.vendor == "sqlite" and not connection.is_in_memory_db()
     return bool(is_sqlite_file or connection.vendor == "postgresql")
 
 
 def _connection(alias: str) -> Any:
-    if alias not in connections or not is_supported(connections[alias]):
+    if alias not in connections or not is_supported_database(connections[alias]):
         raise ImproperlyConfigured(
             f"mqlite keeps tasks in DATABASES[{alias!r}], which must be PostgreSQL or a SQLite file;"
             " for tests on SQLite, give it a TEST NAME: 'TEST': {'NAME': 'test.db'}"
@@ -71,32 +71,32 @@ def _check_driver(connection: Any) -> None:
         )
 
 
-def file_of(settings: dict[str, Any]) -> Path:
+def sqlite_path_of(settings: dict[str, Any]) -> Path:
     """Returns the file of a SQLite database, whose NAME is a path or a `file:` URI."""
     name = str(settings["NAME"])
     return Path(url2pathname(urlsplit(name).path) if name.startswith("file:") else name)
 
 
-def make_absolute(settings: dict[str, Any]) -> None:
+def make_sqlite_name_absolute(settings: dict[str, Any]) -> None:
     """Makes the NAME of a SQLite database absolute.
 
     Django reconnects after each request and task, so after a `chdir` a relative NAME would no
     longer refer to the file that holds the tasks.
     """
-    name, file = str(settings["NAME"]), file_of(settings)
+    name, file = str(settings["NAME"]), sqlite_path_of(settings)
     if name and not file.is_absolute():
         file, query = file.absolute(), urlsplit(name).query
         settings["NAME"] = f"{file.as_uri()}?{query}" if name.startswith("file:") else str(file)
 
 
-def location(alias: str, schema: str) -> str:
+def mqlite_location_of(alias: str, schema: str) -> str:
     """Returns the location of this database for `mqlite.open`. It might contain a password."""
     connection = _connection(alias)
     if connection.vendor == "sqlite":
-        make_absolute(connection.settings_dict)
+        make_sqlite_name_absolute(connection.settings_dict)
         return str(connection.settings_dict["NAME"])
     _check_driver(connection)
-    with factory.packages_of_postgres():
+    with factory.explain_missing_postgres_extra():
         from psycopg import pq
 
     libpq_keywords = {option.keyword.decode() for option in pq.Conninfo.get_defaults()}
@@ -112,14 +112,14 @@ def location(alias: str, schema: str) -> str:
 
 
 @contextmanager
-def in_transaction(alias: str) -> Generator[Any]:
+def ensure_transaction(alias: str) -> Generator[Any]:
     """Yields the connection, in its open transaction or else in a new one for the block."""
     connection = _connection(alias)
     connection.validate_no_broken_transaction()
     autocommit = connection.get_autocommit()
     # On SQLite, another connection of this thread might hold the write lock although it has only
     # read. Make it give up the lock, or our write would wait for it.
-    django_setup.before_write(connection)
+    django_setup.release_locks_of_other_aliases(connection)
     if autocommit:
         with _read_committed(connection), transaction.atomic(alias):
             yield connection
@@ -135,7 +135,7 @@ def _read_committed(connection: Any) -> Generator[None]:
         yield
         return
     _check_driver(connection)
-    with factory.packages_of_postgres():
+    with factory.explain_missing_postgres_extra():
         from psycopg import Error, IsolationLevel
 
     driver = connection.connection
@@ -155,23 +155,23 @@ def _for_reading(alias: str) -> Generator[Any]:
     commits."""
     connection = _connection(alias)
     if connection.vendor != "sqlite":
-        with in_transaction(alias):
+        with ensure_transaction(alias):
             yield connection
         return
     connection.validate_no_broken_transaction()
     connection.ensure_connection()
-    if django_setup.is_unwritten_transaction(connection):
+    if django_setup.has_transaction_without_writes(connection):
         # The open transaction has written nothing, so it has no uncommitted tasks to show. Use a
         # separate connection: a read in that transaction would take the write lock, and block the
         # workers.
-        file = SqliteLocation(main_file(unproxied(connection.connection)))
-        with no_fork(), closing(open_reader(file)) as reader:
+        file = SqliteLocation(main_database_path(strip_tracing_proxies(connection.connection)))
+        with delay_forks(), closing(open_reader(file)) as reader:
             yield reader
     else:
         yield connection
 
 
-def blocks_writers(alias: str) -> bool:
+def may_hold_sqlite_write_lock(alias: str) -> bool:
     """Whether this thread is in an `atomic` block that might hold a SQLite write lock."""
     connection = connections[alias]
     return bool(
@@ -182,7 +182,7 @@ def blocks_writers(alias: str) -> bool:
 
 
 @contextmanager
-def advising_migrate(alias: str, *kinds: type[MqliteError]) -> Generator[None]:
+def add_migrate_hint_on_error(alias: str, *kinds: type[MqliteError]) -> Generator[None]:
     """Adds a note to errors of these `kinds`, which recommends `manage.py migrate`."""
     try:
         yield
@@ -195,7 +195,7 @@ def advising_migrate(alias: str, *kinds: type[MqliteError]) -> Generator[None]:
 
 
 @contextmanager
-def advising_commit(alias: str) -> Generator[None]:
+def add_atomic_hint_on_error(alias: str) -> Generator[None]:
     """Adds a note to an Unavailable error that is raised inside `atomic`. On SQLite, mqlite's own
     connection times out waiting for the write lock that the `atomic` block holds."""
     try:
@@ -216,7 +216,7 @@ def read_job(alias: str, schema: str, job_id: str) -> StoredJob:
         check_name(job_id, "id")
     except InvalidArgument as error:
         raise NotFound(str(error)) from None
-    with advising_migrate(alias, SchemaMismatch):
+    with add_migrate_hint_on_error(alias, SchemaMismatch):
         return _read(alias, schema, _read_job(job_id))
 
 
@@ -233,32 +233,36 @@ def _read(alias: str, schema: str, read: Operation[T]) -> T:
     operation runs another with `yield from other().start()`.
     """
     with _for_reading(alias) as connection:
-        joined_transaction = factory.join(connection, SystemClock(), schema)
+        joined_transaction = factory.join_transaction(connection, SystemClock(), schema)
         assert not isinstance(joined_transaction, AsyncJoinedTransaction)
         return joined_transaction.run(read)
 
 
-@operation(reads=True)
-def _read_queues() -> Steps[list[QueueInfo]]:
+@operation(read_only=True)
+def _read_queues() -> OperationSteps[list[QueueInfo]]:
     [(applied,)] = yield Statement(_COUNT_MIGRATIONS)
-    if applied < len(migrations()):
+    if applied < len(load_migrations()):
         raise SchemaMismatch("mqlite's tables are from an earlier version")
-    return (yield from queues.list_queues().start())
+    return (yield from queues.list_queues().create_steps())
 
 
-@operation(reads=True)
-def _read_job(job_id: str) -> Steps[StoredJob]:
-    job = yield from job_tracking.get_job(job_id).start()
+@operation(read_only=True)
+def _read_job(job_id: str) -> OperationSteps[StoredJob]:
+    job = yield from job_tracking.get_job(job_id).create_steps()
     may_have_failed = job.attempts > 1 or job.error
     # The job is identified by its id, so the queue name ("") and sequence number (0) are unset.
-    attempts = (yield from timeline.attempts(job_id, "", 0).start()) if may_have_failed else []
+    attempts = (
+        (yield from timeline.attempts(job_id, "", 0).create_steps()) if may_have_failed else []
+    )
     if job.state in ("completed", "canceled"):
         return job, None, attempts
-    # Read one message, starting at the job's sequence number; an empty `Wanted` matches any. If the
+    # Read one message, starting at the job's sequence number; an empty `PeekCriteria` matches any. If the
     # job's message is gone, this may be a later one, so compare the job id.
-    for message in (yield from browse.look(job.queue, browse.Wanted(), job.seq_number, 1).start()):
+    for message in (
+        yield from browse.look(job.queue, browse.PeekCriteria(), job.seq_number, 1).create_steps()
+    ):
         if message.job_id == job_id:
             return job, message, attempts
     # The message is gone: its dead letter was purged or, on PostgreSQL, the job has finished since
     # it was read. So read the job again.
-    return (yield from job_tracking.get_job(job_id).start()), None, attempts
+    return (yield from job_tracking.get_job(job_id).create_steps()), None, attempts

@@ -20,8 +20,8 @@ from mqlite.receiver.outcomes import InvalidPayload
 from mqlite.receiver.results import encode_result
 from mqlite.requests.jobs import report_progress
 from mqlite.runtime.safe_logging import get_logger
-from mqlite.tasks.resumable import only_parked
-from mqlite.tasks.retries import RetryPolicy, describe
+from mqlite.tasks.resumable import is_only_parked
+from mqlite.tasks.retries import RetryPolicy, error_type_and_text
 from mqlite.types.jobs import JobState
 
 _log: Final = get_logger("mqlite.receiver")
@@ -53,7 +53,7 @@ class _ProgressAfterCommit:
 
     def _report(self, progress: float, note: str = "") -> None:
         message = self._message
-        if not database.blocks_writers(self._alias):
+        if not database.may_hold_sqlite_write_lock(self._alias):
             message.report_progress(progress, note)
             return
         # Only validate the arguments: unlike the method above, this function sends nothing.
@@ -91,7 +91,7 @@ class _Execution:
             attempts=message.delivery_count,
             enqueued_at_ms=message.enqueued_at_ms,
             # We keep the attempt's worker and start time in the job's progress note, from which
-            # `results.task_result` reads them.
+            # `results.build_task_result` reads them.
             note=msgspec.json.encode(self._attempt).decode(),
         )
         self._record = TaskRecord()
@@ -110,23 +110,25 @@ class _Execution:
             task_return_value = _original_call_method(task_result.task)(
                 *context_args, *task_result.args, **task_result.kwargs
             )
-            if mqlite_context._parking:  # the task caught the exception that parks it
+            if mqlite_context._park_request:  # the task caught the exception that parks it
                 return
-            self._record.return_value = results.as_json(task_return_value)
+            self._record.return_value = results.round_trip_json(task_return_value)
             encoded_result = encode_result(self._message, self._record.for_storage())
         except mqlite.Snooze:
             raise
         except BaseException as error:  # a task that calls sys.exit must not end the worker
             # Record no failure in a process that the task has forked, or if the task is only
             # parking.
-            if os.getpid() != pid or (mqlite_context._parking and only_parked(error)):
+            if os.getpid() != pid or (mqlite_context._park_request and is_only_parked(error)):
                 raise
             # If a timed-out wait, a signal or failed child jobs caused the error, mark them, so
             # that a retry of the job or a new signal can replace them.
-            mqlite_context._blame(error)
+            mqlite_context._mark_records_that_caused(error)
             # A step is a call whose result is saved for later attempts. If that result could not be
-            # stored, a retry would fail too, so `_rejection` returns a `Reject` to prevent it.
-            raise self._fail(mqlite_context._rejection(error) or error) from error
+            # stored, a retry would fail too, so `_rejection_for_unstorable_result` returns a `Reject` to prevent it.
+            raise self._fail(
+                mqlite_context._rejection_for_unstorable_result(error) or error
+            ) from error
         if os.getpid() == pid:  # if the task forked, only the original process settles
             self._message.complete(result=encoded_result)
             self._finish("completed")
@@ -139,12 +141,12 @@ class _Execution:
             earlier_attempts = message.mq.attempts(
                 queue=message.queue, seq_number=message.seq_number
             )
-            self._record.errors = results.errors_of(earlier_attempts)
+            self._record.errors = results.attempt_errors(earlier_attempts)
         try:
-            self._record.call = results.call_of(message)
-            task_result = results.task_result(self._backend.alias, self._job, self._record)
+            self._record.call = results.decode_task_call(message)
+            task_result = results.build_task_result(self._backend.alias, self._job, self._record)
         except Exception as error:
-            raise InvalidPayload(": ".join(describe(error))) from error
+            raise InvalidPayload(": ".join(error_type_and_text(error))) from error
         # Store the note, so that Django shows the task as running.
         message.report_progress(0, self._job.note)
         signals.task_started.send_robust(type(self._backend), task_result=task_result)
@@ -162,9 +164,9 @@ class _Execution:
         if isinstance(error, mqlite.Reject):
             outcome = mqlite.Reject(error.reason, error.description)
         elif isinstance(error, mqlite.Abandon):
-            outcome = self._retry.requested(message, error)
+            outcome = self._retry.outcome_of_requested_retry(message, error)
         else:
-            outcome = self._retry.failed(message, error)
+            outcome = self._retry.outcome_of_failure(message, error)
         if isinstance(outcome, mqlite.Abandon):
             text = "%s failed, and is retried (job %s)"
             _log.warning(text, message.subject, message.job_id, exc_info=error)
@@ -172,14 +174,14 @@ class _Execution:
             return outcome
         message.reject(outcome.reason, outcome.description)
         self._record.errors.append(
-            results.error_text(describe(error)[0], "".join(format_exception(error)))
+            results.format_error(error_type_and_text(error)[0], "".join(format_exception(error)))
         )
         self._finish("failed")
         return outcome
 
     def _finish(self, state: JobState) -> None:
         self._job.state, self._job.finished_at_ms = state, self._message.mq.clock.now()
-        task_result = results.task_result(self._backend.alias, self._job, self._record)
+        task_result = results.build_task_result(self._backend.alias, self._job, self._record)
         signals.task_finished.send_robust(type(self._backend), task_result=task_result)
 
 

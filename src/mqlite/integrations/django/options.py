@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, TypeVar, Unpack
 
-from mqlite.receiver.signatures import parameters
+from mqlite.receiver.signatures import parameters_of
 from mqlite.requests import checks
 from mqlite.tasks.options import TaskBehavior
 from mqlite.tasks.rules import TaskRules
@@ -15,24 +15,24 @@ from mqlite.tasks.rules import TaskRules
 T = TypeVar("T")
 
 _ATTRIBUTE: Final = "_mqlite_options"
-periodic_paths: Final[dict[str, None]] = {}
+periodic_task_paths: Final[dict[str, None]] = {}
 """The paths of the periodic tasks that have been imported."""
 
 
 def task_options(**options: Unpack[TaskBehavior]) -> Callable[[T], T]:
     """A decorator, above or below `@task`, with the options of `App.task` except `name`, `queue`
     and `priority`. Raises InvalidArgument."""
-    checks.check_known(options, TaskBehavior, "option")
+    checks.check_known_keys(options, TaskBehavior, "option")
 
     def decorate(decorated: T) -> T:
         function: Any = (
             decorated if inspect.isfunction(decorated) else getattr(decorated, "func", decorated)
         )
         path = f"{function.__module__}.{function.__qualname__}"
-        takes_context = [each.name for each in parameters(function)][:1] == ["context"]
+        takes_context = [each.name for each in parameters_of(function)][:1] == ["context"]
         # Building the rules also validates the options.
-        if TaskRules(path, as_enqueued(function, takes_context), options).cron:
-            periodic_paths[path] = None
+        if TaskRules(path, without_context_parameter(function, takes_context), options).cron:
+            periodic_task_paths[path] = None
         setattr(function, _ATTRIBUTE, options)
         return decorated
 
@@ -44,6 +44,8 @@ def options_of(function: Callable[..., Any]) -> TaskBehavior:
     return options
 
 
-def as_enqueued(function: Callable[..., Any], takes_context: bool) -> Callable[..., Any]:
+def without_context_parameter(
+    function: Callable[..., Any], takes_context: bool
+) -> Callable[..., Any]:
     """Returns the function as callers of `enqueue` see it, without its `context` parameter."""
     return partial(function, None) if takes_context else function

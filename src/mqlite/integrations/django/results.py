@@ -17,12 +17,12 @@ from django.conf import settings
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from mqlite.engine.state.removal import TTL_EXPIRED
+from mqlite.engine.state.removal import REASON_TTL_EXPIRED
 from mqlite.errors import JobFailed
 from mqlite.integrations.django.compat import base, normalize_json
 from mqlite.tasks.retries import NO_ATTEMPTS_LEFT
 from mqlite.types.activity import JobAttempt
-from mqlite.types.jobs import MAX_RESULT_BYTES, Job
+from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, Job
 from mqlite.types.messages import MessageData
 from mqlite.types.times import from_epoch_ms
 
@@ -50,7 +50,7 @@ class TaskRecord(msgspec.Struct, omit_defaults=True):
     """What Django's `TaskResult` shows of a job besides its state. A completed job stores it as its
     result.
 
-    `for_storage` omits `errors`, so `record_of` reads them from the job's attempts unless the
+    `for_storage` omits `errors`, so `build_task_record` reads them from the job's attempts unless the
     stored record has some.
     """
 
@@ -62,7 +62,7 @@ class TaskRecord(msgspec.Struct, omit_defaults=True):
         """Returns the record to store. The arguments are omitted if they would make the result too
         large."""
         record = TaskRecord(self.call, return_value=self.return_value)
-        if len(msgspec.json.encode(record)) <= MAX_RESULT_BYTES:
+        if len(msgspec.json.encode(record)) <= DEFAULT_MAX_RESULT_BYTES:
             return record
         return TaskRecord(return_value=self.return_value)
 
@@ -72,33 +72,35 @@ class NotATask(ImportError):
     waits for a worker with newer code; after this one, it is rejected at once."""
 
 
-def as_json(value: Any) -> Any:
+def round_trip_json(value: Any) -> Any:
     """Returns the value as it will be read back from JSON. NaN is rejected, because it would become
     None."""
     return json.loads(json.dumps(normalize_json(value), allow_nan=False))
 
 
-def call_of(message: MessageData) -> TaskCall:
+def decode_task_call(message: MessageData) -> TaskCall:
     """Decodes a message's body. Raises msgspec.DecodeError."""
     return msgspec.json.decode(message.body or b"{}", type=TaskCall)
 
 
-def record_of(job: Job, message: MessageData | None, attempts: list[JobAttempt]) -> TaskRecord:
+def build_task_record(
+    job: Job, message: MessageData | None, attempts: list[JobAttempt]
+) -> TaskRecord:
     """Builds the record of a job in any state. Raises msgspec.DecodeError."""
-    errors = errors_of(attempts)
+    errors = attempt_errors(attempts)
     if job.state == "completed":
         record = msgspec.convert(job.result, TaskRecord)
         record.errors = record.errors or errors
         return record
     if job.state == "canceled":
         errors = [str(JobFailed(job))]
-    elif job.finished and (not errors or job.error == TTL_EXPIRED):
+    elif job.finished and (not errors or job.error == REASON_TTL_EXPIRED):
         # The job has failed for a reason that no attempt records, such as its expiry.
         errors.append(job.error)
-    return TaskRecord(call_of(message) if message else TaskCall(), errors)
+    return TaskRecord(decode_task_call(message) if message else TaskCall(), errors)
 
 
-def errors_of(attempts: list[JobAttempt]) -> list[str]:
+def attempt_errors(attempts: list[JobAttempt]) -> list[str]:
     """Returns the error of each failed attempt since the last redrive.
 
     A delivery that was rejected because no attempts were left does not count as an attempt.
@@ -108,18 +110,20 @@ def errors_of(attempts: list[JobAttempt]) -> list[str]:
         (index for index, each in enumerate(attempts) if each.number == 1), default=0
     )
     return [
-        error_text(each.error_type, each.traceback or each.error) if each.error_type else each.error
+        format_error(each.error_type, each.traceback or each.error)
+        if each.error_type
+        else each.error
         for each in attempts[latest_restart:]
         if each.outcome in ("failed", "rejected") and NO_ATTEMPTS_LEFT not in each.error
     ]
 
 
-def error_text(kind: str, traceback: str) -> str:
+def format_error(kind: str, traceback: str) -> str:
     """Returns "module.ExceptionClass: traceback", the format that `_task_error` parses."""
     return f"{kind if '.' in kind else f'builtins.{kind}'}: {traceback}"
 
 
-def find_task(path: str) -> base.Task[..., Any]:
+def import_task(path: str) -> base.Task[..., Any]:
     """Imports a task by its path. Raises ImportError, also if the object is not a task, so that a
     message cannot call an arbitrary function."""
     if not all(part.isidentifier() for part in path.split(".")) or "." not in path:
@@ -130,7 +134,7 @@ def find_task(path: str) -> base.Task[..., Any]:
     return imported
 
 
-def task_result(backend: str, job: Job, record: TaskRecord) -> base.TaskResult[Any]:
+def build_task_result(backend: str, job: Job, record: TaskRecord) -> base.TaskResult[Any]:
     """Builds Django's result object for a job. Raises ImportError or msgspec.DecodeError."""
     call = record.call
     attempt = _attempt_of(job)
@@ -140,7 +144,7 @@ def task_result(backend: str, job: Job, record: TaskRecord) -> base.TaskResult[A
     if attempt:
         workers[-1:] = [attempt.worker]
     result: base.TaskResult[Any] = base.TaskResult(
-        task=find_task(job.subject).using(
+        task=import_task(job.subject).using(
             backend=backend, queue_name=job.queue, priority=call.priority, run_after=call.run_after
         ),
         id=job.id,

@@ -15,7 +15,7 @@ class DjangoTask(base.Task):  # type: ignore[type-arg]  # Django's own class is 
     __slots__ = ()
 
     def call(self, /, *args: Any, **kwargs: Any) -> Any:
-        return direct_calls.call(super().call, args, kwargs)
+        return direct_calls.call_task_directly(super().call, args, kwargs)
 
     async def acall(self, /, *args: Any, **kwargs: Any) -> Any:
-        return await direct_calls.call(super().acall, args, kwargs)
+        return await direct_calls.call_task_directly(super().acall, args, kwargs)

@@ -23,12 +23,12 @@ from mqlite.api.messages import Message
 from mqlite.errors import Closed, MqliteError, NotFound, Unsupported
 from mqlite.receiver.backoff import backoff_ms, is_permanent
 from mqlite.receiver.dispatcher.hints import QueueHints
-from mqlite.receiver.dispatcher.inflight import InFlight, SlotReservation, fill_deadline
-from mqlite.receiver.dispatcher.timers import Scheduler
+from mqlite.receiver.dispatcher.inflight import InFlight, SlotReservation, partial_batch_deadline
+from mqlite.receiver.dispatcher.timers import TimerScheduler
 from mqlite.receiver.state import Batch, Claim
 from mqlite.requests.receiving import Receive
-from mqlite.runtime.threads import daemon
-from mqlite.types.limits import MAX_BATCH
+from mqlite.runtime.threads import new_daemon_thread
+from mqlite.types.limits import MAX_RECEIVE_BATCH
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
@@ -49,22 +49,22 @@ class _PendingReceive:
     def __init__(self, reservation: SlotReservation, now: int, *, remote: bool) -> None:
         self.reservation = reservation
         self.lane = lane = reservation.lane
-        self.filling = lane.filling
+        self.filling = lane.partial_batch
         """The partial batch that this request adds to, if any."""
         self.id = secrets.token_hex(16) if remote else ""
         self.failures = self.retry_at = 0
         # `batch_size` is 0 if the handler takes single messages. `idle` is the number of handlers
         # that could start immediately.
-        batch_size, idle = lane.settings.batch, reservation.idle
-        self.singly = lane.group.executor.dies_with_handlers and not batch_size
+        batch_size, idle = lane.settings.batch, reservation.idle_handlers
+        self.singly = lane.group.executor.runs_in_dispatcher_process and not batch_size
         """Whether to claim at most one final delivery at a time. That is needed if handlers run in
         the dispatcher's process, where one handler could crash it before the next has started."""
         if self.filling is None:
-            self.max_messages = min(batch_size or reservation.slots, MAX_BATCH)
+            self.max_messages = min(batch_size or reservation.slots, MAX_RECEIVE_BATCH)
             self.wait_ms = lane.settings.wait_ms if idle else 0
         else:
-            self.max_messages = min(batch_size - len(self.filling.claims), MAX_BATCH)
-            self.wait_ms = min(max(fill_deadline(lane) - now, 0), lane.settings.wait_ms)
+            self.max_messages = min(batch_size - len(self.filling.claims), MAX_RECEIVE_BATCH)
+            self.wait_ms = min(max(partial_batch_deadline(lane) - now, 0), lane.settings.wait_ms)
         # A message on its final delivery is claimed only for an idle handler. If it were prefetched
         # and this process were killed, it would become a dead letter without ever having been
         # started. This limit does not apply to a handler that takes batches.
@@ -86,7 +86,7 @@ class Claimer:
         mq: BaseMQ,
         inflight: InFlight,
         hints: QueueHints,
-        scheduler: Scheduler,
+        scheduler: TimerScheduler,
         track_claims: Callable[[Sequence[Claim]], None],
         begin: Callable[[list[Batch]], None],
         fail: Callable[[BaseException], None],
@@ -131,7 +131,7 @@ class Claimer:
         self._hints.stop_claiming()
         self.timer.wake()
         if self._remote:
-            daemon(self._interrupt_poll, "mqlite closing").start()
+            new_daemon_thread(self._interrupt_poll, "mqlite closing").start()
 
     def _interrupt_poll(self) -> None:
         """Interrupts the long poll by closing `hints.claims`, the handle that sent it.
@@ -141,22 +141,26 @@ class Claimer:
         overtake the poll and miss its messages.
         """
         self._responded.wait(max(self._request_began_s + _POLL_HEAD_START_S - time.monotonic(), 0))
-        self._hints.claims.close()
+        self._hints.claim_handle.close()
 
     def _receive_once(self, now: int) -> int:
         """Sends or retries one receive request. Returns when to run again; 0 means immediately."""
-        if self._pending is None and (reservation := self._inflight.reserve()):
+        if self._pending is None and (reservation := self._inflight.reserve_slots()):
             self._pending = _PendingReceive(reservation, now, remote=self._remote)
         request_finished = False
         if (pending := self._pending) is not None and (self._stopped or pending.retry_at <= now):
             request_finished = self._claim(pending)
-        self._hints.pass_on()  # give unused hints to other receivers
+        self._hints.forward_unused_wakeups()  # give unused hints to other receivers
         if self._pending is not None:
             return 0 if self._stopped else self._pending.retry_at
         if self._stopped:
-            self._begin(self._inflight.take_unfilled())  # `begin` releases them, as we are stopping
+            self._begin(
+                self._inflight.take_partial_batches()
+            )  # `begin` releases them, as we are stopping
         return (
-            0 if request_finished and self._inflight.has_ready else self._inflight.fill_deadline()
+            0
+            if request_finished and self._inflight.has_ready_queues
+            else self._inflight.earliest_partial_batch_deadline()
         )
 
     def _claim(self, pending: _PendingReceive) -> bool:
@@ -183,21 +187,23 @@ class Claimer:
         batch_size, batches = lane.settings.batch, []
         # Add the claims to the partial batch. Create new batches if there is none, or if a shutdown
         # has released it.
-        if batch is None or not self._inflight.add(batch, claims):
+        if batch is None or not self._inflight.add_to_partial_batch(batch, claims):
             parts = [claims] if batch_size and claims else [[claim] for claim in claims]
             batches = [Batch(lane, part, now) for part in parts]
-            self._inflight.admit(pending.reservation, batches, singly=pending.singly)
+            self._inflight.assign_slots(
+                pending.reservation, batches, crash_kills_dispatcher=pending.singly
+            )
             batch = batches[0] if batch_size and batches else None
         self._track_claims(claims)
         if batch_size:
             if batch is not None and len(batch.claims) < batch_size:
-                # The batch is not full. Make it the lane's partial batch (`fill`) if the queue
+                # The batch is not full. Make it the lane's partial batch (`set_partial_batch`) if the queue
                 # returned all that was requested, or if there is still time to wait.
                 may_have_more = len(claims) == pending.max_messages
-                if may_have_more or now < batch.claimed + lane.settings.batch_wait_ms:
-                    self._inflight.fill(lane, batch)
+                if may_have_more or now < batch.claimed_at + lane.settings.batch_wait_ms:
+                    self._inflight.set_partial_batch(lane, batch)
                     return
-            self._inflight.fill(lane, None)  # the lane has no partial batch any more
+            self._inflight.set_partial_batch(lane, None)  # the lane has no partial batch any more
             batches = [batch] if batch else []
         self._begin(batches)
 
@@ -214,7 +220,7 @@ class Claimer:
             messages = self._request(pending)
         except MqliteError as error:
             if self._wait_for_queues and isinstance(error, NotFound):
-                self._hints.missing(lane)
+                self._hints.on_queue_missing(lane)
                 return []
             self._on_failure(pending, error)
             return None
@@ -224,7 +230,7 @@ class Claimer:
         if self._in_outage:
             self._in_outage = False
             lane.reporter.log(logging.WARNING, "receiving from %r again", lane.queue)
-        self._hints.found(lane)
+        self._hints.on_queue_found(lane)
         # Send another request without waiting for a hint in three cases:
         # - The requests are long polls, which take the place of hints.
         # - The response was full, so more messages are likely. A request to a store for a single
@@ -234,9 +240,9 @@ class Claimer:
             self._remote or pending.max_messages > 1
         )
         if self._long_polls or got_full_response or not pending.max_final:
-            self._inflight.may_have_messages([lane.queue])
+            self._inflight.mark_queues_ready([lane.queue])
         else:
-            self._hints.emptied()
+            self._hints.on_queue_emptied()
         return messages
 
     def _request(self, pending: _PendingReceive) -> list[Message]:
@@ -261,7 +267,7 @@ class Claimer:
             )
         try:
             # `hints.claims` is a second handle like `mq`, only for receive requests.
-            return self._hints.claims._receive(request)
+            return self._hints.claim_handle._receive(request)
         except Unsupported:
             if self._is_old_broker:
                 raise

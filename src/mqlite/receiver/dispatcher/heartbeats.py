@@ -21,21 +21,21 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from mqlite import __version__
 from mqlite.errors import Closed, MqliteError, PermissionDenied, Unsupported
-from mqlite.receiver.attempt_reports import report_of, waited_ms
-from mqlite.receiver.dispatcher.timers import Scheduler
-from mqlite.receiver.logins import LoginWatch
-from mqlite.receiver.process_marks import own_mark
-from mqlite.receiver.replies import PREFIX as REPLY_QUEUE_PREFIX
+from mqlite.receiver.attempt_reports import build_attempt_report, waited_ms
+from mqlite.receiver.dispatcher.timers import TimerScheduler
+from mqlite.receiver.logins import LoginRefusalTracker
+from mqlite.receiver.process_marks import current_process_mark
+from mqlite.receiver.replies import REPLY_QUEUE_PREFIX as REPLY_QUEUE_PREFIX
 from mqlite.receiver.reports import log
 from mqlite.receiver.state import Batch, Claim, LaneGroup, QueueLane, WorkerStamp
 from mqlite.requests.activity import Heartbeat
 from mqlite.types.activity import (
-    BOUNDS_MS,
-    HEARTBEAT_MS,
-    MAX_RUNNING,
+    HEARTBEAT_INTERVAL_MS,
+    HISTOGRAM_BOUNDS_MS,
+    MAX_RUNNING_JOBS_PER_HEARTBEAT,
     MAX_TASK_CHARS,
     MAX_TASKS,
-    OTHER,
+    OTHER_TASKS_NAME,
     RunningJob,
     TaskSample,
     TimeHistogram,
@@ -50,11 +50,11 @@ _CHECK_INTERVAL_S: Final = 1.0
 _IS_FAILURE: Final = {"completed": False, "abandoned": True, "rejected": True}
 """The outcomes that count in the statistics, and whether each is a failure."""
 _MAX_PROBLEM_CHARS: Final = 500
-_LAST_BUCKET: Final = len(BOUNDS_MS) - 1
+_LAST_BUCKET: Final = len(HISTOGRAM_BOUNDS_MS) - 1
 
 
 class ReportedRun(Protocol):
-    """The parts of a dispatcher (`run_loop.Run`) that heartbeats read and control."""
+    """The parts of a dispatcher (`run_loop.Dispatcher`) that heartbeats read and control."""
 
     groups: Sequence[LaneGroup]
     lanes: dict[str, QueueLane]
@@ -69,7 +69,7 @@ class ReportedRun(Protocol):
 
     def stop(self) -> None: ...
 
-    def fail(self, error: BaseException) -> None: ...
+    def stop_with_error(self, error: BaseException) -> None: ...
 
 
 class Heartbeats:
@@ -81,7 +81,11 @@ class Heartbeats:
     """
 
     def __init__(
-        self, mq: BaseMQ, run: ReportedRun, scheduler: Scheduler, login: LoginWatch | None
+        self,
+        mq: BaseMQ,
+        run: ReportedRun,
+        scheduler: TimerScheduler,
+        login: LoginRefusalTracker | None,
     ) -> None:
         self._login = login
         self._mq = mq
@@ -93,7 +97,7 @@ class Heartbeats:
         time."""
         for group in run.groups:
             for lane in group.lanes.values():
-                lane.worker = self._worker
+                lane.worker_stamp = self._worker
         # The receiver of `mq.call` replies is not a worker, and sends no heartbeats.
         self._enabled = not all(queue.startswith(REPLY_QUEUE_PREFIX) for queue in run.lanes)
         self._process_mark = ""
@@ -119,39 +123,41 @@ class Heartbeats:
         name = "".join(c for c in self._host if c.isascii() and c.isprintable())[:100]
         return f"{name}:{os.getpid()}:{secrets.token_hex(3)}"
 
-    def leave(self) -> None:
+    def send_final_heartbeat(self) -> None:
         """Sends the last heartbeat."""
         if self._enabled:
             self._report(last=True)
 
-    def record(self, batch: Batch, claim: Claim) -> None:
+    def record_attempt(self, batch: Batch, claim: Claim) -> None:
         """Records an attempt that ended with `claim.outcome`, and attaches its report to the
         claim."""
         failed = _IS_FAILURE.get(claim.outcome.counted_as)
-        if batch.began is None or not self._enabled:
+        if batch.began_at is None or not self._enabled:
             return
-        message, ended = claim.message, batch.ended or self._clock.elapsed()
+        message, ended = claim.message, batch.ended_at_ms or self._clock.elapsed()
         # An outcome such as a release is neither a success nor a failure. It is recorded in a job's
         # history, but not in the statistics.
         if failed is None:
             if message.job_id:
-                claim.attempt = report_of(batch, message, ended, None)
+                claim.attempt_report = build_attempt_report(batch, message, ended, None)
             return
         if failed or message.job_id:
-            report = claim.attempt = report_of(batch, message, ended, claim.raised)
+            report = claim.attempt_report = build_attempt_report(
+                batch, message, ended, claim.exception_details
+            )
             waited, ran = report.waited_ms, report.ran_ms
         else:
-            waited, ran = waited_ms(batch, message), max(ended - batch.began, 0)
+            waited, ran = waited_ms(batch, message), max(ended - batch.began_at, 0)
         self._new_attempts.append((claim.queue, message.subject, failed, waited, ran))
 
     def _check(self, now: int) -> None:
         if self._enabled:
             self._report(last=False)
-            self._timer.due_in(_CHECK_INTERVAL_S)
+            self._timer.schedule_within_seconds(_CHECK_INTERVAL_S)
 
     def _report(self, *, last: bool) -> None:
         """Sends a heartbeat if one is due, the status has changed, or this is the `last` one."""
-        self._process_mark = self._process_mark or own_mark()
+        self._process_mark = self._process_mark or current_process_mark()
         self._aggregate()
         running, draining = self._running_jobs(), self._run.stopping
         status = (
@@ -160,7 +166,7 @@ class Heartbeats:
             self._problem(),
         )
         # Shorten the period by one check interval, because a check may come that late.
-        now_s, period_s = time.monotonic(), HEARTBEAT_MS / 1000 - _CHECK_INTERVAL_S
+        now_s, period_s = time.monotonic(), HEARTBEAT_INTERVAL_MS / 1000 - _CHECK_INTERVAL_S
         # Storing samples takes a dozen SQL statements, and a heartbeat without them only one. So
         # samples are sent once per period, and not with every change of the status.
         if sends_samples := bool(self._samples) and (last or now_s >= self._samples_due_s):
@@ -191,7 +197,7 @@ class Heartbeats:
             self._last_sent_status, self._failing = status, False
             self._heartbeat_due_s = time.monotonic() + period_s
             if self._login is not None:
-                self._login.accepted()
+                self._login.record_success()
 
     def _on_failure(self, error: MqliteError) -> None:
         if not self._failing:  # debug level, because failed receives already report an outage
@@ -201,8 +207,8 @@ class Heartbeats:
             # heartbeats with the old id are refused, so continue under a new id.
             self._worker.id = self._new_id()
         self._last_sent_status, self._failing = None, True
-        if self._login and self._login.gives_up(error, self._clock.elapsed()):
-            self._run.fail(error)
+        if self._login and self._login.should_exit_after_failure(error, self._clock.elapsed()):
+            self._run.stop_with_error(error)
 
     def _send(self, running: list[RunningJob], *, draining: bool, stopped: bool) -> None:
         worker = WorkerReport(
@@ -239,7 +245,7 @@ class Heartbeats:
 
     def _problem(self) -> str:
         """Returns why the worker cannot run jobs, or "" if any of its processes can."""
-        problems = [group.problem for group in self._run.groups]
+        problems = [group.unavailable_reason for group in self._run.groups]
         return problems[0][:_MAX_PROBLEM_CHARS] if all(problems) else ""
 
     def _aggregate(self) -> None:
@@ -250,7 +256,11 @@ class Heartbeats:
         for (queue, task, failed, waited, ran), count in attempt_counts.items():
             if (sample := samples.get((queue, task))) is None:
                 # Beyond `MAX_TASKS`, all further tasks share one sample.
-                key = (queue, task[:MAX_TASK_CHARS]) if len(samples) < MAX_TASKS else (OTHER, OTHER)
+                key = (
+                    (queue, task[:MAX_TASK_CHARS])
+                    if len(samples) < MAX_TASKS
+                    else (OTHER_TASKS_NAME, OTHER_TASKS_NAME)
+                )
                 sample = samples.setdefault(key, TaskSample(queue=key[0], task=key[1]))
             sample.failed += count if failed else 0
             sample.succeeded += 0 if failed else count
@@ -263,7 +273,7 @@ class Heartbeats:
             (began, pid, batch, message)
             for pid, batches in self._run.processes().items()
             for batch in batches
-            if (began := batch.began) is not None
+            if (began := batch.began_at) is not None
             for claim in batch.claims
             if (message := claim.message).seq_number  # 0 if the claim has just finished
         ]
@@ -282,7 +292,7 @@ class Heartbeats:
                 started_at_ms=max(began + self._worker.epoch_ms, 0),
                 waited_ms=waited_ms(batch, message),
             )
-            for began, pid, batch, message in started[:MAX_RUNNING]
+            for began, pid, batch, message in started[:MAX_RUNNING_JOBS_PER_HEARTBEAT]
         ]
 
     def _memory_bytes(self) -> int:
@@ -298,6 +308,6 @@ class Heartbeats:
 def _add_to_histogram(histogram: TimeHistogram, ms: int | None, number: int) -> None:
     if ms is None:
         return
-    bucket = bisect_left(BOUNDS_MS, ms, 0, _LAST_BUCKET)
+    bucket = bisect_left(HISTOGRAM_BOUNDS_MS, ms, 0, _LAST_BUCKET)
     histogram.buckets[bucket] = histogram.buckets.get(bucket, 0) + number
     histogram.sum_ms += ms * number

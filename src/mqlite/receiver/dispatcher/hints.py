@@ -24,11 +24,11 @@ from typing import TYPE_CHECKING, Final
 from mqlite.errors import MqliteError, NotFound, Unsupported
 from mqlite.receiver.backoff import backoff_ms, is_permanent, wait_until
 from mqlite.receiver.dispatcher.inflight import InFlight
-from mqlite.receiver.dispatcher.timers import Scheduler
+from mqlite.receiver.dispatcher.timers import TimerScheduler
 from mqlite.receiver.state import Claim, QueueLane
 from mqlite.requests.jobs import CanceledJobs
 from mqlite.requests.receiving import Readiness, WaitForMessages
-from mqlite.runtime.threads import daemon
+from mqlite.runtime.threads import new_daemon_thread
 from mqlite.types.limits import MAX_WAIT_MS
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ class QueueHints(ABC):
     failing receive requests and renewals report it.
     """
 
-    claims: BaseMQ
+    claim_handle: BaseMQ
     """Not a list of claims, but the handle for claiming: it sends the receive requests."""
 
     def __init__(self, mq: BaseMQ, inflight: InFlight) -> None:
@@ -68,21 +68,21 @@ class QueueHints(ABC):
         """Whether any received message was a job. Until then, cancellations are not watched."""
         self._stopped = False
 
-    def missing(self, lane: QueueLane) -> None:
+    def on_queue_missing(self, lane: QueueLane) -> None:
         """Records that a receive request failed because the lane's queue does not exist."""
         if lane.queue not in self._missing_queues:
             self._missing_queues.add(lane.queue)
             text = "waiting for queue %r, which does not exist; 'mqlite create-queue' creates it"
             lane.reporter.log(logging.WARNING, text, lane.queue)
-        self.emptied()
+        self.on_queue_emptied()
 
-    def found(self, lane: QueueLane) -> None:
+    def on_queue_found(self, lane: QueueLane) -> None:
         """Records that the lane's queue exists."""
         if lane.queue in self._missing_queues:
             self._missing_queues.discard(lane.queue)
             lane.reporter.log(logging.WARNING, "queue %r exists now", lane.queue)
 
-    def claimed(self, claims: Iterable[Claim]) -> None:
+    def on_claimed(self, claims: Iterable[Claim]) -> None:
         """Starts watching new claims for cancellation, and applies cancellations that are already
         known."""
         if self._canceled_job_ids:
@@ -96,7 +96,7 @@ class QueueHints(ABC):
         for claim in claims:
             message = claim.message
             if message.job_id in self._canceled_job_ids and claim.cancel():
-                claim.lane.reporter.canceled(message)
+                claim.lane.reporter.report_canceled(message)
 
     def _read_cancellations(self, mq: BaseMQ, wait_ms: int) -> None:
         """Updates the ids of canceled jobs, waiting up to `wait_ms` for a change."""
@@ -111,10 +111,10 @@ class QueueHints(ABC):
     def _watch_cancellations(self) -> None: ...
 
     @abstractmethod
-    def emptied(self) -> None:
+    def on_queue_emptied(self) -> None:
         """Called after a receive request has left its queue empty, or found it missing."""
 
-    def pass_on(self) -> None:  # noqa: B027
+    def forward_unused_wakeups(self) -> None:  # noqa: B027
         """Passes the store's notifications that this receiver has not acted on to other receivers,
         which may have capacity for the messages."""
 
@@ -128,32 +128,34 @@ class QueueHints(ABC):
 class StoreHints(QueueHints):
     """Hints from a store in this process. Its timers run on the thread that also claims."""
 
-    def __init__(self, mq: BaseMQ, inflight: InFlight, scheduler: Scheduler) -> None:
+    def __init__(self, mq: BaseMQ, inflight: InFlight, scheduler: TimerScheduler) -> None:
         super().__init__(mq, inflight)
         self._timer = scheduler.add(self._handle_notifications)
         self._missing_timer = scheduler.add(self._check_missing)
         self._fallback_timer = scheduler.add(self._check_all)
-        self._fallback_timer.due(mq.clock.elapsed() + self._wait_ms)
-        self.claims, self._subscription = mq._subscribe(self._timer.wake)
+        self._fallback_timer.schedule_by(mq.clock.elapsed() + self._wait_ms)
+        self.claim_handle, self._subscription = mq._watch_queues(self._timer.wake)
         self._must_read_cancellations = False
 
     def _handle_notifications(self, now: int) -> None:
         """Handles the store's notifications of new messages and cancellations."""
         # Poll if the store cannot send notifications.
-        if not self._subscription.is_notified():
-            self._fallback_timer.due(now + _POLL_MS)
+        if not self._subscription.receives_commit_notifications():
+            self._fallback_timer.schedule_by(now + _POLL_MS)
         if self._stopped:
-            self._subscription.leave_queues()
-        elif notified_queues := self._subscription.take_woken():
+            self._subscription.stop_watching_queues()
+        elif notified_queues := self._subscription.take_woken_queues():
             self._mark_ready(notified_queues)
         if self._has_jobs:
             with suppress(MqliteError):
-                self._must_read_cancellations |= self._subscription.take_cancellations(self._lanes)
+                self._must_read_cancellations |= self._subscription.take_cancellation_flag(
+                    self._lanes
+                )
                 if self._must_read_cancellations:
                     # This thread also sends the receive requests, so none is in progress. Only a
                     # held claim can therefore be affected, and the old ids are not needed.
                     self._canceled_job_ids = frozenset()
-                    if held := self._inflight.held():
+                    if held := self._inflight.held_claims():
                         self._read_cancellations(self._mq, 0)
                         self._cancel(held)
                     self._must_read_cancellations = False
@@ -164,18 +166,18 @@ class StoreHints(QueueHints):
         if len(queues) > max_unchecked:
             with suppress(MqliteError):  # the receive requests will report the error
                 # The result lacks the queues that do not exist.
-                has_messages = self._subscription.states(queues)
+                has_messages = self._subscription.claimable_by_queue(queues)
                 # Find the queues that are recorded as missing but exist, or the other way round.
                 # Receive from those too, because the receive request logs that change.
                 existence_changed = {
                     q for q in queues if (q in has_messages) == (q in self._missing_queues)
                 }
                 queues = [q for q in queues if has_messages.get(q) or q in existence_changed]
-        self._inflight.may_have_messages(queues)
+        self._inflight.mark_queues_ready(queues)
 
     def _check_missing(self, now: int) -> None:
         if self._missing_queues and not self._stopped:
-            self._missing_timer.due_in(_RECHECK_MS / 1000)
+            self._missing_timer.schedule_within_seconds(_RECHECK_MS / 1000)
             self._mark_ready([*self._missing_queues], max_unchecked=0)
 
     def _check_all(self, now: int) -> int:
@@ -189,12 +191,12 @@ class StoreHints(QueueHints):
     def _watch_cancellations(self) -> None:
         self._timer.wake()
 
-    def emptied(self) -> None:
+    def on_queue_emptied(self) -> None:
         if self._missing_queues:
-            self._missing_timer.due_in(_RECHECK_MS / 1000)
+            self._missing_timer.schedule_within_seconds(_RECHECK_MS / 1000)
 
-    def pass_on(self) -> None:
-        self._subscription.pass_on()
+    def forward_unused_wakeups(self) -> None:
+        self._subscription.pass_on_wakeups()
 
     def stop_claiming(self) -> None:
         self._stopped = True
@@ -214,7 +216,7 @@ class _LongPolls:
         self._mq = mq
         self._poll_mq: BaseMQ | None = None
         self._wake = threading.Event()
-        self._thread = daemon(partial(self._run, poll), f"mqlite {name}")
+        self._thread = new_daemon_thread(partial(self._run, poll), f"mqlite {name}")
 
     def start(self) -> None:
         if self._thread.ident is None:
@@ -226,7 +228,7 @@ class _LongPolls:
         poll_mq, self._poll_mq = self._poll_mq, None
         if poll_mq is not None:
             # Close in another thread, because closing may wait for a connection attempt.
-            daemon(poll_mq.close, "mqlite closing").start()
+            new_daemon_thread(poll_mq.close, "mqlite closing").start()
             self._thread.join(timeout)
 
     def _run(self, poll: Callable[[BaseMQ], object]) -> None:
@@ -251,7 +253,7 @@ class BrokerHints(QueueHints):
         self, mq: BaseMQ, inflight: InFlight, fail: Callable[[BaseException], None]
     ) -> None:
         super().__init__(mq, inflight)
-        self.claims = mq.blocking()
+        self.claim_handle = mq.blocking()
         self._fail = fail
         self._last_readiness = Readiness()
         self._emptied = threading.Event()
@@ -259,7 +261,7 @@ class BrokerHints(QueueHints):
         self._queue_poller = _LongPolls("queue watch", mq, self._poll_queues)
         self._cancellation_poller = _LongPolls("cancellations", mq, self._poll_cancellations)
 
-    def emptied(self) -> None:
+    def on_queue_emptied(self) -> None:
         self._queue_poller.start()
         self._emptied.set()
 
@@ -270,7 +272,7 @@ class BrokerHints(QueueHints):
             self._queue_poller.failures = 0
         except Unsupported:  # an older broker cannot report readiness, so just try to receive
             threading.Event().wait(_OLD_BROKER_POLL_MS / 1000)
-            self._inflight.may_have_messages(self._lanes)
+            self._inflight.mark_queues_ready(self._lanes)
         except MqliteError as error:
             if not self._queue_poller.stopped:
                 self._on_failure(error)
@@ -293,7 +295,7 @@ class BrokerHints(QueueHints):
         )
         existence_changed = self._missing_queues.symmetric_difference(readiness.missing)
         if (
-            not self._inflight.may_have_messages([*readiness.ready, *existence_changed])
+            not self._inflight.mark_queues_ready([*readiness.ready, *existence_changed])
             and readiness.ready
         ):
             self._emptied.wait(_POLL_MS / 1000)  # all handlers of those queues are busy
@@ -322,7 +324,7 @@ class BrokerHints(QueueHints):
                 raise  # silently ends the poller's thread
             self._cancellation_poller.failures += 1
             self._cancellation_poller.pause(backoff_ms(self._cancellation_poller.failures))
-        self._cancel(self._inflight.held())
+        self._cancel(self._inflight.held_claims())
 
     def _wait_for_cancellations(self, poll_mq: BaseMQ) -> None:
         try:
@@ -331,7 +333,7 @@ class BrokerHints(QueueHints):
             if len(self._lanes) == 1:
                 raise
             self._cancellation_poller.pause(_RECHECK_MS)
-            queues = {claim.queue for claim in self._inflight.held() if claim.message.job_id}
+            queues = {claim.queue for claim in self._inflight.held_claims() if claim.message.job_id}
             self._canceled_job_ids = frozenset(
                 i for q in queues for i in poll_mq.do(CanceledJobs(queue=q))
             )

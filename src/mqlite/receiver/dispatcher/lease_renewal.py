@@ -17,11 +17,11 @@ from mqlite.api.messages import AsyncMessage, Message
 from mqlite.errors import InvalidArgument, LockLost, Unsupported
 from mqlite.receiver.backoff import NEVER, is_permanent
 from mqlite.receiver.deliveries import AsyncDelivery, Delivery, make_deliveries
-from mqlite.receiver.dispatcher.timers import Scheduler
+from mqlite.receiver.dispatcher.timers import TimerScheduler
 from mqlite.receiver.reports import OnError, Reporter
 from mqlite.receiver.state import Claim
-from mqlite.runtime.threads import daemon
-from mqlite.sleep_watch import SleepWatch
+from mqlite.runtime.threads import new_daemon_thread
+from mqlite.sleep_watch import SuspendDetector
 from mqlite.types.limits import MAX_RENEW_BATCH
 from mqlite.types.messages import Lease, RenewResult
 
@@ -42,7 +42,7 @@ _SUSPEND_CHECK_MS: Final = 1000
 _ASSUMED_LEASE_MS: Final = 3000
 """The assumed duration of a lease if the broker reports neither its length nor its end."""
 
-Held = Callable[[], Sequence[Claim]]
+GetHeldClaims = Callable[[], Sequence[Claim]]
 """Returns the claims that are currently held."""
 ReportLost = Callable[[Sequence[Claim], str], None]
 """Receives the claims whose leases are gone, and a phrase for the log, such as "expired"."""
@@ -57,12 +57,12 @@ class Renewer:
     def __init__(
         self,
         mq: BaseMQ,
-        held: Held,
+        held: GetHeldClaims,
         reporter: Callable[[str], Reporter],
         lost: ReportLost,
         fail: Callable[[BaseException], None],
     ) -> None:
-        self.scheduler = Scheduler(mq.clock, fail)
+        self.scheduler = TimerScheduler(mq.clock, fail)
         self._timer = self.scheduler.add(self._renew_due)
         self._postponed_timer = self.scheduler.add(self._retry_postponed)
         self._clock = mq.clock
@@ -76,17 +76,17 @@ class Renewer:
         transient."""
         self._postponed: list[Claim] = []
         self._supports_batches = True
-        self._suspend_watch = SleepWatch(mq.clock)
+        self._suspend_watch = SuspendDetector(mq.clock)
 
-    def keep(self, claims: Sequence[Claim]) -> None:
+    def schedule_renewals(self, claims: Sequence[Claim]) -> None:
         """Schedules the next renewal of claims that were received or renewed together."""
         now, fraction, next_due = self._clock.elapsed(), random.uniform(*_RENEW_AFTER), NEVER
         for claim in claims:
             lease_ms = claim.lease_ms or claim.deadline - now
             claim.renew_at = claim.deadline - lease_ms + int(lease_ms * fraction)
             next_due = min(next_due, claim.renew_at)
-        self._timer.due(
-            min(next_due, now + _SUSPEND_CHECK_MS) if self._suspend_watch.applies else next_due
+        self._timer.schedule_by(
+            min(next_due, now + _SUSPEND_CHECK_MS) if self._suspend_watch.is_enabled else next_due
         )
 
     def _renew_due(self, now: int) -> int:
@@ -95,7 +95,7 @@ class Renewer:
         renewable = [claim for claim in self._held() if claim.wants_renewal]
         # `clock.elapsed()` might stand still while the machine is suspended, but the leases keep
         # running out. So renew them all after a suspend.
-        if self._suspend_watch.has_slept():
+        if self._suspend_watch.detect_suspension():
             for claim in renewable:
                 claim.renew_at = min(claim.renew_at, now)
         queues = {claim.queue for claim in renewable if claim.renew_at <= now}
@@ -112,7 +112,7 @@ class Renewer:
         )
         return (
             min(next_due, now + _SUSPEND_CHECK_MS)
-            if renewable and self._suspend_watch.applies
+            if renewable and self._suspend_watch.is_enabled
             else next_due
         )
 
@@ -143,20 +143,20 @@ class Renewer:
             if not result.ok:
                 # The retry time matters only for a canceled job that is still running. Even refused
                 # renewals keep such a job counting toward its concurrency limit.
-                claim.refuse(requested_at + max(claim.lease_ms // 3, _RETRY_MS))
+                claim.record_renewal_refused(requested_at + max(claim.lease_ms // 3, _RETRY_MS))
                 refused.append(claim)
                 continue
-            claim.renewed(requested_at, result)
+            claim.record_renewal(requested_at, result)
             # The lease was not fully extended, because the database is locked. Retry soon.
             if 0 < result.lease_ms < claim.lease_ms * (1 - _RENEW_AFTER[0]):
                 pause = min(_POSTPONED_RETRY_MS, result.lease_ms // 4)
                 claim.renew_at = requested_at + pause
                 self._postponed.append(claim)
-                self._timer.due(claim.renew_at)
-                self._postponed_timer.due_in(pause / 1000)
+                self._timer.schedule_by(claim.renew_at)
+                self._postponed_timer.schedule_within_seconds(pause / 1000)
             else:
                 renewed.append(claim)
-        self.keep(renewed)
+        self.schedule_renewals(renewed)
         self._lost(refused, "was lost")  # this skips claims that are being settled
         return True
 
@@ -198,7 +198,7 @@ class Renewer:
             # waits at least `_RETRY_MS`, to avoid a busy loop.
             pause = min(max(remaining_ms // 4, _RETRY_MS), remaining_ms // 2)
             claim.renew_at = now + (max(pause, _RETRY_MS) if claim.canceled else pause)
-            self._timer.due(claim.renew_at)
+            self._timer.schedule_by(claim.renew_at)
 
 
 def keeping(
@@ -220,7 +220,7 @@ def keeping_async(
             yield deliveries
     finally:
         # Close in another thread, because closing waits for calls in progress.
-        daemon(sync_mq.close, "mqlite closing").start()
+        new_daemon_thread(sync_mq.close, "mqlite closing").start()
 
 
 @contextmanager
@@ -239,7 +239,7 @@ def _keeping(mq: BaseMQ, claims: list[Claim], on_error: OnError | None) -> Gener
         """Marks the claims as lost, but reports nothing: the application might have settled them
         directly, with their lock tokens."""
         for claim in gone:
-            claim.lose()
+            claim.mark_lost()
 
     reporter = Reporter("".join(queues), on_error)  # there is at most one queue
     renewer = Renewer(mq, lambda: claims, lambda _: reporter, lost, lambda error: None)
@@ -247,7 +247,7 @@ def _keeping(mq: BaseMQ, claims: list[Claim], on_error: OnError | None) -> Gener
         if not claim.deadline:
             claim.lease_ms = claim.lease_ms or _ASSUMED_LEASE_MS
             claim.deadline = clock.elapsed() + claim.lease_ms
-    renewer.keep(claims)
+    renewer.schedule_renewals(claims)
     try:
         renewer.scheduler.start("lease renewal")
         yield [claim.message for claim in claims]

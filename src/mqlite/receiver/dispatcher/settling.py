@@ -2,7 +2,7 @@
 releases are sent in batches.
 
 A `Claim` is one leased message, and `InFlight` tracks all claims until they are settled. A claim's
-`lane` is the state of its queue, and its `attempt` is an optional report for the job's history.
+`lane` is the state of its queue, and its `attempt_report` is an optional report for the job's history.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from mqlite.errors import (
 )
 from mqlite.receiver.backoff import NEVER, backoff_ms, is_permanent
 from mqlite.receiver.dispatcher.inflight import InFlight
-from mqlite.receiver.dispatcher.timers import Scheduler
+from mqlite.receiver.dispatcher.timers import TimerScheduler
 from mqlite.receiver.outcomes import Complete, Release, settle
-from mqlite.receiver.replies import failure_of, send_replies
+from mqlite.receiver.replies import build_error_reply, send_replies
 from mqlite.receiver.state import Claim
-from mqlite.requests.base import run
+from mqlite.requests.base import run_requests
 from mqlite.requests.settling import ReleaseBatch, release_batch
-from mqlite.types.limits import MAX_BATCH, MAX_TEXT_BYTES
+from mqlite.types.limits import MAX_RECEIVE_BATCH, MAX_TEXT_BYTES
 from mqlite.types.messages import SettleResult
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 _BATCH_WINDOW_S: Final = 0.005
 """How long a finished message waits for others to finish, if more are prefetched."""
-_FLUSH_SIZE: Final = 3 * MAX_BATCH // 4
+_FLUSH_SIZE: Final = 3 * MAX_RECEIVE_BATCH // 4
 """Once this many messages have finished, they are settled without further waiting, because too many
 unsettled messages stop the dispatcher from receiving."""
 _TIME_SLICE_S: Final = 0.005
@@ -56,7 +56,11 @@ class Settler:
     """
 
     def __init__(
-        self, mq: BaseMQ, inflight: InFlight, loop: Scheduler, fail: Callable[[BaseException], None]
+        self,
+        mq: BaseMQ,
+        inflight: InFlight,
+        loop: TimerScheduler,
+        fail: Callable[[BaseException], None],
     ) -> None:
         self._mq = mq
         self._inflight = inflight
@@ -71,7 +75,7 @@ class Settler:
         """The `monotonic` time until which new claims are collected for a batch; 0 if none is being
         collected."""
         self._stopped = False
-        self.given_up = False
+        self.ignores_failures = False
         """Set when the shutdown has reported the unsettled messages. Later failures are ignored."""
 
     def stop(self) -> None:
@@ -79,27 +83,27 @@ class Settler:
         self._stopped = True
         self._timer.wake()
 
-    def put(self, claims: Sequence[Claim]) -> None:
+    def schedule_settlement(self, claims: Sequence[Claim]) -> None:
         """Schedules claims to be settled with their `outcome`. The calling code must have acquired
-        the right to settle each, with `Claim.hold`."""
+        the right to settle each, with `Claim.try_begin_settlement`."""
         self._new_claims.extend(claims)
         if claims and (not self._batch_until_s or len(self._new_claims) >= _FLUSH_SIZE):
             self._timer.wake()
 
-    def forget(self, claim: Claim) -> None:
+    def drop_without_settling(self, claim: Claim) -> None:
         """Drops a claim whose attempt has ended with nothing to settle."""
         if claim.canceled:
             self._pending_requests.append(partial(self._release_canceled_job, claim))
             self._timer.wake()
         else:
-            self._inflight.settled([claim])
+            self._inflight.forget_claims([claim])
 
     def _release_canceled_job(self, claim: Claim) -> None:
         """Releases a canceled job. Otherwise the job would count toward its concurrency limit until
         its lease's deadline."""
         with suppress(MqliteError):
             self._release([claim])
-        self._inflight.settled([claim])
+        self._inflight.forget_claims([claim])
 
     def _settle_some(self, now: int) -> int:
         """Sends settlements for one time slice. Returns when to run again; 0 means immediately."""
@@ -114,7 +118,7 @@ class Settler:
         if self._pending_requests or (self._new_claims and not self._batch_until_s):
             return 0
         if self._batch_until_s:
-            self._timer.due_in(self._batch_until_s - monotonic())
+            self._timer.schedule_within_seconds(self._batch_until_s - monotonic())
             return NEVER
         retry_times = [0 if self._stopped else claim.retry_at for claim in self._claims_to_retry]
         return min(retry_times, default=NEVER)
@@ -131,8 +135,8 @@ class Settler:
     def _take_due(self, now: int) -> list[Claim]:
         """Takes the new claims, and the failed ones whose retry is due."""
         take = self._new_claims.popleft
-        claims = [take() for _ in range(min(len(self._new_claims), MAX_BATCH))]
-        if self._claims_to_retry and len(claims) < MAX_BATCH:
+        claims = [take() for _ in range(min(len(self._new_claims), MAX_RECEIVE_BATCH))]
+        if self._claims_to_retry and len(claims) < MAX_RECEIVE_BATCH:
             claims += [claim for claim in self._claims_to_retry if claim.retry_at <= now]
             self._claims_to_retry = [
                 claim for claim in self._claims_to_retry if claim.retry_at > now
@@ -153,15 +157,15 @@ class Settler:
                 individual.append(claim)
         for (_, completes), group in batchable.items():
             settle_all = self._complete if completes else self._release
-            for start in range(0, len(group), MAX_BATCH):
-                part = group[start : start + MAX_BATCH]
+            for start in range(0, len(group), MAX_RECEIVE_BATCH):
+                part = group[start : start + MAX_RECEIVE_BATCH]
                 self._pending_requests.append(partial(self._settle_batch, part, settle_all))
         self._pending_requests += [partial(self._settle_one, claim) for claim in individual]
 
     def _complete(self, claims: Sequence[Claim]) -> list[SettleResult]:
         leases, results = [each.lease for each in claims], [each.result for each in claims]
         queue = claims[0].queue
-        attempts = [each.attempt for each in claims]
+        attempts = [each.attempt_report for each in claims]
         return self._mq.complete_batch(
             queue,
             leases,
@@ -172,13 +176,13 @@ class Settler:
     def _release(self, claims: Sequence[Claim]) -> list[SettleResult]:
         request = release_batch(claims[0].queue, [claim.lease for claim in claims])
         for claim in claims:
-            if claim.attempt is not None and isinstance(claim.outcome, Release):
-                claim.attempt.reason = claim.outcome._reason
-        attempts = [None if claim.canceled else claim.attempt for claim in claims]
+            if claim.attempt_report is not None and isinstance(claim.outcome, Release):
+                claim.attempt_report.reason = claim.outcome._reason
+        attempts = [None if claim.canceled else claim.attempt_report for claim in claims]
         if any(attempts) and isinstance(request, ReleaseBatch):
             with suppress(Unsupported):  # an older broker does not record released attempts
-                return run(self._mq, replace(request, attempts=attempts))
-        return run(self._mq, request)
+                return run_requests(self._mq, replace(request, attempts=attempts))
+        return run_requests(self._mq, request)
 
     def _settle_batch(
         self, claims: Sequence[Claim], settle_all: Callable[[Sequence[Claim]], list[SettleResult]]
@@ -211,14 +215,19 @@ class Settler:
     def _settle_one(self, claim: Claim) -> None:
         try:
             # If `claim.dead`, the handler has dead-lettered the message, so nothing is sent.
-            dead = claim.dead or settle(
-                self._mq, claim.queue, claim.lease, claim.outcome, claim.result, claim.attempt
+            dead = claim.is_dead_lettered or settle(
+                self._mq,
+                claim.queue,
+                claim.lease,
+                claim.outcome,
+                claim.result,
+                claim.attempt_report,
             )
         except LockLost as error:
             self._on_lease_lost(claim, error)
         except Exception as error:
-            if isinstance(error, Unsupported) and claim.attempt is not None:
-                claim.attempt = None  # an older broker does not accept reports
+            if isinstance(error, Unsupported) and claim.attempt_report is not None:
+                claim.attempt_report = None  # an older broker does not accept reports
                 return self._settle_one(claim)
             self._on_failure([claim], error)
         else:
@@ -230,8 +239,8 @@ class Settler:
         """Logs a new dead letter. If the message's sender waits for a reply, sends it the
         failure."""
         why = claim.outcome.why
-        claim.lane.reporter.dead_lettered(claim.message, why)
-        claim.reply = failure_of(claim.message, why[:MAX_TEXT_BYTES])
+        claim.lane.reporter.report_dead_letter(claim.message, why)
+        claim.reply = build_error_reply(claim.message, why[:MAX_TEXT_BYTES])
         try:
             send_replies(self._mq, [claim])
         except MqliteError as error:
@@ -241,25 +250,25 @@ class Settler:
 
     def _on_settled(self, claims: Sequence[Claim]) -> None:
         for claim in claims:
-            claim.confirm()
+            claim.confirm_settlement()
         if claims:
-            claims[0].lane.reporter.add(claims[0].outcome.counted_as, len(claims))
-            self._inflight.settled(claims)
+            claims[0].lane.reporter.increment_count(claims[0].outcome.counted_as, len(claims))
+            self._inflight.forget_claims(claims)
 
     def _on_lease_lost(self, claim: Claim, error: LockLost) -> None:
-        claim.give_up()
-        claim.lane.reporter.add("lost")
+        claim.give_up_settling()
+        claim.lane.reporter.increment_count("lost")
         claim.lane.reporter.report_message_error("lease lost", error, claim.message)
         # The job might have lost its lease by being canceled, in which case it must be released.
         if claim.message.job_id:
             self._release_canceled_job(claim)
         else:
-            self._inflight.settled([claim])
+            self._inflight.forget_claims([claim])
 
     def _on_failure(self, claims: Sequence[Claim], error: Exception) -> None:
         """Schedules a retry of a failed settlement, or gives up if the error is permanent, the
         lease has ended or the worker is stopping."""
-        if self.given_up:
+        if self.ignores_failures:
             return
         now = self._clock.elapsed()
         permanent = is_permanent(error)
@@ -267,15 +276,15 @@ class Settler:
             claim for claim in claims if permanent or self._stopped or now >= claim.deadline
         ]
         for claim in claims:
-            claim.retries += 1
-            claim.retry_at = min(now + backoff_ms(claim.retries, error), claim.deadline)
+            claim.settlement_failures += 1
+            claim.retry_at = min(now + backoff_ms(claim.settlement_failures, error), claim.deadline)
         self._claims_to_retry += [claim for claim in claims if claim not in hopeless]
         what = "may not be settled" if isinstance(error, OutcomeUnknown) else "not settled"
         for claim in hopeless:
-            claim.give_up()
+            claim.give_up_settling()
             claim.lane.reporter.report_message_error(what, error, claim.message)
-        claims[0].lane.reporter.add("unsettled", len(hopeless))
+        claims[0].lane.reporter.increment_count("unsettled", len(hopeless))
         # InvalidArgument is the handler's mistake, and no reason to stop the worker.
         if permanent and not isinstance(error, InvalidArgument):
             self._fail(error)
-        self._inflight.settled(hopeless)
+        self._inflight.forget_claims(hopeless)

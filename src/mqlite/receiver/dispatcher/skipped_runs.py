@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Final
 
 from mqlite.errors import MqliteError
 from mqlite.receiver.backoff import NEVER
-from mqlite.receiver.dispatcher.lease_renewal import Held
-from mqlite.receiver.dispatcher.timers import Scheduler
+from mqlite.receiver.dispatcher.lease_renewal import GetHeldClaims
+from mqlite.receiver.dispatcher.timers import TimerScheduler
 from mqlite.receiver.reports import log
-from mqlite.receiver.schedules import PERIODIC, PREFIX
+from mqlite.receiver.schedules import CRON_QUEUE_PREFIX, PERIODIC_TASK_PROPERTY
 from mqlite.receiver.state import Claim
 
 if TYPE_CHECKING:
@@ -27,13 +27,13 @@ _ScheduleKey = tuple[str, str]
 def _schedule_of(claim: Claim) -> _ScheduleKey | None:
     """Returns the schedule that sent a leased message, or None. A cron function has a queue of its
     own, and a periodic task's message has a marker property."""
-    if claim.queue.startswith(PREFIX):
-        return claim.queue, claim.queue.removeprefix(PREFIX)
+    if claim.queue.startswith(CRON_QUEUE_PREFIX):
+        return claim.queue, claim.queue.removeprefix(CRON_QUEUE_PREFIX)
     message = claim.message
-    return (claim.queue, message.subject) if PERIODIC in message.properties else None
+    return (claim.queue, message.subject) if PERIODIC_TASK_PROPERTY in message.properties else None
 
 
-class SkippedRuns:
+class SkippedRunLogger:
     """Finds skipped runs in the history of schedules.
 
     Any process may have skipped a run, but the warning belongs in the log of the worker that runs
@@ -41,7 +41,7 @@ class SkippedRuns:
     afterwards.
     """
 
-    def __init__(self, mq: BaseMQ, held: Held, scheduler: Scheduler) -> None:
+    def __init__(self, mq: BaseMQ, held: GetHeldClaims, scheduler: TimerScheduler) -> None:
         self._timer = scheduler.add(self._check)
         self._mq = mq
         self._held = held
@@ -50,7 +50,7 @@ class SkippedRuns:
         logged."""
         self._logged_run_ids: dict[_ScheduleKey, set[str]] = {}
 
-    def claimed(self, claims: Iterable[Claim]) -> None:
+    def watch_schedules_of(self, claims: Iterable[Claim]) -> None:
         """Starts watching the schedules of newly received messages."""
         for claim in claims:
             if key := _schedule_of(claim):

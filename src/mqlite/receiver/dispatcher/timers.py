@@ -16,22 +16,24 @@ from mqlite.clock import Clock
 from mqlite.receiver.backoff import NEVER, wait_until
 from mqlite.runtime.interrupts import InterruptibleEvent
 from mqlite.runtime.locks import new_lock
-from mqlite.runtime.threads import daemon
+from mqlite.runtime.threads import new_daemon_thread
 
-Duty = Callable[[int], int | None]
+TimerCallback = Callable[[int], int | None]
 """Receives the current `Clock.elapsed`, and returns when it is next due, or None."""
 
 
-class ThreadBell(InterruptibleEvent):
+class ThreadWakeupEvent(InterruptibleEvent):
     """The event on which a scheduler's thread sleeps.
 
-    Every wait ends by `until_s`, a time of `monotonic`, even if a test controls the clock.
+    Every wait ends by `deadline_monotonic_s`, a time of `monotonic`, even if a test controls the clock.
     """
 
-    until_s = inf
+    deadline_monotonic_s = inf
 
     def wait(self, timeout: float | None = None) -> bool:
-        remaining_s = min(self.until_s - monotonic(), inf if timeout is None else timeout)
+        remaining_s = min(
+            self.deadline_monotonic_s - monotonic(), inf if timeout is None else timeout
+        )
         self.sleep(None if remaining_s == inf else max(remaining_s, 0))
         return self.is_set()
 
@@ -51,11 +53,11 @@ class Timer:
     `at_s`.
     """
 
-    def __init__(self, duty: Duty, bell: ThreadBell) -> None:
-        self.duty = duty
+    def __init__(self, duty: TimerCallback, bell: ThreadWakeupEvent) -> None:
+        self.callback = duty
         self.woken = False
-        self.at = NEVER
-        self.at_s = inf
+        self.due_at_clock_ms = NEVER
+        self.due_at_monotonic_s = inf
         self._bell = bell
         self._lock = new_lock()
 
@@ -64,38 +66,41 @@ class Timer:
         self.woken = True
         self._bell.set()
 
-    def due(self, at: int) -> None:
+    def schedule_by(self, at: int) -> None:
         """Makes the duty due no later than `at`.
 
         The thread is woken only if that is earlier than the current setting, so a stream of short
         jobs does not keep waking it.
         """
-        if at < self.at:
+        if at < self.due_at_clock_ms:
             with self._lock:
-                self.at = min(self.at, at)
+                self.due_at_clock_ms = min(self.due_at_clock_ms, at)
             self._bell.set()
 
-    def due_in(self, seconds: float) -> None:
-        """Like `due`, but in real time, for duties that do not depend on the handle's clock."""
+    def schedule_within_seconds(self, seconds: float) -> None:
+        """Like `schedule_by`, but in real time, for duties that do not depend on the handle's clock."""
         with self._lock:
-            self.at_s = min(self.at_s, monotonic() + seconds)
+            self.due_at_monotonic_s = min(self.due_at_monotonic_s, monotonic() + seconds)
         self._bell.set()
 
     def run(self, now: int) -> None:
         with self._lock:
-            self.woken, self.at, self.at_s = False, NEVER, inf
-        if (at := self.duty(now)) is not None:
-            self.due(at)
+            self.woken, self.due_at_clock_ms, self.due_at_monotonic_s = False, NEVER, inf
+        if (at := self.callback(now)) is not None:
+            self.schedule_by(at)
 
 
-class Scheduler:
+class TimerScheduler:
     """Runs the timers of one thread, in the order in which they were added. An exception from a
     duty is passed to `fail`."""
 
     def __init__(
-        self, clock: Clock, fail: Callable[[Exception], object], bell: ThreadBell | None = None
+        self,
+        clock: Clock,
+        fail: Callable[[Exception], object],
+        bell: ThreadWakeupEvent | None = None,
     ) -> None:
-        self.bell = bell or ThreadBell()
+        self.wake_event = bell or ThreadWakeupEvent()
         self._clock = clock
         self._fail = fail
         self._timers: list[Timer] = []
@@ -103,42 +108,51 @@ class Scheduler:
         self.stopped = False
         self._thread: threading.Thread | None = None
 
-    def add(self, duty: Duty) -> Timer:
-        self._timers.append(timer := Timer(duty, self.bell))
+    def add(self, duty: TimerCallback) -> Timer:
+        self._timers.append(timer := Timer(duty, self.wake_event))
         return timer
 
-    def start(self, name: str, last: Callable[[], object] = lambda: None) -> None:
-        """Run the timers on a new thread until `stop`, and then call `last`."""
+    def start(self, name: str, on_exit: Callable[[], object] = lambda: None) -> None:
+        """Run the timers on a new thread until `stop`, and then call `on_exit`."""
 
         def run() -> None:
             self.run_until(lambda: self.stopped)
-            last()
-            self.bell.close()
+            on_exit()
+            self.wake_event.close()
 
-        self._thread = daemon(run, f"mqlite {name}")
+        self._thread = new_daemon_thread(run, f"mqlite {name}")
         self._thread.start()
 
     def stop(self, timeout: float) -> None:
         """Tells the thread to stop, and waits up to `timeout` seconds for it; 0 does not wait."""
         self.stopped = True
-        self.bell.set()
+        self.wake_event.set()
         if self._thread is not None and timeout:
             self._thread.join(timeout)
 
     def call_soon(self, call: Callable[[], object]) -> None:
         """Schedules a call on the scheduler's thread, before its next duty."""
         self._calls.append(call)
-        self.bell.set()
+        self.wake_event.set()
 
     def run_due(self) -> bool:
         """Runs each due timer once. Returns whether anything ran."""
         now, now_s, ran = self._clock.elapsed(), monotonic(), False
         for timer in self._timers:
-            if self._calls or timer.woken or timer.at <= now or timer.at_s <= now_s:
+            if (
+                self._calls
+                or timer.woken
+                or timer.due_at_clock_ms <= now
+                or timer.due_at_monotonic_s <= now_s
+            ):
                 try:
                     while self._calls:
                         self._calls.popleft()()
-                    if timer.woken or timer.at <= now or timer.at_s <= now_s:
+                    if (
+                        timer.woken
+                        or timer.due_at_clock_ms <= now
+                        or timer.due_at_monotonic_s <= now_s
+                    ):
                         timer.run(now)
                 except Exception as error:
                     self._fail(error)
@@ -150,7 +164,7 @@ class Scheduler:
 
         Code that makes `done` true must also set the bell or a timer, to wake this thread.
         """
-        bell, end_s = self.bell, monotonic() + within_s
+        bell, end_s = self.wake_event, monotonic() + within_s
         while True:
             self.run_due()
             bell.clear()
@@ -159,8 +173,11 @@ class Scheduler:
             # Sleep until the earliest timer is due, by either kind of time.
             at, at_s = (0 if self._calls else NEVER), end_s
             for timer in self._timers:
-                at, at_s = min(at, 0 if timer.woken else timer.at), min(at_s, timer.at_s)
-            bell.until_s = at_s
+                at, at_s = (
+                    min(at, 0 if timer.woken else timer.due_at_clock_ms),
+                    min(at_s, timer.due_at_monotonic_s),
+                )
+            bell.deadline_monotonic_s = at_s
             if at == NEVER:
                 bell.wait()
             elif at <= self._clock.elapsed():

@@ -12,7 +12,7 @@ from typing import Final
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.dispatcher.inflight import InFlight
 from mqlite.receiver.dispatcher.lease_renewal import ReportLost
-from mqlite.receiver.dispatcher.timers import Scheduler
+from mqlite.receiver.dispatcher.timers import TimerScheduler
 from mqlite.receiver.state import Batch, ClaimState
 
 PREFETCH_WAIT_MS: Final = 100
@@ -23,19 +23,19 @@ class DeadlineWatch:
     """Detects expired leases, handlers that have timed out, and prefetched messages that wait too
     long.
 
-    The caller sets the timer `leases` to the end of each new lease, and the timer `handlers` to
+    The caller sets the timer `lease_timer` to the end of each new lease, and the timer `handler_timer` to
     each new timeout.
     """
 
     def __init__(
         self,
         inflight: InFlight,
-        watchdog: Scheduler,
+        watchdog: TimerScheduler,
         lost: ReportLost,
         take_back: Callable[[Sequence[Batch]], object],
     ) -> None:
-        self.leases = watchdog.add(self._check_leases)
-        self.handlers = watchdog.add(self._check_handlers)
+        self.lease_timer = watchdog.add(self._check_leases)
+        self.handler_timer = watchdog.add(self._check_handlers)
         self._inflight = inflight
         self._lost = lost
         self._take_back = take_back
@@ -44,20 +44,20 @@ class DeadlineWatch:
         with a new timeout."""
 
     def _check_leases(self, now: int) -> int:
-        held = [claim for claim in self._inflight.held() if claim.state is ClaimState.HELD]
+        held = [claim for claim in self._inflight.held_claims() if claim.state is ClaimState.HELD]
         self._lost([claim for claim in held if claim.deadline <= now], "expired")
         return min((claim.deadline for claim in held if claim.deadline > now), default=NEVER)
 
     def _check_handlers(self, now: int) -> int:
-        batches = self._inflight.batches()
-        claim_times = [batch.claimed for batch in batches if batch.began is None]
+        batches = self._inflight.active_batches()
+        claim_times = [batch.claimed_at for batch in batches if batch.began_at is None]
         next_due = min(claim_times, default=NEVER) + PREFETCH_WAIT_MS
         if next_due <= now:
-            self._take_back(self._inflight.prefetched())
+            self._take_back(self._inflight.prefetched_batches())
             next_due = now + PREFETCH_WAIT_MS
         self._timed_out = {b: self._timed_out[b] for b in batches if b in self._timed_out}
         for batch in batches:
-            began = batch.began
+            began = batch.began_at
             if began is None or not batch.timeout_ms or self._timed_out.get(batch) == began:
                 continue
             if began + batch.timeout_ms <= now:

@@ -18,18 +18,18 @@ from typing import (
 
 from mqlite.errors import InvalidArgument
 from mqlite.receiver.options import ReceiverOptions
-from mqlite.receiver.payloads import body_limit
-from mqlite.receiver.signatures import returned
+from mqlite.receiver.payloads import max_body_bytes
+from mqlite.receiver.signatures import return_type_of
 from mqlite.requests import jobs, sending
 from mqlite.requests.jobs import JobOptions, JobRef
-from mqlite.serialization.decoders import decoder
-from mqlite.serialization.encoders import check_size, checked_json, to_json
+from mqlite.serialization.decoders import make_decoder
+from mqlite.serialization.encoders import check_json_round_trip, check_size, to_json
 from mqlite.types.jobs import Job, OutJob
 from mqlite.types.messages import MessageFields
 from mqlite.types.times import Duration, When
 
 if TYPE_CHECKING:
-    from mqlite.api.operations import AsyncBaseMQ, AsyncSending, BaseMQ, Sending
+    from mqlite.api.operations import AsyncBaseMQ, AsyncOutboxOperations, BaseMQ, OutboxOperations
 
 A = TypeVar("A")
 """The result of an async handler, once it is awaited."""
@@ -77,10 +77,10 @@ class Worker(partial[Any], Generic[T, P, R_co]):
         def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
 
     @overload
-    def send(self, mq: Sending, value: T, /, **options: Unpack[SendOptions]) -> int: ...
+    def send(self, mq: OutboxOperations, value: T, /, **options: Unpack[SendOptions]) -> int: ...
     @overload
     def send(
-        self, mq: AsyncSending, value: T, /, **options: Unpack[SendOptions]
+        self, mq: AsyncOutboxOperations, value: T, /, **options: Unpack[SendOptions]
     ) -> Awaitable[int]: ...
     def send(self, mq: Any, value: T, /, **options: Unpack[SendOptions]) -> Any:
         """Send a value to this handler's queue. Takes the options of `mq.send`."""
@@ -88,11 +88,11 @@ class Worker(partial[Any], Generic[T, P, R_co]):
 
     @overload
     def send_batch(
-        self, mq: Sending, values: Iterable[T], /, **options: Unpack[SendOptions]
+        self, mq: OutboxOperations, values: Iterable[T], /, **options: Unpack[SendOptions]
     ) -> list[int]: ...
     @overload
     def send_batch(
-        self, mq: AsyncSending, values: Iterable[T], /, **options: Unpack[SendOptions]
+        self, mq: AsyncOutboxOperations, values: Iterable[T], /, **options: Unpack[SendOptions]
     ) -> Awaitable[list[int]]: ...
     def send_batch(self, mq: Any, values: Iterable[T], /, **options: Any) -> Any:
         """Send several values in one transaction. The options apply to each of them."""
@@ -130,10 +130,10 @@ class Worker(partial[Any], Generic[T, P, R_co]):
         )
 
     @overload
-    def enqueue(self, mq: Sending, value: T, /, **options: Unpack[JobOptions]) -> Job: ...
+    def enqueue(self, mq: OutboxOperations, value: T, /, **options: Unpack[JobOptions]) -> Job: ...
     @overload
     def enqueue(
-        self, mq: AsyncSending, value: T, /, **options: Unpack[JobOptions]
+        self, mq: AsyncOutboxOperations, value: T, /, **options: Unpack[JobOptions]
     ) -> Awaitable[Job]: ...
     def enqueue(self, mq: Any, value: T, /, **options: Unpack[JobOptions]) -> Any:
         """Enqueue a value as a job for this handler. Takes the options of `mq.enqueue`."""
@@ -178,13 +178,13 @@ class Worker(partial[Any], Generic[T, P, R_co]):
         if self._decode is None:
             return value
         data = to_json(value)
-        check_size(len(data), body_limit(mq))
-        return checked_json(self._decode, value, data)
+        check_size(len(data), max_body_bytes(mq))
+        return check_json_round_trip(self._decode, value, data)
 
     @cached_property
     def _decode(self) -> Callable[[bytes], Any] | None:
         kind = self.options.get("type")
-        return None if kind is None else decoder(kind)
+        return None if kind is None else make_decoder(kind)
 
     @cached_property
     def _result_type(self) -> Any:
@@ -192,11 +192,11 @@ class Worker(partial[Any], Generic[T, P, R_co]):
         annotation is missing or is not a type that JSON can be decoded to."""
         if "batch" in self.options:
             return None
-        kind = returned(self.func)
+        kind = return_type_of(self.func)
         if kind is Any:
             return None
         try:
-            decoder(kind)
+            make_decoder(kind)
         except (InvalidArgument, NameError, TypeError):
             return None
         return kind
@@ -207,7 +207,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
         return name
 
 
-class Declare(Protocol[T]):
+class HandlerDecorator(Protocol[T]):
     """The decorator for a handler whose first argument is a decoded value."""
 
     def __call__(
@@ -215,7 +215,7 @@ class Declare(Protocol[T]):
     ) -> Worker[T, Concatenate[T, P], R]: ...
 
 
-class DeclareBatch(Protocol[T]):
+class BatchHandlerDecorator(Protocol[T]):
     """The decorator for a handler whose first argument is a list of decoded values."""
 
     def __call__(
@@ -223,7 +223,7 @@ class DeclareBatch(Protocol[T]):
     ) -> Worker[T, Concatenate[list[T], P], R]: ...
 
 
-class DeclareAny(Protocol):
+class RawHandlerDecorator(Protocol):
     """The decorator for a handler that receives undecoded messages."""
 
     def __call__(self, handler: Callable[P, R], /) -> Worker[Any, P, R]: ...

@@ -11,7 +11,7 @@ from mqlite.errors import InvalidArgument
 from mqlite.receiver.attempts import AroundJob
 from mqlite.receiver.outcomes import Handler
 from mqlite.receiver.reports import log
-from mqlite.receiver.signatures import is_async, is_generator, signature_of
+from mqlite.receiver.signatures import effective_signature, is_async, is_generator
 
 
 class Hooks:
@@ -36,14 +36,14 @@ class Hooks:
         self.around.append(contextmanager(hook) if is_generator(hook) else hook)
 
     @property
-    def use_loop(self) -> bool:
+    def needs_event_loop(self) -> bool:
         """Whether a start or stop hook is async, and so needs an event loop."""
         return any(map(is_async, (*self._start, *self._stop)))
 
     @contextmanager
-    def started(self) -> Iterator[None]:
+    def lifespan(self) -> Iterator[None]:
         """Runs the start hooks on entry, and the stop hooks on exit."""
-        if self.use_loop:
+        if self.needs_event_loop:
             raise InvalidArgument("a hook is a coroutine function; use run_async")
         for hook in self._start:
             hook()
@@ -55,7 +55,7 @@ class Hooks:
                     hook()
 
     @asynccontextmanager
-    async def started_async(self) -> AsyncIterator[None]:
+    async def lifespan_async(self) -> AsyncIterator[None]:
         for hook in self._start:
             await _call(hook)
         try:
@@ -82,7 +82,7 @@ def _log_stop_hook_error() -> Iterator[None]:
 def _check_signature(hook: Handler, name: str, argument_count: int) -> Handler:
     """Returns the hook. Raises InvalidArgument if it cannot be called with that many arguments."""
     try:
-        signature_of(hook, lenient=True).bind(*[None] * argument_count)
+        effective_signature(hook, lenient=True).bind(*[None] * argument_count)
     except TypeError as error:
         takes = "the message" if argument_count else "no arguments"
         raise InvalidArgument(f"{name} needs a function that takes {takes}: {error}") from None

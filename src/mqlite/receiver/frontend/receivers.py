@@ -1,6 +1,6 @@
 """The managed consumer of one queue: `mq.receiver(queue).run(handler)`.
 
-A receiver starts a `Run`, which is a running dispatcher: the threads that claim, renew and settle
+A receiver starts a `Dispatcher`, which is a running dispatcher: the threads that claim, renew and settle
 messages. The dispatcher's executor calls the handlers, and a `QueueLane` holds the dispatcher's
 state for one queue.
 """
@@ -14,43 +14,43 @@ from typing import TYPE_CHECKING, cast
 
 from mqlite.errors import InvalidArgument, WrongProcess
 from mqlite.receiver.attempts import QueueHandler
-from mqlite.receiver.dispatcher.run_loop import HARD_STOP_MS, Run
+from mqlite.receiver.dispatcher.run_loop import HARD_STOP_MS, Dispatcher
 from mqlite.receiver.frontend.shutdown import run_until_stopped, run_until_stopped_async
 from mqlite.receiver.handlers import LocalExecutor
-from mqlite.receiver.logins import LoginWatch
-from mqlite.receiver.options import PoolSettings, ReceiverOptions, read_options
+from mqlite.receiver.logins import LoginRefusalTracker
+from mqlite.receiver.options import PoolSettings, ReceiverOptions, validate_receiver_options
 from mqlite.receiver.outcomes import Handler
 from mqlite.receiver.reports import Counts
 from mqlite.receiver.state import LaneGroup, QueueLane
-from mqlite.runtime.threads import daemon
+from mqlite.runtime.threads import new_daemon_thread
 
 if TYPE_CHECKING:
     from mqlite.api.operations import AsyncBaseMQ, BaseHandle, BaseMQ
 
 
-def check_sync(mq: object, *, instead: str) -> None:
+def require_sync_handle(mq: object, *, suggested_method: str) -> None:
     """Raises InvalidArgument for an async handle, which is recognized by its `__aenter__`.
-    `instead` names the function that the error message recommends."""
+    `suggested_method` names the function that the error message recommends."""
     if hasattr(mq, "__aenter__"):
-        raise InvalidArgument(f"mq is async: await {instead}")
+        raise InvalidArgument(f"mq is async: await {suggested_method}")
 
 
-def check_async(mq: object, *, instead: str) -> None:
-    """Raises InvalidArgument for a sync handle. `instead` names the function that the error message
+def require_async_handle(mq: object, *, suggested_method: str) -> None:
+    """Raises InvalidArgument for a sync handle. `suggested_method` names the function that the error message
     recommends."""
     if not hasattr(mq, "__aenter__"):
-        raise InvalidArgument(f"mq is not async: call {instead}, or pass an async handle")
+        raise InvalidArgument(f"mq is not async: call {suggested_method}, or pass an async handle")
 
 
-def begin_run(
+def start_dispatcher(
     mq: BaseHandle,
     queue_handlers: Sequence[QueueHandler],
     pool: PoolSettings,
-    on_starting: Callable[[Run], object],
+    on_starting: Callable[[Dispatcher], object],
     on_finished: Callable[[], object],
     *,
     wait_for_queues: bool = False,
-) -> Run:
+) -> Dispatcher:
     """Starts a dispatcher whose handlers run in this process, and returns it.
 
     With an async handle, coroutine handlers run in the current event loop. `on_starting` is called
@@ -62,25 +62,27 @@ def begin_run(
     group = LaneGroup([queue_handler.lane for queue_handler in queue_handlers], pool, executor)
     # Only `mqlite worker` sets `wait_for_queues`. It exits if its credentials are refused, so that
     # a process manager can restart it with new ones.
-    login = LoginWatch() if wait_for_queues else None
-    executor.listener = run = Run(sync_mq, [group], wait_for_queues=wait_for_queues, login=login)
+    login = LoginRefusalTracker() if wait_for_queues else None
+    executor.listener = run = Dispatcher(
+        sync_mq, [group], wait_for_queues=wait_for_queues, login=login
+    )
 
     def watch() -> None:
         try:
-            run.watch()
+            run.run_watchdog()
             if is_async_handle:
                 # Close the sync handle that was created above. Closing waits for calls in progress,
                 # which may hang, so limit the wait.
-                closing_thread = daemon(sync_mq.close, "mqlite closing")
+                closing_thread = new_daemon_thread(sync_mq.close, "mqlite closing")
                 closing_thread.start()
                 closing_thread.join(HARD_STOP_MS / 1000)
         finally:
             on_finished()
 
-    mq._runs.add(run)  # so that closing the handle ends the run
+    mq._running_receivers.add(run)  # so that closing the handle ends the run
     on_starting(run)
     run.start()
-    daemon(watch, "mqlite watchdog").start()
+    new_daemon_thread(watch, "mqlite watchdog").start()
     return run
 
 
@@ -89,9 +91,9 @@ class _Receiver:
 
     def __init__(self, mq: BaseHandle, queue: str, options: ReceiverOptions) -> None:
         self._mq = mq
-        self._lane = QueueLane(read_options(queue, options), PoolSettings())
+        self._lane = QueueLane(validate_receiver_options(queue, options), PoolSettings())
         self._pid = os.getpid()
-        self._run: Run | None = None
+        self._run: Dispatcher | None = None
         self._stopped = False
 
     @property
@@ -132,16 +134,16 @@ class _Receiver:
         if os.getpid() != self._pid:
             raise WrongProcess("this receiver was created before a fork; create a new one")
 
-    def begin(self, handler: Handler, finished: Callable[[], object]) -> Run:
+    def begin(self, handler: Handler, finished: Callable[[], object]) -> Dispatcher:
         """Starts the dispatcher's threads. For an async receiver, call this in the event loop that
         will run the handlers."""
         self._check_process()
         if self._run is not None:
             raise InvalidArgument("a receiver can run only once; create a new one")
         queue_handlers = [QueueHandler(self._lane, handler)]
-        return begin_run(self._mq, queue_handlers, PoolSettings(), self._starting, finished)
+        return start_dispatcher(self._mq, queue_handlers, PoolSettings(), self._starting, finished)
 
-    def _starting(self, run: Run) -> None:
+    def _starting(self, run: Dispatcher) -> None:
         """Stores the run, and stops it if `stop` was called before it existed."""
         self._run = run
         if self._stopped:
@@ -184,7 +186,9 @@ class AsyncReceiver(_Receiver):
         )
 
 
-def receiver_on(mq: BaseHandle, queue: str, options: ReceiverOptions) -> Receiver | AsyncReceiver:
+def create_receiver(
+    mq: BaseHandle, queue: str, options: ReceiverOptions
+) -> Receiver | AsyncReceiver:
     """Returns a sync or async receiver, to match the handle."""
     receiver_class = AsyncReceiver if hasattr(mq, "__aenter__") else Receiver
     return receiver_class(mq, queue, options)

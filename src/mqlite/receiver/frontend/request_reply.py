@@ -18,26 +18,26 @@ from mqlite.clock import Clock
 from mqlite.durations import to_ms
 from mqlite.errors import CallFailed, Closed, InvalidArgument, MqliteError, NotFound
 from mqlite.receiver.backoff import wait_until
-from mqlite.receiver.frontend.receivers import AsyncReceiver, Receiver, receiver_on
+from mqlite.receiver.frontend.receivers import AsyncReceiver, Receiver, create_receiver
 from mqlite.receiver.options import ReceiverOptions
 from mqlite.receiver.outcomes import InvalidPayload
-from mqlite.receiver.payloads import decoded
-from mqlite.receiver.replies import ERROR, PREFIX
+from mqlite.receiver.payloads import decode_body
+from mqlite.receiver.replies import ERROR_PROPERTY, REPLY_QUEUE_PREFIX
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import InterruptibleEvent, run_uninterrupted
 from mqlite.runtime.locks import new_lock
-from mqlite.serialization.decoders import decoder
+from mqlite.serialization.decoders import make_decoder
 from mqlite.types.messages import Body, SendFields
 from mqlite.types.times import Duration
 
 if TYPE_CHECKING:
     from mqlite.api.operations import AsyncBaseMQ, BaseHandle, BaseMQ
 
-_REPLY_QUEUE_NAME: Final = re.compile(re.escape(PREFIX) + "[0-9a-f]{16}")
+_REPLY_QUEUE_NAME: Final = re.compile(re.escape(REPLY_QUEUE_PREFIX) + "[0-9a-f]{16}")
 """Matches the names of reply queues. Any other queue belongs to the application."""
 _TICK_S: Final = 60
 """The interval between ticks. A tick is a scheduled message that a process keeps in its reply queue
-to show that it is still alive; see `Inbox`."""
+to show that it is still alive; see `ReplyInbox`."""
 _MESSAGE_TTL: Final = "1h"
 """The TTL of messages in a reply queue. If the queue's process is suspended or disconnected for
 longer, its tick expires, and the empty queue counts as orphaned."""
@@ -64,14 +64,14 @@ class PendingCall:
         self.reply: BaseMessage | BaseException | None = None
         """None until the call is resolved; then the reply, or the error that ended the wait."""
         self._queue = queue
-        self._decode = None if reply_type is None else decoder(reply_type)
+        self._decode = None if reply_type is None else make_decoder(reply_type)
         self._on_reply = on_reply
 
     def resolve(self, reply: BaseMessage | BaseException) -> None:
         self.reply = reply
         self._on_reply()
 
-    def fields(self, caller_fields: SendFields) -> dict[str, Any]:
+    def send_options(self, caller_fields: SendFields) -> dict[str, Any]:
         """Returns the options for sending the request. The request's TTL is the call's timeout, so
         that no worker starts on the request after the call has timed out."""
         if reserved := caller_fields.keys() & {"reply_to", "correlation_id", "ttl"}:
@@ -87,12 +87,12 @@ class PendingCall:
             raise TimeoutError(f"no reply from {self._queue!r} within {limit}")
         if isinstance(reply, BaseException):
             raise reply
-        if why := reply.properties.get(ERROR):
+        if why := reply.properties.get(ERROR_PROPERTY):
             raise CallFailed(f"the call to {self._queue!r} failed: {why}")
         if self._decode is None:
             return reply.json() if reply.content_type == "application/json" else reply.body
         try:
-            return decoded(self._decode, reply)
+            return decode_body(self._decode, reply)
         except InvalidPayload as error:
             raise CallFailed(
                 f"the reply from {self._queue!r} does not match the expected type: {error}"
@@ -101,7 +101,7 @@ class PendingCall:
 
 def call(
     mq: BaseMQ,
-    inbox: Inbox,
+    inbox: ReplyInbox,
     queue: str,
     body: Body,
     timeout: Duration,
@@ -111,21 +111,21 @@ def call(
     """See `MQ.call`."""
     replied = InterruptibleEvent()
     pending = PendingCall(queue, timeout, reply_type, mq.clock, replied.set)
-    options = pending.fields(fields)
-    with inbox.expecting(pending) as reply_queue:
+    options = pending.send_options(fields)
+    with inbox.register_call(pending) as reply_queue:
         mq.send(queue, body, reply_to=reply_queue or run_uninterrupted(inbox.open), **options)
         while pending.reply is None and mq.clock.elapsed() < pending.deadline:
             wait_until(mq.clock, pending.deadline, replied)
     # The master process of a preforking server must not keep background threads, such as those of
     # the inbox's receiver.
-    if forks.in_master():
+    if forks.is_prefork_master():
         inbox.close()
     return pending.result()
 
 
 async def call_async(
     mq: AsyncBaseMQ,
-    inbox: Inbox,
+    inbox: ReplyInbox,
     queue: str,
     body: Body,
     timeout: Duration,  # noqa: ASYNC109
@@ -137,8 +137,8 @@ async def call_async(
     wake = partial(asyncio.get_running_loop().call_soon_threadsafe, replied.set)
     clock = mq.clock
     pending = PendingCall(queue, timeout, reply_type, clock, wake)
-    options = pending.fields(fields)
-    with inbox.expecting(pending) as reply_queue:
+    options = pending.send_options(fields)
+    with inbox.register_call(pending) as reply_queue:
         reply_queue = reply_queue or await asyncio.to_thread(inbox.open)
         await mq.send(queue, body, reply_to=reply_queue, **options)
         while pending.reply is None and (remaining_ms := pending.deadline - clock.elapsed()) > 0:
@@ -146,7 +146,7 @@ async def call_async(
     return pending.result()
 
 
-class Inbox:
+class ReplyInbox:
     """Receives the replies to all calls of one handle (one open `mq`) in a reply queue. The queue
     is created by the first call, and deleted after a minute or two without calls.
 
@@ -156,7 +156,7 @@ class Inbox:
     """
 
     def __init__(self, mq: BaseHandle) -> None:
-        forks.current_pid()  # after a fork, this runs `_reset_all`
+        forks.reset_if_forked_and_get_pid()  # after a fork, this runs `_reset_all`
         self._handle = mq
         self.reset()
         _inboxes.add(self)
@@ -177,10 +177,10 @@ class Inbox:
         """Set when the receiver has ended and has tried to delete the reply queue."""
 
     @contextmanager
-    def expecting(self, call: PendingCall) -> Generator[str]:
+    def register_call(self, call: PendingCall) -> Generator[str]:
         """Registers a call for its reply. Yields the name of the reply queue, or "" if there is
         none yet."""
-        forks.current_pid()  # after a fork, this runs `_reset_all`
+        forks.reset_if_forked_and_get_pid()  # after a fork, this runs `_reset_all`
         with self._lock:
             self._calls[call.id] = call
             self._called_since_tick = True
@@ -205,7 +205,7 @@ class Inbox:
 
     def close(self) -> None:
         """Stops receiving, and waits briefly for the reply queue to be deleted."""
-        forks.current_pid()  # after a fork, this runs `_reset_all`
+        forks.reset_if_forked_and_get_pid()  # after a fork, this runs `_reset_all`
         if self._queue and self._receiver is not None:
             self._receiver.abandon()
             self._deleted.wait(1)
@@ -220,7 +220,7 @@ class Inbox:
         queue = _create_reply_queue(mq)
         self._deleted.clear()
         options = ReceiverOptions(concurrency=_CONCURRENCY, on_error=lambda error, message: None)
-        self._receiver = receiver = receiver_on(self._handle, queue, options)
+        self._receiver = receiver = create_receiver(self._handle, queue, options)
         on_message = partial(self._on_message, mq, queue)
         receiver.begin(on_message, partial(self._on_receiver_ended, mq, queue, receiver))
         return queue
@@ -269,7 +269,7 @@ class Inbox:
 def _create_reply_queue(mq: BaseMQ) -> str:
     """Creates a reply queue with its first tick, and returns its name."""
     while True:
-        queue = PREFIX + secrets.token_hex(8)
+        queue = REPLY_QUEUE_PREFIX + secrets.token_hex(8)
         mq.create_queue(queue, default_ttl=_MESSAGE_TTL, dead_letter_on_expire=False)
         # Until the tick is sent, the queue is empty, so another process can delete it as orphaned.
         # In that case, try again with a new queue.
@@ -278,7 +278,7 @@ def _create_reply_queue(mq: BaseMQ) -> str:
             return queue
 
 
-_inboxes: Final[WeakSet[Inbox]] = WeakSet()
+_inboxes: Final[WeakSet[ReplyInbox]] = WeakSet()
 
 
 def _reset_all() -> None:
@@ -293,5 +293,5 @@ def _close_all() -> None:
 
 forks.on_fork(_reset_all)
 # After gevent's monkey patching, waiting on an older lock would block all greenlets. Start afresh.
-forks.before_patch(_close_all)
-forks.on_patch(_reset_all)
+forks.before_gevent_patch(_close_all)
+forks.after_gevent_patch(_reset_all)

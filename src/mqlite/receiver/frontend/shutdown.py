@@ -1,4 +1,4 @@
-"""Waits for a `Run` to end. A `Run` consists of the threads that claim and settle messages.
+"""Waits for a `Dispatcher` to end. A `Dispatcher` consists of the threads that claim and settle messages.
 
 The first SIGINT or SIGTERM stops the run, which lets running handlers finish. A second signal, or
 an exception in the waiting thread, abandons the run: the messages of the running handlers are
@@ -19,11 +19,11 @@ from functools import partial
 from types import FrameType
 from typing import Any, Final
 
-from mqlite.receiver.dispatcher.run_loop import Run
+from mqlite.receiver.dispatcher.run_loop import Dispatcher
 from mqlite.receiver.reports import log
 from mqlite.runtime.interrupts import run_uninterrupted
 
-Begin = Callable[[Callable[[], object]], Run]
+StartRun = Callable[[Callable[[], object]], Dispatcher]
 """Starts a run. Its argument is a callback that the run calls when it has ended."""
 
 # Waits must time out regularly, because a signal does not always wake a waiting main thread. The
@@ -38,7 +38,7 @@ class _Waiter:
     for the run."""
 
     def __init__(self, notify: Callable[[], object]) -> None:
-        self.run: Run | None = None
+        self.run: Dispatcher | None = None
         self._notify = notify
         self._ended = False
         self._signals_received = self._signals_processed = 0
@@ -47,7 +47,7 @@ class _Waiter:
     def is_running(self) -> bool:
         return self.run is not None and not self._ended
 
-    def begin(self, begin: Begin) -> None:
+    def begin(self, begin: StartRun) -> None:
         def ended() -> None:
             self._ended = True
             self._notify()
@@ -83,10 +83,10 @@ class _Waiter:
         assert self.run is not None
         if self.run.error is not None:
             raise self.run.error
-        return self.run.clean
+        return self.run.stopped_cleanly
 
 
-def run_until_stopped(begin: Begin, *, handle_signals: bool) -> bool:
+def run_until_stopped(begin: StartRun, *, handle_signals: bool) -> bool:
     """Starts a run and waits for its end. Returns whether every handler finished, or raises the
     error that ended the run."""
     wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
@@ -98,7 +98,7 @@ def run_until_stopped(begin: Begin, *, handle_signals: bool) -> bool:
                 wakeups.get(timeout=SIGNAL_POLL_S)
                 run_uninterrupted(waiter.process_signals)
 
-    with caught(waiter.on_signal_received) if handle_signals else nullcontext():
+    with catch_stop_signals(waiter.on_signal_received) if handle_signals else nullcontext():
         try:
             # An interrupt during the start would leave a run that cannot be stopped.
             run_uninterrupted(partial(waiter.begin, begin))
@@ -110,7 +110,7 @@ def run_until_stopped(begin: Begin, *, handle_signals: bool) -> bool:
     return waiter.result()
 
 
-async def run_until_stopped_async(begin: Begin, *, handle_signals: bool) -> bool:
+async def run_until_stopped_async(begin: StartRun, *, handle_signals: bool) -> bool:
     """The async version of `run_until_stopped`. Canceling the task abandons the run."""
     loop = asyncio.get_running_loop()
     wakeups: asyncio.Queue[None] = asyncio.Queue()
@@ -127,7 +127,7 @@ async def run_until_stopped_async(begin: Begin, *, handle_signals: bool) -> bool
                 waiter.process_signals()
 
     waiter = _Waiter(notify)
-    with caught(waiter.on_signal_received) if handle_signals else nullcontext():
+    with catch_stop_signals(waiter.on_signal_received) if handle_signals else nullcontext():
         try:
             waiter.begin(begin)
             await wait()
@@ -138,27 +138,27 @@ async def run_until_stopped_async(begin: Begin, *, handle_signals: bool) -> bool
     return waiter.result()
 
 
-def watch_here(run: Run) -> bool:
+def run_with_watchdog_on_this_thread(run: Dispatcher) -> bool:
     """Starts `run` and waits for its end, like `run_until_stopped`. While it waits, this thread
     runs the watchdog that enforces the run's deadlines, so the supervisor process needs no separate
     thread for the watchdog."""
 
     def check(now: int) -> None:
         waiter.process_signals()
-        timer.due_in(SIGNAL_POLL_S)
+        timer.schedule_within_seconds(SIGNAL_POLL_S)
 
     timer = run.watchdog.add(check)
     waiter = _Waiter(timer.wake)
     waiter.run = run
-    with caught(waiter.on_signal_received):
+    with catch_stop_signals(waiter.on_signal_received):
         timer.wake()
         run.start()
-        run.watch()
+        run.run_watchdog()
     return waiter.result()
 
 
 _replaced_handlers: Final[dict[object, dict[int, Any]]] = {}
-"""The signal handlers that each active `caught` block has replaced, oldest block first. A key is
+"""The signal handlers that each active `catch_stop_signals` block has replaced, oldest block first. A key is
 the block's own signal handler, and a value maps signal numbers to the previous handlers."""
 
 
@@ -171,7 +171,7 @@ def _restore(handlers: dict[int, Any]) -> None:
 def _restore_in_child() -> None:
     """Restores the original signal handlers in a forked child.
 
-    The `on_signal` handler of `caught` also restores them, but only if it is called. After a fork
+    The `on_signal` handler of `catch_stop_signals` also restores them, but only if it is called. After a fork
     from a thread, Python 3.15 can miss a signal that has a Python handler, so the child does not
     rely on `on_signal`.
     """
@@ -184,7 +184,7 @@ if hasattr(os, "register_at_fork"):
 
 
 @contextmanager
-def caught(notify_signal: Callable[[], object]) -> Generator[None]:
+def catch_stop_signals(notify_signal: Callable[[], object]) -> Generator[None]:
     """Calls `notify_signal` from a signal handler for each SIGINT and SIGTERM, also on Windows.
 
     Only the main thread may install signal handlers, so on other threads this does nothing.

@@ -17,20 +17,40 @@ from typing import (
 from mqlite.cron import Cron
 from mqlite.errors import InvalidArgument, WrongProcess
 from mqlite.receiver.attempts import QueueHandler
-from mqlite.receiver.frontend.declared import Declare, DeclareAny, DeclareBatch, Worker
+from mqlite.receiver.frontend.declared import (
+    BatchHandlerDecorator,
+    HandlerDecorator,
+    RawHandlerDecorator,
+    Worker,
+)
 from mqlite.receiver.frontend.lifecycle_hooks import Hooks
-from mqlite.receiver.frontend.receivers import begin_run, check_async, check_sync
-from mqlite.receiver.frontend.shutdown import Begin, run_until_stopped, run_until_stopped_async
-from mqlite.receiver.options import ReceiverOptions, RunOptions, read_options, read_pool
+from mqlite.receiver.frontend.receivers import (
+    require_async_handle,
+    require_sync_handle,
+    start_dispatcher,
+)
+from mqlite.receiver.frontend.shutdown import StartRun, run_until_stopped, run_until_stopped_async
+from mqlite.receiver.options import (
+    ReceiverOptions,
+    RunOptions,
+    validate_pool_settings,
+    validate_receiver_options,
+)
 from mqlite.receiver.outcomes import H, Handler
-from mqlite.receiver.payloads import annotated_payload, preparing_for
+from mqlite.receiver.payloads import annotated_payload_type, make_call_preparer
 from mqlite.receiver.reports import Counts, log
 from mqlite.receiver.routes import Router
-from mqlite.receiver.schedules import PREFIX, CronFunction, cron_handler, establish, module_of
+from mqlite.receiver.schedules import (
+    CRON_QUEUE_PREFIX,
+    CronFunction,
+    make_cron_handler,
+    module_name_of,
+    reconcile_cron_schedules,
+)
 from mqlite.receiver.signatures import is_async
 from mqlite.receiver.state import QueueLane
 from mqlite.requests import base
-from mqlite.requests.schedules import schedule_config
+from mqlite.requests.schedules import build_schedule_config
 from mqlite.types.schedules import ScheduleSettings
 from mqlite.types.times import Duration
 
@@ -40,8 +60,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Running(Protocol):
-    """Controls the current run. It is the `Run` of the dispatcher, which receives the messages. In
+class RunControl(Protocol):
+    """Controls the current run. It is the `Dispatcher` of the dispatcher, which receives the messages. In
     a child process that only executes handlers, it is a stand-in for the parent process's run."""
 
     @property
@@ -62,7 +82,7 @@ class Workers:
     """
 
     def __init__(self, *, max_running: int | None = None, strict_order: bool = False) -> None:
-        self.pool = read_pool(max_running, strict_order)
+        self.pool = validate_pool_settings(max_running, strict_order)
         """The settings that apply across all queues."""
         self.hooks = Hooks()
         self._workers: dict[str, Worker[Any, ..., Any]] = {}
@@ -70,33 +90,35 @@ class Workers:
         self._schedules: list[CronFunction] = []
         self._lanes: list[QueueLane] = []
         """One lane for each queue of the current run. It holds its queue's state and counts."""
-        self._run: Running | None = None
+        self._run: RunControl | None = None
         self._pid = 0
         """The process in which the current run was started."""
 
     @overload
     def worker(
         self, queue: str, *, type: type[T], batch: int, **options: Unpack[RunOptions]
-    ) -> DeclareBatch[T]: ...
+    ) -> BatchHandlerDecorator[T]: ...
 
     @overload
-    def worker(self, queue: str, *, type: type[T], **options: Unpack[RunOptions]) -> Declare[T]: ...
+    def worker(
+        self, queue: str, *, type: type[T], **options: Unpack[RunOptions]
+    ) -> HandlerDecorator[T]: ...
 
     @overload
-    def worker(self, queue: str, **options: Unpack[ReceiverOptions]) -> DeclareAny: ...
+    def worker(self, queue: str, **options: Unpack[ReceiverOptions]) -> RawHandlerDecorator: ...
 
     def worker(self, queue: str, **options: Unpack[ReceiverOptions]) -> Any:
         """Declare the decorated function as the handler of a queue, and turn it into a `Worker`.
         Takes the options of `receiver`. Raises InvalidArgument, also if the queue already has a
         handler."""
-        read_options(queue, options)  # only to validate them
+        validate_receiver_options(queue, options)  # only to validate them
 
         def declare(handler: Handler) -> Worker[Any, ..., Any]:
             # Raises now if the handler cannot be called with these options.
-            preparing_for(handler, options.get("type"), options.get("batch", 0))
+            make_call_preparer(handler, options.get("type"), options.get("batch", 0))
             if queue in self._workers:
                 raise InvalidArgument(f"queue {queue!r} already has a worker")
-            if options.get("type") is None and (kind := annotated_payload(handler)):
+            if options.get("type") is None and (kind := annotated_payload_type(handler)):
                 text = "the handler of %r receives a message; for the decoded body, pass type=%s"
                 log.warning(text, queue, kind.__name__)
             worker: Worker[Any, ..., Any] = Worker(handler)
@@ -153,15 +175,17 @@ class Workers:
         Cron.parse(cron, settings.get("timezone", "UTC"))  # only to validate it
 
         def declare(handler: H) -> H:
-            config = schedule_config(name or getattr(handler, "__name__", ""), cron, settings)
-            queue = PREFIX + config.name
+            config = build_schedule_config(name or getattr(handler, "__name__", ""), cron, settings)
+            queue = CRON_QUEUE_PREFIX + config.name
             if queue in self._workers:
                 raise InvalidArgument(
                     f"there is already a cron function called {config.name!r}; give one of them"
                     " another name with cron(..., name=...)"
                 )
-            update_wrapper(self.worker(queue, timeout=timeout)(cron_handler(handler)), handler)
-            self._schedules.append(CronFunction(config, module_of(handler), named=bool(name)))
+            update_wrapper(self.worker(queue, timeout=timeout)(make_cron_handler(handler)), handler)
+            self._schedules.append(
+                CronFunction(config, module_name_of(handler), has_explicit_name=bool(name))
+            )
             return handler
 
         return declare
@@ -191,7 +215,7 @@ class Workers:
     @property
     def needs_loop(self) -> bool:
         """Whether a handler or a hook needs an event loop."""
-        return self.hooks.use_loop or any(worker.uses_loop for worker in self)
+        return self.hooks.needs_event_loop or any(worker.uses_loop for worker in self)
 
     @property
     def counts(self) -> dict[str, Counts]:
@@ -207,13 +231,13 @@ class Workers:
     def run(self, mq: BaseMQ, *, handle_signals: bool = True) -> bool:
         """Run all handlers on a sync handle until they are stopped or a permanent error occurs; see
         `Receiver.run`."""
-        check_sync(mq, instead="run_async")
+        require_sync_handle(mq, suggested_method="run_async")
         return self.run_here(mq, handle_signals=handle_signals)
 
     async def run_async(self, mq: AsyncBaseMQ, *, handle_signals: bool = False) -> bool:
         """Run all handlers on an async handle until they are stopped or a permanent error occurs;
         see `AsyncReceiver.run`."""
-        check_async(mq, instead="run")
+        require_async_handle(mq, suggested_method="run")
         return await self.run_here_async(mq, handle_signals=handle_signals)
 
     def run_here(self, mq: BaseMQ, *, handle_signals: bool, wait_for_queues: bool = False) -> bool:
@@ -223,8 +247,8 @@ class Workers:
         run.
         """
         begin = self._run_starter(mq, wait_for_queues)
-        base.run(mq, self.establish(mq))
-        with self.hooks.started():
+        base.run_requests(mq, self.establish(mq))
+        with self.hooks.lifespan():
             return run_until_stopped(begin, handle_signals=handle_signals)
 
     async def run_here_async(
@@ -232,16 +256,16 @@ class Workers:
     ) -> bool:
         """`run_here` for an async handle."""
         begin = self._run_starter(mq, wait_for_queues)
-        await base.run_async(mq, self.establish(mq))
-        async with self.hooks.started_async():
+        await base.run_requests_async(mq, self.establish(mq))
+        async with self.hooks.lifespan_async():
             return await run_until_stopped_async(begin, handle_signals=handle_signals)
 
-    def establish(self, mq: BaseMQ | AsyncBaseMQ) -> base.RequestSteps[None]:
+    def establish(self, mq: BaseMQ | AsyncBaseMQ) -> base.RequestGenerator[None]:
         """Create or update the declared schedules."""
         # With no schedule declared, `establish` only warns of stored ones that have no function.
         # Skip that on a broker, where reading schedules requires an extra permission.
         if self._schedules or not mq.remote:
-            yield from establish(self._schedules)
+            yield from reconcile_cron_schedules(self._schedules)
 
     def stop(self) -> None:
         """Stop the current run; see `Receiver.stop`."""
@@ -253,7 +277,7 @@ class Workers:
         if run := self._current_run():
             run.abandon()
 
-    def _current_run(self) -> Running | None:
+    def _current_run(self) -> RunControl | None:
         if self._run is not None and os.getpid() != self._pid:
             raise WrongProcess("these workers were started before a fork")
         return self._run
@@ -263,7 +287,7 @@ class Workers:
         InvalidArgument."""
         queue_handlers = [
             QueueHandler(
-                QueueLane(read_options(worker.queue, worker.options), self.pool),
+                QueueLane(validate_receiver_options(worker.queue, worker.options), self.pool),
                 # A `Worker` is a `partial` of the handler. If it binds no arguments, the handler
                 # can be called directly.
                 worker if worker.args or worker.keywords else worker.func,
@@ -275,13 +299,18 @@ class Workers:
         self._lanes = [queue_handler.lane for queue_handler in queue_handlers]
         return queue_handlers
 
-    def attach(self, run: Running) -> None:
+    def attach(self, run: RunControl) -> None:
         """Make `stop`, `abandon` and `running` refer to this run."""
         self._run, self._pid = run, os.getpid()
 
-    def _run_starter(self, mq: BaseMQ | AsyncBaseMQ, wait_for_queues: bool) -> Begin:
+    def _run_starter(self, mq: BaseMQ | AsyncBaseMQ, wait_for_queues: bool) -> StartRun:
         """Returns a function that starts a run of all handlers."""
         queue_handlers = self.prepare()
         return partial(
-            begin_run, mq, queue_handlers, self.pool, self.attach, wait_for_queues=wait_for_queues
+            start_dispatcher,
+            mq,
+            queue_handlers,
+            self.pool,
+            self.attach,
+            wait_for_queues=wait_for_queues,
         )

@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from typing import Final
 
 from mqlite.clock import SystemClock
-from mqlite.stores.libsql.hrana import Query, QueryResult, Server, Stream
+from mqlite.stores.libsql.hrana import HranaClient, Query, QueryResult, Stream
 
-SERVER_TIME: Final = "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
+SERVER_TIME_MS_SQL: Final = "CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
 """SQL: epoch milliseconds."""
-_SELECT_TIME: Final = Query(f"SELECT {SERVER_TIME}")
+_SELECT_TIME: Final = Query(f"SELECT {SERVER_TIME_MS_SQL}")
 _ROUNDING_MS: Final = 2
 """The tolerance for a measurement, because all times are rounded to milliseconds."""
 _JUMP_S: Final = 0.5
@@ -32,19 +32,19 @@ class LibsqlClock(SystemClock):
         return super().now() + self._ahead_ms
 
     @property
-    def unverified(self) -> bool:
+    def needs_measurement(self) -> bool:
         """Whether the difference is unknown, or this machine's clock has jumped since it was measured."""
         return abs(time.time() - time.monotonic() - self._wall_offset_s) > _JUMP_S
 
-    def measure(
-        self, server: Server, deadline: float, queries: Sequence[Query] = ()
+    def measure_offset(
+        self, server: HranaClient, deadline: float, queries: Sequence[Query] = ()
     ) -> list[QueryResult]:
         """Reads the server's time, and returns the results of `queries`, which share the round
         trip. Raises the same errors as `Stream.execute`."""
         wall_offset_s = time.time() - time.monotonic()
         sent_at = super().now()
         time_result, *results = Stream(server).execute(
-            [_SELECT_TIME, *queries], deadline, last=True
+            [_SELECT_TIME, *queries], deadline, close_stream=True
         )
         [(server_time,)] = time_result.rows()
         # The server read its clock at some point between the request and the response.

@@ -11,21 +11,21 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from mqlite.clock import SystemClock
-from mqlite.engine.sizes import octets
+from mqlite.engine.sizes import byte_length_sql
 from mqlite.engine.steps import Row
 from mqlite.errors import DatabaseLocked, InvalidArgument, SchemaMismatch, Unavailable
 from mqlite.stores.libsql import schema
 from mqlite.stores.libsql.failures import (
-    LOST,
-    is_too_large,
+    TRANSACTION_LOST_ERRORS,
+    is_response_or_row_too_large,
+    is_row_too_large,
     open_with_retries,
-    row_too_large,
-    translated,
+    translate_error,
 )
-from mqlite.stores.libsql.hrana import Query, Server, Stream
+from mqlite.stores.libsql.hrana import HranaClient, Query, Stream
 from mqlite.stores.libsql.location import LibsqlLocation, parse_location
-from mqlite.stores.sqlite.admin.copying import SqliteSide
-from mqlite.types.activity import DEAD_AFTER_MS
+from mqlite.stores.sqlite.admin.copying import SqliteCopyDatabase
+from mqlite.types.activity import WORKER_DEAD_AFTER_MS
 
 if TYPE_CHECKING:
     from mqlite.stores.copying import CopiedTable, Rows
@@ -39,11 +39,11 @@ _FETCH_BYTES: Final = 4 * 1024 * 1024
 response, because base64 makes blobs a third larger."""
 
 
-class LibsqlSide(SqliteSide):
-    """One side of a copy (a `copying.Database`) on a libSQL server. The server cannot be locked
+class LibsqlCopyDatabase(SqliteCopyDatabase):
+    """One side of a copy (a `copying.CopyDatabase`) on a libSQL server. The server cannot be locked
     against other clients."""
 
-    def __init__(self, location: LibsqlLocation, server: Server) -> None:
+    def __init__(self, location: LibsqlLocation, server: HranaClient) -> None:
         self.name = str(location)
         self._server = server
         self._transaction_stream: Stream | None = None
@@ -54,7 +54,7 @@ class LibsqlSide(SqliteSide):
         stream = self._transaction_stream or Stream(self._server)
         deadline = monotonic() + _TIMEOUT_S
         [result] = stream.execute(
-            [Query(sql, parameters)], deadline, last=self._transaction_stream is None
+            [Query(sql, parameters)], deadline, close_stream=self._transaction_stream is None
         )
         return result.rows()
 
@@ -69,21 +69,21 @@ class LibsqlSide(SqliteSide):
             self._transaction_stream.close()
             self._transaction_stream = None
 
-    def rows(self, table: CopiedTable, after: Row = ()) -> Rows:
+    def stream_rows(self, table: CopiedTable, after: Row = ()) -> Rows:
         """Streams the rows in pages, which are sized so that even the widest rows fit into a
         response."""
         sized_columns = (name for name, type_ in table.columns.items() if type_ in ("TEXT", "BLOB"))
         # Estimate a row's size as its texts and blobs, plus 64 bytes for everything else.
         row_bytes_sql = " + ".join(
-            ["64", *(f"coalesce({octets(name)}, 0)" for name in sized_columns)]
+            ["64", *(f"coalesce({byte_length_sql(name)}, 0)" for name in sized_columns)]
         )
         [(widest_row_bytes,)] = self.execute(f"SELECT max({row_bytes_sql}) FROM {table.name}")
         limit = min(_FETCH_ROWS, max(1, _FETCH_BYTES // (widest_row_bytes or 1)))
         while True:
             try:
-                page = self.execute(f"{table.select(after)} LIMIT {limit}", after)
+                page = self.execute(f"{table.select_after_sql(after)} LIMIT {limit}", after)
             except sqlite3.Error as error:
-                if not is_too_large(error) or limit == 1:
+                if not is_response_or_row_too_large(error) or limit == 1:
                     raise
                 # The estimate was too low, as JSON needs six bytes for a control character.
                 limit //= 2
@@ -102,56 +102,66 @@ class LibsqlSide(SqliteSide):
             for start in range(0, len(rows), rows_per_statement)
         ]
         queries = [
-            Query(into + ", ".join([values] * len(part)), [*chain.from_iterable(part)], rows=False)
+            Query(
+                into + ", ".join([values] * len(part)),
+                [*chain.from_iterable(part)],
+                returns_rows=False,
+            )
             for part in parts
         ]
-        transaction = [Query("BEGIN IMMEDIATE", rows=False), *queries, Query("COMMIT", rows=False)]
+        transaction = [
+            Query("BEGIN IMMEDIATE", returns_rows=False),
+            *queries,
+            Query("COMMIT", returns_rows=False),
+        ]
         deadline = monotonic() + _TIMEOUT_S
         try:
-            Stream(self._server).execute(transaction, deadline, undo="ROLLBACK", last=True)
+            Stream(self._server).execute(
+                transaction, deadline, on_error_sql="ROLLBACK", close_stream=True
+            )
         except sqlite3.Error as error:
-            if not (isinstance(error, sqlite3.IntegrityError) or row_too_large(error)):
+            if not (isinstance(error, sqlite3.IntegrityError) or is_row_too_large(error)):
                 raise
             raise InvalidArgument(f"the server cannot store this: {error}") from None
 
 
 @contextmanager
-def source(database: str) -> Iterator[LibsqlSide]:
+def open_source(database: str) -> Iterator[LibsqlCopyDatabase]:
     """Opens an mqlite database as the source. Raises DatabaseLocked if a worker is running on
     it."""
     with _connected(database) as (location, server):
-        side = LibsqlSide(location, server)
+        side = LibsqlCopyDatabase(location, server)
         deadline = monotonic() + _TIMEOUT_S
         applied_migrations = open_with_retries(
-            lambda: schema.check(server, location, deadline), deadline
+            lambda: schema.read_applied_migrations(server, location, deadline), deadline
         )
         if not applied_migrations:
             raise SchemaMismatch(f"{location} holds no queue")
-        if schema.heartbeats(server, len(applied_migrations), deadline):
+        if schema.read_recent_heartbeats(server, len(applied_migrations), deadline):
             raise DatabaseLocked(
-                f"a worker is running on {location}: stop it, or wait {DEAD_AFTER_MS // 1000} s "
+                f"a worker is running on {location}: stop it, or wait {WORKER_DEAD_AFTER_MS // 1000} s "
                 "if it was killed"
             )
         yield side
 
 
 @contextmanager
-def target(database: str) -> Iterator[LibsqlSide]:
+def open_target(database: str) -> Iterator[LibsqlCopyDatabase]:
     """Opens a database as the target, creating its tables if needed."""
     with _connected(database) as (location, server):
         deadline = monotonic() + _TIMEOUT_S
         migrate = partial(schema.migrate, server, location, SystemClock().now(), deadline)
-        open_with_retries(lambda: migrate(unfinished=True), deadline)
-        yield LibsqlSide(location, server)
+        open_with_retries(lambda: migrate(allow_unfinished_copy=True), deadline)
+        yield LibsqlCopyDatabase(location, server)
 
 
 @contextmanager
-def _connected(database: str) -> Iterator[tuple[LibsqlLocation, Server]]:
+def _connected(database: str) -> Iterator[tuple[LibsqlLocation, HranaClient]]:
     location = parse_location(database)
-    with closing(Server(location)) as server:
+    with closing(HranaClient(location)) as server:
         try:
             yield location, server
-        except (sqlite3.Error, *LOST) as error:
-            raise translated(error) or Unavailable(
+        except (sqlite3.Error, *TRANSACTION_LOST_ERRORS) as error:
+            raise translate_error(error) or Unavailable(
                 f"{location} refuses a statement ({error})", reason="storage"
             ) from error

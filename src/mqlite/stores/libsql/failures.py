@@ -13,9 +13,9 @@ from typing import Final, NoReturn, TypeVar
 
 from mqlite.errors import InvalidArgument, MessageTooLarge, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.observation.faults import ServerFailure
-from mqlite.stores.libsql.location import TOKEN
-from mqlite.stores.remote import Unacknowledged, with_retries
-from mqlite.stores.sqlite.failures import is_busy, unavailable
+from mqlite.stores.libsql.location import TOKEN_ENV_VAR
+from mqlite.stores.remote import CommitUnacknowledged, call_with_retries
+from mqlite.stores.sqlite.failures import as_unavailable_error, is_busy
 
 T = TypeVar("T")
 
@@ -46,14 +46,14 @@ class ResponseLost(ServerFailure):
 class Refused(ServerFailure):
     """The server or a proxy rejected the request without running its statements.
 
-    `kept` is true if the request belonged to a transaction that an earlier request had left open.
+    `in_open_transaction` is true if the request belonged to a transaction that an earlier request had left open.
     The refusal may then only mean that the server has dropped that transaction.
     """
 
-    def __init__(self, status: int, message: str, *, kept: bool) -> None:
+    def __init__(self, status: int, message: str, *, in_open_transaction: bool) -> None:
         super().__init__(message)
         self.status: int = status
-        self.kept = kept
+        self.in_open_transaction = in_open_transaction
 
 
 class NoDatabase(Refused):
@@ -61,7 +61,7 @@ class NoDatabase(Refused):
     proxy may do so while the server behind it restarts."""
 
 
-LOST: Final = (Unreachable, ResponseLost, Refused)
+TRANSACTION_LOST_ERRORS: Final = (Unreachable, ResponseLost, Refused)
 """After these errors, our transaction on the server has ended or will soon time out."""
 
 
@@ -80,10 +80,10 @@ def statement_error(code: str, message: str) -> sqlite3.Error:
     return error
 
 
-def pause_after(error: Exception) -> float | None:
+def retry_delay_s(error: Exception) -> float | None:
     """Returns the seconds to wait before retrying the operation, or None if it must not be
     retried."""
-    if isinstance(error, ResponseLost | Unacknowledged) or (
+    if isinstance(error, ResponseLost | CommitUnacknowledged) or (
         isinstance(error, sqlite3.Error) and is_busy(error)
     ):
         return _PAUSE_S
@@ -93,13 +93,13 @@ def pause_after(error: Exception) -> float | None:
         return None
     # If the server has dropped an open transaction, the operation can start again. Status 429 is a
     # rate limit.
-    return _PAUSE_S if error.kept or error.status == 429 else None
+    return _PAUSE_S if error.in_open_transaction or error.status == 429 else None
 
 
 def open_with_retries(
     work: Callable[[], T], deadline: float, retried: Callable[[], None] = lambda: None
 ) -> T:
-    """Like `with_retries`, for the first requests to a server.
+    """Like `call_with_retries`, for the first requests to a server.
 
     At this point NoDatabase may mean that the address is wrong, so it is turned into
     InvalidArgument. If the response came from sqld, the request is retried before that, because
@@ -109,10 +109,10 @@ def open_with_retries(
     def pause(error: Exception) -> float | None:
         # sqld calls a database a "Namespace" in its error messages.
         from_other_server = isinstance(error, NoDatabase) and "Namespace" not in str(error)
-        return None if from_other_server else pause_after(error)
+        return None if from_other_server else retry_delay_s(error)
 
     try:
-        return with_retries(work, deadline, retried, pause)
+        return call_with_retries(work, deadline, retried, pause)
     except NoDatabase as error:
         # Only status 404 suggests a wrong address. Even that does not if the missing database is
         # `default`, because a running sqld always has that one.
@@ -123,25 +123,25 @@ def open_with_retries(
         ) from error
 
 
-def is_too_large(error: BaseException) -> bool:
+def is_response_or_row_too_large(error: BaseException) -> bool:
     """Whether a statement has failed because its response, or a row, would be too large."""
     return getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_TOOBIG
 
 
-def row_too_large(error: BaseException) -> bool:
+def is_row_too_large(error: BaseException) -> bool:
     """Whether a statement has failed because a row or parameter, and not its response, is too
     large."""
     return getattr(error, "sqlite_errorname", None) == "SQLITE_TOOBIG"
 
 
-def reraise(error: BaseException, *, callers_sql: bool = False) -> NoReturn:
+def raise_translated(error: BaseException, *, is_application_sql: bool = False) -> NoReturn:
     """Raises the error in translated form, or unchanged if it is not a database failure.
 
-    A `sqlite3` error without a specific translation becomes Unavailable. If `callers_sql` says that
+    A `sqlite3` error without a specific translation becomes Unavailable. If `is_application_sql` says that
     the statement was the application's own, such an error is raised unchanged instead.
     """
-    translation = translated(error)
-    if translation is None and isinstance(error, sqlite3.Error) and not callers_sql:
+    translation = translate_error(error)
+    if translation is None and isinstance(error, sqlite3.Error) and not is_application_sql:
         translation = Unavailable(
             f"the database server refuses a statement ({error})", reason="storage"
         )
@@ -150,17 +150,17 @@ def reraise(error: BaseException, *, callers_sql: bool = False) -> NoReturn:
     raise translation from error
 
 
-def translated(error: BaseException) -> MqliteError | None:
+def translate_error(error: BaseException) -> MqliteError | None:
     """Returns mqlite's error for a database failure, or None for any other error."""
     if isinstance(error, sqlite3.Error):
-        if row_too_large(error):
+        if is_row_too_large(error):
             return MessageTooLarge(f"the row is too large for the libSQL server ({error})")
-        if is_too_large(error):
+        if is_response_or_row_too_large(error):
             return Unavailable(
                 f"the response exceeds the database server's size limit ({error})",
                 reason="storage",
             )
-        return unavailable(error, "the database")
+        return as_unavailable_error(error, "the database")
     if isinstance(error, Unreachable | ResponseLost):
         return Unavailable(
             f"the database server cannot be reached ({error})", reason="storage", retry_after=1
@@ -169,7 +169,8 @@ def translated(error: BaseException) -> MqliteError | None:
         return None
     if error.status in _DENIED_STATUSES:
         return Unavailable(
-            f"the database server refuses the token of {TOKEN}; {_BROKER_HINT}", reason="storage"
+            f"the database server refuses the token of {TOKEN_ENV_VAR}; {_BROKER_HINT}",
+            reason="storage",
         )
     if isinstance(error, NoDatabase):
         return Unavailable(
@@ -180,9 +181,9 @@ def translated(error: BaseException) -> MqliteError | None:
     return Unavailable(f"the database server refuses the request ({error})", reason="storage")
 
 
-def unknown_outcome(error: ResponseLost, *, repeatable: bool) -> OutcomeUnknown:
+def unknown_outcome_error(error: ResponseLost, *, repeatable: bool) -> OutcomeUnknown:
     """Returns the error for a commit whose response was lost."""
-    return (Unacknowledged if repeatable else OutcomeUnknown)(
+    return (CommitUnacknowledged if repeatable else OutcomeUnknown)(
         "the database's response was lost during the commit: the operation may have been "
         f"carried out ({error})"
     )

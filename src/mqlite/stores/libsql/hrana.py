@@ -41,9 +41,9 @@ from mqlite.transport.http import (
     HttpClientConnection,
     IdleConnections,
     Origin,
+    RequestNotSent,
     Response,
-    Unreached,
-    reason,
+    describe_network_error,
 )
 from mqlite.types.integers import MAX_INT64
 
@@ -70,9 +70,9 @@ class Query(NamedTuple):
 
     sql: str
     params: Sequence[Any] | Mapping[str, Any] = ()
-    rows: bool = True
+    returns_rows: bool = True
     """Whether the server should return the result rows."""
-    raises: type[Exception] | None = None
+    error_on_failure: type[Exception] | None = None
     """If set, a failure of the statement raises this exception instead of the `sqlite3` error."""
 
 
@@ -130,16 +130,16 @@ _pipeline_decoder: Final = msgspec.json.Decoder(_Pipeline)
 _error_decoder: Final = msgspec.json.Decoder(_Error)
 
 
-class Server:
+class HranaClient:
     """Sends requests to a libSQL server over keep-alive connections. Thread-safe."""
 
     def __init__(self, location: LibsqlLocation) -> None:
         self.location = location
         self.round_trips = 0
         """The number of responses received."""
-        self.latest_s = 0.0
+        self.last_round_trip_s = 0.0
         """The duration of the last round trip."""
-        self.in_use = 0
+        self.busy_connection_count = 0
         """The number of connections with a request in flight."""
         self.on_retry: Callable[[], None] = lambda: None
         """Called before a request that did not reach the server is sent again."""
@@ -168,9 +168,9 @@ class Server:
             result = self._attempt(base, body)
             if isinstance(result, Response):
                 self.round_trips += 1
-                self.latest_s = monotonic() - started
+                self.last_round_trip_s = monotonic() - started
                 return result
-            if not isinstance(result, Unreached):
+            if not isinstance(result, RequestNotSent):
                 raise ResponseLost(result.reason)
             if monotonic() + pause >= deadline:
                 raise Unreachable(result.reason)
@@ -179,12 +179,12 @@ class Server:
             pause = min(2 * pause, 1.0)
 
     @property
-    def idle(self) -> int:
+    def idle_connection_count(self) -> int:
         """The number of idle connections."""
         return sum(map(len, [*self._idle.values()]))
 
     def _attempt(self, base: str, body: bytes) -> AttemptResult:
-        """Sends the request once. Returns the response, `Unreached` if the request was not sent, or
+        """Sends the request once. Returns the response, `RequestNotSent` if the request was not sent, or
         another failure if its response was lost."""
         connection = self._take_connection(base)
         try:
@@ -196,7 +196,7 @@ class Server:
                 connection.send_request(PATH, body)
             except OSError as error:
                 connection.close()
-                return Unreached(reason(error))
+                return RequestNotSent(describe_network_error(error))
             result = connection.read_response()
             if not isinstance(result, Response):
                 connection.close()
@@ -206,7 +206,7 @@ class Server:
             raise
         finally:
             with self._lock:
-                self.in_use -= 1
+                self.busy_connection_count -= 1
                 self._idle[base].put(connection)
 
     @cached_property
@@ -215,7 +215,7 @@ class Server:
 
     def _take_connection(self, base: str) -> HttpClientConnection:
         with self._lock:
-            self.in_use += 1
+            self.busy_connection_count += 1
             if connection := self._idle[base].take():
                 return connection
         tls = self._tls if urlsplit(base).scheme == "https" else None
@@ -231,34 +231,44 @@ class Stream:
     """A sequence of batches that the server runs on one database connection. A batch stops at its
     first failing statement."""
 
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: HranaClient) -> None:
         self._server = server
-        self._base = server.location.base
+        self._base = server.location.base_url
         self._redirect_declined = False
         """Whether the server has asked to continue this stream at a URL that is not trusted with
         the authentication token. The stream then keeps its old URL."""
         self._baton: str | None = None
-        self.open = False
+        self.is_open = False
         """Whether the stream has started and has not been closed."""
 
     def execute(
-        self, queries: Sequence[Query], deadline: float, *, undo: str = "", last: bool = False
+        self,
+        queries: Sequence[Query],
+        deadline: float,
+        *,
+        on_error_sql: str = "",
+        close_stream: bool = False,
     ) -> list[QueryResult]:
         """Runs the statements as one batch, and returns their results.
 
-        If one fails, the server runs the SQL `undo`, and this raises the error as `sqlite3` would.
-        `last` closes the stream afterwards. Also raises Refused, and the errors of `Server.post`.
+        If one fails, the server runs the SQL `on_error_sql`, and this raises the error as `sqlite3` would.
+        `last` closes the stream afterwards. Also raises Refused, and the errors of `HranaClient.post`.
         """
         steps: list[dict[str, Any]] = [{"stmt": _encode_statement(each)} for each in queries]
         # Hrana calls a batch's statements "steps". Each runs only if the previous one succeeded.
         for previous, step in enumerate(steps[1:]):
             step["condition"] = {"type": "ok", "step": previous}
-        if undo:
+        if on_error_sql:
             last_did_not_succeed = {"type": "not", "cond": {"type": "ok", "step": len(queries) - 1}}
             steps.append(
-                {"stmt": {"sql": undo, "want_rows": False}, "condition": last_did_not_succeed}
+                {
+                    "stmt": {"sql": on_error_sql, "want_rows": False},
+                    "condition": last_did_not_succeed,
+                }
             )
-        batch = self._send([{"type": "batch", "batch": {"steps": steps}}], deadline, last=last)[0]
+        batch = self._send(
+            [{"type": "batch", "batch": {"steps": steps}}], deadline, last=close_stream
+        )[0]
         if batch.error is not None:
             raise _statement_failure(batch.error, queries)
         if batch.response is None or batch.response.result is None:
@@ -266,7 +276,11 @@ class Stream:
         outcome = batch.response.result
         for query, error in zip(queries, outcome.step_errors, strict=False):
             if error is not None:
-                raise query.raises() if query.raises else _statement_failure(error, [query])
+                raise (
+                    query.error_on_failure()
+                    if query.error_on_failure
+                    else _statement_failure(error, [query])
+                )
         results = [each for each in outcome.step_results[: len(queries)] if each is not None]
         if len(results) != len(queries):
             raise ResponseLost("invalid libSQL response; check the database URL")
@@ -285,8 +299,8 @@ class Stream:
         baton for the next call."""
         # Without a baton, the server would start a new stream, outside our transaction. So refuse
         # the request here. The status is a placeholder, since nothing is sent.
-        if self.open and self._baton is None:
-            raise Refused(200, "it has ended the transaction", kept=True)
+        if self.is_open and self._baton is None:
+            raise Refused(200, "it has ended the transaction", in_open_transaction=True)
         baton = self._baton
         try:
             body = _encode_json(
@@ -313,7 +327,7 @@ class Stream:
             raise ResponseLost("invalid libSQL response; check the database URL") from None
         if len(pipeline.results) < len(requests):
             raise ResponseLost("invalid libSQL response; check the database URL")
-        self.open = not last
+        self.is_open = not last
         self._baton = None if last else pipeline.baton
         if pipeline.base_url:
             redirect_base = self._server.location.redirect_base_url(pipeline.base_url)
@@ -338,10 +352,12 @@ def _refusal(response: Response, *, kept: bool, hint: str) -> Exception:
     status = f"HTTP status {response.status}"
     message_text = (error.message or error.error)[:_MAX_REASON_CHARS]
     if response.status == 404 or message_text == _SHUTDOWN_MESSAGE:
-        return NoDatabase(response.status, (message_text or status) + hint, kept=kept)
+        return NoDatabase(
+            response.status, (message_text or status) + hint, in_open_transaction=kept
+        )
     if response.status >= 500 and error.code != _EXPIRED_CODE:
         return ResponseLost(f"{status}: {message_text}" if message_text else status)
-    return Refused(response.status, (message_text or status) + hint, kept=kept)
+    return Refused(response.status, (message_text or status) + hint, in_open_transaction=kept)
 
 
 def _plain_text(body: bytes) -> str:
@@ -371,7 +387,7 @@ def _has_oversized_parameter(query: Query) -> bool:
 
 
 def _encode_statement(query: Query) -> dict[str, Any]:
-    statement: dict[str, Any] = {"sql": query.sql, "want_rows": query.rows}
+    statement: dict[str, Any] = {"sql": query.sql, "want_rows": query.returns_rows}
     if isinstance(query.params, Mapping):
         statement["named_args"] = [
             {"name": name, "value": _encode(value)} for name, value in query.params.items()

@@ -9,19 +9,19 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from mqlite.errors import InvalidArgument
-from mqlite.requests.checks import bearer_token
+from mqlite.requests.checks import validate_bearer_token
 
-TOKEN: Final = "MQLITE_DB_AUTH_TOKEN"
+TOKEN_ENV_VAR: Final = "MQLITE_DB_AUTH_TOKEN"
 """The name of the environment variable that holds the token."""
 
 
 @dataclass(frozen=True)
 class LibsqlLocation:
-    """A database on a libSQL server. `base` is the HTTP URL that requests go to."""
+    """A database on a libSQL server. `base_url` is the HTTP URL that requests go to."""
 
     scheme: str
     host: str
-    base: str
+    base_url: str
     token: str = field(repr=False)
 
     def __str__(self) -> str:
@@ -38,9 +38,11 @@ class LibsqlLocation:
         return "remote libSQL/Turso"
 
     @property
-    def exposed(self) -> bool:
+    def sends_token_unencrypted(self) -> bool:
         """Whether the token is sent unencrypted to another machine."""
-        return bool(self.token) and self.base.startswith("http:") and not _is_loopback(self.host)
+        return (
+            bool(self.token) and self.base_url.startswith("http:") and not _is_loopback(self.host)
+        )
 
     def redirect_base_url(self, url: str) -> str | None:
         """Returns the base URL for a redirect by the server, or None if the token must not go
@@ -52,9 +54,9 @@ class LibsqlLocation:
             target = parse_location(url)
         except InvalidArgument:
             return None
-        is_downgrade = self.base.startswith("https:") and target.base.startswith("http:")
+        is_downgrade = self.base_url.startswith("https:") and target.base_url.startswith("http:")
         is_same_or_subdomain = f".{target.host}".endswith(f".{self.host}")
-        return target.base if is_same_or_subdomain and not is_downgrade else None
+        return target.base_url if is_same_or_subdomain and not is_downgrade else None
 
 
 def parse_location(url: str) -> LibsqlLocation:
@@ -71,16 +73,16 @@ def parse_location(url: str) -> LibsqlLocation:
         raise InvalidArgument("the database URL is not valid: write libsql://HOST")
     if parts.query or parts.fragment or "@" in parts.netloc:
         raise InvalidArgument(
-            f"the database URL takes no user, options or token: put the token in {TOKEN}"
+            f"the database URL takes no user, options or token: put the token in {TOKEN_ENV_VAR}"
         )
     scheme = parts.scheme.lower()
     http_scheme = "http" if scheme == "http" else "https"
-    token = os.environ.get(TOKEN, "").strip()
+    token = os.environ.get(TOKEN_ENV_VAR, "").strip()
     return LibsqlLocation(
         scheme,
         host,
         f"{http_scheme}://{parts.netloc}{parts.path.rstrip('/')}",
-        bearer_token(token, TOKEN) if token else "",
+        validate_bearer_token(token, TOKEN_ENV_VAR) if token else "",
     )
 
 

@@ -13,98 +13,100 @@ import os
 from typing import Final
 
 from mqlite.engine.catalog import Queue, Topic
-from mqlite.engine.migrations import migrations
+from mqlite.engine.migrations import load_migrations
 from mqlite.engine.steps import Row
 from mqlite.errors import SchemaMismatch
 from mqlite.stores.libsql.hrana import Query
-from mqlite.stores.name_cache import NameCache
-from mqlite.stores.sqlite.name_cache import CATALOG_VERSION, SET_VERSION
+from mqlite.stores.name_cache import CatalogCache
+from mqlite.stores.sqlite.name_cache import CATALOG_VERSION_SQL, SET_VERSION
 
 _LAST_MIGRATION: Final = "(SELECT max(version) FROM mqlite_ledger)"
-SELECT_VERSIONS: Final = Query(f"SELECT {CATALOG_VERSION}, {_LAST_MIGRATION}")
+SELECT_VERSIONS: Final = Query(f"SELECT {CATALOG_VERSION_SQL}, {_LAST_MIGRATION}")
 _CHECK_VERSIONS: Final = f"""
-    SELECT json(CASE WHEN {CATALOG_VERSION} = ? AND {_LAST_MIGRATION} = ? THEN '0' ELSE 'outdated' END)
+    SELECT json(CASE WHEN {CATALOG_VERSION_SQL} = ? AND {_LAST_MIGRATION} = ? THEN '0' ELSE 'outdated' END)
 """
 """Takes the expected catalog version and migration. If either differs, this fails on purpose with
 malformed JSON, which stops the rest of its batch."""
 
 
-class OutdatedNames(Exception):
+class OutdatedCatalogCache(Exception):
     """The operation has relied on an outdated cache. Nothing was written, and it has to run again."""
 
 
-class NamesAtVersion(NameCache):
+class VersionedCatalogCache(CatalogCache):
     """The cached queues and topics of the catalog version `catalog`. Until a version has been read,
     an empty cache with the version None is used."""
 
     def __init__(self, catalog: str | None) -> None:
         super().__init__()
-        self.catalog = catalog
+        self.catalog_version = catalog
 
-    def successor(self) -> NamesAtVersion:
+    def copy_with_new_version(self) -> VersionedCatalogCache:
         """Returns a copy under a new version, for a transaction that changes queues or topics."""
-        copy = NamesAtVersion(os.urandom(7).hex())
+        copy = VersionedCatalogCache(os.urandom(7).hex())
         for entry in self._by_name.copy().values():
             copy.remember(entry)
         return copy
 
 
-class LibsqlNames:
+class LibsqlCatalogCache:
     """Holds the cache of the latest version that this process has seen."""
 
     def __init__(self) -> None:
-        self.latest = NamesAtVersion(None)
+        self.latest = VersionedCatalogCache(None)
 
-    def advance_to(self, catalog: str, migration: int) -> NamesAtVersion:
+    def advance_to(self, catalog: str, migration: int) -> VersionedCatalogCache:
         """Takes the result of `SELECT_VERSIONS`, and returns the cache for that catalog version. If
         the version is new, an empty cache replaces the latest one. Raises SchemaMismatch."""
-        if migration > migrations()[-1].version:
+        if migration > load_migrations()[-1].version:
             raise SchemaMismatch(
                 "a newer version of mqlite has migrated the database: upgrade this process"
             )
         cache = self.latest
-        if cache.catalog != catalog:
-            cache = self.latest = NamesAtVersion(catalog)
+        if cache.catalog_version != catalog:
+            cache = self.latest = VersionedCatalogCache(catalog)
         return cache
 
     def forget(self) -> None:
-        self.latest = NamesAtVersion(None)
+        self.latest = VersionedCatalogCache(None)
 
-    def known(self, name: str) -> Queue | Topic | None:
-        return self.latest.known(name)
+    def get_by_name(self, name: str) -> Queue | Topic | None:
+        return self.latest.get_by_name(name)
 
-    def known_queue(self, id_: int) -> Queue | None:
-        return self.latest.known_queue(id_)
+    def get_queue_by_id(self, id_: int) -> Queue | None:
+        return self.latest.get_queue_by_id(id_)
 
     def remember(self, found: Queue | Topic) -> None:
         """Does nothing, because only a transaction knows which version an entry belongs to."""
 
-    def changed(self, name: str) -> None:
-        self.latest.changed(name)
+    def invalidate(self, name: str) -> None:
+        self.latest.invalidate(name)
 
 
-class TransactionNames:
+class TransactionCatalogCache:
     """The cache as one transaction sees it. Its changes stay private until it has committed."""
 
-    def __init__(self, shared: LibsqlNames, *, reads: bool, cached: bool) -> None:
-        """`reads` means that the operation writes nothing. Unless `cached` is set, the transaction
+    def __init__(
+        self, shared: LibsqlCatalogCache, *, read_only: bool, use_shared_cache: bool
+    ) -> None:
+        """`read_only` means that the operation writes nothing. Unless `use_shared_cache` is set, the transaction
         starts with an empty cache."""
         self._shared = shared
-        self._read_only = reads
-        self._cache = shared.latest if cached else NamesAtVersion(None)
+        self._read_only = read_only
+        self._cache = shared.latest if use_shared_cache else VersionedCatalogCache(None)
         # `_used_cache`: the transaction has read or added an entry, so it depends on the version.
         # `_version_checked`: the server has confirmed or reported the version.
         # `_changed_catalog`: the transaction has changed a queue or topic, so `_cache` is now a
         # private copy with a new version.
         self._used_cache = self._version_checked = self._changed_catalog = False
 
-    def known(self, name: str) -> Queue | Topic | None:
-        found = self._cache.known(name)
+    def get_by_name(self, name: str) -> Queue | Topic | None:
+        found = self._cache.get_by_name(name)
         self._used_cache |= found is not None
         return found
 
-    def known_queue(self, id_: int) -> Queue | None:
-        found = self._cache.known_queue(id_)
+    def get_queue_by_id(self, id_: int) -> Queue | None:
+        found = self._cache.get_queue_by_id(id_)
         self._used_cache |= found is not None
         return found
 
@@ -115,25 +117,25 @@ class TransactionNames:
             self._cache.remember(found)
             self._used_cache = True
 
-    def changed(self, name: str) -> None:
+    def invalidate(self, name: str) -> None:
         if not self._changed_catalog:
-            self._cache, self._changed_catalog = self._cache.successor(), True
-        self._cache.changed(name)
+            self._cache, self._changed_catalog = self._cache.copy_with_new_version(), True
+        self._cache.invalidate(name)
 
-    def undone(self) -> None:
+    def on_savepoint_rollback(self) -> None:
         """Call after a rollback to a savepoint. If this transaction has changed a queue or topic,
         the change may have been undone, so the cache is emptied."""
         if self._changed_catalog:
             self._cache.clear()
 
     @property
-    def unchecked(self) -> bool:
+    def needs_version_check(self) -> bool:
         """Whether an entry was used, and the server has not confirmed the version yet."""
         return self._used_cache and not self._version_checked
 
-    def check(self, *, begins: bool, commits: bool) -> list[Query]:
+    def version_check_queries(self, *, begins: bool, commits: bool) -> list[Query]:
         """Returns the query, if any, that must precede the next statements. Pass its result row to
-        `checked`.
+        `record_version_check`.
 
         If an entry was used, the query verifies the cache's version. Otherwise, a writing
         transaction that will continue reads the version, so that it can switch to the cache for
@@ -144,26 +146,26 @@ class TransactionNames:
         # between, so the earlier check no longer counts.
         if begins and not self._read_only:
             self._version_checked = False
-        if self.unchecked:
-            versions = (self._cache.catalog, migrations()[-1].version)
-            return [Query(_CHECK_VERSIONS, versions, raises=OutdatedNames)]
+        if self.needs_version_check:
+            versions = (self._cache.catalog_version, load_migrations()[-1].version)
+            return [Query(_CHECK_VERSIONS, versions, error_on_failure=OutdatedCatalogCache)]
         return [] if self._version_checked or self._read_only or commits else [SELECT_VERSIONS]
 
-    def checked(self, row: Row) -> None:
-        """Records the result of the query from `check`. Raises SchemaMismatch."""
+    def record_version_check(self, row: Row) -> None:
+        """Records the result of the query from `version_check_queries`. Raises SchemaMismatch."""
         # If no entry was used, the query was `SELECT_VERSIONS`, and the row has the versions.
         # Otherwise it was `_CHECK_VERSIONS`, whose success is all that matters.
         if not self._used_cache:
             self._cache = self._shared.advance_to(*row)
         self._version_checked = True
 
-    def before_commit(self) -> list[Query]:
+    def queries_before_commit(self) -> list[Query]:
         """Returns the statement that stores the new catalog version, if there is one."""
         if not self._changed_catalog:
             return []
-        return [Query(SET_VERSION.text, (self._cache.catalog,), rows=False)]
+        return [Query(SET_VERSION.text, (self._cache.catalog_version,), returns_rows=False)]
 
-    def committed(self) -> None:
+    def on_commit(self) -> None:
         """Shares the changed cache with the rest of the process."""
         if self._changed_catalog:
             self._shared.latest = self._cache

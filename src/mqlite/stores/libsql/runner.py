@@ -22,16 +22,16 @@ import msgspec
 
 from mqlite.clock import Clock
 from mqlite.engine.messages import receive, renew
-from mqlite.engine.sizes import PORTION_BYTES, utf8_bytes
+from mqlite.engine.sizes import MAX_READ_BATCH_BYTES, utf8_length
 from mqlite.engine.state import lease_expiry
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
-    Holder,
+    DeleteWithReceipts,
+    ExecuteMany,
+    FinalStatement,
+    GetProcessMark,
     Insert,
-    Last,
-    Many,
     Operation,
-    Recorded,
     Row,
     Statement,
     key_column,
@@ -39,18 +39,22 @@ from mqlite.engine.steps import (
 from mqlite.errors import InvalidArgument, MessageTooLarge, MqliteError
 from mqlite.stores.driver import Driver, unknown_deadline
 from mqlite.stores.libsql import signals
-from mqlite.stores.libsql.failures import LOST, ResponseLost, unknown_outcome
-from mqlite.stores.libsql.hrana import Query, QueryResult, Server, Stream
-from mqlite.stores.libsql.name_cache import LibsqlNames, TransactionNames
-from mqlite.stores.libsql.text_lists import with_plain_lists
+from mqlite.stores.libsql.failures import (
+    TRANSACTION_LOST_ERRORS,
+    ResponseLost,
+    unknown_outcome_error,
+)
+from mqlite.stores.libsql.hrana import HranaClient, Query, QueryResult, Stream
+from mqlite.stores.libsql.name_cache import LibsqlCatalogCache, TransactionCatalogCache
+from mqlite.stores.libsql.text_lists import rewrite_list_parameters
 
 T = TypeVar("T")
 
 _MAX_INSERT_ROWS: Final = 500
 """The most rows in one INSERT, since a statement takes at most 32,766 parameters."""
-_BEGIN_WRITE: Final = Query("BEGIN IMMEDIATE", rows=False)
-_BEGIN_READ: Final = Query("BEGIN", rows=False)
-_COMMIT: Final = Query("COMMIT", rows=False)
+_BEGIN_WRITE: Final = Query("BEGIN IMMEDIATE", returns_rows=False)
+_BEGIN_READ: Final = Query("BEGIN", returns_rows=False)
+_COMMIT: Final = Query("COMMIT", returns_rows=False)
 _ROLLBACK: Final = "ROLLBACK"
 
 _LEASES_BY_JOIN: Final = """
@@ -70,7 +74,9 @@ _TURSO_VARIANTS: Final = {
 }
 """Replacement SQL for two statements, which matches leases with a subquery instead of a join. With
 the join, Turso would scan all messages for each lease."""
-_CLAIM_STATEMENTS: Final = frozenset({receive.CLAIM, receive.SELECT_BATCH_BYTES, receive.TAKE})
+_CLAIM_STATEMENTS: Final = frozenset(
+    {receive.LEASE_BATCH, receive.SELECT_BATCH_BYTES, receive.DELETE_BATCH}
+)
 """The claim statements, whose last two parameters limit the number and total size of the
 messages."""
 _MAX_ROW_BYTES: Final = 4_990_000
@@ -93,15 +99,15 @@ class LibsqlRunner(Driver):
 
     def __init__(
         self,
-        server: Server,
+        server: HranaClient,
         clock: Clock,
-        names: LibsqlNames,
+        names: LibsqlCatalogCache,
         deadline: float,
         earliest: Callable[[str], int] = unknown_deadline,
         *,
         operation: Operation[Any] | None = None,
-        holder: Callable[[], str] = str,
-        cached: bool = True,
+        get_holder_mark: Callable[[], str] = str,
+        use_catalog_cache: bool = True,
         row_limit: int = 0,
     ) -> None:
         """Without an `operation`, the runner serves a transaction that the application holds open.
@@ -109,23 +115,25 @@ class LibsqlRunner(Driver):
         - `names` is the cache of queues and topics. If it turns out to be outdated, the runner
           raises OutdatedNames. With `cached=False` the runner reads from the database, so that
           cannot happen.
-        - `holder` returns the mark that identifies this store in its lease tokens.
+        - `get_holder_mark` returns the mark that identifies this store in its lease tokens.
         - `row_limit` limits the messages claimed and the rows read at a time; 0 means no limit.
         """
-        self.claims = False
+        self.has_attempted_batch_claim = False
         """Whether the operation has tried to claim several messages."""
         self._row_limit = row_limit
         self._messages_taken = 0
-        """How many messages `receive.TAKE`, the claim that deletes messages instead of leasing
+        """How many messages `receive.DELETE_BATCH`, the claim that deletes messages instead of leasing
         them, has returned so far. They count against the row limit."""
-        self.largest_row_limit = 0
+        self.max_rows_requested = 0
         """The most rows that a claim or a pageable query has requested at a time. If a response is
         too large, the store retries with half of this as the row limit."""
-        self._read_only = operation is not None and operation.reads
-        self.names = TransactionNames(names, reads=self._read_only, cached=cached)
+        self._read_only = operation is not None and operation.read_only
+        self.names = TransactionCatalogCache(
+            names, read_only=self._read_only, use_shared_cache=use_catalog_cache
+        )
         super().__init__(clock, self.names, earliest)
-        self._handlers[Holder] = lambda _: holder()
-        self.repeatable = operation is not None and operation.repeatable
+        self._handlers[GetProcessMark] = lambda _: get_holder_mark()
+        self.repeatable = operation is not None and operation.is_safe_to_retry
         self._is_app_transaction = operation is None
         self._has_sent = False
         self._effects_at_commit = 0
@@ -136,7 +144,7 @@ class LibsqlRunner(Driver):
         self._stream = Stream(server)
         self._buffered: list[Query] = []
 
-    def open(self) -> None:
+    def begin_app_transaction(self) -> None:
         """Begins a transaction that the application will hold open."""
         self._send([_BEGIN_WRITE], [])
 
@@ -161,10 +169,10 @@ class LibsqlRunner(Driver):
         This is skipped once a writing operation has sent a request. That request might have
         committed, and OutdatedNames would make the store run the operation a second time.
         """
-        if self.names.unchecked and (self._read_only or not self._has_sent):
+        if self.names.needs_version_check and (self._read_only or not self._has_sent):
             self._send([], [], last=True)
 
-    def has_ended(self) -> bool:
+    def probe_transaction_ended(self) -> bool:
         """Whether the server has ended the transaction. Some errors roll back the whole
         transaction, and not only their statement. This tests it by sending BEGIN, which fails
         inside a transaction."""
@@ -172,32 +180,34 @@ class LibsqlRunner(Driver):
             self._stream.execute([_BEGIN_READ], self._deadline)
         except sqlite3.Error:
             return False
-        except LOST:
+        except TRANSACTION_LOST_ERRORS:
             pass
         return True
 
-    def until(self, deadline: float) -> None:
+    def set_deadline(self, deadline: float) -> None:
         """Sets the deadline for retrying requests that do not reach the server."""
         self._deadline = deadline
 
     def finish(self) -> None:
         """Commits any remaining work. Raises OutcomeUnknown if the response is lost."""
-        if self._buffered or self._stream.open:
+        if self._buffered or self._stream.is_open:
             self._flush([], commit=True)
         self._check_names()
-        if late_signals := signals.recording(self.effects[self._effects_at_commit :]):
+        if late_signals := signals.queries_to_record_signals(
+            self.effects[self._effects_at_commit :]
+        ):
             # The operation yielded these signals after COMMIT was sent. A failure to store them is
             # ignored, because it only makes their waiters sleep until their timeout.
-            with suppress(sqlite3.Error, *LOST):
-                self._stream.execute(late_signals, self._deadline, last=True)
-        self.names.committed()
+            with suppress(sqlite3.Error, *TRANSACTION_LOST_ERRORS):
+                self._stream.execute(late_signals, self._deadline, close_stream=True)
+        self.names.on_commit()
 
     def abort(self) -> None:
         """Rolls back. If the request does not arrive, the server rolls back after its idle
         timeout."""
         self._buffered.clear()
         self.effects.clear()
-        with suppress(*LOST):
+        with suppress(*TRANSACTION_LOST_ERRORS):
             self._stream.close()
 
     def execute(self, queries: Sequence[Query]) -> list[QueryResult]:
@@ -221,7 +231,7 @@ class LibsqlRunner(Driver):
         else:
             self.buffer(query)
 
-    def undo(self, savepoint: Query, *rollback_queries: Query) -> None:
+    def roll_back_to_savepoint(self, savepoint: Query, *rollback_queries: Query) -> None:
         """Undoes everything since the statement `savepoint`. If that is still buffered, it is
         dropped with all later statements. If it was already sent, `rollback_queries` are buffered
         instead."""
@@ -244,19 +254,23 @@ class LibsqlRunner(Driver):
             return self._send([_BEGIN_READ], [*queries, _COMMIT], undo=_ROLLBACK, last=True)[:-1]
         begin = (
             []
-            if self._is_app_transaction or self._stream.open
+            if self._is_app_transaction or self._stream.is_open
             else [_BEGIN_READ if self._read_only else _BEGIN_WRITE]
         )
         if not commit:
             return self._send(begin, [*buffered, *queries])[len(buffered) :]
         self._effects_at_commit = len(self.effects)
-        commit_queries = [*self.names.before_commit(), *signals.recording(self.effects), _COMMIT]
+        commit_queries = [
+            *self.names.queries_before_commit(),
+            *signals.queries_to_record_signals(self.effects),
+            _COMMIT,
+        ]
         try:
             results = self._send(
                 begin, [*buffered, *queries, *commit_queries], undo=_ROLLBACK, last=True
             )
         except ResponseLost as error:
-            raise unknown_outcome(error, repeatable=self.repeatable) from None
+            raise unknown_outcome_error(error, repeatable=self.repeatable) from None
         return results[len(buffered) : -len(commit_queries)]
 
     def _send(
@@ -270,12 +284,14 @@ class LibsqlRunner(Driver):
         """Sends `begin`, the check of the cache's and schema's versions, and `queries` in one round
         trip. Returns the results of `queries`. The server runs the SQL `undo` if a statement fails,
         and `last` closes the stream."""
-        check = self.names.check(begins=bool(begin), commits=last)
+        check = self.names.version_check_queries(begins=bool(begin), commits=last)
         self._has_sent = True
         batch = [*begin, *check, *queries]
-        results = self._stream.execute(batch, self._deadline, undo=undo, last=last)[len(begin) :]
+        results = self._stream.execute(batch, self._deadline, on_error_sql=undo, close_stream=last)[
+            len(begin) :
+        ]
         if check:
-            self.names.checked(results.pop(0).rows()[0])
+            self.names.record_version_check(results.pop(0).rows()[0])
         return results
 
     def _to_query(self, step: Statement) -> Query:
@@ -284,16 +300,21 @@ class LibsqlRunner(Driver):
             *other_params, max_messages, max_bytes = step.params
             if self._row_limit:
                 max_messages = min(max_messages, self._row_limit - self._messages_taken)
-            self.claims, self.largest_row_limit = True, max(self.largest_row_limit, max_messages)
+            self.has_attempted_batch_claim, self.max_rows_requested = (
+                True,
+                max(self.max_rows_requested, max_messages),
+            )
             return Query(
-                step.sql.text, (*other_params, max_messages, min(max_bytes, PORTION_BYTES))
+                step.sql.text, (*other_params, max_messages, min(max_bytes, MAX_READ_BATCH_BYTES))
             )
         if _can_be_paged(step.sql):
             # Without a row limit, record twice the first page size, since a retry halves it.
-            self.largest_row_limit = max(
-                self.largest_row_limit, self._row_limit or 2 * _FIRST_PAGE_ROWS
+            self.max_rows_requested = max(
+                self.max_rows_requested, self._row_limit or 2 * _FIRST_PAGE_ROWS
             )
-        return Query(*with_plain_lists(_TURSO_VARIANTS.get(step.sql, step.sql.text), step.params))
+        return Query(
+            *rewrite_list_parameters(_TURSO_VARIANTS.get(step.sql, step.sql.text), step.params)
+        )
 
     def _statement(self, step: Statement) -> list[Row]:
         query = self._to_query(step)
@@ -301,7 +322,7 @@ class LibsqlRunner(Driver):
             return self._in_pages(query)
         [result] = self._flush([query])
         rows = result.rows()
-        if step.sql is receive.TAKE:
+        if step.sql is receive.DELETE_BATCH:
             # In case the receive is retried, the operation saves all deleted messages in one row.
             # That row's size is limited too, so the row limit applies to all TAKEs together.
             self._messages_taken += len(rows)
@@ -310,8 +331,8 @@ class LibsqlRunner(Driver):
     def _in_pages(self, query: Query) -> list[Row]:
         """Fetches a statement's rows in pages. The transaction keeps the pages consistent."""
         rows: list[Row] = []
-        # `receive.LOCK` leases a list of messages. An UPDATE has no OFFSET, so split the list.
-        if query.sql == receive.LOCK.text:
+        # `receive.LEASE_BY_SEQ` leases a list of messages. An UPDATE has no OFFSET, so split the list.
+        if query.sql == receive.LEASE_BY_SEQ.text:
             *lease_params, seqs_json = query.params
             seqs = msgspec.json.decode(seqs_json)
             for start in range(0, len(seqs), self._row_limit):
@@ -330,26 +351,31 @@ class LibsqlRunner(Driver):
             return super()._statements(step)
         return [result.rows() for result in self._flush([*map(self._to_query, step)])]
 
-    def _many(self, step: Many) -> None:
+    def _many(self, step: ExecuteMany) -> None:
         self._buffered += [
-            Query(*with_plain_lists(step.sql.text, row), rows=False) for row in step.rows
+            Query(*rewrite_list_parameters(step.sql.text, row), returns_rows=False)
+            for row in step.rows
         ]
 
-    def _recorded(self, step: Recorded) -> int:
+    def _recorded(self, step: DeleteWithReceipts) -> int:
         """Deletes settled messages, and writes for each a *receipt*, by which a retry is
         recognized. If this one request begins the transaction, it also commits, which saves a round
         trip."""
-        queries = [Query(sql.text, step.params, rows=False) for sql in (step.record, step.sql)]
-        _, result = self._flush(queries, commit=not (self._is_app_transaction or self._stream.open))
+        queries = [
+            Query(sql.text, step.params, returns_rows=False) for sql in (step.receipt_sql, step.sql)
+        ]
+        _, result = self._flush(
+            queries, commit=not (self._is_app_transaction or self._stream.is_open)
+        )
         return result.affected_row_count
 
     def _insert(self, step: Insert) -> list[int]:
         return _new_keys(self._flush(_insert_queries(step)))
 
-    def _last(self, step: Last) -> list[Row] | list[int]:
+    def _last(self, step: FinalStatement) -> list[Row] | list[int]:
         """Sends the operation's final statement together with COMMIT, where that is possible."""
         final_step = step.step
-        if self._is_app_transaction or self._read_only or isinstance(final_step, Many):
+        if self._is_app_transaction or self._read_only or isinstance(final_step, ExecuteMany):
             return super()._last(step)
         if isinstance(final_step, Insert):
             return _new_keys(self._flush(_insert_queries(final_step), commit=True))
@@ -359,14 +385,14 @@ class LibsqlRunner(Driver):
 
 def _can_be_paged(sql: Sql) -> bool:
     """Whether the statement's result can be fetched in several smaller parts."""
-    return sql is receive.LOCK or sql.text.lstrip().startswith("SELECT")
+    return sql is receive.LEASE_BY_SEQ or sql.text.lstrip().startswith("SELECT")
 
 
 def _check_size(row: Sequence[Any]) -> None:
     """Raises MessageTooLarge for a row that the server would refuse, or could store but never
     return. Such a message would block the head of its queue forever."""
     texts = [each for each in row if isinstance(each, str)]
-    size = sum(map(utf8_bytes, texts)) + sum(len(each) for each in row if isinstance(each, bytes))
+    size = sum(map(utf8_length, texts)) + sum(len(each) for each in row if isinstance(each, bytes))
     if size > _MAX_ROW_BYTES or len(msgspec.json.encode(texts)) > _MAX_TEXT_BYTES:
         raise MessageTooLarge(
             f"on libSQL the limit is {_MAX_ROW_BYTES} bytes for body and properties together, and "

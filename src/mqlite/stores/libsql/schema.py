@@ -9,19 +9,19 @@ from typing import Final
 
 from mqlite.engine.migrations import (
     SCHEMA_VERSION,
-    UNFINISHED,
+    UNFINISHED_COPY_TABLE,
     Migration,
-    not_applied,
-    unfinished_copy,
+    pending_migrations,
+    unfinished_copy_error,
 )
 from mqlite.engine.steps import Row
 from mqlite.errors import DatabaseLocked, SchemaMismatch
-from mqlite.stores.libsql.clock import SERVER_TIME
-from mqlite.stores.libsql.hrana import Query, Server, Stream
+from mqlite.stores.libsql.clock import SERVER_TIME_MS_SQL
+from mqlite.stores.libsql.hrana import HranaClient, Query, Stream
 from mqlite.stores.libsql.location import LibsqlLocation
 from mqlite.stores.sqlite.file import migration_ledger
 from mqlite.stores.sqlite.file.preflight import GO_TABLES
-from mqlite.types.activity import DEAD_AFTER_MS
+from mqlite.types.activity import WORKER_DEAD_AFTER_MS
 
 _SELECT_TABLES: Final = Query("SELECT name FROM sqlite_master WHERE type = 'table'")
 _WORKERS_MIGRATION: Final = 11
@@ -31,7 +31,7 @@ _SHARING_MIGRATION: Final = 13
 is the only user, so `migrate` refuses to apply this one while an older worker runs."""
 _SELECT_HEARTBEATS: Final = f"""
     SELECT worker_id, seen_at FROM mqlite_workers
-     WHERE stopped = 0 AND abs(seen_at - {SERVER_TIME}) < ?
+     WHERE stopped = 0 AND abs(seen_at - {SERVER_TIME_MS_SQL}) < ?
 """
 """Selects the workers whose last heartbeat is less than `?` milliseconds old."""
 HEARTBEAT_WAIT_S: Final = 7.0
@@ -40,21 +40,26 @@ _POLL_S: Final = 0.25
 
 
 def migrate(
-    server: Server,
+    server: HranaClient,
     location: LibsqlLocation,
     now: int,
     deadline: float,
     *,
-    unfinished: bool = False,
+    allow_unfinished_copy: bool = False,
 ) -> tuple[Migration, ...]:
     """Applies the missing migrations in one transaction, and returns them.
 
-    `unfinished` accepts the target of an interrupted `mqlite copy`, so that the copy can be
+    `allow_unfinished_copy` accepts the target of an interrupted `mqlite copy`, so that the copy can be
     resumed. Raises SchemaMismatch, DatabaseLocked, and the errors of `Stream.execute`.
     """
 
     def find_missing() -> tuple[Migration, ...]:
-        return not_applied(check(server, location, deadline, unfinished=unfinished), location)
+        return pending_migrations(
+            read_applied_migrations(
+                server, location, deadline, allow_unfinished_copy=allow_unfinished_copy
+            ),
+            location,
+        )
 
     pending = find_missing()
     if pending and pending[0].version <= _SHARING_MIGRATION:
@@ -72,7 +77,10 @@ def migrate(
     while pending:
         try:
             Stream(server).execute(
-                [*_migration_queries(pending, now)], deadline, undo="ROLLBACK", last=True
+                [*_migration_queries(pending, now)],
+                deadline,
+                on_error_sql="ROLLBACK",
+                close_stream=True,
             )
             break
         except sqlite3.Error:
@@ -83,19 +91,23 @@ def migrate(
     return pending
 
 
-def check(
-    server: Server, location: LibsqlLocation, deadline: float, *, unfinished: bool = False
+def read_applied_migrations(
+    server: HranaClient,
+    location: LibsqlLocation,
+    deadline: float,
+    *,
+    allow_unfinished_copy: bool = False,
 ) -> list[Row]:
     """Returns a row for each applied migration, or an empty list if the database has no mqlite
     tables. Raises SchemaMismatch if it belongs to the Go program of the same name, or if it is an
-    unfinished copy and `unfinished` is not set."""
-    [result] = Stream(server).execute([_SELECT_TABLES], deadline, last=True)
+    unfinished copy and `allow_unfinished_copy` is not set."""
+    [result] = Stream(server).execute([_SELECT_TABLES], deadline, close_stream=True)
     tables = {name for (name,) in result.rows()}
-    if UNFINISHED in tables and not unfinished:
-        raise unfinished_copy(location)
+    if UNFINISHED_COPY_TABLE in tables and not allow_unfinished_copy:
+        raise unfinished_copy_error(location)
     if "mqlite_ledger" in tables:
         [result] = Stream(server).execute(
-            [Query(migration_ledger.SELECT_APPLIED)], deadline, last=True
+            [Query(migration_ledger.SELECT_APPLIED)], deadline, close_stream=True
         )
         return result.rows()
     if tables >= GO_TABLES:
@@ -103,39 +115,39 @@ def check(
     return []
 
 
-def heartbeats(server: Server, applied: int, deadline: float) -> set[Row]:
+def read_recent_heartbeats(server: HranaClient, applied: int, deadline: float) -> set[Row]:
     """Returns the latest heartbeat of each worker that may be alive. `applied` is the number of
     migrations that the database has."""
     if applied < _WORKERS_MIGRATION:
         return set()
     [result] = Stream(server).execute(
-        [Query(_SELECT_HEARTBEATS, (DEAD_AFTER_MS,))], deadline, last=True
+        [Query(_SELECT_HEARTBEATS, (WORKER_DEAD_AFTER_MS,))], deadline, close_stream=True
     )
     return {tuple(row) for row in result.rows()}
 
 
-def _worker_is_running(server: Server, applied: int, deadline: float) -> bool:
+def _worker_is_running(server: HranaClient, applied: int, deadline: float) -> bool:
     """Whether a worker is alive. A recent heartbeat does not prove that, because its process may
     have just stopped. So this waits for a new one."""
-    initial = latest = heartbeats(server, applied, deadline)
+    initial = latest = read_recent_heartbeats(server, applied, deadline)
     give_up_at = monotonic() + HEARTBEAT_WAIT_S
     # Both are sets. While `latest` is a subset of `initial`, no new heartbeat has arrived.
     while latest and latest <= initial and monotonic() < give_up_at:
         sleep(_POLL_S)
-        latest = heartbeats(server, applied, deadline + HEARTBEAT_WAIT_S)
+        latest = read_recent_heartbeats(server, applied, deadline + HEARTBEAT_WAIT_S)
     return not latest <= initial
 
 
 def _migration_queries(pending: tuple[Migration, ...], now: int) -> Iterator[Query]:
-    yield Query("BEGIN IMMEDIATE", rows=False)
-    yield from _split_script(migration_ledger.LEDGER_TABLES)
+    yield Query("BEGIN IMMEDIATE", returns_rows=False)
+    yield from _split_script(migration_ledger.CREATE_LEDGER_TABLES)
     for each in pending:
         # Record the migration first, so that the primary key keeps its script from running twice.
         row = (each.version, each.name, each.checksum, now)
-        yield Query(migration_ledger.INSERT_APPLIED, row, rows=False)
+        yield Query(migration_ledger.INSERT_APPLIED, row, returns_rows=False)
         yield from _split_script(each.script)
-    yield Query(migration_ledger.INSERT_VERSION, (SCHEMA_VERSION,), rows=False)
-    yield Query("COMMIT", rows=False)
+    yield Query(migration_ledger.INSERT_VERSION, (SCHEMA_VERSION,), returns_rows=False)
+    yield Query("COMMIT", returns_rows=False)
 
 
 def _split_script(script: str) -> Iterator[Query]:
@@ -143,5 +155,5 @@ def _split_script(script: str) -> Iterator[Query]:
     for line in script.splitlines(keepends=True):
         statement += line
         if sqlite3.complete_statement(statement):
-            yield Query(statement.strip(), rows=False)
+            yield Query(statement.strip(), returns_rows=False)
             statement = ""

@@ -1,6 +1,6 @@
 """Passes signals, such as the end of a job, to other processes.
 
-Each signal has a number, its *channel*, which starts at `Signal.FIRST`. One row of `mqlite_meta`
+Each signal has a number, its *channel*, which starts at `WakeWaiters.FIRST`. One row of `mqlite_meta`
 holds a text of fixed-width fields: the total number of signals so far, followed by the channels of
 the latest signals, newest first. A transaction updates that row when it commits. So a poll reads
 one row, however many callers wait.
@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from mqlite.engine.steps import Effect, Row, Signal
+from mqlite.engine.steps import Effect, Row, WakeWaiters
 from mqlite.stores.libsql.hrana import Query
 
 MAX_KEPT_SIGNALS: Final = 256
@@ -19,7 +19,7 @@ MAX_KEPT_SIGNALS: Final = 256
 _COUNT_DIGITS: Final = 16
 """The width of the total number, which is decimal."""
 _CHANNEL_DIGITS: Final = 8
-"""The width of a channel, which is hexadecimal and relative to `Signal.FIRST`."""
+"""The width of a channel, which is hexadecimal and relative to `WakeWaiters.FIRST`."""
 _STORED_COUNT: Final = f"CAST(substr(value, 1, {_COUNT_DIGITS}) AS INTEGER)"
 _ADD_SIGNALS: Final = f"""
     INSERT INTO mqlite_meta (key, value) VALUES ('signals', printf('%0{_COUNT_DIGITS}d', ?1) || ?2)
@@ -34,15 +34,16 @@ _SELECT_NEW: Final = f"""
 """Selects the total, and the channels that were added since the total was `?`."""
 
 
-def recording(effects: Sequence[Effect]) -> list[Query]:
+def queries_to_record_signals(effects: Sequence[Effect]) -> list[Query]:
     """Returns the statement that records the signals among these effects, if there are any."""
-    channels = [*{each.channel for each in effects if isinstance(each, Signal)}]
+    channels = [*{each.channel for each in effects if isinstance(each, WakeWaiters)}]
     if not channels:
         return []
     text = "".join(
-        f"{channel - Signal.FIRST:0{_CHANNEL_DIGITS}x}" for channel in channels[:MAX_KEPT_SIGNALS]
+        f"{channel - WakeWaiters.FIRST:0{_CHANNEL_DIGITS}x}"
+        for channel in channels[:MAX_KEPT_SIGNALS]
     )
-    return [Query(_ADD_SIGNALS, (len(channels), text), rows=False)]
+    return [Query(_ADD_SIGNALS, (len(channels), text), returns_rows=False)]
 
 
 class SignalReader:
@@ -63,4 +64,6 @@ class SignalReader:
         if not 0 <= new_count <= MAX_KEPT_SIGNALS:
             return None
         starts = range(0, len(text), _CHANNEL_DIGITS)
-        return {Signal.FIRST + int(text[start : start + _CHANNEL_DIGITS], 16) for start in starts}
+        return {
+            WakeWaiters.FIRST + int(text[start : start + _CHANNEL_DIGITS], 16) for start in starts
+        }

@@ -13,31 +13,31 @@ from typing import Any, Final, NoReturn, TypeVar
 from mqlite.clock import Clock
 from mqlite.engine.migrations import Migration
 from mqlite.engine.state import lease_expiry
-from mqlite.engine.steps import Operation, Pass
+from mqlite.engine.steps import MaintenancePass, Operation
 from mqlite.errors import InvalidArgument, MqliteError, OutcomeUnknown, Unsupported
 from mqlite.observation.schema import Pool
 from mqlite.stores.futures import Ticket, TransactionLockHandle
 from mqlite.stores.libsql import schema
 from mqlite.stores.libsql.clock import LibsqlClock
 from mqlite.stores.libsql.failures import (
-    LOST,
-    is_too_large,
+    TRANSACTION_LOST_ERRORS,
+    is_response_or_row_too_large,
+    is_row_too_large,
     open_with_retries,
-    pause_after,
-    reraise,
-    row_too_large,
-    translated,
+    raise_translated,
+    retry_delay_s,
+    translate_error,
 )
-from mqlite.stores.libsql.hrana import Query, Server, Stream
+from mqlite.stores.libsql.hrana import HranaClient, Query, Stream
 from mqlite.stores.libsql.location import LibsqlLocation, parse_location
-from mqlite.stores.libsql.name_cache import LibsqlNames, OutdatedNames
+from mqlite.stores.libsql.name_cache import LibsqlCatalogCache, OutdatedCatalogCache
 from mqlite.stores.libsql.runner import LibsqlRunner
 from mqlite.stores.libsql.transactions import LibsqlTransaction
 from mqlite.stores.libsql.watcher import Watcher
-from mqlite.stores.libsql.write_lock import WriteGate
+from mqlite.stores.libsql.write_lock import SharedWriteLock
 from mqlite.stores.maintenance import Maintenance
-from mqlite.stores.remote import RemoteStore, with_retries
-from mqlite.stores.store import WAIT_S, Probe, parse_synchronous
+from mqlite.stores.remote import RemoteStore, call_with_retries
+from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S, HealthProbe, parse_synchronous
 from mqlite.stores.thread_pool import OperationPool
 
 T = TypeVar("T")
@@ -65,9 +65,9 @@ class LibsqlStore(RemoteStore):
     """The `Store` on a libSQL server. Each operation is a transaction of its own; the server runs
     one at a time."""
 
-    visitable = True  # a short-lived process can open it without running maintenance
+    supports_visit = True  # a short-lived process can open it without running maintenance
     location: LibsqlLocation
-    names: LibsqlNames  # the cache of queues and topics
+    name_cache: LibsqlCatalogCache  # the cache of queues and topics
 
     def __init__(
         self,
@@ -85,31 +85,38 @@ class LibsqlStore(RemoteStore):
         """
         parse_synchronous(synchronous)
         self._server_clock = LibsqlClock()
-        super().__init__(parse_location(database), LibsqlNames(), clock, self._server_clock, logger)
-        self.server = Server(self.location)
-        self.server.on_retry = self._meter.retried
-        deadline = monotonic() + WAIT_S
+        super().__init__(
+            parse_location(database), LibsqlCatalogCache(), clock, self._server_clock, logger
+        )
+        self.server = HranaClient(self.location)
+        self.server.on_retry = self._meter.record_retry
+        deadline = monotonic() + DEFAULT_LOCK_TIMEOUT_S
         try:
-            self.migrated = open_with_retries(
-                lambda: self._migrate(deadline), deadline, self._meter.retried
+            self.applied_migrations = open_with_retries(
+                lambda: self._migrate(deadline), deadline, self._meter.record_retry
             )
         except Exception as error:
             self.server.close()
-            reraise(error)
-        self._write_gate = WriteGate()
+            raise_translated(error)
+        self._write_gate = SharedWriteLock()
         """Makes this process's writes wait while the application holds a transaction open."""
         self._lease_mark = os.urandom(4).hex()
         """A random string, the *mark*, that this store puts into each of its lease tokens. `close`
         finds the store's leases by it."""
         self._has_claimed = False
         self._watcher = Watcher(
-            self.server, self._server_clock, self.names, self.waiters, self.deadlines, self._logger
+            self.server,
+            self._server_clock,
+            self.name_cache,
+            self.waiters,
+            self.deadlines,
+            self._logger,
         )
         self._thread_pool = OperationPool(
             self._run,
             _WRITER_THREADS,
             _SETTLEMENT_THREADS,
-            lambda: min(_BATCH_WAIT_FRACTION * self.server.latest_s, _MAX_BATCH_WAIT_S),
+            lambda: min(_BATCH_WAIT_FRACTION * self.server.last_round_trip_s, _MAX_BATCH_WAIT_S),
         )
         self._read_pool = OperationPool(self._run, _READER_THREADS, 0)
 
@@ -120,19 +127,19 @@ class LibsqlStore(RemoteStore):
 
     def _sync_clock(self, deadline: float) -> None:
         """Measures the server's time, if it is not known or this machine's clock has jumped."""
-        if self._background and self._server_clock.unverified:
-            self._server_clock.measure(self.server, deadline)
+        if self._auto_maintenance and self._server_clock.needs_measurement:
+            self._server_clock.measure_offset(self.server, deadline)
 
     def _start_threads(self) -> None:
         self._watcher.start()
         super()._start_threads()
 
-    def catch_up(self) -> None:
-        super().catch_up()
-        self._watcher.refresh_often()
+    def run_overdue_maintenance(self) -> None:
+        super().run_overdue_maintenance()
+        self._watcher.use_short_refresh_interval()
 
     def _pool_for(self, ticket: Ticket) -> OperationPool:
-        reads = ticket.operation is not None and ticket.operation.reads
+        reads = ticket.operation is not None and ticket.operation.read_only
         return self._read_pool if reads else self._thread_pool
 
     def _run(self, operation: Operation[T], deadline: float, waits_for_locks: bool) -> T:
@@ -141,15 +148,15 @@ class LibsqlStore(RemoteStore):
 
         def run() -> T:
             self._sync_clock(deadline)
-            if operation.reads:
+            if operation.read_only:
                 return self._run_once(operation, deadline)
             with self._write_gate.shared(deadline):
                 return self._run_once(operation, deadline)
 
         try:
-            return with_retries(run, deadline, self._meter.retried, pause_after)
+            return call_with_retries(run, deadline, self._meter.record_retry, retry_delay_s)
         except Exception as error:
-            reraise(error)
+            raise_translated(error)
 
     def _run_once(
         self, operation: Operation[T], deadline: float, *, cached: bool = True, row_limit: int = 0
@@ -164,41 +171,43 @@ class LibsqlStore(RemoteStore):
         runner = LibsqlRunner(
             self.server,
             self.clock,
-            self.names,
+            self.name_cache,
             deadline,
             self.deadlines.earliest,
             operation=operation,
-            holder=self._mark_for_new_lease,
-            cached=cached,
+            get_holder_mark=self._mark_for_new_lease,
+            use_catalog_cache=cached,
             row_limit=row_limit,
         )
         try:
             result = runner.run_and_commit(operation)
         except BaseException as error:
             runner.abort()
-            if isinstance(error, OutdatedNames):
-                self.names.forget()
+            if isinstance(error, OutdatedCatalogCache):
+                self.name_cache.forget()
                 return self._run_once(operation, deadline, cached=False, row_limit=row_limit)
             # An operation has a `size` if it adds data, as a send does.
-            if isinstance(error, OutcomeUnknown) and (operation.size or operation.settles):
+            if isinstance(error, OutcomeUnknown) and (
+                operation.estimated_bytes or operation.is_settlement
+            ):
                 # The commit might have succeeded, and made messages ready or scheduled them.
                 # Nothing announces those, so make maintenance and all waiters check the database.
                 self.deadlines.invalidate(self.clock.now())
-                self.waiters.wake()
+                self.waiters.wake_all_channels()
             # Fewer rows make a response smaller, but they do not make a single row smaller. The
             # exception is a claim: it may save all its messages in one row, for a retry to find.
-            fewer_rows_help = runner.largest_row_limit > 1 and (
-                runner.claims or not row_too_large(error)
+            fewer_rows_help = runner.max_rows_requested > 1 and (
+                runner.has_attempted_batch_claim or not is_row_too_large(error)
             )
-            if is_too_large(error) and fewer_rows_help:
+            if is_response_or_row_too_large(error) and fewer_rows_help:
                 return self._run_once(
-                    operation, deadline, cached=cached, row_limit=runner.largest_row_limit // 2
+                    operation, deadline, cached=cached, row_limit=runner.max_rows_requested // 2
                 )
             raise
         self.publish_effects(runner.take_effects())
-        # Leases may have expired during the commit. A result that contains leases has a `recheck`
+        # Leases may have expired during the commit. A result that contains leases has a `check_leases_after_commit`
         # method, which drops or reports the expired ones.
-        recheck = getattr(result, "recheck", None)
+        recheck = getattr(result, "check_leases_after_commit", None)
         return result if recheck is None else recheck(self.clock.now())
 
     def _mark_for_new_lease(self) -> str:
@@ -208,91 +217,95 @@ class LibsqlStore(RemoteStore):
 
     def _begin(self) -> LibsqlTransaction:
         """Opens a transaction for the application, once this process's other writes have ended."""
-        deadline = monotonic() + WAIT_S
+        deadline = monotonic() + DEFAULT_LOCK_TIMEOUT_S
         lock_handle = TransactionLockHandle(self._write_gate.lock)
 
         def begin() -> LibsqlRunner:
             self._sync_clock(deadline)
             runner = LibsqlRunner(
-                self.server, self.clock, self.names, deadline, holder=self._mark_for_new_lease
+                self.server,
+                self.clock,
+                self.name_cache,
+                deadline,
+                get_holder_mark=self._mark_for_new_lease,
             )
             try:
-                runner.open()
+                runner.begin_app_transaction()
             except BaseException:
                 runner.abort()
                 raise
             return runner
 
         try:
-            self._write_gate.take(lock_handle, deadline)
-            runner = with_retries(begin, deadline, self._meter.retried, pause_after)
+            self._write_gate.acquire_exclusive(lock_handle, deadline)
+            runner = call_with_retries(begin, deadline, self._meter.record_retry, retry_delay_s)
         except BaseException as error:
-            lock_handle.give_back()
-            reraise(error)
+            lock_handle.undo_and_release()
+            raise_translated(error)
         return LibsqlTransaction(self, runner, lock_handle)
 
-    def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
+    def _create_maintenance(self, passes: Sequence[MaintenancePass]) -> Maintenance:
         infrequent = [
-            each._replace(every_ms=max(each.every_ms, _MIN_PASS_PERIOD_MS)) for each in passes
+            each._replace(interval_ms=max(each.interval_ms, _MIN_PASS_PERIOD_MS)) for each in passes
         ]
-        return super()._maintained_by(infrequent)
+        return super()._create_maintenance(infrequent)
 
-    def join(self, connection: Any) -> NoReturn:
-        self.admit()  # raises if the store cannot be used now
+    def join_transaction(self, connection: Any) -> NoReturn:
+        self.check_usable()  # raises if the store cannot be used now
         raise InvalidArgument(
             "a remote libSQL database cannot be joined: use mq.transaction(), whose execute runs"
             " statements of your own"
         )
 
     def vacuum(self, *, full: bool = False) -> None:
-        self.admit()
+        self.check_usable()
         raise Unsupported("a remote libSQL database is vacuumed by its server")
 
     def _warnings(self) -> list[str]:
-        if self.location.exposed:
+        if self.location.sends_token_unencrypted:
             return ["the database token is sent unencrypted: use https:// or libsql://"]
         return []
 
-    def probe(self) -> Probe:
+    def probe(self) -> HealthProbe:
         started = perf_counter()
         try:
-            [size] = Stream(self.server).execute([_SELECT_SIZE], monotonic(), last=True)
-        except (sqlite3.Error, *LOST) as error:
-            self._meter.failed("read", "probe", started, translated(error) or error)
-            return Probe(
+            [size] = Stream(self.server).execute([_SELECT_SIZE], monotonic(), close_stream=True)
+        except (sqlite3.Error, *TRANSACTION_LOST_ERRORS) as error:
+            self._meter.record_failure("read", "probe", started, translate_error(error) or error)
+            return HealthProbe(
                 ping_s=None,
                 free_pages=None,
                 file_bytes=None,
                 log_bytes=None,
-                in_place=False,  # the database was not found where it was opened
+                is_at_original_location=False,  # the database was not found where it was opened
                 sends_refused=False,
             )
-        self._meter.succeeded("read", started)
-        return Probe(
+        self._meter.record_success("read", started)
+        return HealthProbe(
             ping_s=perf_counter() - started,
             free_pages=None,
             file_bytes=size.rows()[0][0],
             log_bytes=None,
-            in_place=True,
+            is_at_original_location=True,
             sends_refused=False,
         )
 
-    def pool(self) -> Pool:
-        idle, in_use = self.server.idle, self.server.in_use
+    def pool_stats(self) -> Pool:
+        idle, in_use = self.server.idle_connection_count, self.server.busy_connection_count
         return Pool(
             max_open=_WRITER_THREADS + _SETTLEMENT_THREADS + _READER_THREADS,
             open=idle + in_use,
             in_use=in_use,
             idle=idle,
-            waits=self._write_gate.waits,
+            waits=self._write_gate.wait_count,
             wait_duration_seconds=self._write_gate.waited_s,
         )
 
     def _drain(self, timeout: float) -> None:
-        self._thread_pool.finish(timeout)
-        self._read_pool.finish(timeout)
-        # `leaves_leases` means that the leases must be left to expire normally.
-        if self._has_claimed and not self.leaves_leases:
+        self._thread_pool.close_and_wait(timeout)
+        self._read_pool.close_and_wait(timeout)
+        # `keeps_leases_on_close` means that the leases must be left to expire normally.
+        if self._has_claimed and not self.keeps_leases_on_close:
             self._end_leases()
 
     def _end_leases(self) -> None:
@@ -302,7 +315,7 @@ class LibsqlStore(RemoteStore):
             # Each run ends one chunk of leases, and returns their number.
             while (
                 self._run(recover, monotonic() + _END_LEASES_S, waits_for_locks=False)
-                >= lease_expiry.CHUNK
+                >= lease_expiry.CHUNK_ROWS
             ):
                 pass
 

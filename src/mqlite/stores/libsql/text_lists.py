@@ -27,7 +27,7 @@ _MAX_NESTED_CALLS: Final = 12
 """The most nested calls of `replace`, because the stack of SQLite's parser is small."""
 
 
-def with_plain_lists(sql: str, params: Sequence[Any]) -> tuple[str, Sequence[Any]]:
+def rewrite_list_parameters(sql: str, params: Sequence[Any]) -> tuple[str, Sequence[Any]]:
     """Returns an equivalent statement and parameters, with the problematic lists rewritten."""
     if "json_each(?)" not in sql:
         return sql, params

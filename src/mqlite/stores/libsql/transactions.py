@@ -10,18 +10,18 @@ from typing import Final, NoReturn, TypeVar
 
 from mqlite.engine.steps import Effect, Operation, Row
 from mqlite.stores.futures import TransactionLockHandle
-from mqlite.stores.libsql.failures import LOST, reraise
+from mqlite.stores.libsql.failures import TRANSACTION_LOST_ERRORS, raise_translated
 from mqlite.stores.libsql.hrana import Query, QueryResult
 from mqlite.stores.libsql.runner import LibsqlRunner
 from mqlite.stores.remote import RemoteStore
-from mqlite.stores.store import WAIT_S
+from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 from mqlite.stores.transactions.lifecycle import BackendTransaction, Parameters
 
 T = TypeVar("T")
 
-_SAVEPOINT: Final = Query("SAVEPOINT mqlite_member", rows=False)
-_ROLLBACK_TO_SAVEPOINT: Final = Query("ROLLBACK TO mqlite_member", rows=False)
-_RELEASE_SAVEPOINT: Final = Query("RELEASE mqlite_member", rows=False)
+_SAVEPOINT: Final = Query("SAVEPOINT mqlite_member", returns_rows=False)
+_ROLLBACK_TO_SAVEPOINT: Final = Query("ROLLBACK TO mqlite_member", returns_rows=False)
+_RELEASE_SAVEPOINT: Final = Query("RELEASE mqlite_member", returns_rows=False)
 
 
 class LibsqlCursor:
@@ -55,20 +55,20 @@ class LibsqlTransaction(BackendTransaction):
     def __init__(
         self, store: RemoteStore, runner: LibsqlRunner, lock_handle: TransactionLockHandle
     ) -> None:
-        super().__init__(store, store.recorder.storage)
+        super().__init__(store, store.meters.storage)
         self._runner = runner
         self._lock_handle = lock_handle
         # Calling this releases the lock that keeps this process's other writes waiting.
-        self.give_back = lock_handle.give_back
+        self.release_resources = lock_handle.undo_and_release
 
     @property
-    def open(self) -> bool:
+    def is_open(self) -> bool:
         return self._lock_handle.held
 
-    def _check(self) -> None:
+    def _check_open(self) -> None:
         """Raises if the transaction has ended. Otherwise gives the next call a new deadline."""
-        super()._check()
-        self._runner.until(monotonic() + WAIT_S)
+        super()._check_open()
+        self._runner.set_deadline(monotonic() + DEFAULT_LOCK_TIMEOUT_S)
 
     def _run(self, operation: Operation[T]) -> T:
         """Runs an operation in a savepoint. If it fails, its statements, effects and changes to the
@@ -81,15 +81,15 @@ class LibsqlTransaction(BackendTransaction):
             runner.buffer_or_flush(_RELEASE_SAVEPOINT)
         except BaseException as error:
             del runner.effects[effects_before:]
-            runner.names.undone()
-            runner.undo(_SAVEPOINT, _ROLLBACK_TO_SAVEPOINT, _RELEASE_SAVEPOINT)
+            runner.names.on_savepoint_rollback()
+            runner.roll_back_to_savepoint(_SAVEPOINT, _ROLLBACK_TO_SAVEPOINT, _RELEASE_SAVEPOINT)
             self._raise_translated(error)
         return result
 
     def executemany(self, sql: str, rows: Iterable[Parameters]) -> LibsqlCursor:
-        self._check()
+        self._check_open()
         # This refuses a statement that would end the transaction, and notes the use of savepoints.
-        self._savepoints.see(sql)
+        self._savepoints.inspect_statement(sql)
         return self._run_callers_sql(sql, rows)
 
     def _execute(self, sql: str, parameters: Parameters) -> LibsqlCursor:
@@ -100,7 +100,7 @@ class LibsqlTransaction(BackendTransaction):
         run, and the total number of changes."""
         # A rollback to a savepoint may undo changes of queues or topics that are already cached.
         if "rollback" in sql.lower():
-            self._runner.names.undone()
+            self._runner.names.on_savepoint_rollback()
         try:
             results = self._runner.execute([Query(sql, row) for row in rows])
         except BaseException as error:
@@ -119,7 +119,7 @@ class LibsqlTransaction(BackendTransaction):
 
     def _commit_failed(self, error: BaseException) -> NoReturn:
         self.rollback()
-        reraise(error, callers_sql=True)  # a deferred constraint fails here
+        raise_translated(error, is_application_sql=True)  # a deferred constraint fails here
 
     def _publish(self, effects: Sequence[Effect]) -> None:
         self.store.publish_effects(effects)
@@ -131,8 +131,8 @@ class LibsqlTransaction(BackendTransaction):
         """Raises the translated error. If the error has ended the transaction on the server, this
         first ends it on our side too. Otherwise the next statement would run outside a transaction,
         and commit immediately."""
-        if isinstance(error, LOST) or (
-            isinstance(error, sqlite3.Error) and self._runner.has_ended()
+        if isinstance(error, TRANSACTION_LOST_ERRORS) or (
+            isinstance(error, sqlite3.Error) and self._runner.probe_transaction_ended()
         ):
             self.rollback()
-        reraise(error, callers_sql=callers_sql)
+        raise_translated(error, is_application_sql=callers_sql)

@@ -4,7 +4,7 @@ A poll reads the current state of the queues, so it also finds messages whose wa
 through an outage or a crash. Turso bills by rows read. So while nothing is ready, a poll reads only
 a few rows, however many queues and messages there are.
 
-Threads and tasks wait on numbered *channels*. A channel below `Signal.FIRST` is a queue's id. Any
+Threads and tasks wait on numbered *channels*. A channel below `WakeWaiters.FIRST` is a queue's id. Any
 other channel stands for a *signal*, such as the end of a job.
 
 At a longer interval, a poll also does a *refresh*: it reads the server's time, the version of the
@@ -23,16 +23,16 @@ from typing import Final
 from mqlite.engine.maintenance import due_times
 from mqlite.engine.steps import (
     Row,
-    Signal,
+    WakeWaiters,
 )
 from mqlite.errors import MqliteError
-from mqlite.runtime.interrupts import InterruptibleEvent, Log
-from mqlite.runtime.threads import daemon
-from mqlite.stores.deadlines import Deadlines
+from mqlite.runtime.interrupts import InterruptibleEvent, InterruptSafeLogger
+from mqlite.runtime.threads import new_daemon_thread
+from mqlite.stores.deadlines import MaintenanceDueTimes
 from mqlite.stores.libsql.clock import LibsqlClock
-from mqlite.stores.libsql.failures import LOST, translated
-from mqlite.stores.libsql.hrana import Query, Server, Stream
-from mqlite.stores.libsql.name_cache import SELECT_VERSIONS, LibsqlNames
+from mqlite.stores.libsql.failures import TRANSACTION_LOST_ERRORS, translate_error
+from mqlite.stores.libsql.hrana import HranaClient, Query, Stream
+from mqlite.stores.libsql.name_cache import SELECT_VERSIONS, LibsqlCatalogCache
 from mqlite.stores.libsql.signals import SignalReader
 from mqlite.stores.waiters import Waiters
 
@@ -52,7 +52,7 @@ _STOP_TIMEOUT_S: Final = 1.0
 _IS_CLAIMABLE: Final = "state = 'active' AND head = 1"
 """The condition for a message that a receiver can take. `head = 1` excludes messages that wait
 behind an earlier one of their FIFO group."""
-SELECT_READY: Final = f"""
+SELECT_READY_QUEUES: Final = f"""
     SELECT q.id FROM mqlite_queues AS q
      WHERE q.id IN (SELECT value FROM json_each(CASE WHEN EXISTS (
                 SELECT 1 FROM mqlite_messages WHERE queue_id >= ? AND queue_id <= ? AND {_IS_CLAIMABLE})
@@ -69,7 +69,7 @@ SELECT_READY: Final = f"""
 The parameters are the lowest id, the highest id, and all ids as JSON. The CASE first tests the
 whole range of ids for a claimable message. If there is none, it yields no ids, and no queue is read.
 """
-SELECT_DEADLINES: Final = Query(f"SELECT {due_times.COLUMNS}")
+SELECT_DEADLINES: Final = Query(f"SELECT {due_times.NEXT_DUE_COLUMNS}")
 
 
 class Watcher:
@@ -78,12 +78,12 @@ class Watcher:
 
     def __init__(
         self,
-        server: Server,
+        server: HranaClient,
         clock: LibsqlClock,
-        names: LibsqlNames,
+        names: LibsqlCatalogCache,
         waiters: Waiters,
-        deadlines: Deadlines,
-        logger: logging.Logger | Log,
+        deadlines: MaintenanceDueTimes,
+        logger: logging.Logger | InterruptSafeLogger,
     ) -> None:
         self._server = server
         self._clock = clock
@@ -103,13 +103,13 @@ class Watcher:
         # `_failing` means that the last poll has failed. Only the first failure in a row is logged.
         self._failing = self._stopped = False
         self._wakeup = InterruptibleEvent()
-        self._thread = daemon(self._run, "mqlite-watcher")
+        self._thread = new_daemon_thread(self._run, "mqlite-watcher")
 
     def start(self) -> None:
         self._waiters.on_wait = self._on_wait
         self._thread.start()
 
-    def refresh_often(self) -> None:
+    def use_short_refresh_interval(self) -> None:
         """Switches to the short refresh interval, because this process does more than send, and
         needs timely maintenance."""
         if self._refresh_every_s != _REFRESH_S:
@@ -147,7 +147,7 @@ class Watcher:
         if self._failing:
             return self._polled_at + _REFRESH_S
         refresh_at = self._refreshed_at + self._refresh_every_s
-        if not self._waiters.queues():
+        if not self._waiters.active_channels():
             return refresh_at
         pause = min(
             max((self._polled_at - self._last_activity) * _PAUSE_FRACTION, _MIN_PAUSE_S),
@@ -159,10 +159,10 @@ class Watcher:
         try:
             self._poll()
             self._failing = False
-        except (sqlite3.Error, MqliteError, *LOST) as error:
+        except (sqlite3.Error, MqliteError, *TRANSACTION_LOST_ERRORS) as error:
             if not (self._failing or self._stopped):
                 self._logger.warning(
-                    "cannot poll the database; retrying: %s", translated(error) or error
+                    "cannot poll the database; retrying: %s", translate_error(error) or error
                 )
             self._failing = True
         self._polled_at = monotonic()
@@ -170,22 +170,24 @@ class Watcher:
     def _poll(self) -> None:
         """Reads new signals and ready queues in one request, refreshes if that is due, and wakes
         the waiters."""
-        # `Waiters.queues` returns all awaited channels, including those of signals.
-        self._awaited = {*self._waiters.queues()}
-        queues = sorted(id_ for id_ in self._awaited if id_ < Signal.FIRST)
+        # `Waiters.active_channels` returns all awaited channels, including those of signals.
+        self._awaited = {*self._waiters.active_channels()}
+        queues = sorted(id_ for id_ in self._awaited if id_ < WakeWaiters.FIRST)
         queries = [self._signals.query()]
         if queues:
-            queries.append(Query(SELECT_READY, (queues[0], queues[-1], json.dumps(queues))))
+            queries.append(Query(SELECT_READY_QUEUES, (queues[0], queues[-1], json.dumps(queues))))
         # Both branches pass the current time as the deadline, so a failed request is not retried.
         if monotonic() >= self._refreshed_at + self._refresh_every_s:
             queries += [SELECT_VERSIONS, SELECT_DEADLINES]
-            *results, versions, earliest = self._clock.measure(self._server, monotonic(), queries)
+            *results, versions, earliest = self._clock.measure_offset(
+                self._server, monotonic(), queries
+            )
             self._note_versions(*versions.rows()[0])
-            for due in due_times.dues_from_row(earliest.rows()[0], self._clock.now()):
-                self._deadlines.note(due.kind, due.at)
+            for due in due_times.due_work_from_row(earliest.rows()[0], self._clock.now()):
+                self._deadlines.record_due_time(due.kind, due.at)
             self._refreshed_at = monotonic()
         else:
-            results = Stream(self._server).execute(queries, monotonic(), last=True)
+            results = Stream(self._server).execute(queries, monotonic(), close_stream=True)
         self._wake_signaled(results[0].rows())
         self._wake_receivers({id_ for (id_,) in results[1].rows()} if queues else set())
 
@@ -195,19 +197,19 @@ class Watcher:
         self._names.advance_to(catalog, migration)
         if catalog != self._catalog_version:  # an awaited queue may have been paused or deleted
             self._catalog_version = catalog
-            self._waiters.wake()
+            self._waiters.wake_all_channels()
 
     def _wake_signaled(self, rows: Sequence[Row]) -> None:
         # None means that some signals were missed, so all their waiters must check.
         signaled = self._signals.read(rows)
-        for channel in self._waiters.queues():
-            if channel >= Signal.FIRST and (signaled is None or channel in signaled):
+        for channel in self._waiters.active_channels():
+            if channel >= WakeWaiters.FIRST and (signaled is None or channel in signaled):
                 self._last_activity = monotonic()
-                self._waiters.wake_all(channel)
+                self._waiters.wake_channel(channel)
 
     def _wake_receivers(self, ready: set[int]) -> None:
         if ready - self._ready_queues:
             self._last_activity = monotonic()
         self._ready_queues = ready
         for queue_id in ready:
-            self._waiters.wake_one(queue_id)
+            self._waiters.wake_one_receiver(queue_id)

@@ -13,7 +13,7 @@ from mqlite.runtime.locks import new_lock
 from mqlite.stores.futures import LockHandle
 
 
-class WriteGate:
+class SharedWriteLock:
     """Lets ordinary operations write concurrently, but gives a caller's open transaction
     (`mq.transaction()`) exclusive access.
 
@@ -27,7 +27,7 @@ class WriteGate:
 
     def __init__(self) -> None:
         self.lock = new_lock()
-        self.waits = 0
+        self.wait_count = 0
         """The number of operations that had to wait, and then got access."""
         self.waited_s = 0.0
         """Their total waiting time."""
@@ -49,7 +49,7 @@ class WriteGate:
                 self._active_writers -= 1
                 self._writer_finished.notify_all()
 
-    def take(self, lock_handle: LockHandle, deadline: float) -> None:
+    def acquire_exclusive(self, lock_handle: LockHandle, deadline: float) -> None:
         """Takes exclusive access, which lasts until the caller releases `lock` through
         `lock_handle`.
 
@@ -75,7 +75,7 @@ class WriteGate:
         started = monotonic()
         if not try_acquire(self.lock, max(0.0, deadline - started)):
             raise _timeout_error()
-        self.waits += 1
+        self.wait_count += 1
         self.waited_s += monotonic() - started
 
 

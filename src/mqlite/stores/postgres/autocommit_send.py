@@ -1,6 +1,6 @@
 """The SQL that writes a message, its payload and its job in one round trip.
 
-The engine requests such a write with an `Append` step. The *catalogue version* is a counter that
+The engine requests such a write with an `InsertSingleMessage` step. The *catalogue version* is a counter that
 every change of a queue or topic increments.
 """
 
@@ -11,11 +11,13 @@ from typing import Any, Final
 
 from mqlite.engine import columns
 from mqlite.engine.messages import send
-from mqlite.engine.steps import Append
-from mqlite.types.messages import MESSAGE_TEXTS
+from mqlite.engine.steps import InsertSingleMessage
+from mqlite.types.messages import MESSAGE_TEXT_FIELDS
 
-_MESSAGE_COLUMNS: Final = f"{send.PLACEMENT_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}".split(", ")
-"""The columns whose values are in `Append.row`, in that order."""
+_MESSAGE_COLUMNS: Final = f"{send.STATE_AND_TIME_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}".split(
+    ", "
+)
+"""The columns whose values are in `InsertSingleMessage.row`, in that order."""
 _LEADING_PARAMETERS: Final = [
     "catalogue",
     "job_id",
@@ -31,23 +33,25 @@ _TEXT_PARAMETERS: Final = {
     "job_id",
     "job_subject",
     "queue_name",
-    *MESSAGE_TEXTS,
+    *MESSAGE_TEXT_FIELDS,
 }
 _SET_SHORT_LOCK_TIMEOUT: Final = "set_config('lock_timeout', '50', true) = '50ms'"
 """An always true condition that sets the lock timeout. It limits the wait for another open
 transaction that has inserted a job with the same id."""
 
 
-def parameters(step: Append, catalogue: int, queue_name: str) -> tuple[Any, ...]:
-    """Returns the parameters for the statement that `text` builds. `catalogue` is the catalogue
+def build_parameters(
+    step: InsertSingleMessage, catalog_version: int, queue_name: str
+) -> tuple[Any, ...]:
+    """Returns the parameters for the statement that `build_sql` builds. `catalog_version` is the catalogue
     version at which the queue was cached."""
     job = step.job_id, step.job_subject, step.job_retain_ms, step.job_call_id
-    return catalogue, *job, queue_name, *step.row
+    return catalog_version, *job, queue_name, *step.row
 
 
 @cache
-def text(version_check: str, *, apart: bool) -> str:
-    """Returns the SQL for an `Append` outside any FIFO group. With `apart`, the body and properties
+def build_sql(version_check: str, *, separate_payload: bool) -> str:
+    """Returns the SQL for an `InsertSingleMessage` outside any FIFO group. With `separate_payload`, the body and properties
     go into a row of `mqlite_payloads`.
 
     `version_check` is a query that finds a row only if the catalogue version is `$1`. The statement
@@ -68,7 +72,7 @@ def text(version_check: str, *, apart: bool) -> str:
     """
     payload_cte = ""
     # Insert the payload first. The message then refers to it, and has an empty body itself.
-    if apart:
+    if separate_payload:
         payload_cte = f"""payload AS (
             INSERT INTO mqlite_payloads (body, properties)
             SELECT {placeholders["body"]}, {placeholders["properties"]} {from_clause} RETURNING id),"""

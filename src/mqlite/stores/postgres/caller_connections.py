@@ -4,7 +4,7 @@ In identifiers, "caller" means that application. We create our own cursors on it
 that our type adapters and row factories and the application's do not affect each other.
 
 The code that uses these cursors is synchronous. For an async connection, that code runs in a
-greenlet, and `wait_for` suspends the greenlet while the event loop awaits the driver's call.
+greenlet, and `await_from_greenlet` suspends the greenlet while the event loop awaits the driver's call.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from psycopg.sql import Literal
 from mqlite.engine.steps import Row
 from mqlite.errors import InvalidArgument
 from mqlite.stores.postgres.connections import ADAPTERS
-from mqlite.stores.postgres.greenlet_bridge import wait_for
+from mqlite.stores.postgres.greenlet_bridge import await_from_greenlet
 from mqlite.stores.transactions.orm import (
-    Unwrapped,
+    UnwrappedConnection,
+    class_packages_of,
     is_async,
-    no_transaction,
-    packages_of,
-    unsupported,
-    unwrap,
+    no_transaction_error,
+    unsupported_connection_error,
+    unwrap_connection,
 )
 
 _SUPPORTED_HINT: Final = (
@@ -40,48 +40,53 @@ _SUPPORTED_HINT: Final = (
 )
 
 
-class PostgresCaller(NamedTuple):
+class ApplicationPostgresConnection(NamedTuple):
     """An application's connection, as four functions that hide which driver it uses.
 
     - `cursor` returns a new sync cursor.
     - `check` raises InvalidArgument if there is no transaction, or TransactionClosed if the joined
       one has ended.
-    - `setting` returns the value of a named setting, of those that the server reports to clients.
+    - `get_setting` returns the value of a named setting, of those that the server reports to clients.
     - `two_phase` returns whether the transaction is known to end with PREPARE TRANSACTION.
     """
 
-    cursor: Callable[[], Any]
-    check: Callable[[], None]
-    setting: Callable[[str], str]
-    two_phase: Callable[[], bool]
+    new_cursor: Callable[[], Any]
+    check_in_transaction: Callable[[], None]
+    get_setting: Callable[[str], str]
+    is_two_phase: Callable[[], bool]
 
 
-def adapt_connection(connection: Any) -> PostgresCaller:
-    """Accept a psycopg or asyncpg connection, a SQLAlchemy `Connection` or `Session`, sync or
-    async, or a Django connection. Async calls wait through `wait_for`. Raises InvalidArgument for
+def adapt_connection(connection: Any) -> ApplicationPostgresConnection:
+    """Accept a psycopg or asyncpg connection, a SQLAlchemy `Connection` or `CommandContext`, sync or
+    async, or a Django connection. Async calls wait through `await_from_greenlet`. Raises InvalidArgument for
     anything else."""
-    wait: Callable[[Any], Any] = wait_for if is_async(connection) else lambda result: result
-    unwrapped = unwrap(connection, wait)
-    if "asyncpg" in packages_of(unwrapped.driver):
-        if unwrapped.transaction is not None and not unwrapped.driver.is_in_transaction():
+    wait: Callable[[Any], Any] = (
+        await_from_greenlet if is_async(connection) else lambda result: result
+    )
+    unwrapped = unwrap_connection(connection, wait)
+    if "asyncpg" in class_packages_of(unwrapped.driver_connection):
+        if (
+            unwrapped.transaction is not None
+            and not unwrapped.driver_connection.is_in_transaction()
+        ):
             # SQLAlchemy sends BEGIN only with its first statement. Our statements bypass
             # SQLAlchemy, so run one through it to begin the transaction.
-            wait(unwrapped.wrapper.exec_driver_sql("SELECT 1"))
+            wait(unwrapped.orm_connection.exec_driver_sql("SELECT 1"))
         return _adapt_asyncpg(unwrapped)
-    if not isinstance(unwrapped.driver, psycopg.Connection | psycopg.AsyncConnection):
-        raise unsupported(unwrapped.driver, _SUPPORTED_HINT)
+    if not isinstance(unwrapped.driver_connection, psycopg.Connection | psycopg.AsyncConnection):
+        raise unsupported_connection_error(unwrapped.driver_connection, _SUPPORTED_HINT)
     return _adapt_psycopg(unwrapped)
 
 
-def _adapt_asyncpg(unwrapped: Unwrapped) -> PostgresCaller:
-    connection = unwrapped.driver
+def _adapt_asyncpg(unwrapped: UnwrappedConnection) -> ApplicationPostgresConnection:
+    connection = unwrapped.driver_connection
 
     def check() -> None:
-        unwrapped.check()
+        unwrapped.check_transaction_open()
         if not connection.is_in_transaction():
-            raise no_transaction(unwrapped.orm or "asyncpg")
+            raise no_transaction_error(unwrapped.orm_name or "asyncpg")
 
-    return PostgresCaller(
+    return ApplicationPostgresConnection(
         lambda: _AsyncpgCursor(connection),
         check,
         lambda name: getattr(connection.get_settings(), name),
@@ -90,13 +95,13 @@ def _adapt_asyncpg(unwrapped: Unwrapped) -> PostgresCaller:
     )
 
 
-def _adapt_psycopg(unwrapped: Unwrapped) -> PostgresCaller:
-    connection = unwrapped.driver
+def _adapt_psycopg(unwrapped: UnwrappedConnection) -> ApplicationPostgresConnection:
+    connection = unwrapped.driver_connection
 
     def check() -> None:
-        unwrapped.check()
+        unwrapped.check_transaction_open()
         if connection.autocommit and connection.info.transaction_status == TransactionStatus.IDLE:
-            raise no_transaction(unwrapped.orm or "psycopg")
+            raise no_transaction_error(unwrapped.orm_name or "psycopg")
         if connection.pgconn.pipeline_status != PipelineStatus.OFF:
             raise InvalidArgument("the connection is in pipeline mode; join it outside of that")
 
@@ -110,7 +115,7 @@ def _adapt_psycopg(unwrapped: Unwrapped) -> PostgresCaller:
             return hasattr(unwrapped.transaction, "xid")
         return bool(getattr(connection, "_tpc", None))  # psycopg has no public API for this
 
-    return PostgresCaller(
+    return ApplicationPostgresConnection(
         cursor, check, lambda name: connection.info.parameter_status(name) or "", two_phase
     )
 
@@ -138,7 +143,7 @@ class _AsyncCursor(AsyncRawCursor[Row]):
 
 
 class _SyncCursorAdapter:
-    """Wraps an async cursor for sync code, which waits through `wait_for`."""
+    """Wraps an async cursor for sync code, which waits through `await_from_greenlet`."""
 
     def __init__(self, cursor: _AsyncCursor) -> None:
         self._cursor = cursor
@@ -148,13 +153,13 @@ class _SyncCursorAdapter:
         return self._cursor.rownumber
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> None:
-        wait_for(self._cursor.execute(sql, parameters))
+        await_from_greenlet(self._cursor.execute(sql, parameters))
 
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
-        wait_for(self._cursor.executemany(sql, rows))
+        await_from_greenlet(self._cursor.executemany(sql, rows))
 
     def fetchall(self) -> list[Row]:
-        return wait_for(self._cursor.fetchall())
+        return await_from_greenlet(self._cursor.fetchall())
 
 
 _PLACEHOLDER: Final = re.compile(r"\$(\d+)")
@@ -175,7 +180,7 @@ class _AsyncpgCursor:
         self._rows: list[Row] = []
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> None:
-        self._rows = wait_for(self._fetch(_with_values(sql, parameters)))
+        self._rows = await_from_greenlet(self._fetch(_with_values(sql, parameters)))
 
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
         for row in rows:

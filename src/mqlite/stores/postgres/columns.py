@@ -26,7 +26,7 @@ class Columns(NamedTuple):
     parameters: list[Any]
 
     @classmethod
-    def of(cls, rows: Sequence[Sequence[Any]]) -> Columns:
+    def from_rows(cls, rows: Sequence[Sequence[Any]]) -> Columns:
         """Converts rows to columns. There must be at least one row.
 
         A column of NULLs gets no parameter. If there are several rows and they are all equal, no
@@ -44,7 +44,7 @@ class Columns(NamedTuple):
                     parameters.append(first)
                 shape.append(("" if first is None else _SQL_TYPES[_base_type(column)], False))
             else:
-                parameters.append(array(column))
+                parameters.append(format_array_literal(column))
                 shape.append((_SQL_TYPES[_base_type(column)], True))
         if not any(is_array for _, is_array in shape):
             parameters.append(len(rows))
@@ -93,34 +93,34 @@ _ARRAY_FORMATTERS: Final = {
 }
 
 
-def array(column: Sequence[Any]) -> str:
+def format_array_literal(column: Sequence[Any]) -> str:
     """Returns the values as an array literal. At least one value must not be None."""
     return _ARRAY_FORMATTERS[_base_type(column)](column)
 
 
 @cache
-def insert(
+def build_insert_sql(
     into: str,
     values: str,
     shape: tuple[tuple[str, bool], ...],
-    source: str = "",
-    before: int = 0,
+    guard_subquery: str = "",
+    preceding_parameter_count: int = 0,
     *,
-    single: bool = False,
+    is_single_row: bool = False,
 ) -> str:
     """Returns an INSERT ... SELECT for rows of this `Columns.shape`.
 
     - `into` is the statement up to and including VALUES.
     - `values` is the template of one row, with a `?` for each column.
-    - `source` is an optional subquery that acts as a guard: if it returns no row, nothing is
+    - `guard_subquery` is an optional subquery that acts as a guard: if it returns no row, nothing is
       inserted.
-    - `before` is the number of parameters that precede those of the columns.
-    - `single` means that there is exactly one row. Without it, and if no column is an array, the
+    - `preceding_parameter_count` is the number of parameters that precede those of the columns.
+    - `is_single_row` means that there is exactly one row. Without it, and if no column is an array, the
       statement takes the number of rows as its last parameter.
     """
     # These are the parts of the template around its placeholders.
     pieces = values.strip().removeprefix("(").removesuffix(")").split("?")
-    select_list, arrays, parameter_number = [pieces[0]], [], before
+    select_list, arrays, parameter_number = [pieces[0]], [], preceding_parameter_count
     for index, ((sql_type, is_array), piece) in enumerate(zip(shape, pieces[1:], strict=True)):
         parameter_number += bool(sql_type)  # a column of NULLs has no parameter
         if is_array:
@@ -129,19 +129,19 @@ def insert(
         else:
             select_list += [f"${parameter_number}::{sql_type}" if sql_type else "NULL", piece]
     into = into.rstrip().removesuffix("VALUES")
-    if single:  # with the row count as a parameter, the server would replan every execution
-        return f"{into} SELECT {''.join(select_list)} {source and f'FROM {source}'}"
+    if is_single_row:  # with the row count as a parameter, the server would replan every execution
+        return f"{into} SELECT {''.join(select_list)} {guard_subquery and f'FROM {guard_subquery}'}"
     # Either form numbers the rows as `n`, so that they are inserted in their original order.
     if arrays:
         names, array_parameters = zip(*arrays, strict=True)
         rows = f"unnest({', '.join(array_parameters)}) WITH ORDINALITY AS v ({', '.join(names)}, n)"
     else:
         rows = f"generate_series(1, ${parameter_number + 1}::bigint) AS v (n)"
-    return f"{into} SELECT {''.join(select_list)} FROM {source and f'{source}, '}{rows} ORDER BY n"
+    return f"{into} SELECT {''.join(select_list)} FROM {guard_subquery and f'{guard_subquery}, '}{rows} ORDER BY n"
 
 
 @cache
-def for_each(sql: str, shape: tuple[tuple[str, bool], ...]) -> str:
+def build_select_for_each_sql(sql: str, shape: tuple[tuple[str, bool], ...]) -> str:
     """Rewrites a SELECT with numbered parameters to run once for each of several parameter sets.
 
     `shape` is the `Columns.shape` of the sets. At least two sets must differ, because the statement

@@ -28,10 +28,13 @@ from psycopg.types.numeric import Int8Dumper
 from mqlite.engine.steps import Row
 from mqlite.errors import InvalidArgument
 from mqlite.runtime import forks
-from mqlite.stores.postgres.silence import WatchedConnection, is_direct as is_direct
-from mqlite.stores.transactions.orm import unproxied
+from mqlite.stores.postgres.silence import (
+    WatchedConnection,
+    is_direct_connection as is_direct_connection,
+)
+from mqlite.stores.transactions.orm import strip_tracing_proxies
 
-CONNECTIONS: Final = 8
+DEFAULT_POOL_SIZE: Final = 8
 """The default size of a process's connection pool."""
 _OWN_PARAMETERS: Final = ("schema", "connections")
 """The URL parameters that mqlite handles itself, and does not pass to libpq."""
@@ -56,13 +59,13 @@ class PostgresLocation:
     """A database on a server.
 
     `parameters` are libpq's; they include credentials, and must never be shown. `connections` is
-    the size of the connection pool, and `prepares` is whether prepared statements work.
+    the size of the connection pool, and `supports_prepared_statements` is whether prepared statements work.
     """
 
     parameters: dict[str, Any] = field(repr=False)
     schema: str
-    connections: int
-    prepares: bool = True
+    pool_size: int
+    supports_prepared_statements: bool = True
 
     def __str__(self) -> str:
         hosts = str(self.parameters.get("host", "")).split(",")
@@ -77,7 +80,7 @@ class PostgresLocation:
     def __repr__(self) -> str:
         return f"<PostgresLocation {self}>"
 
-    def use_login(self, url: str) -> None:
+    def update_credentials(self, url: str) -> None:
         """Makes new connections use the credentials of `url`, which names the same database."""
         parameters = parse_location(url).parameters
         self.parameters.update(parameters)
@@ -85,7 +88,7 @@ class PostgresLocation:
             del self.parameters[name]
 
     @property
-    def program(self) -> str:
+    def application_name_prefix(self) -> str:
         """The prefix of our connections' `application_name`, unless the URL sets its own."""
         return f"mqlite {self.schema} "
 
@@ -120,8 +123,8 @@ def parse_location(url: str) -> PostgresLocation:
             "the database URL is not valid: in a name or password, / is written %2F and @ %40"
         )
     schema = options.get("schema", "public")
-    check_schema(schema)
-    connections = options.get("connections", str(CONNECTIONS))
+    check_schema_name(schema)
+    connections = options.get("connections", str(DEFAULT_POOL_SIZE))
     if not connections.isdecimal() or not 1 <= int(connections) <= 1000:
         raise InvalidArgument("connections must be a number from 1 to 1000")
     return PostgresLocation(parameters, schema, int(connections))
@@ -146,7 +149,7 @@ def _unknown_parameter(query: str) -> str:
     return ""
 
 
-def check_schema(name: str) -> None:
+def check_schema_name(name: str) -> None:
     """Raises InvalidArgument unless the name is a plain identifier, since it is interpolated into
     SQL."""
     if not _SCHEMA_NAME.fullmatch(name):
@@ -193,17 +196,17 @@ class _AsyncCommitConnection(WatchedConnection):
 
 
 def connect(
-    location: PostgresLocation, timeout: float | None = None, *, flushed: bool = True
+    location: PostgresLocation, timeout: float | None = None, *, synchronous_commit: bool = True
 ) -> Connection:
     """Opens an autocommit connection. Raises the driver's OperationalError.
 
     `timeout` applies unless the URL or the environment sets one. With `flushed=False`, commits do
     not wait for the server's disk.
     """
-    connection = _open(location, timeout, flushed=flushed)
+    connection = _open(location, timeout, flushed=synchronous_commit)
     # If a response is overdue, the connection calls this to open a second connection, over which it
     # asks the server about its own session: see `silence.py`.
-    connection.connect_again = partial(_open_same_server, location)
+    connection.open_check_connection = partial(_open_same_server, location)
     return connection
 
 
@@ -216,7 +219,11 @@ def _open_same_server(
     same_server = {"host": info.host, "hostaddr": info.hostaddr, "port": info.port}
     fail_fast = {"connect_timeout": ceil(timeout), "target_session_attrs": "any"}
     parameters = location.parameters | same_server | fail_fast
-    return _open(replace(location, parameters=parameters, prepares=False), timeout, flushed=True)
+    return _open(
+        replace(location, parameters=parameters, supports_prepared_statements=False),
+        timeout,
+        flushed=True,
+    )
 
 
 def _open(location: PostgresLocation, timeout: float | None, *, flushed: bool) -> WatchedConnection:
@@ -224,22 +231,22 @@ def _open(location: PostgresLocation, timeout: float | None, *, flushed: bool) -
         **_KEEPALIVES,
         # A URL can name several hosts, or a host name that moves. Only a writable server is useful.
         "target_session_attrs": os.environ.get("PGTARGETSESSIONATTRS", "read-write"),
-        "fallback_application_name": f"{location.program}{os.getpid()}@{gethostname()}",
+        "fallback_application_name": f"{location.application_name_prefix}{os.getpid()}@{gethostname()}",
     }
     if timeout is not None and "PGCONNECT_TIMEOUT" not in os.environ:
         parameters["connect_timeout"] = max(1, ceil(timeout))  # 0 would mean no timeout
-    if forks.patched("select"):
+    if forks.is_gevent_patched("select"):
         _wait_cooperatively()
     parameters.update(location.parameters, client_encoding="UTF8")
     opened = (WatchedConnection if flushed else _AsyncCommitConnection).connect(
         **parameters,
         autocommit=True,
         context=ADAPTERS,
-        prepare_threshold=5 if location.prepares else None,
+        prepare_threshold=5 if location.supports_prepared_statements else None,
     )
     # Tracing tools wrap the connection in a proxy, or replace its cursor class. Undo both, or they
     # would record every poll of an idle queue.
-    connection: WatchedConnection = unproxied(opened)
+    connection: WatchedConnection = strip_tracing_proxies(opened)
     connection.cursor_factory = RawCursor
     connection.isolation_level = IsolationLevel.READ_COMMITTED
     return connection
@@ -256,7 +263,7 @@ def _wait_cooperatively() -> None:
     reload(psycopg.waiting)
 
 
-def may_prepare(connection: Connection) -> bool:
+def probe_prepared_statements(connection: Connection) -> bool:
     """Whether prepared statements work on this connection.
 
     A pooler can give each transaction a different session, in which our prepared statements do not
@@ -264,7 +271,7 @@ def may_prepare(connection: Connection) -> bool:
     the pooler chooses. So this prepares a test statement. If the server lists it under our name,
     the pooler has merely passed it on, and lacks that support.
     """
-    if is_direct(connection):
+    if is_direct_connection(connection):
         return True
     name = f"mqlite_{secrets.token_hex(8)}"
     with connection.transaction():

@@ -12,14 +12,14 @@ import psycopg
 from psycopg import RawServerCursor
 
 from mqlite.clock import SystemClock
-from mqlite.engine.migrations import UNFINISHED, unfinished_copy
+from mqlite.engine.migrations import UNFINISHED_COPY_TABLE, unfinished_copy_error
 from mqlite.engine.steps import Row
 from mqlite.errors import DatabaseLocked, InvalidArgument, SchemaMismatch
 from mqlite.stores.postgres import schema
 from mqlite.stores.postgres.connections import Connection, PostgresLocation, connect, parse_location
-from mqlite.stores.postgres.failures import reraise
-from mqlite.stores.postgres.statements import qualified
-from mqlite.stores.postgres.translation import statement
+from mqlite.stores.postgres.failures import raise_translated
+from mqlite.stores.postgres.statements import qualify_tables
+from mqlite.stores.postgres.translation import translate_statement
 
 if TYPE_CHECKING:
     from mqlite.stores.copying import CopiedTable, Rows
@@ -51,8 +51,8 @@ _SEQUENCE: Final = "pg_get_serial_sequence($1, $2)::regclass"
 """SQL: the sequence that numbers the column `$2` of the table `$1`."""
 
 
-class PostgresSide:
-    """One side of a copy (a `copying.Database`), on a connection that only the copy uses."""
+class PostgresCopyDatabase:
+    """One side of a copy (a `copying.CopyDatabase`), on a connection that only the copy uses."""
 
     def __init__(self, location: PostgresLocation, connection: Connection) -> None:
         self.name = str(location)
@@ -62,13 +62,13 @@ class PostgresSide:
     def execute(self, sql: str, parameters: Row = ()) -> list[Row]:
         """Translates a statement from SQLite's dialect, runs it in this side's schema, and returns
         its rows."""
-        cursor = self._connection.execute(self._qualified(statement(sql)), parameters)
+        cursor = self._connection.execute(self._qualified(translate_statement(sql)), parameters)
         return cursor.fetchall() if cursor.description else []
 
     def transaction(self) -> AbstractContextManager[object]:
         return self._connection.transaction()
 
-    def rows(self, table: CopiedTable, after: Row = ()) -> Rows:
+    def stream_rows(self, table: CopiedTable, after: Row = ()) -> Rows:
         """Streams the rows through a server-side cursor, fetching fewer at a time if they are
         wide."""
         sized_columns = (name for name, type_ in table.columns.items() if type_ in ("TEXT", "BLOB"))
@@ -76,7 +76,11 @@ class PostgresSide:
         [(widest_value_bytes,)] = self.execute(f"SELECT max(greatest({sizes})) FROM {table.name}")
         with self.transaction(), RawServerCursor(self._connection, table.name) as cursor:
             cursor.itersize = min(_FETCH_ROWS, max(1, _FETCH_BYTES // (widest_value_bytes or 1)))
-            cursor.execute(self._qualified(statement(table.select(after))), after, binary=True)
+            cursor.execute(
+                self._qualified(translate_statement(table.select_after_sql(after))),
+                after,
+                binary=True,
+            )
             yield from cursor
 
     def insert(self, table: CopiedTable, rows: Sequence[Row]) -> None:
@@ -93,7 +97,7 @@ class PostgresSide:
                 f"PostgreSQL cannot store this: {error.diag.message_primary}"
             ) from None
         except psycopg.Error as error:
-            reraise(error)
+            raise_translated(error)
 
     def table_names(self) -> list[str]:
         """Returns all tables except for mqlite's tables in other schemas. The name of a table in
@@ -113,36 +117,36 @@ class PostgresSide:
         self._connection.execute(sql, (*self._sequence_parameters(table), last))
 
     def _qualified(self, sql: str) -> str:
-        return qualified(self._schema, sql)
+        return qualify_tables(self._schema, sql)
 
     def _sequence_parameters(self, table: CopiedTable) -> Row:
         return self._qualified(table.name), table.key_names[0]
 
 
 @contextmanager
-def source(database: str) -> Iterator[PostgresSide]:
+def open_source(database: str) -> Iterator[PostgresCopyDatabase]:
     """Opens a schema as the source, once no other mqlite program has it open. Its tables are locked
     too, in case a writer was not recognized as such a program."""
     with _exclusive_connection(database) as (location, connection):
-        tables = schema.tables(connection, location)
+        tables = schema.list_tables(connection, location)
         if not tables:
             raise SchemaMismatch(f"{location} holds no queue")
-        if UNFINISHED in tables:
-            raise unfinished_copy(location)
+        if UNFINISHED_COPY_TABLE in tables:
+            raise unfinished_copy_error(location)
         connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ")
         # The timeout is long enough for autovacuum, which yields its locks after a second.
         connection.execute(f"SET LOCAL lock_timeout = '{_LOCK_TIMEOUT_S}s'")
-        table_list = qualified(location.schema, ", ".join(tables))
+        table_list = qualify_tables(location.schema, ", ".join(tables))
         connection.execute(f"LOCK TABLE {table_list} IN EXCLUSIVE MODE")
-        yield PostgresSide(location, connection)
+        yield PostgresCopyDatabase(location, connection)
 
 
 @contextmanager
-def target(database: str) -> Iterator[PostgresSide]:
+def open_target(database: str) -> Iterator[PostgresCopyDatabase]:
     """Opens a schema as the target, creating it if needed."""
     with _exclusive_connection(database) as (location, connection):
-        schema.migrate(connection, location, SystemClock().now(), unfinished=True)
-        yield PostgresSide(location, connection)
+        schema.migrate(connection, location, SystemClock().now(), allow_unfinished_copy=True)
+        yield PostgresCopyDatabase(location, connection)
         # The copy is complete even if the vacuum times out, or another role owns the tables.
         with suppress(psycopg.errors.InsufficientPrivilege, psycopg.errors.QueryCanceled):
             # This also collects statistics, without which the server plans for empty tables.
@@ -154,12 +158,12 @@ def _exclusive_connection(database: str) -> Iterator[tuple[PostgresLocation, Con
     """Connects, and waits until no other mqlite program has the same schema open. Those programs
     are recognized by their `application_name`. Raises DatabaseLocked if one remains."""
     # The URL may lead to a pooler that does not support prepared statements.
-    location = replace(parse_location(database), prepares=False)
+    location = replace(parse_location(database), supports_prepared_statements=False)
     try:
         with connect(location) as connection:
             deadline = time.monotonic() + _TIMEOUT_S
             while others := connection.execute(
-                _SELECT_OTHER_PROGRAMS, (location.program,)
+                _SELECT_OTHER_PROGRAMS, (location.application_name_prefix,)
             ).fetchall():
                 if time.monotonic() > deadline:
                     raise DatabaseLocked(
@@ -169,4 +173,4 @@ def _exclusive_connection(database: str) -> Iterator[tuple[PostgresLocation, Con
                 time.sleep(_POLL_S)
             yield location, connection
     except psycopg.Error as error:
-        reraise(error)
+        raise_translated(error)

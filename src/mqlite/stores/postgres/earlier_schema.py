@@ -13,9 +13,14 @@ from typing import Final
 import psycopg
 
 from mqlite.stores.postgres import failures
-from mqlite.stores.postgres.connections import Connection, check_schema, connect, parse_location
-from mqlite.stores.postgres.schema import tables
-from mqlite.stores.store import WAIT_S
+from mqlite.stores.postgres.connections import (
+    Connection,
+    check_schema_name,
+    connect,
+    parse_location,
+)
+from mqlite.stores.postgres.schema import list_tables
+from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 
 _LAST_OLD_MIGRATION: Final = 12
 """The last migration of version 0.2.0."""
@@ -31,16 +36,16 @@ def with_schema(url: str, schema: str) -> str:
     If that schema has no tables, but an earlier version created them in `public`, the URL is
     returned unchanged. Raises InvalidArgument, Unavailable.
     """
-    check_schema(schema)
+    check_schema_name(schema)
     public = parse_location(url)
     url_with_schema = f"{url}{'&' if _has_query(url) else '?'}schema={schema}"
     try:
-        with connect(public, WAIT_S) as connection:
-            if "mqlite_ledger" not in tables(connection, public) or not _created_by_old_version(
-                connection
-            ):
+        with connect(public, DEFAULT_LOCK_TIMEOUT_S) as connection:
+            if "mqlite_ledger" not in list_tables(
+                connection, public
+            ) or not _created_by_old_version(connection):
                 return url_with_schema
-            if not tables(connection, replace(public, schema=schema)):
+            if not list_tables(connection, replace(public, schema=schema)):
                 _log.warning(
                     "using the tables that an earlier version created in schema public, and not"
                     " schema %s; move them with `mqlite copy`, or put ?schema=%s in the URL to start"
@@ -57,7 +62,7 @@ def with_schema(url: str, schema: str) -> str:
     except psycopg.errors.InsufficientPrivilege:
         pass  # tables that this role cannot read were never this app's
     except psycopg.Error as error:
-        failures.reraise(error)
+        failures.raise_translated(error)
     return url_with_schema
 
 

@@ -26,14 +26,14 @@ _SHORT_PAUSE_S: Final = 0.007
 _LONG_PAUSE_S: Final = 0.2
 """The pause before retrying a server that could not be reached."""
 
-CONFLICTS: Final = (
+CONFLICT_ERRORS: Final = (
     errors.DeadlockDetected,
     errors.SerializationFailure,
     errors.LockNotAvailable,
     errors.UniqueViolation,
 )
 """The errors that a concurrent transaction causes, so that a retry can succeed. For
-`UniqueViolation`, see `lost_insert_race`."""
+`UniqueViolation`, see `is_lost_insert_race`."""
 _READ_ONLY_CODE: Final = "25006"
 _IDLE_TIMEOUT_CODES: Final = ("57P05", "25P03")
 """The SQLSTATEs of an idle timeout. The server closed the connection before our command arrived, so
@@ -86,34 +86,37 @@ class FenceBusy(errors.LockNotAvailable):
     already blocks new writers."""
 
 
-def with_retries(work: Callable[[], T], deadline: float, retried: Callable[[], None]) -> T:
-    """Retries `work` after lock conflicts and connection failures: see `remote.with_retries`.
+def with_retries(work: Callable[[], T], deadline: float, on_retry: Callable[[], None]) -> T:
+    """Retries `work` after lock conflicts and connection failures: see `remote.call_with_retries`.
 
     `work` must raise a driver's error only if nothing was written. The last error is translated.
     """
     try:
-        return remote.with_retries(work, deadline, retried, _retry_pause)
+        return remote.call_with_retries(work, deadline, on_retry, _retry_pause)
     except psycopg.Error as error:
-        reraise(error)
+        raise_translated(error)
 
 
 def retry_while_fence_busy(work: Callable[[], T], deadline: float) -> T:
     """Retries `work` until the deadline, but only after FenceBusy. Raises the driver's errors."""
-    return remote.with_retries(
+    return remote.call_with_retries(
         work, deadline, lambda: None, lambda e: _LONG_PAUSE_S if isinstance(e, FenceBusy) else None
     )
 
 
 def _retry_pause(error: Exception) -> float | None:
     """Returns the pause before a retry, or None if the error is permanent."""
-    if isinstance(error, remote.Unacknowledged):
+    if isinstance(error, remote.CommitUnacknowledged):
         return _SHORT_PAUSE_S
     if not isinstance(error, psycopg.Error):
         return None
     if isinstance(error, FenceBusy):
         return _LONG_PAUSE_S
     # A read-only error is retried because the server may have become a standby in a failover.
-    if isinstance(error, CONFLICTS) or error.sqlstate in (_READ_ONLY_CODE, *_DISCONNECT_CODES):
+    if isinstance(error, CONFLICT_ERRORS) or error.sqlstate in (
+        _READ_ONLY_CODE,
+        *_DISCONNECT_CODES,
+    ):
         return _SHORT_PAUSE_S
     if error.sqlstate is not None or not isinstance(error, psycopg.OperationalError):
         return None
@@ -126,14 +129,14 @@ def _retry_pause(error: Exception) -> float | None:
     return _LONG_PAUSE_S if text.startswith("connection") else _SHORT_PAUSE_S
 
 
-def lost_insert_race(error: BaseException) -> bool:
+def is_lost_insert_race(error: BaseException) -> bool:
     """Whether another transaction committed the same key first, such as a job with the same id. A
     retry of the operation, even in the same transaction, finds that row."""
     return isinstance(error, errors.UniqueViolation)
 
 
 @contextmanager
-def committing(connection: Connection, *, repeatable: bool) -> Iterator[None]:
+def classify_commit_errors(connection: Connection, *, repeatable: bool) -> Iterator[None]:
     """Wraps the call that commits, and classifies its errors.
 
     If nothing was written, the driver's error propagates. If the outcome is unknown, this raises
@@ -148,13 +151,13 @@ def committing(connection: Connection, *, repeatable: bool) -> Iterator[None]:
             connection.closed or error.sqlstate in _DISCONNECT_CODES
         ):
             raise
-        raise (remote.Unacknowledged if repeatable else OutcomeUnknown)(
+        raise (remote.CommitUnacknowledged if repeatable else OutcomeUnknown)(
             "the connection to the database was lost while it committed: the operation may"
             " have been carried out"
         ) from error
 
 
-def reraise(error: BaseException) -> NoReturn:
+def raise_translated(error: BaseException) -> NoReturn:
     """Raises the error in translated form, or unchanged if it is not a database failure.
 
     The driver's message may contain the host and the role, but never the password.

@@ -16,20 +16,24 @@ from __future__ import annotations
 
 from typing import Final
 
-SHARED: Final = "LOCK TABLE mqlite_catalogue IN ROW SHARE MODE"
-EXCLUSIVE: Final = "LOCK TABLE mqlite_catalogue IN EXCLUSIVE MODE; SET LOCAL mqlite.alone = on"
-"""The setting `mqlite.alone` shows the trigger in `GUARD` that this transaction holds the lock."""
+LOCK_SHARED: Final = "LOCK TABLE mqlite_catalogue IN ROW SHARE MODE"
+LOCK_EXCLUSIVE: Final = "LOCK TABLE mqlite_catalogue IN EXCLUSIVE MODE; SET LOCAL mqlite.alone = on"
+"""The setting `mqlite.alone` shows the trigger in `CREATE_OLD_VERSION_TRIGGER` that this transaction holds the lock."""
 EXCLUSIVE_WAIT_MS: Final = 250
-"""The timeout for `EXCLUSIVE`. It is short, because new writers wait behind the request."""
-SHARED_CONDITION: Final = "NOT EXISTS (SELECT FROM mqlite_catalogue WHERE false FOR KEY SHARE)"
-"""Always true. It takes the table lock of `SHARED` within another statement, and locks no row."""
+"""The timeout for `LOCK_EXCLUSIVE`. It is short, because new writers wait behind the request."""
+LOCK_SHARED_AS_CONDITION: Final = (
+    "NOT EXISTS (SELECT FROM mqlite_catalogue WHERE false FOR KEY SHARE)"
+)
+"""Always true. It takes the table lock of `LOCK_SHARED` within another statement, and locks no row."""
 
-IS_GUARDED: Final = "to_regproc('mqlite_guard') IS NOT NULL"
-"""SQL: whether the schema has `GUARD`."""
-SHARED_IN_ANY_SCHEMA: Final = f"SELECT FROM mqlite_catalogue WHERE NOT {IS_GUARDED} FOR KEY SHARE"
-"""Like `SHARED`, for an application's transaction, which cannot install `GUARD`. If the schema
+HAS_OLD_VERSION_TRIGGER: Final = "to_regproc('mqlite_guard') IS NOT NULL"
+"""SQL: whether the schema has `CREATE_OLD_VERSION_TRIGGER`."""
+LOCK_SHARED_WITH_ROW_FALLBACK: Final = (
+    f"SELECT FROM mqlite_catalogue WHERE NOT {HAS_OLD_VERSION_TRIGGER} FOR KEY SHARE"
+)
+"""Like `LOCK_SHARED`, for an application's transaction, which cannot install `CREATE_OLD_VERSION_TRIGGER`. If the schema
 lacks that trigger, this also locks the table's row, so that an older mqlite waits for us."""
-GUARD: Final = """
+CREATE_OLD_VERSION_TRIGGER: Final = """
 CREATE FUNCTION mqlite_guard() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
     IF current_setting('mqlite.alone', true) IS DISTINCT FROM 'on' THEN

@@ -15,16 +15,20 @@ from mqlite.engine.state import dedup, fifo, follow_ups
 from mqlite.engine.statements import LockKind, Sql
 from mqlite.stores.postgres import fence, locks, settings, statements
 from mqlite.stores.postgres.connections import Connection
-from mqlite.stores.postgres.notifications.channels import FOLLOW_UP, MAY_NOTIFY, common_channel
-from mqlite.stores.postgres.statements import qualified
+from mqlite.stores.postgres.notifications.channels import (
+    FOLLOW_UP_WAKE_CODE,
+    NOTIFY_ENABLED_CONDITION,
+    common_channel,
+)
+from mqlite.stores.postgres.statements import qualify_tables
 from mqlite.types.limits import (
-    MAX_MESSAGE_BYTES,
+    DEFAULT_MAX_MESSAGE_BYTES,
     MAX_PRIORITY,
     MAX_PROPERTIES,
     MAX_PROPERTIES_BYTES,
     MAX_TEXT_BYTES,
 )
-from mqlite.types.messages import MESSAGE_TEXTS
+from mqlite.types.messages import MESSAGE_TEXT_FIELDS
 
 _OPTIONS: Final = {
     "group_id": "text DEFAULT ''",
@@ -71,7 +75,7 @@ as omitted, because a trigger may pass on the value of a nullable column."""
 
 def _inline_parameters(sql: Sql, *expressions: str) -> str:
     """Returns the statement with these expressions in place of its parameters."""
-    translated = statements.text(sql)
+    translated = statements.translate_with_locks(sql)
     return re.sub(r"\$(\d+)(::text\[\])?", lambda match: expressions[int(match[1]) - 1], translated)
 
 
@@ -85,7 +89,7 @@ def _lock(kind: LockKind, key_expression: str) -> str:
     lock_parameters = (
         f"ARRAY[{name}]",
         "ARRAY[]::text[]",
-        f"ARRAY['{locks.row_name(kind, '')}' || {name}]",
+        f"ARRAY['{locks.row_lock_key(kind, '')}' || {name}]",
     )
     lock_rows, lock_advisory = (
         _inline_parameters(Sql.no_lock(sql), *lock_parameters).strip()
@@ -95,24 +99,26 @@ def _lock(kind: LockKind, key_expression: str) -> str:
     return f"{lock_rows}; {lock_advisory.replace('SELECT', 'PERFORM', 1)}"
 
 
-_COLUMNS: Final = re.findall(r"\w+", send.INTO_MESSAGES.text.partition("(")[2].rpartition(")")[0])
+_COLUMNS: Final = re.findall(
+    r"\w+", send.INSERT_MESSAGES_PREFIX.text.partition("(")[2].rpartition(")")[0]
+)
 """The column names in the engine's INSERT for messages."""
 _INSERT: Final = f"""
-    {send.INTO_MESSAGES.text} ({", ".join(_COLUMN_EXPRESSIONS.get(name, name) for name in _COLUMNS)})
+    {send.INSERT_MESSAGES_PREFIX.text} ({", ".join(_COLUMN_EXPRESSIONS.get(name, name) for name in _COLUMNS)})
     RETURNING seq INTO number;
 """
 _TEXT_LIMIT_CHECKS: Final = "".join(
     f"""ELSIF octet_length({name}) > {MAX_TEXT_BYTES} THEN
         RAISE '{name} is over the limit of {MAX_TEXT_BYTES} bytes' USING ERRCODE = 'program_limit_exceeded';
     """
-    for name in MESSAGE_TEXTS
+    for name in MESSAGE_TEXT_FIELDS
 )
 
 # The body of the function for a `bytea` message. It validates the arguments, sends to each
 # subscription if `queue` is a topic, checks for a duplicate, inserts the message, and notifies
 # receivers. Its variables:
 #
-# - `target`: the queue's row. `fence.SHARED` keeps the queue from being deleted meanwhile.
+# - `target`: the queue's row. `fence.LOCK_SHARED` keeps the queue from being deleted meanwhile.
 # - `due`: the argument `at` in epoch milliseconds, or 0 if the message is not scheduled.
 # - `visible`: the time at which the message can first be claimed.
 # - `life`: the time to live in milliseconds, or 0 if the message does not expire.
@@ -148,13 +154,13 @@ DECLARE
     payload bigint;
     number bigint := 0;
 BEGIN
-    IF NOT {settings.READ_COMMITTED} THEN
+    IF NOT {settings.IS_READ_COMMITTED_SQL} THEN
         RAISE 'mqlite_send works in READ COMMITTED only, and this transaction is %',
             upper(current_setting('transaction_isolation')) USING ERRCODE = 'feature_not_supported';
     ELSIF body IS NULL THEN
         RAISE 'body must not be NULL' USING ERRCODE = 'null_value_not_allowed';
-    ELSIF length(body) > {MAX_MESSAGE_BYTES} THEN
-        RAISE 'body is % bytes, the limit is {MAX_MESSAGE_BYTES} bytes', length(body)
+    ELSIF length(body) > {DEFAULT_MAX_MESSAGE_BYTES} THEN
+        RAISE 'body is % bytes, the limit is {DEFAULT_MAX_MESSAGE_BYTES} bytes', length(body)
             USING ERRCODE = 'program_limit_exceeded';
     ELSIF abs(priority) > {MAX_PRIORITY} THEN
         RAISE 'priority must be -{MAX_PRIORITY} to {MAX_PRIORITY}' USING ERRCODE = 'invalid_parameter_value';
@@ -173,7 +179,7 @@ BEGIN
     IF getdatabaseencoding() = 'SQL_ASCII' THEN -- it accepts bytes that no receiver could decode
         PERFORM convert_to(concat_ws(' ', {_TEXT_OPTIONS}, described), 'UTF8');
     END IF;
-    {fence.SHARED};
+    {fence.LOCK_SHARED};
     SELECT * INTO target FROM mqlite_queues WHERE name = queue AND deleted_at IS NULL;
     IF NOT FOUND THEN
         PERFORM 1 FROM mqlite_topics WHERE name = queue;
@@ -198,7 +204,7 @@ BEGIN
     END IF;
     IF target.dedup_window_ms > 0 THEN
         {_lock("dedup", "identity")};
-        FOR known IN {_inline_parameters(dedup.SELECT_KNOWN, "target.id", "identity", "sent_at - target.dedup_window_ms")}
+        FOR known IN {_inline_parameters(dedup.SELECT_STORED_KEY, "target.id", "identity", "sent_at - target.dedup_window_ms")}
         LOOP
             IF known.body_digest <> digest THEN
                 RAISE 'message_id % was already used with another body', quote_literal(message_id)
@@ -210,14 +216,14 @@ BEGIN
     place := CASE target.ordering_mode WHEN 'strict_fifo' THEN '' ELSE nullif(group_id, '') END;
     IF place IS NOT NULL THEN
         {_lock("group_send", "place")};
-        {_inline_parameters(fifo.SELECT_NONEMPTY_LINE, "target.id", "place").strip().replace("SELECT", "PERFORM", 1)};
+        {_inline_parameters(fifo.SELECT_NONEMPTY_GROUP, "target.id", "place").strip().replace("SELECT", "PERFORM", 1)};
         first := CASE WHEN FOUND THEN 0 ELSE 1 END;
     END IF;
     IF first = 0 THEN
-        {_inline_parameters(follow_ups.INSERT, "'group'", "target.id", "place", "0")};
+        {_inline_parameters(follow_ups.INSERT_FOLLOW_UP, "'group'", "target.id", "place", "0")};
     END IF;
-    IF length(body) + octet_length(described) > {content.INLINE_BYTES} THEN
-        {content.INTO_PAYLOADS.text} (body, described) RETURNING id INTO payload;
+    IF length(body) + octet_length(described) > {content.MAX_INLINE_BYTES} THEN
+        {content.INSERT_PAYLOADS_PREFIX.text} (body, described) RETURNING id INTO payload;
     END IF;
     IF target.default_ttl_ms > 0 THEN
         life := least(nullif(life, 0), target.default_ttl_ms);
@@ -226,8 +232,8 @@ BEGIN
     IF target.dedup_window_ms > 0 THEN
         {_inline_parameters(dedup.UPSERT_KEY, "target.id", "identity", "digest", "number", "sent_at")};
     END IF;
-    IF (due = 0 OR first = 0) AND {MAY_NOTIFY} THEN
-        PERFORM pg_notify('CHANNEL', CASE first WHEN 1 THEN target.id::text ELSE '{FOLLOW_UP}' END);
+    IF (due = 0 OR first = 0) AND {NOTIFY_ENABLED_CONDITION} THEN
+        PERFORM pg_notify('CHANNEL', CASE first WHEN 1 THEN target.id::text ELSE '{FOLLOW_UP_WAKE_CODE}' END);
     END IF;
     RETURN number;
 END
@@ -247,10 +253,10 @@ def _source_for_schema(schema: str, template: str) -> str:
     """Returns a function's body with the schema's name before each table, and with the schema's
     notification channel in place of the word CHANNEL."""
     # Insert the channel last: it begins with mqlite_, and would be qualified like a table.
-    return qualified(schema, template).replace("CHANNEL", common_channel(schema))
+    return qualify_tables(schema, template).replace("CHANNEL", common_channel(schema))
 
 
-def installed(connection: Connection, schema: str) -> bool:
+def are_up_to_date(connection: Connection, schema: str) -> bool:
     """Whether the functions exist and match this version's source."""
     installed_sources = {
         source for (source,) in connection.execute(_SELECT_SOURCES, (schema,)).fetchall()

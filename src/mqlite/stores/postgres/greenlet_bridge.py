@@ -1,6 +1,6 @@
 """Lets sync code await, so that the same code serves sync and async connections.
 
-`run_awaiting` runs the sync function in a greenlet. `wait_for` switches back to it with an
+`run_in_greenlet` runs the sync function in a greenlet. `await_from_greenlet` switches back to it with an
 awaitable, and is resumed with the result.
 """
 
@@ -15,10 +15,10 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-def wait_for(awaitable: Awaitable[T]) -> T:
+def await_from_greenlet(awaitable: Awaitable[T]) -> T:
     """Awaits from sync code and returns the result, without blocking the event loop.
 
-    This works only inside `run_awaiting`, or SQLAlchemy's `run_sync`, which does the same.
+    This works only inside `run_in_greenlet`, or SQLAlchemy's `run_sync`, which does the same.
     """
     event_loop_greenlet = getcurrent().parent
     assert event_loop_greenlet is not None
@@ -26,9 +26,9 @@ def wait_for(awaitable: Awaitable[T]) -> T:
     return value
 
 
-async def run_awaiting(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """Runs a sync function that may call `wait_for`, and returns its result. If the task is
-    canceled, `wait_for` raises, so that the function can clean up."""
+async def run_in_greenlet(function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    """Runs a sync function that may call `await_from_greenlet`, and returns its result. If the task is
+    canceled, `await_from_greenlet` raises, so that the function can clean up."""
     parent = getcurrent()
     child: Any = greenlet(function, parent)
     child.gr_context = parent.gr_context  # share the task's context variables

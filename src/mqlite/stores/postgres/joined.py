@@ -16,30 +16,33 @@ import psycopg
 from psycopg import errors
 
 from mqlite.clock import Clock
-from mqlite.engine.migrations import UNFINISHED, migrations, unfinished_copy
-from mqlite.engine.steps import Operation, Ready, Signal, Unrouted
+from mqlite.engine.migrations import UNFINISHED_COPY_TABLE, load_migrations, unfinished_copy_error
+from mqlite.engine.steps import FilterFailed, MessagesReady, Operation, WakeWaiters
 from mqlite.errors import (
     InvalidArgument,
     SchemaMismatch,
     TransactionConflict,
     TransactionNotWritable,
 )
-from mqlite.stores.effects import report
+from mqlite.stores.effects import log_filter_failure
 from mqlite.stores.postgres import fence, settings
-from mqlite.stores.postgres.caller_connections import PostgresCaller, adapt_connection
-from mqlite.stores.postgres.connections import Connection, check_schema
-from mqlite.stores.postgres.failures import CONFLICTS, lost_insert_race, reraise
-from mqlite.stores.postgres.greenlet_bridge import run_awaiting
-from mqlite.stores.postgres.name_cache import SharedNames
+from mqlite.stores.postgres.caller_connections import (
+    ApplicationPostgresConnection,
+    adapt_connection,
+)
+from mqlite.stores.postgres.connections import Connection, check_schema_name
+from mqlite.stores.postgres.failures import CONFLICT_ERRORS, is_lost_insert_race, raise_translated
+from mqlite.stores.postgres.greenlet_bridge import run_in_greenlet
+from mqlite.stores.postgres.name_cache import SharedNameCache
 from mqlite.stores.postgres.notifications.channels import (
-    FOLLOW_UP,
+    FOLLOW_UP_WAKE_CODE,
     NOTIFY,
+    build_notify_parameters,
     common_channel,
-    notifications,
 )
 from mqlite.stores.postgres.notifications.wakeups import has_follow_ups
 from mqlite.stores.postgres.runner import PostgresRunner
-from mqlite.stores.postgres.statements import qualified
+from mqlite.stores.postgres.statements import qualify_tables
 from mqlite.stores.store import AsyncJoinedTransaction
 from mqlite.stores.transactions.orm import is_async
 
@@ -51,11 +54,11 @@ T = TypeVar("T")
 # - an unsupported setting, or NULL;
 # - the number of applied migrations;
 # - whether the schema is the target of an unfinished `mqlite copy`;
-# - the three fields of `Tables`.
-SELECT_TABLES: Final = f"""
-    SELECT CASE WHEN NOT {settings.READ_COMMITTED} THEN current_setting('transaction_isolation') END,
-           {settings.UNSUPPORTED}, count(*),
-           to_regclass('{UNFINISHED}') IS NOT NULL, current_database()::text,
+# - the three fields of `SchemaIdentity`.
+SELECT_SCHEMA_STATUS: Final = f"""
+    SELECT CASE WHEN NOT {settings.IS_READ_COMMITTED_SQL} THEN current_setting('transaction_isolation') END,
+           {settings.UNSUPPORTED_SETTING_SQL}, count(*),
+           to_regclass('{UNFINISHED_COPY_TABLE}') IS NOT NULL, current_database()::text,
            'mqlite_messages'::regclass::oid::bigint, min(applied_at)
       FROM mqlite_ledger
 """
@@ -63,21 +66,23 @@ SELECT_TABLES: Final = f"""
 _SET_ENCODING: Final = "SELECT FROM set_config('client_encoding', $1, true)"
 
 
-class Tables(NamedTuple):
+class SchemaIdentity(NamedTuple):
     """Identifies one set of mqlite's tables, to check that a connection leads to the right ones.
 
-    `table` is the OID of the messages table, and `made_at` is the time of the first migration.
+    `messages_table_oid` is the OID of the messages table, and `first_migration_at_ms` is the time of the first migration.
     """
 
     database: str
-    table: int
-    made_at: int
+    messages_table_oid: int
+    first_migration_at_ms: int
 
 
-def find_tables(connection: Connection, schema: str) -> Tables:
+def read_schema_identity(connection: Connection, schema: str) -> SchemaIdentity:
     """Returns the identity of mqlite's tables in this schema."""
-    [(_, _, _, _, *identity)] = connection.execute(qualified(schema, SELECT_TABLES)).fetchall()
-    return Tables(*identity)
+    [(_, _, _, _, *identity)] = connection.execute(
+        qualify_tables(schema, SELECT_SCHEMA_STATUS)
+    ).fetchall()
+    return SchemaIdentity(*identity)
 
 
 class JoinedRunner(PostgresRunner):
@@ -88,16 +93,16 @@ class JoinedRunner(PostgresRunner):
         return True
 
 
-class PostgresJoined:
+class PostgresJoinedTransaction:
     """A `JoinedTransaction` on PostgreSQL. Its methods are synchronous. For an async connection,
-    `AsyncPostgresJoined` calls them through `run_awaiting`, which awaits their I/O."""
+    `AsyncPostgresJoinedTransaction` calls them through `run_in_greenlet`, which awaits their I/O."""
 
     def __init__(
         self,
         connection: Any,
         clock: Clock,
         schema: str,
-        tables: Tables | None = None,
+        tables: SchemaIdentity | None = None,
         admit: Callable[[], None] = lambda: None,
         on_follow_up: Callable[[], None] = lambda: None,
     ) -> None:
@@ -115,7 +120,7 @@ class PostgresJoined:
         self._on_follow_up = on_follow_up
 
     @cached_property
-    def caller(self) -> PostgresCaller:
+    def app_connection(self) -> ApplicationPostgresConnection:
         """The application's connection, behind an interface that is the same for all drivers.
         Raises InvalidArgument if the connection cannot be joined."""
         return adapt_connection(self._connection)
@@ -124,16 +129,18 @@ class PostgresJoined:
         """Runs the operation in a savepoint. If it violates a unique index because another
         transaction has just inserted the same value, it is retried once."""
         self._admit()
-        self.caller.check()
-        caller: Any = self.caller  # stands in for a connection: the runner needs only `cursor`
+        self.app_connection.check_in_transaction()
+        caller: Any = (
+            self.app_connection
+        )  # stands in for a connection: the runner needs only `cursor`
         try:
             server_encoding, client_encoding = map(
-                self.caller.setting, ("server_encoding", "client_encoding")
+                self.app_connection.get_setting, ("server_encoding", "client_encoding")
             )
         except psycopg.Error as connection_error:
-            reraise(connection_error)
+            raise_translated(connection_error)
         runner = JoinedRunner(
-            caller, self._clock, SharedNames(), self._schema, encoding=server_encoding
+            caller, self._clock, SharedNameCache(), self._schema, encoding=server_encoding
         )
         try:
             runner.execute("SAVEPOINT joined_by_mqlite")
@@ -141,7 +148,7 @@ class PostgresJoined:
             # error by the rollback to the savepoint.
             if client_encoding != "UTF8":
                 runner.execute(_SET_ENCODING, ("UTF8",))
-            self._check_tables(runner, writes=not operation.reads)
+            self._check_tables(runner, writes=not operation.read_only)
             result = runner.run(operation)
             self._notify(runner)
             if client_encoding != "UTF8":
@@ -149,7 +156,7 @@ class PostgresJoined:
             runner.execute("RELEASE SAVEPOINT joined_by_mqlite")
         except BaseException as error:
             _undo(runner)
-            if lost_insert_race(error) and not is_retry:
+            if is_lost_insert_race(error) and not is_retry:
                 return self.run(operation, is_retry=True)
             self._reraise(error)
         return result
@@ -158,25 +165,25 @@ class PostgresJoined:
         """Raises unless mqlite can work with the connection's settings and with the tables that it
         leads to. For a write, this first takes the lock that keeps queues from being deleted."""
         if writes:
-            runner.execute(fence.SHARED_IN_ANY_SCHEMA)
+            runner.execute(fence.LOCK_SHARED_WITH_ROW_FALLBACK)
         [(other_isolation, unsupported, applied_migrations, unfinished, *identity)] = (
-            runner.execute(SELECT_TABLES)
+            runner.execute(SELECT_SCHEMA_STATUS)
         )
         if unfinished:
-            raise unfinished_copy(f"the schema {self._schema!r}")
-        settings.check_supported(unsupported)
+            raise unfinished_copy_error(f"the schema {self._schema!r}")
+        settings.reject_unsupported_setting(unsupported)
         if other_isolation and writes:
             raise InvalidArgument(
                 f"the transaction's isolation level is {other_isolation.upper()}: a queue can only be "
                 "joined in READ COMMITTED; set that level explicitly if "
                 "default_transaction_isolation differs"
             )
-        if applied_migrations != len(migrations()):
+        if applied_migrations != len(load_migrations()):
             raise SchemaMismatch(
                 f"the queue in schema {self._schema!r} is from another version of mqlite: use the "
                 "same one in every process"
             )
-        if self._tables not in (None, Tables(*identity)):
+        if self._tables not in (None, SchemaIdentity(*identity)):
             raise InvalidArgument(
                 f"connection is to the database {identity[0]!r}, and the queue is in another one"
             )
@@ -185,23 +192,23 @@ class PostgresJoined:
         """Has the server wake other threads and processes when the transaction commits.
 
         A notification is a list of *words*: "7" wakes one receiver of queue 7, and "-7" wakes all
-        waiters on the id 7, here that of a `Signal` such as the end of a job. A two-phase
+        waiters on the id 7, here that of a `WakeWaiters` such as the end of a job. A two-phase
         transaction sends no notification, because PREPARE TRANSACTION fails after NOTIFY.
         """
         effects = runner.take_effects()
         words = set()
         if has_follow_ups(effects):
-            words.add(FOLLOW_UP)
+            words.add(FOLLOW_UP_WAKE_CODE)
             self._on_follow_up()
         for effect in effects:
-            if isinstance(effect, Ready):
+            if isinstance(effect, MessagesReady):
                 words.add(str(effect.queue_id))
-            elif isinstance(effect, Signal):
+            elif isinstance(effect, WakeWaiters):
                 words.add(str(-effect.channel))
-            elif isinstance(effect, Unrouted):  # a subscription's filter failed
-                report(logging.getLogger("mqlite"), effect)
-        if words and not self.caller.two_phase():
-            runner.execute(NOTIFY, notifications(common_channel(self._schema), words))
+            elif isinstance(effect, FilterFailed):  # a subscription's filter failed
+                log_filter_failure(logging.getLogger("mqlite"), effect)
+        if words and not self.app_connection.is_two_phase():
+            runner.execute(NOTIFY, build_notify_parameters(common_channel(self._schema), words))
 
     def _reraise(self, error: BaseException) -> NoReturn:
         """Raises the error, translated for the application that owns the transaction."""
@@ -211,7 +218,7 @@ class PostgresJoined:
                 " the schema= of the queue's URL, or create one here with"
                 f" mqlite.open('postgresql://...?schema={self._schema}')"
             ) from error
-        if isinstance(error, CONFLICTS):
+        if isinstance(error, CONFLICT_ERRORS):
             raise TransactionConflict(
                 "another transaction conflicts with this one: roll it back, and retry the whole "
                 "transaction"
@@ -221,17 +228,17 @@ class PostgresJoined:
                 "the transaction is read-only: explicitly, by default_transaction_read_only, or "
                 "because the server is a standby"
             ) from error
-        reraise(error)
+        raise_translated(error)
 
 
-class AsyncPostgresJoined(AsyncJoinedTransaction):
-    """A `PostgresJoined` for an async connection."""
+class AsyncPostgresJoinedTransaction(AsyncJoinedTransaction):
+    """A `PostgresJoinedTransaction` for an async connection."""
 
-    def __init__(self, joined: PostgresJoined) -> None:
+    def __init__(self, joined: PostgresJoinedTransaction) -> None:
         self._joined = joined
 
     async def run(self, operation: Operation[T]) -> T:
-        return await run_awaiting(self._joined.run, operation)
+        return await run_in_greenlet(self._joined.run, operation)
 
 
 def _undo(runner: PostgresRunner) -> None:
@@ -256,15 +263,17 @@ def join(
     connection: Any,
     clock: Clock,
     schema: str,
-    tables: Tables | None = None,
-    admit: Callable[[], None] = lambda: None,
+    expected_identity: SchemaIdentity | None = None,
+    check_store_usable: Callable[[], None] = lambda: None,
     on_follow_up: Callable[[], None] = lambda: None,
-) -> PostgresJoined | AsyncPostgresJoined:
-    """Joins the application's transaction on `connection`. `PostgresJoined` describes the other
+) -> PostgresJoinedTransaction | AsyncPostgresJoinedTransaction:
+    """Joins the application's transaction on `connection`. `PostgresJoinedTransaction` describes the other
     parameters. Raises InvalidArgument."""
-    check_schema(schema)
-    joined = PostgresJoined(connection, clock, schema, tables, admit, on_follow_up)
+    check_schema_name(schema)
+    joined = PostgresJoinedTransaction(
+        connection, clock, schema, expected_identity, check_store_usable, on_follow_up
+    )
     if is_async(connection):
-        return AsyncPostgresJoined(joined)
-    _ = joined.caller  # raises now if the connection cannot be joined
+        return AsyncPostgresJoinedTransaction(joined)
+    _ = joined.app_connection  # raises now if the connection cannot be joined
     return joined

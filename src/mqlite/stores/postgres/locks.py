@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 
 from psycopg.errors import LockNotAvailable
 
-from mqlite.engine.statements import LockKey, LockKind
+from mqlite.engine.statements import LockKeySpec, LockKind
 from mqlite.engine.steps import Row
 from mqlite.errors import Unavailable
 
@@ -35,7 +35,7 @@ def _bucket(name: str) -> str:
     return f"(hashtextextended({name}, 0) & {_BUCKETS - 1})::int"
 
 
-def try_engine_lock(name: str) -> str:
+def try_engine_lock_sql(name: str) -> str:
     """Returns an SQL condition that tries to take a key's engine lock, and its lock of version 0.2.
     `name` is the SQL expression for the key."""
     return f"""(pg_try_advisory_xact_lock_shared({_LOCK_NAMESPACE}, {_bucket(name)})
@@ -58,12 +58,14 @@ LOCK_ROWS: Final = """
 """
 """Takes the row locks for the keys in `$3`. `WHERE false` locks an existing row without rewriting
 it."""
-LOCK_BOTH: Final = f"""
+LOCK_ROWS_THEN_ADVISORY: Final = f"""
     WITH locked AS ({LOCK_ROWS} RETURNING 1) {LOCK_ADVISORY} WHERE (SELECT count(*) FROM locked) >= 0
 """
 """Takes the locks of `LOCK_ROWS` and `LOCK_ADVISORY`. The WHERE clause forces the row locks to come
 first, because a transaction must not wait for them while it holds an engine lock."""
-TRY_ENGINE: Final = f"SELECT 1 FROM unnest($1::text[]) AS name WHERE NOT {try_engine_lock('name')}"
+TRY_ENGINE_LOCKS: Final = (
+    f"SELECT 1 FROM unnest($1::text[]) AS name WHERE NOT {try_engine_lock_sql('name')}"
+)
 """Tries to take the engine locks for the keys in `$1`. Returns no row if it got all of them."""
 SET_TIMEOUT: Final = "SELECT set_config('lock_timeout', $1, true)"
 
@@ -72,26 +74,28 @@ class KeyLocks(NamedTuple):
     """A set of locks. The fields hold the keys that need a lock of version 0.2, an engine lock and
     a row lock. In that order, they are the parameters `$1` to `$3` of the statements above."""
 
-    previous_version: frozenset[str] = frozenset()
-    engine: frozenset[str] = frozenset()
-    rows: frozenset[str] = frozenset()
+    legacy_lock_keys: frozenset[str] = frozenset()
+    engine_lock_keys: frozenset[str] = frozenset()
+    row_lock_keys: frozenset[str] = frozenset()
 
     @classmethod
-    def of(cls, kind: LockKind, names: Iterable[str], *, in_caller: bool) -> KeyLocks:
-        """Returns the locks that the keys in `names` need. `in_caller` means that the transaction
+    def for_keys(
+        cls, kind: LockKind, names: Iterable[str], *, in_app_transaction: bool
+    ) -> KeyLocks:
+        """Returns the locks that the keys in `names` need. `in_app_transaction` means that the transaction
         is an application's."""
         keys: frozenset[str] = frozenset(names)
         # Keys of these two kinds are never locked by an application, so they need no row lock.
         if kind in ("engine", "named"):
-            return cls(previous_version=keys, engine=keys)
-        rows = frozenset(row_name(kind, name) for name in keys)
+            return cls(legacy_lock_keys=keys, engine_lock_keys=keys)
+        rows = frozenset(row_lock_key(kind, name) for name in keys)
         # For a job's unique key, the unique index already stops a duplicate from version 0.2.
         if kind == "unique":
-            return cls(rows=rows)
+            return cls(row_lock_keys=rows)
         # A send to a FIFO group must also keep the engine from changing which message is first in
         # that group. An application must not hold an engine lock, so its send goes without one.
-        engine = keys if kind == "group_send" and not in_caller else frozenset()
-        return cls(previous_version=keys, engine=engine, rows=rows)
+        engine = keys if kind == "group_send" and not in_app_transaction else frozenset()
+        return cls(legacy_lock_keys=keys, engine_lock_keys=engine, row_lock_keys=rows)
 
     def plus(self, other: KeyLocks) -> KeyLocks:
         return KeyLocks(*(own | added for own, added in zip(self, other, strict=True)))
@@ -99,17 +103,21 @@ class KeyLocks(NamedTuple):
     def minus(self, other: KeyLocks) -> KeyLocks:
         return KeyLocks(*(own - held for own, held in zip(self, other, strict=True)))
 
-    def statement(self) -> tuple[str, Sequence[Any]]:
+    def build_statement(self) -> tuple[str, Sequence[Any]]:
         """Returns the SQL and parameters that take these locks, in an order common to all
         transactions."""
         key_lists = [[*each] for each in self]
-        return (LOCK_BOTH, key_lists) if self.rows else (LOCK_ADVISORY, key_lists[:2])
+        return (
+            (LOCK_ROWS_THEN_ADVISORY, key_lists)
+            if self.row_lock_keys
+            else (LOCK_ADVISORY, key_lists[:2])
+        )
 
 
 NO_LOCKS: Final = KeyLocks()
 
 
-class LockedLate(Exception):
+class RestartWithLocks(Exception):
     """The operation holds locks, and needs one that another transaction holds. Waiting could
     deadlock, so the operation must restart, and take all of `locks` at its beginning."""
 
@@ -126,12 +134,14 @@ class KeyLocker:
 
     def __init__(self, execute: Callable[[str, Sequence[Any]], list[Row]]) -> None:
         self._execute = execute
-        self.reset(NO_LOCKS, 0, in_caller=True, no_wait=False)
+        self.reset(NO_LOCKS, 0, in_app_transaction=True, no_wait=False)
 
-    def reset(self, locks: KeyLocks, wait_ms: int, *, in_caller: bool, no_wait: bool) -> None:
+    def reset(
+        self, locks: KeyLocks, wait_ms: int, *, in_app_transaction: bool, no_wait: bool
+    ) -> None:
         """Prepares for a transaction that starts with `locks` and a lock timeout of `wait_ms`.
 
-        `in_caller` means that it is an application's transaction. With `no_wait`, a timeout on a
+        `in_app_transaction` means that it is an application's transaction. With `no_wait`, a timeout on a
         row lock raises Unavailable, so that the operation is not retried.
         """
         self.timeout_ms = wait_ms
@@ -139,30 +149,32 @@ class KeyLocker:
         self._wait_ms = wait_ms
         """The lock timeout that the transaction starts with, and uses when it waits for a key."""
         self._held = locks
-        self._in_caller = in_caller
+        self._in_caller = in_app_transaction
         self._no_wait = no_wait
 
-    def take_initial(self) -> None:
+    def take_initial_locks(self) -> None:
         """Takes the locks given to `reset`. Call it right after the transaction has begun."""
         if any(self._held):
             self._take(self._held)
 
-    def lock(self, key: LockKey, rows: Sequence[Sequence[Any]]) -> None:
+    def lock(self, key: LockKeySpec, rows: Sequence[Sequence[Any]]) -> None:
         """Locks the keys in a statement's parameters until the transaction ends. `key` says which
         parameters form a key, and `rows` has the parameters of each execution.
 
         An operation that already holds engine locks must not wait for more locks. If one of the new
         locks is not free, this raises LockedLate.
         """
-        names = (name for row in rows for name in key.names(row))
-        missing = KeyLocks.of(key.kind, names, in_caller=self._in_caller).minus(self._held)
+        names = (name for row in rows for name in key.lock_names(row))
+        missing = KeyLocks.for_keys(key.kind, names, in_app_transaction=self._in_caller).minus(
+            self._held
+        )
         if not any(missing):
             return
-        if not self._held.engine:
+        if not self._held.engine_lock_keys:
             self.set_timeout(self._wait_ms)
             self._take(missing)
         elif not self._try_take_without_waiting(missing):
-            raise LockedLate(self._held.plus(missing))
+            raise RestartWithLocks(self._held.plus(missing))
         if not self._in_caller:
             # An application's locks are not remembered: a rollback to a savepoint drops them.
             self._held = self._held.plus(missing)
@@ -175,20 +187,20 @@ class KeyLocker:
 
     def _take(self, wanted: KeyLocks) -> None:
         try:
-            self._execute(*wanted.statement())
+            self._execute(*wanted.build_statement())
         except LockNotAvailable as error:
-            if self._no_wait and wanted.rows:
+            if self._no_wait and wanted.row_lock_keys:
                 raise open_transaction_error("key") from error
             raise
 
     def _try_take_without_waiting(self, wanted: KeyLocks) -> bool:
         """Takes the locks if they are free, and returns whether it got all of them."""
-        if not wanted.rows:
-            return not self._execute(TRY_ENGINE, ([*wanted.engine],))
+        if not wanted.row_lock_keys:
+            return not self._execute(TRY_ENGINE_LOCKS, ([*wanted.engine_lock_keys],))
         timeout_ms = self.timeout_ms
         self.set_timeout(1)  # an INSERT has no NOWAIT option, so wait for only 1 ms
         try:
-            self._execute(*wanted.statement())
+            self._execute(*wanted.build_statement())
         except LockNotAvailable:
             return False
         self.set_timeout(timeout_ms)
@@ -200,7 +212,7 @@ def open_transaction_error(what: str) -> Unavailable:
     return Unavailable(f"an open transaction holds the {what}", reason="open_transaction")
 
 
-def row_name(kind: LockKind, name: str) -> str:
+def row_lock_key(kind: LockKind, name: str) -> str:
     """Returns the text that is hashed for a key's row lock. It starts with the kind, so that a FIFO
     group and a dedup id that are spelled alike get different locks."""
     return f"{kind} {name}"

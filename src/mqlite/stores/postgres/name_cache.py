@@ -7,18 +7,18 @@ increments.
 from __future__ import annotations
 
 from mqlite.engine.catalog import Queue, Topic
-from mqlite.stores.name_cache import NameCache
+from mqlite.stores.name_cache import CatalogCache
 
 
-class KnownNames(NameCache):
+class VersionedNameCache(CatalogCache):
     """The cached queues and topics of one catalogue version."""
 
     def __init__(self, catalogue: int) -> None:
         super().__init__()
-        self.catalogue = catalogue
+        self.catalog_version = catalogue
 
 
-class SharedNames:
+class SharedNameCache:
     """The name cache of all connections of a store.
 
     Each version has its own cache, because a transaction that began before a change may still read
@@ -26,32 +26,32 @@ class SharedNames:
     """
 
     def __init__(self) -> None:
-        self.latest = KnownNames(-1)
+        self.latest = VersionedNameCache(-1)
         """The cache of the highest version seen. No database has version -1, so the first use
         replaces it."""
 
-    def advance_to(self, catalogue: int) -> KnownNames:
+    def advance_to(self, catalogue: int) -> VersionedNameCache:
         """Returns the cache for this version. It becomes `latest`, unless a later version was
         seen."""
         cache = self.latest
-        if cache.catalogue != catalogue:
-            cache = KnownNames(catalogue)
-            if catalogue > self.latest.catalogue:
+        if cache.catalog_version != catalogue:
+            cache = VersionedNameCache(catalogue)
+            if catalogue > self.latest.catalog_version:
                 self.latest = cache
         return cache
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Resets the cache. After a failover, the new server's version numbers may differ."""
-        self.latest = KnownNames(-1)
+        self.latest = VersionedNameCache(-1)
 
-    def known(self, name: str) -> Queue | Topic | None:
-        return self.latest.known(name)
+    def get_by_name(self, name: str) -> Queue | Topic | None:
+        return self.latest.get_by_name(name)
 
-    def known_queue(self, id_: int) -> Queue | None:
-        return self.latest.known_queue(id_)
+    def get_queue_by_id(self, id_: int) -> Queue | None:
+        return self.latest.get_queue_by_id(id_)
 
     def remember(self, found: Queue | Topic) -> None:
         self.latest.remember(found)
 
-    def changed(self, name: str) -> None:
-        self.latest.changed(name)
+    def invalidate(self, name: str) -> None:
+        self.latest.invalidate(name)

@@ -38,7 +38,7 @@ class ConnectionPool:
 
     def __init__(self, connect: Callable[[float], Connection], size: int) -> None:
         self.size = size
-        self.waits = 0
+        self.wait_count = 0
         """How often a caller has had to wait, because all connections were in use."""
         self.waited_s = 0.0
         """The total time of those waits."""
@@ -53,12 +53,12 @@ class ConnectionPool:
             self._permits.put(None)
 
     @property
-    def idle(self) -> int:
+    def idle_count(self) -> int:
         """The number of idle connections."""
         return len(self._idle)
 
     @property
-    def in_use(self) -> int:
+    def in_use_count(self) -> int:
         return self.size - self._permits.qsize()
 
     def getconn(self, timeout: float) -> Connection:
@@ -126,7 +126,7 @@ class ConnectionPool:
             ) from None
         finally:
             with self._statistics_lock:
-                self.waits += 1
+                self.wait_count += 1
                 self.waited_s += monotonic() - started
 
     def _take_connection(

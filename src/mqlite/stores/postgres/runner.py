@@ -28,23 +28,30 @@ from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.messages.receive import SELECT_BATCH_BYTES, SELECT_OBSTACLES
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
-    Append,
-    Changed,
+    CatalogChanged,
+    DeleteWithReceipts,
     Effect,
+    ExecuteMany,
+    FinalStatement,
     Insert,
-    Last,
-    Many,
+    InsertSingleMessage,
     Operation,
-    Recorded,
     Row,
     Statement,
 )
 from mqlite.errors import MqliteError
 from mqlite.stores.driver import Driver, unknown_deadline
-from mqlite.stores.name_cache import NameCache
-from mqlite.stores.postgres import autocommit_send, columns, fence, floors, settings, statements
+from mqlite.stores.name_cache import CatalogCache
+from mqlite.stores.postgres import (
+    autocommit_send,
+    columns,
+    fence,
+    scan_floors,
+    settings,
+    statements,
+)
 from mqlite.stores.postgres.columns import Columns
-from mqlite.stores.postgres.failures import FenceBusy, committing
+from mqlite.stores.postgres.failures import FenceBusy, classify_commit_errors
 from mqlite.stores.postgres.locks import (
     NO_LOCKS,
     SET_TIMEOUT,
@@ -52,8 +59,13 @@ from mqlite.stores.postgres.locks import (
     KeyLocks,
     open_transaction_error,
 )
-from mqlite.stores.postgres.name_cache import KnownNames, SharedNames
-from mqlite.stores.postgres.statements import RenderedStatement, insert_of, qualified, render
+from mqlite.stores.postgres.name_cache import SharedNameCache, VersionedNameCache
+from mqlite.stores.postgres.statements import (
+    RenderedStatement,
+    qualify_tables,
+    render,
+    render_insert,
+)
 from mqlite.stores.remote import NeedsExclusiveLock
 
 T = TypeVar("T")
@@ -64,15 +76,17 @@ _MAX_INSERT_ROWS: Final = 4096
 
 SELECT_VERSION: Final = "SELECT version FROM mqlite_catalogue"
 LOCK_VERSION: Final = f"{SELECT_VERSION} FOR NO KEY UPDATE"
-SELECT_STATE: Final = f"SELECT version, {settings.READ_COMMITTED} FROM mqlite_catalogue"
+SELECT_VERSION_AND_ISOLATION: Final = (
+    f"SELECT version, {settings.IS_READ_COMMITTED_SQL} FROM mqlite_catalogue"
+)
 CHECK_VERSION: Final = (
-    f"{SELECT_VERSION} WHERE version = $1 AND {fence.SHARED_CONDITION}"
-    f" AND {settings.READ_COMMITTED}"
+    f"{SELECT_VERSION} WHERE version = $1 AND {fence.LOCK_SHARED_AS_CONDITION}"
+    f" AND {settings.IS_READ_COMMITTED_SQL}"
 )
 """Takes the shared fence, and returns a row if the catalogue version is `$1`. At an isolation level
 above READ COMMITTED it never returns one, because the version that it reads there would be from
 before its wait for the fence."""
-NEXT_VERSION: Final = "UPDATE mqlite_catalogue SET version = version + 1 RETURNING version"
+INCREMENT_VERSION: Final = "UPDATE mqlite_catalogue SET version = version + 1 RETURNING version"
 SET_TIMEOUT_AND_PLANNER: Final = f"{SET_TIMEOUT}, " + ", ".join(
     f"set_config('{setting}', '0', true)"
     for setting in (
@@ -91,7 +105,7 @@ _DEADLOCK_RISK_TIMEOUT_MS: Final = 150
 checks for deadlocks, so the operation is retried sooner."""
 
 
-class Outdated(Exception):
+class RestartOperation(Exception):
     """The operation must restart, usually because it relied on cached queues or topics that have
     since changed. Nothing was written."""
 
@@ -117,17 +131,19 @@ class PostgresRunner(Driver):
         self,
         connection: psycopg.Connection[Row],
         clock: Clock,
-        shared: SharedNames,
+        shared: SharedNameCache,
         schema: str,
         synchronous: str = "NORMAL",
         earliest: Callable[[str], int] = unknown_deadline,
         *,
         encoding: str,
-        queue_floors: floors.QueueFloors | None = None,
+        queue_floors: scan_floors.ScanFloorsByQueue | None = None,
     ) -> None:
-        self.worked_s = 0.0
+        self.busy_s_since_plan_reset = 0.0
         """The time spent in operations since the connection's query plans were last discarded."""
-        self.publish: Callable[[Sequence[Effect]], object] = lambda effects: None
+        self.publish_autocommitted_effects: Callable[[Sequence[Effect]], object] = lambda effects: (
+            None
+        )
         """Publishes the effects of a statement that has autocommitted. It is called only if the
         operation goes on to open a transaction, whose failure would otherwise discard those
         effects."""
@@ -136,45 +152,47 @@ class PostgresRunner(Driver):
         self._shared_names = shared
         self._schema = schema
         self._encoding = encoding
-        self._floors = floors.QueueFloors() if queue_floors is None else queue_floors
+        self._floors = scan_floors.ScanFloorsByQueue() if queue_floors is None else queue_floors
         self._locker = KeyLocker(self.execute)
         self._may_autocommit = True
         """Whether single statements are allowed to run outside a transaction."""
         self._version_check = (
-            f"{CHECK_VERSION} AND {statements.UNFLUSHED}" if synchronous == "OFF" else CHECK_VERSION
+            f"{CHECK_VERSION} AND {statements.ASYNC_COMMIT_CONDITION}"
+            if synchronous == "OFF"
+            else CHECK_VERSION
         )
         """The condition under which an autocommitted send writes. With `synchronous` OFF, it also
         tells the server not to wait for the disk."""
         self._flushes_leases = synchronous not in ("NORMAL", "OFF")
         """Whether even a commit that only leases messages must wait for the disk."""
         super().__init__(clock, shared, earliest)
-        self._handlers[Append] = self._append
-        self.begin()
+        self._handlers[InsertSingleMessage] = self._append
+        self.reset()
 
-    def begin(
+    def reset(
         self,
         operation: Operation[Any] | None = None,
         *,
-        alone: bool = False,
-        wait_s: float = 0,
+        exclusive_fence: bool = False,
+        lock_timeout_s: float = 0,
         locks: KeyLocks = NO_LOCKS,
-        unlocked: bool = False,
-        lock_version: bool = False,
+        allow_autocommit_send: bool = False,
+        lock_catalog_version: bool = False,
     ) -> None:
         """Resets the runner for one `operation`, or for an application's transaction if that is
-        None. This sends nothing to the server: `open` does.
+        None. This sends nothing to the server: `begin_transaction` does.
 
         - `alone` takes the fence exclusively.
-        - `wait_s` is the lock timeout, or 0 for none.
+        - `lock_timeout_s` is the lock timeout, or 0 for none.
         - `locks` are locks on keys, such as FIFO groups, to take first.
         - `unlocked` lets a send try to do everything in one autocommitted statement.
-        - `lock_version` locks the catalogue version from the start, so that other changes to queues
+        - `lock_catalog_version` locks the catalogue version from the start, so that other changes to queues
           and topics must wait.
         """
-        self._locks_version = lock_version
-        self.unlocked = unlocked and self._may_autocommit
+        self._locks_version = lock_catalog_version
+        self.is_outside_transaction = allow_autocommit_send and self._may_autocommit
         self.effects.clear()
-        # `_versioned_names` is the shared cache, whose `catalogue` is the version that we rely on.
+        # `_versioned_names` is the shared cache, whose `catalog_version` is the version that we rely on.
         # Lookups use `_names`, which is the same cache until this transaction changes a queue or
         # topic, and a private one afterward.
         self._names = self._versioned_names = self._shared_names.latest
@@ -189,21 +207,26 @@ class PostgresRunner(Driver):
         # `_touched_jobs`: a writing operation has used the jobs table, and might hold row locks.
         # `_unpublished_commit`: an autocommitted write has effects that are not published yet.
         self._touched_jobs = self._unpublished_commit = False
-        self.in_caller = operation is None
+        self.in_application_transaction = operation is None
         """Whether the transaction is an application's, which can hold many operations."""
         self._single_operation = operation is not None
         self._began_with_key_locks = any(locks)
         self._async_lease_commit = operation is not None and not self._flushes_leases
         """Whether a commit that only leases messages can skip waiting for the disk."""
-        self._read_only = operation is not None and operation.reads
-        self.repeatable = operation is not None and operation.repeatable
-        self._no_wait = operation is not None and operation.no_wait
+        self._read_only = operation is not None and operation.read_only
+        self.repeatable = operation is not None and operation.is_safe_to_retry
+        self._no_wait = operation is not None and operation.fail_fast_if_locked
         """Whether the operation gives up soon if an open transaction holds a lock that it needs."""
-        self._exclusive_fence = alone
-        self._wait_ms = math.ceil(wait_s * 1000)
-        self._locker.reset(locks, self._wait_ms, in_caller=self.in_caller, no_wait=self._no_wait)
+        self._exclusive_fence = exclusive_fence
+        self._wait_ms = math.ceil(lock_timeout_s * 1000)
+        self._locker.reset(
+            locks,
+            self._wait_ms,
+            in_app_transaction=self.in_application_transaction,
+            no_wait=self._no_wait,
+        )
         self._written_version = 0
-        """The catalogue version that `finish` has written, or 0 if it has written none."""
+        """The catalogue version that `increment_version_if_changed` has written, or 0 if it has written none."""
 
     def run(self, operation: Operation[T]) -> T:
         """See `Driver.run`. If the result or error rests only on cached queues and topics, this
@@ -222,13 +245,13 @@ class PostgresRunner(Driver):
         if self._used_cached_names and (self._got_empty_result or not self._contacted_server):
             self._check_version()
 
-    def forget_names(self) -> None:
+    def clear_private_cache(self) -> None:
         """Drops the transaction's private cache of queues and topics. Call it after a rollback to a
         savepoint, which may have undone changes that are cached there."""
         if self._changes_names:
-            self._names = NameCache()
+            self._names = CatalogCache()
 
-    def finish(self) -> None:
+    def increment_version_if_changed(self) -> None:
         """Increments the catalogue version if the transaction has changed a queue or topic. Call it
         just before the commit.
 
@@ -236,32 +259,32 @@ class PostgresRunner(Driver):
         version meanwhile, because the two might have created a queue or topic with the same name.
         """
         if self._changes_names:
-            [(self._written_version,)] = self.execute(NEXT_VERSION)
+            [(self._written_version,)] = self.execute(INCREMENT_VERSION)
             if (
                 self._single_operation
-                and self._written_version != self._versioned_names.catalogue + 1
+                and self._written_version != self._versioned_names.catalog_version + 1
             ):
-                raise Outdated
+                raise RestartOperation
 
-    def committed(self) -> None:
+    def invalidate_cache_after_commit(self) -> None:
         """Invalidates the shared cache if the committed transaction changed a queue or topic."""
         if self._written_version:
             self._shared_names.advance_to(self._written_version)
 
     @property
-    def changes_names(self) -> bool:
+    def has_changed_catalogue(self) -> bool:
         return self._changes_names
 
     @property
     def in_transaction(self) -> bool:
         return self._connection.pgconn.transaction_status != TransactionStatus.IDLE
 
-    def open(self) -> None:
+    def begin_transaction(self) -> None:
         """Begins the transaction, and takes the fence unless the operation only reads. Raises
         Outdated if the operation has already used a cache that now proves to be outdated."""
         if self._unpublished_commit:  # these effects are committed, even if this transaction fails
             self._unpublished_commit = False
-            self.publish(self.take_effects())
+            self.publish_autocommitted_effects(self.take_effects())
         try:
             self._cursor.execute(self._begin_sql(), prepare=False)
         except LockNotAvailable as error:
@@ -272,12 +295,12 @@ class PostgresRunner(Driver):
             pass
         [(version,)] = self._cursor.fetchall()
         self._contacted_server, self._got_empty_result = True, False
-        if version != self._versioned_names.catalogue:
+        if version != self._versioned_names.catalog_version:
             if self._used_cached_names:
-                self._shared_names.latest = KnownNames(version)
-                raise Outdated
+                self._shared_names.latest = VersionedNameCache(version)
+                raise RestartOperation
             self._names = self._versioned_names = self._shared_names.advance_to(version)
-        self._locker.take_initial()
+        self._locker.take_initial_locks()
 
     def _begin_sql(self) -> str:
         """Returns the statements that begin a transaction. The last reads the catalogue's
@@ -287,22 +310,22 @@ class PostgresRunner(Driver):
             fence_wait_ms = min(self._wait_ms, fence.EXCLUSIVE_WAIT_MS)
             commands += (
                 f"SET LOCAL lock_timeout = {fence_wait_ms}",
-                qualified(self._schema, fence.EXCLUSIVE),
+                qualify_tables(self._schema, fence.LOCK_EXCLUSIVE),
             )
         if self._wait_ms:
             commands.append(f"SET LOCAL lock_timeout = {self._wait_ms}")
         if not (self._exclusive_fence or self._read_only):
-            commands.append(qualified(self._schema, fence.SHARED))
+            commands.append(qualify_tables(self._schema, fence.LOCK_SHARED))
         version = LOCK_VERSION if self._locks_version else SELECT_VERSION
-        return "; ".join([*commands, qualified(self._schema, version)])
+        return "; ".join([*commands, qualify_tables(self._schema, version)])
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
         """Runs one of the store's own statements, which needs no translation."""
-        return self._fetch(qualified(self._schema, sql), parameters)
+        return self._fetch(qualify_tables(self._schema, sql), parameters)
 
     def _fetch(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
         if not self.in_transaction:
-            self.open()
+            self.begin_transaction()
         return self._query(sql, parameters)
 
     def _query(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
@@ -317,11 +340,11 @@ class PostgresRunner(Driver):
         shows that the session's isolation level is above READ COMMITTED, so this runner then stops
         autocommitting."""
         try:
-            with committing(self._connection, repeatable=self.repeatable):
+            with classify_commit_errors(self._connection, repeatable=self.repeatable):
                 return self._query(sql, parameters)
         except SerializationFailure:
             self._may_autocommit = False
-            raise Outdated from None  # restarts the operation, now in a transaction
+            raise RestartOperation from None  # restarts the operation, now in a transaction
 
     def _resolve(self, step: Any) -> Queue | Topic | None:
         if not isinstance(step.name, str):
@@ -335,18 +358,18 @@ class PostgresRunner(Driver):
         self._used_cached_names = True
         return found
 
-    def _changed(self, step: Changed) -> None:
+    def _changed(self, step: CatalogChanged) -> None:
         if not self._changes_names:
             self._changes_names = True
-            self._names = NameCache()  # a private cache, since the change is not committed yet
+            self._names = CatalogCache()  # a private cache, since the change is not committed yet
         super()._changed(step)
 
     def _statement(self, step: Statement) -> list[Row]:
         rendered = render(self._schema, step.sql, self._async_lease_commit)
-        if rendered.alone and not self._exclusive_fence:
+        if rendered.is_exclusive and not self._exclusive_fence:
             raise NeedsExclusiveLock
-        if rendered.lock is not None:
-            self._locker.lock(rendered.lock, [step.params])
+        if rendered.advisory_key is not None:
+            self._locker.lock(rendered.advisory_key, [step.params])
         self._set_lock_timeout_for(rendered)
         try:
             return self._fetch_with_floors(step, rendered.sql, self._fetch)
@@ -360,9 +383,9 @@ class PostgresRunner(Driver):
     def _statements(self, step: tuple[Statement, ...]) -> list[list[Row]]:
         """Runs the statements. Repetitions of one plain SELECT are combined into a single query."""
         sql = step[0].sql if step else None
-        if sql is None or sql.lock != "no_lock" or any(each.sql is not sql for each in step):
+        if sql is None or sql.lock_mode != "no_lock" or any(each.sql is not sql for each in step):
             return super()._statements(step)
-        shape, parameters = Columns.of([self._encodable(sql, each.params) for each in step])
+        shape, parameters = Columns.from_rows([self._encodable(sql, each.params) for each in step])
         # Only parameters that differ between the statements are passed as arrays. Without any
         # array, there is nothing for the combined query to iterate over.
         if not any(is_array for _, is_array in shape):
@@ -370,7 +393,7 @@ class PostgresRunner(Driver):
         rendered = render(self._schema, sql)
         self._set_lock_timeout_for(rendered)
         results: list[list[Row]] = [[] for _ in step]
-        for row in self._fetch(columns.for_each(rendered.sql, shape), parameters):
+        for row in self._fetch(columns.build_select_for_each_sql(rendered.sql, shape), parameters):
             # The first column is the number of the statement that the row answers, from 1.
             results[row[0] - 1].append(row[1:])
         return results
@@ -383,23 +406,27 @@ class PostgresRunner(Driver):
         holds the floors as query parameters, and is empty while none are needed.
         """
         parameters = self._encodable(step.sql, step.params)
-        if step.sql not in floors.QUEUE_PARAMETER:
+        if step.sql not in scan_floors.QUEUE_ID_INDEX_BY_STATEMENT:
             return fetch(sql, parameters)
-        queue_id = parameters[floors.QUEUE_PARAMETER[step.sql]]
+        queue_id = parameters[scan_floors.QUEUE_ID_INDEX_BY_STATEMENT[step.sql]]
         queue_floors = self._floors[queue_id]
-        probe = partial(self._query, qualified(self._schema, floors.PROBE), (queue_id,))
-        if probed := queue_floors.is_due():
+        probe = partial(self._query, qualify_tables(self._schema, scan_floors.PROBE), (queue_id,))
+        if probed := queue_floors.is_probe_due():
             queue_floors.probe(probe)
         while True:
-            started, spans = monotonic(), queue_floors.spans
-            bounded_sql = floors.from_floors(sql, len(parameters), self._schema) if spans else sql
+            started, spans = monotonic(), queue_floors.scan_range_arrays
+            bounded_sql = (
+                scan_floors.rewrite_claim_with_floors(sql, len(parameters), self._schema)
+                if spans
+                else sql
+            )
             rows = fetch(bounded_sql, (*parameters, *spans))
             # These two statements scan the same index, but return no claimed messages.
             if step.sql not in (SELECT_BATCH_BYTES, SELECT_OBSTACLES):
-                queue_floors.note(rows, monotonic() - started)
+                queue_floors.record_claim(rows, monotonic() - started)
             # An empty result might have missed a message below a floor. So probe and scan again
             # if a probe is due, but probe at most once for each statement.
-            if rows or probed or not (spans and queue_floors.is_due(empty=True)):
+            if rows or probed or not (spans and queue_floors.is_probe_due(after_empty_claim=True)):
                 return rows
             queue_floors.probe(probe)
             probed = True
@@ -407,7 +434,7 @@ class PostgresRunner(Driver):
     def _encodable(self, sql: Sql, parameters: Sequence[Any]) -> Sequence[Any]:
         if self._encoding == "UTF8":
             return parameters
-        return settings.encodable(self._encoding, sql, parameters)
+        return settings.adapt_parameters_to_encoding(self._encoding, sql, parameters)
 
     def _set_lock_timeout_for(self, rendered: RenderedStatement) -> None:
         """Sets the lock timeout for a statement.
@@ -417,7 +444,7 @@ class PostgresRunner(Driver):
         It breaks the deadlock, and the store retries the operation.
         """
         is_first_on_jobs = (
-            rendered.of_jobs
+            rendered.uses_jobs_table
             and self._single_operation
             and not (self._read_only or self._touched_jobs)
         )
@@ -431,7 +458,7 @@ class PostgresRunner(Driver):
             self.execute(SET_TIMEOUT_AND_PLANNER, (str(timeout_ms),))
         self._locker.set_timeout(timeout_ms)
 
-    def _last(self, step: Last) -> list[Row] | list[int]:
+    def _last(self, step: FinalStatement) -> list[Row] | list[int]:
         """Runs the operation's final statement, and autocommits it if no transaction is open yet. A
         statement that may wait for a row lock gets a transaction, which sets a lock timeout."""
         last = step.step
@@ -443,26 +470,35 @@ class PostgresRunner(Driver):
             ids = self._insert_rows(last, last.rows, autocommit=True)
             if not ids:  # the version check has failed, so nothing was inserted
                 self._check_version()
-                raise Outdated
+                raise RestartOperation
             return ids
         rendered = render(self._schema, last.sql, self._async_lease_commit)
-        if rendered.waits or isinstance(last, Many):
+        if rendered.may_wait_for_row_lock or isinstance(last, ExecuteMany):
             return super()._last(step)
         rows = self._fetch_with_floors(last, rendered.sql, self._autocommit)
         # After an empty result, `run` checks the cache, and may restart the operation. A write that
         # has changed rows is committed and must not be restarted, so it clears the flag.
-        self._got_empty_result = not rows or (self._got_empty_result and last.sql.lock != "write")
-        self._unpublished_commit |= bool(rows) and last.sql.lock == "write"
+        self._got_empty_result = not rows or (
+            self._got_empty_result and last.sql.lock_mode != "write"
+        )
+        self._unpublished_commit |= bool(rows) and last.sql.lock_mode == "write"
         return rows
 
-    def _append(self, step: Append) -> int:
+    def _append(self, step: InsertSingleMessage) -> int:
         """Inserts one message in one autocommitted statement. Raises NeedsTransaction if that is
-        not possible, as for a message in a FIFO group (`step.line`)."""
-        queue = self._names.known_queue(step.row[0])
-        if step.line is not None or queue is None or self.in_transaction:
+        not possible, as for a message in a FIFO group (`step.fifo_group`)."""
+        queue = self._names.get_queue_by_id(step.row[0])
+        if step.fifo_group is not None or queue is None or self.in_transaction:
             raise NeedsTransaction
-        sql = qualified(self._schema, autocommit_send.text(self._version_check, apart=step.apart))
-        parameters = autocommit_send.parameters(step, self._versioned_names.catalogue, queue.name)
+        sql = qualify_tables(
+            self._schema,
+            autocommit_send.build_sql(
+                self._version_check, separate_payload=step.has_separate_payload
+            ),
+        )
+        parameters = autocommit_send.build_parameters(
+            step, self._versioned_names.catalog_version, queue.name
+        )
         for (seq,) in self._autocommit(sql, parameters):
             return int(seq)
         # Nothing was inserted. Either the cache is outdated, or this send needs a transaction.
@@ -472,19 +508,21 @@ class PostgresRunner(Driver):
     def _check_version(self) -> None:
         """Raises Outdated if the catalogue version has changed. The same query also finds out
         whether the session's isolation level allows autocommitted statements."""
-        [(version, self._may_autocommit)] = self._query(qualified(self._schema, SELECT_STATE), ())
-        if version != self._versioned_names.catalogue:
-            self._shared_names.latest = KnownNames(version)
-            raise Outdated
+        [(version, self._may_autocommit)] = self._query(
+            qualify_tables(self._schema, SELECT_VERSION_AND_ISOLATION), ()
+        )
+        if version != self._versioned_names.catalog_version:
+            self._shared_names.latest = VersionedNameCache(version)
+            raise RestartOperation
 
-    def _many(self, step: Many) -> None:
+    def _many(self, step: ExecuteMany) -> None:
         """Runs a statement once for each row of parameters. An INSERT is rewritten to write all
         rows in one statement."""
         if not step.rows:
             return
         rendered = render(self._schema, step.sql)
-        if rendered.lock is not None:
-            self._locker.lock(rendered.lock, step.rows)
+        if rendered.advisory_key is not None:
+            self._locker.lock(rendered.advisory_key, step.rows)
         self._set_lock_timeout_for(rendered)
         insert_parts = columns.split_insert(step.sql.text)
         rows = [self._encodable(step.sql, row) for row in step.rows]
@@ -492,14 +530,14 @@ class PostgresRunner(Driver):
             self._fetch(rendered.sql, rows[0])
         elif insert_parts is None:
             if not self.in_transaction:
-                self.open()
+                self.begin_transaction()
             self._cursor.executemany(rendered.sql, rows)
         else:
             into, values, rest = insert_parts
-            shape, parameters = Columns.of(rows)
-            self.execute(columns.insert(into, values, shape) + rest, parameters)
+            shape, parameters = Columns.from_rows(rows)
+            self.execute(columns.build_insert_sql(into, values, shape) + rest, parameters)
 
-    def _recorded(self, step: Recorded) -> int:
+    def _recorded(self, step: DeleteWithReceipts) -> int:
         """Deletes settled messages, and writes for each a *receipt*, by which a retry is
         recognized. The one statement autocommits if possible. Returns the number of deleted
         rows."""
@@ -524,14 +562,16 @@ class PostgresRunner(Driver):
         """Inserts the rows and returns their generated ids. With `autocommit` there is no
         transaction, so the statement checks the catalogue version itself. If that check fails, it
         inserts nothing, and the result is empty."""
-        shape, parameters = Columns.of(rows)
+        shape, parameters = Columns.from_rows(rows)
         version_check = self._version_check if autocommit else ""
-        sql = insert_of(
+        sql = render_insert(
             self._schema, step.into.text, step.values, shape, version_check, len(rows) == 1
         )
         if autocommit:
             return [
                 id_
-                for (id_,) in self._autocommit(sql, [self._versioned_names.catalogue, *parameters])
+                for (id_,) in self._autocommit(
+                    sql, [self._versioned_names.catalog_version, *parameters]
+                )
             ]
         return [id_ for (id_,) in self._fetch(sql, parameters)]

@@ -20,13 +20,19 @@ from psycopg.errors import (
 )
 
 from mqlite.engine import columns
-from mqlite.engine.migrations import UNFINISHED, Migration, migrations, not_applied, unfinished_copy
+from mqlite.engine.migrations import (
+    UNFINISHED_COPY_TABLE,
+    Migration,
+    load_migrations,
+    pending_migrations,
+    unfinished_copy_error,
+)
 from mqlite.errors import SchemaMismatch
 from mqlite.stores.postgres import failures, fence, functions
 from mqlite.stores.postgres.connections import Connection, PostgresLocation, connect
-from mqlite.stores.postgres.statements import qualified
-from mqlite.stores.postgres.translation import schema
-from mqlite.stores.store import WAIT_S
+from mqlite.stores.postgres.statements import qualify_tables
+from mqlite.stores.postgres.translation import translate_schema
+from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 
 _LOCK_MIGRATIONS: Final = "SELECT pg_advisory_xact_lock(hashtextextended('mqlite ' || $1, 0))"
 _SELECT_SCHEMA: Final = "SELECT 1 FROM pg_namespace WHERE nspname = $1"
@@ -41,7 +47,7 @@ topics."""
 _NO_TIMEOUTS: Final = "SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0"
 """No timeouts: a migration may take long, or wait for another process that is running it."""
 
-# Installs the trigger `fence.GUARD`, which keeps the previous release from deleting a queue or
+# Installs the trigger `fence.CREATE_OLD_VERSION_TRIGGER`, which keeps the previous release from deleting a queue or
 # changing its ordering mode. It also gives `mqlite_catalogue` a replica identity: the table has no
 # primary key, so the server would refuse to update it under logical replication.
 #
@@ -49,7 +55,7 @@ _NO_TIMEOUTS: Final = "SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout =
 _INSTALL_GUARD: Final = f"""
 SET LOCAL lock_timeout = {fence.EXCLUSIVE_WAIT_MS};
 ALTER TABLE mqlite_catalogue REPLICA IDENTITY FULL;
-{fence.GUARD}
+{fence.CREATE_OLD_VERSION_TRIGGER}
 """
 
 # Stops version 0.2 from claiming a *standby*: the message of a job that must first compete with
@@ -221,23 +227,27 @@ _SELECT_VACUUM_BLOCKER: Final = """
 
 
 def migrate(
-    connection: Connection, location: PostgresLocation, now: int, *, unfinished: bool = False
+    connection: Connection,
+    location: PostgresLocation,
+    now: int,
+    *,
+    allow_unfinished_copy: bool = False,
 ) -> tuple[Migration, ...]:
     """Applies the missing migrations in one transaction, and returns them.
 
-    If none is missing, the role needs no privilege to change the schema. With `unfinished`, the
+    If none is missing, the role needs no privilege to change the schema. With `allow_unfinished_copy`, the
     target of an interrupted `mqlite copy` is accepted, so that the copy can be resumed. Raises
     SchemaMismatch, and the driver's errors.
     """
-    if not unfinished and UNFINISHED in tables(connection, location):
-        raise unfinished_copy(location)
+    if not allow_unfinished_copy and UNFINISHED_COPY_TABLE in list_tables(connection, location):
+        raise unfinished_copy_error(location)
     tables_are_current = False
     # These errors mean that the schema or its ledger has yet to be created.
     with suppress(UndefinedTable, InvalidSchemaName):
         tables_are_current = not _missing_migrations(connection, location) and _has_guard(
             connection, location
         )
-        if tables_are_current and functions.installed(connection, location.schema):
+        if tables_are_current and functions.are_up_to_date(connection, location.schema):
             return ()
 
     def apply() -> tuple[Migration, ...]:
@@ -254,7 +264,7 @@ def migrate(
                 f" `mqlite migrate` as its owner ({str(error).splitlines()[0]})"
             ) from error
 
-    return failures.retry_while_fence_busy(apply, monotonic() + WAIT_S)
+    return failures.retry_while_fence_busy(apply, monotonic() + DEFAULT_LOCK_TIMEOUT_S)
 
 
 def _has_guard(connection: Connection, location: PostgresLocation) -> bool:
@@ -266,8 +276,8 @@ def _has_guard(connection: Connection, location: PostgresLocation) -> bool:
 def _missing_migrations(
     connection: Connection, location: PostgresLocation
 ) -> tuple[Migration, ...]:
-    select = qualified(location.schema, _SELECT_APPLIED)
-    return not_applied(connection.execute(select).fetchall(), location)
+    select = qualify_tables(location.schema, _SELECT_APPLIED)
+    return pending_migrations(connection.execute(select).fetchall(), location)
 
 
 def _apply(connection: Connection, location: PostgresLocation, now: int) -> tuple[Migration, ...]:
@@ -280,15 +290,19 @@ def _apply(connection: Connection, location: PostgresLocation, now: int) -> tupl
     # Read the ledger again, because another process may have migrated while we waited for the lock.
     missing = _missing_migrations(connection, location)
     if missing:
-        # First exclude all writers, with the table lock `fence.EXCLUSIVE`. They lock the tables in
+        # First exclude all writers, with the table lock `fence.LOCK_EXCLUSIVE`. They lock the tables in
         # any order, so the migration could otherwise deadlock with them.
-        connection.execute(f"SET LOCAL lock_timeout = {fence.EXCLUSIVE_WAIT_MS}; {fence.EXCLUSIVE}")
+        connection.execute(
+            f"SET LOCAL lock_timeout = {fence.EXCLUSIVE_WAIT_MS}; {fence.LOCK_EXCLUSIVE}"
+        )
     for migration in missing:
         # The function `schema` translates the script from SQLite's dialect.
-        connection.execute(schema(migration.script) + _AFTER_MIGRATION.get(migration.name, ""))
+        connection.execute(
+            translate_schema(migration.script) + _AFTER_MIGRATION.get(migration.name, "")
+        )
         row = (migration.version, migration.name, migration.checksum, now)
         connection.execute(_INSERT_APPLIED, row)
-    if missing == migrations():  # a new schema
+    if missing == load_migrations():  # a new schema
         connection.execute(_TUNE_BUSY_TABLES)
     if not _has_guard(connection, location):
         connection.execute(_INSTALL_GUARD)
@@ -296,7 +310,7 @@ def _apply(connection: Connection, location: PostgresLocation, now: int) -> tupl
     return missing
 
 
-def tables(connection: Connection, location: PostgresLocation) -> list[str]:
+def list_tables(connection: Connection, location: PostgresLocation) -> list[str]:
     """Returns the names of mqlite's tables in the schema."""
     return [name for (name,) in connection.execute(_SELECT_TABLES, (location.schema,)).fetchall()]
 
@@ -315,7 +329,9 @@ def vacuum(location: PostgresLocation, *, full: bool) -> None:
 
     with connect(location) as connection:
         connection.add_notice_handler(on_notice)
-        names = ", ".join(f'"{location.schema}".{name}' for name in tables(connection, location))
+        names = ", ".join(
+            f'"{location.schema}".{name}' for name in list_tables(connection, location)
+        )
         connection.execute(f"VACUUM ({'FULL, ' if full else ''}ANALYZE) {names}")
     if refusals:
         raise InsufficientPrivilege(refusals[0])
@@ -325,7 +341,7 @@ def vacuum_warnings(connection: Connection, location: PostgresLocation) -> list[
     """Returns a warning if an old transaction keeps vacuum from removing many dead rows, which slow
     every claim. Without `pg_read_all_stats`, only our own role's transactions are visible."""
     blockers = connection.execute(
-        qualified(location.schema, _SELECT_VACUUM_BLOCKER), (_MANY_DEAD_ROWS,)
+        qualify_tables(location.schema, _SELECT_VACUUM_BLOCKER), (_MANY_DEAD_ROWS,)
     ).fetchall()
     return [
         f"{blocker}{_describe_age(seconds)} keeps the server from removing {rows} rows of messages that are"

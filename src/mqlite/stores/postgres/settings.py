@@ -14,11 +14,11 @@ from mqlite.engine.statements import Sql
 from mqlite.errors import InvalidArgument
 from mqlite.stores.postgres import statements
 
-READ_COMMITTED: Final = """
+IS_READ_COMMITTED_SQL: Final = """
     current_setting('transaction_isolation') IN ('read committed', 'read uncommitted')
 """.strip()
 """SQL: whether each statement gets a new snapshot. PostgreSQL treats these two levels alike."""
-UNSUPPORTED: Final = """
+UNSUPPORTED_SETTING_SQL: Final = """
     CASE WHEN NOT current_setting('array_nulls')::boolean THEN 'array_nulls = off'
          WHEN current_setting('extra_float_digits')::int < 0 THEN 'a negative extra_float_digits' END
 """
@@ -26,8 +26,8 @@ UNSUPPORTED: Final = """
 _JSON_PARAMETER: Final = re.compile(r"\$(\d+)::text::jsonb")
 
 
-def check_supported(unsupported: str | None) -> None:
-    """Raises InvalidArgument if `UNSUPPORTED` has found a setting."""
+def reject_unsupported_setting(unsupported: str | None) -> None:
+    """Raises InvalidArgument if `UNSUPPORTED_SETTING_SQL` has found a setting."""
     if unsupported:
         raise InvalidArgument(
             f"the connection to PostgreSQL has {unsupported}, which would change stored values:"
@@ -35,10 +35,12 @@ def check_supported(unsupported: str | None) -> None:
         )
 
 
-def encodable(encoding: str, sql: Sql, parameters: Sequence[Any]) -> Sequence[Any]:
+def adapt_parameters_to_encoding(
+    encoding: str, sql: Sql, parameters: Sequence[Any]
+) -> Sequence[Any]:
     """Adapts the parameters of an engine statement for a database whose encoding is not UTF8.
 
-    A statement with `diagnostics` stores error texts, and must not fail because of them. So
+    A statement with `stores_error_text` stores error texts, and must not fail because of them. So
     characters that the encoding lacks are escaped there. In other statements the server refuses
     them.
     """
@@ -48,7 +50,7 @@ def encodable(encoding: str, sql: Sql, parameters: Sequence[Any]) -> Sequence[An
             json.dumps(json.loads(value), ensure_ascii=False) if number in json_numbers else value
             for number, value in enumerate(parameters, 1)
         ]
-    if not sql.diagnostics:
+    if not sql.stores_error_text:
         return parameters
     codec = _codec(encoding)
     return [
@@ -60,7 +62,7 @@ def encodable(encoding: str, sql: Sql, parameters: Sequence[Any]) -> Sequence[An
 @cache
 def _json_parameter_numbers(sql: Sql) -> frozenset[int]:
     """Returns the numbers, from 1, of the statement's parameters that hold JSON."""
-    return frozenset(map(int, _JSON_PARAMETER.findall(statements.text(sql))))
+    return frozenset(map(int, _JSON_PARAMETER.findall(statements.translate_with_locks(sql))))
 
 
 @cache

@@ -19,7 +19,7 @@ from mqlite.engine.steps import Row
 
 T = TypeVar("T")
 
-SILENT_S = 10.0
+SILENCE_BEFORE_CHECK_S = 10.0
 """The time without a response before the server is checked. The check's timeout is half of this."""
 _MAX_UNREACHABLE: Final = 2
 """The call fails after this many checks that could not connect."""
@@ -70,7 +70,7 @@ class WatchedConnection(psycopg.Connection[Row]):
     """A connection that closes itself and raises OperationalError if the server has lost its
     call."""
 
-    connect_again: Callable[[WatchedConnection, float], WatchedConnection] | None = None
+    open_check_connection: Callable[[WatchedConnection, float], WatchedConnection] | None = None
     """Opens a second connection to the same server, with a timeout, to check on this one. It is
     None on that second connection, whose calls simply time out."""
     went_silent = False
@@ -104,7 +104,11 @@ class _Silence:
     def __init__(self, connection: WatchedConnection) -> None:
         self._connection = connection
         self._began = monotonic()
-        self._check_at = self._began + (SILENT_S if connection.connect_again else SILENT_S / 2)
+        self._check_at = self._began + (
+            SILENCE_BEFORE_CHECK_S
+            if connection.open_check_connection
+            else SILENCE_BEFORE_CHECK_S / 2
+        )
         self._findings: list[_Finding] = []
         """The results of the checks since the statement was last found running."""
         self._verdict: _Finding | None = None
@@ -129,22 +133,26 @@ class _Silence:
             or len(self._findings) >= _MAX_INCONCLUSIVE
         ):
             self._verdict = finding
-        self._check_at = monotonic() + SILENT_S / (2 if finding is _Finding.UNREACHABLE else 1)
+        self._check_at = monotonic() + SILENCE_BEFORE_CHECK_S / (
+            2 if finding is _Finding.UNREACHABLE else 1
+        )
 
     def _check_server(self) -> _Finding:
         silent = self._connection
-        if silent.connect_again is None:  # the silent connection is itself making a check
+        if silent.open_check_connection is None:  # the silent connection is itself making a check
             return _Finding.LOST
         try:
-            checker = silent.connect_again(silent, SILENT_S / 2)
+            checker = silent.open_check_connection(silent, SILENCE_BEFORE_CHECK_S / 2)
         except psycopg.Error as error:
             # "FATAL:" marks a refusal by the server itself, which is therefore still alive.
             return _Finding.INCONCLUSIVE if "FATAL:" in str(error) else _Finding.UNREACHABLE
         try:
-            if is_direct(checker):
-                rows = checker.execute(_SELECT_SESSION, (SILENT_S / 2, silent.info.backend_pid))
+            if is_direct_connection(checker):
+                rows = checker.execute(
+                    _SELECT_SESSION, (SILENCE_BEFORE_CHECK_S / 2, silent.info.backend_pid)
+                )
             else:
-                rows = checker.execute(_SELECT_ANY_SESSION, (SILENT_S / 2,))
+                rows = checker.execute(_SELECT_ANY_SESSION, (SILENCE_BEFORE_CHECK_S / 2,))
             return _Finding.WORKING if any(works for (works,) in rows) else _Finding.LOST
         except psycopg.Error:
             return _Finding.INCONCLUSIVE
@@ -154,10 +162,13 @@ class _Silence:
     def _give_up(self, verdict: _Finding) -> None:
         """Closes the silent connection, and raises OperationalError."""
         silent = self._connection
-        if verdict is _Finding.LOST and silent.connect_again is not None:
+        if verdict is _Finding.LOST and silent.open_check_connection is not None:
             # The server may still have the session, whose transaction would keep its locks. End it.
             session = silent.info.backend_pid, silent.info.parameter_status("application_name")
-            with suppress(psycopg.Error), silent.connect_again(silent, SILENT_S / 2) as checker:
+            with (
+                suppress(psycopg.Error),
+                silent.open_check_connection(silent, SILENCE_BEFORE_CHECK_S / 2) as checker,
+            ):
                 checker.execute(_END_SESSION, session)
         silent.went_silent = True
         silent.pgconn.finish()
@@ -165,7 +176,7 @@ class _Silence:
         raise psycopg.OperationalError(f"no response for {seconds:.0f} s, and {verdict.value}")
 
 
-def is_direct(connection: psycopg.Connection[Row]) -> bool:
+def is_direct_connection(connection: psycopg.Connection[Row]) -> bool:
     """Whether the connection has a server session of its own, with no pooler in between."""
     [(session,)] = connection.execute("SELECT pg_backend_pid()").fetchall()
     # A pooler reports a made-up process id when the client connects.

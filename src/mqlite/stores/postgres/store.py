@@ -15,7 +15,7 @@ import psycopg
 from psycopg.errors import LockNotAvailable
 
 from mqlite.clock import Clock
-from mqlite.engine.steps import Effect, Operation, Pass
+from mqlite.engine.steps import Effect, MaintenancePass, Operation
 from mqlite.errors import Unavailable
 from mqlite.observation.schema import Pool
 from mqlite.runtime import forks
@@ -28,24 +28,24 @@ from mqlite.stores.postgres.connections import (
     Connection,
     PostgresLocation,
     connect,
-    may_prepare,
     parse_location,
+    probe_prepared_statements,
 )
-from mqlite.stores.postgres.failures import committing, reraise
-from mqlite.stores.postgres.floors import QueueFloors
-from mqlite.stores.postgres.locks import NO_LOCKS, LockedLate
-from mqlite.stores.postgres.name_cache import SharedNames
+from mqlite.stores.postgres.failures import classify_commit_errors, raise_translated
+from mqlite.stores.postgres.locks import NO_LOCKS, RestartWithLocks
+from mqlite.stores.postgres.name_cache import SharedNameCache
 from mqlite.stores.postgres.notifications.wakeups import Wakeups
 from mqlite.stores.postgres.pool import ConnectionPool
-from mqlite.stores.postgres.runner import NeedsTransaction, Outdated, PostgresRunner
+from mqlite.stores.postgres.runner import NeedsTransaction, PostgresRunner, RestartOperation
+from mqlite.stores.postgres.scan_floors import ScanFloorsByQueue
 from mqlite.stores.postgres.transactions import PostgresTransaction
 from mqlite.stores.remote import NeedsExclusiveLock, RemoteStore
 from mqlite.stores.store import (
-    WAIT_S,
+    DEFAULT_LOCK_TIMEOUT_S,
     AsyncJoinedTransaction,
-    Contended,
+    HealthProbe,
     JoinedTransaction,
-    Probe,
+    LockContended,
     parse_synchronous,
 )
 from mqlite.stores.thread_pool import OperationPool
@@ -69,7 +69,7 @@ poll of `Wakeups` finds due work within a second, and the pass then runs anyway.
 _MIN_OTHER_PASS_INTERVAL_MS: Final = 60_000
 """The shortest interval of any other maintenance pass."""
 _NO_WAIT_S: Final = 0.25
-"""The lock timeout of an operation that must give up soon (`Operation.no_wait`). It is long enough
+"""The lock timeout of an operation that must give up soon (`Operation.fail_fast_if_locked`). It is long enough
 for one of mqlite's own transactions to end."""
 _EXPECT_FOLLOW_UPS_S: Final = 10.0
 """A *follow-up* is work that a transaction on the application's connection leaves until after its
@@ -91,7 +91,7 @@ class PostgresStore(RemoteStore):
     """The `Store` on PostgreSQL. Each operation is a transaction of its own, in READ COMMITTED."""
 
     location: PostgresLocation
-    names: SharedNames
+    name_cache: SharedNameCache
     """The cache of queues and topics."""
 
     def __init__(
@@ -106,21 +106,30 @@ class PostgresStore(RemoteStore):
         background thread runs, and maintenance runs only through `maintain`. Raises
         InvalidArgument, SchemaMismatch, Unavailable."""
         self._server_clock = DatabaseClock()
-        super().__init__(parse_location(database), SharedNames(), clock, self._server_clock, logger)
+        super().__init__(
+            parse_location(database), SharedNameCache(), clock, self._server_clock, logger
+        )
         self._synchronous = parse_synchronous(synchronous)
         try:
-            with self._connect(WAIT_S) as connection:
-                self.location = replace(self.location, prepares=may_prepare(connection))
-                [(unsupported,)] = connection.execute(f"SELECT {settings.UNSUPPORTED}").fetchall()
-                settings.check_supported(unsupported)
-                self.migrated = schema.migrate(connection, self.location, self.clock.now())
-                self._tables = joined.find_tables(connection, self.location.schema)
+            with self._connect(DEFAULT_LOCK_TIMEOUT_S) as connection:
+                self.location = replace(
+                    self.location,
+                    supports_prepared_statements=probe_prepared_statements(connection),
+                )
+                [(unsupported,)] = connection.execute(
+                    f"SELECT {settings.UNSUPPORTED_SETTING_SQL}"
+                ).fetchall()
+                settings.reject_unsupported_setting(unsupported)
+                self.applied_migrations = schema.migrate(
+                    connection, self.location, self.clock.now()
+                )
+                self._tables = joined.read_schema_identity(connection, self.location.schema)
         except psycopg.Error as error:
-            reraise(error)
-        self.work_pool = ConnectionPool(self._connect, self.location.connections)
+            raise_translated(error)
+        self.work_pool = ConnectionPool(self._connect, self.location.pool_size)
         self._settling_pool = ConnectionPool(self._connect, _SETTLEMENT_CONNECTIONS)
         self._runners: dict[Connection, PostgresRunner] = {}
-        self._floors = QueueFloors()
+        self._floors = ScanFloorsByQueue()
         self._caller = new_lock()
         """Held while an operation runs *inline*: on the calling thread instead of in the thread
         pool. Only one operation at a time does so."""
@@ -129,14 +138,14 @@ class PostgresStore(RemoteStore):
         self._follow_ups_until = float("-inf")
         """The monotonic time until which claims look for follow-ups."""
         self._thread_pool = OperationPool(
-            self._run, self.location.connections, _SETTLEMENT_CONNECTIONS
+            self._run, self.location.pool_size, _SETTLEMENT_CONNECTIONS
         )
         self._wakeups = Wakeups(
             self.location.schema,
             self._connect,
             self._with_spare_connection,
             self._server_clock,
-            self.names,
+            self.name_cache,
             self.deadlines,
             self.waiters,
             self._logger,
@@ -145,37 +154,37 @@ class PostgresStore(RemoteStore):
     @property
     def listener_healthy(self) -> bool:
         """False while a connection for wake-ups cannot be opened."""
-        return not self._wakeups.failing
+        return not self._wakeups.disconnected_threads
 
     def _start_threads(self) -> None:
         self._wakeups.start()
         super()._start_threads()
 
     def _connect(self, timeout: float) -> Connection:
-        connection = connect(self.location, timeout, flushed=self._synchronous != "OFF")
-        if self._background:
+        connection = connect(self.location, timeout, synchronous_commit=self._synchronous != "OFF")
+        if self._auto_maintenance:
             self._server_clock.measure(connection)
         # After a failover the new connection leads to another server, whose queues and topics may
         # differ from the cached ones.
-        self.names.forget()
+        self.name_cache.clear()
         return connection
 
     def _with_spare_connection(self, work: Callable[[Connection], object]) -> None:
         """Runs a notification or poll on a pooled connection, without waiting behind
         transactions."""
         pool = self.work_pool
-        (pool if pool.in_use < pool.size else self._settling_pool).run(work, 1)
+        (pool if pool.in_use_count < pool.size else self._settling_pool).run(work, 1)
 
-    def start(self, *, broker: bool = False) -> None:
+    def start(self, *, prefer_for_maintenance: bool = False) -> None:
         # A claim does not check that its cached queue is current. So a process that receives needs
         # the poll, which drops the cache when another process has changed a queue.
-        self._wakeups.polls = True
+        self._wakeups.polls_without_waiters = True
         super().start()
 
-    def leave_maintenance(self) -> None:
+    def delegate_maintenance(self) -> None:
         """Leaves periodic maintenance to another process. Until this process has a waiter or calls
         `start`, it also stops polling every second."""
-        self._wakeups.polls, self._maintenance.periodic = False, False
+        self._wakeups.polls_without_waiters, self._maintenance.runs_at_intervals = False, False
 
     def _dispatch(
         self, operation: Operation[T], deadline: float, abandoned: Callable[[T], object] | None
@@ -187,10 +196,14 @@ class PostgresStore(RemoteStore):
         because an interrupted send leaves nothing to undo. Other operations also go to the pool if
         it can merge them into a batch.
         """
-        interruptible = threading.current_thread() is threading.main_thread() or forks.patched()
-        # A send is `optimistic` (one statement might be enough), and has a `size` (it adds data).
-        is_send = operation.optimistic and operation.size
-        if (is_send or not (interruptible or operation.merge)) and not self._thread_pool.busy:
+        interruptible = (
+            threading.current_thread() is threading.main_thread() or forks.is_gevent_patched()
+        )
+        # A send is `try_without_write_lock` (one statement might be enough), and has a `size` (it adds data).
+        is_send = operation.try_without_write_lock and operation.estimated_bytes
+        if (
+            is_send or not (interruptible or operation.merge_spec)
+        ) and not self._thread_pool.is_busy:
             # This is `acquire(False)`. After a direct call, a signal handler could raise before the
             # result is stored, and leak the lock. Python runs no handler while it unpacks a `map`.
             (acquired,) = map(self._caller.acquire, (False,))
@@ -198,7 +211,7 @@ class PostgresStore(RemoteStore):
                 self._caller_interruptible = interruptible
                 try:
                     return self._run(operation, deadline, waits_for_locks=False)
-                except Contended:
+                except LockContended:
                     pass  # the thread pool runs it again, and can wait longer
                 finally:
                     self._caller.release()
@@ -215,7 +228,7 @@ class PostgresStore(RemoteStore):
                 if waits_for_locks
                 else _FIRST_LOCK_WAIT_S
             )
-            wait_s = _NO_WAIT_S if operation.no_wait else wait_s
+            wait_s = _NO_WAIT_S if operation.fail_fast_if_locked else wait_s
             try:
                 return self._run_on(connection, operation, wait_s)
             except LockNotAvailable as error:
@@ -223,15 +236,15 @@ class PostgresStore(RemoteStore):
                 # `wait_s` calls for an ordinary retry, not for a longer wait.
                 if waits_for_locks or monotonic() - started < wait_s:
                     raise
-                raise Contended from error
+                raise LockContended from error
 
         def run() -> T:
             pool = self.work_pool
-            if operation.settles and pool.in_use == pool.size:
+            if operation.is_settlement and pool.in_use_count == pool.size:
                 pool = self._settling_pool
             return pool.run(run_on, deadline - monotonic())
 
-        return failures.with_retries(run, deadline, self._meter.retried)
+        return failures.with_retries(run, deadline, self._meter.record_retry)
 
     def _run_on(self, connection: Connection, operation: Operation[T], wait_s: float) -> T:
         """Runs and commits the operation on this connection.
@@ -243,46 +256,53 @@ class PostgresStore(RemoteStore):
         - LockedLate: it must take `locks` on keys, such as FIFO groups, at its beginning.
         - NeedsTransaction: it cannot run `unlocked`, that is, as one autocommitted statement.
         """
-        runner = self.runner(connection)
-        if runner.worked_s >= REPLAN_S:
-            runner.worked_s = 0
+        runner = self.runner_for(connection)
+        if runner.busy_s_since_plan_reset >= REPLAN_S:
+            runner.busy_s_since_plan_reset = 0
             connection.execute("DISCARD PLANS", prepare=False)
         started, alone = monotonic(), False
         locks, name_change_restarts = NO_LOCKS, 0
-        unlocked = operation.optimistic and operation.size > 0
+        unlocked = operation.try_without_write_lock and operation.estimated_bytes > 0
         while True:
             lock_version = name_change_restarts >= _MAX_RESTARTS
-            runner.begin(
+            runner.reset(
                 operation,
-                alone=alone,
-                wait_s=wait_s,
+                exclusive_fence=alone,
+                lock_timeout_s=wait_s,
                 locks=locks,
-                unlocked=unlocked,
-                lock_version=lock_version,
+                allow_autocommit_send=unlocked,
+                lock_catalog_version=lock_version,
             )
             try:
                 result = runner.run(operation)
-                runner.finish()
+                runner.increment_version_if_changed()
                 break
-            except (NeedsExclusiveLock, Outdated, LockedLate, NeedsTransaction) as restart:
+            except (
+                NeedsExclusiveLock,
+                RestartOperation,
+                RestartWithLocks,
+                NeedsTransaction,
+            ) as restart:
                 connection.rollback()
                 # Every reason but an outdated cache rules out a single autocommitted statement.
-                unlocked = unlocked and isinstance(restart, Outdated)
-                name_change_restarts += isinstance(restart, Outdated) and runner.changes_names
+                unlocked = unlocked and isinstance(restart, RestartOperation)
+                name_change_restarts += (
+                    isinstance(restart, RestartOperation) and runner.has_changed_catalogue
+                )
                 alone = alone or isinstance(restart, NeedsExclusiveLock)
-                locks = restart.locks if isinstance(restart, LockedLate) else locks
-        runner.worked_s += monotonic() - started
+                locks = restart.locks if isinstance(restart, RestartWithLocks) else locks
+        runner.busy_s_since_plan_reset += monotonic() - started
         if runner.in_transaction:
-            with committing(connection, repeatable=runner.repeatable):
+            with classify_commit_errors(connection, repeatable=runner.repeatable):
                 connection.commit()
-        runner.committed()
+        runner.invalidate_cache_after_commit()
         self.publish_effects(runner.take_effects())
         # Leases might have expired during the commit. A result that holds leases has a method
-        # `recheck`, which drops or reports the expired ones.
-        recheck = getattr(result, "recheck", None)
+        # `check_leases_after_commit`, which drops or reports the expired ones.
+        recheck = getattr(result, "check_leases_after_commit", None)
         return result if recheck is None else recheck(self.clock.now())
 
-    def runner(self, connection: Connection) -> PostgresRunner:
+    def runner_for(self, connection: Connection) -> PostgresRunner:
         """Returns the connection's runner, creating it on first use."""
         runner = self._runners.get(connection)
         if runner is None:
@@ -293,14 +313,14 @@ class PostgresStore(RemoteStore):
             runner = PostgresRunner(
                 connection,
                 self.clock,
-                self.names,
+                self.name_cache,
                 self.location.schema,
                 self._synchronous,
                 self.deadlines.earliest,
                 encoding=connection.info.parameter_status("server_encoding") or "UTF8",
                 queue_floors=self._floors,
             )
-            runner.publish = self.publish_effects
+            runner.publish_autocommitted_effects = self.publish_effects
             runner.expects_follow_ups = lambda: monotonic() < self._follow_ups_until
             self._runners[connection] = runner
         return runner
@@ -313,96 +333,99 @@ class PostgresStore(RemoteStore):
         self._wakeups.on_commit(effects)
 
     def _begin(self) -> PostgresTransaction:
-        deadline = monotonic() + WAIT_S
+        deadline = monotonic() + DEFAULT_LOCK_TIMEOUT_S
 
         def begin() -> PostgresTransaction:
             connection = self.work_pool.getconn(deadline - monotonic())
             try:
                 return PostgresTransaction(
-                    self, self.work_pool, connection, self.runner(connection)
+                    self, self.work_pool, connection, self.runner_for(connection)
                 )
             except BaseException:
                 self.work_pool.putconn(connection)
                 raise
 
-        return failures.with_retries(begin, deadline, self._meter.retried)
+        return failures.with_retries(begin, deadline, self._meter.record_retry)
 
-    def join(self, connection: Any) -> JoinedTransaction | AsyncJoinedTransaction:
-        self.admit()  # raises if the store cannot be used now
+    def join_transaction(self, connection: Any) -> JoinedTransaction | AsyncJoinedTransaction:
+        self.check_usable()  # raises if the store cannot be used now
         return joined.join(
             connection,
             self.clock,
             self.location.schema,
             self._tables,
-            self.admit,
+            self.check_usable,
             self._expect_follow_ups,
         )
 
     def _expect_follow_ups(self) -> None:
         self._follow_ups_until = monotonic() + _EXPECT_FOLLOW_UPS_S
 
-    def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
+    def _create_maintenance(self, passes: Sequence[MaintenancePass]) -> Maintenance:
         infrequent = [
             each._replace(
-                every_ms=max(
-                    each.every_ms,
-                    _MIN_DUE_PASS_INTERVAL_MS if each.due else _MIN_OTHER_PASS_INTERVAL_MS,
+                interval_ms=max(
+                    each.interval_ms,
+                    _MIN_DUE_PASS_INTERVAL_MS if each.due_kind else _MIN_OTHER_PASS_INTERVAL_MS,
                 )
             )
             for each in passes
         ]
-        return super()._maintained_by(infrequent)
+        return super()._create_maintenance(infrequent)
 
     def vacuum(self, *, full: bool = False) -> None:
-        self.admit()
+        self.check_usable()
         try:
             schema.vacuum(self.location, full=full)
         except psycopg.Error as error:
-            reraise(error)
+            raise_translated(error)
 
     def _warnings(self) -> list[str]:
         with suppress(psycopg.Error, Unavailable):
             return self.work_pool.run(partial(schema.vacuum_warnings, location=self.location), 1)
         return []
 
-    def probe(self) -> Probe:
+    def probe(self) -> HealthProbe:
         started = perf_counter()
         try:
             size = self.work_pool.run(lambda each: each.execute(_SELECT_SIZE).fetchone(), 1)
         except (psycopg.Error, Unavailable) as error:
-            self._meter.failed("read", "probe", started, error)
-            return Probe(
+            self._meter.record_failure("read", "probe", started, error)
+            return HealthProbe(
                 ping_s=None,
                 free_pages=None,
                 file_bytes=None,
                 log_bytes=None,
-                in_place=False,  # the database was not found where it was opened
+                is_at_original_location=False,  # the database was not found where it was opened
                 sends_refused=False,
             )
-        self._meter.succeeded("read", started)
-        return Probe(
+        self._meter.record_success("read", started)
+        return HealthProbe(
             ping_s=perf_counter() - started,
             free_pages=None,
             file_bytes=size[0] if size else None,
             log_bytes=None,
-            in_place=True,
+            is_at_original_location=True,
             sends_refused=False,
         )
 
-    def pool(self) -> Pool:
+    def pool_stats(self) -> Pool:
         pools = (self.work_pool, self._settling_pool)
-        idle, in_use = sum(each.idle for each in pools), sum(each.in_use for each in pools)
+        idle, in_use = (
+            sum(each.idle_count for each in pools),
+            sum(each.in_use_count for each in pools),
+        )
         return Pool(
             max_open=sum(each.size for each in pools),
             open=idle + in_use,
             in_use=in_use,
             idle=idle,
-            waits=sum(each.waits for each in pools),
+            waits=sum(each.wait_count for each in pools),
             wait_duration_seconds=sum(each.waited_s for each in pools),
         )
 
     def _drain(self, timeout: float) -> None:
-        self._thread_pool.finish(timeout)
+        self._thread_pool.close_and_wait(timeout)
         # Also wait for an operation that is running inline, by acquiring its lock.
         if try_acquire(
             self._caller,

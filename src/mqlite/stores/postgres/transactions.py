@@ -15,12 +15,16 @@ from mqlite.engine.steps import Effect, Operation
 from mqlite.errors import MqliteError
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.postgres.connections import Connection
-from mqlite.stores.postgres.failures import committing, lost_insert_race, reraise
+from mqlite.stores.postgres.failures import (
+    classify_commit_errors,
+    is_lost_insert_race,
+    raise_translated,
+)
 from mqlite.stores.postgres.notifications.wakeups import has_follow_ups
 from mqlite.stores.postgres.pool import ConnectionPool
 from mqlite.stores.postgres.runner import PostgresRunner
 from mqlite.stores.remote import RemoteStore
-from mqlite.stores.store import WAIT_S
+from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 from mqlite.stores.transactions.lifecycle import BackendTransaction, Parameters
 
 T = TypeVar("T")
@@ -39,9 +43,9 @@ class PostgresTransaction(BackendTransaction):
         connection: Connection,
         runner: PostgresRunner,
     ) -> None:
-        super().__init__(store, store.recorder.storage)
-        # `give_back` is how a held transaction releases its resources when it ends.
-        self.give_back = self._return_connection
+        super().__init__(store, store.meters.storage)
+        # `release_resources` is how a held transaction releases its resources when it ends.
+        self.release_resources = self._return_connection
         self._open = True
         self._pool = pool
         self._connection = connection
@@ -49,11 +53,11 @@ class PostgresTransaction(BackendTransaction):
         self._cancel_lock = new_lock()
         """Keeps the connection from returning to the pool during `cancel`, which could otherwise
         cancel a statement of the connection's next user."""
-        runner.begin()  # resets the runner's state
-        runner.open()  # sends BEGIN
+        runner.reset()  # resets the runner's state
+        runner.begin_transaction()  # sends BEGIN
 
     @property
-    def open(self) -> bool:
+    def is_open(self) -> bool:
         return self._open
 
     def _return_connection(self) -> None:
@@ -65,7 +69,7 @@ class PostgresTransaction(BackendTransaction):
     def cancel(self) -> None:
         with self._cancel_lock, suppress(psycopg.Error):
             if self._open:
-                self._connection.cancel_safe(timeout=WAIT_S)
+                self._connection.cancel_safe(timeout=DEFAULT_LOCK_TIMEOUT_S)
 
     def _run(self, operation: Operation[T], *, is_retry: bool = False) -> T:
         """Runs an operation in a savepoint. If it violates a unique index because another
@@ -76,21 +80,21 @@ class PostgresTransaction(BackendTransaction):
                 return self._runner.run(operation)
         except BaseException as error:
             del self._runner.effects[effects_before:]
-            self._runner.forget_names()
-            if lost_insert_race(error) and not is_retry:
-                self._check()
+            self._runner.clear_private_cache()
+            if is_lost_insert_race(error) and not is_retry:
+                self._check_open()
                 return self._run(operation, is_retry=True)
-            reraise(error)
+            raise_translated(error)
 
     def _execute(self, sql: str, parameters: Parameters) -> Any:
         # If the application rolls back to a savepoint, it may undo changes to queues or topics. The
         # runner has cached those changes, so it must drop that cache.
         if "rollback" in sql.lower():
-            self._runner.forget_names()
+            self._runner.clear_private_cache()
         return psycopg.Cursor(self._connection).execute(sql, parameters)
 
     def executemany(self, sql: str, rows: Iterable[Parameters]) -> Any:
-        self._check()
+        self._check_open()
         cursor = psycopg.Cursor(self._connection)
         cursor.executemany(sql, rows)
         return cursor
@@ -101,15 +105,15 @@ class PostgresTransaction(BackendTransaction):
             raise errors.InFailedSqlTransaction  # the server would roll back and report success
         if last is not None:
             self._runner.run(last)
-        self._runner.finish()  # records in the database whether queues or topics have changed
-        with committing(self._connection, repeatable=False):
+        self._runner.increment_version_if_changed()  # records in the database whether queues or topics have changed
+        with classify_commit_errors(self._connection, repeatable=False):
             self._connection.commit()
-        self._runner.committed()
+        self._runner.invalidate_cache_after_commit()
         return self._runner.take_effects()
 
     def _commit_failed(self, error: BaseException) -> NoReturn:
         self.rollback()
-        reraise(error)
+        raise_translated(error)
 
     def _publish(self, effects: Sequence[Effect]) -> None:
         try:
@@ -124,7 +128,10 @@ class PostgresTransaction(BackendTransaction):
         returns. If this fails, a maintenance pass does the work later."""
         with suppress(MqliteError):
             # Each run handles one chunk, and returns its size.
-            while self.store.run(follow_up_runner.run_due(waits=True)) >= follow_up_runner.CHUNK:
+            while (
+                self.store.run(follow_up_runner.run_due(wait_for_lock=True))
+                >= follow_up_runner.MAX_FOLLOW_UPS_PER_TRANSACTION
+            ):
                 pass
 
     def _rollback(self) -> None:
@@ -132,7 +139,7 @@ class PostgresTransaction(BackendTransaction):
         with suppress(psycopg.Error):  # a lost connection has ended the transaction too
             self._connection.rollback()
 
-    def _ended_by(self) -> str | None:
+    def _external_end_cause(self) -> str | None:
         """Describes what has ended the transaction without our knowledge, such as a COMMIT that the
         application has executed. Returns None if the transaction is still open."""
         idle = self._connection.info.transaction_status == TransactionStatus.IDLE

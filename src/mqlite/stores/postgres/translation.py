@@ -51,7 +51,7 @@ SCHEMA_RULES: Final[Sequence[Rewrite]] = (
 )
 
 
-def schema(script: str) -> str:
+def translate_schema(script: str) -> str:
     """Translates a migration script."""
     return _apply_rules(SCHEMA_RULES, script)
 
@@ -135,7 +135,7 @@ STATEMENT_RULES: Final[Sequence[Rewrite]] = (
     (_STATE_CONDITION, _state_without_index),
     *_SYNTAX_RULES,
     # Number the parameters. The rules above match `?`, and those below match `$1`.
-    (r"(?s).+", lambda match: numbered(match[0])),
+    (r"(?s).+", lambda match: number_parameters(match[0])),
     _LEASE_LIST_RULE,
     (_GROUP_EQUALS, r"(hashtextextended(\1, 0) = hashtextextended(\2, 0) AND \1 = \2)"),
     (_MESSAGE_ID_EQUALS, r"(left(\1, 100) = left(\2, 100) AND \1 = \2)"),
@@ -145,12 +145,12 @@ statement. `tests/plans/postgres.sql` shows the translated statements."""
 
 
 @cache
-def statement(sql: str) -> str:
+def translate_statement(sql: str) -> str:
     """Translates a statement of the engine, and numbers its parameters."""
     return _apply_rules(STATEMENT_RULES, sql)
 
 
-def numbered(sql: str) -> str:
+def number_parameters(sql: str) -> str:
     """Replaces each `?` with `$1`, `$2` and so on. A numbered `?N` keeps its number."""
     if "?1" in sql:
         return re.sub(r"\?(\d+)", r"$\1", sql)

@@ -14,11 +14,17 @@ from mqlite.errors import InvalidArgument
 from mqlite.runtime.interrupts import reraise_if_interrupt
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock, new_rlock
-from mqlite.stores.transactions.orm import Unwrapped, packages_of, unproxied, unsupported, unwrap
+from mqlite.stores.transactions.orm import (
+    UnwrappedConnection,
+    class_packages_of,
+    strip_tracing_proxies,
+    unsupported_connection_error,
+    unwrap_connection,
+)
 
 T = TypeVar("T")
 
-DEFERRED_FIX: Final = {
+DEFERRED_BEGIN_ADVICE: Final = {
     "sqlite3": (
         "begin it with `connection.execute('BEGIN IMMEDIATE')` before its first statement "
         "(with `autocommit=False`, which begins one implicitly, set `autocommit` to True "
@@ -41,21 +47,21 @@ _SUPPORTED: Final = (
 _DATABASES: Final = "PRAGMA database_list"
 
 
-class Caller:
+class CallerConnection:
     """An application's `sqlite3` connection, together with the library that it came from."""
 
-    def __init__(self, unwrapped: Unwrapped) -> None:
-        self.connection: sqlite3.Connection = unwrapped.driver
-        self.library = unwrapped.orm or "sqlite3"
-        self.check = unwrapped.check
+    def __init__(self, unwrapped: UnwrappedConnection) -> None:
+        self.connection: sqlite3.Connection = unwrapped.driver_connection
+        self.library = unwrapped.orm_name or "sqlite3"
+        self.check_transaction_open = unwrapped.check_transaction_open
         """A function that raises TransactionClosed if the ORM's transaction has ended."""
-        self.file = Path()
+        self.database_path = Path()
         """The path of the main database, or an empty path until the connection is validated."""
-        self._wrapper = unwrapped.wrapper
+        self._wrapper = unwrapped.orm_connection
         """The ORM's own connection object, if there is an ORM."""
 
     @property
-    def autocommits(self) -> bool:
+    def is_autocommit(self) -> bool:
         """Whether the connection is in autocommit mode, in which case the application would never
         end a transaction that we begin."""
         if self.library == "Django":
@@ -66,19 +72,21 @@ class Caller:
         )
 
 
-def adapt_connection(connection: Any) -> Caller:
-    """Accepts a `sqlite3.Connection`, a SQLAlchemy `Connection` or `Session`, or a Django
+def adapt_connection(connection: Any) -> CallerConnection:
+    """Accepts a `sqlite3.Connection`, a SQLAlchemy `Connection` or `CommandContext`, or a Django
     connection. Raises InvalidArgument for anything else."""
-    unwrapped = unwrap(connection)
-    is_sqlalchemy = unwrapped.orm == "SQLAlchemy"
-    if is_sqlalchemy and "aiosqlite" in packages_of(unwrapped.driver):
-        unwrapped = unwrapped._replace(driver=unproxied(unwrapped.driver._conn))
-    if not isinstance(unwrapped.driver, sqlite3.Connection):
-        raise unsupported(unwrapped.driver, _SUPPORTED)
+    unwrapped = unwrap_connection(connection)
+    is_sqlalchemy = unwrapped.orm_name == "SQLAlchemy"
+    if is_sqlalchemy and "aiosqlite" in class_packages_of(unwrapped.driver_connection):
+        unwrapped = unwrapped._replace(
+            driver_connection=strip_tracing_proxies(unwrapped.driver_connection._conn)
+        )
+    if not isinstance(unwrapped.driver_connection, sqlite3.Connection):
+        raise unsupported_connection_error(unwrapped.driver_connection, _SUPPORTED)
     # If `isolation_level` is set, `sqlite3` sends BEGIN before a write, but not before SAVEPOINT.
-    if is_sqlalchemy and unwrapped.driver.isolation_level is not None:
-        _keep_savepoints(unwrapped.wrapper)
-    return Caller(unwrapped)
+    if is_sqlalchemy and unwrapped.driver_connection.isolation_level is not None:
+        _keep_savepoints(unwrapped.orm_connection)
+    return CallerConnection(unwrapped)
 
 
 def _keep_savepoints(connection: Any) -> None:
@@ -99,33 +107,37 @@ def _duplicate_savepoint(connection: Any, name: str, context: Any) -> None:
     connection.exec_driver_sql(f'SAVEPOINT "{name}"')
 
 
-def check_async(connection: Any) -> None:
+def check_async_connection_supported(connection: Any) -> None:
     """Raises InvalidArgument unless an async connection belongs to SQLAlchemy or aiosqlite."""
     is_sqlalchemy = hasattr(connection, "get_bind") or hasattr(connection, "run_sync")
-    if not is_sqlalchemy and "aiosqlite" not in packages_of(connection):
-        raise unsupported(connection, _SUPPORTED)
+    if not is_sqlalchemy and "aiosqlite" not in class_packages_of(connection):
+        raise unsupported_connection_error(connection, _SUPPORTED)
 
 
-async def recognise_async(connection: Any) -> tuple[Any, Caller]:
+async def adapt_async_connection(connection: Any) -> tuple[Any, CallerConnection]:
     """Like `adapt_connection`, for an async connection. Also returns the underlying aiosqlite
     connection."""
-    if "aiosqlite" in packages_of(connection):
-        return connection, Caller(Unwrapped(unproxied(connection._conn)))
+    if "aiosqlite" in class_packages_of(connection):
+        return connection, CallerConnection(
+            UnwrappedConnection(strip_tracing_proxies(connection._conn))
+        )
     if hasattr(connection, "get_bind"):
         connection = await connection.connection()
     caller = await connection.run_sync(adapt_connection)
     return (await connection.get_raw_connection()).driver_connection, caller
 
 
-def post(driver: Any, work: Callable[[sqlite3.Connection], T]) -> asyncio.Future[T]:
+def submit_to_aiosqlite_thread(
+    driver: Any, work: Callable[[sqlite3.Connection], T]
+) -> asyncio.Future[T]:
     """Queues `work` on the thread of `driver`, an aiosqlite connection, behind its earlier calls.
     aiosqlite has no public API for this; SQLAlchemy uses the same private queue."""
     future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-    driver._tx.put_nowait((future, partial(work, unproxied(driver._conn))))
+    driver._tx.put_nowait((future, partial(work, strip_tracing_proxies(driver._conn))))
     return future
 
 
-def main_file(connection: sqlite3.Connection) -> Path:
+def main_database_path(connection: sqlite3.Connection) -> Path:
     """Returns the path of the connection's main database. Raises InvalidArgument if it is in
     memory."""
     execute = sqlite3.Cursor(connection).execute
@@ -148,14 +160,14 @@ def with_text_factory(
         connection.text_factory = original
 
 
-def same_file(caller: Caller, path: Path) -> None:
+def verify_and_record_database_path(caller: CallerConnection, path: Path) -> None:
     """Raises InvalidArgument unless the connection's main database is the file at `path`. Otherwise
     sets `caller.file`.
 
     The write-ahead logs must be the same file too. Two hard links lead to one database file, but
     SQLite would keep a separate log for each of them.
     """
-    main = main_file(caller.connection)
+    main = main_database_path(caller.connection)
     try:
         same = main.samefile(path) and Path(f"{main}-wal").samefile(f"{path}-wal")
     except OSError as error:
@@ -166,7 +178,7 @@ def same_file(caller: Caller, path: Path) -> None:
             f"connection's main database is {main}, the queue is in {path}: connect to that path; "
             "an attached database cannot be joined"
         )
-    caller.file = path
+    caller.database_path = path
 
 
 class ConnectionState:
@@ -177,15 +189,15 @@ class ConnectionState:
     - `cursors`: the connection's `BufferedCursor` objects that might have unread rows.
     """
 
-    __slots__ = ("__weakref__", "cursors", "lock", "prepared")
+    __slots__ = ("__weakref__", "cursors", "is_configured", "lock")
 
     def __init__(self) -> None:
         self.lock = new_rlock()
-        self.prepared = False
+        self.is_configured = False
         self.cursors: WeakSet[Any] = WeakSet()
 
     def __call__(self) -> None:
-        """Callable only so that it can be registered with a connection: see `remember`."""
+        """Callable only so that it can be registered with a connection: see `get_connection_state`."""
 
 
 _states: WeakValueDictionary[int, ConnectionState] = WeakValueDictionary()
@@ -193,7 +205,7 @@ _states: WeakValueDictionary[int, ConnectionState] = WeakValueDictionary()
 _states_lock: Final = new_lock()
 
 
-def remember(connection: sqlite3.Connection) -> ConnectionState:
+def get_connection_state(connection: sqlite3.Connection) -> ConnectionState:
     """Returns our state for this connection, creating it on first use."""
     with _states_lock:
         state = _states.get(id(connection))
@@ -207,15 +219,15 @@ def remember(connection: sqlite3.Connection) -> ConnectionState:
         return state
 
 
-def remember_engine(engine: Any) -> None:
+def mark_engine_configured(engine: Any) -> None:
     """Records that a SQLAlchemy engine is prepared, even if it has no connection yet. An attribute
     on the engine keeps the state alive."""
     with _states_lock:
         engine.mqlite_known = _states[id(engine)] = ConnectionState()
-        engine.mqlite_known.prepared = True
+        engine.mqlite_known.is_configured = True
 
 
-def any_prepared() -> bool:
+def has_configured_connection() -> bool:
     """Whether this process has a prepared engine, or a prepared connection that is open."""
     with _states_lock:
-        return any(state.prepared for state in _states.values())
+        return any(state.is_configured for state in _states.values())

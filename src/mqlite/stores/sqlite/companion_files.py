@@ -21,18 +21,18 @@ _ACL: Final = "system.posix_acl_access"
 _FLAGS: Final = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
 _STANDARD_ERROR: Final = 2
 
-_open_companions: Final[set[Companion]] = set()
+_open_companions: Final[set[CompanionFile]] = set()
 """The files to close in a forked child."""
 
 
-def companion_of(database: Path, suffix: str) -> Path:
+def companion_path(database: Path, suffix: str) -> Path:
     return database.with_name(database.name + suffix)
 
 
-def remove(database: Path, suffix: str) -> bool:
+def remove_companion(database: Path, suffix: str) -> bool:
     """Deletes a companion file. Returns False if there is none, or if it cannot be deleted."""
     try:
-        os.unlink(companion_of(database, suffix))
+        os.unlink(companion_path(database, suffix))
     except OSError as error:
         reraise_if_interrupt(error)
         return False
@@ -76,12 +76,12 @@ def copy_permissions(database: Path, file: Path | int) -> None:
             os.setxattr(file, _ACL, os.getxattr(database, _ACL))
 
 
-class Companion:
+class CompanionFile:
     """An open file next to a database. A forked child closes its copy, and so holds no lock."""
 
     def __init__(self, database: Path, suffix: str, *, create: bool = True) -> None:
         """Raises OSError."""
-        self.path = companion_of(database, suffix)
+        self.path = companion_path(database, suffix)
         try:
             self.descriptor = open_descriptor(self.path, os.O_RDWR | _FLAGS)
         except FileNotFoundError:
@@ -96,7 +96,7 @@ class Companion:
         if create:
             copy_permissions(database, self.descriptor)
 
-    def __enter__(self) -> Companion:
+    def __enter__(self) -> CompanionFile:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -118,7 +118,7 @@ class Companion:
         return os.fstat(self.descriptor).st_size
 
     @property
-    def in_place(self) -> bool:
+    def is_still_at_path(self) -> bool:
         """Whether the path still leads to this file."""
         if sys.platform == "win32":  # an open file can be neither deleted nor renamed there
             return True
@@ -177,7 +177,7 @@ if sys.platform == "win32":
             ("event", wintypes.HANDLE),
         )
 
-    def _windows_call(function: str, file: Companion, *flags: int) -> bool:
+    def _windows_call(function: str, file: CompanionFile, *flags: int) -> bool:
         """Calls `LockFileEx` or `UnlockFileEx` on one byte, and returns whether that succeeded."""
         where = _Overlapped(offset=(wintypes.DWORD * 2)(file._byte, 0))
         handle = wintypes.HANDLE(msvcrt.get_osfhandle(file.descriptor))

@@ -9,13 +9,13 @@ from time import monotonic
 from typing import Any, Final, TypeVar
 
 from mqlite.errors import Unavailable
-from mqlite.stores.sqlite.failures import is_busy, refuse
+from mqlite.stores.sqlite.failures import is_busy, raise_if_database_failure
 from mqlite.stores.sqlite.fork_safety import check_usable
 from mqlite.stores.sqlite.location import SqliteLocation
 
 T = TypeVar("T")
 
-SLICE_S: Final = 0.05
+BUSY_TIMEOUT_S: Final = 0.05
 """SQLite's own busy timeout. It is short, so that a longer wait is a series of attempts, and can be
 canceled between them."""
 LOG_LIMIT_BYTES: Final = 8 * 1024 * 1024
@@ -32,7 +32,7 @@ LOG_RESET_WARNING: Final = (
     "connection with mqlite.configure(); ignore this if all are prepared"
 )
 
-_SLICE_MS: Final = int(SLICE_S * 1000)
+_SLICE_MS: Final = int(BUSY_TIMEOUT_S * 1000)
 _OPEN_S: Final = 5.0
 _CACHED_STATEMENTS: Final = 256
 _REPORTED_PRAGMAS: Final = (
@@ -64,7 +64,9 @@ def open_writer(location: SqliteLocation, synchronous: str) -> sqlite3.Connectio
             _prepare(connection, location, synchronous)
             undo.pop_all()
     except sqlite3.Error as error:
-        refuse(error, str(location))  # raises Unavailable if the database has failed
+        raise_if_database_failure(
+            error, str(location)
+        )  # raises Unavailable if the database has failed
         raise
     return connection
 
@@ -99,7 +101,7 @@ def disable_busy_handler(connection: sqlite3.Connection) -> None:
     _set_pragmas(connection, busy_timeout=0)
 
 
-def skip_checks(connection: sqlite3.Connection, skip: bool) -> None:
+def set_ignore_check_constraints(connection: sqlite3.Connection, skip: bool) -> None:
     """Turns all CHECK constraints off (if `skip`) or on.
 
     They are slow: for `state IN (...)` SQLite builds a temporary table at every write, which takes
@@ -117,7 +119,7 @@ def open_reader(location: SqliteLocation) -> sqlite3.Connection:
     return connection
 
 
-def open_second(location: SqliteLocation) -> sqlite3.Connection:
+def open_extra_writer(location: SqliteLocation) -> sqlite3.Connection:
     """Opens another read-write connection to an existing file, for example for checkpoints."""
     connection = _connect(location.uri(mode="rw"))
     _set_pragmas(connection, busy_timeout=_SLICE_MS, wal_autocheckpoint=0, checkpoint_fullfsync=1)
@@ -136,11 +138,11 @@ def retry_while_busy(call: Callable[[], T], seconds: float | None = None) -> T:
                 raise
 
 
-def settings(connection: sqlite3.Connection) -> dict[str, str | int]:
+def read_reported_pragmas(connection: sqlite3.Connection) -> dict[str, str | int]:
     """Returns the connection's current settings."""
     values = {}
     for name in _REPORTED_PRAGMAS:
-        value = pragma(connection, name)
+        value = read_pragma(connection, name)
         if value is not None:
             values[name] = value
     return values
@@ -154,7 +156,7 @@ def has_log_reset_bug(version: tuple[int, int, int]) -> bool:
     return version < (3, 51, 3) and version[2] < first_fixed_patch.get(version[:2], 1_000_000)
 
 
-def pragma(connection: sqlite3.Connection, name: str) -> Any:
+def read_pragma(connection: sqlite3.Connection, name: str) -> Any:
     """Returns the value of a pragma."""
     row = connection.execute(f"PRAGMA {name}").fetchone()
     return row[0] if row else None
@@ -166,7 +168,7 @@ def _connect(database: str, *, uri: bool = True) -> sqlite3.Connection:
     return sqlite3.Connection(
         database,
         uri=uri,
-        timeout=SLICE_S,
+        timeout=BUSY_TIMEOUT_S,
         isolation_level=None,
         check_same_thread=False,
         cached_statements=_CACHED_STATEMENTS,

@@ -59,12 +59,14 @@ def is_busy(error: sqlite3.Error) -> bool:
     return _code(error) in _BUSY
 
 
-def is_full(error: sqlite3.Error) -> bool:
+def is_disk_full(error: sqlite3.Error) -> bool:
     """Whether the error means that the disk is full."""
     return _REASONS.get(_code(error), ("",))[0] == "disk_full"
 
 
-def unavailable(error: BaseException, file: str = "the database file") -> Unavailable | None:
+def as_unavailable_error(
+    error: BaseException, file: str = "the database file"
+) -> Unavailable | None:
     """Returns an `Unavailable` if `error` is a database failure that wrote nothing, otherwise None.
     `file` names the database in the message."""
     if not isinstance(error, sqlite3.Error) or (code := _code(error)) not in _REASONS:
@@ -77,8 +79,8 @@ def unavailable(error: BaseException, file: str = "the database file") -> Unavai
     )
 
 
-def refuse(error: sqlite3.Error, file: str = "the database file") -> None:
+def raise_if_database_failure(error: sqlite3.Error, file: str = "the database file") -> None:
     """Raises Unavailable if `error` is a database failure. Otherwise it returns and the caller
     re-raises, so that the error does not become its own cause."""
-    if (translated := unavailable(error, file)) is not None:
+    if (translated := as_unavailable_error(error, file)) is not None:
         raise translated from error

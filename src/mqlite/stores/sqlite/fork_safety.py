@@ -26,16 +26,16 @@ from mqlite.errors import WrongProcess
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import try_acquire
 from mqlite.runtime.locks import new_rlock
-from mqlite.stores.sqlite.inode import mark_in_use
+from mqlite.stores.sqlite.inode import duplicate_sqlite_locks
 
 _WAIT_S: Final = 1.0
 """How long a fork waits for the locks of each `ForkGuard`."""
 _EXTRA_WAIT_S: Final = 0.01
 _NO_FORK_WAIT_S: Final = 30.0
-"""The longest time that a fork waits for each running `no_fork` block."""
+"""The longest time that a fork waits for each running `delay_forks` block."""
 _fork_lock = new_rlock()
 _no_fork_blocks: Final[set[threading.Event]] = set()
-"""An event for each running `no_fork` block, which is set when the block ends."""
+"""An event for each running `delay_forks` block, which is set when the block ends."""
 _guards: Final[WeakSet[ForkGuard]] = WeakSet()
 _unusable_files: Final[set[Path]] = set()
 _abandoned: Final[list[ForkGuard]] = []
@@ -52,23 +52,23 @@ class ForkGuard:
         file: Path,
         connections: Iterable[sqlite3.Connection],
         locks: Sequence[threading.Lock],
-        sleeping: Callable[[], bool],
+        writer_is_waiting: Callable[[], bool],
     ) -> None:
-        """The last of `locks` guards the writer connection. `sleeping` returns whether the thread
+        """The last of `locks` guards the writer connection. `writer_is_waiting` returns whether the thread
         that holds that lock is only waiting for another process, and so has no transaction open."""
-        self._sleeping = sleeping
+        self._sleeping = writer_is_waiting
         self.file = file
         self.connections = connections
         self._locks = locks
         self._acquired: list[threading.Lock] = []
         _guards.add(self)
 
-    def forget(self) -> None:
+    def unregister(self) -> None:
         """Unregisters the guard, because its connections are being closed."""
         _guards.discard(self)
 
     @property
-    def quiet(self) -> bool:
+    def was_idle_at_fork(self) -> bool:
         """In a forked child: whether the connections were idle at the fork."""
         locks = self._locks[:-1] if self._sleeping() else self._locks
         return all(lock in self._acquired or not lock.locked() for lock in locks)
@@ -104,7 +104,7 @@ def check_usable(file: Path | None) -> None:
 
 
 @contextmanager
-def no_fork() -> Iterator[None]:
+def delay_forks() -> Iterator[None]:
     """Delays forks in other threads during the block. Use it around connections that no `ForkGuard`
     covers, such as ones that are being opened or closed."""
     done = threading.Event()
@@ -118,7 +118,7 @@ def no_fork() -> Iterator[None]:
 
 
 def _before_fork() -> None:
-    forks.current_pid()
+    forks.reset_if_forked_and_get_pid()
     _fork_lock.acquire()
     for done in _no_fork_blocks.copy():
         done.wait(_NO_FORK_WAIT_S)
@@ -138,7 +138,7 @@ def _in_child() -> None:
     _fork_lock = new_rlock()
     _no_fork_blocks.clear()
     for guard in list(_guards):
-        if guard.quiet:
+        if guard.was_idle_at_fork:
             _close_inherited(guard)
         else:
             _unusable_files.add(guard.file)
@@ -153,7 +153,7 @@ def _close_inherited(guard: ForkGuard) -> None:
     write-ahead log that has changed since the fork. Marking the file as in use prevents that.
     """
     with ExitStack() as marks:
-        mark_in_use(guard.file, marks)
+        duplicate_sqlite_locks(guard.file, marks)
         for connection in guard.connections:
             if sys.version_info >= (3, 12):
                 connection.setconfig(sqlite3.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE)

@@ -3,7 +3,7 @@
 A lock file next to the database is not enough if the database has two paths, through a hard link or
 a bind mount. So we use the *open file description locks* of Linux and macOS. Such a lock belongs to
 one `open` of the file, and conflicts with those of any other, across names, mounts and containers.
-Except in `mark_in_use`, we lock only bytes that SQLite does not, so the two do not interfere.
+Except in `duplicate_sqlite_locks`, we lock only bytes that SQLite does not, so the two do not interfere.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from mqlite.stores.sqlite.lock_keeper import LockKeeper
 with suppress(ImportError):  # on Windows
     import fcntl
 
-Identity = tuple[int, int]
+FileIdentity = tuple[int, int]
 """A file's device and inode numbers."""
 
 _OPEN_FILES: Final = "/dev/fd" if sys.platform == "darwin" else "/proc/self/fd"
@@ -54,16 +54,16 @@ has no other one for that file.
 """
 
 
-def identity(file: Path | int) -> Identity:
+def file_identity(file: Path | int) -> FileIdentity:
     """Returns the identity of a path or descriptor. Raises OSError."""
     found = os.stat(file)
     return found.st_dev, found.st_ino
 
 
-def same(one: Path, other: Path) -> bool:
+def is_same_file(one: Path, other: Path) -> bool:
     """Whether both paths lead to the same existing file."""
     try:
-        return identity(one) == identity(other)
+        return file_identity(one) == file_identity(other)
     except OSError as error:
         reraise_if_interrupt(error)
         return False
@@ -117,7 +117,7 @@ class InodeLock:
             _close_idle_descriptors()
 
 
-def lock_by_name(database: Path, *, shared: bool) -> InodeLock:
+def lock_database_under_one_name(database: Path, *, shared: bool) -> InodeLock:
     """Locks a database. Only processes that opened it by the same name can share the lock. Raises
     the same errors as `InodeLock`."""
     # This is disabled on macOS, where it is untested: a false conflict would fail every open.
@@ -126,7 +126,9 @@ def lock_by_name(database: Path, *, shared: bool) -> InodeLock:
     # Each process locks one byte that is derived from its name for the file. If any other byte of
     # that range is locked, the file is open under another name.
     name_byte = (
-        _NAME_BYTES_START + 1 + crc32(repr((identity(database.parent), database.name)).encode())
+        _NAME_BYTES_START
+        + 1
+        + crc32(repr((file_identity(database.parent), database.name)).encode())
     )
     lock = InodeLock(database, _ACCESS_BYTE, "F_RDLCK" if shared else "F_WRLCK")
     try:
@@ -142,7 +144,7 @@ def lock_by_name(database: Path, *, shared: bool) -> InodeLock:
     return lock
 
 
-def mark_in_use(database: Path, undo: ExitStack) -> InodeLock | None:
+def duplicate_sqlite_locks(database: Path, undo: ExitStack) -> InodeLock | None:
     """Duplicates the locks by which SQLite in other processes knows that the database is in use.
 
     This process loses SQLite's own locks if it opens and closes the file, for example to copy it.
@@ -204,9 +206,9 @@ def _fcntl_lock(descriptor: int, command: str, kind: str, start: int, length: in
 def _open(path: Path) -> int:
     """Returns a descriptor for the file, reusing an idle one if possible."""
     with suppress(FileNotFoundError):
-        wanted = identity(path)
+        wanted = file_identity(path)
         for descriptor in _idle_descriptors:
-            if identity(descriptor) == wanted:
+            if file_identity(descriptor) == wanted:
                 _idle_descriptors.remove(descriptor)
                 return descriptor
     return open_descriptor(path, os.O_RDWR)
@@ -219,10 +221,12 @@ def _close_idle_descriptors() -> None:
         for name in os.listdir(_OPEN_FILES):
             if int(name) not in _idle_descriptors:
                 with suppress(OSError):  # closed meanwhile
-                    files_in_use.add(identity(int(name)))
+                    files_in_use.add(file_identity(int(name)))
     except OSError:  # without /proc, it is not known whether closing is safe
         return
-    for descriptor in [each for each in _idle_descriptors if identity(each) not in files_in_use]:
+    for descriptor in [
+        each for each in _idle_descriptors if file_identity(each) not in files_in_use
+    ]:
         _idle_descriptors.remove(descriptor)
         os.close(descriptor)
 

@@ -14,8 +14,8 @@ from typing import Final
 from urllib.parse import parse_qs, quote, unquote
 
 from mqlite.errors import InvalidArgument
-from mqlite.runtime.text_input import QUOTES, is_placeholder, unwrapped
-from mqlite.stores.urls import base_directory, relative_to
+from mqlite.runtime.text_input import QUOTES, is_unexpanded_variable, strip_quotes_and_whitespace
+from mqlite.stores.urls import base_directory, using_base_directory
 
 # At least two characters, because a single one is a drive letter.
 _SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]+):")
@@ -34,13 +34,13 @@ _REFUSED_URI_OPTIONS: Final[tuple[str, ...]] = ("immutable", "vfs", "nolock")
 @dataclass(frozen=True)
 class SqliteLocation:
     """A SQLite database. `path` is absolute with symlinks resolved, or None for a private database
-    in memory. `shown` is the path as the user gave it."""
+    in memory. `display_name` is the path as the user gave it."""
 
     path: Path | None
-    shown: str = ":memory:"
+    display_name: str = ":memory:"
 
     def __str__(self) -> str:
-        return self.shown
+        return self.display_name
 
     @property
     def backend(self) -> str:
@@ -56,7 +56,7 @@ class SqliteLocation:
         return f"file:{quote(os.fsencode(self.path), safe='')}?{query}"
 
 
-def log_of(path: Path) -> Path:
+def wal_path_of(path: Path) -> Path:
     """Returns the path of a database's write-ahead log."""
     return path.with_name(path.name + "-wal")
 
@@ -89,27 +89,29 @@ def parse_location(database: str | os.PathLike[str]) -> SqliteLocation:
         literal = _parse(name, may_be_url, _literal_file)
         existing = literal if literal.path is not None and literal.path.exists() else None
     try:
-        intended = _parse(unwrapped(name), may_be_url, _cleaned_file)
+        intended = _parse(strip_quotes_and_whitespace(name), may_be_url, _cleaned_file)
     except InvalidArgument:
         if existing is None:
             raise
         return existing
     if existing and intended.path and intended.path != existing.path and intended.path.exists():
         raise InvalidArgument(
-            f"both {existing.shown!r} and {intended.shown!r} exist; correct the database name, or"
+            f"both {existing.display_name!r} and {intended.display_name!r} exist; correct the database name, or"
             " rename the other file"
         )
     return existing or intended
 
 
-def anchored(database: str | os.PathLike[str], directory: str) -> str | os.PathLike[str]:
+def resolve_in_directory(
+    database: str | os.PathLike[str], directory: str
+) -> str | os.PathLike[str]:
     """Resolves a database name relative to `directory`, and returns the absolute path. The name of
     a database in memory is returned unchanged. Raises InvalidArgument.
 
     If the file exists only relative to the current directory, that file is used instead, with a
     warning, because it may hold waiting jobs.
     """
-    with relative_to(directory):
+    with using_base_directory(directory):
         intended = parse_location(database).path
     if intended is None:
         return database
@@ -174,10 +176,10 @@ def _parse_file_uri(
 
 def _cleaned_file(text: str) -> SqliteLocation:
     """Like `_literal_file`, after removing quotes and whitespace and expanding `~`."""
-    name = unwrapped(text)
+    name = strip_quotes_and_whitespace(text)
     if name != name.strip(QUOTES):
         raise InvalidArgument(f"the database name {name!r} has an unmatched quote")
-    if is_placeholder(os.path.basename(name).partition(".")[0]):
+    if is_unexpanded_variable(os.path.basename(name).partition(".")[0]):
         raise InvalidArgument(f"the database name {name!r} has a variable that was not expanded")
     return _literal_file(os.path.expanduser(name))
 

@@ -23,11 +23,11 @@ class StallDetector:
         self._avoid_until = float("-inf")
 
     @property
-    def expected(self) -> bool:
+    def is_stall_likely(self) -> bool:
         """Whether the next operation is likely to block the loop for too long."""
         return self._slow_streak >= _SLOW_IN_A_ROW and monotonic() < self._avoid_until
 
-    def took(self, seconds: float) -> None:
+    def record_duration(self, seconds: float) -> None:
         """Records that an operation blocked an event loop for `seconds`."""
         if seconds < _SLOW_S:
             self._slow_streak = 0

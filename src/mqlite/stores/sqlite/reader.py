@@ -12,13 +12,13 @@ from typing import Final, TypeVar
 from mqlite.clock import Clock
 from mqlite.engine.steps import Operation, Row, Statement
 from mqlite.errors import Closed, Unavailable
-from mqlite.runtime.executors import LastingExecutor
+from mqlite.runtime.executors import ExitSafeExecutor
 from mqlite.runtime.interrupts import try_acquire
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
-from mqlite.stores.name_cache import NoNames
-from mqlite.stores.sqlite.failures import refuse
-from mqlite.stores.sqlite.file.presence import Presence
+from mqlite.stores.name_cache import NullNameCache
+from mqlite.stores.sqlite.failures import raise_if_database_failure
+from mqlite.stores.sqlite.file.presence import FilePresenceMonitor
 from mqlite.stores.sqlite.loop_stalls import StallDetector
 from mqlite.stores.sqlite.runner import SqliteRunner
 
@@ -27,15 +27,15 @@ T = TypeVar("T")
 MAX_PENDING: Final = 1_024
 """The most async reads that may be queued or running on one reader."""
 _INLINE_WAIT_S: Final = 0.001
-SNAPSHOT_S: Final = 1.0
+MAX_SNAPSHOT_AGE_S: Final = 1.0
 """How long a reader keeps one snapshot. A snapshot prevents a reset of the write-ahead log."""
 
 
 class _SnapshotRunner(SqliteRunner):
-    """Starts a new snapshot between statements when the current one is older than `SNAPSHOT_S`."""
+    """Starts a new snapshot between statements when the current one is older than `MAX_SNAPSHOT_AGE_S`."""
 
     def __init__(self, cursor: sqlite3.Cursor, clock: Clock) -> None:
-        super().__init__(cursor, clock, NoNames())
+        super().__init__(cursor, clock, NullNameCache())
         self._snapshot_began_at = 0.0
 
     def begin(self) -> None:
@@ -44,7 +44,7 @@ class _SnapshotRunner(SqliteRunner):
         self.execute("BEGIN")
 
     def _statement(self, step: Statement) -> list[Row]:
-        if monotonic() - self._snapshot_began_at >= SNAPSHOT_S:
+        if monotonic() - self._snapshot_began_at >= MAX_SNAPSHOT_AGE_S:
             self._cursor.connection.rollback()
             self.begin()
         return super()._statement(step)
@@ -56,7 +56,7 @@ class Reader:
     def __init__(
         self,
         connection: sqlite3.Connection,
-        presence: Presence,
+        presence: FilePresenceMonitor,
         clock: Clock,
         postponed: Callable[[], int],
     ) -> None:
@@ -65,12 +65,12 @@ class Reader:
         self.connection = connection
         self._presence = presence
         self._runner = _SnapshotRunner(connection.cursor(), clock)
-        self._runner.postponed = postponed
+        self._runner.get_lease_expiry_floor = postponed
         self.lock = new_lock()
         """Held while the connection is in use."""
         self._finished = False
         self._stalls = StallDetector()
-        self._executor = LastingExecutor(1, thread_name_prefix="mqlite-reader")
+        self._executor = ExitSafeExecutor(1, thread_name_prefix="mqlite-reader")
         self._capacity = threading.BoundedSemaphore(MAX_PENDING)
 
     def run(self, operation: Operation[T], deadline: float) -> T:
@@ -90,14 +90,14 @@ class Reader:
         reading.add_done_callback(lambda _: self._capacity.release())
         return await asyncio.wrap_future(reading)
 
-    async def seek(self, operation: Operation[T], deadline: float) -> T:
+    async def run_inline_if_idle(self, operation: Operation[T], deadline: float) -> T:
         """Like `run_async`, for a read that is cheaper than a thread switch. It runs directly on
         the event loop if the connection is free, unless recent reads have stalled the loop."""
-        if not (self.busy or self._stalls.expected):
+        if not (self.busy or self._stalls.is_stall_likely):
             began = monotonic()
             with suppress(Unavailable):
                 result = self.run(operation, began + _INLINE_WAIT_S)
-                self._stalls.took(monotonic() - began)
+                self._stalls.record_duration(monotonic() - began)
                 return result
         return await self.run_async(operation, deadline)
 
@@ -109,15 +109,15 @@ class Reader:
         try:
             if self._finished:
                 raise Closed
-            self._presence.check()
+            self._presence.raise_if_lost()
             return query(self.connection)
         except sqlite3.Error as error:
-            refuse(error)
+            raise_if_database_failure(error)
             raise
         finally:
             self.lock.release()
 
-    def between(self, work: Callable[[], T], timeout_s: float) -> T:
+    def call_between_reads(self, work: Callable[[], T], timeout_s: float) -> T:
         """Calls `work` between two reads. If a read outlasts `timeout_s`, calls it anyway."""
         held = try_acquire(self.lock, timeout_s)
         try:

@@ -12,21 +12,21 @@ from typing import Any, Final
 
 from mqlite.clock import Clock
 from mqlite.engine.steps import (
-    STATEMENT_ROWS,
-    Changed,
-    Counted,
+    MAX_ROWS_PER_INSERT,
+    CatalogChanged,
     Effect,
+    ExecuteAndCount,
+    ExecuteMany,
+    FinalStatement,
     Insert,
-    Last,
-    Many,
     Row,
     Statement,
 )
 from mqlite.stores.driver import Driver, unknown_deadline
 from mqlite.stores.name_cache import Names
-from mqlite.stores.sqlite.name_cache import SET_VERSION, FileNames
+from mqlite.stores.sqlite.name_cache import SET_VERSION, SqliteNameCache
 
-MAX_ROWS: Final = STATEMENT_ROWS
+MAX_INSERT_ROWS: Final = MAX_ROWS_PER_INSERT
 """The most rows in one INSERT.
 
 Each statement releases the GIL, and must wait for it again if another thread is busy. One INSERT of
@@ -73,12 +73,12 @@ class SqliteRunner(Driver):
         self._execute(step.sql.text, step.params)
         return self._fetchall()
 
-    def _counted(self, step: Counted) -> int:
+    def _counted(self, step: ExecuteAndCount) -> int:
         if self.before_write is not None:
             self._announce_write()
         return self._execute(step.sql.text, step.params).rowcount
 
-    def _last(self, step: Last) -> Any:
+    def _last(self, step: FinalStatement) -> Any:
         """Runs the operation's final step. If that is its only write, `before_write` is skipped."""
         last = step.step
         handler = self._handlers[last.__class__]
@@ -94,19 +94,19 @@ class SqliteRunner(Driver):
             self.before_write = hook
         return rows
 
-    def _many(self, step: Many) -> None:
+    def _many(self, step: ExecuteMany) -> None:
         if self.before_write is not None:
             self._announce_write()
         self._executemany(step.sql.text, step.rows)
 
-    def _changed(self, step: Changed) -> None:
+    def _changed(self, step: CatalogChanged) -> None:
         """Handles a change to queues or topics. It also stores a new random *catalog version* in
         the database, which makes other processes drop their cached queues and topics."""
         super()._changed(step)
         version = os.urandom(7).hex()
         self._statement(Statement(SET_VERSION, (version,)))
-        if isinstance(self._names, FileNames) and self._names.catalog is not None:
-            self._names.catalog = version
+        if isinstance(self._names, SqliteNameCache) and self._names.catalog_version is not None:
+            self._names.catalog_version = version
 
     def _announce_write(self) -> None:
         """Calls `before_write`, and clears it so that it runs only once."""
@@ -122,8 +122,8 @@ class SqliteRunner(Driver):
             self._execute(_insert_sql(step.into.text, step.values, 1), step.rows[0])
             return [self._cursor.lastrowid or 0]
         row_ids: list[int] = []
-        for at in range(0, len(step.rows), MAX_ROWS):
-            rows = step.rows[at : at + MAX_ROWS]
+        for at in range(0, len(step.rows), MAX_INSERT_ROWS):
+            rows = step.rows[at : at + MAX_INSERT_ROWS]
             sql = _insert_sql(step.into.text, step.values, len(rows))
             self._execute(sql, [*chain.from_iterable(rows)])
             # The ids are consecutive, because no other connection can write during the statement.
@@ -138,10 +138,10 @@ def _execute_by_name(cursor: sqlite3.Cursor, sql: str, params: Sequence[Any]) ->
     return cursor.execute(sql, params)
 
 
-def _is_one_write(step: Statement | Many | Insert) -> bool:
+def _is_one_write(step: Statement | ExecuteMany | Insert) -> bool:
     """Whether the step is a single SQL statement, so that a failure leaves nothing behind."""
     return isinstance(step, Statement) or len(step.rows) <= (
-        MAX_ROWS if isinstance(step, Insert) else 1
+        MAX_INSERT_ROWS if isinstance(step, Insert) else 1
     )
 
 

@@ -2,9 +2,9 @@
 
 - `Writer` and `GroupCommitter` run writes on one connection, and each of two readers runs
   reads on a connection of its own.
-- `Membership` and `ProcessWatcher` coordinate with other processes that have the file open.
+- `ProcessCoordinator` and `ProcessWatcher` coordinate with other processes that have the file open.
 - `Checkpointer` and `FileUpkeep` keep the write-ahead log small.
-- `Reserve` holds disk space for consumers, and `Presence` detects a moved or deleted file.
+- `DiskReserve` holds disk space for consumers, and `FilePresenceMonitor` detects a moved or deleted file.
 
 Background threads start with `start`, or with the first async call. Until then, the application's
 threads do the periodic work before their own operations.
@@ -26,41 +26,41 @@ from time import monotonic, perf_counter
 from typing import Any, Final, TypeVar
 
 from mqlite.clock import Clock, SystemClock
-from mqlite.engine.steps import Operation, Pass
+from mqlite.engine.steps import MaintenancePass, Operation
 from mqlite.errors import Canceled, Closed, InTransaction, InvalidArgument, Unavailable
 from mqlite.observation.schema import Pool
-from mqlite.observation.storage import Measured, MeasuredWaiter
+from mqlite.observation.storage import MeasuredBlock, MeasuredWaiter
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import InterruptibleEvent, run_uninterrupted
-from mqlite.runtime.lazy_imports import import_deferred
-from mqlite.stores.futures import MAX_PENDING, MAX_PENDING_BYTES, Backlog, Waiter
+from mqlite.runtime.lazy_imports import import_lazy_modules
+from mqlite.stores.futures import MAX_PENDING, MAX_PENDING_BYTES, Backlog, ResultSink
 from mqlite.stores.maintenance import Maintenance
-from mqlite.stores.plan_driver import Stop, drive
+from mqlite.stores.plan_driver import StopRequest, run_plan
 from mqlite.stores.sqlite import connection as connections
 from mqlite.stores.sqlite.admin import health, integrity_check
-from mqlite.stores.sqlite.caller_connections import same_file
-from mqlite.stores.sqlite.companion_files import companion_of, copy_permissions
-from mqlite.stores.sqlite.external_commits import ForeignCommits
-from mqlite.stores.sqlite.failures import refuse
+from mqlite.stores.sqlite.caller_connections import verify_and_record_database_path
+from mqlite.stores.sqlite.companion_files import companion_path, copy_permissions
+from mqlite.stores.sqlite.external_commits import ExternalCommitWatcher
+from mqlite.stores.sqlite.failures import raise_if_database_failure
 from mqlite.stores.sqlite.file import migration_ledger
-from mqlite.stores.sqlite.file.disk_reserve import Reserve
-from mqlite.stores.sqlite.file.preflight import check_file, check_library
-from mqlite.stores.sqlite.file.presence import Presence
-from mqlite.stores.sqlite.fork_safety import ForkGuard, check_usable, no_fork
-from mqlite.stores.sqlite.inode import mark_in_use
+from mqlite.stores.sqlite.file.disk_reserve import DiskReserve
+from mqlite.stores.sqlite.file.preflight import check_file, check_sqlite_library
+from mqlite.stores.sqlite.file.presence import FilePresenceMonitor
+from mqlite.stores.sqlite.fork_safety import ForkGuard, check_usable, delay_forks
+from mqlite.stores.sqlite.inode import duplicate_sqlite_locks
 from mqlite.stores.sqlite.location import SqliteLocation, parse_location
 from mqlite.stores.sqlite.maintenance.checkpoints import Checkpointer
 from mqlite.stores.sqlite.maintenance.periodic import FileUpkeep
-from mqlite.stores.sqlite.name_cache import FileNames
+from mqlite.stores.sqlite.name_cache import SqliteNameCache
 from mqlite.stores.sqlite.process_watcher import ProcessWatcher
-from mqlite.stores.sqlite.processes.membership import Membership
+from mqlite.stores.sqlite.processes.membership import ProcessCoordinator
 from mqlite.stores.sqlite.reader import Reader
 from mqlite.stores.sqlite.transactions import joined
-from mqlite.stores.sqlite.transactions.explicit import SqliteTransaction, Transactions
+from mqlite.stores.sqlite.transactions.explicit import SqliteTransaction, SqliteTransactionFactory
 from mqlite.stores.sqlite.write.committer import WouldWait
 from mqlite.stores.sqlite.write.group_commit import GroupCommitter
 from mqlite.stores.sqlite.write.writer import Writer
-from mqlite.stores.store import WAIT_S, Probe, Store, parse_synchronous
+from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S, HealthProbe, Store, parse_synchronous
 from mqlite.stores.transactions.lifecycle import HeldAsyncTransaction
 
 T = TypeVar("T")
@@ -80,7 +80,7 @@ class SqliteStore(Store):
     """The store on a SQLite file, which other processes may also write to, or in memory."""
 
     location: SqliteLocation
-    names: FileNames
+    name_cache: SqliteNameCache
 
     def __init__(
         self,
@@ -101,14 +101,14 @@ class SqliteStore(Store):
         """
         super().__init__(parse_location(database), clock, SystemClock(), logger)
         synchronous = parse_synchronous(synchronous)
-        check_library()
-        self._membership = Membership(self.location.path, self.clock, self.recorder)
-        self.names = FileNames(self._membership.board)
+        check_sqlite_library()
+        self._membership = ProcessCoordinator(self.location.path, self.clock, self.meters)
+        self.name_cache = SqliteNameCache(self._membership.shared_state)
         self._shared = share
         self._started = False
         self._catch_up_at = 0.0
         """When (monotonic) `_run_due_work` next polls for other processes' commits."""
-        with no_fork(), ExitStack() as undo:
+        with delay_forks(), ExitStack() as undo:
             self._open(undo, synchronous, share, Backlog(max_pending, max_pending_bytes))
             self._resources = undo.pop_all()
 
@@ -118,30 +118,32 @@ class SqliteStore(Store):
         checkpoints."""
         path, membership = self.location.path, self._membership
         check_usable(path)
-        access = None if path is None else membership.open(undo, share=share)
-        alone = access is None or access.alone  # no other process has the database open
-        self.reserve = Reserve(path, alone=alone)
+        access = None if path is None else membership.lock_database(undo, share=share)
+        alone = access is None or access.is_only_process  # no other process has the database open
+        self.reserve = DiskReserve(path, alone=alone)
         check_file(self.location, in_use=not alone)
         connection = self._connection = connections.open_writer(self.location, synchronous)
         undo.callback(connection.close)
-        self.migrated = migration_ledger.upgrade(
+        self.applied_migrations = migration_ledger.upgrade_on_open(
             connection, self.location, self.clock, alone, self._logger
         )
         connections.disable_busy_handler(connection)
-        shm_lock = None if path is None else mark_in_use(path, undo)
-        self.presence = Presence(path, None if access is None else access.file, shm_lock)
-        self._pragmas = connections.settings(connection)
+        shm_lock = None if path is None else duplicate_sqlite_locks(path, undo)
+        self.presence = FilePresenceMonitor(
+            path, None if access is None else access.inode_lock, shm_lock
+        )
+        self._pragmas = connections.read_reported_pragmas(connection)
         self._open_writer(
             undo, backlog, commits_are_fast=path is None or synchronous in ("OFF", "NORMAL")
         )
-        # `_reader` runs most reads. `_lookup_reader` runs only the short ones of `seek_async`, so
+        # `_reader` runs most reads. `_lookup_reader` runs only the short ones of `run_small_read_async`, so
         # that they do not wait behind a long scan.
         self._reader: Reader | None = None
         self._lookup_reader: Reader | None = None
         self._checkpointer: Checkpointer | None = None
         if path is not None:
             self._open_file(undo, path)
-        exclusive = self._writer.exclusive
+        exclusive = self._writer.exclusive_connection
         self._upkeep = FileUpkeep(
             self.location,
             self.presence,
@@ -149,37 +151,37 @@ class SqliteStore(Store):
             self._checkpointer,
             self.reserve,
             exclusive,
-            self.waiters.wake,
+            self.waiters.wake_all_channels,
             self._logger,
         )
         self._watch = ProcessWatcher(
             membership,
             self._committer,
             exclusive,
-            self._upkeep.check_files,
+            self._upkeep.check_and_restore_files,
             self.waiters,
             self.deadlines,
             self.clock,
             self._logger,
         )
-        self._maintenance = self._maintained_by(())
+        self._maintenance = self._create_maintenance(())
         if access is not None:
             if alone:
                 # Every lease belongs to a process that has ended, so end them all ("" matches all).
-                self._watch.recover("", monotonic() + WAIT_S)
+                self._watch.end_leases_of("", monotonic() + DEFAULT_LOCK_TIMEOUT_S)
                 self._watch.poll()
             if self.reserve.had_leftover_file:
-                self.reserve.keep()
+                self.reserve.restore()
             access.registry.admit_others()
 
     def _open_writer(self, undo: ExitStack, backlog: Backlog, *, commits_are_fast: bool) -> None:
         if self.location.path is not None:
-            self._publisher.mirror = self._membership.counters.count
-            self.waiters.notify_others = self._membership.bell.ring_channel
-        self._foreign = ForeignCommits(self._connection, self.names, self._logger)
+            self._publisher.count_in_shared_memory = self._membership.counters.count_event
+            self.waiters.notify_other_processes = self._membership.bell.wake_channel
+        self._foreign = ExternalCommitWatcher(self._connection, self.name_cache, self._logger)
         self._committer = GroupCommitter(
             self._connection,
-            self.names,
+            self.name_cache,
             self._publisher,
             self._foreign,
             self._membership,
@@ -188,14 +190,14 @@ class SqliteStore(Store):
             self.clock,
             self.deadlines,
         )
-        self._committer.runner.postponed = self._membership.postpone_expiry
-        self._committer.on_retry = self._meter.retried
+        self._committer.runner.get_lease_expiry_floor = self._membership.postpone_expiry
+        self._committer.on_retry = self._meter.record_retry
         self._backlog = backlog
         self._writer = Writer(
             self._committer, backlog, self._logger, commits_are_fast=commits_are_fast
         )
         undo.callback(backlog.close)  # this also ends the writer thread
-        self._transactions = Transactions(
+        self._transactions = SqliteTransactionFactory(
             self, self._committer, self._connection, self._writer, self._meter, self._logger
         )
 
@@ -204,11 +206,11 @@ class SqliteStore(Store):
         the readers, and the protection against forks."""
         # SQLite gives these files the database's group only when it runs as root, so do it here.
         for suffix in ("-wal", "-shm"):
-            copy_permissions(path, companion_of(path, suffix))
-        self._membership.enter()
+            copy_permissions(path, companion_path(path, suffix))
+        self._membership.register_process()
         # SQL's CHECK constraints are slow, and the engine validates the same columns itself.
-        connections.skip_checks(self._connection, True)
-        checkpoint_connection = connections.open_second(self.location)
+        connections.set_ignore_check_constraints(self._connection, True)
+        checkpoint_connection = connections.open_extra_writer(self.location)
         undo.callback(checkpoint_connection.close)
         checkpointer = self._checkpointer = Checkpointer(
             path,
@@ -217,21 +219,27 @@ class SqliteStore(Store):
             self._committer,
             self.presence,
             self.reserve,
-            self._membership.board,
-            self._writer.exclusive,
+            self._membership.shared_state,
+            self._writer.exclusive_connection,
         )
-        self._committer.free_space = checkpointer.free_space
-        self._committer.shrink_log = checkpointer.shrink_log
-        undo.callback(lambda: checkpointer.leave() if self._membership.is_last() else None)
+        self._committer.free_disk_space = checkpointer.free_disk_space
+        self._committer.truncate_wal = checkpointer.truncate_log_to_free_space
+        undo.callback(
+            lambda: (
+                checkpointer.on_last_close()
+                if self._membership.begin_close_and_check_last()
+                else None
+            )
+        )
         self._reader, self._lookup_reader = self._open_reader(undo), self._open_reader(undo)
         readers = checkpointer.readers = self._reader, self._lookup_reader
         guard = ForkGuard(
             path,
             (self._connection, checkpoint_connection, *(reader.connection for reader in readers)),
             (*(reader.lock for reader in readers), self._writer.lock),
-            lambda: self._committer.wait.sleeping,
+            lambda: self._committer.lock_wait.sleeping,
         )
-        undo.callback(guard.forget)
+        undo.callback(guard.unregister)
 
     def _open_reader(self, undo: ExitStack) -> Reader:
         connection = connections.open_reader(self.location)
@@ -241,53 +249,55 @@ class SqliteStore(Store):
     def run(
         self,
         operation: Operation[T],
-        timeout: float = WAIT_S,
-        abandoned: Callable[[T], object] | None = None,
+        timeout: float = DEFAULT_LOCK_TIMEOUT_S,
+        on_abandoned: Callable[[T], object] | None = None,
     ) -> T:
-        self.admit()
+        self.check_usable()
         now = monotonic()
         if now >= self._upkeep.due_at:
             self._upkeep.run()
         deadline = now + timeout
-        if operation.reads:
-            with Measured(self._meter, operation):
+        if operation.read_only:
+            with MeasuredBlock(self._meter, operation):
                 return (self._reader or self._writer).run(operation, deadline)
-        # Writes are timed by hand, because the `Measured` context manager would add 5% to a send.
+        # Writes are timed by hand, because the `MeasuredBlock` context manager would add 5% to a send.
         started = perf_counter()
         try:
-            result = self._writer.run(operation, deadline, abandoned)
+            result = self._writer.run(operation, deadline, on_abandoned)
         except BaseException as error:
-            self._meter.failed("write", operation.name, started, error)
+            self._meter.record_failure("write", operation.name, started, error)
             raise
-        self._meter.succeeded("write", started)
+        self._meter.record_success("write", started)
         return result
 
     async def run_async(
         self,
         operation: Operation[T],
-        timeout: float = WAIT_S,  # noqa: ASYNC109 - it limits only the wait to start
-        abandoned: Callable[[T], object] | None = None,
+        timeout: float = DEFAULT_LOCK_TIMEOUT_S,  # noqa: ASYNC109 - it limits only the wait to start
+        on_abandoned: Callable[[T], object] | None = None,
     ) -> T:
-        self.admit()
+        self.check_usable()
         if not self._started:
             self._start_threads()
         deadline = monotonic() + timeout
-        with Measured(self._meter, operation):
-            if operation.reads and self._reader is not None:
+        with MeasuredBlock(self._meter, operation):
+            if operation.read_only and self._reader is not None:
                 return await self._reader.run_async(operation, deadline)
-            return await self._writer.run_async(operation, deadline, abandoned)
+            return await self._writer.run_async(operation, deadline, on_abandoned)
 
-    def submit(self, operation: Operation[Any], waiter: Waiter, *, alone: bool = False) -> None:
-        self.admit()
+    def submit(
+        self, operation: Operation[Any], waiter: ResultSink, *, is_only_request: bool = False
+    ) -> None:
+        self.check_usable()
         if not self._started:
             self._start_threads()
         # Here `alone` means that no other request is expected in this iteration of the event loop.
         # There is then nothing to share a commit with, so try to run the operation at once.
-        if not (alone and self._try_on_loop(operation, waiter)):
+        if not (is_only_request and self._try_on_loop(operation, waiter)):
             measured = MeasuredWaiter(self._meter, operation, waiter)
-            self._writer.submit(operation, monotonic() + WAIT_S, measured)
+            self._writer.submit(operation, monotonic() + DEFAULT_LOCK_TIMEOUT_S, measured)
 
-    def _try_on_loop(self, operation: Operation[Any], waiter: Waiter) -> bool:
+    def _try_on_loop(self, operation: Operation[Any], waiter: ResultSink) -> bool:
         """Runs the operation on the event loop's thread, and gives `waiter` the outcome. Returns
         False, with nothing written, if that would block the loop."""
         started = perf_counter()
@@ -296,62 +306,64 @@ class SqliteStore(Store):
         except WouldWait:
             return False
         except BaseException as error:
-            self._meter.failed("write", operation.name, started, error)
+            self._meter.record_failure("write", operation.name, started, error)
             waiter.set_exception(error)
         else:
-            self._meter.succeeded("write", started)
+            self._meter.record_success("write", started)
             waiter.set_result(result)
         return True
 
-    async def seek_async(self, operation: Operation[T]) -> T:
-        self.admit()
-        deadline = monotonic() + WAIT_S
-        with Measured(self._meter, operation):
+    async def run_small_read_async(self, operation: Operation[T]) -> T:
+        self.check_usable()
+        deadline = monotonic() + DEFAULT_LOCK_TIMEOUT_S
+        with MeasuredBlock(self._meter, operation):
             if self._lookup_reader is not None:
-                return await self._lookup_reader.seek(operation, deadline)
+                return await self._lookup_reader.run_inline_if_idle(operation, deadline)
             return await self._writer.run_async(operation, deadline, None)
 
-    def post(self, operation: Operation[Any], timeout: float = WAIT_S) -> None:
+    def submit_cleanup(
+        self, operation: Operation[Any], timeout: float = DEFAULT_LOCK_TIMEOUT_S
+    ) -> None:
         with suppress(Closed):
-            self._writer.post(operation, monotonic() + timeout)
+            self._writer.run_without_waiting(operation, monotonic() + timeout)
 
-    def begin(self, timeout: float = WAIT_S) -> SqliteTransaction:
-        self.admit()
+    def begin(self, timeout: float = DEFAULT_LOCK_TIMEOUT_S) -> SqliteTransaction:
+        self.check_usable()
         if monotonic() >= self._upkeep.due_at:
             self._upkeep.run()
         return self._transactions.begin(monotonic() + timeout)
 
-    async def begin_async(self, timeout: float = WAIT_S) -> HeldAsyncTransaction:  # noqa: ASYNC109
-        self.admit()
+    async def begin_async(self, timeout: float = DEFAULT_LOCK_TIMEOUT_S) -> HeldAsyncTransaction:  # noqa: ASYNC109
+        self.check_usable()
         if not self._started:
             self._start_threads()
         return await self._transactions.begin_async(monotonic() + timeout)
 
-    def maintain_with(self, passes: Sequence[Pass]) -> None:
-        self._maintenance = self._maintained_by(passes)
-        if self._background:
+    def install_maintenance_passes(self, passes: Sequence[MaintenancePass]) -> None:
+        self._maintenance = self._create_maintenance(passes)
+        if self._auto_maintenance:
             # There is no custom clock, so maintenance is automatic. Until the background threads
             # start, the application's threads run it.
-            self._maintenance.enable()
+            self._maintenance.mark_enabled_in_metrics()
             self._upkeep.set_run_by_callers(True)
-            self._writer.threadless = self._writer.commits_are_fast
-            self._committer.on_progress = self._check_log
+            self._writer.bypasses_writer_thread = self._writer.commits_are_fast
+            self._committer.check_wal_size = self._check_log
 
-    def start(self, *, broker: bool = False) -> None:
-        self._membership.broker |= broker
+    def start(self, *, prefer_for_maintenance: bool = False) -> None:
+        self._membership.is_broker |= prefer_for_maintenance
         if not self._started:
-            self.admit()
-            import_deferred()
+            self.check_usable()
+            import_lazy_modules()
             run_uninterrupted(self._start)
 
     def _start(self) -> None:
-        if self._background:
+        if self._auto_maintenance:
             self._run_due_work()
         # A pre-forking server's master process must run no background threads. There, a thread that
-        # waits for messages polls through `catch_up` instead.
-        if forks.in_master():
-            self._committer.runner.holder = self._membership.hold_leases()
-            self.waiters.poll = self.catch_up
+        # waits for messages polls through `run_overdue_maintenance` instead.
+        if forks.is_prefork_master():
+            self._committer.runner.lease_holder_id = self._membership.register_lease_holder()
+            self.waiters.poll_other_processes = self.run_overdue_maintenance
         else:
             with suppress(RuntimeError):  # an exit hook cannot start threads since Python 3.12
                 self._start_threads()
@@ -362,22 +374,22 @@ class SqliteStore(Store):
         with self._starting:
             if self._started or self.closing:
                 return
-            self._committer.runner.holder = self._membership.hold_leases()
-            if self._background:
+            self._committer.runner.lease_holder_id = self._membership.register_lease_holder()
+            if self._auto_maintenance:
                 self._writer.start()
-                self._writer.threadless = False
+                self._writer.bypasses_writer_thread = False
                 self._upkeep.set_run_by_callers(False)
-                self._maintenance.defers = self._membership.defers_to_broker
-                if self.reserve.in_use:
-                    self._maintenance.request(_RESERVE_PASS)
+                self._maintenance.other_process_has_priority = self._membership.defers_to_broker
+                if self.reserve.refuses_sends:
+                    self._maintenance.request_pass(_RESERVE_PASS)
                 self._maintenance.start()
-            if self._checkpointer is not None and (self._background or self._shared):
+            if self._checkpointer is not None and (self._auto_maintenance or self._shared):
                 self._watch.start()
-            self._started, self.waiters.poll = True, None
+            self._started, self.waiters.poll_other_processes = True, None
 
-    def catch_up(self) -> None:
-        if self._background and not self._started and not self._membership.is_maintained():
-            self.admit()
+    def run_overdue_maintenance(self) -> None:
+        if self._auto_maintenance and not self._started and not self._membership.is_maintained():
+            self.check_usable()
             self._run_due_work()
 
     def _run_due_work(self) -> None:
@@ -392,7 +404,7 @@ class SqliteStore(Store):
     def _run_for_caller(self, operation: Operation[T]) -> T:
         """Runs a maintenance operation on an application's thread. If the database is busy, it
         cancels the maintenance pass instead of delaying the application."""
-        operation.optimistic = True
+        operation.try_without_write_lock = True
         try:
             return self._writer.run(operation, monotonic() + _CATCH_UP_S)
         except Unavailable as error:
@@ -406,10 +418,12 @@ class SqliteStore(Store):
 
     def refresh(self) -> None:
         """Checks immediately for other connections' commits. Raises Unavailable."""
-        self.admit()
+        self.check_usable()
         self._watch.poll()
 
-    def join(self, connection: Any) -> joined.SqliteJoined | joined.AsyncSqliteJoined:
+    def join_transaction(
+        self, connection: Any
+    ) -> joined.SqliteJoinedTransaction | joined.AsyncSqliteJoinedTransaction:
         path = self.location.path
         if path is None:
             raise InvalidArgument("a queue in memory cannot be joined; use mq.transaction()")
@@ -417,107 +431,117 @@ class SqliteStore(Store):
         return joined.join(
             connection,
             self.clock,
-            partial(same_file, path=path),
-            admit=self._admit_joined,
+            partial(verify_and_record_database_path, path=path),
+            check_store_usable=self._admit_joined,
         )
 
     def _admit_joined(self) -> None:
         """Raises if the store accepts no work, or its file is gone. This runs before each operation
         on an application's own connection."""
-        self.admit()
+        self.check_usable()
         if monotonic() >= self._upkeep.due_at:
-            self.presence.refresh()
-        self.check_present()
+            self.presence.inspect_files()
+        self.check_database_in_place()
 
     @property
-    def postpones_expiry(self) -> bool:
-        return self._membership.board.attached
+    def can_postpone_expiry(self) -> bool:
+        return self._membership.shared_state.attached
 
     def postpone_expiry(self, until: int) -> int:
         return self._membership.postpone_expiry(until)
 
-    def check_present(self) -> None:
+    def check_database_in_place(self) -> None:
         try:
-            self.presence.check()
+            self.presence.raise_if_lost()
         except sqlite3.Error as error:
-            refuse(error)
+            raise_if_database_failure(error)
 
     def vacuum(self, *, full: bool = False) -> None:
         """Returns free pages to the disk. `full` rewrites the file, and blocks all writers."""
-        self.admit()
+        self.check_usable()
         if self._checkpointer is None:
             return
         if full:
             self._checkpointer.vacuum()
-            self._pragmas = connections.settings(self._connection)
+            self._pragmas = connections.read_reported_pragmas(self._connection)
         else:
-            drive(
-                self._checkpointer.reclaim(),
-                self._run_admitted,
+            run_plan(
+                self._checkpointer.reclaim_free_pages(),
+                self._run_unchecked,
                 self.clock,
-                Stop(InterruptibleEvent()),
+                StopRequest(InterruptibleEvent()),
             )
 
-    def examine(self) -> list[str]:
-        self.admit()
+    def find_problems(self) -> list[str]:
+        self.check_usable()
         if self.location.path is None:
-            return super().examine()
+            return super().find_problems()
         try:
-            return integrity_check.examine(self.location)
+            return integrity_check.find_problems(self.location)
         except Unavailable as error:
             if error.reason != "storage":
                 raise
             return [str(error)]
 
     def repair(self) -> None:
-        self.admit()
+        self.check_usable()
         if self.location.path is not None:
             integrity_check.check_integrity(self.location)
         super().repair()
 
-    def _maintained_by(self, passes: Sequence[Pass]) -> Maintenance:
+    def _create_maintenance(self, passes: Sequence[MaintenancePass]) -> Maintenance:
         """Returns a `Maintenance` that runs `passes`, and also those that a SQLite file needs."""
-        file_passes: list[Pass] = []
+        file_passes: list[MaintenancePass] = []
         if self._checkpointer is not None:
             file_passes = [
-                Pass("transactions", _TRANSACTIONS_EVERY_MS, self._transactions.report_long),
-                Pass("reclaim", _RECLAIM_EVERY_MS, self._checkpointer.reclaim_if_due),
-                Pass(_RESERVE_PASS, _RESERVE_EVERY_MS, self._checkpointer.keep_reserve),
-                Pass(_CHECKPOINT_PASS, _CHECKPOINT_EVERY_MS, self._checkpointer.checkpoint_if_due),
+                MaintenancePass(
+                    "transactions", _TRANSACTIONS_EVERY_MS, self._transactions.warn_if_open_too_long
+                ),
+                MaintenancePass("reclaim", _RECLAIM_EVERY_MS, self._checkpointer.reclaim_if_due),
+                MaintenancePass(
+                    _RESERVE_PASS, _RESERVE_EVERY_MS, self._checkpointer.restore_reserve
+                ),
+                MaintenancePass(
+                    _CHECKPOINT_PASS, _CHECKPOINT_EVERY_MS, self._checkpointer.checkpoint_if_due
+                ),
             ]
-        return super()._maintained_by((*passes, *file_passes))
+        return super()._create_maintenance((*passes, *file_passes))
 
-    def _run_admitted(self, operation: Operation[T]) -> T:
+    def _run_unchecked(self, operation: Operation[T]) -> T:
         """Runs a maintenance operation, taking SQLite's write lock only if it finds work."""
-        operation.optimistic = True
-        with Measured(self._meter, operation):
-            return self._writer.run(operation, monotonic() + WAIT_S)
+        operation.try_without_write_lock = True
+        with MeasuredBlock(self._meter, operation):
+            return self._writer.run(operation, monotonic() + DEFAULT_LOCK_TIMEOUT_S)
 
     def _check_log(self) -> None:
         """Runs after many writes, and requests a checkpoint if the write-ahead log is large."""
-        self._upkeep.watch_log()
-        if self._started and self._checkpointer is not None and self._checkpointer.is_urgent():
-            self._maintenance.request(_CHECKPOINT_PASS)
+        self._upkeep.check_wal_size()
+        if (
+            self._started
+            and self._checkpointer is not None
+            and self._checkpointer.is_checkpoint_urgent()
+        ):
+            self._maintenance.request_pass(_CHECKPOINT_PASS)
 
-    def _status_fields(self, probe: Probe) -> dict[str, Any]:
+    def _status_fields(self, probe: HealthProbe) -> dict[str, Any]:
         return {
             "wal_size_bytes": probe.log_bytes or 0,
             "free_pages": probe.free_pages or 0,
             "sqlite_version": sqlite3.sqlite_version,
             "pragmas": self._pragmas,
-            "warnings": health.warnings(
+            "warnings": health.collect_warnings(
                 probe,
                 self._pragmas,
                 self.location,
                 self.presence,
                 self.reserve,
                 self._transactions.current,
-                reset_bug_risk=self._foreign.reset_bug_risk,
+                reset_bug_risk=self._foreign.has_wal_reset_risk,
             ),
         }
 
-    def probe(self) -> Probe:
-        return health.probe(
+    def probe(self) -> HealthProbe:
+        return health.probe_health(
             self._with_connection,
             self.location.path,
             self.presence,
@@ -526,15 +550,15 @@ class SqliteStore(Store):
             self._meter,
         )
 
-    def pool(self) -> Pool:
+    def pool_stats(self) -> Pool:
         readers = [each for each in (self._reader, self._lookup_reader) if each is not None]
-        return health.pool(self._backlog, self._writer, readers, self._checkpointer)
+        return health.pool_stats(self._backlog, self._writer, readers, self._checkpointer)
 
     def _with_connection(self, query: Callable[[sqlite3.Connection], T]) -> T:
         deadline = monotonic() + health.PROBE_WAIT_S
         if self._reader is not None:
             return self._reader.with_connection(query, deadline)
-        with self._writer.exclusive(deadline):
+        with self._writer.exclusive_connection(deadline):
             return query(self._connection)
 
     def _drain(self, timeout: float) -> None:
@@ -542,11 +566,11 @@ class SqliteStore(Store):
         for reader in (self._reader, self._lookup_reader):
             if reader is not None:
                 reader.finish()
-        if not self._writer.finish(timeout):
+        if not self._writer.drain_and_close(timeout):
             raise InTransaction(f"a transaction has kept this queue from closing for {timeout:g} s")
         self._transactions.shutdown()
 
     def _release(self) -> None:
         self._membership.close()
-        with no_fork():
+        with delay_forks():
             self._resources.close()

@@ -18,44 +18,44 @@ from mqlite.errors import InTransaction, MqliteError, TransactionClosed, WrongPr
 from mqlite.observation.storage import StorageMeter
 from mqlite.runtime import forks
 from mqlite.runtime.lazy_imports import asyncio
-from mqlite.stores.transactions.savepoints import Savepoints
+from mqlite.stores.transactions.savepoints import SavepointTracker
 
 T = TypeVar("T")
 Parameters = Sequence[Any] | dict[str, Any]
 
-ENDED: Final = "this transaction has been committed or rolled back"
+TRANSACTION_ENDED_MESSAGE: Final = "this transaction has been committed or rolled back"
 
 _context_transactions: ContextVar[tuple[HeldTransaction, ...]] = ContextVar(
     "mqlite_transactions", default=()
 )
-transactions_of_context: Final = _context_transactions.get
+get_context_transactions: Final = _context_transactions.get
 """Returns the calling context's transactions, on any store. Some may have ended."""
 
 
 def refuse_if_in_transaction(store: object) -> None:
     """Raises InTransaction if the calling context has a transaction open on this store."""
-    for transaction in transactions_of_context():
-        if transaction.store is store and transaction.open:
+    for transaction in get_context_transactions():
+        if transaction.store is store and transaction.is_open:
             raise InTransaction(
                 "this context has an open transaction on the queue: use the transaction's own "
                 "methods, or end it first"
             )
 
 
-def check_process(owner_pid: int) -> None:
+def check_same_process(owner_pid: int) -> None:
     """Raises WrongProcess for a transaction that another process began."""
-    if forks.current_pid() != owner_pid:
+    if forks.reset_if_forked_and_get_pid() != owner_pid:
         raise WrongProcess(
             "this transaction was open before a fork, and belongs to the parent: begin another one here"
         )
 
 
 class HeldTransaction(ABC):
-    """An open transaction. Once it has ended, all methods except `rollback` and `give_back` raise
+    """An open transaction. Once it has ended, all methods except `rollback` and `release_resources` raise
     TransactionClosed."""
 
     store: object
-    give_back: Callable[[], None]
+    release_resources: Callable[[], None]
     """Releases the transaction's lock or connection unconditionally.
 
     This is an attribute instead of a method, so that on the main thread it can be a C function. A
@@ -65,14 +65,14 @@ class HeldTransaction(ABC):
 
     @property
     @abstractmethod
-    def open(self) -> bool:
+    def is_open(self) -> bool:
         """Whether the transaction has been neither committed nor rolled back."""
 
     def attach_to_context(self) -> None:
         """Attaches the transaction to the calling context, and to contexts that are later copied
         from it. Also drops the context's transactions that have ended."""
         _context_transactions.set(
-            (*(held for held in transactions_of_context() if held.open), self)
+            (*(held for held in get_context_transactions() if held.is_open), self)
         )
 
     @abstractmethod
@@ -108,31 +108,31 @@ class BackendTransaction(HeldTransaction):
     def __init__(self, store: object, meter: StorageMeter) -> None:
         self.store = store
         self._meter = meter
-        self._savepoints = Savepoints()
+        self._savepoints = SavepointTracker()
         """Once the caller's SQL uses savepoints, this keeps the effects in a table instead of in
         memory, so that a rollback to a savepoint discards them too."""
         self._began = perf_counter()
 
     def run(self, operation: Operation[T]) -> T:
-        self._check()
-        return self._run(self._savepoints.guard(operation))
+        self._check_open()
+        return self._run(self._savepoints.wrap_to_store_effects(operation))
 
     def execute(self, sql: str, parameters: Parameters = ()) -> Any:
-        self._check()
-        self._savepoints.see(sql)
+        self._check_open()
+        self._savepoints.inspect_statement(sql)
         return self._execute(sql, parameters)
 
     def commit(self) -> None:
-        self._check()
+        self._check_open()
         try:
             effects = self._commit(
-                self._savepoints.collect_effects() if self._savepoints.seen else None
+                self._savepoints.collect_effects() if self._savepoints.has_seen_savepoint else None
             )
         except BaseException as error:
             self._commit_failed(error)
             raise
-        self.give_back()
-        self._meter.succeeded("transaction", self._began)
+        self.release_resources()
+        self._meter.record_success("transaction", self._began)
         self._publish(effects)
 
     def rollback(self) -> None:
@@ -141,25 +141,25 @@ class BackendTransaction(HeldTransaction):
     def _abort(self, cause: BaseException) -> None:
         """If the transaction is open, rolls it back and releases it. The metrics record it as a
         failure with the error `cause`."""
-        if self.open:
+        if self.is_open:
             try:
                 self._rollback()
             finally:
-                self.give_back()
-            self._meter.failed("transaction", "transaction", self._began, cause)
+                self.release_resources()
+            self._meter.record_failure("transaction", "transaction", self._began, cause)
 
-    def _check(self) -> None:
+    def _check_open(self) -> None:
         """Raises TransactionClosed if the transaction has ended, here or in the database."""
-        if not self.open:
-            raise TransactionClosed(ENDED)
-        if cause := self._ended_by():
+        if not self.is_open:
+            raise TransactionClosed(TRANSACTION_ENDED_MESSAGE)
+        if cause := self._external_end_cause():
             self.rollback()
             raise TransactionClosed(f"{cause} ended this transaction")
 
     def cancel(self) -> None:
         """Ask the database to stop the running statement, if it can. Any thread may call this."""
 
-    def _ended_by(self) -> str | None:
+    def _external_end_cause(self) -> str | None:
         """Returns a description of what has ended the transaction in the database, such as "an SQL
         statement", or None if it is still open. Called before each use."""
         return None
@@ -197,10 +197,10 @@ class HeldAsyncTransaction:
     def __init__(self, transaction: HeldTransaction, executor: Executor) -> None:
         self.transaction = transaction
         self._executor = executor
-        self._pid = forks.pid
+        self._pid = forks.last_seen_pid
 
     @classmethod
-    async def begun(cls, executor: Executor, begin: Callable[[], HeldTransaction]) -> Self:
+    async def begin(cls, executor: Executor, begin: Callable[[], HeldTransaction]) -> Self:
         """Calls `begin` on the executor's thread. If the task is canceled, the transaction is
         rolled back as soon as it has opened."""
         opening = executor.submit(begin)
@@ -213,7 +213,7 @@ class HeldAsyncTransaction:
     async def call(self, function: Callable[..., T], *arguments: Any) -> T:
         """Call a function on the transaction's thread. It runs even if the task is canceled: a
         skipped commit or rollback would block all writers for ever."""
-        check_process(self._pid)
+        check_same_process(self._pid)
         running = self._executor.submit(function, *arguments)
         return await asyncio.shield(asyncio.wrap_future(running))
 

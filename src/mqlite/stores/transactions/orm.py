@@ -17,35 +17,37 @@ _AUTOCOMMIT_ADVICE: Final = {
 }
 
 
-class Unwrapped(NamedTuple):
+class UnwrappedConnection(NamedTuple):
     """An application's connection, taken apart.
 
-    - `driver`: the connection of the database driver, such as `sqlite3` or psycopg.
-    - `orm`: "SQLAlchemy", "Django", or empty if there is no ORM.
-    - `wrapper`: the ORM's own connection object.
+    - `driver_connection`: the connection of the database driver, such as `sqlite3` or psycopg.
+    - `orm_name`: "SQLAlchemy", "Django", or empty if there is no ORM.
+    - `orm_connection`: the ORM's own connection object.
     - `transaction`: SQLAlchemy's transaction on that connection.
     """
 
-    driver: Any
-    orm: str = ""
-    wrapper: Any = None
+    driver_connection: Any
+    orm_name: str = ""
+    orm_connection: Any = None
     transaction: Any = None
 
-    def check(self) -> None:
+    def check_transaction_open(self) -> None:
         """Raises TransactionClosed once SQLAlchemy's transaction has ended. The driver's connection
         must not be used after that, because SQLAlchemy's pool may have given it to other code."""
         if self.transaction is not None and not self.transaction.is_active:
             raise TransactionClosed("the SQLAlchemy transaction it was joined in has ended")
 
 
-def unwrap(connection: Any, wait: Callable[[Any], Any] = lambda result: result) -> Unwrapped:
-    """Unwraps a SQLAlchemy `Connection` or `Session`, or a Django connection. Anything else is
+def unwrap_connection(
+    connection: Any, wait: Callable[[Any], Any] = lambda result: result
+) -> UnwrappedConnection:
+    """Unwraps a SQLAlchemy `Connection` or `CommandContext`, or a Django connection. Anything else is
     assumed to be a driver's connection.
 
     The methods of async SQLAlchemy return awaitables. `wait` must turn those into their results.
     """
-    connection = unproxied(connection)
-    packages = packages_of(connection)
+    connection = strip_tracing_proxies(connection)
+    packages = class_packages_of(connection)
     if "sqlalchemy" in packages:
         if hasattr(connection, "get_bind"):  # a Session
             connection = wait(connection.connection())
@@ -53,20 +55,24 @@ def unwrap(connection: Any, wait: Callable[[Any], Any] = lambda result: result) 
             if not connection.in_transaction():
                 wait(connection.begin())  # otherwise SQLAlchemy would not commit our statements
             sync = getattr(connection, "sync_connection", connection)
-            return Unwrapped(driver_of(sync), "SQLAlchemy", connection, sync.get_transaction())
+            return UnwrappedConnection(
+                driver_connection_of(sync), "SQLAlchemy", connection, sync.get_transaction()
+            )
     elif "django" in packages and hasattr(connection, "ensure_connection"):
         connection.ensure_connection()
-        return Unwrapped(unproxied(connection.connection), "Django", connection)
-    return Unwrapped(connection)
+        return UnwrappedConnection(
+            strip_tracing_proxies(connection.connection), "Django", connection
+        )
+    return UnwrappedConnection(connection)
 
 
-def driver_of(connection: Any) -> Any:
+def driver_connection_of(connection: Any) -> Any:
     """Returns the driver's connection inside a sync SQLAlchemy `Connection`."""
     pooled = connection.connection.dbapi_connection
-    return unproxied(getattr(pooled, "driver_connection", pooled))
+    return strip_tracing_proxies(getattr(pooled, "driver_connection", pooled))
 
 
-def unproxied(connection: Any) -> Any:
+def strip_tracing_proxies(connection: Any) -> Any:
     """Returns the connection inside any tracing proxies, such as those of OpenTelemetry and
     Datadog.
 
@@ -80,25 +86,28 @@ def unproxied(connection: Any) -> Any:
     return connection
 
 
-def packages_of(connection: object) -> set[str]:
+def class_packages_of(connection: object) -> set[str]:
     """Returns the top-level packages of the connection's class and its base classes."""
-    return {kind.__module__.partition(".")[0] for kind in type(unproxied(connection)).__mro__}
+    return {
+        kind.__module__.partition(".")[0]
+        for kind in type(strip_tracing_proxies(connection)).__mro__
+    }
 
 
 def is_async(connection: object) -> bool:
     """Whether the connection's methods are awaited."""
-    kind = type(unproxied(connection))
+    kind = type(strip_tracing_proxies(connection))
     return (
         hasattr(kind, "__aenter__")
         # `async_scoped_session` has no `__aenter__`
         or kind.__module__.startswith("sqlalchemy.ext.asyncio")
-        or "asyncpg" in packages_of(connection)
+        or "asyncpg" in class_packages_of(connection)
     )
 
 
-def on_postgres(connection: Any) -> bool:
+def is_postgres_connection(connection: Any) -> bool:
     """Whether a connection of any library, or a SQLAlchemy engine, is to PostgreSQL."""
-    packages = packages_of(connection)
+    packages = class_packages_of(connection)
     if "sqlalchemy" in packages:
         engine = connection.get_bind() if hasattr(connection, "get_bind") else connection
         return getattr(getattr(engine, "dialect", None), "name", "") == "postgresql"
@@ -107,7 +116,7 @@ def on_postgres(connection: Any) -> bool:
     return not packages.isdisjoint(("psycopg", "psycopg2", "asyncpg"))
 
 
-def no_transaction(library: str) -> InvalidArgument:
+def no_transaction_error(library: str) -> InvalidArgument:
     """The error for a connection of this library that is in autocommit mode."""
     return InvalidArgument(
         "the connection is in autocommit mode and has no transaction to join; "
@@ -115,7 +124,7 @@ def no_transaction(library: str) -> InvalidArgument:
     )
 
 
-def unsupported(connection: object, advice: str) -> InvalidArgument:
+def unsupported_connection_error(connection: object, advice: str) -> InvalidArgument:
     """The error for a connection that cannot be joined."""
     kind = type(connection)
     return InvalidArgument(f"connection is of type {kind.__module__}.{kind.__qualname__}; {advice}")

@@ -12,18 +12,18 @@ from typing import Final, TypeVar
 
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
-    Due,
+    CountMessageEvent,
     Effect,
-    Event,
-    Gone,
-    HeldBack,
-    Last,
+    FilterFailed,
+    FinalStatement,
+    MessagesReady,
     Operation,
-    Ready,
-    Signal,
+    OperationSteps,
+    QueueDeleted,
+    QueuePaused,
     Statement,
-    Steps,
-    Unrouted,
+    WakeWaiters,
+    WorkDue,
 )
 from mqlite.errors import InvalidArgument
 from mqlite.stores import effects
@@ -34,20 +34,28 @@ _INSERT_EFFECTS: Final = Sql.write("INSERT INTO mqlite_effects (effects) VALUES 
 _SELECT_EFFECTS: Final = Sql.no_lock("SELECT effects FROM mqlite_effects WHERE id = ?")
 _DELETE_EFFECTS: Final = Sql.write("DELETE FROM mqlite_effects WHERE id = ?")
 
-_StoredEffect = Due | Ready | Gone | HeldBack | Signal | Event | Unrouted
+_StoredEffect = (
+    WorkDue
+    | MessagesReady
+    | QueueDeleted
+    | QueuePaused
+    | WakeWaiters
+    | CountMessageEvent
+    | FilterFailed
+)
 
 
-class Savepoints:
+class SavepointTracker:
     """Stores effects in the database once the caller uses savepoints, so that a rollback to a
     savepoint discards them too."""
 
     def __init__(self) -> None:
-        self.seen = False
+        self.has_seen_savepoint = False
         """Whether the caller's SQL has mentioned a savepoint."""
         self._row_ids: set[int] = set()
         """The rows of `mqlite_effects` that this transaction has inserted."""
 
-    def see(self, sql: str) -> None:
+    def inspect_statement(self, sql: str) -> None:
         """Inspects a statement before the application runs it, and notes whether it mentions a
         savepoint.
 
@@ -59,18 +67,20 @@ class Savepoints:
         begins_or_commits = words[:1] in (["BEGIN"], ["COMMIT"], ["END"])
         if begins_or_commits or (words[:1] == ["ROLLBACK"] and "TO" not in words):
             raise InvalidArgument(f"{words[0]} is not allowed: the transaction ends with its block")
-        self.seen = self.seen or "savepoint" in sql.lower()
+        self.has_seen_savepoint = self.has_seen_savepoint or "savepoint" in sql.lower()
 
-    def guard(self, operation: Operation[T]) -> Operation[T]:
+    def wrap_to_store_effects(self, operation: Operation[T]) -> Operation[T]:
         """Returns the operation, wrapped to store its effects if the caller has used a
         savepoint."""
-        if not self.seen:
+        if not self.has_seen_savepoint:
             return operation
         return Operation(
-            operation.name, lambda: self._storing_effects(operation.start()), operation.size
+            operation.name,
+            lambda: self._storing_effects(operation.create_steps()),
+            operation.estimated_bytes,
         )
 
-    def _storing_effects(self, steps: Steps[T]) -> Steps[T]:
+    def _storing_effects(self, steps: OperationSteps[T]) -> OperationSteps[T]:
         """Passes an operation's steps through, but holds back its effects and inserts them as one
         row."""
         pending: list[Effect] = []
@@ -82,9 +92,9 @@ class Savepoints:
                 if isinstance(step, _StoredEffect):
                     pending.append(step)
                 else:
-                    # `Last` marks an operation's final statement. Remove that mark, because the
+                    # `FinalStatement` marks an operation's final statement. Remove that mark, because the
                     # INSERT of the effects now comes after it.
-                    step_result = yield (step.step if isinstance(step, Last) else step)
+                    step_result = yield (step.step if isinstance(step, FinalStatement) else step)
         except StopIteration as stop:
             result: T = stop.value
         if pending:
@@ -101,7 +111,7 @@ class Savepoints:
         """
         return Operation("tell", self._read_back_effects)
 
-    def _read_back_effects(self) -> Steps[None]:
+    def _read_back_effects(self) -> OperationSteps[None]:
         for id_ in sorted(self._row_ids):
             rows = yield Statement(_SELECT_EFFECTS, (id_,))
             for (text,) in rows:

@@ -17,7 +17,7 @@ LONGEST_LEASE: Final = "12h"
 LONGEST_POLL: Final = "60s"
 
 DeliveryState = Literal["pending", "delivered", "processed", "dead_letter", "cancelled"]
-STATES: Final[dict[str, DeliveryState]] = {
+DELIVERY_STATE_BY_ENGINE_STATE: Final[dict[str, DeliveryState]] = {
     "active": "pending",
     "scheduled": "pending",
     "deferred": "pending",
@@ -29,7 +29,7 @@ STATES: Final[dict[str, DeliveryState]] = {
 """Maps the engine's delivery states to those of `/v1`."""
 
 
-def about(text: str, **more: Any) -> msgspec.Meta:
+def describe_field(text: str, **more: Any) -> msgspec.Meta:
     """Returns a field's description, and any constraints, for the OpenAPI document."""
     return msgspec.Meta(description=text, **more)
 
@@ -46,12 +46,14 @@ checks."""
 GoDuration = Annotated[str, _format("go-duration", "30s")]
 Timestamp = Annotated[str, _format("date-time")]
 Id = Annotated[str, _format("uuid")]
-Receipt = Annotated[str, about("The `receipt_token` of the claim.", min_length=1)]
+ReceiptToken = Annotated[str, describe_field("The `receipt_token` of the claim.", min_length=1)]
 Headers = Annotated[
-    dict[str, str], about(f"String values, up to {MAX_HEADERS_BYTES:,} bytes as JSON.")
+    dict[str, str], describe_field(f"String values, up to {MAX_HEADERS_BYTES:,} bytes as JSON.")
 ]
-Correlation = Annotated[str, about("Application-defined, up to 255 bytes.", max_length=255)]
+CorrelationId = Annotated[
+    str, describe_field("Application-defined, up to 255 bytes.", max_length=255)
+]
 Priority = Annotated[
-    int, about("Higher priorities are claimed first.", ge=-MAX_PRIORITY, le=MAX_PRIORITY)
+    int, describe_field("Higher priorities are claimed first.", ge=-MAX_PRIORITY, le=MAX_PRIORITY)
 ]
-Reason = Annotated[str, about("The reason, truncated to 16 KiB.")]
+Reason = Annotated[str, describe_field("The reason, truncated to 16 KiB.")]

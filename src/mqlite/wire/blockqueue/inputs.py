@@ -1,6 +1,6 @@
 """The request bodies of the `/v1` API, and their decoding. A `null` field counts as omitted.
 
-Docstrings and `about` texts become the API's OpenAPI descriptions.
+Docstrings and `describe_field` texts become the API's OpenAPI descriptions.
 """
 
 from __future__ import annotations
@@ -15,14 +15,14 @@ from mqlite.wire.blockqueue.fields import (
     MAX_KEY_BYTES,
     MAX_MESSAGE_BYTES,
     MAX_NAME_BYTES,
-    Correlation,
+    CorrelationId,
     GoDuration,
     Headers,
     Priority,
     Reason,
-    Receipt,
+    ReceiptToken,
     ResourceName,
-    about,
+    describe_field,
 )
 
 T = TypeVar("T")
@@ -31,7 +31,7 @@ _COUNT_VALUES_ABOVE_BYTES: Final = 64 * 1024
 _MAX_VALUES: Final = 200_000
 
 _RetryDelay = Annotated[
-    GoDuration, about("Delay before redelivery. By default the retry policy's.")
+    GoDuration, describe_field("Delay before redelivery. By default the retry policy's.")
 ]
 
 
@@ -42,27 +42,27 @@ class _Input(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defa
 class RetryPolicy(_Input):
     """How long a failed delivery waits for the next one."""
 
-    initial_delay: Annotated[GoDuration, about("Delay after the first failure. By default 1s.")] = (
-        ""
-    )
-    max_delay: Annotated[GoDuration, about("The longest delay. By default 1h.")] = ""
+    initial_delay: Annotated[
+        GoDuration, describe_field("Delay after the first failure. By default 1s.")
+    ] = ""
+    max_delay: Annotated[GoDuration, describe_field("The longest delay. By default 1h.")] = ""
     multiplier: Annotated[
         float,
-        about(
+        describe_field(
             "Growth factor of the delay. By default 2.",
             extra_json_schema={"anyOf": [{"const": 0}, {"minimum": 1}]},
         ),
     ] = 0
     jitter: Annotated[
         float,
-        about(
+        describe_field(
             "Random fraction of a delay, from 0 to 1. By default 0.2; ignored with "
             "`disable_jitter`."
         ),
     ] = 0
-    disable_jitter: Annotated[bool, about("Turns jitter off, which a `jitter` of 0 does not.")] = (
-        False
-    )
+    disable_jitter: Annotated[
+        bool, describe_field("Turns jitter off, which a `jitter` of 0 does not.")
+    ] = False
 
 
 class SubscriberOptions(_Input, omit_defaults=False):
@@ -70,17 +70,17 @@ class SubscriberOptions(_Input, omit_defaults=False):
 
     max_attempts: Annotated[
         int,
-        about(
+        describe_field(
             "Failures before a delivery is dead-lettered. By default 3.", ge=-(2**63), le=2**63 - 1
         ),
     ] = 0
     visibility_duration: Annotated[
-        GoDuration, about("Length of a lease, from 1ms to 12h. By default 5m.")
+        GoDuration, describe_field("Length of a lease, from 1ms to 12h. By default 5m.")
     ] = ""
     dequeue_batch_size: (
         Annotated[
             int,
-            about(
+            describe_field(
                 "Ignored; a claim has its own `limit`.",
                 ge=-(2**63),
                 le=MAX_ITEMS,
@@ -111,21 +111,21 @@ class NewTopic(_Input):
 class Message(_Input):
     """A message to publish. `delay` and `schedule_at` are mutually exclusive."""
 
-    message: Annotated[str, about(f"Up to {MAX_MESSAGE_BYTES:,} bytes.")] = ""
+    message: Annotated[str, describe_field(f"Up to {MAX_MESSAGE_BYTES:,} bytes.")] = ""
     headers: Headers = {}
-    correlation_id: Correlation = ""
+    correlation_id: CorrelationId = ""
     idempotency_key: Annotated[
         str,
-        about(
+        describe_field(
             "Up to 128 bytes. Retries with the same key are delivered once.",
             max_length=MAX_KEY_BYTES,
         ),
     ] = ""
     priority: Priority = 0
-    delay: Annotated[GoDuration, about("Delay before delivery.")] = ""
+    delay: Annotated[GoDuration, describe_field("Delay before delivery.")] = ""
     schedule_at: Annotated[
         str,
-        about(
+        describe_field(
             "Time of delivery.",
             extra_json_schema={"anyOf": [{"format": "date-time"}, {"maxLength": 0}]},
         ),
@@ -138,13 +138,13 @@ NewMessages = Annotated[list[Message], msgspec.Meta(min_length=1, max_length=MAX
 class Ack(_Input):
     """An acknowledgement."""
 
-    receipt_token: Receipt
+    receipt_token: ReceiptToken
 
 
 class Nack(_Input):
     """A report of a failed delivery."""
 
-    receipt_token: Receipt
+    receipt_token: ReceiptToken
     retry_delay: _RetryDelay = ""
     error: Reason = ""
 
@@ -152,18 +152,18 @@ class Nack(_Input):
 class Extension(_Input):
     """A lease extension."""
 
-    receipt_token: Receipt
+    receipt_token: ReceiptToken
     extension: Annotated[
         GoDuration,
-        about("Added to the lease, up to 12h. By default the subscriber's lease length."),
+        describe_field("Added to the lease, up to 12h. By default the subscriber's lease length."),
     ] = ""
 
 
 class Snooze(_Input):
     """A request to postpone a delivery."""
 
-    receipt_token: Receipt
-    delay: Annotated[GoDuration, about("Delay before redelivery. By default none.")] = ""
+    receipt_token: ReceiptToken
+    delay: Annotated[GoDuration, describe_field("Delay before redelivery. By default none.")] = ""
 
 
 class Cancellation(_Input):
@@ -176,15 +176,15 @@ class DeliveryCancellation(Cancellation):
     """A request to cancel one subscriber's delivery."""
 
     receipt_token: Annotated[
-        str, about("Cancel only while this claim holds. By default unconditionally.")
+        str, describe_field("Cancel only while this claim holds. By default unconditionally.")
     ] = ""
 
 
 class BatchAck(_Input):
     """One `Ack` in a batch."""
 
-    message_id: Annotated[str, about("The `id` of the delivery.")] = ""
-    receipt_token: Annotated[str, about("The `receipt_token` of the claim.")] = ""
+    message_id: Annotated[str, describe_field("The `id` of the delivery.")] = ""
+    receipt_token: Annotated[str, describe_field("The `receipt_token` of the claim.")] = ""
 
 
 class BatchNack(BatchAck):
@@ -207,10 +207,12 @@ class Replay(_Input):
 class ScheduleInput(_Input):
     """A message and when to publish it."""
 
-    name: Annotated[str, about("Unique within the topic.", min_length=1, max_length=MAX_NAME_BYTES)]
+    name: Annotated[
+        str, describe_field("Unique within the topic.", min_length=1, max_length=MAX_NAME_BYTES)
+    ]
     cron: Annotated[
         str,
-        about(
+        describe_field(
             "Minute, hour, day, month and weekday.",
             examples=["0 3 * * *"],
             extra_json_schema={"format": "cron"},
@@ -218,26 +220,26 @@ class ScheduleInput(_Input):
     ]
     timezone: Annotated[
         str,
-        about(
+        describe_field(
             "Time zone of `cron`. By default UTC.",
             examples=["Europe/Berlin"],
             extra_json_schema={"format": "timezone"},
         ),
     ] = ""
-    message: Annotated[str, about(f"Up to {MAX_MESSAGE_BYTES:,} bytes.")] = ""
+    message: Annotated[str, describe_field(f"Up to {MAX_MESSAGE_BYTES:,} bytes.")] = ""
     headers: Headers = {}
-    correlation_id: Correlation = ""
+    correlation_id: CorrelationId = ""
     priority: Priority = 0
     misfire_policy: Annotated[
         str,
-        about(
+        describe_field(
             "What happens to a missed run. By default fire_once.",
             extra_json_schema={"enum": ["", "fire_once", "skip"]},
         ),
     ] = ""
     overlap_policy: Annotated[
         str,
-        about(
+        describe_field(
             "What happens if the previous run is unfinished. By default skip.",
             extra_json_schema={"enum": ["", "skip", "allow", "queue"]},
         ),
@@ -247,10 +249,10 @@ class ScheduleInput(_Input):
 class ScheduleUpdate(ScheduleInput, kw_only=True):
     """The complete new settings of a schedule."""
 
-    version: Annotated[int, about("The schedule's version when it was read.", ge=1)]
+    version: Annotated[int, describe_field("The schedule's version when it was read.", ge=1)]
 
 
-def read(decoder: msgspec.json.Decoder[T], body: bytes | bytearray) -> T:
+def decode_body(decoder: msgspec.json.Decoder[T], body: bytes | bytearray) -> T:
     """Decodes a request's body. Raises InvalidArgument, and MessageTooLarge if it has so many
     values that decoding it would delay other requests."""
     if len(body) > _COUNT_VALUES_ABOVE_BYTES and _estimate_value_count(body) > _MAX_VALUES:

@@ -11,7 +11,7 @@ from uuid import UUID
 
 import msgspec
 
-from mqlite.durations import parse_duration, read_rfc3339, rfc3339, to_epoch_ms
+from mqlite.durations import format_rfc3339, parse_duration, parse_rfc3339, to_epoch_ms
 from mqlite.errors import InvalidArgument
 
 _MAX_TEXT_LENGTH: Final = 100
@@ -23,7 +23,7 @@ _MAX_DURATION_MS: Final = Decimal(2**63) / 1_000_000
 """Go stores a duration as nanoseconds in a signed 64-bit integer."""
 
 
-def milliseconds(text: str, field: str, *, above: str = "", at_most: str = "") -> int:
+def parse_duration_ms(text: str, field: str, *, above: str = "", at_most: str = "") -> int:
     """Parses a duration in Go's syntax to whole milliseconds. A positive duration below one
     millisecond becomes 1.
 
@@ -43,13 +43,13 @@ def milliseconds(text: str, field: str, *, above: str = "", at_most: str = "") -
     return max(int(exact_ms), 1) if exact_ms else 0
 
 
-def duration(ms: int) -> str:
+def format_duration(ms: int) -> str:
     """Formats milliseconds as a duration in Go's syntax, in the largest unit that divides it."""
     size, unit = next(each for each in _UNITS if ms % each[0] == 0)
     return f"{ms // size}{unit}"
 
 
-def below_a_millisecond(text: str) -> bool:
+def is_below_one_millisecond(text: str) -> bool:
     """Whether a duration is positive but below one millisecond, the smallest unit that is
     stored."""
     return 0 < (_parse_exact_ms(text) or 0) < 1
@@ -63,10 +63,10 @@ def _parse_exact_ms(text: str) -> Decimal | None:
         return None
 
 
-def instant(text: str, field: str) -> int:
+def parse_time_ms(text: str, field: str) -> int:
     """Parses an RFC 3339 time to epoch milliseconds. Raises InvalidArgument if it is malformed, or
     outside the years 1 to 9999 in UTC."""
-    time = read_rfc3339(text)
+    time = parse_rfc3339(text)
     if time is None:
         raise InvalidArgument(
             f"{field} must be a time of the years 1 to 9999 such as 2030-01-31T08:00:00Z"
@@ -74,9 +74,9 @@ def instant(text: str, field: str) -> int:
     return to_epoch_ms(time, field, 0)  # 0 stands for "now", which is unused for a datetime
 
 
-def optional_time(ms: int) -> str:
+def format_optional_time(ms: int) -> str:
     """Formats epoch milliseconds as RFC 3339. 0 means "no time", and gives an empty string."""
-    return rfc3339(ms) if ms else ""
+    return format_rfc3339(ms) if ms else ""
 
 
 class _CursorPosition(msgspec.Struct):
@@ -86,33 +86,33 @@ class _CursorPosition(msgspec.Struct):
     id: str
 
 
-def name_cursor(name: str, id_: str) -> str:
+def encode_name_cursor(name: str, id_: str) -> str:
     """Returns the cursor for the page after this item, in a list sorted by name."""
     return _encoded(msgspec.json.encode(_CursorPosition(name, id_)).decode())
 
 
-def read_name_cursor(cursor: str) -> str:
+def decode_name_cursor(cursor: str) -> str:
     """Returns the name after which the list continues. Raises InvalidArgument."""
     try:
         position = msgspec.json.decode(_decoded(cursor), type=_CursorPosition)
         UUID(position.id)  # This raises ValueError for an invalid id.
     except (ValueError, RecursionError):
-        raise bad_cursor() from None
+        raise invalid_cursor_error() from None
     return position.sort
 
 
-def time_cursor(ms: int, id_: str) -> str:
+def encode_time_cursor(ms: int, id_: str) -> str:
     """Returns the cursor for the page after this item, in a list sorted by time."""
-    return _encoded(f"{rfc3339(ms)}|{id_}")
+    return _encoded(f"{format_rfc3339(ms)}|{id_}")
 
 
-def read_time_cursor(cursor: str) -> tuple[int, str]:
+def decode_time_cursor(cursor: str) -> tuple[int, str]:
     """Returns the time, in epoch milliseconds, and the id after which the list continues. Raises
     InvalidArgument."""
     text, _, id_ = _decoded(cursor).partition("|")
-    time = read_rfc3339(text)
+    time = parse_rfc3339(text)
     if time is None or not id_:
-        raise bad_cursor()
+        raise invalid_cursor_error()
     return to_epoch_ms(time, "cursor", 0), id_
 
 
@@ -124,9 +124,9 @@ def _decoded(cursor: str) -> str:
     try:
         return urlsafe_b64decode(cursor + "=" * (-len(cursor) % 4)).decode()
     except ValueError:
-        raise bad_cursor() from None
+        raise invalid_cursor_error() from None
 
 
-def bad_cursor() -> InvalidArgument:
+def invalid_cursor_error() -> InvalidArgument:
     """Returns the error for an invalid cursor."""
     return InvalidArgument("cursor must be the next_cursor of an earlier response")

@@ -1,4 +1,4 @@
-"""The response bodies of the `/v1` API. Docstrings and `about` texts become its OpenAPI
+"""The response bodies of the `/v1` API. Docstrings and `describe_field` texts become its OpenAPI
 descriptions."""
 
 from __future__ import annotations
@@ -7,7 +7,7 @@ from typing import Annotated, Generic, Literal, TypeVar
 
 import msgspec
 
-from mqlite.wire.blockqueue.fields import DeliveryState, Id, Timestamp, about
+from mqlite.wire.blockqueue.fields import DeliveryState, Id, Timestamp, describe_field
 from mqlite.wire.blockqueue.inputs import SubscriberOptions
 
 T = TypeVar("T")
@@ -23,7 +23,7 @@ class Topic(_Output):
 
     id: Id
     name: str
-    paused: Annotated[bool, about("Whether claims are paused for all subscribers.")]
+    paused: Annotated[bool, describe_field("Whether claims are paused for all subscribers.")]
     created_at: Timestamp
 
 
@@ -39,8 +39,10 @@ class SubscriberStatus(_Output):
 
     topic_id: Id
     name: str
-    unpublished_message: Annotated[int, about("Waiting deliveries, including scheduled ones.")]
-    unacked_message: Annotated[int, about("Claimed deliveries.")]
+    unpublished_message: Annotated[
+        int, describe_field("Waiting deliveries, including scheduled ones.")
+    ]
+    unacked_message: Annotated[int, describe_field("Claimed deliveries.")]
 
 
 class Subscribers(_Output):
@@ -68,13 +70,14 @@ class PublishReceipt(_Output):
 
     message_id: Id
     state: Annotated[
-        Literal["admitted", "persisted"], about("Whether the message is written or still buffered.")
+        Literal["admitted", "persisted"],
+        describe_field("Whether the message is written or still buffered."),
     ]
     duplicate: Annotated[
         bool | None,
-        about("Whether its key was already published; null if not yet known."),
+        describe_field("Whether its key was already published; null if not yet known."),
     ]
-    scheduled_at: Annotated[Timestamp, about("When it can be claimed.")]
+    scheduled_at: Annotated[Timestamp, describe_field("When it can be claimed.")]
 
 
 class MessageDelivery(_Output):
@@ -83,10 +86,10 @@ class MessageDelivery(_Output):
     subscriber_id: Id
     subscriber: str
     status: DeliveryState
-    delivery_count: Annotated[int, about("Number of claims.")]
-    failure_count: Annotated[int, about("Number of failures, including expired leases.")]
+    delivery_count: Annotated[int, describe_field("Number of claims.")]
+    failure_count: Annotated[int, describe_field("Number of failures, including expired leases.")]
     visible_at: Timestamp
-    processed_at: Annotated[Timestamp, about("When it finished, with any outcome.")] = ""
+    processed_at: Annotated[Timestamp, describe_field("When it finished, with any outcome.")] = ""
     cancelled_at: Timestamp = ""
     cancel_reason: str = ""
 
@@ -105,7 +108,7 @@ class MessageStatus(_Output):
     correlation_id: str = ""
     idempotency_key: str = ""
     conflicts: Annotated[
-        int, about("Different messages published under its key without waiting.")
+        int, describe_field("Different messages published under its key without waiting.")
     ] = 0
 
 
@@ -120,25 +123,27 @@ class CancelledDelivery(_Output):
 class Delivery(_Output):
     """A claimed message. Zero and empty fields are omitted."""
 
-    id: Annotated[Id, about("The message's id.")]
+    id: Annotated[Id, describe_field("The message's id.")]
     message: str
     status: DeliveryState
     visible_at: Timestamp
     created_at: Timestamp
     headers: dict[str, str] = {}
     correlation_id: str = ""
-    delivery_count: Annotated[int, about("Number of claims.")] = 0
-    failure_count: Annotated[int, about("Number of failures, including expired leases.")] = 0
+    delivery_count: Annotated[int, describe_field("Number of claims.")] = 0
+    failure_count: Annotated[
+        int, describe_field("Number of failures, including expired leases.")
+    ] = 0
     priority: int = 0
-    receipt_token: Annotated[str, about("Required to settle the delivery.")] = ""
+    receipt_token: Annotated[str, describe_field("Required to settle the delivery.")] = ""
     lease_expires_at: Timestamp = ""
 
 
 class ListedDelivery(Delivery):
     """A delivery in a list."""
 
-    last_error: Annotated[str, about("Why it is a dead letter.")] = ""
-    dead_lettered_at: Annotated[Timestamp, about("When it was dead-lettered.")] = ""
+    last_error: Annotated[str, describe_field("Why it is a dead letter.")] = ""
+    dead_lettered_at: Annotated[Timestamp, describe_field("When it was dead-lettered.")] = ""
 
 
 class Deliveries(_Output):
@@ -153,7 +158,7 @@ class Outcome(_Output):
 
     status: DeliveryState
     dead_letter: Annotated[
-        bool, about("True if it was dead-lettered, although `status` says pending.")
+        bool, describe_field("True if it was dead-lettered, although `status` says pending.")
     ] = False
 
 
@@ -175,7 +180,7 @@ class ItemOutcome(_Output):
 
     message_id: str
     status: Literal[DeliveryState, "failed"]
-    error: Annotated[str, about("Why this item failed; other items are unaffected.")] = ""
+    error: Annotated[str, describe_field("Why this item failed; other items are unaffected.")] = ""
 
 
 class DeliveryError(_Output):
@@ -184,7 +189,7 @@ class DeliveryError(_Output):
     id: Id
     message_id: Id
     subscriber_id: Id
-    failure_count: Annotated[int, about("Number of failures, including this one.")]
+    failure_count: Annotated[int, describe_field("Number of failures, including this one.")]
     error: str
     failed_at: Timestamp
 
@@ -233,7 +238,7 @@ class ScheduleRun(_Output):
     started_at: Timestamp
     status: Literal["running", "completed", "skipped", "failed"]
     created_at: Timestamp
-    message_id: Annotated[Id, about("The message that it published.")] = ""
+    message_id: Annotated[Id, describe_field("The message that it published.")] = ""
     finished_at: Timestamp = ""
     error: str = ""
 
@@ -269,10 +274,10 @@ Code = Literal[
 class Problem(msgspec.Struct, kw_only=True, omit_defaults=True):
     """An error, as RFC 9457 problem details."""
 
-    type: Annotated[str, about("A URI that identifies the `code`; it serves no page.")]
-    title: Annotated[str, about("The HTTP reason phrase.")]
+    type: Annotated[str, describe_field("A URI that identifies the `code`; it serves no page.")]
+    title: Annotated[str, describe_field("The HTTP reason phrase.")]
     status: int
-    detail: Annotated[str, about("Human-readable; do not parse it.")]
+    detail: Annotated[str, describe_field("Human-readable; do not parse it.")]
     code: Code
-    instance: Annotated[str, about("The request path, if that is the problem.")] = ""
-    reason: Annotated[str, about("Distinguishes causes that share a `code`.")] = ""
+    instance: Annotated[str, describe_field("The request path, if that is the problem.")] = ""
+    reason: Annotated[str, describe_field("Distinguishes causes that share a `code`.")] = ""

@@ -21,22 +21,29 @@ from typing import Final
 import psycopg
 
 from mqlite.engine.maintenance import due_times
-from mqlite.engine.steps import SLOT_DUE, Due, Effect, Gone, HeldBack, Signal
+from mqlite.engine.steps import (
+    LIMIT_SLOT_DUE,
+    Effect,
+    QueueDeleted,
+    QueuePaused,
+    WakeWaiters,
+    WorkDue,
+)
 from mqlite.errors import Unavailable
-from mqlite.runtime.interrupts import InterruptibleEvent, Log
-from mqlite.runtime.threads import daemon
-from mqlite.stores.deadlines import Deadlines
+from mqlite.runtime.interrupts import InterruptibleEvent, InterruptSafeLogger
+from mqlite.runtime.threads import new_daemon_thread
+from mqlite.stores.deadlines import MaintenanceDueTimes
 from mqlite.stores.postgres.clock import SYNC_EVERY_S, DatabaseClock
-from mqlite.stores.postgres.connections import Connection, is_direct
-from mqlite.stores.postgres.name_cache import SharedNames
+from mqlite.stores.postgres.connections import Connection, is_direct_connection
+from mqlite.stores.postgres.name_cache import SharedNameCache
 from mqlite.stores.postgres.notifications.channels import (
-    FOLLOW_UP,
+    FOLLOW_UP_WAKE_CODE,
     NOTIFY,
+    build_notify_parameters,
     channel_for,
     common_channel,
-    notifications,
 )
-from mqlite.stores.postgres.statements import qualified
+from mqlite.stores.postgres.statements import qualify_tables
 from mqlite.stores.waiters import Waiters
 
 _SHORTEST_PAUSE_S: Final = 0.002
@@ -72,7 +79,7 @@ POLL_QUEUES: Final = """
 POLL_ALL: Final = f"""{POLL_QUEUES},
            ARRAY(SELECT awaited FROM unnest($1::bigint[]) AS awaited WHERE NOT EXISTS (
                 SELECT 1 FROM mqlite_queues WHERE id = awaited AND deleted_at IS NULL)),
-           (SELECT version FROM mqlite_catalogue), {due_times.COLUMNS}
+           (SELECT version FROM mqlite_catalogue), {due_times.NEXT_DUE_COLUMNS}
 """
 """The *full poll*. It adds to `POLL_QUEUES` the ids of signals and deleted queues, the counter of
 changes to queues and topics, and the due times of maintenance work."""
@@ -80,8 +87,8 @@ changes to queues and topics, and the due times of maintenance work."""
 
 def has_follow_ups(effects: Sequence[Effect]) -> bool:
     """Whether an application's transaction with these effects has recorded a *follow-up*: work that
-    is left until after its commit. The maintenance pass for `SLOT_DUE` runs that work."""
-    return any(isinstance(effect, Due) and effect.kind == SLOT_DUE for effect in effects)
+    is left until after its commit. The maintenance pass for `LIMIT_SLOT_DUE` runs that work."""
+    return any(isinstance(effect, WorkDue) and effect.kind == LIMIT_SLOT_DUE for effect in effects)
 
 
 class Wakeups:
@@ -101,14 +108,14 @@ class Wakeups:
         connect: Callable[[float], Connection],
         borrow: Callable[[Callable[[Connection], object]], object],
         clock: DatabaseClock,
-        names: SharedNames,
-        deadlines: Deadlines,
+        names: SharedNameCache,
+        deadlines: MaintenanceDueTimes,
         waiters: Waiters,
-        logger: logging.Logger | Log,
+        logger: logging.Logger | InterruptSafeLogger,
     ) -> None:
-        self.polls = True
+        self.polls_without_waiters = True
         """Whether to poll every second even before this process has had a waiter."""
-        self.failing: set[str] = set()
+        self.disconnected_threads: set[str] = set()
         """The threads that cannot reach the server now: "speaker" stands for the sending thread,
         and "listener" for the receiving thread."""
         self._connect = connect
@@ -120,7 +127,7 @@ class Wakeups:
         self._awaited = InterruptibleEvent()
         """Set when this process gets its first waiter, which turns the receiving thread into the
         listener. `stop` sets it too, to wake that thread."""
-        waiters.notify_others = lambda queue_id: self._enqueue(str(queue_id))
+        waiters.notify_other_processes = lambda queue_id: self._enqueue(str(queue_id))
         waiters.on_wait = self._on_wait
         self._logger = logger
         self._schema = schema
@@ -139,7 +146,9 @@ class Wakeups:
         self._unsent_words: set[str] = set()
         self._sender_wakeup = InterruptibleEvent()
         self._stopped = threading.Event()
-        self._threads = [daemon(work, "mqlite-wakeups") for work in (self._send_loop, self._watch)]
+        self._threads = [
+            new_daemon_thread(work, "mqlite-wakeups") for work in (self._send_loop, self._watch)
+        ]
 
     def start(self) -> None:
         for thread in self._threads:
@@ -156,11 +165,11 @@ class Wakeups:
 
     def on_commit(self, effects: Sequence[Effect]) -> None:
         """Notifies other processes of the committed changes that must wake all waiters. New
-        messages are announced through `waiters.notify_others` instead."""
+        messages are announced through `waiters.notify_other_processes` instead."""
         for effect in effects:
-            if isinstance(effect, HeldBack | Gone):  # a queue was paused or deleted
+            if isinstance(effect, QueuePaused | QueueDeleted):  # a queue was paused or deleted
                 self._enqueue(str(-effect.queue_id))
-            elif isinstance(effect, Signal):
+            elif isinstance(effect, WakeWaiters):
                 self._enqueue(str(-effect.channel))
 
     def _enqueue(self, word: str) -> None:
@@ -193,7 +202,7 @@ class Wakeups:
                         continue
                     return
                 failures = 0
-                self.failing.discard("speaker")
+                self.disconnected_threads.discard("speaker")
                 time.sleep(0 if stopping else pause)
                 pause = (
                     min(2 * pause, _LONGEST_PAUSE_S) if self._unsent_words else _SHORTEST_PAUSE_S
@@ -214,7 +223,9 @@ class Wakeups:
         if extra_channels:
             self._must_interrupt_listener = False
         try:
-            connection.execute(NOTIFY, notifications(self._common_channel, words, *extra_channels))
+            connection.execute(
+                NOTIFY, build_notify_parameters(self._common_channel, words, *extra_channels)
+            )
         except BaseException:
             self._unsent_words |= words
             if extra_channels:
@@ -224,16 +235,16 @@ class Wakeups:
     def _pause_after(self, error: Exception, thread: str) -> bool:
         """Marks `thread` as failing, logs the error unless a failure is already known, and pauses.
         Returns whether to retry, which is False after `stop`."""
-        if not self.failing:
+        if not self.disconnected_threads:
             cause = str(error).partition("\n")[0]
             self._logger.warning("no connection for wake-ups; retrying: %s", cause)
-        self.failing.add(thread)
+        self.disconnected_threads.add(thread)
         return not self._stopped.wait(_RETRY_S)
 
     def _watch(self) -> None:
         """The receiving thread: polls until there is a first waiter, and listens from then on."""
         while not self._awaited.wait(_POLL_S):
-            if self.polls or monotonic() - self._clock_synced_at >= SYNC_EVERY_S:
+            if self.polls_without_waiters or monotonic() - self._clock_synced_at >= SYNC_EVERY_S:
                 # An outage is not logged here, because the application's operations report it.
                 with suppress(psycopg.Error, Unavailable):
                     self._borrow(self._poll)
@@ -241,7 +252,7 @@ class Wakeups:
             self._listener_worked = False
             try:
                 with self._connect(_CONNECT_S) as connection:
-                    self.failing.discard("listener")
+                    self.disconnected_threads.discard("listener")
                     self._listen(connection)
             except psycopg.Error as error:
                 # If the listener has worked, reconnect immediately: an idle timeout is routine.
@@ -254,7 +265,9 @@ class Wakeups:
         connection.execute(
             f"LISTEN {self._common_channel}; LISTEN {self._private_channel}", prepare=False
         )
-        gets_notifications = is_direct(connection) or self._notifications_arrive(connection)
+        gets_notifications = is_direct_connection(connection) or self._notifications_arrive(
+            connection
+        )
         if gets_notifications:
             connection.execute(_DISABLE_IDLE_TIMEOUT)
         else:
@@ -281,7 +294,9 @@ class Wakeups:
         """Whether a test notification reaches `connection`. The test is sent on a new connection,
         because a pooled one might be dead."""
         with self._connect(_CONNECT_S) as sender:
-            sender.execute(NOTIFY, notifications(self._common_channel, (), self._private_channel))
+            sender.execute(
+                NOTIFY, build_notify_parameters(self._common_channel, (), self._private_channel)
+            )
         return self._receive_until(connection, monotonic() + _TEST_TIMEOUT_S)
 
     def _receive_until(self, connection: Connection, until: float) -> bool:
@@ -290,13 +305,13 @@ class Wakeups:
         while (remaining_s := until - monotonic()) > 0 and not self._stopped.is_set():
             received = [*connection.notifies(timeout=remaining_s, stop_after=1)]
             words = {word for each in received for word in each.payload.split(",")}
-            if FOLLOW_UP in words:
-                self._deadlines.note(SLOT_DUE, self._clock.now())
-            for id_ in self._waiters.queues():
+            if FOLLOW_UP_WAKE_CODE in words:
+                self._deadlines.record_due_time(LIMIT_SLOT_DUE, self._clock.now())
+            for id_ in self._waiters.active_channels():
                 if f"-{id_}" in words:
-                    self._waiters.wake_all(id_)
+                    self._waiters.wake_channel(id_)
                 elif str(id_) in words:
-                    self._waiters.wake_one(id_)
+                    self._waiters.wake_one_receiver(id_)
             if any(each.channel == self._private_channel for each in received):
                 return True
         return False
@@ -315,25 +330,25 @@ class Wakeups:
         Once a second it also wakes all waiters of signals and deleted queues, and reads the
         counter of changes to queues and topics, and the due times of maintenance work.
         """
-        awaited_ids = self._waiters.queues()
+        awaited_ids = self._waiters.active_channels()
         is_full_poll = monotonic() - self._full_poll_at >= _POLL_S
         if not (awaited_ids or is_full_poll):
             return
-        sql = qualified(self._schema, POLL_ALL if is_full_poll else POLL_QUEUES)
+        sql = qualify_tables(self._schema, POLL_ALL if is_full_poll else POLL_QUEUES)
         [(ready_ids, follow_ups, *rest)] = connection.execute(sql, (awaited_ids,)).fetchall()
         for id_ in ready_ids:
-            self._waiters.wake_one(id_)
+            self._waiters.wake_one_receiver(id_)
         if follow_ups:
-            self._deadlines.note(SLOT_DUE, self._clock.now())
+            self._deadlines.record_due_time(LIMIT_SLOT_DUE, self._clock.now())
         if not is_full_poll:
             return
         self._full_poll_at = monotonic()
         signals_and_deleted, version, *due_columns = rest
         self._names.advance_to(version)  # drops the cached queues and topics if they have changed
         for id_ in signals_and_deleted:
-            self._waiters.wake_all(id_)
-        for due in due_times.dues_from_row(due_columns, self._clock.now()):
-            self._deadlines.note(due.kind, due.at)
+            self._waiters.wake_channel(id_)
+        for due in due_times.due_work_from_row(due_columns, self._clock.now()):
+            self._deadlines.record_due_time(due.kind, due.at)
         if monotonic() - self._clock_synced_at >= SYNC_EVERY_S:
             self._clock_synced_at = monotonic()
             self._clock.measure(connection)

@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from mqlite.runtime.lazy_imports import defer
+from mqlite.runtime.lazy_imports import defer_submodules
 
 if not TYPE_CHECKING:
-    __getattr__ = defer(__name__, "health", "integrity_check")
+    __getattr__ = defer_submodules(__name__, "health", "integrity_check")

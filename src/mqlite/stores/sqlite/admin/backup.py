@@ -11,16 +11,16 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from mqlite.errors import InvalidArgument, Unavailable
-from mqlite.runtime.text_input import without_bom
+from mqlite.runtime.text_input import to_utf8_without_bom
 from mqlite.stores.sqlite.admin.integrity_check import (
-    existing,
-    reading,
+    open_interruptible,
+    require_existing_path,
     require_integrity,
-    require_queue,
+    require_mqlite_database,
 )
 from mqlite.stores.sqlite.file.preflight import check_file
 from mqlite.stores.sqlite.location import SqliteLocation
-from mqlite.stores.sqlite.processes.access import refuse_other_log
+from mqlite.stores.sqlite.processes.access import check_no_wal_under_other_name
 
 _SIDE_FILES: Final = ("-wal", "-journal")
 
@@ -35,7 +35,7 @@ class Snapshot(NamedTuple):
     orphaned: list[str]
 
 
-def take(source: SqliteLocation, target: SqliteLocation) -> Snapshot:
+def take_snapshot(source: SqliteLocation, target: SqliteLocation) -> Snapshot:
     """Writes the committed contents of `source` to the new file `target`, and its SHA-256 to a file
     next to it, in the format of `sha256sum`. Both files are readable only by their owner.
 
@@ -43,12 +43,12 @@ def take(source: SqliteLocation, target: SqliteLocation) -> Snapshot:
     log grows while the copy is made. `target` appears complete and verified, or not at all.
     Raises InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable, and OSError.
     """
-    source_path, target_path = existing(source), _target(target)
-    refuse_other_log(source_path)
+    source_path, target_path = require_existing_path(source), _target(target)
+    check_no_wal_under_other_name(source_path)
     check_file(source)
     with _temporary_file(target_path) as temporary:
-        with reading(source.uri(mode="ro"), str(source_path)) as connection:
-            require_queue(connection, source_path)
+        with open_interruptible(source.uri(mode="ro"), str(source_path)) as connection:
+            require_mqlite_database(connection, source_path)
             connection.execute("VACUUM INTO ?", (str(temporary),))
         orphaned = _examine(temporary, f"the snapshot of {source_path}")
         _flush(temporary)
@@ -57,10 +57,10 @@ def take(source: SqliteLocation, target: SqliteLocation) -> Snapshot:
     return Snapshot(target_path, target_path.stat().st_size, digest, orphaned)
 
 
-def verify(location: SqliteLocation) -> Snapshot:
-    """Verifies a snapshot that `take` wrote, without changing it. Raises InvalidArgument,
+def verify_snapshot(location: SqliteLocation) -> Snapshot:
+    """Verifies a snapshot that `take_snapshot` wrote, without changing it. Raises InvalidArgument,
     SchemaMismatch, Unavailable, and OSError."""
-    path = existing(location)
+    path = require_existing_path(location)
     _refuse_side_files(path)
     digest = _digest(path)
     if _recorded_digest(path) != digest:
@@ -112,8 +112,10 @@ def _examine(path: Path, display_name: str) -> list[str]:
     """Checks a snapshot without creating files next to it, and returns the application's tables
     that have rows which violate a foreign key. Raises if the file or mqlite's tables are
     damaged."""
-    with reading(SqliteLocation(path).uri(mode="ro", immutable=1), display_name) as connection:
-        require_queue(connection, path)
+    with open_interruptible(
+        SqliteLocation(path).uri(mode="ro", immutable=1), display_name
+    ) as connection:
+        require_mqlite_database(connection, path)
         require_integrity(connection, display_name)
         orphaned = {row[0] for row in connection.execute("PRAGMA foreign_key_check")}
     own_tables = sorted(table for table in orphaned if table.startswith("mqlite_"))
@@ -141,7 +143,7 @@ def _checksum_file(path: Path) -> Path:
 
 def _recorded_digest(path: Path) -> str:
     """Returns the digest in the snapshot's checksum file."""
-    words = without_bom(_checksum_file(path).read_bytes()).decode(errors="replace").split()
+    words = to_utf8_without_bom(_checksum_file(path).read_bytes()).decode(errors="replace").split()
     return words[0].lower() if words else ""
 
 

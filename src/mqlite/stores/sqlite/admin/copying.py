@@ -13,13 +13,16 @@ from mqlite.engine.steps import Row
 from mqlite.errors import InvalidArgument
 from mqlite.stores.sqlite import connection as connections
 from mqlite.stores.sqlite.admin import upstream_import
-from mqlite.stores.sqlite.admin.integrity_check import existing, require_queue
-from mqlite.stores.sqlite.failures import refuse
+from mqlite.stores.sqlite.admin.integrity_check import (
+    require_existing_path,
+    require_mqlite_database,
+)
+from mqlite.stores.sqlite.failures import raise_if_database_failure
 from mqlite.stores.sqlite.file import migration_ledger
-from mqlite.stores.sqlite.file.preflight import GoFile, check_file, check_library
+from mqlite.stores.sqlite.file.preflight import GoDatabaseError, check_file, check_sqlite_library
 from mqlite.stores.sqlite.location import SqliteLocation, parse_location
 from mqlite.stores.sqlite.processes.access import FileAccess
-from mqlite.stores.sqlite.processes.board import Board
+from mqlite.stores.sqlite.processes.board import SharedMemoryState
 
 if TYPE_CHECKING:
     from mqlite.stores.copying import CopiedTable, Rows
@@ -36,8 +39,8 @@ _UPDATE_LAST_ID: Final = "UPDATE sqlite_sequence SET seq = ? WHERE name = ?"
 _INSERT_LAST_ID: Final = "INSERT INTO sqlite_sequence (seq, name) VALUES (?, ?)"
 
 
-class SqliteSide:
-    """One side of a copy (a `copying.Database`), on a connection that only the copy uses."""
+class SqliteCopyDatabase:
+    """One side of a copy (a `copying.CopyDatabase`), on a connection that only the copy uses."""
 
     def __init__(self, path: Path, connection: sqlite3.Connection) -> None:
         self.name = str(path)
@@ -52,19 +55,21 @@ class SqliteSide:
         with self._connection:
             yield
 
-    def rows(self, table: CopiedTable, after: Row = ()) -> Rows:
+    def stream_rows(self, table: CopiedTable, after: Row = ()) -> Rows:
         """Yields the table's rows in the order of their keys, starting after the key `after`, if
         given."""
         row: Row = ()
         try:
-            for row in self._connection.execute(table.select(after), after):
+            for row in self._connection.execute(table.select_after_sql(after), after):
                 yield row
         except sqlite3.Error as error:
             if "decode to UTF-8" not in str(error):
-                refuse(error, self.name)  # raises Unavailable if the database has failed
+                raise_if_database_failure(
+                    error, self.name
+                )  # raises Unavailable if the database has failed
                 raise
             # Do not chain the driver's error, because it quotes the stored value.
-            where = f"behind {table.describe(row)}" if row else f"in {table.name}"
+            where = f"behind {table.describe_row(row)}" if row else f"in {table.name}"
             raise InvalidArgument(f"{self.name} has text that is not UTF-8 {where}") from None
 
     def insert(self, table: CopiedTable, rows: Sequence[Row]) -> None:
@@ -92,57 +97,59 @@ class SqliteSide:
         self.execute(_UPDATE_LAST_ID if existing_rows else _INSERT_LAST_ID, (last, table.name))
 
 
-class _UpstreamSide(SqliteSide):
+class _UpstreamSide(SqliteCopyDatabase):
     """A file of the Go program mqlite."""
 
     def table_names(self) -> list[str]:
         """Returns the file's tables other than the Go program's own."""
         found = self.execute(_SELECT_TABLES.format("upstream.sqlite_master"))
-        return [name for (name,) in found if name not in upstream_import.TABLES]
+        return [name for (name,) in found if name not in upstream_import.UPSTREAM_TABLES]
 
 
 @contextmanager
-def source(database: str) -> Iterator[SqliteSide]:
+def open_source(database: str) -> Iterator[SqliteCopyDatabase]:
     """Opens a database file as the source. It may also be a file of the Go program mqlite."""
-    check_library()
+    check_sqlite_library()
     location = parse_location(database)
-    path = existing(location)
+    path = require_existing_path(location)
     with _exclusive_access(path) as resources:
         is_go_file = _is_go_file(location)
         opened = (
-            upstream_import.attached(location) if is_go_file else connections.open_second(location)
+            upstream_import.connect_and_attach(location)
+            if is_go_file
+            else connections.open_extra_writer(location)
         )
         connection = resources.enter_context(closing(opened))
         # Take SQLite's write lock too. Exclusive access keeps out only other stores, and not an
         # application that sends through its own connection.
         connections.retry_while_busy(lambda: connection.execute("BEGIN IMMEDIATE"))
         if is_go_file:
-            upstream_import.translate(connection)
-        require_queue(connection, path)
-        yield (_UpstreamSide if is_go_file else SqliteSide)(path, connection)
+            upstream_import.create_views(connection)
+        require_mqlite_database(connection, path)
+        yield (_UpstreamSide if is_go_file else SqliteCopyDatabase)(path, connection)
 
 
 @contextmanager
-def target(database: str) -> Iterator[SqliteSide]:
+def open_target(database: str) -> Iterator[SqliteCopyDatabase]:
     """Opens a file as the target, creating it if needed."""
-    check_library()
+    check_sqlite_library()
     location = parse_location(database)
     if location.path is None:
         raise InvalidArgument("a queue in memory does not outlive the copy: give a path")
     with _exclusive_access(location.path) as resources:
-        check_file(location, unfinished=True)
+        check_file(location, allow_unfinished_copy=True)
         connection = resources.enter_context(closing(connections.open_writer(location, "NORMAL")))
         connection.execute(f"PRAGMA wal_autocheckpoint = {_CHECKPOINT_PAGES}")
-        migration_ledger.migrate(connection, SystemClock().now())
-        yield SqliteSide(location.path, connection)
+        migration_ledger.apply_missing_migrations(connection, SystemClock().now())
+        yield SqliteCopyDatabase(location.path, connection)
 
 
 def _is_go_file(location: SqliteLocation) -> bool:
     """Whether the file belongs to the Go program. Raises SchemaMismatch if it cannot be read."""
     try:
         check_file(location)
-    except GoFile as found:
-        if found.version != upstream_import.VERSION:
+    except GoDatabaseError as found:
+        if found.version != upstream_import.UPSTREAM_SCHEMA_VERSION:
             raise
         return True
     return False
@@ -153,11 +160,11 @@ def _exclusive_access(path: Path) -> Iterator[ExitStack]:
     """Holds exclusive access to the file, and yields a stack whose resources are closed before that
     access ends. Raises DatabaseLocked, or Unavailable if SQLite fails."""
     with ExitStack() as resources:
-        access = FileAccess(path, Board(), share=False)
+        access = FileAccess(path, SharedMemoryState(), share=False)
         resources.callback(access.release)
-        access.enter(now=0)
+        access.register_process(now=0)
         try:
             yield resources
         except sqlite3.Error as error:
-            refuse(error, str(path))
+            raise_if_database_failure(error, str(path))
             raise

@@ -13,29 +13,29 @@ from mqlite.errors import Unavailable
 from mqlite.observation.schema import Pool
 from mqlite.observation.storage import StorageMeter
 from mqlite.stores.futures import Backlog
-from mqlite.stores.sqlite.connection import FREE_SPACE_WARNING_BYTES, LOG_RESET_WARNING, pragma
-from mqlite.stores.sqlite.file.disk_reserve import Reserve
-from mqlite.stores.sqlite.file.presence import Presence
+from mqlite.stores.sqlite.connection import FREE_SPACE_WARNING_BYTES, LOG_RESET_WARNING, read_pragma
+from mqlite.stores.sqlite.file.disk_reserve import DiskReserve
+from mqlite.stores.sqlite.file.presence import FilePresenceMonitor
 from mqlite.stores.sqlite.location import SqliteLocation, bytes_on_disk
 from mqlite.stores.sqlite.maintenance.checkpoints import Checkpointer
 from mqlite.stores.sqlite.reader import Reader
 from mqlite.stores.sqlite.transactions.explicit import SqliteTransaction
 from mqlite.stores.sqlite.write.writer import Writer
-from mqlite.stores.store import Probe
+from mqlite.stores.store import HealthProbe
 
 PROBE_WAIT_S: Final = 1.0
 """The timeout for getting a connection. It is short because a metrics scrape is abandoned after 10
 seconds, and has already spent part of that time on counting messages."""
 
 
-def probe(
+def probe_health(
     with_connection: Callable[[Callable[[sqlite3.Connection], Any]], Any],
     path: Path | None,
-    presence: Presence,
-    reserve: Reserve,
+    presence: FilePresenceMonitor,
+    reserve: DiskReserve,
     checkpointer: Checkpointer | None,
     meter: StorageMeter,
-) -> Probe:
+) -> HealthProbe:
     """Times a trivial read, and collects the file sizes.
 
     `with_connection` calls a function with a connection. `presence` knows whether the file was
@@ -45,16 +45,18 @@ def probe(
     ping_s: float | None = None
     started = perf_counter()
     try:
-        free_pages = with_connection(partial(pragma, name="freelist_count"))
+        free_pages = with_connection(partial(read_pragma, name="freelist_count"))
     except Unavailable as error:
-        meter.failed("read", "probe", started, error)
+        meter.record_failure("read", "probe", started, error)
     else:
-        meter.succeeded("read", started)
+        meter.record_success("read", started)
         ping_s = perf_counter() - started
     size = _size(path)
     log_bytes = None if checkpointer is None or size is None else checkpointer.log_bytes()
     # The last two fields are `in_place` and `sends_refused`.
-    return Probe(ping_s, free_pages, size, log_bytes, not presence.lost, reserve.in_use)
+    return HealthProbe(
+        ping_s, free_pages, size, log_bytes, not presence.problem, reserve.refuses_sends
+    )
 
 
 def _size(path: Path | None) -> int | None:
@@ -65,29 +67,29 @@ def _size(path: Path | None) -> int | None:
         return None
 
 
-def pool(
+def pool_stats(
     backlog: Backlog, writer: Writer, readers: Sequence[Reader], checkpointer: Checkpointer | None
 ) -> Pool:
     """Returns the connection counts, and statistics on waits for the writer connection."""
     # The writer and the checkpointer have one connection each.
     connections = 1 + len(readers) + (checkpointer is not None)
-    in_use = writer.busy + sum(reader.busy for reader in readers)
+    in_use = writer.is_busy + sum(reader.busy for reader in readers)
     return Pool(
         max_open=connections,
         open=connections,
         in_use=in_use,
         idle=connections - in_use,
-        waits=backlog.waits,
+        waits=backlog.wait_count,
         wait_duration_seconds=backlog.waited_s,
     )
 
 
-def warnings(
-    probe: Probe,
+def collect_warnings(
+    probe: HealthProbe,
     pragmas: Mapping[str, Any],
     location: SqliteLocation,
-    presence: Presence,
-    reserve: Reserve,
+    presence: FilePresenceMonitor,
+    reserve: DiskReserve,
     transaction: SqliteTransaction | None,
     *,
     reset_bug_risk: bool,
@@ -105,14 +107,14 @@ def warnings(
             "had tables before this queue. 'mqlite vacuum --full' releases the space and "
             "enables automatic shrinking"
         )
-    if presence.lost:
-        problems.append(f"{location} is not where it was opened: {presence.lost}")
-    if reserve.in_use:
+    if presence.problem:
+        problems.append(f"{location} is not where it was opened: {presence.problem}")
+    if reserve.refuses_sends:
         problems.append(
             "the disk is full: sends are refused, and the remaining space is reserved for consumers"
         )
-    if reserve.problem:
-        problems.append(f"no disk space is reserved for consumers: {reserve.problem}")
+    if reserve.creation_error:
+        problems.append(f"no disk space is reserved for consumers: {reserve.creation_error}")
     if transaction is not None and transaction.is_long:
         problems.append(
             f"a transaction has been open for {transaction.held_s:.1f} s; nothing else can be "

@@ -12,8 +12,8 @@ from typing import Final
 from mqlite.clock import SystemClock
 from mqlite.engine import doctor
 from mqlite.errors import InvalidArgument, SchemaMismatch, Unavailable
-from mqlite.stores.name_cache import NoNames
-from mqlite.stores.sqlite.failures import DAMAGED_HELP, refuse
+from mqlite.stores.name_cache import NullNameCache
+from mqlite.stores.sqlite.failures import DAMAGED_HELP, raise_if_database_failure
 from mqlite.stores.sqlite.file.preflight import check_file
 from mqlite.stores.sqlite.location import SqliteLocation
 from mqlite.stores.sqlite.runner import SqliteRunner
@@ -31,7 +31,7 @@ _SELECT_VIOLATIONS: Final = """
 """
 
 
-def existing(location: SqliteLocation) -> Path:
+def require_existing_path(location: SqliteLocation) -> Path:
     """Returns the database's path. Raises InvalidArgument unless the file exists and is
     readable."""
     if location.path is None:
@@ -44,7 +44,7 @@ def existing(location: SqliteLocation) -> Path:
 
 
 @contextmanager
-def reading(uri: str, display_name: str) -> Iterator[sqlite3.Connection]:
+def open_interruptible(uri: str, display_name: str) -> Iterator[sqlite3.Connection]:
     """Opens a separate connection, whose statements Ctrl-C can interrupt. Raises Unavailable."""
     try:
         with closing(
@@ -57,23 +57,25 @@ def reading(uri: str, display_name: str) -> Iterator[sqlite3.Connection]:
     except sqlite3.Error as error:
         if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_INTERRUPT:
             raise KeyboardInterrupt from None
-        refuse(error, display_name)  # raises Unavailable if the database has failed
+        raise_if_database_failure(
+            error, display_name
+        )  # raises Unavailable if the database has failed
         raise
 
 
-def examine(location: SqliteLocation) -> list[str]:
+def find_problems(location: SqliteLocation) -> list[str]:
     """Returns the file's problems, one line each.
 
     This reads the whole file and changes nothing, so other processes can keep working. Raises
     Unavailable for a damaged file, InvalidArgument, SchemaMismatch.
     """
-    path = existing(location)
+    path = require_existing_path(location)
     check_file(location)
     with _query_only(location) as connection:
         connection.execute("BEGIN")  # so that all checks see the same state
-        require_queue(connection, path)
+        require_mqlite_database(connection, path)
         require_integrity(connection, str(location))
-        broken_invariants = SqliteRunner(connection.cursor(), SystemClock(), NoNames()).run(
+        broken_invariants = SqliteRunner(connection.cursor(), SystemClock(), NullNameCache()).run(
             doctor.examine()
         )
         return [*_foreign_key_violations(connection), *broken_invariants]
@@ -85,7 +87,7 @@ def check_integrity(location: SqliteLocation) -> None:
         require_integrity(connection, str(location))
 
 
-def require_queue(connection: sqlite3.Connection, path: Path) -> None:
+def require_mqlite_database(connection: sqlite3.Connection, path: Path) -> None:
     """Raises SchemaMismatch if the file is not an mqlite database."""
     if not connection.execute(_SELECT_LEDGER_TABLE).fetchone():
         raise SchemaMismatch(f"{path} holds no queue")
@@ -102,7 +104,7 @@ def require_integrity(connection: sqlite3.Connection, display_name: str) -> None
 def _query_only(location: SqliteLocation) -> Iterator[sqlite3.Connection]:
     # We forbid writes with a pragma instead of `mode=ro`. If a read-only connection is the last to
     # close, it leaves the -wal and -shm files behind.
-    with reading(location.uri(mode="rw"), str(location)) as connection:
+    with open_interruptible(location.uri(mode="rw"), str(location)) as connection:
         connection.execute("PRAGMA query_only = ON")
         connection.execute("PRAGMA wal_autocheckpoint = 0")
         yield connection

@@ -24,14 +24,14 @@ from uuid import NAMESPACE_URL, uuid5
 
 import msgspec
 
-from mqlite.engine.content import INLINE_BYTES
+from mqlite.engine.content import MAX_INLINE_BYTES
 from mqlite.engine.state import receipts
-from mqlite.engine.state.removal import APP_REQUESTED
+from mqlite.engine.state.removal import REASON_APP_REQUESTED
 from mqlite.stores.sqlite.file import migration_ledger
 from mqlite.stores.sqlite.location import SqliteLocation
 from mqlite.types.queues import QueueConfig
 
-VERSION: Final = "5"
+UPSTREAM_SCHEMA_VERSION: Final = "5"
 """The supported version of upstream's schema."""
 
 _HAS_ACCESS_KEYS: Final = "SELECT 1 FROM upstream.sqlite_master WHERE name = 'access_keys'"
@@ -48,7 +48,7 @@ _FIFO_GROUP: Final = """CASE WHEN m.state = 'dead_lettered' THEN NULL
     WHEN q.ordering_mode = 'strict_fifo' THEN '' ELSE nullif(m.group_id, '') END"""
 """SQL for our column `line`: the group within which a message keeps its order, or NULL for none. A
 `strict_fifo` queue is the single group ''."""
-_IS_LARGE: Final = f"length(m.body) + length(coalesce(m.properties, '')) > {INLINE_BYTES}"
+_IS_LARGE: Final = f"length(m.body) + length(coalesce(m.properties, '')) > {MAX_INLINE_BYTES}"
 """SQL: whether the body and properties belong in a separate row of `mqlite_payloads`."""
 _PROPERTIES: Final = """
     CASE WHEN properties IS NULL THEN '' WHEN json_valid(properties) THEN properties END
@@ -62,7 +62,7 @@ _CREATE_HEADS: Final = f"""
      WHERE {_FIFO_GROUP} IS NOT NULL GROUP BY q.rowid, {_FIFO_GROUP};
 """
 
-TABLES: Final = (
+UPSTREAM_TABLES: Final = (
     *("queues", "subscriptions", "messages", "dedup", "settlement_receipts", "receive_attempts"),
     *("access_keys", "meta"),
 )
@@ -183,16 +183,16 @@ _VIEWS: Final = {
 }
 
 
-def attached(location: SqliteLocation) -> sqlite3.Connection:
+def connect_and_attach(location: SqliteLocation) -> sqlite3.Connection:
     """Returns a connection to an empty mqlite database in memory, with the file attached as
-    `upstream`. Call `translate` on the connection next."""
+    `upstream`. Call `create_views` on the connection next."""
     connection = sqlite3.connect(":memory:", uri=True, isolation_level=None)
-    migration_ledger.migrate(connection, 0)
+    migration_ledger.apply_missing_migrations(connection, 0)
     connection.execute("ATTACH ? AS upstream", (location.uri(mode="rw"),))
     return connection
 
 
-def translate(connection: sqlite3.Connection) -> None:
+def create_views(connection: sqlite3.Connection) -> None:
     """Creates the views that present the attached file as our tables, in the open transaction."""
     # The views call these Python functions by name.
     for function in (uuid_of_topic, bytes_of, receipt_of):
@@ -244,9 +244,9 @@ _CONVERTIBLE_SETTLEMENTS: Final = {
     ("completed", ""): ("completed",),
     ("deferred", ""): ("deferred",),
     ("abandoned", _arguments("0")): ("abandoned", "0"),
-    ("dead_lettered", _arguments(APP_REQUESTED, "")): (
+    ("dead_lettered", _arguments(REASON_APP_REQUESTED, "")): (
         "dead_lettered",
-        APP_REQUESTED,
+        REASON_APP_REQUESTED,
         "",
     ),
 }

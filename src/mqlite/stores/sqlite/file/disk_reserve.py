@@ -2,7 +2,7 @@
 
 Receives and completions need to write, too. So a file next to the database, the *reserve*, occupies
 some space, and is *released* (deleted) when such a write finds the disk full. Sends are then
-refused until `Reserve.keep` has restored the reserve. Large results and errors of jobs may use only
+refused until `DiskReserve.restore` has restored the reserve. Large results and errors of jobs may use only
 half of the released space, and its last part is only for deletions. `write/space_guard.py` applies
 these limits.
 
@@ -23,8 +23,8 @@ from mqlite.errors import Unavailable
 from mqlite.runtime.interrupts import reraise_if_interrupt
 from mqlite.runtime.lazy_imports import shutil
 from mqlite.runtime.locks import new_lock
-from mqlite.stores.sqlite.companion_files import Companion, companion_of
-from mqlite.stores.sqlite.location import log_of
+from mqlite.stores.sqlite.companion_files import CompanionFile, companion_path
+from mqlite.stores.sqlite.location import wal_path_of
 
 if sys.platform != "win32":
     import resource
@@ -40,31 +40,31 @@ _WRITE_CHUNK_BYTES: Final = 1024 * 1024
 _DELETION_BYTES: Final = 512 * 1024
 """The space that the database must leave free, so that a small deletion fits into the log."""
 _LOW_BYTES: Final = 4 * RESERVE_BYTES
-"""With less than this available to sends, the disk counts as `low`."""
+"""With less than this available to sends, the disk counts as `is_disk_low`."""
 
 
-class Reserve:
+class DiskReserve:
     """The disk reserve of a database. A database in memory has none.
 
-    - `in_use`: consumers need the remaining space, so sends are refused.
-    - `low`: the disk is nearly full, so the growth is measured at every commit.
-    - `problem`: why the reserve file cannot be created, if the cause is not a full disk.
+    - `refuses_sends`: consumers need the remaining space, so sends are refused.
+    - `is_disk_low`: the disk is nearly full, so the growth is measured at every commit.
+    - `creation_error`: why the reserve file cannot be created, if the cause is not a full disk.
     """
 
     def __init__(self, database: Path | None, *, alone: bool = True) -> None:
         """`alone` means that no other process has the database open. Only then may an existing
         reserve file be deleted, because all processes share it."""
-        self.problem = ""
+        self.creation_error = ""
         self._database = database
-        self._file = database and companion_of(database, _SUFFIX)
-        self.refused_bytes = 0
-        """The space needed by the largest send that was refused since `keep` last tried to restore
+        self._file = database and companion_path(database, _SUFFIX)
+        self.largest_refused_send_bytes = 0
+        """The space needed by the largest send that was refused since `restore` last tried to restore
         the reserve."""
         self._released = False
         """Whether the reserve was released, and has not been restored yet."""
         self._file_lock = new_lock()
         # Delete a leftover reserve file, because opening the database may need its space. The store
-        # must call `keep` to restore the reserve as soon as the database is open.
+        # must call `restore` to restore the reserve as soon as the database is open.
         self.had_leftover_file = alone and self._delete_file()
         """Whether an earlier process left a reserve file behind, which is now deleted."""
         self._file_size_limit = _process_file_size_limit()
@@ -72,33 +72,37 @@ class Reserve:
             RESERVE_BYTES, min(self._disk()[0], self._file_size_limit) // _DISK_DIVISOR
         )
         """The size of the reserve file when it is complete."""
-        self.watch(0)  # sets `in_use`, `low`, `_growth` and `_available_to_sends`
+        self.measure_disk(
+            0
+        )  # sets `refuses_sends`, `is_disk_low`, `_growth` and `_available_to_sends`
 
-    def is_short(self, size: int) -> bool:
+    def needs_measurement_for(self, size: int) -> bool:
         """Whether the disk must be measured again before a send of `size` bytes, because the
         estimated free space is too small. A send needs its size twice: in the log and in the file.
         Returns False while sends are refused anyway."""
-        return not self.in_use and 2 * size > self._available_to_sends
+        return not self.refuses_sends and 2 * size > self._available_to_sends
 
-    def admit(self, size: int) -> None:
+    def charge_send(self, size: int) -> None:
         """Accounts for a send of `size` bytes. Raises Unavailable if it would need the reserve."""
-        if self.in_use:  # measure again, because SQLite might have truncated the log meanwhile
-            self.watch(self._growth)
-        if not self.in_use and 2 * size <= self._available_to_sends:
+        if (
+            self.refuses_sends
+        ):  # measure again, because SQLite might have truncated the log meanwhile
+            self.measure_disk(self._growth)
+        if not self.refuses_sends and 2 * size <= self._available_to_sends:
             self._available_to_sends -= 2 * size
             self._growth += size
         else:
-            self.refused_bytes = max(self.refused_bytes, 2 * size)
+            self.largest_refused_send_bytes = max(self.largest_refused_send_bytes, 2 * size)
             raise Unavailable(
                 "the disk is full; the remaining space is reserved for consumers, to drain the "
                 "queue",
                 reason="disk_full",
             )
 
-    def leaves_half(self, growth: int) -> bool:
+    def would_keep_half_of_reserve(self, growth: int) -> bool:
         """Whether half of the reserve would remain after this growth. The log's space counts as
         available, since the log can be truncated."""
-        log_bytes = 0 if self._database is None else _file_size(log_of(self._database))
+        log_bytes = 0 if self._database is None else _file_size(wal_path_of(self._database))
         remaining = (
             min(
                 self._reserved_bytes + self._free_disk_bytes() + log_bytes,
@@ -108,19 +112,19 @@ class Reserve:
         )
         return remaining >= self._full_size // 2
 
-    def watch(self, growth: int) -> None:
-        """Records the pending growth, measures the disk, and updates `in_use` and `low`."""
+    def measure_disk(self, growth: int) -> None:
+        """Records the pending growth, measures the disk, and updates `refuses_sends` and `is_disk_low`."""
         self._growth = growth
-        self._available_to_sends = -self.lacking_bytes
-        """The bytes that sends may still use. `admit` lowers this estimate between measurements."""
-        self.in_use = self._released or self._available_to_sends < 0
-        self.low = self.in_use or self._available_to_sends < _LOW_BYTES
+        self._available_to_sends = -self.shortfall_bytes
+        """The bytes that sends may still use. `charge_send` lowers this estimate between measurements."""
+        self.refuses_sends = self._released or self._available_to_sends < 0
+        self.is_disk_low = self.refuses_sends or self._available_to_sends < _LOW_BYTES
 
-    def growth_to(self, size: int) -> int:
+    def growth_bytes_to_reach(self, size: int) -> int:
         """Returns how many bytes the file must grow by to reach `size`."""
         return 0 if self._database is None else size - _file_size(self._database)
 
-    def allows(self, growth: int, *, deleting: bool) -> bool:
+    def has_room_for_growth(self, growth: int, *, deleting: bool) -> bool:
         """Whether the disk has room for this much growth. A commit that is `deleting` can also use
         the space that is kept for deletions."""
         reserved, free = self._reserved_bytes, self._free_disk_bytes()
@@ -136,12 +140,16 @@ class Reserve:
             self._bytes_below_size_limit() - kept_for_deletions,
         )
 
-    def cover_growth(self) -> None:
+    def reserve_pending_growth(self) -> None:
         """Extends the reserve file to the size of the growth, at most to its complete size. This
         holds the space for the next checkpoint, which the log could otherwise take first."""
         with self._file_lock:
             wanted = min(self._growth, self._full_size)
-            if self._database is not None and not self.problem and self._reserved_bytes < wanted:
+            if (
+                self._database is not None
+                and not self.creation_error
+                and self._reserved_bytes < wanted
+            ):
                 with suppress(OSError):
                     _allocate(self._database, wanted)
 
@@ -152,8 +160,8 @@ class Reserve:
 
     @property
     def needs_checkpoint(self) -> bool:
-        """Whether the disk is `low`, and the growth is more than the reserve can absorb."""
-        return self.low and self._growth > self.covered_bytes
+        """Whether the disk is `is_disk_low`, and the growth is more than the reserve can absorb."""
+        return self.is_disk_low and self._growth > self.max_absorbable_growth_bytes
 
     @property
     def growable_bytes(self) -> int:
@@ -161,26 +169,28 @@ class Reserve:
         return min(self._free_disk_bytes(), self._bytes_below_size_limit())
 
     @property
-    def lacking_bytes(self) -> int:
+    def shortfall_bytes(self) -> int:
         """How much more space is needed before sends are accepted. Negative if there is a
         surplus."""
         # This is the larger of two shortfalls. The disk must hold a complete reserve, plus the
-        # growth beyond `covered_bytes`. And the file size limit must leave room for the reserve's
+        # growth beyond `max_absorbable_growth_bytes`. And the file size limit must leave room for the reserve's
         # size plus all growth.
-        wanted = self._full_size + max(0, self._growth - self.covered_bytes) + _SPARE_BYTES
+        wanted = (
+            self._full_size + max(0, self._growth - self.max_absorbable_growth_bytes) + _SPARE_BYTES
+        )
         return max(
             wanted - self._reserved_bytes - self._free_disk_bytes(),
             self._full_size + self._growth - self._bytes_below_size_limit(),
         )
 
     @property
-    def covered_bytes(self) -> int:
+    def max_absorbable_growth_bytes(self) -> int:
         """The growth that the reserve can absorb. The last quarter is left for consumers."""
         return self._full_size * 3 // 4
 
-    def keep(self) -> None:
+    def restore(self) -> None:
         """Restores the reserve, or as much of it as fits on the disk."""
-        self.refused_bytes = 0
+        self.largest_refused_send_bytes = 0
         with self._file_lock:
             reserved = self._reserved_bytes
             target_size = min(self._full_size, reserved + self._free_disk_bytes() - _SPARE_BYTES)
@@ -188,28 +198,28 @@ class Reserve:
             if self._database is not None and target_size > reserved:
                 try:
                     _allocate(self._database, target_size)
-                    self._released, self.problem = False, ""
+                    self._released, self.creation_error = False, ""
                 except OSError as error:
                     self._delete_file()
                     disk_is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
-                    self.problem = "" if disk_is_full else str(error)
-        self.watch(self._growth)
+                    self.creation_error = "" if disk_is_full else str(error)
+        self.measure_disk(self._growth)
 
     def release(self) -> bool:
-        """Deletes the reserve file, so that consumers get its space until the next `keep`. Returns
+        """Deletes the reserve file, so that consumers get its space until the next `restore`. Returns
         whether that freed any space."""
         with self._file_lock:
             freed = self._reserved_bytes > 0 and self._delete_file()
             self._released |= freed
             return freed
 
-    def leave(self) -> None:
+    def on_last_close(self) -> None:
         """Called when the last process closes the database. Deletes the reserve file, unless the
         disk is nearly full: the next process then needs that file's space to open the database."""
         if self._free_disk_bytes() >= self._full_size:
             self._delete_file()
         else:
-            self.keep()
+            self.restore()
 
     @property
     def _reserved_bytes(self) -> int:
@@ -275,7 +285,7 @@ def _process_file_size_limit() -> int:
 
 def _allocate(database: Path, size: int) -> None:
     """Extends the reserve file with real blocks, not a sparse range. Raises OSError."""
-    with Companion(database, _SUFFIX) as file:
+    with CompanionFile(database, _SUFFIX) as file:
         if hasattr(os, "posix_fallocate"):
             os.posix_fallocate(file.descriptor, 0, size)
         else:

@@ -9,12 +9,12 @@ from functools import cache
 from typing import Final
 
 from mqlite.clock import Clock
-from mqlite.engine.migrations import SCHEMA_VERSION, Migration, digest, migrations
+from mqlite.engine.migrations import SCHEMA_VERSION, Migration, load_migrations, sha256_hex
 from mqlite.errors import DatabaseLocked
 from mqlite.stores.sqlite.connection import retry_while_busy
-from mqlite.stores.sqlite.failures import refuse
+from mqlite.stores.sqlite.failures import raise_if_database_failure
 
-LEDGER_TABLES: Final = """
+CREATE_LEDGER_TABLES: Final = """
 CREATE TABLE IF NOT EXISTS mqlite_ledger (
     version    INTEGER PRIMARY KEY,
     name       TEXT    NOT NULL,
@@ -39,27 +39,29 @@ _INSERT_DIGEST: Final = "INSERT OR REPLACE INTO mqlite_meta VALUES ('schema_dige
 _SELECT_SCHEMA: Final = "SELECT name, sql FROM sqlite_master WHERE name LIKE 'mqlite\\_%' ESCAPE '\\' AND sql IS NOT NULL"
 
 
-def upgrade(
+def upgrade_on_open(
     connection: sqlite3.Connection,
     location: object,
     clock: Clock,
-    alone: bool,
+    is_only_process: bool,
     logger: logging.Logger,
 ) -> tuple[Migration, ...]:
     """Migrates a file that is being opened, and logs a warning if that upgrades an existing
-    database. `alone` means that no other process has the file open.
+    database. `is_only_process` means that no other process has the file open.
 
     Raises Unavailable, or DatabaseLocked if migrations are missing and this process is not alone.
     """
     try:
-        if not alone and retry_while_busy(lambda: _missing(connection)):
+        if not is_only_process and retry_while_busy(lambda: _missing(connection)):
             raise DatabaseLocked(
                 f"an older version of mqlite has {location} open, and it must be upgraded: stop all of "
                 "that version's processes first"
             )
-        applied = retry_while_busy(lambda: migrate(connection, clock.now()))
+        applied = retry_while_busy(lambda: apply_missing_migrations(connection, clock.now()))
     except sqlite3.Error as error:
-        refuse(error, str(location))  # raises Unavailable if the database has failed
+        raise_if_database_failure(
+            error, str(location)
+        )  # raises Unavailable if the database has failed
         raise
     if applied and (previous_version := applied[0].version - 1):  # 0 for a new database
         logger.warning(
@@ -72,12 +74,12 @@ def upgrade(
 
 
 def _missing(connection: sqlite3.Connection) -> tuple[Migration, ...]:
-    if "mqlite_ledger" not in schema(connection):
-        return migrations()
-    return migrations()[len(connection.execute(SELECT_APPLIED).fetchall()) :]
+    if "mqlite_ledger" not in read_schema(connection):
+        return load_migrations()
+    return load_migrations()[len(connection.execute(SELECT_APPLIED).fetchall()) :]
 
 
-def migrate(connection: sqlite3.Connection, now: int) -> tuple[Migration, ...]:
+def apply_missing_migrations(connection: sqlite3.Connection, now: int) -> tuple[Migration, ...]:
     """Applies the missing migrations and returns them. They share one transaction, so that after a
     failure the earlier version can still open the file. Raises sqlite3.Error."""
     missing = _missing(connection)
@@ -85,12 +87,14 @@ def migrate(connection: sqlite3.Connection, now: int) -> tuple[Migration, ...]:
         return ()
     try:
         # `executescript` commits any open transaction first, so the BEGIN must be in the script.
-        connection.executescript(f"BEGIN IMMEDIATE; {LEDGER_TABLES} {_script(missing)}")
+        connection.executescript(f"BEGIN IMMEDIATE; {CREATE_LEDGER_TABLES} {_script(missing)}")
         connection.executemany(
             INSERT_APPLIED, [(each.version, each.name, each.checksum, now) for each in missing]
         )
         connection.execute(INSERT_VERSION, (SCHEMA_VERSION,))
-        connection.execute(_INSERT_DIGEST, (digest_of(schema(connection), len(migrations())),))
+        connection.execute(
+            _INSERT_DIGEST, (schema_digest(read_schema(connection), len(load_migrations())),)
+        )
         connection.execute("COMMIT")
     except BaseException:
         if connection.in_transaction:
@@ -107,7 +111,7 @@ def _script(missing: tuple[Migration, ...]) -> str:
     suites that create a database for each test.
     """
     if missing[0].version == 1:
-        # Leave out the tables of `LEDGER_TABLES`, which `migrate` creates itself.
+        # Leave out the tables of `CREATE_LEDGER_TABLES`, which `apply_missing_migrations` creates itself.
         ledger_tables = _schema_after(())
         return "".join(
             f"{sql};" for name, sql in _schema_after(missing).items() if name not in ledger_tables
@@ -115,21 +119,21 @@ def _script(missing: tuple[Migration, ...]) -> str:
     return "\n".join(each.script for each in missing)
 
 
-def schema(connection: sqlite3.Connection) -> dict[str, str]:
+def read_schema(connection: sqlite3.Connection) -> dict[str, str]:
     """Returns the SQL definitions of mqlite's tables and indexes, by name."""
     return dict(connection.execute(_SELECT_SCHEMA))
 
 
-def digest_of(found: Mapping[str, str], applied: int) -> str:
-    """Returns a digest of `found`, the result of `schema`, and of `applied`, the number of applied
+def schema_digest(found: Mapping[str, str], applied: int) -> str:
+    """Returns a digest of `found`, the result of `read_schema`, and of `applied`, the number of applied
     migrations. Each upgrade stores this digest. While it still matches, opening the file can skip
     the slow comparison with `expected_schema`."""
-    return digest(repr((applied, sorted(found.items()))))
+    return sha256_hex(repr((applied, sorted(found.items()))))
 
 
 def expected_schema(version: int) -> dict[str, str]:
-    """Returns what `schema` should find after the first `version` migrations."""
-    return _schema_after(migrations()[:version])
+    """Returns what `read_schema` should find after the first `version` migrations."""
+    return _schema_after(load_migrations()[:version])
 
 
 @cache
@@ -137,9 +141,9 @@ def _schema_after(applied: tuple[Migration, ...]) -> dict[str, str]:
     """Returns the definitions that these migrations produce, by running them in memory."""
     connection = sqlite3.Connection(":memory:", isolation_level=None)
     try:
-        connection.executescript(LEDGER_TABLES)
+        connection.executescript(CREATE_LEDGER_TABLES)
         for migration in applied:
             connection.executescript(migration.script)
-        return schema(connection)
+        return read_schema(connection)
     finally:
         connection.close()

@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
-from mqlite.stores.sqlite.inode import InodeLock, identity
+from mqlite.stores.sqlite.inode import InodeLock, file_identity
 
 _HEADER_BYTES: Final = 100
 """The length of the database header, whose size field and counters change with most writes."""
@@ -79,7 +79,7 @@ class OverwriteDetector:
         self._file = file
         self._index = index
         self._log_path = log
-        self._log_identity = identity(log)
+        self._log_identity = file_identity(log)
         self._header = file.read(_HEADER_BYTES, 0)
         self._previous_wal: _WalState | None = None
         """The state of the log at the last check that could read it consistently."""
@@ -87,7 +87,7 @@ class OverwriteDetector:
         """The checkpoint stage, the database's size and its header at the last check, or None if
         there is nothing to compare with."""
 
-    def find_overwritten(self) -> str | None:
+    def find_overwritten_file_suffix(self) -> str | None:
         """Returns the suffix of the overwritten file: "-wal" for the log, or the empty string for
         the database itself. Returns None if no damage was found."""
         # Read the index before and after the files, to notice a checkpoint that runs in between.
@@ -135,8 +135,8 @@ class OverwriteDetector:
         # A failure to open the log is no evidence of damage. Closing it is safe, because SQLite
         # holds no locks on it.
         with suppress(OSError), open(self._log_path, "rb", buffering=0) as file:
-            if identity(file.fileno()) != self._log_identity:
-                return True  # `Presence` reports a replaced or deleted log
+            if file_identity(file.fileno()) != self._log_identity:
+                return True  # `FilePresenceMonitor` reports a replaced or deleted log
             if os.fstat(file.fileno()).st_size < log.offset_of(log.frames + 1):
                 return False
             for offset in salt_offsets:

@@ -7,14 +7,19 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from mqlite.engine.migrations import SCHEMA_VERSION, UNFINISHED, migrations, unfinished_copy
+from mqlite.engine.migrations import (
+    SCHEMA_VERSION,
+    UNFINISHED_COPY_TABLE,
+    load_migrations,
+    unfinished_copy_error,
+)
 from mqlite.engine.steps import Row
 from mqlite.errors import SchemaMismatch
-from mqlite.stores.sqlite.failures import refuse
+from mqlite.stores.sqlite.failures import raise_if_database_failure
 from mqlite.stores.sqlite.file import migration_ledger
 from mqlite.stores.sqlite.location import SqliteLocation
 
-MIN_SQLITE: Final = (3, 37, 0)
+MIN_SQLITE_VERSION: Final = (3, 37, 0)
 
 _TABLES: Final = "SELECT name FROM sqlite_master WHERE type = 'table'"
 GO_TABLES: Final = frozenset({"meta", "queues", "messages", "subscriptions"})
@@ -27,7 +32,7 @@ _BLOCKQUEUE_TABLES: Final = frozenset(
 _OUR_VERSION: Final = "SELECT value FROM mqlite_meta WHERE key = 'schema_version'"
 
 
-class GoFile(SchemaMismatch):
+class GoDatabaseError(SchemaMismatch):
     """The file belongs to the Go program mqlite. `version` is its schema version."""
 
     def __init__(self, path: Path, version: str) -> None:
@@ -39,11 +44,11 @@ class GoFile(SchemaMismatch):
         self.version = version
 
 
-def check_library() -> None:
+def check_sqlite_library() -> None:
     """Raises SchemaMismatch if this Python's SQLite lacks a feature that the schema needs."""
     version = sqlite3.sqlite_version
-    if sqlite3.sqlite_version_info < MIN_SQLITE:
-        needed = ".".join(map(str, MIN_SQLITE))
+    if sqlite3.sqlite_version_info < MIN_SQLITE_VERSION:
+        needed = ".".join(map(str, MIN_SQLITE_VERSION))
         raise SchemaMismatch(
             f"this Python uses SQLite {version}, the queue needs {needed} or later (STRICT tables)"
         )
@@ -58,7 +63,9 @@ def check_library() -> None:
         connection.close()
 
 
-def check_file(location: SqliteLocation, *, unfinished: bool = False, in_use: bool = False) -> None:
+def check_file(
+    location: SqliteLocation, *, allow_unfinished_copy: bool = False, in_use: bool = False
+) -> None:
     """Raises SchemaMismatch if the file must not be opened, or Unavailable if it cannot be read.
 
     With `unfinished`, the target of an interrupted `mqlite copy` is accepted, so that the copy can
@@ -71,7 +78,7 @@ def check_file(location: SqliteLocation, *, unfinished: bool = False, in_use: bo
         uri = location.uri(mode="ro") if in_use else _inspection_uri(location, path)
         connection = sqlite3.Connection(uri, uri=True, isolation_level=None)
         try:
-            _check(connection, path, unfinished)
+            _check(connection, path, allow_unfinished_copy)
         finally:
             connection.close()
     except sqlite3.Error as error:
@@ -80,7 +87,7 @@ def check_file(location: SqliteLocation, *, unfinished: bool = False, in_use: bo
                 f"{path} is not an SQLite database, or is encrypted or damaged: give another path,"
                 " or restore it from a backup"
             ) from None
-        refuse(error, str(path))  # raises Unavailable if the database has failed
+        raise_if_database_failure(error, str(path))  # raises Unavailable if the database has failed
         raise
 
 
@@ -101,11 +108,11 @@ def _inspection_uri(location: SqliteLocation, path: Path) -> str:
 
 def _check(connection: sqlite3.Connection, path: Path, unfinished: bool) -> None:
     tables = {name for (name,) in connection.execute(_TABLES)}
-    if UNFINISHED in tables and not unfinished:
-        raise unfinished_copy(path)
+    if UNFINISHED_COPY_TABLE in tables and not unfinished:
+        raise unfinished_copy_error(path)
     if "mqlite_ledger" in tables:
         _check_ledger(connection, path)
-    elif migration_ledger.schema(connection):
+    elif migration_ledger.read_schema(connection):
         raise SchemaMismatch(
             f"{path} has mqlite_* tables but no mqlite_ledger: it is incomplete. Restore it from a "
             "backup, or give another path"
@@ -124,12 +131,12 @@ def _check_not_go(connection: sqlite3.Connection, path: Path) -> None:
     tables are an application's that happen to have the same names."""
     rows = _rows(connection, _GO_VERSION)
     if rows:
-        raise GoFile(path, rows[0][0])
+        raise GoDatabaseError(path, rows[0][0])
 
 
 def _check_ledger(connection: sqlite3.Connection, path: Path) -> None:
     """Checks the *ledger*, the table of applied migrations, and that the schema matches it."""
-    known = migrations()
+    known = load_migrations()
     applied = _rows(connection, migration_ledger.SELECT_APPLIED)
     expected = [(each.version, each.name, each.checksum) for each in known]
     if len(applied) > len(known) or (applied and applied[-1][0] > known[-1].version):
@@ -144,10 +151,10 @@ def _check_ledger(connection: sqlite3.Connection, path: Path) -> None:
             "from a backup"
         )
     _check_version(connection, path)
-    actual_schema = migration_ledger.schema(connection)
+    actual_schema = migration_ledger.read_schema(connection)
     recorded_digest = _rows(connection, migration_ledger.SELECT_DIGEST)
     # If the stored digest matches, the slow comparison is not needed.
-    if recorded_digest != [(migration_ledger.digest_of(actual_schema, len(applied)),)]:
+    if recorded_digest != [(migration_ledger.schema_digest(actual_schema, len(applied)),)]:
         _check_schema(actual_schema, len(applied), path)
 
 
@@ -155,7 +162,7 @@ def _check_schema(present: Mapping[str, str], applied: int, path: Path) -> None:
     """Compares the definitions that are `present` with those that the recorded migrations create.
     `applied` is the number of those migrations."""
     expected = migration_ledger.expected_schema(applied)
-    latest = migration_ledger.expected_schema(len(migrations()))
+    latest = migration_ledger.expected_schema(len(load_migrations()))
     if from_later_migrations := sorted((latest.keys() - expected.keys()) & present.keys()):
         raise SchemaMismatch(
             f"{path} has the table or index {from_later_migrations[0]}, but the last migration recorded in it is"

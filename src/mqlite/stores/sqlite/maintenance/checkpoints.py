@@ -4,7 +4,7 @@ A checkpoint copies the log's *frames* (changed pages) into the file. Once all a
 writer *resets* the log: it starts again at the beginning. An open read, or *snapshot*, can prevent
 both. Incremental vacuum returns the file's free pages to the disk.
 
-A maintenance *pass* is recurring background work, written as a generator (`Plan`).
+A maintenance *pass* is recurring background work, written as a generator (`TransactionPlan`).
 
 Two locks have similar names. The *writer lock* guards the writer connection against this process's
 other threads. The *write lock* is SQLite's lock on the file, which all processes compete for.
@@ -24,24 +24,29 @@ from pathlib import Path
 from time import monotonic, time_ns
 from typing import Final
 
-from mqlite.engine.steps import Pause, Plan
+from mqlite.engine.steps import Pause, TransactionPlan
 from mqlite.errors import Unavailable
 from mqlite.runtime.interrupts import reraise_if_interrupt
-from mqlite.stores.sqlite.connection import pragma
-from mqlite.stores.sqlite.failures import is_full, refuse
-from mqlite.stores.sqlite.file.disk_reserve import RESERVE_BYTES, Reserve
-from mqlite.stores.sqlite.file.presence import Presence
-from mqlite.stores.sqlite.location import log_of
-from mqlite.stores.sqlite.processes.board import CHECKPOINT_AT, CHECKPOINTS, JOINED, Board
+from mqlite.stores.sqlite.connection import read_pragma
+from mqlite.stores.sqlite.failures import is_disk_full, raise_if_database_failure
+from mqlite.stores.sqlite.file.disk_reserve import RESERVE_BYTES, DiskReserve
+from mqlite.stores.sqlite.file.presence import FilePresenceMonitor
+from mqlite.stores.sqlite.location import wal_path_of
+from mqlite.stores.sqlite.processes.board import (
+    CHECKPOINT_COUNT,
+    CHECKPOINT_STARTED_AT,
+    OTHER_PROCESS_JOINED,
+    SharedMemoryState,
+)
 from mqlite.stores.sqlite.reader import Reader
 from mqlite.stores.sqlite.write.committer import Committer
 from mqlite.stores.sqlite.write.gil_contention import is_gil_contended
-from mqlite.stores.store import WAIT_S
+from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 
 CHECKPOINT_BYTES: Final = 5 * 1024 * 1024
 """The log size at which a checkpoint runs even under load. It is small because all writers wait
 during a checkpoint."""
-RECLAIM_PAGES: Final = 256
+RECLAIM_THRESHOLD_PAGES: Final = 256
 """With this many free pages, the maintenance pass returns them to the disk."""
 
 _CHUNK_PAGES: Final = 512
@@ -60,7 +65,7 @@ checkpoint. The log cannot be reset while other writers keep appending to it."""
 _SYNC_FILE_RANGE_WRITE: Final = 2
 _IN_PROGRESS_MS: Final = 250
 """An unfinished checkpoint keeps other processes from starting an urgent one for this long."""
-READERS_S: Final = 0.05
+READER_WAIT_S: Final = 0.05
 """How long a checkpoint waits for each `Reader` of this process to finish its current read. All
 writers are blocked meanwhile. Without this wait, back-to-back reads would always hold a snapshot,
 and the log could never be reset."""
@@ -83,7 +88,7 @@ class Checkpointer:
       complete checkpoint, so there is nothing to copy while the two are equal.
     - `presence` detects files that were moved or overwritten.
     - `reserve` is disk space that is set aside, so that consumers can still write on a full disk.
-      Its `release` frees that space, and its `keep` sets it aside again. Its `watch` records how
+      Its `release` frees that space, and its `restore` sets it aside again. Its `measure_disk` records how
       much the file will grow at the next checkpoint.
     - `board` is the memory that all processes of the file share.
     """
@@ -94,13 +99,13 @@ class Checkpointer:
         connection: sqlite3.Connection,
         second: sqlite3.Connection,
         committer: Committer,
-        presence: Presence,
-        reserve: Reserve,
-        board: Board,
+        presence: FilePresenceMonitor,
+        reserve: DiskReserve,
+        board: SharedMemoryState,
         exclusive: Callable[[float], AbstractContextManager[None]],
     ) -> None:
         self._file = path
-        self._log = log_of(path)
+        self._log = wal_path_of(path)
         self._connection = connection
         self._second = second
         self._committer = committer
@@ -129,57 +134,59 @@ class Checkpointer:
             reraise_if_interrupt(error)
             return 0
 
-    def is_urgent(self, size: int = 0) -> bool:
+    def is_checkpoint_urgent(self, size: int = 0) -> bool:
         """Whether the log has reached `size` (default: `CHECKPOINT_BYTES`) and needs a checkpoint
         now.
 
         Returns False shortly after an incomplete checkpoint: while another connection's snapshot
         pins the log, an immediate retry would only delay the writer.
         """
-        if not (self._may_retry() and has_reached(self._log, size or CHECKPOINT_BYTES)):
+        if not (self._may_retry() and log_has_reached(self._log, size or CHECKPOINT_BYTES)):
             return False
-        # `CHECKPOINT_AT` is when some process began a checkpoint that is still running, or 0.
-        if abs(_now_ms() - self._board.numbers[CHECKPOINT_AT]) < _IN_PROGRESS_MS:
+        # `CHECKPOINT_STARTED_AT` is when some process began a checkpoint that is still running, or 0.
+        if abs(_now_ms() - self._board.numbers[CHECKPOINT_STARTED_AT]) < _IN_PROGRESS_MS:
             return False
-        return not self._would_delay_others() or has_reached(self._log, _CONTENDED_BYTES)
+        return not self._would_delay_others() or log_has_reached(self._log, _CONTENDED_BYTES)
 
-    def start_flush(self) -> None:
+    def start_background_log_sync(self) -> None:
         """Starts writing the log to disk in the background, if the system supports that. This
         shortens the next checkpoint, which matters in a process without background threads: there,
         the application's own call waits for the checkpoint."""
         if (sync_file_range := _sync_file_range()) is not None:
             with suppress(OSError):
-                (file,) = map(FileIO, (self._log,))  # interrupt-safe, as in `has_reached`
+                (file,) = map(FileIO, (self._log,))  # interrupt-safe, as in `log_has_reached`
                 with file:
                     sync_file_range(file.fileno(), 0, 0, _SYNC_FILE_RANGE_WRITE)
 
     def _would_delay_others(self) -> bool:
         """Whether a checkpoint here would block other processes for long. That is so if another
-        process has opened the file (`JOINED`), and this one's threads compete for the GIL."""
-        return bool(self._board.numbers[JOINED]) and is_gil_contended()
+        process has opened the file (`OTHER_PROCESS_JOINED`), and this one's threads compete for the GIL."""
+        return bool(self._board.numbers[OTHER_PROCESS_JOINED]) and is_gil_contended()
 
     def _may_retry(self) -> bool:
         return self._last_was_complete or monotonic() - self._last_attempt_at >= self._retry_s
 
-    def checkpoint(self, wait_s: float = WAIT_S, *, lock: bool = True) -> bool:
+    def checkpoint(
+        self, wait_s: float = DEFAULT_LOCK_TIMEOUT_S, *, take_write_lock: bool = True
+    ) -> bool:
         """Copies the log into the file. Returns False if a reader's snapshot or a full disk
         prevents that. Raises Unavailable.
 
         With `lock=False` it does not take the write lock, so other connections can keep writing.
         """
-        self._board.numbers[CHECKPOINT_AT] = _now_ms()
-        self._committer.flushing = True
+        self._board.numbers[CHECKPOINT_STARTED_AT] = _now_ms()
+        self._committer.is_syncing_wal = True
         try:
             _flush(self._log)
         finally:
-            self._committer.flushing = False
+            self._committer.is_syncing_wal = False
         try:
             with self._exclusive(monotonic() + wait_s):
-                return self._copy_log(wait_s, lock)
+                return self._copy_log(wait_s, take_write_lock)
         finally:
-            self._board.numbers[CHECKPOINT_AT] = 0
+            self._board.numbers[CHECKPOINT_STARTED_AT] = 0
 
-    def _copy_log(self, wait_s: float = WAIT_S, lock: bool = True) -> bool:
+    def _copy_log(self, wait_s: float = DEFAULT_LOCK_TIMEOUT_S, lock: bool = True) -> bool:
         """Like `checkpoint`, for a caller that holds the writer lock.
 
         If the disk has no room for the file to grow, the reserve is released during the copy. If
@@ -201,66 +208,66 @@ class Checkpointer:
                 )
         finally:
             if reserve_released:
-                self._reserve.keep()
+                self._reserve.restore()
         return self._last_was_complete
 
     def _copy_locked(self, wait_s: float) -> bool:
         """Checkpoints while holding the write lock. Returns whether the whole log was copied."""
         # Check the files first. A log that another program has overwritten must not be copied, and
         # an overwritten database can be detected only before a checkpoint changes it.
-        self._presence.refresh()
+        self._presence.inspect_files()
         # While the writer connection holds the write lock, no other can write or reset the log.
         # A checkpoint on the second connection is therefore safe from SQLite's WAL-reset bug, which
         # can corrupt the file if the log is reset during a checkpoint.
         try:
-            if has_reached(self._log, _LONG_COPY_BYTES):
-                checkpoint_without_lock(self._connection, self._second)
+            if log_has_reached(self._log, _LONG_COPY_BYTES):
+                checkpoint_without_write_lock(self._connection, self._second)
             self._committer.begin(monotonic() + wait_s)
-            written = self._committer.written
+            written = self._committer.commit_count
             copy = partial(self._second.execute, "PRAGMA wal_checkpoint(PASSIVE)")
             # Wrap the call, so that it first waits for each of our readers to finish its read.
             for reader in self.readers:
-                copy = partial(reader.between, copy, READERS_S)
+                copy = partial(reader.call_between_reads, copy, READER_WAIT_S)
             row = copy().fetchone()
             # The row is (busy, frames in the log, frames copied). If all frames were copied, add 1
             # to the shared count of complete checkpoints.
-            self._board.numbers[CHECKPOINTS] += row[1] == row[2]
+            self._board.numbers[CHECKPOINT_COUNT] += row[1] == row[2]
         except sqlite3.Error as error:
-            refuse(error)
+            raise_if_database_failure(error)
             raise
         finally:
             self._committer.release_write_lock()
             self._committer.rollback()
-        self._presence.refresh()
+        self._presence.inspect_files()
         if row[0] or row[1] != row[2]:
             return False
-        self._committer.copied = written
-        self._reserve.watch(0)
+        self._committer.commit_count_at_checkpoint = written
+        self._reserve.measure_disk(0)
         return True
 
     def _copy_unlocked(self) -> bool:
         """Checkpoints without the write lock. Returns whether the whole log was copied."""
-        self._presence.refresh()
-        written = self._committer.written
+        self._presence.inspect_files()
+        written = self._committer.commit_count
         try:
-            frames, copied = checkpoint_without_lock(self._connection, self._second)
+            frames, copied = checkpoint_without_write_lock(self._connection, self._second)
         except sqlite3.Error as error:
-            refuse(error)
+            raise_if_database_failure(error)
             raise
         finally:
             self._committer.release_write_lock()
-        self._presence.refresh()
+        self._presence.inspect_files()
         self._made_progress = copied not in (-1, self._copied_frames)  # -1: another checkpoint runs
         if self._made_progress:
             self._copied_frames = copied
         # The checkpoint is incomplete if it did not run, or left some frames uncopied.
         if not 0 <= copied == frames:
             return False
-        self._committer.copied = written
-        self._reserve.watch(0)
+        self._committer.commit_count_at_checkpoint = written
+        self._reserve.measure_disk(0)
         return True
 
-    def free_space(self, size: int) -> bool:
+    def free_disk_space(self, size: int) -> bool:
         """Frees space on a full disk by a checkpoint. The caller must hold the writer lock.
 
         `size` is the size of the send that needs the space, or 0 for any other operation. Only
@@ -268,115 +275,121 @@ class Checkpointer:
         never the case for a send.
         """
         may_retry = not size and self._reserve.release()
-        if self._committer.written != self._committer.copied and (not size or self._may_retry()):
+        if self._committer.commit_count != self._committer.commit_count_at_checkpoint and (
+            not size or self._may_retry()
+        ):
             with suppress(Unavailable):
                 if self._copy_log():
                     may_retry = not size
                     # Restore the reserve immediately, before another program takes the space.
-                    self._reserve.keep()
-        self._reserve.watch(self._growth_bytes())
-        self._reserve.cover_growth()
+                    self._reserve.restore()
+        self._reserve.measure_disk(self._growth_bytes())
+        self._reserve.reserve_pending_growth()
         return may_retry
 
-    def shrink_log(self) -> bool:
+    def truncate_log_to_free_space(self) -> bool:
         """Truncates a fully copied log. Returns whether that freed any space. The caller must hold
         the writer lock."""
-        if self._growth_bytes() > 0 or not (self.log_bytes() and self.empty_log()):
+        if self._growth_bytes() > 0 or not (
+            self.log_bytes() and self.checkpoint_and_truncate_log()
+        ):
             return False
-        self._reserve.keep()
+        self._reserve.restore()
         return True
 
-    def watch_log(self) -> None:
+    def report_pending_growth(self) -> None:
         """Tells the reserve how much the file will grow at the next checkpoint, so that it can
         refuse sends before that checkpoint would run out of space. The caller must hold the writer
         lock."""
-        if self.log_bytes() > self._reserve.covered_bytes:
-            self._reserve.watch(self._growth_bytes())
+        if self.log_bytes() > self._reserve.max_absorbable_growth_bytes:
+            self._reserve.measure_disk(self._growth_bytes())
 
     def _growth_bytes(self) -> int:
         """Returns how many bytes the file must grow by at the next checkpoint."""
-        size = pragma(self._connection, "page_count") * pragma(self._connection, "page_size")
+        size = read_pragma(self._connection, "page_count") * read_pragma(
+            self._connection, "page_size"
+        )
         try:
             return int(size - os.stat(self._file).st_size)
         except OSError as error:
             reraise_if_interrupt(error)
             return 0
 
-    def keep_reserve(self) -> Plan[None]:
+    def restore_reserve(self) -> TransactionPlan[None]:
         """A maintenance pass that restores the reserve. If the disk is too full for that, it first
         reclaims the file's free pages and truncates the log."""
-        if self._presence.lost:
+        if self._presence.problem:
             return
         # The space that is needed to accept sends again, and to fit the largest refused send.
-        lacking_bytes = self._reserve.lacking_bytes + self._reserve.refused_bytes
+        lacking_bytes = self._reserve.shortfall_bytes + self._reserve.largest_refused_send_bytes
         log_bytes = self.log_bytes() if self._reserve.is_depleted else 0
         try:
             # Reclaim only if the free pages and the log together can supply what is lacking.
             if 0 < lacking_bytes <= self._free_bytes() + log_bytes and self.checkpoint():
                 if self._free_bytes():
                     self._reserve.release()  # reclaiming pages needs space in the log
-                    yield from self.reclaim(lacking_bytes + RESERVE_BYTES)
+                    yield from self.reclaim_free_pages(lacking_bytes + RESERVE_BYTES)
                 if self._reserve.is_depleted:
-                    with self._exclusive(monotonic() + WAIT_S):
-                        self.shrink_log()
+                    with self._exclusive(monotonic() + DEFAULT_LOCK_TIMEOUT_S):
+                        self.truncate_log_to_free_space()
         finally:
-            self._reserve.keep()
+            self._reserve.restore()
 
     def _free_bytes(self) -> int:
         """Returns the total size of the free pages inside the database file."""
-        with self._exclusive(monotonic() + WAIT_S):
-            pages = pragma(self._connection, "freelist_count")
-            return int(pages * pragma(self._connection, "page_size"))
+        with self._exclusive(monotonic() + DEFAULT_LOCK_TIMEOUT_S):
+            pages = read_pragma(self._connection, "freelist_count")
+            return int(pages * read_pragma(self._connection, "page_size"))
 
-    def checkpoint_if_due(self) -> Plan[None]:
+    def checkpoint_if_due(self) -> TransactionPlan[None]:
         """A maintenance pass that checkpoints when the log is large, or when nothing has been
         written since the previous pass."""
-        commits = self._committer.written
+        commits = self._committer.commit_count
         no_new_commits = commits == self._commits_at_last_pass
-        # Subtract other connections' commits. `foreign.seen` counts the checks that have found
+        # Subtract other connections' commits. `external_commits.detection_count` counts the checks that have found
         # such commits, plus the very first check.
-        own_commits = commits - max(self._committer.foreign.seen - 1, 0)
+        own_commits = commits - max(self._committer.external_commits.detection_count - 1, 0)
         # One commit still counts as idle, because it might be only a worker's heartbeat.
         this_process_idle = own_commits - self._own_commits_at_last_pass <= 1
         self._commits_at_last_pass, self._own_commits_at_last_pass = commits, own_commits
-        checkpoints = self._board.numbers[CHECKPOINTS]
+        checkpoints = self._board.numbers[CHECKPOINT_COUNT]
         # `checkpoints` counts the complete checkpoints of all processes. If it has grown since the
         # last pass that saw a new commit, that commit has already been copied.
         if not no_new_commits:
             self._checkpoints_seen = checkpoints
         elif checkpoints != self._checkpoints_seen:  # another process has copied the whole log
-            self._committer.copied = commits
-        if commits != self._committer.copied:
+            self._committer.commit_count_at_checkpoint = commits
+        if commits != self._committer.commit_count_at_checkpoint:
             if no_new_commits and self._would_delay_others():
                 # Syncing the log makes the commits just as durable, and needs no lock. So sync it
                 # instead, and treat the log as copied.
                 _flush(self._log)
-                self._committer.copied = commits
-            elif no_new_commits or self.is_urgent():
+                self._committer.commit_count_at_checkpoint = commits
+            elif no_new_commits or self.is_checkpoint_urgent():
                 # If only other connections write, avoid the write lock. If one of them had an open
                 # read, SQLite would fail its write instead of letting it wait for that lock.
                 if this_process_idle and commits != own_commits:
-                    self.checkpoint(lock=False)
+                    self.checkpoint(take_write_lock=False)
                     # If the copying makes progress but the log is still very large, the writers
                     # append too fast for it to be reset. Block them for one checkpoint.
                     if (
                         not no_new_commits
                         and self._made_progress
-                        and has_reached(self._log, _FORCE_RESET_BYTES)
+                        and log_has_reached(self._log, _FORCE_RESET_BYTES)
                     ):
                         self.checkpoint()
                 else:
                     self.checkpoint()
         yield from ()  # a pass must be a generator
 
-    def reclaim_if_due(self) -> Plan[None]:
+    def reclaim_if_due(self) -> TransactionPlan[None]:
         """A maintenance pass that returns free pages to the disk when there are many."""
-        with self._exclusive(monotonic() + WAIT_S):
-            free = pragma(self._connection, "freelist_count")
-        if free >= RECLAIM_PAGES:
-            yield from self.reclaim()
+        with self._exclusive(monotonic() + DEFAULT_LOCK_TIMEOUT_S):
+            free = read_pragma(self._connection, "freelist_count")
+        if free >= RECLAIM_THRESHOLD_PAGES:
+            yield from self.reclaim_free_pages()
 
-    def reclaim(self, enough_bytes: int = sys.maxsize) -> Plan[None]:
+    def reclaim_free_pages(self, enough_bytes: int = sys.maxsize) -> TransactionPlan[None]:
         """Returns free pages to the disk, until none are left or `enough_bytes` have been returned.
         It works in chunks, so that other writers can run in between."""
         yield Pause(0)
@@ -386,7 +399,7 @@ class Checkpointer:
             yield Pause(0)
             free_pages, reclaimed_bytes = self._reclaim_chunk()
             enough_bytes -= reclaimed_bytes
-            if self._reserve.in_use:
+            if self._reserve.refuses_sends:
                 self.checkpoint()
             if free_pages in (0, previous_free_pages):
                 break
@@ -396,25 +409,25 @@ class Checkpointer:
 
     def vacuum(self) -> None:
         """Rewrites the whole file. Raises Unavailable."""
-        with self._exclusive(monotonic() + WAIT_S):
+        with self._exclusive(monotonic() + DEFAULT_LOCK_TIMEOUT_S):
             try:
                 # This setting takes effect with the VACUUM.
                 self._connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
                 self._connection.execute("VACUUM")
             except sqlite3.Error as error:
-                refuse(error)
+                raise_if_database_failure(error)
                 raise
         self.checkpoint()
 
-    def empty_log(self) -> bool:
+    def checkpoint_and_truncate_log(self) -> bool:
         """Checkpoints and truncates the log. The caller must hold the writer lock.
 
         Returns False if a reader or a full disk prevented that. No data is lost then, and the call
         can be retried.
         """
-        if not self._presence.log_is_ours:  # another file has replaced the log
+        if not self._presence.has_original_log_files:  # another file has replaced the log
             return True
-        if self._presence.overwritten is not None:
+        if self._presence.overwritten_suffix is not None:
             # The log is damaged or belongs to the old contents, so it would corrupt the database.
             with suppress(OSError):
                 os.truncate(self._log, 0)
@@ -424,35 +437,35 @@ class Checkpointer:
             return not row[0]
         return False
 
-    def leave(self) -> None:
+    def on_last_close(self) -> None:
         """Empties the log before the last process closes the file. Otherwise SQLite would start its
         own checkpoint, which on a full disk could fail halfway and use up the consumers' space."""
         if self._growth_bytes() > self._reserve.growable_bytes:
             self._reserve.release()
-        self._presence.refresh()
-        self.empty_log()
-        self._reserve.leave()
+        self._presence.inspect_files()
+        self.checkpoint_and_truncate_log()
+        self._reserve.on_last_close()
 
     def _reclaim_chunk(self) -> tuple[int, int]:
         """Reclaims one chunk. Returns the number of free pages left, and an upper bound for the
         bytes reclaimed. On a full disk the chunk shrinks until it fits into the log."""
         pages = _CHUNK_PAGES
-        with self._exclusive(monotonic() + WAIT_S):
+        with self._exclusive(monotonic() + DEFAULT_LOCK_TIMEOUT_S):
             while True:
                 try:
                     # execute() would free one page only, on Python 3.11.
                     self._connection.executescript(f"PRAGMA incremental_vacuum({pages})")
                     break
                 except sqlite3.Error as error:
-                    if not is_full(error) or pages == 1:
-                        refuse(error)
+                    if not is_disk_full(error) or pages == 1:
+                        raise_if_database_failure(error)
                         raise
                 pages = max(pages // 4, 1)
-            free: int = pragma(self._connection, "freelist_count")
-            return free, pages * pragma(self._connection, "page_size")
+            free: int = read_pragma(self._connection, "freelist_count")
+            return free, pages * read_pragma(self._connection, "page_size")
 
 
-def checkpoint_without_lock(
+def checkpoint_without_write_lock(
     guard: sqlite3.Connection, second: sqlite3.Connection
 ) -> tuple[int, int]:
     """Copies committed frames into the file while other connections write. Returns how many frames
@@ -477,7 +490,7 @@ def _now_ms() -> int:
     return time_ns() // 1_000_000
 
 
-def has_reached(log: Path, size: int) -> bool:
+def log_has_reached(log: Path, size: int) -> bool:
     """Whether about `size` bytes were written to the log since its last reset.
 
     The file's size does not show this, because SQLite overwrites old frames instead of truncating

@@ -10,13 +10,13 @@ from time import monotonic
 from typing import Final
 
 from mqlite.errors import Unavailable
-from mqlite.stores.sqlite.connection import SLICE_S
-from mqlite.stores.sqlite.file.disk_reserve import Reserve
-from mqlite.stores.sqlite.file.presence import Presence
+from mqlite.stores.sqlite.connection import BUSY_TIMEOUT_S
+from mqlite.stores.sqlite.file.disk_reserve import DiskReserve
+from mqlite.stores.sqlite.file.presence import FilePresenceMonitor
 from mqlite.stores.sqlite.maintenance.checkpoints import CHECKPOINT_BYTES, Checkpointer
-from mqlite.stores.sqlite.processes.membership import Membership
+from mqlite.stores.sqlite.processes.membership import ProcessCoordinator
 from mqlite.stores.sqlite.write.gil_contention import is_gil_contended
-from mqlite.stores.store import WAIT_S
+from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 
 _EVERY_S: Final = 0.05
 """How often callers normally do the work."""
@@ -41,10 +41,10 @@ class FileUpkeep:
     def __init__(
         self,
         location: object,
-        presence: Presence,
-        membership: Membership,
+        presence: FilePresenceMonitor,
+        membership: ProcessCoordinator,
         checkpointer: Checkpointer | None,
-        reserve: Reserve,
+        reserve: DiskReserve,
         exclusive: Callable[[float], AbstractContextManager[None]],
         wake: Callable[[], None],
         logger: logging.Logger,
@@ -63,7 +63,7 @@ class FileUpkeep:
         # When to next recreate deleted *companion files* (mqlite's files next to the database), and
         # when to next refill the disk reserve. A reserve that is in use is refilled at once.
         self._restore_files_at = monotonic() + _SLOW_INTERVAL_S
-        self._restore_reserve_at = 0 if reserve.in_use else self._restore_files_at
+        self._restore_reserve_at = 0 if reserve.refuses_sends else self._restore_files_at
 
     def set_run_by_callers(self, inline: bool) -> None:
         """If `inline` is true, callers do the work before their operations. A database in memory
@@ -71,13 +71,13 @@ class FileUpkeep:
         self._run_by_callers = inline and self._checkpointer is not None
         self.due_at = 0 if self._run_by_callers else float("inf")
 
-    def watch_log(self) -> None:
+    def check_wal_size(self) -> None:
         """Checks the size of the write-ahead log after many writes. Requires the writer lock."""
         if self._checkpointer is not None:
-            self._checkpointer.watch_log()
+            self._checkpointer.report_pending_growth()
             if self._run_by_callers:
-                self._checkpointer.start_flush()
-                if self._checkpointer.is_urgent(_CALLER_CHECKPOINT_BYTES):
+                self._checkpointer.start_background_log_sync()
+                if self._checkpointer.is_checkpoint_urgent(_CALLER_CHECKPOINT_BYTES):
                     self.due_at = 0
 
     def run(self) -> None:
@@ -88,47 +88,47 @@ class FileUpkeep:
             return
         self.due_at = started + _EVERY_S
         with suppress(Unavailable):
-            self.check_files()
+            self.check_and_restore_files()
             # If competition for the GIL made the check slow, repeat it less often.
             if monotonic() - started > _EVERY_S / 10 and is_gil_contended():
                 self.due_at = monotonic() + _SLOW_INTERVAL_S
-            if self._presence.lost:  # the database was moved or deleted
+            if self._presence.problem:  # the database was moved or deleted
                 return
             if started >= self._restore_reserve_at:
                 self._restore_reserve_at = started + _SLOW_INTERVAL_S
-                for _ in self._checkpointer.keep_reserve():  # run it, skipping its pauses
+                for _ in self._checkpointer.restore_reserve():  # run it, skipping its pauses
                     pass
-            if self._checkpointer.is_urgent(_CALLER_CHECKPOINT_BYTES):
+            if self._checkpointer.is_checkpoint_urgent(_CALLER_CHECKPOINT_BYTES):
                 self._checkpointer.checkpoint(_CHECKPOINT_S)
 
-    def check_files(self) -> bool:
+    def check_and_restore_files(self) -> bool:
         """Returns whether the database is still in place. Also recreates deleted companion
         files."""
-        self._presence.refresh()
-        if self._presence.has_changed():
+        self._presence.inspect_files()
+        if self._presence.consume_problem_change():
             self._on_presence_change()
-        if monotonic() >= self._restore_files_at and not self._presence.lost:
+        if monotonic() >= self._restore_files_at and not self._presence.problem:
             self._restore_files_at = monotonic() + _SLOW_INTERVAL_S
-            self._membership.restore()
-        return not self._presence.lost
+            self._membership.restore_companion_files()
+        return not self._presence.problem
 
     def _on_presence_change(self) -> None:
         """Logs that the database has disappeared or returned. If it is gone, empties its log."""
-        if not self._presence.lost:
+        if not self._presence.problem:
             self._logger.warning("%s is back in its place, and in use again", self._location)
             return
         self._logger.error(
             "%s is not where it was opened: %s. All calls are refused until it is back, or the "
             "queue is reopened; see 'The database is gone' in docs/operations.md",
             self._location,
-            self._presence.lost,
+            self._presence.problem,
         )
         self._wake()
         # Copy acknowledged writes into the database, wherever it is now. The log must also not
         # remain next to a replacement file, because SQLite would apply it to that file.
-        until = monotonic() + WAIT_S
+        until = monotonic() + DEFAULT_LOCK_TIMEOUT_S
         while self._checkpointer is not None and monotonic() < until:
             with self._exclusive(until):
-                if self._checkpointer.empty_log():
+                if self._checkpointer.checkpoint_and_truncate_log():
                     return
-            time.sleep(SLICE_S)
+            time.sleep(BUSY_TIMEOUT_S)

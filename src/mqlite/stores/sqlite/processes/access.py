@@ -3,7 +3,7 @@
 Every process locks `<database>.lock`. Earlier versions of mqlite always lock it exclusively, so
 they never have the database open together with this version, which could migrate it under them.
 
-The `Board` is memory that the database's processes share. The *announcement* is a file that tells
+The `SharedMemoryState` is memory that the database's processes share. The *announcement* is a file that tells
 earlier versions and other machines that the database is open.
 """
 
@@ -20,12 +20,12 @@ from typing import Final
 
 from mqlite.errors import DatabaseLocked, Unavailable
 from mqlite.runtime.interrupts import reraise_if_interrupt
-from mqlite.stores.sqlite.companion_files import Companion, open_descriptor, remove
-from mqlite.stores.sqlite.inode import InodeLock, lock_by_name, same
-from mqlite.stores.sqlite.location import log_of
+from mqlite.stores.sqlite.companion_files import CompanionFile, open_descriptor, remove_companion
+from mqlite.stores.sqlite.inode import InodeLock, is_same_file, lock_database_under_one_name
+from mqlite.stores.sqlite.location import wal_path_of
 from mqlite.stores.sqlite.processes import announcement
-from mqlite.stores.sqlite.processes.board import INODE, STATE, Board
-from mqlite.stores.sqlite.processes.registry import Registry
+from mqlite.stores.sqlite.processes.board import INODE_INDEX, STATE_FILE_SUFFIX, SharedMemoryState
+from mqlite.stores.sqlite.processes.registry import ProcessRegistration
 
 _LOCK: Final = ".lock"
 """The suffix of the lock file. That file is not deleted on release: one process could then lock the
@@ -41,18 +41,18 @@ class FileAccess:
     """Holds the locks on a database, and creates an empty file if there is none.
 
     `alone` means that no other process had the file open. This process may then migrate it and
-    reclaim all leases, while others wait for `registry.admit_others`. `file` is the lock on the
+    reclaim all leases, while others wait for `registry.admit_others`. `inode_lock` is the lock on the
     database file itself, or None if the system has no such lock.
     """
 
-    def __init__(self, database: Path, board: Board, *, share: bool) -> None:
+    def __init__(self, database: Path, board: SharedMemoryState, *, share: bool) -> None:
         """Raises DatabaseLocked, Unavailable."""
         self._database = database
         self._share = share
         self._is_last: bool | None = None
         """Whether this is the last process to close the file. It is None until closing starts."""
-        self.alone = False
-        self.file: InodeLock | None = None
+        self.is_only_process = False
+        self.inode_lock: InodeLock | None = None
         with ExitStack() as resources:
             try:
                 self._acquire(resources, board)
@@ -64,7 +64,7 @@ class FileAccess:
                 ) from error
             self._resources = resources.pop_all()
 
-    def _acquire(self, resources: ExitStack, board: Board) -> None:
+    def _acquire(self, resources: ExitStack, board: SharedMemoryState) -> None:
         """Creates the file if needed, and takes three locks: on `<database>.lock`, on the registry
         of processes, and on the database's inode. `resources` receives their cleanup."""
         database = self._database
@@ -76,19 +76,21 @@ class FileAccess:
             raise PermissionError(errno.EACCES, "this user may not write it", str(database))
         self._lock = _lock_companion(database, share=self._share)
         resources.callback(lambda: self._lock.close())
-        self.registry = Registry(database, board)
+        self.registry = ProcessRegistration(database, board)
         resources.callback(self._leave)
         self._inode = database.stat().st_ino % 2**63  # the board holds signed 64-bit integers
-        if not self.registry.first and board.attach(database):
-            self._refuse_replaced(board.numbers[INODE], created)
+        if not self.registry.is_first_process and board.attach(database):
+            self._refuse_replaced(board.numbers[INODE_INDEX], created)
         try:
-            self.file = _lock_inode(database, share=self._share)
-            resources.callback(self.file.release)
+            self.inode_lock = _lock_inode(database, share=self._share)
+            resources.callback(self.inode_lock.release)
         except NotImplementedError:
             _refuse_other_names(database)
-        refuse_other_log(database)
-        self.alone = self.registry.first and not (self.file and self.file.has_other_holders())
-        announcement.refuse_other_kernel(database, in_use=not self.alone)
+        check_no_wal_under_other_name(database)
+        self.is_only_process = self.registry.is_first_process and not (
+            self.inode_lock and self.inode_lock.has_other_holders()
+        )
+        announcement.check_not_open_on_other_machine(database, is_locked=not self.is_only_process)
         if sys.platform == "linux":
             with suppress(OSError):
                 os.setxattr(database, _NAME_ATTRIBUTE, os.fsencode(database))
@@ -109,64 +111,68 @@ class FileAccess:
                 reason="database_gone",
             )
 
-    def enter(self, now: int) -> None:
+    def register_process(self, now: int) -> None:
         """Registers this process. Raises Unavailable."""
         try:
-            self.registry.enter(now, alone=self.alone)
+            self.registry.register(now, alone=self.is_only_process)
         except OSError as error:
             reraise_if_interrupt(error)
             raise Unavailable(
                 f"no file can be created next to {self._database} ({error})", reason="read_only"
             ) from error
-        self.registry.board.numbers[INODE] = self._inode
-        if self.alone:
+        self.registry.board.numbers[INODE_INDEX] = self._inode
+        if self.is_only_process:
             announcement.write(self._database, share=self._share)
 
-    def restore(self, now: int) -> bool:
+    def recreate_missing_files(self, now: int) -> bool:
         """Recreates those of our files next to the database that were deleted or replaced. Returns
         whether this process had to register again."""
         with suppress(OSError, DatabaseLocked):
-            if not self._lock.in_place:
+            if not self._lock.is_still_at_path:
                 lost, self._lock = self._lock, _lock_companion(self._database, share=self._share)
                 lost.close()
-            announcement.renew(self._database, share=self._share)
-            return self.registry.restore(now)
+            announcement.rewrite_if_missing_or_challenged(self._database, share=self._share)
+            return self.registry.reregister_if_files_replaced(now)
         return False
 
-    def is_last(self) -> bool:
+    def begin_close_and_check_last(self) -> bool:
         """Starts closing, and returns whether no other process has the file open. If so, processes
         that open it now wait until this one is done."""
         if self._is_last is None:
             self._is_last = False
             with suppress(OSError):
-                others = self.file is not None and self.file.has_other_holders()
-                self._is_last = not others and self.registry.exclude_others()
+                others = self.inode_lock is not None and self.inode_lock.has_other_holders()
+                self._is_last = not others and self.registry.try_lock_as_last_process()
         return self._is_last
 
     def release(self) -> None:
-        self.is_last()
+        self.begin_close_and_check_last()
         self._resources.close()
 
     def _leave(self) -> None:
         if self._is_last:
-            remove(self._database, announcement.SUFFIX)
+            remove_companion(self._database, announcement.OWNER_FILE_SUFFIX)
         # `_is_last` is still None if opening has failed. This process is then the last one if it
         # was also the first.
-        self.registry.leave(last=self.registry.first if self._is_last is None else self._is_last)
+        self.registry.unregister(
+            last=self.registry.is_first_process if self._is_last is None else self._is_last
+        )
 
 
-def _lock_companion(database: Path, *, share: bool) -> Companion:
+def _lock_companion(database: Path, *, share: bool) -> CompanionFile:
     """Opens and locks `<database>.lock`. Raises DatabaseLocked after `_BUSY_S`."""
     until = monotonic() + _BUSY_S
     while True:
         timed_out = monotonic() >= until
         try:
-            lock = Companion(database, _LOCK)
+            lock = CompanionFile(database, _LOCK)
         except PermissionError:
             # Earlier versions created this file for their own user only. After the timeout, delete
             # it and retry, unless a write-ahead log shows that the database might be open.
-            if timed_out and (log_of(database).exists() or not remove(database, _LOCK)):
-                if log_of(database).exists():
+            if timed_out and (
+                wal_path_of(database).exists() or not remove_companion(database, _LOCK)
+            ):
+                if wal_path_of(database).exists():
                     raise _permission_error(database) from None
                 raise
         else:
@@ -194,7 +200,7 @@ def _lock_companion(database: Path, *, share: bool) -> Companion:
 
 def _is_registered(database: Path) -> bool:
     """Whether a process of this version has the file open."""
-    with suppress(OSError), Companion(database, STATE, create=False) as state:
+    with suppress(OSError), CompanionFile(database, STATE_FILE_SUFFIX, create=False) as state:
         return not state.try_lock()
     return False
 
@@ -232,7 +238,7 @@ def _lock_inode(database: Path, *, share: bool) -> InodeLock:
     """Locks the file against use under another name. SQLite keeps a write-ahead log for each name,
     and two logs would corrupt the database."""
     try:
-        return lock_by_name(database, shared=share)
+        return lock_database_under_one_name(database, shared=share)
     except BlockingIOError:
         raise DatabaseLocked(
             f"{database} is already open under another name, by a hard link or a mount, or because "
@@ -249,7 +255,7 @@ def _refuse_other_names(database: Path) -> None:
         )
 
 
-def refuse_other_log(database: Path) -> None:
+def check_no_wal_under_other_name(database: Path) -> None:
     """Raises DatabaseLocked if the file was opened under another name, and not closed.
 
     The latest messages are then in the write-ahead log of that name. A reader would miss them, and
@@ -259,8 +265,12 @@ def refuse_other_log(database: Path) -> None:
         return
     try:
         name = Path(os.fsdecode(os.getxattr(database, _NAME_ATTRIBUTE)))
-        log = log_of(name)
-        if log.exists() and same(name, database) and not same(log, log_of(database)):
+        log = wal_path_of(name)
+        if (
+            log.exists()
+            and is_same_file(name, database)
+            and not is_same_file(log, wal_path_of(database))
+        ):
             raise DatabaseLocked(
                 f"{database} is open as {name}, or was not closed cleanly there; open {name}, "
                 "which has the write-ahead log"

@@ -18,15 +18,15 @@ import msgspec
 
 from mqlite.errors import DatabaseLocked
 from mqlite.runtime.interrupts import reraise_if_interrupt
-from mqlite.stores.sqlite.companion_files import Companion, companion_of
+from mqlite.stores.sqlite.companion_files import CompanionFile, companion_path
 
-SUFFIX: Final = ".owner"
+OWNER_FILE_SUFFIX: Final = ".owner"
 
 _NEWER: Final = ", with a newer version of mqlite"
 """Appended to the program's name, which earlier versions print when they cannot open the file."""
 _CHALLENGE: Final = b"\n"
 _CHALLENGE_S: Final = 3.0
-"""How long a running process gets to answer a challenge: see `refuse_other_kernel`."""
+"""How long a running process gets to answer a challenge: see `check_not_open_on_other_machine`."""
 _POLL_S: Final = 0.05
 
 
@@ -54,7 +54,9 @@ def read(database: Path) -> Announcement | None:
     """Returns the announcement, if any. It may be stale, because a killed process leaves it
     behind."""
     try:
-        return msgspec.json.decode(companion_of(database, SUFFIX).read_bytes(), type=Announcement)
+        return msgspec.json.decode(
+            companion_path(database, OWNER_FILE_SUFFIX).read_bytes(), type=Announcement
+        )
     except msgspec.DecodeError:
         return None
     except OSError as error:
@@ -69,14 +71,14 @@ def write(database: Path, *, share: bool) -> None:
     text = msgspec.json.encode(
         Announcement(os.getpid(), program, now, os.urandom(8).hex(), True, _kernel())
     )
-    with suppress(OSError), Companion(database, SUFFIX) as file:
+    with suppress(OSError), CompanionFile(database, OWNER_FILE_SUFFIX) as file:
         file.write(text)
         os.ftruncate(file.descriptor, len(text))
 
 
-def renew(database: Path, *, share: bool) -> None:
-    """Rewrites the announcement if it was deleted or challenged (see `refuse_other_kernel`)."""
-    path = companion_of(database, SUFFIX)
+def rewrite_if_missing_or_challenged(database: Path, *, share: bool) -> None:
+    """Rewrites the announcement if it was deleted or challenged (see `check_not_open_on_other_machine`)."""
+    path = companion_path(database, OWNER_FILE_SUFFIX)
     with suppress(FileNotFoundError, PermissionError):
         # An unchallenged announcement ends with the JSON's closing brace, since a challenge appends
         # a newline. Earlier versions challenge by setting the modification time to 0 instead.
@@ -85,18 +87,18 @@ def renew(database: Path, *, share: bool) -> None:
     write(database, share=share)
 
 
-def refuse_other_kernel(database: Path, *, in_use: bool) -> None:
+def check_not_open_on_other_machine(database: Path, *, is_locked: bool) -> None:
     """Raises DatabaseLocked if the file is open on another machine or virtual machine.
 
     A power failure leaves the same kind of announcement behind. So unless locks show that the file
-    is `in_use`, this *challenges* the announcement: it appends a newline, and waits to see whether
+    is `is_locked`, this *challenges* the announcement: it appends a newline, and waits to see whether
     a running process rewrites it.
     """
     original = latest = read(database)
     if original is None or not _kernel() or original.kernel in ("", _kernel()):
         return
-    if not in_use:
-        with suppress(OSError), Companion(database, SUFFIX, create=False) as file:
+    if not is_locked:
+        with suppress(OSError), CompanionFile(database, OWNER_FILE_SUFFIX, create=False) as file:
             file.write(_CHALLENGE, file.size)
         until = time.monotonic() + _CHALLENGE_S
         while latest in (original, None) and time.monotonic() < until:

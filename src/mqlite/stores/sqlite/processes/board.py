@@ -10,50 +10,50 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from mqlite.stores.sqlite.companion_files import Companion
+from mqlite.stores.sqlite.companion_files import CompanionFile
 
-STATE: Final = "-state"
-SLOTS: Final = 256
+STATE_FILE_SUFFIX: Final = "-state"
+MAX_PROCESS_SLOTS: Final = 256
 """Processes with a higher slot number get no wake-ups, and poll."""
-BUCKETS: Final = 128
+WAKEUP_FLAGS_PER_PROCESS: Final = 128
 """The number of wake-up flags for each process. Queues and signals are hashed to them."""
 
-# Indexes into `Board.numbers`. Times are epoch milliseconds.
+# Indexes into `SharedMemoryState.numbers`. Times are epoch milliseconds.
 OPENED_AT: Final = 0
 """When the first of the current processes opened the file."""
-JOINED: Final = 1
+OTHER_PROCESS_JOINED: Final = 1
 """1 once a second process has opened the file, or if that cannot be determined."""
-CATALOG: Final = 2
+CATALOG_CHANGE_MARK: Final = 2
 """Changes after each commit that changes queues or topics."""
-BROKER_AT: Final = 3
+BROKER_SEEN_AT: Final = 3
 """When a broker was last seen running."""
-CHECKPOINT_AT: Final = 4
+CHECKPOINT_STARTED_AT: Final = 4
 """When a process began a checkpoint that it has not finished."""
-CHECKPOINTS: Final = 5
+CHECKPOINT_COUNT: Final = 5
 """The number of complete checkpoints."""
 WAITING_SINCE: Final = 6
-WAITING_UNTIL: Final = 7
+WRITER_PRIORITY_UNTIL: Final = 7
 """When the longest-waiting writer began to wait, and when its priority expires: see `LockWait`."""
-MAINTAINED_AT: Final = 8
+MAINTENANCE_HEARTBEAT_AT: Final = 8
 """When any process was last seen running its maintenance threads."""
-INODE: Final = 9
+INODE_INDEX: Final = 9
 """The inode number of the database file that the processes have open."""
 CLOCK_OFFSET: Final = 14
 """Wall time minus monotonic time, which grows while the machine sleeps."""
-POSTPONED: Final = 15
+LEASE_EXPIRY_POSTPONED_UNTIL: Final = 15
 """No lease of a worker expires before this: see `embedded.renewals`."""
-ADDRESSES: Final = 16
-"""The first of `SLOTS` numbers: the address at which each process receives wake-ups."""
-HOLDING: Final = ADDRESSES + SLOTS
-"""The first of `SLOTS` numbers: 1 for each process that may hold leases on messages."""
+WAKEUP_ADDRESSES_START: Final = 16
+"""The first of `MAX_PROCESS_SLOTS` numbers: the address at which each process receives wake-ups."""
+LEASE_HOLDER_FLAGS_START: Final = WAKEUP_ADDRESSES_START + MAX_PROCESS_SLOTS
+"""The first of `MAX_PROCESS_SLOTS` numbers: 1 for each process that may hold leases on messages."""
 
-FLAGS: Final = 8 * (HOLDING + SLOTS)
-"""The offset in `Board.memory` of the wake-up flags, one byte per bucket and slot: see
+WAKEUP_FLAGS_OFFSET: Final = 8 * (LEASE_HOLDER_FLAGS_START + MAX_PROCESS_SLOTS)
+"""The offset in `SharedMemoryState.memory` of the wake-up flags, one byte per bucket and slot: see
 `wakeups`."""
-SIZE: Final = FLAGS + BUCKETS * SLOTS
+BOARD_SIZE_BYTES: Final = WAKEUP_FLAGS_OFFSET + WAKEUP_FLAGS_PER_PROCESS * MAX_PROCESS_SLOTS
 
 
-class Board:
+class SharedMemoryState:
     """The mapped file. Until `attach` succeeds, and for a database in memory, it is private
     memory."""
 
@@ -66,15 +66,18 @@ class Board:
         """Maps the file. Returns False if it is missing, or too short because the disk was full."""
         # Open the file separately, because a mapping keeps its descriptor open in forked children,
         # and with it any lock on that descriptor.
-        with suppress(OSError, ValueError), Companion(database, STATE, create=False) as file:
-            if file.size >= SIZE:
-                self._use(mmap.mmap(file.descriptor, SIZE))
+        with (
+            suppress(OSError, ValueError),
+            CompanionFile(database, STATE_FILE_SUFFIX, create=False) as file,
+        ):
+            if file.size >= BOARD_SIZE_BYTES:
+                self._use(mmap.mmap(file.descriptor, BOARD_SIZE_BYTES))
                 return True
         self.detach()
         return False
 
     def detach(self) -> None:
-        self._use(bytearray(SIZE))
+        self._use(bytearray(BOARD_SIZE_BYTES))
 
     @property
     def attached(self) -> bool:
@@ -82,4 +85,4 @@ class Board:
 
     def _use(self, memory: mmap.mmap | bytearray) -> None:
         """Sets `memory`, and `numbers`, which views its first part as 64-bit integers."""
-        self.memory, self.numbers = memory, memoryview(memory)[:FLAGS].cast("q")
+        self.memory, self.numbers = memory, memoryview(memory)[:WAKEUP_FLAGS_OFFSET].cast("q")

@@ -15,12 +15,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from mqlite.engine.steps import Event
-from mqlite.observation.recorder import Recorder
-from mqlite.observation.vocabulary import EVENTS, FILTER_EVENTS, STORAGE_BOUNDS
+from mqlite.engine.steps import CountMessageEvent
+from mqlite.observation.recorder import StoreMeters
+from mqlite.observation.vocabulary import FILTER_EVENTS, MESSAGE_EVENTS, STORAGE_BUCKET_BOUNDS_S
 from mqlite.runtime.locks import new_lock
-from mqlite.stores.sqlite.companion_files import Companion
-from mqlite.stores.sqlite.processes.registry import slot_suffix, slots
+from mqlite.stores.sqlite.companion_files import CompanionFile
+from mqlite.stores.sqlite.processes.registry import iter_slot_files, slot_suffix
 
 _RECORD_INTEGERS: Final = 32
 """The number of integers in a record.
@@ -34,7 +34,7 @@ _INITIAL_RECORDS: Final = 16
 _MAX_RECORDS: Final = 16_384
 """Beyond this the oldest records are reused, since a program may keep creating and deleting
 queues."""
-_EVENTS: Final = (*EVENTS, *FILTER_EVENTS)
+_EVENTS: Final = (*MESSAGE_EVENTS, *FILTER_EVENTS)
 _COLUMNS: Final = {event: column for column, event in enumerate(_EVENTS, 1)}
 """In a queue's record, the index of each event's count."""
 _TOTAL_NS_INDEX: Final = 1
@@ -47,7 +47,7 @@ class SharedCounters:
     """Writes this process's counts, and reads those of the others. Safe to share between threads.
     On a full disk, other processes miss this one's counts."""
 
-    def __init__(self, database: Path, recorder: Recorder) -> None:
+    def __init__(self, database: Path, recorder: StoreMeters) -> None:
         self._database = database
         self._recorder = recorder
         self._lock = new_lock()
@@ -66,7 +66,7 @@ class SharedCounters:
         with self._lock, suppress(OSError):
             self.detach()
             self._slot = slot
-            with Companion(self._database, slot_suffix(slot), create=False) as file:
+            with CompanionFile(self._database, slot_suffix(slot), create=False) as file:
                 self._merge(file)
                 if (records := file.size // _RECORD_BYTES) > 1:
                     self._map(file, records)
@@ -80,14 +80,14 @@ class SharedCounters:
         self._numbers = memoryview(b"").cast("q")
         self._next_free_record = 1
 
-    def count(self, event: Event) -> None:
+    def count_event(self, event: CountMessageEvent) -> None:
         if column := _COLUMNS.get(event.event):
             record = self._records.get(event.queue_id) or self._allocate(event.queue_id)
-            record[column] += event.number
+            record[column] += event.count
 
-    def time(self, kind: int, seconds: float) -> None:
+    def record_duration(self, kind: int, seconds: float) -> None:
         record = self._records.get(~kind) or self._allocate(~kind)
-        record[_HISTOGRAM_INDEX + bisect_left(STORAGE_BOUNDS, seconds)] += 1
+        record[_HISTOGRAM_INDEX + bisect_left(STORAGE_BUCKET_BOUNDS_S, seconds)] += 1
         record[_TOTAL_NS_INDEX] += int(seconds * 1e9)
 
     def _allocate(self, key: int) -> memoryview:
@@ -116,7 +116,7 @@ class SharedCounters:
             self._next_free_record = 1
         if self._next_free_record * _RECORD_INTEGERS >= len(self._numbers):
             records = min(max(2 * self._next_free_record, _INITIAL_RECORDS), _MAX_RECORDS)
-            with Companion(self._database, slot_suffix(self._slot), create=False) as file:
+            with CompanionFile(self._database, slot_suffix(self._slot), create=False) as file:
                 # Write real zeros: on a full disk, touching a sparse mapped page kills the process.
                 start = max(file.size, _RECORD_BYTES)
                 file.write(bytes(max(records * _RECORD_BYTES - start, 0)), start)
@@ -124,20 +124,20 @@ class SharedCounters:
         self._next_free_record += 1
         return self._record(self._next_free_record - 1)
 
-    def _map(self, file: Companion, records: int) -> None:
+    def _map(self, file: CompanionFile, records: int) -> None:
         self._numbers = memoryview(mmap.mmap(file.descriptor, records * _RECORD_BYTES)).cast("q")
 
     def _record(self, number: int) -> memoryview:
         return self._numbers[number * _RECORD_INTEGERS : (number + 1) * _RECORD_INTEGERS]
 
-    def merge(self) -> None:
+    def merge_other_processes(self) -> None:
         """Adds to the meters what other processes have counted since the last call."""
         with self._lock, suppress(OSError):
-            for slot, file in slots(self._database):
+            for slot, file in iter_slot_files(self._database):
                 if slot != self._slot and self._slot >= 0:
                     self._merge(file)
 
-    def _merge(self, file: Companion) -> None:
+    def _merge(self, file: CompanionFile) -> None:
         """Adds the increases in one slot file to the meters."""
         data, inode = file.read(), os.fstat(file.descriptor).st_ino
         for number in range(1, len(data) // _RECORD_BYTES):
@@ -155,9 +155,15 @@ class SharedCounters:
 
     def _add_to_meters(self, key: int, increases: list[int]) -> None:
         if key < 0:
-            buckets = increases[_HISTOGRAM_INDEX : _HISTOGRAM_INDEX + len(STORAGE_BOUNDS) + 1]
-            self._recorder.storage.add(~key, buckets, increases[_TOTAL_NS_INDEX] / 1e9)
+            buckets = increases[
+                _HISTOGRAM_INDEX : _HISTOGRAM_INDEX + len(STORAGE_BUCKET_BOUNDS_S) + 1
+            ]
+            self._recorder.storage.merge_from_process(
+                ~key, buckets, increases[_TOTAL_NS_INDEX] / 1e9
+            )
             return
         for event, column in _COLUMNS.items():
             if increases[column]:
-                self._recorder.effects.count(Event(event, key, increases[column]))
+                self._recorder.message_events.count_event(
+                    CountMessageEvent(event, key, increases[column])
+                )

@@ -5,7 +5,7 @@ named `<database>-p<number>`. A process that takes leases on messages writes a r
 its slot and into its lease tokens. The system unlocks the slot when the process ends, so a mark in
 an unlocked slot belongs to a dead process.
 
-The state file is also mapped as shared memory, the *board*. Its `HOLDING` entries are *hints*: they
+The state file is also mapped as shared memory, the *board*. Its `LEASE_HOLDER_FLAGS_START` entries are *hints*: they
 show which slots have a mark, without reading the files.
 """
 
@@ -23,9 +23,9 @@ from typing import Final
 
 from mqlite.errors import DatabaseLocked
 from mqlite.runtime.lazy_imports import random
-from mqlite.stores.sqlite.companion_files import Companion, companion_of, remove
+from mqlite.stores.sqlite.companion_files import CompanionFile, companion_path, remove_companion
 from mqlite.stores.sqlite.processes import board
-from mqlite.stores.sqlite.processes.board import STATE, Board
+from mqlite.stores.sqlite.processes.board import STATE_FILE_SUFFIX, SharedMemoryState
 
 MARK_BYTES: Final = 8
 
@@ -45,51 +45,51 @@ def socket_suffix(slot: int) -> str:
     return f"-p{slot}.sock"
 
 
-def slots(database: Path) -> Iterator[tuple[int, Companion]]:
+def iter_slot_files(database: Path) -> Iterator[tuple[int, CompanionFile]]:
     """Yields each slot's number and file. The file stays open until the next iteration."""
     for slot in count():
         try:
-            file = Companion(database, slot_suffix(slot), create=False)
+            file = CompanionFile(database, slot_suffix(slot), create=False)
         except (PermissionError, FileNotFoundError):
-            if os.path.lexists(companion_of(database, slot_suffix(slot))):
+            if os.path.lexists(companion_path(database, slot_suffix(slot))):
                 continue
             return
         with file:
             yield slot, file
 
 
-class Registry:
+class ProcessRegistration:
     """This process's registration.
 
-    Create it, call `enter`, prepare the database if `first` is set, and then call `admit_others`.
+    Create it, call `register`, prepare the database if `is_first_process` is set, and then call `admit_others`.
     """
 
-    def __init__(self, database: Path, shared: Board) -> None:
+    def __init__(self, database: Path, shared: SharedMemoryState) -> None:
         """Raises DatabaseLocked, OSError."""
         self.board = shared
         self.slot = 0
-        self.mark = ""
-        """The mark in this process's lease tokens, or "" until `hold_leases` is called."""
-        self.first = False
+        self.lease_mark = ""
+        """The mark in this process's lease tokens, or "" until `register_as_lease_holder` is called."""
+        self.is_first_process = False
         """Whether no other process is registered. Others then wait until `admit_others`."""
         self._database = database
-        self._slot_file: Companion | None = None
+        self._slot_file: CompanionFile | None = None
         self._state_is_exclusive = False
         self._state = self._lock_state(_OPENING_S)
 
-    def _lock_state(self, timeout: float) -> Companion:
+    def _lock_state(self, timeout: float) -> CompanionFile:
         """Opens and locks `<database>-state`, and retries for up to `timeout` seconds."""
         started = monotonic()
         while True:
             waited = monotonic() - started
             try:
-                state = Companion(self._database, STATE)
+                state = CompanionFile(self._database, STATE_FILE_SUFFIX)
             except PermissionError:  # its creator may not have set the mode yet
                 if waited > _GRACE_S and not self._remove_stale_state():
                     raise
             else:
                 try:
-                    if self._try_lock_state(state, waited) and state.in_place:
+                    if self._try_lock_state(state, waited) and state.is_still_at_path:
                         return state
                 except BaseException:
                     state.close()
@@ -104,36 +104,38 @@ class Registry:
     def _remove_stale_state(self) -> bool:
         """Deletes another user's state file if the database has no write-ahead log, which shows
         that no process has it open. Returns whether the file was deleted."""
-        unused = not companion_of(self._database, "-wal").exists()
-        return unused and remove(self._database, STATE)
+        unused = not companion_path(self._database, "-wal").exists()
+        return unused and remove_companion(self._database, STATE_FILE_SUFFIX)
 
-    def _try_lock_state(self, state: Companion, waited: float) -> bool:
-        """Locks the state file, exclusively if possible, and sets `first`. Returns False if the
+    def _try_lock_state(self, state: CompanionFile, waited: float) -> bool:
+        """Locks the state file, exclusively if possible, and sets `is_first_process`. Returns False if the
         caller must try again."""
         self._state_is_exclusive = state.try_lock()
         if not self._state_is_exclusive and not state.try_lock(shared=True):
             return False
         # A slot that cannot be locked belongs to a running process.
-        any_slot_in_use = any(not file.try_lock(shared=True) for _, file in slots(self._database))
-        self.first = self._state_is_exclusive and not any_slot_in_use
+        any_slot_in_use = any(
+            not file.try_lock(shared=True) for _, file in iter_slot_files(self._database)
+        )
+        self.is_first_process = self._state_is_exclusive and not any_slot_in_use
         # With only a shared lock and no slot in use, another process is starting too. Retry, or
-        # neither might become `first` and prepare the database.
+        # neither might become `is_first_process` and prepare the database.
         return self._state_is_exclusive or any_slot_in_use or waited > _GRACE_S
 
-    def enter(self, now: int, *, alone: bool) -> None:
+    def register(self, now: int, *, alone: bool) -> None:
         """Takes a slot. A process that is `alone`, the only one with the database open, first
         removes what earlier processes left behind. Raises OSError."""
         if alone:
             self._remove_slots()
-        if alone or (self._state_is_exclusive and self._state.size < board.SIZE):
+        if alone or (self._state_is_exclusive and self._state.size < board.BOARD_SIZE_BYTES):
             with suppress(OSError):  # on a full disk the processes work without the board
-                self._state.write(bytes(board.SIZE))
+                self._state.write(bytes(board.BOARD_SIZE_BYTES))
         attached = self.board.attach(self._database)
         numbers = self.board.numbers
         numbers[board.OPENED_AT] = numbers[board.OPENED_AT] or now
-        # `JOINED` means that other processes might have the file open. Without the board this
+        # `OTHER_PROCESS_JOINED` means that other processes might have the file open. Without the board this
         # process cannot see them arrive, so it must assume that they have.
-        numbers[board.JOINED] = not (alone and attached)
+        numbers[board.OTHER_PROCESS_JOINED] = not (alone and attached)
         for slot in count():
             if self._try_take_slot(slot):
                 return
@@ -141,9 +143,9 @@ class Registry:
     def _try_take_slot(self, slot: int) -> bool:
         """Takes the slot unless it is locked, or still has the mark of a dead process."""
         try:
-            file = Companion(self._database, slot_suffix(slot))
+            file = CompanionFile(self._database, slot_suffix(slot))
         except PermissionError:
-            if companion_of(self._database, slot_suffix(slot)).exists():
+            if companion_path(self._database, slot_suffix(slot)).exists():
                 return False
             raise
         if not file.try_lock() or _mark_of(file):
@@ -158,33 +160,36 @@ class Registry:
             time.sleep(_RETRY_S)
         self._state_is_exclusive = False
 
-    def hold_leases(self) -> str:
+    def register_as_lease_holder(self) -> str:
         """Registers this process as a lease holder, and returns the mark for its lease tokens."""
-        self.mark = self.mark or os.urandom(MARK_BYTES // 2).hex()
+        self.lease_mark = self.lease_mark or os.urandom(MARK_BYTES // 2).hex()
         if self._slot_file is not None:
-            if self.slot < board.SLOTS:
-                self.board.numbers[board.HOLDING + self.slot] = 1
+            if self.slot < board.MAX_PROCESS_SLOTS:
+                self.board.numbers[board.LEASE_HOLDER_FLAGS_START + self.slot] = 1
             with suppress(OSError):  # on a full disk, a dead process's leases simply expire
-                self._slot_file.write(self.mark.encode())
-        return self.mark
+                self._slot_file.write(self.lease_mark.encode())
+        return self.lease_mark
 
-    def keep_leases(self) -> None:
+    def let_leases_outlive_process(self) -> None:
         """Lets this process's leases outlive it. With its mark erased, other processes do not
         reclaim them."""
-        if self._slot_file is not None and self.mark:
+        if self._slot_file is not None and self.lease_mark:
             self._erase_mark(self.slot, self._slot_file)
 
-    def dead_holders(self, *, thorough: bool) -> Iterator[str]:
+    def iter_dead_lease_marks(self, *, scan_files: bool) -> Iterator[str]:
         """Yields the marks of processes that have ended.
 
         The caller must reclaim a mark's leases before it continues, because the mark is then
-        erased. Unless `thorough` is set, this trusts the hints.
+        erased. Unless `scan_files` is set, this trusts the hints.
         """
-        hints = self.board.numbers[board.HOLDING : board.HOLDING + board.SLOTS]
-        # The hints cover only the first `SLOTS` slots. Read the files if higher slots are likely:
+        hints = self.board.numbers[
+            board.LEASE_HOLDER_FLAGS_START : board.LEASE_HOLDER_FLAGS_START
+            + board.MAX_PROCESS_SLOTS
+        ]
+        # The hints cover only the first `MAX_PROCESS_SLOTS` slots. Read the files if higher slots are likely:
         # this process has one, or the last hint is set.
-        if thorough or self.slot >= board.SLOTS or hints[-1]:
-            suspects = [slot for slot, file in slots(self._database) if _mark_of(file)]
+        if scan_files or self.slot >= board.MAX_PROCESS_SLOTS or hints[-1]:
+            suspects = [slot for slot, file in iter_slot_files(self._database) if _mark_of(file)]
         else:
             suspects = [slot for slot, holding in enumerate(hints) if holding]
         for slot in suspects:
@@ -192,7 +197,7 @@ class Registry:
                 continue
             with (
                 suppress(FileNotFoundError, PermissionError),
-                Companion(self._database, slot_suffix(slot), create=False) as file,
+                CompanionFile(self._database, slot_suffix(slot), create=False) as file,
             ):
                 if file.try_lock(shared=True) and (mark := _mark_of(file)):
                     # Unlock during the recovery. If this process were suspended with the lock, no
@@ -202,63 +207,65 @@ class Registry:
                     if file.try_lock() and _mark_of(file) == mark:
                         self._erase_mark(slot, file)
 
-    def _erase_mark(self, slot: int, file: Companion) -> None:
+    def _erase_mark(self, slot: int, file: CompanionFile) -> None:
         with suppress(OSError):
             file.write(_NO_MARK)
-        if slot < board.SLOTS:
-            self.board.numbers[board.HOLDING + slot] = 0
+        if slot < board.MAX_PROCESS_SLOTS:
+            self.board.numbers[board.LEASE_HOLDER_FLAGS_START + slot] = 0
 
-    def restore(self, now: int) -> bool:
+    def reregister_if_files_replaced(self, now: int) -> bool:
         """Registers again if the state or slot file was deleted or replaced, and returns whether it
         did. Raises DatabaseLocked, OSError."""
-        if self._slot_file is None or (self._state.in_place and self._slot_file.in_place):
+        if self._slot_file is None or (
+            self._state.is_still_at_path and self._slot_file.is_still_at_path
+        ):
             return False
         state, file = self._state, self._slot_file
         self._state = self._lock_state(_GRACE_S * 2)
         state.close()
         try:
-            self.enter(now, alone=False)
+            self.register(now, alone=False)
         finally:
             self.admit_others()
-        if self.mark:
-            # Erase the mark in the old file. Passing `SLOTS` as the slot leaves the hints alone.
-            self._erase_mark(board.SLOTS, file)
-            self.hold_leases()
+        if self.lease_mark:
+            # Erase the mark in the old file. Passing `MAX_PROCESS_SLOTS` as the slot leaves the hints alone.
+            self._erase_mark(board.MAX_PROCESS_SLOTS, file)
+            self.register_as_lease_holder()
         file.close()
         return True
 
-    def exclude_others(self) -> bool:
-        """Returns whether this is the last process. If so, new processes wait until `leave`."""
+    def try_lock_as_last_process(self) -> bool:
+        """Returns whether this is the last process. If so, new processes wait until `unregister`."""
         self._state_is_exclusive = self._state_is_exclusive or (
-            self._state.try_lock() and self._state.in_place
+            self._state.try_lock() and self._state.is_still_at_path
         )
-        others = (file for slot, file in slots(self._database) if slot != self.slot)
+        others = (file for slot, file in iter_slot_files(self._database) if slot != self.slot)
         self._state_is_exclusive = self._state_is_exclusive and all(
             file.try_lock(shared=True) for file in others
         )
         return self._state_is_exclusive
 
-    def leave(self, *, last: bool) -> None:
+    def unregister(self, *, last: bool) -> None:
         """Unregisters this process. The `last` one also deletes the files."""
         self.board.detach()
         if self._slot_file is not None:
             self._slot_file.close()
         if last:
             self._remove_slots()
-            remove(self._database, STATE)
+            remove_companion(self._database, STATE_FILE_SUFFIX)
         self._state.close()
         if last and sys.platform == "win32":  # only a file that no process has open can be deleted
-            remove(self._database, STATE)
+            remove_companion(self._database, STATE_FILE_SUFFIX)
 
     def _remove_slots(self) -> None:
         found = 0
-        while companion_of(self._database, slot_suffix(found)).exists():
+        while companion_path(self._database, slot_suffix(found)).exists():
             found += 1
         for slot in reversed(range(found)):  # highest first, so that a crash leaves no gap
-            remove(self._database, socket_suffix(slot))
-            remove(self._database, slot_suffix(slot))
+            remove_companion(self._database, socket_suffix(slot))
+            remove_companion(self._database, slot_suffix(slot))
 
 
-def _mark_of(file: Companion) -> str:
+def _mark_of(file: CompanionFile) -> str:
     mark = file.read(MARK_BYTES)
     return mark.decode() if len(mark) == MARK_BYTES and mark.isalnum() else ""

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Any, Final, Self
 
-from mqlite.stores.sqlite.caller_connections import remember
+from mqlite.stores.sqlite.caller_connections import get_connection_state
 
 _CHUNK_ROWS: Final = 100
 _MEMORY_BYTES: Final = 4 * 1024 * 1024
@@ -28,7 +28,7 @@ class BufferedCursor:
         self._connection, self._cursor = connection, cursor
         self._rows: Iterator[Any] | None = None
         """The buffered rows, or None while rows still come from the wrapped cursor."""
-        self._open_cursors = remember(connection).cursors
+        self._open_cursors = get_connection_state(connection).cursors
         if cursor.description:  # only a statement that returns rows has a description
             self._open_cursors.add(self)
 
@@ -97,7 +97,7 @@ class BufferedCursor:
 def buffer_open_reads(connection: sqlite3.Connection, *, except_for: object = None) -> None:
     """Makes each `BufferedCursor` of the connection fetch its unread rows, so that it no longer
     keeps the connection on a snapshot."""
-    for cursor in [*remember(connection).cursors]:
+    for cursor in [*get_connection_state(connection).cursors]:
         if cursor is not except_for:
             cursor._buffer()
 

@@ -14,15 +14,15 @@ from typing import Any, Final
 from mqlite.errors import InvalidArgument
 from mqlite.stores.sqlite.caller_connections import (
     adapt_connection,
-    main_file,
-    post,
-    remember,
-    remember_engine,
+    get_connection_state,
+    main_database_path,
+    mark_engine_configured,
+    submit_to_aiosqlite_thread,
 )
 from mqlite.stores.sqlite.transactions import django_setup, outbox
 from mqlite.stores.sqlite.transactions.buffered_cursor import BufferedCursor, buffer_open_reads
-from mqlite.stores.sqlite.transactions.statement_kinds import WRITES, only_reads
-from mqlite.stores.transactions.orm import driver_of, packages_of
+from mqlite.stores.sqlite.transactions.statement_kinds import WRITE_STATEMENT_PATTERN, only_reads
+from mqlite.stores.transactions.orm import class_packages_of, driver_connection_of
 
 BUSY_TIMEOUT_MS: Final = 5000
 
@@ -32,32 +32,32 @@ _INCREMENTAL: Final = 2
 
 def configure(connection: Any) -> None:
     """See `mqlite.configure`."""
-    packages = packages_of(connection)
+    packages = class_packages_of(connection)
     if "sqlalchemy" in packages and hasattr(connection, "dialect"):
         _configure_engine(getattr(connection, "sync_engine", connection).engine)
     elif "aiosqlite" in packages:
-        # `post` calls `_prepare` on aiosqlite's thread, with the underlying `sqlite3` connection.
-        post(connection, _prepare)
+        # `submit_to_aiosqlite_thread` calls `_prepare` on aiosqlite's thread, with the underlying `sqlite3` connection.
+        submit_to_aiosqlite_thread(connection, _prepare)
     elif "django" in packages:
         _prepare(adapt_connection(connection).connection)
-        django_setup.install(connection, "first_write")
+        django_setup.install_lock_wrapper(connection, "first_write")
     else:
         _prepare(adapt_connection(connection).connection)
 
 
-def configure_for_app(
-    connection: Any, lock: django_setup.AtomicLock, aliases: django_setup.Aliases
+def configure_app_locking(
+    connection: Any, lock: django_setup.AtomicLock, aliases: django_setup.AliasContext
 ) -> None:
     """Sets up a Django connection for mqlite's Django app. If the project has called `configure` on
     the connection, the locking mode of that call takes precedence over `lock`."""
     _prepare(adapt_connection(connection).connection)
-    django_setup.install(connection, lock, aliases)
+    django_setup.install_lock_wrapper(connection, lock, aliases)
 
 
 def _prepare(connection: Any) -> None:
     """Sets up a `sqlite3` connection: BEGIN IMMEDIATE before the first write, write-ahead logging
     without checkpoints of its own, and a busy timeout."""
-    remember(connection).prepared = True
+    get_connection_state(connection).is_configured = True
     # With `autocommit=False` a transaction is always open, and `isolation_level` has no effect. So
     # switch to the legacy mode, but only if nothing was written, because the switch commits.
     if getattr(connection, "autocommit", None) is False and not connection.total_changes:
@@ -74,7 +74,7 @@ def _prepare(connection: Any) -> None:
         cursor.execute("PRAGMA journal_mode = WAL")
     cursor.execute("PRAGMA wal_autocheckpoint = 0")
     with suppress(InvalidArgument):  # a database in memory
-        outbox.watch_log_of(main_file(connection))
+        outbox.watch_wal_size(main_database_path(connection))
     cursor.execute("PRAGMA busy_timeout")
     if cursor.fetchone()[0] < BUSY_TIMEOUT_MS:
         cursor.execute(f"PRAGMA busy_timeout = {BUSY_TIMEOUT_MS}")
@@ -85,7 +85,7 @@ def _configure_engine(engine: Any) -> None:
 
     if engine.dialect.name != "sqlite":
         raise InvalidArgument(f"the engine is for {engine.dialect.name}, not for SQLite")
-    remember_engine(engine)
+    mark_engine_configured(engine)
     for name, listener in (
         ("engine_connect", _connected),
         ("before_cursor_execute", _before_statement),
@@ -100,10 +100,12 @@ def _connected(connection: Any) -> None:
     connections that were created before the engine was configured."""
     if "mqlite" in connection.info:  # `info` lives as long as the driver's connection
         return
-    driver = driver_of(connection)
+    driver = driver_connection_of(connection)
     try:
-        if "aiosqlite" in packages_of(driver):
-            connection.connection.dbapi_connection.run_async(lambda _: post(driver, _prepare))
+        if "aiosqlite" in class_packages_of(driver):
+            connection.connection.dbapi_connection.run_async(
+                lambda _: submit_to_aiosqlite_thread(driver, _prepare)
+            )
         else:
             _prepare(adapt_connection(driver).connection)
     except BaseException:  # such as a canceled task; the caller cannot return it to the pool
@@ -117,7 +119,7 @@ def _before_statement(
 ) -> None:
     """Before a SQLAlchemy statement that starts writing: fetches unread rows, checkpoints a large
     write-ahead log, and takes the write lock."""
-    driver = driver_of(connection)
+    driver = driver_connection_of(connection)
     if driver.in_transaction:
         return
     # SQLAlchemy omits FOR UPDATE from SQLite's SQL, so look for it in the statement object.
@@ -128,7 +130,9 @@ def _before_statement(
             outbox.checkpoint_large_logs()
         else:  # an event loop must not wait for the disk
             outbox.checkpoint_large_logs(in_background=True)
-    if driver.isolation_level is not None and (for_update or WRITES.match(statement)):
+    if driver.isolation_level is not None and (
+        for_update or WRITE_STATEMENT_PATTERN.match(statement)
+    ):
         connection.exec_driver_sql("BEGIN IMMEDIATE")
 
 
@@ -140,7 +144,7 @@ def _after_statement(
     immediately."""
     from sqlalchemy.engine.cursor import FullyBufferedCursorFetchStrategy
 
-    driver = driver_of(connection)
+    driver = driver_connection_of(connection)
     if not (isinstance(driver, sqlite3.Connection) and cursor.description):
         return  # SQLAlchemy buffers the rows of aiosqlite itself
     if {"yield_per", "stream_results"} & context.execution_options.keys():

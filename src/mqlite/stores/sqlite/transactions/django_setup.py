@@ -34,24 +34,24 @@ from mqlite.stores.sqlite.transactions.statement_kinds import (
     BEGINS_WRITE,
     CONTROLS_TRANSACTION,
     SETS_PRAGMA,
-    WRITES,
+    WRITE_STATEMENT_PATTERN,
     only_reads,
 )
-from mqlite.stores.transactions.orm import unproxied
+from mqlite.stores.transactions.orm import strip_tracing_proxies
 
 AtomicLock = Literal["first_query", "first_write"]
 
 _log: Final = get_logger("mqlite")
 
 
-class Aliases(NamedTuple):
+class AliasContext(NamedTuple):
     """How a connection relates to the project's other database aliases."""
 
     file: Path
-    holds_queue: bool
+    is_queue_alias: bool
     """Whether mqlite's queues use this alias. If two transactions have only read, the one on this
     alias gets the lock, because it is more likely to write."""
-    of_thread: Callable[[], Iterable[Any]]
+    list_thread_connections: Callable[[], Iterable[Any]]
     """Returns the current thread's connections."""
 
 
@@ -67,7 +67,7 @@ class _Locking:
         """Whether the next statement was compiled from `select_for_update`."""
         self.changes_before = -1
         """The driver's `total_changes` before the current transaction."""
-        self.aliases: Aliases | None = None
+        self.aliases: AliasContext | None = None
         # For the mode "first_query": whether the current transaction has yet to try to take the
         # write lock, and whether `_lock` has taken it.
         self._lock_pending = self._has_lock = False
@@ -86,7 +86,7 @@ class _Locking:
         """Runs one statement, after taking the write lock if the mode requires that now."""
         connection = context["connection"]
         for_update, self.for_update = self.for_update, False
-        driver = unproxied(connection.connection)
+        driver = strip_tracing_proxies(connection.connection)
         if driver is None or connection.needs_rollback:  # Django raises its own error
             return execute(sql, parameters, many, context)
         mode = self.mode_of(connection)
@@ -123,7 +123,9 @@ class _Locking:
         # In the mode "first_write", send the delayed BEGIN before the first write. Also send it
         # before setting a PRAGMA: Django relies on SQLite refusing some of those in a transaction.
         begin_is_delayed = mode == "first_write" and not (has_begun or connection.autocommit)
-        if begin_is_delayed and (for_update or WRITES.match(sql) or SETS_PRAGMA.match(sql)):
+        if begin_is_delayed and (
+            for_update or WRITE_STATEMENT_PATTERN.match(sql) or SETS_PRAGMA.match(sql)
+        ):
             execute("BEGIN IMMEDIATE", None, False, context)
         return execute(sql, parameters, many, context)
 
@@ -137,8 +139,8 @@ class _Locking:
             return
         # Another alias of this thread cannot release the lock while this thread waits. So if one
         # keeps the lock, read without it.
-        if self.aliases and not WRITES.match(sql):
-            if self.aliases.holds_queue:
+        if self.aliases and not WRITE_STATEMENT_PATTERN.match(sql):
+            if self.aliases.is_queue_alias:
                 self.reclaim_lock()
             if any(self._other_lock_holders()):
                 self._lock_pending = False
@@ -150,7 +152,7 @@ class _Locking:
             # Errors other than "busy" are ignored. They mean that the connection is read-only, or
             # that the file does not have mqlite's tables yet.
             if is_busy(error):
-                if WRITES.match(sql):
+                if WRITE_STATEMENT_PATTERN.match(sql):
                     raise
                 _log.warning(
                     "an atomic block did not get SQLite's write lock, and reads without it; "
@@ -163,8 +165,8 @@ class _Locking:
         lock."""
         if self.aliases is None:
             return
-        for other in self.aliases.of_thread():
-            locking, driver = _locking_of(other), unproxied(other.connection)
+        for other in self.aliases.list_thread_connections():
+            locking, driver = _locking_of(other), strip_tracing_proxies(other.connection)
             if locking is None or locking is self or driver is None or other.closed_in_transaction:
                 continue
             if locking.aliases is None or locking.aliases.file != self.aliases.file:
@@ -215,7 +217,9 @@ def _buffering_reads(rows: Iterator[Any], driver: sqlite3.Connection) -> Iterato
         yield row
 
 
-def install(connection: Any, mode: AtomicLock, aliases: Aliases | None = None) -> None:
+def install_lock_wrapper(
+    connection: Any, mode: AtomicLock, aliases: AliasContext | None = None
+) -> None:
     """Installs or updates the connection's execute wrapper. Only the Django app passes `aliases`,
     and its mode does not override that of an explicit `mqlite.configure`."""
     explicit = aliases is None
@@ -236,14 +240,16 @@ def install(connection: Any, mode: AtomicLock, aliases: Aliases | None = None) -
         vars(connection).pop("_start_transaction_under_autocommit", None)
 
 
-def current_or(connection: Any, aliases: Aliases) -> tuple[AtomicLock, Aliases]:
-    """Returns the arguments for an `install` that keeps the Django app's settings: the connection's
+def current_lock_settings(
+    connection: Any, aliases: AliasContext
+) -> tuple[AtomicLock, AliasContext]:
+    """Returns the arguments for an `install_lock_wrapper` that keeps the Django app's settings: the connection's
     current mode, and its current aliases or else `aliases`."""
     locking = _locking_of(connection) or _Locking()
     return locking.mode, locking.aliases or aliases
 
 
-def holds_lock(connection: Any) -> bool:
+def holds_write_lock(connection: Any) -> bool:
     """Whether the connection's open transaction has the write lock."""
     locking, driver = _locking_of(connection), connection.connection
     if locking is None or not driver.in_transaction:
@@ -253,7 +259,7 @@ def holds_lock(connection: Any) -> bool:
     return locks_at_begin or locking._has_lock or driver.total_changes != locking.changes_before
 
 
-def is_unwritten_transaction(connection: Any) -> bool:
+def has_transaction_without_writes(connection: Any) -> bool:
     """Whether the connection has a transaction open that has changed no row."""
     locking, driver = _locking_of(connection), connection.connection
     return bool(
@@ -261,7 +267,7 @@ def is_unwritten_transaction(connection: Any) -> bool:
     )
 
 
-def before_write(connection: Any) -> None:
+def release_locks_of_other_aliases(connection: Any) -> None:
     """Makes this thread's other aliases give up the lock. Call it before a write that bypasses
     Django's cursors."""
     if locking := _locking_of(connection):
@@ -273,7 +279,7 @@ def _locking_of(connection: Any) -> _Locking | None:
 
 
 def _create_cursor(connection: Any, create: Any, name: str | None = None) -> BufferedCursor:
-    return BufferedCursor(create(name), unproxied(connection.connection))
+    return BufferedCursor(create(name), strip_tracing_proxies(connection.connection))
 
 
 def _compiler(operations: Any, name: str) -> type:

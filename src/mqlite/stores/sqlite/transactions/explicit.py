@@ -10,11 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 from time import perf_counter
 from typing import Final, TypeVar
 
-from mqlite.engine.steps import Effect, Operation, Plan
+from mqlite.engine.steps import Effect, Operation, TransactionPlan
 from mqlite.observation.storage import StorageMeter
 from mqlite.stores.futures import TransactionLockHandle
-from mqlite.stores.sqlite.connection import skip_checks
-from mqlite.stores.sqlite.failures import refuse, unavailable
+from mqlite.stores.sqlite.connection import set_ignore_check_constraints
+from mqlite.stores.sqlite.failures import as_unavailable_error, raise_if_database_failure
 from mqlite.stores.sqlite.write.committer import Committer, TransactionLost
 from mqlite.stores.sqlite.write.writer import Writer
 from mqlite.stores.transactions.lifecycle import (
@@ -25,7 +25,7 @@ from mqlite.stores.transactions.lifecycle import (
 
 T = TypeVar("T")
 
-LONG_S: Final = 1.0
+LONG_TRANSACTION_S: Final = 1.0
 """A transaction that is open for this long is reported, because it blocks all other writers."""
 
 
@@ -35,11 +35,11 @@ class SqliteTransaction(BackendTransaction):
     handler raises."""
 
     def __init__(
-        self, source: Transactions, lock_handle: TransactionLockHandle, deadline: float
+        self, source: SqliteTransactionFactory, lock_handle: TransactionLockHandle, deadline: float
     ) -> None:
         super().__init__(source.store, source.meter)
         self.connection = source.connection
-        self.give_back = lock_handle.give_back
+        self.release_resources = lock_handle.undo_and_release
         self._enforce_checks = source.enforce_checks
         self._committer = source.committer
         self._logger = source.logger
@@ -53,7 +53,7 @@ class SqliteTransaction(BackendTransaction):
             raise
 
     @property
-    def open(self) -> bool:
+    def is_open(self) -> bool:
         return self._lock_handle.held
 
     @property
@@ -63,10 +63,10 @@ class SqliteTransaction(BackendTransaction):
 
     @property
     def is_long(self) -> bool:
-        """Whether the transaction has been open for at least `LONG_S`."""
-        return self.open and self.held_s >= LONG_S
+        """Whether the transaction has been open for at least `LONG_TRANSACTION_S`."""
+        return self.is_open and self.held_s >= LONG_TRANSACTION_S
 
-    def report_long(self) -> None:
+    def warn_if_open_too_long(self) -> None:
         """Logs a warning, once, if the transaction has been open too long."""
         if self.is_long and not self._reported:
             self._reported = True
@@ -76,14 +76,14 @@ class SqliteTransaction(BackendTransaction):
 
     def _run(self, operation: Operation[T]) -> T:
         try:
-            return self._committer.run_member(operation)
+            return self._committer.run_in_open_transaction(operation)
         except TransactionLost as lost:
             cause = lost.__cause__
             assert cause is not None
             self._abort(cause)
-            raise unavailable(cause) or cause from None
+            raise as_unavailable_error(cause) or cause from None
         except sqlite3.Error as error:
-            refuse(error)
+            raise_if_database_failure(error)
             raise
 
     def _execute(self, sql: str, parameters: Parameters) -> sqlite3.Cursor:
@@ -94,7 +94,7 @@ class SqliteTransaction(BackendTransaction):
         return cursor
 
     def executemany(self, sql: str, rows: Iterable[Parameters]) -> sqlite3.Cursor:
-        self._check()
+        self._check_open()
         self._enforce_checks()
         return self.connection.executemany(sql, rows)
 
@@ -103,15 +103,15 @@ class SqliteTransaction(BackendTransaction):
         if last is not None:
             self._run(last)
         self._committer.commit()  # this publishes the effects, so none are left to return
-        self.report_long()
+        self.warn_if_open_too_long()
         return ()
 
     def _rollback(self) -> None:
         try:
             self._close_cursors()
         finally:
-            self._committer.clean_up()
-        self.report_long()
+            self._committer.finish_interrupted_attempt()
+        self.warn_if_open_too_long()
 
     def _close_cursors(self) -> None:
         """Closes the caller's cursors. An unfinished SELECT would keep its snapshot after the
@@ -119,13 +119,13 @@ class SqliteTransaction(BackendTransaction):
         while self._cursors:
             self._cursors.pop().close()
 
-    def _ended_by(self) -> str | None:
-        # `torn` means that an interrupt may have left half of an operation in the transaction.
-        ended = not self.connection.in_transaction or self._committer.torn
+    def _external_end_cause(self) -> str | None:
+        # `has_partial_operation` means that an interrupt may have left half of an operation in the transaction.
+        ended = not self.connection.in_transaction or self._committer.has_partial_operation
         return "an SQL statement or an error" if ended else None
 
 
-class Transactions:
+class SqliteTransactionFactory:
     """Opens the transactions of one store. `current` is the latest, which may have ended."""
 
     def __init__(
@@ -152,31 +152,31 @@ class Transactions:
         for its own statements. They then stay on, because each change of this setting recompiles
         all statements."""
         if not self._checks_enforced:
-            skip_checks(self.connection, False)
+            set_ignore_check_constraints(self.connection, False)
             self._checks_enforced = True
 
     def begin(self, deadline: float) -> SqliteTransaction:
         """Opens a transaction that belongs to the calling context. Raises InTransaction, or
         Unavailable at the `deadline` (monotonic)."""
-        lock_handle = self._writer.lock_handle()
+        lock_handle = self._writer.new_lock_handle()
         try:
-            self._writer.take(lock_handle, deadline)
+            self._writer.acquire_lock(lock_handle, deadline)
             transaction = self._begin(lock_handle, deadline)
             transaction.attach_to_context()
         except BaseException:
             try:
                 if lock_handle.held:
-                    self.committer.clean_up()
+                    self.committer.finish_interrupted_attempt()
             finally:
-                lock_handle.give_back()
+                lock_handle.undo_and_release()
             raise
         return transaction
 
     async def begin_async(self, deadline: float) -> HeldAsyncTransaction:
         """Like `begin`, for a task."""
-        lock_handle = self._writer.lock_handle()
-        await self._writer.take_async(lock_handle, deadline)
-        transaction = await HeldAsyncTransaction.begun(
+        lock_handle = self._writer.new_lock_handle()
+        await self._writer.acquire_lock_async(lock_handle, deadline)
+        transaction = await HeldAsyncTransaction.begin(
             self._executor, lambda: self._begin(lock_handle, deadline)
         )
         transaction.transaction.attach_to_context()
@@ -186,10 +186,10 @@ class Transactions:
         self.current = SqliteTransaction(self, lock_handle, deadline)
         return self.current
 
-    def report_long(self) -> Plan[None]:
+    def warn_if_open_too_long(self) -> TransactionPlan[None]:
         """A maintenance pass that logs a transaction that has been open too long."""
         if self.current is not None:
-            self.current.report_long()
+            self.current.warn_if_open_too_long()
         yield from ()
 
     def shutdown(self) -> None:

@@ -8,10 +8,14 @@ from collections.abc import Callable
 from typing import Any
 
 from mqlite.clock import Clock
-from mqlite.engine.migrations import SCHEMA_VERSION, migrations
+from mqlite.engine.migrations import SCHEMA_VERSION, load_migrations
 from mqlite.errors import InvalidArgument, SchemaMismatch
-from mqlite.stores.sqlite.caller_connections import Caller, main_file, same_file
-from mqlite.stores.sqlite.failures import refuse
+from mqlite.stores.sqlite.caller_connections import (
+    CallerConnection,
+    main_database_path,
+    verify_and_record_database_path,
+)
+from mqlite.stores.sqlite.failures import raise_if_database_failure
 from mqlite.stores.sqlite.file import migration_ledger
 from mqlite.stores.sqlite.location import parse_location
 from mqlite.stores.sqlite.transactions import joined
@@ -19,7 +23,7 @@ from mqlite.stores.sqlite.transactions import joined
 
 def join(
     connection: Any, clock: Clock, database: str | os.PathLike[str], open_file: Callable[[], object]
-) -> joined.SqliteJoined | joined.AsyncSqliteJoined:
+) -> joined.SqliteJoinedTransaction | joined.AsyncSqliteJoinedTransaction:
     """Joins the caller's transaction, creating the queue's tables if they are missing.
 
     If the transaction has not begun yet, `open_file` creates them. Otherwise `open_file` could wait
@@ -30,9 +34,11 @@ def join(
     if path is None:
         raise InvalidArgument("a queue in memory cannot be joined; use mq.transaction()")
 
-    def validate(caller: Caller) -> None:
-        if not (path.exists() and main_file(caller.connection).samefile(path)):
-            same_file(caller, path=path)  # raises the error for a different file
+    def validate(caller: CallerConnection) -> None:
+        if not (path.exists() and main_database_path(caller.connection).samefile(path)):
+            verify_and_record_database_path(
+                caller, path=path
+            )  # raises the error for a different file
         if not caller.connection.in_transaction:
             open_file()
         elif not _has_tables(caller.connection):
@@ -54,19 +60,19 @@ def _create_tables(connection: sqlite3.Connection, now: int) -> None:
     try:
         # `executescript` would commit the caller's transaction, so run one statement at a time.
         for piece in "\n".join(
-            [migration_ledger.LEDGER_TABLES, *(each.script for each in migrations())]
+            [migration_ledger.CREATE_LEDGER_TABLES, *(each.script for each in load_migrations())]
         ).split(";"):
             if sqlite3.complete_statement(statement := f"{statement}{piece};"):
                 cursor.execute(statement).fetchall()
                 statement = ""
-        applied = [(each.version, each.name, each.checksum, now) for each in migrations()]
+        applied = [(each.version, each.name, each.checksum, now) for each in load_migrations()]
         cursor.executemany(migration_ledger.INSERT_APPLIED, applied)
         cursor.execute(migration_ledger.INSERT_VERSION, (SCHEMA_VERSION,))
     except BaseException as error:
         if connection.in_transaction:
             cursor.execute("ROLLBACK TO mqlite_create")
         if isinstance(error, sqlite3.Error):
-            refuse(error)
+            raise_if_database_failure(error)
         raise
     finally:
         if connection.in_transaction:
@@ -75,7 +81,7 @@ def _create_tables(connection: sqlite3.Connection, now: int) -> None:
 
 def _is_current(connection: sqlite3.Connection) -> bool:
     applied = sqlite3.Cursor(connection).execute("SELECT count(*) FROM main.mqlite_ledger")
-    return bool(applied.fetchone()[0] >= len(migrations()))
+    return bool(applied.fetchone()[0] >= len(load_migrations()))
 
 
 def _has_tables(connection: sqlite3.Connection) -> bool:

@@ -4,7 +4,7 @@ This takes no lock of the store, and waits for none of its threads. An operation
 as wake-ups, are written as a row in the same transaction. A process that has opened the database
 with mqlite publishes them after the commit, and a rollback discards them.
 
-A `Caller` describes the application's connection: its `sqlite3` connection, its file, and the
+A `CallerConnection` describes the application's connection: its `sqlite3` connection, its file, and the
 library through which the application uses it.
 """
 
@@ -17,30 +17,30 @@ from time import monotonic
 from typing import Any, Final, TypeVar
 
 from mqlite.clock import Clock
-from mqlite.engine.migrations import SCHEMA_VERSION, UNFINISHED, unfinished_copy
+from mqlite.engine.migrations import SCHEMA_VERSION, UNFINISHED_COPY_TABLE, unfinished_copy_error
 from mqlite.engine.steps import Operation
 from mqlite.errors import SchemaMismatch, TransactionNotWritable, Unavailable
 from mqlite.stores import effects
-from mqlite.stores.name_cache import NoNames
+from mqlite.stores.name_cache import NullNameCache
 from mqlite.stores.sqlite.caller_connections import (
-    DEFERRED_FIX,
-    Caller,
+    DEFERRED_BEGIN_ADVICE,
+    CallerConnection,
+    adapt_async_connection,
     adapt_connection,
-    check_async,
-    main_file,
-    post,
-    recognise_async,
-    remember,
+    check_async_connection_supported,
+    get_connection_state,
+    main_database_path,
+    submit_to_aiosqlite_thread,
     with_text_factory,
 )
-from mqlite.stores.sqlite.external_commits import PREPARED
-from mqlite.stores.sqlite.failures import unavailable
-from mqlite.stores.sqlite.processes.access import refuse_other_log
+from mqlite.stores.sqlite.external_commits import PREPARED_CONNECTION_PREFIX
+from mqlite.stores.sqlite.failures import as_unavailable_error
+from mqlite.stores.sqlite.processes.access import check_no_wal_under_other_name
 from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.stores.sqlite.transactions import outbox
 from mqlite.stores.sqlite.transactions.buffered_cursor import buffer_open_reads
 from mqlite.stores.store import AsyncJoinedTransaction
-from mqlite.stores.transactions.orm import is_async, no_transaction
+from mqlite.stores.transactions.orm import is_async, no_transaction_error
 
 T = TypeVar("T")
 
@@ -49,13 +49,13 @@ TAKE_WRITE_LOCK: Final = "DELETE FROM main.mqlite_meta WHERE 0"
 """Deletes nothing, but makes the transaction take SQLite's write lock."""
 # Selects the schema version, and whether the file is the target of an unfinished `mqlite copy`.
 _SELECT_SCHEMA_VERSION: Final = f"""
-    SELECT CAST(value AS BLOB), EXISTS (SELECT 1 FROM main.sqlite_master WHERE name = '{UNFINISHED}')
+    SELECT CAST(value AS BLOB), EXISTS (SELECT 1 FROM main.sqlite_master WHERE name = '{UNFINISHED_COPY_TABLE}')
       FROM main.mqlite_meta WHERE key = 'schema_version'
 """
 _RETRY_S: Final = 0.002
 
 
-class SqliteJoined:
+class SqliteJoinedTransaction:
     """A `JoinedTransaction`. Each operation runs in a savepoint, so its failure undoes nothing
     else.
 
@@ -66,7 +66,7 @@ class SqliteJoined:
 
     def __init__(
         self,
-        caller: Caller,
+        caller: CallerConnection,
         clock: Clock,
         admit: Callable[[], None] = lambda: None,
     ) -> None:
@@ -77,23 +77,23 @@ class SqliteJoined:
 
     def run(self, operation: Operation[T]) -> T:
         self._admit()
-        self._caller.check()
+        self._caller.check_transaction_open()
         try:
-            with remember(self._connection).lock:
+            with get_connection_state(self._connection).lock:
                 if not self._connection.in_transaction:
                     buffer_open_reads(self._connection)
                 result = with_text_factory(self._connection, str, lambda: self._run(operation))
         except sqlite3.Error as error:
             raise _translated_error(error, self._caller.library) from error
-        if not operation.reads:
-            outbox.after_write(self._caller)
+        if not operation.read_only:
+            outbox.announce_send_and_limit_wal(self._caller)
         return result
 
     def _run(self, operation: Operation[T]) -> T:
         cursor = sqlite3.Cursor(self._connection)
         was_in_transaction = self._connection.in_transaction
         try:
-            if operation.reads:
+            if operation.read_only:
                 return self._read(cursor, operation)
             self._begin(cursor)
             return _retry_while_busy(cursor, lambda: self._in_savepoint(cursor, operation))
@@ -107,19 +107,19 @@ class SqliteJoined:
         transaction would then keep that lock until it ends."""
         cursor.execute("SAVEPOINT mqlite_joined")
         try:
-            return SqliteRunner(cursor, self._clock, NoNames()).run(operation)
+            return SqliteRunner(cursor, self._clock, NullNameCache()).run(operation)
         finally:
             cursor.execute("RELEASE mqlite_joined")
 
     def _begin(self, cursor: sqlite3.Cursor) -> None:
         if self._connection.in_transaction:
             return
-        if self._caller.autocommits:
-            raise no_transaction(self._caller.library)
+        if self._caller.is_autocommit:
+            raise no_transaction_error(self._caller.library)
         cursor.execute("BEGIN IMMEDIATE")
 
     def _in_savepoint(self, cursor: sqlite3.Cursor, operation: Operation[T]) -> T:
-        runner = SqliteRunner(cursor, self._clock, NoNames())
+        runner = SqliteRunner(cursor, self._clock, NullNameCache())
         try:
             cursor.execute("SAVEPOINT mqlite_joined")
             # Write first. After a deferred BEGIN, a read would start a snapshot that cannot write
@@ -131,8 +131,8 @@ class SqliteJoined:
                 text = effects.encode(pending)
                 # The prefix tells the process that publishes these effects that it need not warn
                 # about this connection running its own checkpoints.
-                if outbox.leaves_checkpoints(self._connection):
-                    text = PREPARED + text
+                if outbox.delegates_checkpoints_to_mqlite(self._connection):
+                    text = PREPARED_CONNECTION_PREFIX + text
                 cursor.execute(INSERT_EFFECTS, (text,))
         except BaseException:
             # The application might still commit, so undo the partial operation. The ROLLBACK TO is
@@ -147,14 +147,14 @@ class SqliteJoined:
         return result
 
 
-class AsyncSqliteJoined(AsyncJoinedTransaction):
-    """A `SqliteJoined` for an aiosqlite connection. Each operation runs entirely on aiosqlite's
+class AsyncSqliteJoinedTransaction(AsyncJoinedTransaction):
+    """A `SqliteJoinedTransaction` for an aiosqlite connection. Each operation runs entirely on aiosqlite's
     thread, so the event loop is not blocked."""
 
     def __init__(
         self,
         connection: Any,
-        validate: Callable[[Caller], None],
+        validate: Callable[[CallerConnection], None],
         clock: Clock,
         admit: Callable[[], None],
     ) -> None:
@@ -162,18 +162,18 @@ class AsyncSqliteJoined(AsyncJoinedTransaction):
         self._validate = validate
         self._clock = clock
         self._admit = admit
-        self._recognised: tuple[Any, Caller] | None = None
+        self._recognised: tuple[Any, CallerConnection] | None = None
 
     async def run(self, operation: Operation[T]) -> T:
         self._admit()
         if self._recognised is None:
-            driver, caller = await recognise_async(self._connection)
-            await post(driver, lambda _: self._validate(caller))
+            driver, caller = await adapt_async_connection(self._connection)
+            await submit_to_aiosqlite_thread(driver, lambda _: self._validate(caller))
             self._recognised = driver, caller
         driver, caller = self._recognised
-        caller.check()
-        joined = SqliteJoined(caller, self._clock)
-        return await post(driver, lambda _: joined.run(operation))
+        caller.check_transaction_open()
+        joined = SqliteJoinedTransaction(caller, self._clock)
+        return await submit_to_aiosqlite_thread(driver, lambda _: joined.run(operation))
 
 
 def _retry_while_busy(cursor: sqlite3.Cursor, attempt: Callable[[], T]) -> T:
@@ -203,18 +203,18 @@ def _translated_error(error: sqlite3.Error, library: str) -> Exception:
         return TransactionNotWritable(
             "another connection has written since this transaction began to read, so it can no "
             "longer write; roll it back, fetch all rows before you send, and "
-            f"{DEFERRED_FIX[library]}"
+            f"{DEFERRED_BEGIN_ADVICE[library]}"
         )
-    return unavailable(error) or error
+    return as_unavailable_error(error) or error
 
 
 def join(
     connection: Any,
     clock: Clock,
-    validate: Callable[[Caller], None] | None = None,
+    validate: Callable[[CallerConnection], None] | None = None,
     *,
-    admit: Callable[[], None] = lambda: None,
-) -> SqliteJoined | AsyncSqliteJoined:
+    check_store_usable: Callable[[], None] = lambda: None,
+) -> SqliteJoinedTransaction | AsyncSqliteJoinedTransaction:
     """Joins the application's transaction on an mqlite database.
 
     `validate` checks the connection; the default accepts any database with this version's schema.
@@ -223,25 +223,25 @@ def join(
     """
     validate = validate or check_schema
     if is_async(connection):
-        check_async(connection)
-        return AsyncSqliteJoined(connection, validate, clock, admit)
+        check_async_connection_supported(connection)
+        return AsyncSqliteJoinedTransaction(connection, validate, clock, check_store_usable)
     caller = adapt_connection(connection)
-    with remember(caller.connection).lock:
+    with get_connection_state(caller.connection).lock:
         validate(caller)
-    return SqliteJoined(caller, clock, admit)
+    return SqliteJoinedTransaction(caller, clock, check_store_usable)
 
 
-def check_schema(caller: Caller) -> None:
+def check_schema(caller: CallerConnection) -> None:
     """Checks that the connection's file is a writable mqlite database with this version's schema,
-    and records its path in `caller.file`. Raises Unavailable, DatabaseLocked, SchemaMismatch."""
-    path = caller.file = main_file(caller.connection)
+    and records its path in `caller.database_path`. Raises Unavailable, DatabaseLocked, SchemaMismatch."""
+    path = caller.database_path = main_database_path(caller.connection)
     try:
         path.stat()  # `exists` would swallow a signal handler's TimeoutError, which is an OSError.
     except (FileNotFoundError, NotADirectoryError):
         raise Unavailable(
             f"{path} was deleted or moved while the connection was open", reason="database_gone"
         ) from None
-    refuse_other_log(path)
+    check_no_wal_under_other_name(path)
     cursor = sqlite3.Cursor(caller.connection)
     try:
         # Take the write lock before reading. A read would start a snapshot, from which the
@@ -260,7 +260,7 @@ def check_schema(caller: Caller) -> None:
             f"create_queue, or run 'MQLITE_DB=file:{path} mqlite create-queue NAME' once"
         )
     if row[1]:
-        raise unfinished_copy(path)
+        raise unfinished_copy_error(path)
     version = row[0].decode()
     if version != SCHEMA_VERSION:
         raise SchemaMismatch(

@@ -15,14 +15,18 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from mqlite.runtime.interrupts import ThreadCall
-from mqlite.stores.sqlite.caller_connections import Caller, ConnectionState, remember
-from mqlite.stores.sqlite.connection import open_second, retry_while_busy
-from mqlite.stores.sqlite.fork_safety import no_fork
-from mqlite.stores.sqlite.location import SqliteLocation, log_of
+from mqlite.stores.sqlite.caller_connections import (
+    CallerConnection,
+    ConnectionState,
+    get_connection_state,
+)
+from mqlite.stores.sqlite.connection import open_extra_writer, retry_while_busy
+from mqlite.stores.sqlite.fork_safety import delay_forks
+from mqlite.stores.sqlite.location import SqliteLocation, wal_path_of
 from mqlite.stores.sqlite.maintenance.checkpoints import (
     CHECKPOINT_BYTES,
-    checkpoint_without_lock,
-    has_reached,
+    checkpoint_without_write_lock,
+    log_has_reached,
 )
 from mqlite.stores.sqlite.processes.wakeups import announce_outbox
 
@@ -45,22 +49,22 @@ _watched_logs: Final[dict[Path, _UnattendedLog]] = {}
 _senders: Final[WeakKeyDictionary[ConnectionState, _PlainSender]] = WeakKeyDictionary()
 
 
-def after_write(caller: Caller) -> None:
+def announce_send_and_limit_wal(caller: CallerConnection) -> None:
     """Announces the coming commit of a send to receivers, and limits the size of the write-ahead
     log."""
-    announce_outbox(caller.file)
-    state = remember(caller.connection)
-    if state.prepared and caller.library != "sqlite3":
+    announce_outbox(caller.database_path)
+    state = get_connection_state(caller.connection)
+    if state.is_configured and caller.library != "sqlite3":
         # The hook that mqlite has added to the ORM calls `checkpoint_large_logs` between
         # transactions, so it is enough to register the file.
-        watch_log_of(caller.file)
+        watch_wal_size(caller.database_path)
         return
     with state.lock:
-        if leaves_checkpoints(caller.connection):
+        if delegates_checkpoints_to_mqlite(caller.connection):
             _senders.setdefault(state, _PlainSender()).limit_log_size(caller)
 
 
-def leaves_checkpoints(connection: sqlite3.Connection) -> bool:
+def delegates_checkpoints_to_mqlite(connection: sqlite3.Connection) -> bool:
     """Whether the connection leaves checkpoints to mqlite: its automatic checkpoints are either
     off, or were turned on by `_PlainSender`."""
     return _pragma(connection, "wal_autocheckpoint") in (0, _OWN_CHECKPOINT_PAGES)
@@ -83,7 +87,7 @@ class _PlainSender:
         self._data_version: int | None = None
         self._shared_until = self._check_at = 0.0
 
-    def limit_log_size(self, caller: Caller) -> None:
+    def limit_log_size(self, caller: CallerConnection) -> None:
         connection, now = caller.connection, monotonic()
         version = _pragma(connection, "data_version")
         # `data_version` changes when another connection has committed.
@@ -92,11 +96,11 @@ class _PlainSender:
             _pragma(connection, "wal_autocheckpoint = 0")
         self._data_version = version
         if now < self._shared_until:
-            watch_log_of(caller.file)
+            watch_wal_size(caller.database_path)
             checkpoint_large_logs(in_background=True)
         elif now >= self._check_at:
             self._check_at = now + _EVERY_S
-            if has_reached(log_of(caller.file), _UNATTENDED_BYTES):
+            if log_has_reached(wal_path_of(caller.database_path), _UNATTENDED_BYTES):
                 _pragma(connection, f"wal_autocheckpoint = {_OWN_CHECKPOINT_PAGES}")
 
 
@@ -105,7 +109,7 @@ def _pragma(connection: sqlite3.Connection, text: str) -> int:
     return int(value)
 
 
-def watch_log_of(database: Path) -> None:
+def watch_wal_size(database: Path) -> None:
     """Includes the file in `checkpoint_large_logs`. If too many files are included, the oldest one
     is dropped."""
     if database not in _watched_logs:
@@ -124,7 +128,7 @@ def checkpoint_large_logs(*, in_background: bool = False) -> None:
     for log in _watched_logs.copy().values():
         if now >= log.check_at:
             log.check_at = now + _EVERY_S
-            if has_reached(log_of(log.database), _UNATTENDED_BYTES):
+            if log_has_reached(wal_path_of(log.database), _UNATTENDED_BYTES):
                 log.check_at = now + _STALLED_S
                 if in_background:
                     ThreadCall(log.checkpoint).start()
@@ -147,19 +151,21 @@ class _UnattendedLog:
         statements that start writing during a read."""
         location = SqliteLocation(self.database)
         with (
-            no_fork(),
+            delay_forks(),
             suppress(sqlite3.Error),
-            closing(open_second(location)) as guard,
-            closing(open_second(location)) as second,
+            closing(open_extra_writer(location)) as guard,
+            closing(open_extra_writer(location)) as second,
         ):
             # Copy twice. The first run takes long, and the second shows how much was appended
             # meanwhile.
-            earlier_frames, _ = checkpoint_without_lock(guard, second)
-            frames, copied = checkpoint_without_lock(guard, second)
+            earlier_frames, _ = checkpoint_without_write_lock(guard, second)
+            frames, copied = checkpoint_without_write_lock(guard, second)
             # Blocking the writers helps only if they keep appending, and no old reader pins the
             # log.
             writers_outrun_us = frames > earlier_frames >= 0 and copied >= earlier_frames
-            if writers_outrun_us and has_reached(log_of(self.database), _FORCE_RESET_BYTES):
+            if writers_outrun_us and log_has_reached(
+                wal_path_of(self.database), _FORCE_RESET_BYTES
+            ):
                 _checkpoint_with_lock(guard, second)
             # The checkpoint has made progress, so the next check need not wait for `_STALLED_S`.
             if copied != self._copied:

@@ -8,7 +8,7 @@ from typing import Final
 _COMMENTS: Final = r"(?:\s|--[^\n]*\n|/\*.*?\*/)*+"
 _FLAGS: Final = re.IGNORECASE | re.DOTALL
 
-WRITES: Final = re.compile(
+WRITE_STATEMENT_PATTERN: Final = re.compile(
     _COMMENTS + r"(?:INSERT|REPLACE|UPDATE|DELETE|CREATE|ALTER|DROP|SAVEPOINT"
     r"|WITH\b.*\b(?:INSERT|UPDATE|DELETE|REPLACE\s+INTO))\b",
     _FLAGS,
@@ -24,4 +24,4 @@ _QUERIES: Final = re.compile(_COMMENTS + r"(?:SELECT|VALUES|WITH|EXPLAIN)\b", _F
 
 def only_reads(sql: str) -> bool:
     """Whether the statement is certain not to write or begin a transaction."""
-    return bool(_QUERIES.match(sql)) and not WRITES.match(sql)
+    return bool(_QUERIES.match(sql)) and not WRITE_STATEMENT_PATTERN.match(sql)

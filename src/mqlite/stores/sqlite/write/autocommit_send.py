@@ -14,18 +14,20 @@ from typing import Final
 
 from mqlite.engine import columns
 from mqlite.engine.messages import send
-from mqlite.stores.sqlite.name_cache import CATALOG_VERSION
+from mqlite.stores.sqlite.name_cache import CATALOG_VERSION_SQL
 
 
 @cache
-def guarded_insert(into: str, values: str, rows: int) -> str:
+def insert_if_catalog_current(into: str, values: str, rows: int) -> str:
     """Returns an INSERT that writes nothing unless its last parameter is the catalog's version."""
     source = f"* FROM (VALUES {', '.join([values] * rows)})" if rows > 1 else values.strip()[1:-1]
     table = into.rstrip().removesuffix("VALUES")
-    return f"{table} SELECT {source} WHERE {CATALOG_VERSION} = ?"
+    return f"{table} SELECT {source} WHERE {CATALOG_VERSION_SQL} = ?"
 
 
-_MESSAGE_COLUMNS: Final = f"{send.PLACEMENT_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}".split(", ")
+_MESSAGE_COLUMNS: Final = f"{send.STATE_AND_TIME_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}".split(
+    ", "
+)
 _EXTRA_COLUMNS: Final = [
     "apart",  # whether the body and properties go into a row of `mqlite_payloads`
     "line",  # the message's FIFO group
@@ -42,15 +44,15 @@ _COMPUTED: Final = {
 }
 """SQL for the message columns that depend on `apart`."""
 
-# One statement can write to several tables only through a trigger. `PREPARE` creates a table for
+# One statement can write to several tables only through a trigger. `CREATE_APPEND_OBJECTS` creates a table for
 # the result, a view to insert into, and the view's trigger. All are temporary, so the file's format
 # stays the same. `head` is whether the message is first in its FIFO group.
-PREPARE: Final = (
+CREATE_APPEND_OBJECTS: Final = (
     "CREATE TEMP TABLE IF NOT EXISTS mqlite_appended AS SELECT 0 AS seq, 0 AS head",
     f"""CREATE TEMP VIEW IF NOT EXISTS mqlite_append ({", ".join(_MESSAGE_COLUMNS + _EXTRA_COLUMNS)})
         AS SELECT {", ".join(["NULL"] * len(_MESSAGE_COLUMNS + _EXTRA_COLUMNS))}""",
     f"""CREATE TEMP TRIGGER IF NOT EXISTS mqlite_appending INSTEAD OF INSERT ON mqlite_append
-        WHEN NEW.catalog = {CATALOG_VERSION}
+        WHEN NEW.catalog = {CATALOG_VERSION_SQL}
     BEGIN
         INSERT INTO mqlite_payloads (body, properties) SELECT NEW.body, NEW.properties WHERE NEW.apart;
         INSERT INTO mqlite_messages ({", ".join(_MESSAGE_COLUMNS)}, job_id, line, head)
@@ -68,7 +70,7 @@ PREPARE: Final = (
     END""",
 )
 APPEND: Final = f"""
-    INSERT INTO mqlite_append VALUES (?, ?, ?, ?, ?, ?, ?, {columns.SENT_VALUES}, ?, nullif(?, 0), ?, ?, ?, ?, ?)
+    INSERT INTO mqlite_append VALUES (?, ?, ?, ?, ?, ?, ?, {columns.SENDER_PLACEHOLDERS}, ?, nullif(?, 0), ?, ?, ?, ?, ?)
 """
 """Takes the values of `_MESSAGE_COLUMNS` and then `_EXTRA_COLUMNS`. Pass 0 for no `line`."""
 SELECT_APPENDED: Final = "SELECT seq, head FROM mqlite_appended"

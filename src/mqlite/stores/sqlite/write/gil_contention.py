@@ -32,16 +32,18 @@ class ShortSwitchInterval:
     """
 
     def __init__(self) -> None:
-        self.saved = 0.0
+        self.saved_interval_s = 0.0
         """The interval to restore, or 0 while it is not shortened."""
 
-    def begin(self) -> None:
+    def shorten(self) -> None:
         saved = sys.getswitchinterval()
         # Leave the interval alone if another store or the application has already shortened it.
         if saved > 2 * _SHORT_INTERVAL_S:
-            self.saved = saved
+            self.saved_interval_s = saved
             sys.setswitchinterval(_SHORT_INTERVAL_S)
 
-    def end(self) -> None:
-        sys.setswitchinterval(self.saved + 1e-7)  # CPython truncates to whole microseconds
-        self.saved = 0.0
+    def restore(self) -> None:
+        sys.setswitchinterval(
+            self.saved_interval_s + 1e-7
+        )  # CPython truncates to whole microseconds
+        self.saved_interval_s = 0.0

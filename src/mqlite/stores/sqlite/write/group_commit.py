@@ -16,23 +16,23 @@ from typing import Any, Final
 from mqlite.engine.steps import Operation
 from mqlite.errors import LockLost, Unavailable
 from mqlite.stores.futures import Backlog, Ticket
-from mqlite.stores.sqlite.failures import is_full, unavailable
+from mqlite.stores.sqlite.failures import as_unavailable_error, is_disk_full
 from mqlite.stores.sqlite.write.committer import (
     BUSY,
+    BYTES_PER_COUNTED_OPERATION,
     NEEDS_LOCK,
-    PROGRESS_BYTES,
     CallerGone,
     Committer,
     TransactionLost,
 )
-from mqlite.stores.store import WAIT_S
+from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 
-GROUP_OPERATIONS: Final = 256
-GROUP_BYTES: Final = 8 * 1024 * 1024
-GROUP_S: Final = 0.02
+MAX_GROUP_OPERATIONS: Final = 256
+MAX_GROUP_BYTES: Final = 8 * 1024 * 1024
+MAX_GROUP_DURATION_S: Final = 0.02
 """A group takes no more tickets after this time, or after the number or bytes above."""
 _ANY_SIZE: Final = 2**63
-"""A capacity for `Backlog.take` that every ticket fits into."""
+"""A capacity for `Backlog.take_operation` that every ticket fits into."""
 
 
 class GroupCommitter(Committer):
@@ -57,17 +57,19 @@ class GroupCommitter(Committer):
             return
         try:
             self._run_members(backlog, done)
-            self._commit(sum(1 + ticket.size // PROGRESS_BYTES for ticket in done))
+            self._commit(
+                sum(1 + ticket.size_bytes // BYTES_PER_COUNTED_OPERATION for ticket in done)
+            )
         except (sqlite3.Error, TransactionLost):
             self.rollback()
             for ticket in done:
                 self._retry_alone(ticket)
         else:
-            self.publish()
+            self.publish_effects()
             for ticket in done:
                 if ticket.error is None:
                     try:
-                        ticket.result = self.checked(ticket.result)
+                        ticket.result = self.recheck_leases(ticket.result)
                     except LockLost as lost:
                         ticket.error = lost
 
@@ -81,46 +83,50 @@ class GroupCommitter(Committer):
         """
         first = backlog.first()
         operation = None if first is None else first.operation
-        if first is None or operation is None or not operation.optimistic:
+        if first is None or operation is None or not operation.try_without_write_lock:
             return False
         if len(backlog.waiting) == 1:
-            if (ticket := backlog.take(_ANY_SIZE)) is not None:
+            if (ticket := backlog.take_operation(_ANY_SIZE)) is not None:
                 done.append(ticket)
                 self._run_separately(ticket)
             return True
-        if operation.size or self._take_ready_hint(operation):
+        if operation.estimated_bytes or self._take_ready_hint(operation):
             return False
         try:
             result = self._run_unlocked(operation)
         except Exception:  # it will fail again in the group, which reports the error
-            self.clean_up()
+            self.finish_interrupted_attempt()
             return False
         if result is BUSY or result is NEEDS_LOCK:
             return False
-        if backlog.take(_ANY_SIZE, first) is not None:
-            first.result = self.checked(result)
+        if backlog.take_operation(_ANY_SIZE, first) is not None:
+            first.result = self.recheck_leases(result)
             done.append(first)
         return True
 
     def _run_members(self, backlog: Backlog, done: list[Ticket]) -> None:
-        until = monotonic() + GROUP_S
-        capacity = GROUP_BYTES
-        while len(done) < GROUP_OPERATIONS:
-            ticket = backlog.take(capacity if done else _ANY_SIZE)
+        until = monotonic() + MAX_GROUP_DURATION_S
+        capacity = MAX_GROUP_BYTES
+        while len(done) < MAX_GROUP_OPERATIONS:
+            ticket = backlog.take_operation(capacity if done else _ANY_SIZE)
             if ticket is None:
                 return
             done.append(ticket)
-            capacity -= ticket.size
-            self._run_ticket(ticket, self.run_member)
+            capacity -= ticket.size_bytes
+            self._run_ticket(ticket, self.run_in_open_transaction)
             if monotonic() >= until:
                 return
 
     def _run_ticket(self, ticket: Ticket, run: Callable[[Operation[Any]], Any]) -> None:
         """Runs one ticket, and stores its result or error. Raises TransactionLost if the group must
         be rolled back and retried separately."""
-        if self._open and ticket.size and self._reserve.is_short(ticket.size):
+        if (
+            self._open
+            and ticket.size_bytes
+            and self._reserve.needs_measurement_for(ticket.size_bytes)
+        ):
             raise TransactionLost  # outside the group, a checkpoint can free space for it
-        # A ticket of the base class `Ticket` comes from `Writer.post`, for example to undo a claim.
+        # A ticket of the base class `Ticket` comes from `Writer.run_without_waiting`, for example to undo a claim.
         # No caller waits for it and could retry it, so it runs even after its deadline.
         if ticket.deadline <= monotonic() and type(ticket) is not Ticket:
             ticket.error = Unavailable(
@@ -133,9 +139,9 @@ class GroupCommitter(Committer):
         except TransactionLost:
             raise
         except BaseException as error:
-            if isinstance(error, sqlite3.Error) and is_full(error) and not ticket.size:
+            if isinstance(error, sqlite3.Error) and is_disk_full(error) and not ticket.size_bytes:
                 raise TransactionLost from error  # outside the group, it can use the disk reserve
-            ticket.error = unavailable(error) or error
+            ticket.error = as_unavailable_error(error) or error
 
     def _retry_alone(self, ticket: Ticket) -> None:
         ticket.error = None
@@ -143,14 +149,21 @@ class GroupCommitter(Committer):
         self._run_separately(ticket)
 
     def _run_separately(self, ticket: Ticket) -> None:
-        # A ticket from `Writer.post` has no caller who could retry, so it gets `WAIT_S` from now.
+        # A ticket from `Writer.run_without_waiting` has no caller who could retry, so it gets `DEFAULT_LOCK_TIMEOUT_S` from now.
         # For any other ticket the product is 0, and no time is added.
-        deadline = max(ticket.deadline, monotonic() + WAIT_S * (type(ticket) is Ticket))
-        run = partial(self.run_alone, deadline=deadline, wanted=lambda: ticket.wanted)
+        deadline = max(
+            ticket.deadline, monotonic() + DEFAULT_LOCK_TIMEOUT_S * (type(ticket) is Ticket)
+        )
+        run = partial(
+            self.run_in_own_transaction, deadline=deadline, wanted=lambda: ticket.is_wanted
+        )
         self._run_ticket(ticket, run)
 
     def _fail_group(self, backlog: Backlog, done: list[Ticket], error: sqlite3.Error) -> None:
         """Fails a group of waiting tickets, because the transaction could not begin."""
-        while len(done) < GROUP_OPERATIONS and (ticket := backlog.take(_ANY_SIZE)) is not None:
-            ticket.error = unavailable(error) or error
+        while (
+            len(done) < MAX_GROUP_OPERATIONS
+            and (ticket := backlog.take_operation(_ANY_SIZE)) is not None
+        ):
+            ticket.error = as_unavailable_error(error) or error
             done.append(ticket)

@@ -2,7 +2,7 @@
 
 SQLite has no queue for this lock, and its busy handler backs off so far that it starves next to a
 busy writer. So writers poll. One that has waited long requests priority in shared memory (the
-`Board`), and the others hold back. The request expires unless it is renewed, so a suspended process
+`SharedMemoryState`), and the others hold back. The request expires unless it is renewed, so a suspended process
 delays no one.
 
 Quick polls catch the gaps between another program's transactions. One long transaction has no gaps,
@@ -15,9 +15,13 @@ import sqlite3
 import time
 from typing import Final
 
-from mqlite.stores.sqlite.processes.board import WAITING_SINCE, WAITING_UNTIL, Board
+from mqlite.stores.sqlite.processes.board import (
+    WAITING_SINCE,
+    WRITER_PRIORITY_UNTIL,
+    SharedMemoryState,
+)
 
-RETRY_S: Final = 0.0005
+RETRY_INTERVAL_S: Final = 0.0005
 _MAX_QUICK_PAUSE_S: Final = 0.004
 _STARVING_MS: Final = 150
 """A writer that has waited this long requests priority."""
@@ -34,7 +38,7 @@ _QUICK_AFTER_COMMIT_S: Final = 10.0
 class LockWait:
     """Paces the attempts to take the write lock. The caller must hold the writer connection."""
 
-    def __init__(self, board: Board, connection: sqlite3.Connection) -> None:
+    def __init__(self, board: SharedMemoryState, connection: sqlite3.Connection) -> None:
         self.sleeping = False
         """Whether the waiting thread is asleep between two attempts, with no transaction open."""
         self._board = board
@@ -45,16 +49,16 @@ class LockWait:
         """The monotonic time until which polls stay quick."""
         self._data_version: int | None = None
 
-    def restart(self) -> None:
+    def resume_quick_polling(self) -> None:
         """Starts polling quickly again, because the lock has had a new holder since the last
         wait."""
         self._quick_until = time.monotonic() + _QUICK_AT_FIRST_S
         self._data_version = None
 
-    def must_yield(self) -> bool:
+    def other_writer_has_priority(self) -> bool:
         """Whether another process has waited longer, and is about to try again."""
         numbers = self._board.numbers
-        until = numbers[WAITING_UNTIL]
+        until = numbers[WRITER_PRIORITY_UNTIL]
         # Either no writer has requested priority, or this one has waited at least as long.
         if not until or (self._waiting_since and self._waiting_since <= numbers[WAITING_SINCE]):
             return False
@@ -62,7 +66,7 @@ class LockWait:
         # the future because the clock was set back.
         if 0 < until - _now() <= _PRIORITY_MS + _SLOW_PAUSE_MS:
             return True
-        numbers[WAITING_UNTIL] = 0
+        numbers[WRITER_PRIORITY_UNTIL] = 0
         return False
 
     def pause(self) -> None:
@@ -73,14 +77,14 @@ class LockWait:
         # `slow_ms` is 0 while polls are quick. Otherwise it is the length of this pause, and a
         # request for priority must last that much longer.
         slow_ms = _SLOW_PAUSE_MS if waited_ms >= _STARVING_MS and not self._expects_gaps() else 0
-        if waited_ms >= _STARVING_MS and not self.must_yield():
+        if waited_ms >= _STARVING_MS and not self.other_writer_has_priority():
             self._board.numbers[WAITING_SINCE] = self._waiting_since
-            self._board.numbers[WAITING_UNTIL] = now + _PRIORITY_MS + slow_ms
-            seconds = RETRY_S / 2
+            self._board.numbers[WRITER_PRIORITY_UNTIL] = now + _PRIORITY_MS + slow_ms
+            seconds = RETRY_INTERVAL_S / 2
         else:
             # Back off gradually, because many writers that poll quickly would take the processor
             # from the one that has the lock.
-            seconds = min(RETRY_S + waited_ms / 4000, _MAX_QUICK_PAUSE_S)
+            seconds = min(RETRY_INTERVAL_S + waited_ms / 4000, _MAX_QUICK_PAUSE_S)
         self.sleeping = True
         try:
             time.sleep(max(seconds, slow_ms / 1000))
@@ -104,7 +108,7 @@ class LockWait:
     def end(self) -> None:
         """Ends the wait, successful or not, and withdraws this process's request for priority."""
         if self._waiting_since == self._board.numbers[WAITING_SINCE]:
-            self._board.numbers[WAITING_UNTIL] = 0
+            self._board.numbers[WRITER_PRIORITY_UNTIL] = 0
         self._waiting_since = 0
 
 

@@ -12,11 +12,11 @@ ways:
   connection itself, so the writer thread hands the lock to that ticket's caller.
 
 The writer thread starts on first use. If a process only sends and its commits are fast, its threads
-wait for the lock instead (`threadless`).
+wait for the lock instead (`bypasses_writer_thread`).
 
 A signal handler can raise almost anywhere (an *interrupt*), and the lock must still be released. A
 `LockHandle` therefore records whether its owner holds the lock. If an interrupt leaves a
-transaction unfinished, the lock's next holder cleans up (`Committer.clean_up`).
+transaction unfinished, the lock's next holder cleans up (`Committer.finish_interrupted_attempt`).
 """
 
 from __future__ import annotations
@@ -33,22 +33,22 @@ from mqlite.engine.steps import Operation
 from mqlite.errors import MqliteError, Unavailable
 from mqlite.runtime.interrupts import run_uninterrupted, try_acquire
 from mqlite.runtime.locks import new_lock
-from mqlite.runtime.threads import daemon
+from mqlite.runtime.threads import new_daemon_thread
 from mqlite.stores.futures import (
     AsyncTicket,
     Backlog,
+    DeadlineWatchersByLoop,
     LockHandle,
+    ResultSink,
     SyncTicket,
-    TasksByLoop,
     Ticket,
+    TicketDeadlineWatcher,
     TransactionLockHandle,
-    Waiter,
-    WaitingTasks,
     deliver_outcomes,
     timeout_error,
 )
 from mqlite.stores.sqlite.loop_stalls import StallDetector
-from mqlite.stores.sqlite.write.committer import Committer, WouldWait, locked
+from mqlite.stores.sqlite.write.committer import Committer, WouldWait, write_lock_timeout_error
 from mqlite.stores.sqlite.write.group_commit import GroupCommitter
 
 T = TypeVar("T")
@@ -86,8 +86,8 @@ class Writer:
         self.commits_are_fast = commits_are_fast
         self._stalls = StallDetector()
         self.lock = self._writer_lock = new_lock()
-        self._tasks = TasksByLoop(backlog.drop, self._timeout_error)
-        self.threadless = False
+        self._tasks = DeadlineWatchersByLoop(backlog.try_remove, self._timeout_error)
+        self.bypasses_writer_thread = False
         """Whether threads wait for the lock themselves, without the writer thread or group
         commit."""
         self._priority_lock = new_lock()
@@ -98,13 +98,13 @@ class Writer:
     def _add_to_backlog(self, ticket: Ticket) -> None:
         if self._thread is None:
             run_uninterrupted(self.start)
-        self._backlog.join(ticket)
+        self._backlog.add(ticket)
 
     def start(self) -> None:
         """Starts the writer thread, unless it is already running."""
         with self._start_lock:
             if self._thread is None:
-                thread = daemon(self._writer_loop, "mqlite-writer")
+                thread = new_daemon_thread(self._writer_loop, "mqlite-writer")
                 thread.start()
                 self._thread = thread
 
@@ -121,24 +121,24 @@ class Writer:
             (acquired,) = map(self._writer_lock.acquire, _NON_BLOCKING)
             if acquired:
                 try:
-                    return self._committer.run_alone(operation, deadline)
+                    return self._committer.run_in_own_transaction(operation, deadline)
                 finally:
                     try:
                         self._committer.release_write_lock()  # rolls back after an interrupt
                     finally:
                         self._writer_lock.release()
-        if self.threadless:
-            lock_handle = self.lock_handle()
+        if self.bypasses_writer_thread:
+            lock_handle = self.new_lock_handle()
             try:
                 self._wait_for_lock(lock_handle, deadline)
-                return self._committer.run_alone(operation, deadline)
+                return self._committer.run_in_own_transaction(operation, deadline)
             finally:
-                lock_handle.give_back()
+                lock_handle.undo_and_release()
         result: T = self._wait(SyncTicket(operation, deadline, abandoned))
         return result
 
     def _wait(self, ticket: SyncTicket) -> Any:
-        return ticket.wait(self._add_to_backlog, self._backlog.drop, self._timeout_error)
+        return ticket.wait(self._add_to_backlog, self._backlog.try_remove, self._timeout_error)
 
     async def run_async(
         self,
@@ -165,14 +165,14 @@ class Writer:
             result = self._committer.run_nonblocking(operation)
         finally:
             self._writer_lock.release()
-        self._stalls.took(monotonic() - began)
+        self._stalls.record_duration(monotonic() - began)
         return result
 
-    def submit(self, operation: Operation[Any], deadline: float, waiter: Waiter) -> None:
+    def submit(self, operation: Operation[Any], deadline: float, waiter: ResultSink) -> None:
         """Like `run_async`, but reports the outcome to `waiter`, so that no task is needed."""
         ticket = AsyncTicket(operation, deadline, waiter=waiter)
         self._schedule(ticket)
-        self._tasks.of(ticket.loop).watch(ticket)
+        self._tasks.for_loop(ticket.loop).watch(ticket)
 
     def _schedule(self, ticket: AsyncTicket) -> None:
         """Sends the ticket to the writer thread. If the ticket could run on the event loop, it is
@@ -182,19 +182,19 @@ class Writer:
         if not self._can_run_nonblocking(ticket.operation):
             self._add_to_backlog(ticket)
             return
-        tasks = self._tasks.of(ticket.loop)
-        if not tasks.arrivals:
+        tasks = self._tasks.for_loop(ticket.loop)
+        if not tasks.tickets_this_iteration:
             ticket.loop.call_soon(self._end_iteration, tasks)
-        tasks.arrivals.append(ticket)
+        tasks.tickets_this_iteration.append(ticket)
 
-    def _end_iteration(self, tasks: WaitingTasks) -> None:
+    def _end_iteration(self, tasks: TicketDeadlineWatcher) -> None:
         """Handles the tickets of one loop iteration. A single one runs immediately; several go to
         the writer thread, where they share a transaction."""
-        tickets, tasks.arrivals = tasks.arrivals, []
+        tickets, tasks.tickets_this_iteration = tasks.tickets_this_iteration, []
         if len(tickets) == 1 and self._try_on_loop(tickets[0]):
             return
         for ticket in tickets:
-            if ticket.wanted:
+            if ticket.is_wanted:
                 try:
                     self._add_to_backlog(ticket)
                 except MqliteError as error:
@@ -204,7 +204,7 @@ class Writer:
     def _try_on_loop(self, ticket: AsyncTicket) -> bool:
         """Runs the ticket on the event loop. Returns False if that would block."""
         assert ticket.operation is not None
-        if ticket.wanted:
+        if ticket.is_wanted:
             try:
                 ticket.result = self.run_nonblocking(ticket.operation)
             except WouldWait:
@@ -218,63 +218,63 @@ class Writer:
         """Whether the operation is small, the lock is free, commits do not wait for the disk, and
         recent operations have not stalled the event loop."""
         return (
-            operation.brief  # it touches only a few rows
-            and operation.size <= _MAX_ON_LOOP_BYTES
+            operation.is_quick  # it touches only a few rows
+            and operation.estimated_bytes <= _MAX_ON_LOOP_BYTES
             and not (self._backlog.waiting or self._writer_lock.locked())
             and self.commits_are_fast
-            and not self._stalls.expected
+            and not self._stalls.is_stall_likely
         )
 
-    def post(self, operation: Operation[Any], deadline: float) -> None:
+    def run_without_waiting(self, operation: Operation[Any], deadline: float) -> None:
         """Queues an operation that finishes earlier work, such as undoing a claim, without waiting
         for its result. Raises Closed."""
         if self._thread is None:
             run_uninterrupted(self.start)
-        self._backlog.follow_up(Ticket(operation, deadline))
+        self._backlog.add_ignoring_limits(Ticket(operation, deadline))
 
-    def exclusive(self, deadline: float) -> Exclusive:
+    def exclusive_connection(self, deadline: float) -> ExclusiveConnection:
         """Returns a context manager that gives the caller sole use of the connection."""
-        return Exclusive(self, self._committer, self._writer_lock, deadline)
+        return ExclusiveConnection(self, self._committer, self._writer_lock, deadline)
 
-    def lock_handle(self) -> TransactionLockHandle:
+    def new_lock_handle(self) -> TransactionLockHandle:
         """Returns a handle on the writer lock for a transaction, without acquiring the lock."""
         return TransactionLockHandle(self._writer_lock, self._committer.release_write_lock)
 
-    def take(self, lock_handle: LockHandle, deadline: float) -> None:
+    def acquire_lock(self, lock_handle: LockHandle, deadline: float) -> None:
         """Waits for the writer lock. After an interrupt, `lock_handle.held` shows whether it
         was acquired."""
-        if self.threadless:
+        if self.bypasses_writer_thread:
             self._wait_for_lock(lock_handle, deadline)
-        elif self._backlog.waiting or not lock_handle.try_take():
+        elif self._backlog.waiting or not lock_handle.try_acquire():
             self._wait(SyncTicket(None, deadline, lock_handle=lock_handle))
 
     def _wait_for_lock(self, lock_handle: LockHandle, deadline: float) -> None:
         """Acquires the writer lock without the writer thread. It polls before it blocks,
         because waking a waiter after every operation would halve the throughput of busy threads."""
         for pause in _POLL_PAUSES_S:
-            if not self._priority_lock.locked() and lock_handle.try_take():
+            if not self._priority_lock.locked() and lock_handle.try_acquire():
                 return
             time.sleep(pause)
         if not try_acquire(self._priority_lock, max(deadline - monotonic(), 0)):
             raise self._timeout_error()
         try:
-            if not lock_handle.take_within(max(deadline - monotonic(), 0)):
+            if not lock_handle.acquire_within(max(deadline - monotonic(), 0)):
                 raise self._timeout_error()
         finally:
             self._priority_lock.release()
 
-    async def take_async(self, lock_handle: LockHandle, deadline: float) -> None:
-        """Like `take`, for a task. If the task is canceled, the lock is not held."""
+    async def acquire_lock_async(self, lock_handle: LockHandle, deadline: float) -> None:
+        """Like `acquire_lock`, for a task. If the task is canceled, the lock is not held."""
         ticket = AsyncTicket(None, deadline, lock_handle=lock_handle)
         self._add_to_backlog(ticket)
         await self._tasks.wait(ticket)
 
     @property
-    def busy(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether the writer lock is held."""
         return self._writer_lock.locked()
 
-    def finish(self, timeout: float) -> bool:
+    def drain_and_close(self, timeout: float) -> bool:
         """Refuses new tickets, runs the queued ones, and takes the writer lock permanently.
 
         Returns False if the lock is still in use after `timeout` seconds. It can then be called
@@ -286,12 +286,12 @@ class Writer:
             # No writer thread will call `wait`, so call it here. On a closed and empty backlog it
             # returns at once, and marks the backlog as drained. The thread may be starting right
             # now, which is why the next statement checks again.
-            self._backlog.wait()
+            self._backlog.wait_for_tickets()
         if self._thread is not None:
             self._thread.join(timeout)
             if self._thread.is_alive():
                 return False
-        self.threadless = False
+        self.bypasses_writer_thread = False
         # Wait behind the threads that are already waiting for the lock.
         lock_handle = LockHandle(self._writer_lock)
         with suppress(Unavailable):
@@ -301,13 +301,17 @@ class Writer:
     def _timeout_error(self) -> Unavailable:
         """Returns the error for a timeout. It blames another connection if the writer has been
         waiting for SQLite's write lock."""
-        return locked() if self._committer.contended else timeout_error()
+        return (
+            write_lock_timeout_error()
+            if self._committer.is_write_lock_contended
+            else timeout_error()
+        )
 
     def _writer_loop(self) -> None:
-        while self._backlog.wait():
+        while self._backlog.wait_for_tickets():
             self._writer_lock.acquire()
             # If the next caller wants the connection for itself, pass the lock on to it.
-            ticket = self._backlog.take_handover()
+            ticket = self._backlog.take_lock_request()
             if ticket is not None:
                 assert ticket.lock_handle is not None
                 ticket.lock_handle.held = True
@@ -322,7 +326,7 @@ class Writer:
             # free.
             deliver_outcomes(done)
             # If another connection has committed recently, give it a chance to write.
-            if self._backlog.waiting and self._committer.foreign.recent:
+            if self._backlog.waiting and self._committer.external_commits.saw_recent_commit:
                 time.sleep(_YIELD_S)
 
     def _commit_group(self, done: list[Ticket]) -> None:
@@ -331,12 +335,12 @@ class Writer:
         except BaseException as error:
             self._logger.exception("unexpected error in the writer")
             with suppress(Exception):
-                self._committer.clean_up()
+                self._committer.finish_interrupted_attempt()
             for ticket in done:
                 ticket.error = error
 
 
-class Exclusive:
+class ExclusiveConnection:
     """Holds the writer lock for a `with` block. Raises Unavailable if the lock is not acquired
     before `deadline`."""
 
@@ -351,8 +355,8 @@ class Exclusive:
     def __enter__(self) -> None:
         lock_handle = LockHandle(self._lock)
         try:
-            self._writer.take(lock_handle, self._deadline)
-            self._committer.clean_up()
+            self._writer.acquire_lock(lock_handle, self._deadline)
+            self._committer.finish_interrupted_attempt()
             # From here on the `with` block owns the lock, and `__exit__` releases it.
             lock_handle.held = False
         except BaseException:

@@ -11,7 +11,7 @@ from typing import Any
 
 from django.db import connections
 
-from mqlite.integrations.django.backend import backends_in
+from mqlite.integrations.django.backend import backends_stored_in
 from mqlite.integrations.django.management.overriding import replaced_command
 
 
@@ -19,7 +19,7 @@ class Command(replaced_command("migrate")):  # type: ignore[misc]  # Django has 
     def handle(self, *args: Any, **options: Any) -> Any:
         output = super().handle(*args, **options)
         if options.get("check_unapplied") and options.get("app_label") is None:
-            for backend in backends_in(connections[options["database"]]):
+            for backend in backends_stored_in(connections[options["database"]]):
                 if backend._needs_migration():
                     self.stderr.write(
                         f"mqlite's tables or queues for TASKS[{backend.alias!r}] are missing or "

@@ -11,7 +11,13 @@ from functools import lru_cache, total_ordering
 from typing import NamedTuple
 from zoneinfo import ZoneInfo
 
-from mqlite.expr.values import MAX_INT, MIN_INT, register_names, truncate, wrap
+from mqlite.expr.values import (
+    MAX_INT,
+    MIN_INT,
+    register_go_type_names,
+    truncate_to_int64,
+    wrap_to_int64,
+)
 
 # -- zones --------------------------------------------------------------------------------
 
@@ -22,7 +28,7 @@ _LATEST_SECONDS = 253_370_000_000
 _EPOCH = datetime(1970, 1, 1, tzinfo=DATETIME_UTC)
 
 
-class ZoneAt(NamedTuple):
+class ZoneState(NamedTuple):
     """A zone's offset in seconds, abbreviation and daylight saving flag at one instant."""
 
     offset: int
@@ -36,14 +42,14 @@ class TimeZone:
 
     __slots__ = ("_zone_at", "name")
 
-    def __init__(self, name: str, zone_at: Callable[[int], ZoneAt]) -> None:
+    def __init__(self, name: str, zone_at: Callable[[int], ZoneState]) -> None:
         self.name = name
         self._zone_at = zone_at
 
     def __str__(self) -> str:
         return self.name
 
-    def at(self, seconds: int) -> ZoneAt:
+    def at(self, seconds: int) -> ZoneState:
         return self._zone_at(seconds)
 
     def offset_of_local(self, seconds: int) -> int:
@@ -57,25 +63,25 @@ class TimeZone:
         return self.at(seconds - guess).offset
 
 
-def fixed(name: str, offset: int) -> TimeZone:
+def fixed_zone(name: str, offset: int) -> TimeZone:
     """Returns a zone with a constant offset from UTC."""
-    state = ZoneAt(offset, name, False)
+    state = ZoneState(offset, name, False)
     return TimeZone(name, lambda seconds: state)
 
 
-UTC = fixed("UTC", 0)
+UTC = fixed_zone("UTC", 0)
 
 
-def _zone_lookup(zone: tzinfo | None) -> Callable[[int], ZoneAt]:
+def _zone_lookup(zone: tzinfo | None) -> Callable[[int], ZoneState]:
     """Returns a function that gives the zone's state at an instant. If `zone` is None, the function
     uses the host's zone."""
 
-    def zone_at(seconds: int) -> ZoneAt:
+    def zone_at(seconds: int) -> ZoneState:
         clamped = max(_EARLIEST_SECONDS, min(_LATEST_SECONDS, seconds))
         moment = (_EPOCH + timedelta(seconds=clamped)).astimezone(zone)
         offset = moment.utcoffset() or timedelta()
         abbreviation = moment.tzname() or ""
-        return ZoneAt(int(offset.total_seconds()), abbreviation, bool(moment.dst()))
+        return ZoneState(int(offset.total_seconds()), abbreviation, bool(moment.dst()))
 
     return zone_at
 
@@ -84,7 +90,7 @@ LOCAL = TimeZone("Local", _zone_lookup(None))
 
 
 @lru_cache(maxsize=256)
-def load(name: str) -> TimeZone:
+def load_zone(name: str) -> TimeZone:
     """Loads a zone by its IANA name. Raises LookupError if it does not exist."""
     if name in ("", "UTC"):
         return UTC
@@ -100,10 +106,10 @@ def load(name: str) -> TimeZone:
 
 # -- durations and times ------------------------------------------------------------------
 
-SECOND = 1_000_000_000
+NS_PER_SECOND = 1_000_000_000
 _SECONDS_PER_DAY = 86_400
 # The symbol of each unit and its length in nanoseconds, for formatting a duration.
-_UNITS = (("µs", 1_000), ("ms", 1_000_000), ("s", SECOND))
+_UNITS = (("µs", 1_000), ("ms", 1_000_000), ("s", NS_PER_SECOND))
 
 MONTH_NAMES = (
     "January", "February", "March", "April", "May", "June", "July", "August", "September",
@@ -112,7 +118,7 @@ MONTH_NAMES = (
 WEEKDAY_NAMES = ("Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday")
 
 # Go's zero time, 0001-01-01T00:00:00Z, in seconds since the epoch.
-ZERO_SECONDS = -62_135_596_800
+ZERO_TIME_EPOCH_SECONDS = -62_135_596_800
 
 
 @total_ordering
@@ -122,7 +128,7 @@ class Duration:
     __slots__ = ("ns",)
 
     def __init__(self, ns: int) -> None:
-        self.ns = wrap(ns)
+        self.ns = wrap_to_int64(ns)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Duration) and self.ns == other.ns
@@ -146,12 +152,12 @@ class Duration:
             return "0s"
         if size < 1_000:
             return f"{sign}{size}ns"
-        if size < SECOND:
+        if size < NS_PER_SECOND:
             unit, scale = _UNITS[1 if size >= 1_000_000 else 0]
             return f"{sign}{_decimal(size, scale)}{unit}"
-        minutes, rest = divmod(size, 60 * SECOND)
+        minutes, rest = divmod(size, 60 * NS_PER_SECOND)
         hours, minutes = divmod(minutes, 60)
-        text = f"{_decimal(rest, SECOND)}s"
+        text = f"{_decimal(rest, NS_PER_SECOND)}s"
         if hours or minutes:
             text = f"{minutes}m{text}"
         return f"{sign}{hours}h{text}" if hours else sign + text
@@ -193,11 +199,11 @@ class Weekday:
         return WEEKDAY_NAMES[self.value] if self.value < 7 else f"%!Weekday({self.value})"
 
 
-NAMED_INTS = (Duration, Month, Weekday)
+INTEGER_TIME_TYPES = (Duration, Month, Weekday)
 """The types that Go defines as integers, and that some builtins accept as such."""
 
 
-class Civil(NamedTuple):
+class CivilDateTime(NamedTuple):
     """A calendar date and a time of day, without a zone."""
 
     year: int
@@ -206,7 +212,7 @@ class Civil(NamedTuple):
     hour: int
     minute: int
     second: int
-    days: int
+    days_since_epoch: int
     """Days since 1970-01-01."""
 
 
@@ -242,11 +248,11 @@ class Time:
 
     @property
     def seconds(self) -> int:
-        return self.ns // SECOND
+        return self.ns // NS_PER_SECOND
 
     @property
     def nanosecond(self) -> int:
-        return self.ns % SECOND
+        return self.ns % NS_PER_SECOND
 
     def plus(self, duration: Duration) -> Time:
         return Time(self.ns + duration.ns, self.zone)
@@ -255,24 +261,24 @@ class Time:
         """Returns the difference, clamped to the range of a `Duration`."""
         return Duration(max(MIN_INT, min(MAX_INT, self.ns - other.ns)))
 
-    def civil(self) -> Civil:
+    def civil(self) -> CivilDateTime:
         """Returns the date and time of day in this time's zone."""
         local = self.seconds + self.zone.at(self.seconds).offset
         days, rest = divmod(local, _SECONDS_PER_DAY)
         year, month, day = civil_from_days(days)
-        return Civil(year, month, day, rest // 3600, rest // 60 % 60, rest % 60, days)
+        return CivilDateTime(year, month, day, rest // 3600, rest // 60 % 60, rest % 60, days)
 
     def weekday(self) -> Weekday:
         # 1970-01-01 was a Thursday, which is weekday 4.
-        return Weekday((self.civil().days + 4) % 7)
+        return Weekday((self.civil().days_since_epoch + 4) % 7)
 
     def year_day(self) -> int:
         civil = self.civil()
-        return civil.days - days_from_civil(civil.year, 1, 1) + 1
+        return civil.days_since_epoch - days_from_civil(civil.year, 1, 1) + 1
 
     def iso_year(self) -> int:
         """Returns the ISO 8601 year, which is the year of the week's Thursday."""
-        days = self.civil().days
+        days = self.civil().days_since_epoch
         # `(days + 3) % 7` is the number of days since Monday, and Thursday is 3 days after Monday.
         return civil_from_days(days - (days + 3) % 7 + 3)[0]
 
@@ -280,7 +286,7 @@ class Time:
     def from_local(cls, seconds: int, nanosecond: int, zone: TimeZone) -> Time:
         """Converts a local time in `zone`, given in seconds as if the zone were UTC, to an
         instant."""
-        return cls((seconds - zone.offset_of_local(seconds)) * SECOND + nanosecond, zone)
+        return cls((seconds - zone.offset_of_local(seconds)) * NS_PER_SECOND + nanosecond, zone)
 
 
 def civil_from_days(days: int) -> tuple[int, int, int]:
@@ -323,7 +329,7 @@ def days_from_civil(year: int, month: int, day: int) -> int:
 
 
 # Give the types their Go names, which error messages show.
-register_names(
+register_go_type_names(
     {
         Time: "time.Time",
         Duration: "time.Duration",
@@ -345,7 +351,7 @@ _NANOSECONDS_PER_UNIT = {
     "m": 60_000_000_000,
     "h": 3_600_000_000_000,
 }
-# The nanoseconds in each unit that `parse_duration_units` accepts: it adds days and weeks.
+# The nanoseconds in each unit that `parse_extended_duration` accepts: it adds days and weeks.
 DURATION_UNITS: Mapping[str, int] = {
     **_NANOSECONDS_PER_UNIT,
     "d": 86_400_000_000_000,
@@ -375,13 +381,15 @@ def parse_duration(text: str) -> Duration:
     return Duration(sign * total)
 
 
-def parse_duration_units(text: str) -> Duration:
+def parse_extended_duration(text: str) -> Duration:
     """Parses a duration that may also use the units `d` and `w`. Raises ValueError.
 
     Each part is computed as a float and truncated to nanoseconds. The sum wraps around on overflow.
     """
     sign, parts = _split_duration(text, _EXTENDED_PART)
-    return Duration(sign * sum(truncate(float(n) * DURATION_UNITS[unit]) for n, unit in parts))
+    return Duration(
+        sign * sum(truncate_to_int64(float(n) * DURATION_UNITS[unit]) for n, unit in parts)
+    )
 
 
 def _split_duration(text: str, part: re.Pattern[str]) -> tuple[int, list[tuple[str, ...]]]:

@@ -27,7 +27,7 @@ class _Callback:
         self.set = callback
 
 
-class StoreSubscription:
+class StoreWakeups:
     """Keeps a waiter registered for each of a worker's queues, as a long poll does.
 
     The store calls `wake` from any thread when there is a new wake-up. Call the methods from one
@@ -39,19 +39,19 @@ class StoreSubscription:
         self._wake = wake
         self._waiter_by_queue: dict[str, ThreadWaiter] = {}
         self._woken_queues: dict[str, None] = {}
-        """The queues that have had a wake-up that `take_woken` has not reported. Used as a set."""
+        """The queues that have had a wake-up that `take_woken_queues` has not reported. Used as a set."""
         self._unused_wakeups: dict[str, ThreadWaiter] = {}
         """The waiters, by queue, whose wake-up the worker has been told about but has not used."""
         self._cancellation_waiter: ThreadWaiter | None = None
 
-    def is_notified(self) -> bool:
+    def receives_commit_notifications(self) -> bool:
         """Whether the store is notified of other processes' commits. It has to poll instead if it
         cannot start a listener thread, as in a pre-fork server's master process."""
-        return self._store.waiters.poll is None
+        return self._store.waiters.poll_other_processes is None
 
-    def take_woken(self) -> list[str]:
+    def take_woken_queues(self) -> list[str]:
         """Returns the queues that may have new messages. The caller must claim from each, or call
-        `pass_on`."""
+        `pass_on_wakeups`."""
         # Pop the queues one by one, because other threads may add more meanwhile.
         queues = [self._woken_queues.popitem()[0] for _ in range(len(self._woken_queues))]
         self._unused_wakeups.update(
@@ -59,10 +59,10 @@ class StoreSubscription:
         )
         return queues
 
-    def pass_on(self) -> None:
+    def pass_on_wakeups(self) -> None:
         """Passes the wake-ups that no claim has used to other receivers."""
         while self._unused_wakeups:
-            self._store.waiters.leave(self._unused_wakeups.popitem()[1])
+            self._store.waiters.unregister(self._unused_wakeups.popitem()[1])
 
     def before_claim(self, queue: str) -> None:
         """Registers a new waiter before a claim, so that a message that arrives right after the
@@ -80,7 +80,7 @@ class StoreSubscription:
             self._replace_waiter(queue, queue_id)
             self._mark_woken(queue)
 
-    def states(self, queues: Collection[str]) -> dict[str, bool]:
+    def claimable_by_queue(self, queues: Collection[str]) -> dict[str, bool]:
         """Returns whether each queue has a claimable message, using one statement. Queues that do
         not exist are omitted."""
         # As around a claim, register waiters so that no later message is missed.
@@ -89,34 +89,34 @@ class StoreSubscription:
         states = self._store.run(readiness.queue_states([*queues]))
         for state in states:
             self.after_claim(state.name, state.id)
-            # A claimable message (`state.next`) counts as a wake-up, which `pass_on` can forward.
-            if state.next:
+            # A claimable message (`state.next_delivery`) counts as a wake-up, which `pass_on_wakeups` can forward.
+            if state.next_delivery:
                 waiter = self._unused_wakeups[state.name] = self._waiter_by_queue[state.name]
                 waiter.woken = True
-        return {state.name: bool(state.next) for state in states}
+        return {state.name: bool(state.next_delivery) for state in states}
 
-    def take_cancellations(self, queues: Collection[str]) -> bool:
+    def take_cancellation_flag(self, queues: Collection[str]) -> bool:
         """Whether a running job of these queues may have been canceled since the last call. The
         first call starts watching the queues, and returns True."""
         if (waiter := self._cancellation_waiter) is None:
             # No queue has the id 0. This waiter listens only to the cancellation signals.
             waiter = self._cancellation_waiter = self._new_waiter(queue_id=0, callback=self._wake)
-            self._store.waiters.watch(
-                waiter, [job_state.interruption_signal(q).channel for q in queues]
+            self._store.waiters.add_watcher(
+                waiter, [job_state.running_job_canceled_signal(q).channel for q in queues]
             )
             return True
         if woken := waiter.woken:
             self._store.waiters.rearm(waiter)
         return woken
 
-    def leave_queues(self) -> None:
+    def stop_watching_queues(self) -> None:
         for waiter in [*self._waiter_by_queue.values()]:
-            self._store.waiters.leave(waiter)
+            self._store.waiters.unregister(waiter)
 
     def close(self) -> None:
-        self.leave_queues()
+        self.stop_watching_queues()
         if self._cancellation_waiter is not None:
-            self._store.waiters.leave(self._cancellation_waiter)
+            self._store.waiters.unregister(self._cancellation_waiter)
 
     def _replace_waiter(self, queue: str, queue_id: int) -> None:
         """Replaces the queue's waiter with a new one at the end of the store's list, so that a
@@ -124,13 +124,15 @@ class StoreSubscription:
         waiters = self._store.waiters
         self._unused_wakeups.pop(queue, None)
         if (old_waiter := self._waiter_by_queue.get(queue)) is not None:
-            old_waiter.woken = False  # A claim uses this wake-up, so `leave` must not pass it on.
-            waiters.leave(old_waiter)
+            old_waiter.woken = (
+                False  # A claim uses this wake-up, so `unregister` must not pass it on.
+            )
+            waiters.unregister(old_waiter)
         self._woken_queues.pop(queue, None)
         waiter = self._waiter_by_queue[queue] = self._new_waiter(
             queue_id, partial(self._mark_woken, queue)
         )
-        waiters.enter(waiter)
+        waiters.add_receiver(waiter)
 
     def _new_waiter(self, queue_id: int, callback: Callable[[], object]) -> ThreadWaiter:
         waiter = ThreadWaiter(self._store.waiters, self._store.clock, queue_id)

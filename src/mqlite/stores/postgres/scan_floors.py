@@ -24,21 +24,21 @@ from typing import Any, Final
 
 from mqlite.engine import columns
 from mqlite.engine.messages import receive
-from mqlite.engine.steps import Effect, Event, Gone, Ready, Row
-from mqlite.stores.postgres.columns import array
+from mqlite.engine.steps import CountMessageEvent, Effect, MessagesReady, QueueDeleted, Row
+from mqlite.stores.postgres.columns import format_array_literal
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.messages import MessageData
 
-QUEUE_PARAMETER: Final = {
-    receive.CLAIM_ONE: 2,
-    receive.CLAIM: 2,
-    receive.TAKE: 0,
+QUEUE_ID_INDEX_BY_STATEMENT: Final = {
+    receive.LEASE_ONE: 2,
+    receive.LEASE_BATCH: 2,
+    receive.DELETE_BATCH: 0,
     receive.SELECT_BATCH_BYTES: 0,
     receive.SELECT_OBSTACLES: 0,
 }
 """The statements that scan the ready index, and which of their parameters is the queue's id."""
 
-SLOW_S: Final = 0.001
+SLOW_CLAIM_SECONDS: Final = 0.001
 """A claim that takes this long triggers a probe."""
 _MANY_DEAD_ENTRIES: Final = 2000
 """This many dead entries about double the time of a claim."""
@@ -87,11 +87,11 @@ Position = tuple[int, int]
 
 
 @cache
-def from_floors(sql: str, parameters: int, schema: str) -> str:
-    """Rewrites a claim to scan only the ranges in `Floors.spans`.
+def rewrite_claim_with_floors(sql: str, parameters: int, schema: str) -> str:
+    """Rewrites a claim to scan only the ranges in `ScanFloors.scan_range_arrays`.
 
     `parameters` is the number of parameters that the statement has. The rewritten statement takes
-    four more after those: the arrays of `Floors.spans`.
+    four more after those: the arrays of `ScanFloors.scan_range_arrays`.
     """
     spans = ", ".join(f"${parameters + number}::bigint[]" for number in range(1, 5))
     return _READY_SCAN.sub(
@@ -103,14 +103,14 @@ def from_floors(sql: str, parameters: int, schema: str) -> str:
     )
 
 
-class Floors:
+class ScanFloors:
     """The floors of one queue. Threads share them without a lock: a race only costs a probe."""
 
     def __init__(self) -> None:
-        self.spans: Sequence[str] = ()
+        self.scan_range_arrays: Sequence[str] = ()
         """The ranges of priorities to scan, as four array literals: each range's highest and lowest
         priority, and the `sort_at` and `seq` of its floor. It is empty while scans are cheap."""
-        self.expected = 0
+        self.expected_message_count = 0
         """The number of messages that this process has made ready since the last probe, and has not
         claimed yet. If a claim finds nothing although some are expected, they may be below a
         floor."""
@@ -120,23 +120,25 @@ class Floors:
         self._probed_at = float("-inf")
         self._probe_s = 0.0
 
-    def is_due(self, *, empty: bool = False) -> bool:
-        """Whether a probe should run now. Ask before a claim, and again with `empty=True` after a
+    def is_probe_due(self, *, after_empty_claim: bool = False) -> bool:
+        """Whether a probe should run now. Ask before a claim, and again with `after_empty_claim=True` after a
         claim that found nothing."""
         elapsed = monotonic() - self._probed_at
-        if not self.spans:
+        if not self.scan_range_arrays:
             return self._last_claim_was_slow and elapsed >= _IDLE_PAUSE_S
-        if empty:
-            return self.expected > 0 or elapsed >= _PAUSE_FACTOR_IF_EMPTY * self._probe_s
+        if after_empty_claim:
+            return (
+                self.expected_message_count > 0 or elapsed >= _PAUSE_FACTOR_IF_EMPTY * self._probe_s
+            )
         return elapsed >= max(_PAUSE_FACTOR * self._probe_s, _MIN_PAUSE_S)
 
     def probe(self, fetch: Callable[[], list[Row]]) -> None:
         """Runs `PROBE` by calling `fetch`. Sets the floors if the probe has passed many dead
         entries, and drops them otherwise."""
         started = self._probed_at = monotonic()
-        self._last_claim_was_slow, self.expected = False, 0
+        self._last_claim_was_slow, self.expected_message_count = False, 0
         [(visited_before, first_messages, visited_after)] = fetch()
-        if visited_after - visited_before >= _MANY_DEAD_ENTRIES and not self.spans:
+        if visited_after - visited_before >= _MANY_DEAD_ENTRIES and not self.scan_range_arrays:
             # A scan marks the dead entries that no transaction needs any more, and later scans skip
             # those. So the first count may be too high; a second probe counts only what remains.
             started = monotonic()
@@ -144,7 +146,7 @@ class Floors:
         floors = self._last_claimed.copy()
         for priority, *position in first_messages:
             floors[priority] = min(tuple(position), floors.get(priority, tuple(position)))
-        self.spans = (
+        self.scan_range_arrays = (
             _spans_from_floors(floors)
             if visited_after - visited_before >= _MANY_DEAD_ENTRIES
             else ()
@@ -152,37 +154,39 @@ class Floors:
         self._probed_at = monotonic()
         self._probe_s = self._probed_at - started
 
-    def note(self, claimed: Sequence[Row], seconds: float) -> None:
+    def record_claim(self, claimed: Sequence[Row], seconds: float) -> None:
         """Records a claim's rows and its duration."""
-        self._last_claim_was_slow = seconds >= SLOW_S
+        self._last_claim_was_slow = seconds >= SLOW_CLAIM_SECONDS
         if claimed:
             last = claimed[-1]
             if len(self._last_claimed) >= _MAX_PRIORITIES:
                 self._last_claimed = {}
             # A claimed row starts with `seq`, and has `sort_at` after the message's own columns.
-            self._last_claimed[last[_PRIORITY_COLUMN]] = last[columns.WIDTH], last[0]
+            self._last_claimed[last[_PRIORITY_COLUMN]] = last[columns.MESSAGE_COLUMN_COUNT], last[0]
 
 
-class QueueFloors(dict[int, Floors]):
-    """The `Floors` of the queues that this process claims from, by id."""
+class ScanFloorsByQueue(dict[int, ScanFloors]):
+    """The `ScanFloors` of the queues that this process claims from, by id."""
 
-    def __missing__(self, queue_id: int) -> Floors:
-        return self.setdefault(queue_id, Floors())
+    def __missing__(self, queue_id: int) -> ScanFloors:
+        return self.setdefault(queue_id, ScanFloors())
 
     def on_commit(self, effects: Sequence[Effect]) -> None:
         """Updates the counts of expected messages from committed effects."""
         for effect in effects:
-            if type(effect) is Ready and (floors := self.get(effect.queue_id)):
-                floors.expected += effect.number
-            elif type(effect) is Event and effect.event == "delivered":
+            if type(effect) is MessagesReady and (floors := self.get(effect.queue_id)):
+                floors.expected_message_count += effect.count
+            elif type(effect) is CountMessageEvent and effect.event == "delivered":
                 if floors := self.get(effect.queue_id):
-                    floors.expected = max(floors.expected - effect.number, 0)
-            elif type(effect) is Gone:
+                    floors.expected_message_count = max(
+                        floors.expected_message_count - effect.count, 0
+                    )
+            elif type(effect) is QueueDeleted:
                 self.pop(effect.queue_id, None)
 
 
 def _spans_from_floors(floors: dict[int, Position]) -> list[str]:
-    """Returns the four arrays of `Floors.spans`.
+    """Returns the four arrays of `ScanFloors.scan_range_arrays`.
 
     The spans cover all priorities, from the highest down. Each priority with a floor gets a span of
     its own. The ranges above, between and below those start at `_LOWEST_POSITION`, so they are
@@ -196,4 +200,4 @@ def _spans_from_floors(floors: dict[int, Position]) -> list[str]:
         spans.append((priority, priority, *floors[priority]))
         high = priority - 1
     spans.append((high, -MAX_INT64, *_LOWEST_POSITION))
-    return [array(column) for column in zip(*spans, strict=True)]
+    return [format_array_literal(column) for column in zip(*spans, strict=True)]

@@ -4,8 +4,8 @@ A child must not use its parent's connections and threads. After gevent has patc
 created earlier would block all greenlets. gevent replaces `threading.Lock`, so a change of that
 attribute reveals the patching.
 
-`forks.current_pid()` resets mqlite's global state after a fork or patch, and returns the process
-id. `forks.pid` is the id as of the last such call.
+`forks.reset_if_forked_and_get_pid()` resets mqlite's global state after a fork or patch, and returns the process
+id. `forks.last_seen_pid` is the id as of the last such call.
 """
 
 from __future__ import annotations
@@ -16,29 +16,29 @@ import threading
 from contextlib import suppress
 from typing import Final
 
-from mqlite.embedded.core import Core, OpenOptions
+from mqlite.embedded.core import OpenDatabase, OpenOptions
 from mqlite.embedded.publish_buffer import BackgroundPublisher
 from mqlite.errors import Closed, MqliteError
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import run_uninterrupted
 from mqlite.runtime.locks import new_lock
-from mqlite.stores.urls import url_text
+from mqlite.stores.urls import url_object_to_text
 
 _open_databases: Final[set[SharedCore]] = set()
 """All databases that are not closed. The references are strong, because messages and brokers may
 outlive a handle."""
-_inherited_cores: Final[list[Core]] = []
+_inherited_cores: Final[list[OpenDatabase]] = []
 """The cores inherited from the parent process. This list keeps them from being garbage collected,
 because a child must not close its parent's resources."""
 
 
 class SharedCore:
-    """Holds the `Core` that handles share, and replaces it when this process can no longer use
+    """Holds the `OpenDatabase` that handles share, and replaces it when this process can no longer use
     it."""
 
     def __init__(self, database: str | os.PathLike[str], options: OpenOptions) -> None:
-        """Raises the errors of `Core.open`."""
-        database = url_text(database)
+        """Raises the errors of `OpenDatabase.open`."""
+        database = url_object_to_text(database)
         self.options = options
         self._closed = False
         self._reopen_locks: dict[object, threading.Lock] = {}
@@ -46,30 +46,30 @@ class SharedCore:
         and `threading.Lock`. A single lock would not do: a child could inherit it in a locked
         state, or it could predate gevent's patching."""
         self._lock_factory: object = None
-        """`threading.Lock` as it was when the database was opened, or None after `suspend`."""
+        """`threading.Lock` as it was when the database was opened, or None after `close_until_next_use`."""
         self._open(database)
         self.location = self._core.store.location
         # What to reopen: a server's URL, or a file's resolved path, because the working directory
         # may change. It is None for an in-memory database, which cannot be reopened.
-        self.database: str | os.PathLike[str] | None = getattr(self.location, "path", database)
+        self.reopen_target: str | os.PathLike[str] | None = getattr(self.location, "path", database)
         _open_databases.add(self)
 
     def _open(self, database: str | os.PathLike[str]) -> None:
-        pid = forks.current_pid()
-        self._core = Core.open(database, self.options)
+        pid = forks.reset_if_forked_and_get_pid()
+        self._core = OpenDatabase.open(database, self.options)
         self.clock = self._core.clock
         self._pid, self._lock_factory = pid, threading.Lock
 
     @property
-    def core(self) -> Core:
+    def core(self) -> OpenDatabase:
         """The open database for this process, reopened if necessary."""
         if os.getpid() != self._pid or threading.Lock is not self._lock_factory:
             self._reopen()
         return self._core
 
     def _reopen(self) -> None:
-        environment = forks.current_pid(), threading.Lock
-        if self.database is None:
+        environment = forks.reset_if_forked_and_get_pid(), threading.Lock
+        if self.reopen_target is None:
             return
         if self._closed:
             raise Closed
@@ -79,28 +79,28 @@ class SharedCore:
                 run_uninterrupted(self._replace_core)
 
     def _replace_core(self) -> None:
-        """Opens a new `Core`. The old one is closed, unless it belongs to the parent process."""
-        assert self.database is not None
-        if self._pid != forks.pid:
+        """Opens a new `OpenDatabase`. The old one is closed, unless it belongs to the parent process."""
+        assert self.reopen_target is not None
+        if self._pid != forks.last_seen_pid:
             _inherited_cores.append(self._core)
         else:
             with suppress(MqliteError):
                 self._core.close()
-        self._open(self.database)
+        self._open(self.reopen_target)
 
-    def suspend(self) -> None:
+    def close_until_next_use(self) -> None:
         """Closes the database, so that its threads end before gevent patches. The next use of
         `core` reopens the database."""
-        if self.database is not None and self._pid == forks.pid:
+        if self.reopen_target is not None and self._pid == forks.last_seen_pid:
             with suppress(MqliteError):
                 self._core.close()
                 self._lock_factory = None  # This never matches, so `core` will reopen.
 
     def close(self) -> None:
-        """Closes the database for good; see `Core.close`. A child that has not reopened the
-        database leaves its parent's `Core` untouched."""
-        # An in-memory database is never reopened, so even a child calls the original `Core`.
-        if self._pid == forks.current_pid() or self.database is None:
+        """Closes the database for good; see `OpenDatabase.close`. A child that has not reopened the
+        database leaves its parent's `OpenDatabase` untouched."""
+        # An in-memory database is never reopened, so even a child calls the original `OpenDatabase`.
+        if self._pid == forks.reset_if_forked_and_get_pid() or self.reopen_target is None:
             self._core.close()
         else:
             _inherited_cores.append(self._core)
@@ -110,10 +110,10 @@ class SharedCore:
 
 def _suspend_all() -> None:
     for opened in list(_open_databases):
-        opened.suspend()
+        opened.close_until_next_use()
 
 
-forks.before_patch(_suspend_all)
+forks.before_gevent_patch(_suspend_all)
 
 
 @atexit.register
@@ -121,5 +121,5 @@ def _at_exit() -> None:
     """Writes the messages that `publish(wait=False)` has buffered."""
     # This may be a child that never used mqlite, forked without Python's hooks. Reset its state
     # now, or the interpreter's shutdown would close the parent's connections unsafely.
-    forks.current_pid()
-    BackgroundPublisher.finish_all()
+    forks.reset_if_forked_and_get_pid()
+    BackgroundPublisher.flush_all_at_exit()

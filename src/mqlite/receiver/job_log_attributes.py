@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from mqlite.api.messages import BaseMessage
 
-ATTRIBUTES: Final = ("job_id", "task", "queue", "attempt")
+JOB_LOG_ATTRIBUTES: Final = ("job_id", "task", "queue", "attempt")
 
 _EXTRA_KEY: Final = "mqlite_job"
 _current_job_attributes: Final[ContextVar[dict[str, Any] | None]] = ContextVar(
@@ -28,14 +28,14 @@ def _attributes(message: BaseMessage) -> dict[str, Any]:
     }
 
 
-def about(message: BaseMessage) -> dict[str, Any]:
+def log_extra_for(message: BaseMessage) -> dict[str, Any]:
     """Returns the `extra` for a log record about this message. The logger needs the filter
-    `expand`."""
+    `expand_job_attributes`."""
     return {_EXTRA_KEY: _attributes(message)}
 
 
-def expand(record: logging.LogRecord) -> bool:
-    """A logging filter that turns the result of `about` into attributes of the record.
+def expand_job_attributes(record: logging.LogRecord) -> bool:
+    """A logging filter that turns the result of `log_extra_for` into attributes of the record.
 
     Passing them directly in `extra` would raise if a record factory had already set one of the
     names.
@@ -44,7 +44,7 @@ def expand(record: logging.LogRecord) -> bool:
     return True
 
 
-def note_running(messages: Sequence[BaseMessage]) -> None:
+def set_current_job(messages: Sequence[BaseMessage]) -> None:
     """Records the running job for later log records. Call it in the handler's context."""
     if _annotating:
         first = messages[0]
