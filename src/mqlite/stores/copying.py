@@ -1,17 +1,14 @@
 """Copies an mqlite database that is not in use to another, of any backend, and verifies the copy.
 
-The tables and columns are read from the schema. Tables are copied in creation order, so that no row
-refers to one that is still missing. Rows are copied in the order of their primary key, which this
-file calls the *key*. A partial copy therefore holds the first rows of the source, and can be
-resumed by finding the first row that differs.
+Tables are copied in creation order, so that no row refers to one that is still missing. Rows are
+copied in the order of their primary key. A partial copy therefore holds the first rows of the
+source, and can be resumed from the first row that differs.
 """
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing
-from functools import cache
 from itertools import zip_longest
 from sys import getsizeof
 from typing import Final, NamedTuple, Protocol
@@ -19,30 +16,20 @@ from typing import Final, NamedTuple, Protocol
 from mqlite.engine.migrations import UNFINISHED_COPY_TABLE, load_migrations
 from mqlite.engine.steps import Row
 from mqlite.errors import InvalidArgument, SchemaMismatch, Unavailable
+from mqlite.stores.copied_tables import (
+    BOOKKEEPING_TABLES,
+    CopiedTable as CopiedTable,  # MOVED
+    tables_to_copy,
+)
 from mqlite.stores.urls import normalize_server_url
 
 Rows = Generator[Row, None, None]
 ProgressCallback = Callable[[str], object]
 
-_TRANSIENT_TABLES: Final = ("mqlite_effects", "mqlite_locks")
-"""Not copied: pending wake-ups and lock rows have no meaning in a newly opened database."""
-_BOOKKEEPING_TABLES: Final = (
-    *_TRANSIENT_TABLES,
-    "mqlite_ledger",
-    "mqlite_meta",
-    "mqlite_catalogue",
-)
-"""The mqlite tables that are not copied, because the target has its own. They are listed so that
-they are not reported as left behind."""
 _CHUNK_ROWS: Final = 5_000
 _CHUNK_BYTES: Final = 8 * 1024 * 1024
 _ROWS_PER_PROGRESS_MESSAGE: Final = 1_000
 
-# Selects each table's name, and whether it has AUTOINCREMENT, in creation order.
-_SELECT_TABLES: Final = r"""
-    SELECT name, sql LIKE '%AUTOINCREMENT%' FROM sqlite_master
-     WHERE type = 'table' AND name LIKE 'mqlite\_%' ESCAPE '\' ORDER BY rowid
-"""
 _COUNT_MIGRATIONS: Final = "SELECT count(*) FROM mqlite_ledger"
 _CREATE_UNFINISHED: Final = (
     f"CREATE TABLE IF NOT EXISTS {UNFINISHED_COPY_TABLE} (source TEXT NOT NULL)"
@@ -52,47 +39,6 @@ table is dropped once the copy is verified."""
 _SELECT_UNFINISHED: Final = f"SELECT source FROM {UNFINISHED_COPY_TABLE}"
 _INSERT_UNFINISHED: Final = f"INSERT INTO {UNFINISHED_COPY_TABLE} (source) VALUES (?)"
 _DROP_UNFINISHED: Final = f"DROP TABLE IF EXISTS {UNFINISHED_COPY_TABLE}"
-
-
-class CopiedTable(NamedTuple):
-    """A table of the schema.
-
-    `columns` maps column names to SQLite types. `key` has the indexes of the primary key's columns.
-    `numbered` is true for an AUTOINCREMENT table, whose ids are never reused.
-    """
-
-    name: str
-    columns: dict[str, str]
-    key_indexes: tuple[int, ...]
-    has_autoincrement: bool
-
-    def key_of(self, row: Row) -> Row:
-        return tuple(row[index] for index in self.key_indexes)
-
-    def describe_row(self, row: Row) -> str:
-        """Describes a row for an error message, by the parts of its key that are not binary."""
-        key = zip(self.key_names, self.key_of(row), strict=True)
-        key_parts = (f"{name} {value!r}" for name, value in key if not isinstance(value, bytes))
-        return ", ".join([self.name, *key_parts])
-
-    @property
-    def key_names(self) -> list[str]:
-        names = [*self.columns]
-        return [names[index] for index in self.key_indexes]
-
-    @property
-    def key_columns_sql(self) -> str:
-        """The columns of the primary key, as an SQL list."""
-        return ", ".join(self.key_names)
-
-    def where_after(self, key: Row) -> str:
-        """Returns a WHERE clause for the rows after this key, or nothing for an empty key."""
-        return f"WHERE ({self.key_columns_sql}) > ({', '.join('?' * len(key))})" if key else ""
-
-    def select_after_sql(self, after: Row) -> str:
-        """Returns the query for the rows after this key, in key order."""
-        columns = ", ".join(self.columns)
-        return f"SELECT {columns} FROM {self.name} {self.where_after(after)} ORDER BY {self.key_columns_sql}"
 
 
 class CopyDatabase(Protocol):
@@ -106,7 +52,7 @@ class CopyDatabase(Protocol):
     def transaction(self) -> AbstractContextManager[object]: ...
 
     def stream_rows(self, table: CopiedTable, after: Row = ()) -> Rows:
-        """Streams the rows of `CopiedTable.select_after_sql`."""
+        """Streams the table's rows in primary key order, starting after the key `after`."""
 
     def insert(self, table: CopiedTable, rows: Sequence[Row]) -> None:
         """Inserts all rows or none. Raises InvalidArgument for a value that it cannot store."""
@@ -133,28 +79,26 @@ class CopyBackend(Protocol):
 
 
 class CopyResult(NamedTuple):
-    """The result of a copy. `rows` has the number of verified rows for each table. `left_behind`
-    lists the source's tables that were not copied because they do not belong to mqlite."""
+    """The result of a copy."""
 
     source: str
     target: str
     rows: dict[str, int]
+    """The number of verified rows, by table."""
     left_behind: list[str]
+    """The source's tables that were not copied, because they do not belong to mqlite."""
 
 
 class _CommonPrefix(NamedTuple):
-    """The first rows of a table, as far as they are identical in the source and the target.
+    """The first rows of a table, as far as they are identical in the source and the target."""
 
-    `rows` is their number, and `last` is the key of the last one, or empty. `equal` is true if the
-    whole table is identical.
-    """
-
-    rows: int
-    last: Row
-    equal: bool
+    row_count: int
+    last_key: Row
+    """The primary key of the last of these rows. It is empty if there are none."""
+    is_whole_table: bool
 
 
-_EMPTY_PREFIX: Final = _CommonPrefix(0, (), False)
+_EMPTY_PREFIX: Final = _CommonPrefix(row_count=0, last_key=(), is_whole_table=False)
 
 
 def copy(
@@ -164,21 +108,19 @@ def copy(
 
     The target must be empty, or hold an unfinished copy of the same source. mqlite refuses to open
     the target until the comparison has succeeded. The source is not changed, and must not be
-    written to meanwhile. `progress` receives progress messages, and `backend_for` returns the backend
-    for a path or URL. Raises InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable.
+    written to meanwhile. `progress` receives progress messages, and `backend_for` returns the
+    backend for a path or URL. Raises InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable.
     """
     with backend_for(source).open_source(normalize_server_url(source)) as source_db:
         if source_db.execute(_COUNT_MIGRATIONS) != [(len(load_migrations()),)]:
             raise SchemaMismatch(
                 f"{source_db.name} is from an earlier version: upgrade it with 'mqlite migrate'"
             )
-        mqlite_tables = {*_BOOKKEEPING_TABLES, *(table.name for table in tables_to_copy())}
+        mqlite_tables = {*BOOKKEEPING_TABLES, *(table.name for table in tables_to_copy())}
         left_behind = sorted({*source_db.table_names()} - mqlite_tables)
         with backend_for(target).open_target(normalize_server_url(target)) as target_db:
-            is_unfinished, reader = (
-                _mark_unfinished(target_db, source_db.name),
-                _SourceReader(source_db, progress),
-            )
+            is_unfinished = _try_mark_unfinished(target_db, source_db.name)
+            reader = _SourceReader(source_db, progress)
             if is_unfinished:
                 _copy_missing_rows(reader, target_db)
             counts, difference = _compare(reader, target_db)
@@ -190,35 +132,12 @@ def copy(
                 )
             if difference:
                 raise Unavailable(
-                    f"{target_db.name} differs from the source after the copy ({difference}): stop every "
-                    "program that has the source open, and run the same command again",
+                    f"{target_db.name} differs from the source after the copy ({difference}): "
+                    "stop every program that has the source open, and run the same command again",
                     reason="storage",
                 )
             target_db.execute(_DROP_UNFINISHED)
         return CopyResult(source_db.name, target_db.name, counts, left_behind)
-
-
-@cache
-def tables_to_copy() -> Sequence[CopiedTable]:
-    """Returns the tables to copy, in creation order, by building the schema in memory."""
-    with closing(sqlite3.connect(":memory:")) as connection:
-        for migration in load_migrations():
-            connection.executescript(migration.script)
-        return [
-            _read_table_schema(connection, name, bool(numbered))
-            for name, numbered in connection.execute(_SELECT_TABLES).fetchall()
-            if name not in _TRANSIENT_TABLES
-        ]
-
-
-def _read_table_schema(connection: sqlite3.Connection, name: str, numbered: bool) -> CopiedTable:
-    """Reads the columns and the primary key of a table."""
-    columns = connection.execute(f"PRAGMA table_info({name})").fetchall()
-    # Each row starts with a column's index, name and type. It ends with the column's position in
-    # the primary key, which is 0 if it is not part of the key.
-    key = sorted((key_position, index) for index, *_, key_position in columns if key_position)
-    types = {column: type_ for _, column, type_, *_ in columns}
-    return CopiedTable(name, types, tuple(index for _, index in key), numbered)
 
 
 class _SourceReader:
@@ -227,26 +146,26 @@ class _SourceReader:
     def __init__(self, database: CopyDatabase, progress: ProgressCallback) -> None:
         self.database = database
         self._progress = progress
-        self._totals: dict[str, int] = {}
+        self._row_counts: dict[str, int] = {}
 
     def rows(
         self, activity: str, table: CopiedTable, prefix: _CommonPrefix = _EMPTY_PREFIX
     ) -> Rows:
         """Yields the rows after the common prefix. `activity` labels the progress messages."""
-        if table.name not in self._totals:
+        if table.name not in self._row_counts:
             [(total,)] = self.database.execute(f"SELECT count(*) FROM {table.name}")
-            self._totals[table.name] = total
-        with closing(self.database.stream_rows(table, prefix.last)) as rows:
-            for number, row in enumerate(rows, prefix.rows):
+            self._row_counts[table.name] = total
+        with closing(self.database.stream_rows(table, prefix.last_key)) as rows:
+            for number, row in enumerate(rows, prefix.row_count):
                 if number % _ROWS_PER_PROGRESS_MESSAGE == 0:
                     self._progress(
-                        f"{activity} {table.name}: {number:,} of {self._totals[table.name]:,}"
+                        f"{activity} {table.name}: {number:,} of {self._row_counts[table.name]:,}"
                     )
                 yield row
 
 
-def _mark_unfinished(target: CopyDatabase, source: str) -> bool:
-    """Marks the target as an unfinished copy of `source`, and returns True.
+def _try_mark_unfinished(target: CopyDatabase, source_name: str) -> bool:
+    """Marks the target as an unfinished copy of this source, and returns True.
 
     If the target has data but no such mark, this leaves it unmarked and returns False. Raises
     InvalidArgument if it is marked as an unfinished copy of another source.
@@ -260,10 +179,12 @@ def _mark_unfinished(target: CopyDatabase, source: str) -> bool:
             ):
                 target.execute(_DROP_UNFINISHED)
                 return False
-            target.execute(_INSERT_UNFINISHED, (source,))
-        elif recorded_sources != [(source,)]:
+            target.execute(_INSERT_UNFINISHED, (source_name,))
+        elif recorded_sources != [(source_name,)]:
+            (other_source,) = recorded_sources[0]
             raise InvalidArgument(
-                f"{target.name} has an unfinished copy of {recorded_sources[0][0]}: resume that copy, or delete it"
+                f"{target.name} has an unfinished copy of {other_source}: "
+                "resume that copy, or delete it"
             )
     return True
 
@@ -272,8 +193,8 @@ def _copy_missing_rows(source: _SourceReader, target: CopyDatabase) -> None:
     """Copies the missing rows, starting at the first difference."""
     for index, table in enumerate(tables_to_copy()):
         common = _common_prefix(table, source.rows("looking at", table), target.stream_rows(table))
-        if not common.equal:
-            _delete_from_difference(target, tables_to_copy()[index:], common.last)
+        if not common.is_whole_table:
+            _delete_from_difference(target, tables_to_copy()[index:], common.last_key)
             for rows in _chunks(source.rows("copying", table, common)):
                 _insert(target, table, rows)
         if table.has_autoincrement:
@@ -286,21 +207,25 @@ def _compare(source: _SourceReader, target: CopyDatabase) -> tuple[dict[str, int
     counts = {}
     for table in tables_to_copy():
         common = _common_prefix(table, source.rows("comparing", table), target.stream_rows(table))
-        counts[table.name] = common.rows
-        if not common.equal:
-            return counts, f"{table.name} differs after {common.rows:,} rows"
+        counts[table.name] = common.row_count
+        if not common.is_whole_table:
+            return counts, f"{table.name} differs after {common.row_count:,} rows"
     return counts, ""
 
 
 def _common_prefix(table: CopiedTable, source_rows: Rows, target_rows: Rows) -> _CommonPrefix:
-    count, last_row, equal = 0, None, True
+    row_count = 0
+    last_row = None
+    is_whole_table = True
     with closing(source_rows), closing(target_rows):
-        for row, target_row in zip_longest(source_rows, target_rows):
-            if row != target_row:
-                equal = False
+        for source_row, target_row in zip_longest(source_rows, target_rows):
+            if source_row != target_row:
+                is_whole_table = False
                 break
-            count, last_row = count + 1, row
-    return _CommonPrefix(count, table.key_of(last_row) if last_row else (), equal)
+            row_count += 1
+            last_row = source_row
+    last_key = table.key_of(last_row) if last_row else ()
+    return _CommonPrefix(row_count, last_key, is_whole_table)
 
 
 def _delete_from_difference(
@@ -320,13 +245,14 @@ def _delete_from_difference(
 
 def _chunks(rows: Iterable[Row]) -> Iterator[list[Row]]:
     chunk: list[Row] = []
-    size = 0
+    chunk_bytes = 0
     for row in rows:
         chunk.append(row)
-        size += sum(map(getsizeof, row))
-        if len(chunk) == _CHUNK_ROWS or size >= _CHUNK_BYTES:
+        chunk_bytes += sum(map(getsizeof, row))
+        if len(chunk) == _CHUNK_ROWS or chunk_bytes >= _CHUNK_BYTES:
             yield chunk
-            chunk, size = [], 0
+            chunk = []
+            chunk_bytes = 0
     if chunk:
         yield chunk
 

@@ -1,8 +1,8 @@
-"""Executes the steps of an operation: the part that is the same for every database.
+"""Executes the engine's operations: the part that is the same for every database.
 
-An *operation* is a unit of database work, written as a generator. It yields *steps*, such as SQL
-statements, and is sent their results. An *effect* is a step that is only collected here, such as a
-wake-up for receivers; it is published after the commit. `engine/steps.py` documents each step.
+An operation is a generator that does no I/O itself. It yields steps, such as SQL statements, and
+the driver executes each step and sends back its result. Each backend subclasses `Driver` to run the
+SQL. `engine/steps.py` documents the steps.
 """
 
 from __future__ import annotations
@@ -57,13 +57,12 @@ T = TypeVar("T")
 
 
 def unknown_deadline(kind: str) -> int:
-    """The default for `earliest`: no deadline is known, so the operation must query the
-    database."""
+    """The default for `get_due_time`. It makes the operation query the database instead."""
     return UNKNOWN_DEADLINE
 
 
 @cache
-def _returning(sql: Sql) -> Sql:
+def _with_returning_clause(sql: Sql) -> Sql:
     """Returns a variant of the statement that yields one row for each row that it changes."""
     postgres = sql.postgres and f"{sql.postgres} RETURNING 1"
     return replace(sql, text=f"{sql.text} RETURNING 1", postgres=postgres)
@@ -71,7 +70,7 @@ def _returning(sql: Sql) -> Sql:
 
 class Driver(ABC):
     """Runs operations on one connection. The code that uses the driver opens and ends the
-    transaction, and publishes the `effects` after the commit."""
+    transaction."""
 
     can_combine_writes = False
     """Whether statements run in their PostgreSQL form, which can write to several tables."""
@@ -80,12 +79,13 @@ class Driver(ABC):
         self,
         clock: Clock,
         names: Names,
-        earliest: Callable[[str], int] = unknown_deadline,
+        get_due_time: Callable[[str], int] = unknown_deadline,
         effects: list[Effect] | None = None,
     ) -> None:
-        """`names` caches queues and topics. `earliest` returns the next deadline of a kind of
-        maintenance work. Several drivers can share one `effects` list."""
+        """`get_due_time` returns when a kind of maintenance work is next due."""
         self.effects: list[Effect] = [] if effects is None else effects
+        """The collected steps that must be published after the commit, such as wake-ups for
+        receivers. Several drivers can share this list."""
         self.repeatable = False
         """Whether the operation has declared that it is safe to run again."""
         self.has_space: Callable[[int], bool] = lambda size: True
@@ -94,22 +94,23 @@ class Driver(ABC):
         self.is_outside_transaction = False
         """Whether the operation is running outside a transaction, without the write lock."""
         self.in_application_transaction = False
-        """Whether the operation runs inside an application's own transaction, on a store with
-        concurrent writers. It must then not lock rows that those writers need, and records such
-        work as a *follow-up*, to be run after the commit."""
-        self.expects_follow_ups: Callable[[], bool] = bool
-        """Returns whether a follow-up was recorded recently. The default, `bool`, returns False."""
+        """Whether the operation runs inside the application's transaction, on a store with
+        concurrent writers. It must then not lock rows that those writers need. It records such work
+        as a follow-up, to be run after the commit."""
+        self.expects_follow_ups: Callable[[], bool] = lambda: False
+        """Returns whether such a follow-up was recorded recently."""
         self.lease_holder_id = ""
         """The text that identifies this process in its lease tokens, or "" if the store cannot
         detect that a process has died."""
-        self.get_lease_expiry_floor: Callable[[], int] = int
+        self.get_lease_expiry_floor: Callable[[], int] = lambda: 0
         """Returns the time before which no worker's lease may expire. The store sets such a time
-        when a locked database has prevented renewals. The default, `int`, returns 0."""
+        when a locked database has prevented renewals."""
         self._clock = clock
         self._names = names
-        self._earliest = earliest
+        self._get_due_time = get_due_time
         collect_effect = self.effects.append
         self._handlers: dict[type, Callable[[Any], Any]] = {
+            # Steps that run SQL.
             Statement: self._statement,
             tuple: self._statements,
             ExecuteMany: self._many,
@@ -117,18 +118,21 @@ class Driver(ABC):
             DeleteWithReceipts: self._recorded,
             Insert: self._insert,
             FinalStatement: self._last,
-            GetTime: self._now,
+            # Steps that look something up.
+            ResolveName: self._resolve,
+            GetQueueById: self._queue_by_id,
+            GetTime: lambda _: self._clock.now(),
+            GetEarliestDueTime: lambda step: self._get_due_time(step.kind),
+            GetExpiryPostponedUntil: lambda _: self.get_lease_expiry_floor(),
+            GetProcessMark: lambda _: self.lease_holder_id,
+            HasDiskSpace: lambda step: self.has_space(step.size),
             RunsWithoutWriteLock: lambda _: self.is_outside_transaction,
             SupportsCombinedWrites: lambda _: self.can_combine_writes,
             InAppTransaction: lambda _: self.in_application_transaction,
             FollowUpsExpected: lambda _: self.expects_follow_ups(),
-            GetProcessMark: lambda _: self.lease_holder_id,
-            GetExpiryPostponedUntil: lambda _: self.get_lease_expiry_floor(),
-            MarkSafeToRetry: self._mark_repeatable,
-            ResolveName: self._resolve,
-            GetQueueById: self._queue_by_id,
-            GetEarliestDueTime: self._earliest_of,
-            HasDiskSpace: self._has_space,
+            # A step that only sets a flag.
+            MarkSafeToRetry: self._mark_safe_to_retry,
+            # Effects, which are collected until the commit.
             WorkDue: collect_effect,
             MessagesReady: collect_effect,
             QueueDeleted: collect_effect,
@@ -152,7 +156,8 @@ class Driver(ABC):
     def _drive(self, steps: OperationSteps[T]) -> T:
         """Runs the generator to its end, passing each step to its handler, and returns its
         result."""
-        handlers, send = self._handlers, steps.send
+        handlers = self._handlers
+        send = steps.send
         step_result: Any = None
         try:
             while True:
@@ -179,11 +184,11 @@ class Driver(ABC):
 
     def _counted(self, step: ExecuteAndCount) -> int:
         """Runs a write, and returns the number of rows that it changed."""
-        return len(self._statement(Statement(_returning(step.sql), step.params)))
+        return len(self._statement(Statement(_with_returning_clause(step.sql), step.params)))
 
     def _recorded(self, step: DeleteWithReceipts) -> int:
-        """Deletes messages with `step.sql`, and returns their number. First, `step.receipt_sql` writes a
-        receipt row for each, by which a retry of the request is recognized."""
+        """Writes a receipt for each message, deletes the messages, and returns their number. The
+        receipts let a retry of the request be recognized."""
         self._statement(Statement(step.receipt_sql, step.params))
         return self._counted(ExecuteAndCount(step.sql, step.params))
 
@@ -195,10 +200,7 @@ class Driver(ABC):
         step_result: list[Row] | list[int] = self._handlers[step.step.__class__](step.step)
         return step_result
 
-    def _now(self, step: GetTime) -> int:
-        return self._clock.now()
-
-    def _mark_repeatable(self, step: MarkSafeToRetry) -> None:
+    def _mark_safe_to_retry(self, step: MarkSafeToRetry) -> None:
         self.repeatable = True
 
     def _resolve(self, step: ResolveName) -> Queue | Topic | None:
@@ -217,12 +219,6 @@ class Driver(ABC):
             if queue is not None:
                 self._names.remember(queue)
         return queue
-
-    def _earliest_of(self, step: GetEarliestDueTime) -> int:
-        return self._earliest(step.kind)
-
-    def _has_space(self, step: HasDiskSpace) -> bool:
-        return self.has_space(step.size)
 
     def _changed(self, step: CatalogChanged) -> None:
         """Drops a changed queue or topic from the cache, and collects the change as an effect."""

@@ -1,4 +1,4 @@
-"""Publishes the effects of a committed transaction: wake-ups, deadlines and message events.
+"""Publishes the effects of a committed transaction: wake-ups, due times and message events.
 
 If the store commits a transaction itself, the committing thread publishes the effects directly. If
 an application commits on its own connection, the effects are stored in the table `mqlite_effects`
@@ -55,8 +55,8 @@ class EffectPublisher:
     def __init__(
         self,
         waiters: Waiters,
-        deadlines: MaintenanceDueTimes,
-        meter: MessageEventCounter,
+        due_times: MaintenanceDueTimes,
+        event_counter: MessageEventCounter,
         logger: logging.Logger,
     ) -> None:
         self.listeners: list[Callable[[Sequence[CountMessageEvent]], None]] = []
@@ -64,8 +64,8 @@ class EffectPublisher:
         """An optional function that counts each event in shared memory too, where other processes
         can read the counts."""
         self._waiters = waiters
-        self._deadlines = deadlines
-        self._meter = meter
+        self._due_times = due_times
+        self._event_counter = event_counter
         self._logger = logger
         self._events_counted = 0
         """How many events of the current transaction have been counted. Between calls of `publish`
@@ -74,32 +74,30 @@ class EffectPublisher:
     def publish(self, effects: Sequence[Effect]) -> None:
         """Publishes the effects of one transaction. `engine/steps.py` describes each kind."""
         events: list[CountMessageEvent] = []
-        ready_by_queue: dict[int, int] = {}
+        ready_counts: dict[int, int] = {}
         for effect in effects:
             if type(effect) is CountMessageEvent:
                 events.append(effect)
             elif type(effect) is MessagesReady:
-                ready_by_queue[effect.queue_id] = (
-                    ready_by_queue.get(effect.queue_id, 0) + effect.count
-                )
+                ready_counts[effect.queue_id] = ready_counts.get(effect.queue_id, 0) + effect.count
             elif isinstance(effect, WorkDue):
-                self._deadlines.record_due_time(effect.kind, effect.at)
-            elif isinstance(effect, QueuePaused):  # the queue was paused
+                self._due_times.record_due_time(effect.kind, effect.at)
+            elif isinstance(effect, QueuePaused):
                 self._waiters.wake_channel(effect.queue_id)
             elif isinstance(effect, WakeWaiters):
                 self._waiters.wake_channel(effect.channel)
-            elif isinstance(effect, QueueDeleted):  # the queue was deleted
+            elif isinstance(effect, QueueDeleted):
                 self._waiters.wake_channel(effect.queue_id)
-                self._meter.record_queue_deleted(effect.queue_id, effect.name)
-            elif isinstance(effect, FilterFailed):  # a subscription's filter failed
+                self._event_counter.record_queue_deleted(effect.queue_id, effect.name)
+            elif isinstance(effect, FilterFailed):
                 log_filter_failure(self._logger, effect)
-        for queue_id, count in ready_by_queue.items():
+        for queue_id, count in ready_counts.items():
             self._waiters.wake_for_new_messages(queue_id, count)
         if events and self.listeners:
             self._notify_listeners(events)
         # After an interrupted call, skip the events that it has already counted.
         for event in events[self._events_counted :]:
-            self._meter.count_event(event)
+            self._event_counter.count_event(event)
             self._events_counted += 1
             if self.count_in_shared_memory is not None:
                 self.count_in_shared_memory(event)
@@ -114,7 +112,7 @@ class EffectPublisher:
 
 
 def log_filter_failure(logger: logging.Logger, failure: FilterFailed) -> None:
-    """Log that a filter has failed."""
+    """Logs that a subscription's filter has failed for some messages."""
     fields = asdict(failure) | {"number": failure.count}
     logger.error(
         "a filter failed: subscription=%(subscription)r expr=%(expr)r error=%(error)r "

@@ -1,4 +1,7 @@
-"""Chooses the store for a database URL or an application's connection, and imports only that one."""
+"""Chooses the backend for a database URL or an application's connection.
+
+Each function imports only the backend that it needs, because PostgreSQL's driver is optional.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +78,7 @@ def find_integrity_problems(database: str) -> list[str]:
 
 
 def copy_database(source: str, target: str, progress: ProgressCallback) -> CopyResult:
-    """Runs `copying.copy`, choosing the backend for each side."""
+    """Copies a database to another, of any backend, and verifies the copy: see `copying.copy`."""
     from mqlite.stores import copying
 
     return copying.copy(source, target, progress, _copying_module)
@@ -117,12 +120,20 @@ def configure(connection: Any) -> None:
     """Prepare your connections to share a SQLite file with mqlite. Call it once per connection, or
     once per SQLAlchemy engine.
 
-    Takes a SQLAlchemy `Engine`, sync or async, for all of its connections; a `sqlite3` or aiosqlite
-    connection; or Django's connection, in a `connection_created` receiver. A transaction then
-    begins at the first write or send, and takes the write lock immediately. So readers block no
-    other connection, and a connection that has read can still write. The connection waits at least
-    5 s for the lock, and leaves checkpoints of the write-ahead log to mqlite. A PostgreSQL
-    connection needs no preparation, and is not changed.
+    `connection` is one of:
+
+    - a SQLAlchemy `Engine`, sync or async, for all of its connections;
+    - a `sqlite3` or aiosqlite connection;
+    - Django's connection, in a `connection_created` receiver.
+
+    A prepared connection behaves as follows:
+
+    - A transaction begins only at the first write or send, and takes the write lock immediately. So
+      reads block no other connection, and a connection that has read can still write.
+    - It waits at least 5 s for the write lock.
+    - It leaves checkpoints of the write-ahead log to mqlite.
+
+    A PostgreSQL connection needs no preparation, and is not changed.
     """
     if not is_postgres_connection(connection):
         from mqlite.stores.sqlite.transactions import connection_setup

@@ -1,9 +1,8 @@
-"""Schedules the maintenance passes, such as expiring leases or deleting old rows.
+"""Schedules a store's maintenance passes, such as expiring leases or deleting old rows.
 
-A *pass* is a generator of operations, each of which is one transaction. Every pass runs at a fixed
-interval (`MaintenancePass.interval_ms`). Some passes do work that becomes due at a known time, such as the expiry
-of a lease. Such a pass *has deadlines*: `MaintenancePass.due_kind` names its kind of work, and `MaintenanceDueTimes` knows
-when that work is next due. The pass also runs at that time, so its interval is only a fallback.
+A pass is a series of database operations, each of which is one transaction. Every pass runs at a
+fixed interval. A timed pass, one with a `due_kind`, also runs when its work becomes due, for
+example when the next lease expires. Its interval is only a fallback.
 """
 
 from __future__ import annotations
@@ -11,6 +10,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
+from math import inf
 from time import monotonic
 from typing import Any, Final
 
@@ -38,43 +38,44 @@ _CALLER_LIMIT_S: Final = 1.0
 _LONG_PASS_S: Final = 0.05
 """After this time a pass counts as long, and lets urgent passes run between its operations."""
 _RETRY_MS: Final = 1000
-"""The pause before a failed pass with deadlines runs again."""
-_DEFERRED_MS: Final = 100
-"""The extra delay for due work while another process has priority: see `Maintenance.other_process_has_priority`."""
-_DEFERRED_INTERVAL_FACTOR: Final = 5
-"""While another process has priority, intervals above `_URGENT_MS` are multiplied by this."""
-_URGENT_MS: Final = 1000
-"""A pass is *urgent* if it has deadlines, or runs at least this often. Urgent passes may run
-between the operations of a long pass."""
+"""The pause before a failed timed pass runs again."""
+_LOW_PRIORITY_DELAY_MS: Final = 100
+"""While another process has priority for maintenance, due work is delayed by this much."""
+_LOW_PRIORITY_INTERVAL_FACTOR: Final = 5
+"""While another process has priority, intervals above `_URGENT_INTERVAL_MS` are multiplied by
+this."""
+_URGENT_INTERVAL_MS: Final = 1000
+"""A pass is urgent if it runs at least this often, or is timed."""
 
 
 class Maintenance:
-    """Runs the passes of one store in order. A failed pass is reported and retried at its next
-    interval, or within a second if its work has deadlines."""
+    """Runs the passes of one store in order. A failed pass is reported, and retried at its next
+    interval or, if it is timed, within a second."""
 
     def __init__(
         self,
         passes: Sequence[MaintenancePass],
-        run: OperationRunner,
+        runner: OperationRunner,
         clock: Clock,
-        deadlines: MaintenanceDueTimes,
+        due_times: MaintenanceDueTimes,
         meter: MaintenanceMeter,
     ) -> None:
         self._passes = passes
-        self._run_operation = run
+        self._default_runner = runner
         self._clock = clock
-        self._deadlines = deadlines
+        self._due_times = due_times
         self._meter = meter
-        self._stop = StopRequest(InterruptibleEvent())
-        """The request to stop the thread. Its event is also set to wake the thread for new work."""
+        self._wakeup: threading.Event = InterruptibleEvent()
+        """Wakes the maintenance thread, for new work or to stop it."""
+        self._stop = StopRequest(self._wakeup)
         self._run_lock = new_rlock()
         self._thread: threading.Thread | None = None
-        # A deadline is unknown until its pass has run, so passes with deadlines run immediately.
         self._last_ended_at = {
-            pass_.name: float("-inf") if pass_.due_kind else monotonic() for pass_ in passes
+            pass_.name: -inf if pass_.due_kind else monotonic() for pass_ in passes
         }
-        """When (monotonic) each pass last ended. Minus infinity makes a pass due immediately."""
-        self._requested: set[str] = set()
+        """When (monotonic) each pass last ended. Timed passes start at minus infinity, which makes
+        them run immediately: they must run once to find out when their work is due."""
+        self._requested_passes: set[str] = set()
         self.runs_at_intervals = True
         """If false, a pass runs only when its work is known to be due."""
         self.other_process_has_priority: Callable[[], bool] = lambda: False
@@ -91,40 +92,37 @@ class Maintenance:
         """Starts the thread that runs the passes."""
         import_lazy_modules()
         self.mark_enabled_in_metrics()
-        self._deadlines.on_deadline_moved_earlier = self._stop.event.set
+        self._due_times.on_deadline_moved_earlier = self._wakeup.set
         self._thread = new_daemon_thread(self._loop, "mqlite-maintenance")
         self._thread.start()
 
     def run_all(self) -> None:
         """Runs every pass once, in order."""
         for pass_ in self._passes:
-            self._run(pass_)
+            self._run_pass(pass_)
 
-    def run_due(self, run: OperationRunner | None = None) -> None:
-        """Runs the passes whose deadlines may have passed, on the calling thread.
+    def run_due(self, runner: OperationRunner | None = None) -> None:
+        """Runs the timed passes whose work may be due, on the calling thread.
 
         This is for a process without the maintenance thread. Work that remains after
-        `_CALLER_LIMIT_S` is left for the next call. `run` replaces the store's function for running
-        an operation.
+        `_CALLER_LIMIT_S` is left for the next call. `runner` replaces the store's default runner.
         """
-        deadline = monotonic() + _CALLER_LIMIT_S
+        give_up_at = monotonic() + _CALLER_LIMIT_S
 
-        def run_before_deadline(operation: Operation[Any]) -> Any:
-            if monotonic() >= deadline:
+        def run_within_limit(operation: Operation[Any]) -> Any:
+            if monotonic() >= give_up_at:
                 raise Canceled("a caller waits")
-            return (run or self._run_operation)(operation)
+            return (runner or self._default_runner)(operation)
 
         for pass_ in self._passes:
-            if (
-                pass_.due_kind is not None
-                and self._deadlines.earliest(pass_.due_kind) <= self._clock.now()
-            ):
-                self._run(pass_, run=run_before_deadline)
+            kind = pass_.due_kind
+            if kind is not None and self._due_times.earliest(kind) <= self._clock.now():
+                self._run_pass(pass_, runner=run_within_limit)
 
     def request_pass(self, name: str) -> None:
         """Schedules the named pass to run soon. Thread-safe."""
-        self._requested.add(name)
-        self._stop.event.set()
+        self._requested_passes.add(name)
+        self._wakeup.set()
 
     def stop(self) -> None:
         """Stops the thread after its current operation, and waits for it."""
@@ -134,74 +132,85 @@ class Maintenance:
 
     def _loop(self) -> None:
         urgent = [
-            pass_ for pass_ in self._passes if pass_.due_kind or pass_.interval_ms <= _URGENT_MS
+            pass_
+            for pass_ in self._passes
+            if pass_.due_kind or pass_.interval_ms <= _URGENT_INTERVAL_MS
         ]
         while not self._stop.requested:
             for pass_ in self._passes:
                 if self._ms_until_next_run(pass_) <= 0 and not self._stop.requested:
-                    self._run(pass_, urgent)
-            self._stop.event.clear()
+                    self._run_pass(pass_, urgent)
+            self._wakeup.clear()
             wait_ms = min((self._ms_until_next_run(pass_) for pass_ in self._passes), default=NEVER)
             if wait_ms > 0 and not self._stop.requested:
-                self._clock.wait(min(self._clock.now() + wait_ms, NEVER), self._stop.event)
+                self._clock.wait(min(self._clock.now() + wait_ms, NEVER), self._wakeup)
 
     def _ms_until_next_run(self, pass_: MaintenancePass) -> int:
         """Returns the milliseconds until the pass should next run. Zero or less means now."""
-        since_last_s = monotonic() - self._last_ended_at[pass_.name]
-        defers = self.other_process_has_priority()
-        every_ms = pass_.interval_ms * (
-            _DEFERRED_INTERVAL_FACTOR if defers and pass_.interval_ms > _URGENT_MS else 1
-        )
-        # Without `runs_at_intervals`, the interval never ends. The exception is a pass with deadlines that
-        # has never run (`since_last_s` is infinite): it must run once to find its next deadline.
-        if not self.runs_at_intervals and since_last_s != float("inf"):
-            every_ms = NEVER
-        if since_last_s >= every_ms * _EARLY_FRACTION / 1000 or pass_.name in self._requested:
+        since_last_run_s = monotonic() - self._last_ended_at[pass_.name]
+        needs_first_run = since_last_run_s == inf
+        if needs_first_run or pass_.name in self._requested_passes:
             return 0
-        interval_left_ms = int(every_ms - since_last_s * 1000) + 1
+        has_low_priority = self.other_process_has_priority()
+        interval_ms = self._interval_ms(pass_, has_low_priority)
+        if since_last_run_s >= interval_ms * _EARLY_FRACTION / 1000:
+            return 0
+        interval_left_ms = int(interval_ms - since_last_run_s * 1000) + 1
         if pass_.due_kind is None:
             return interval_left_ms
-        earliest = self._deadlines.earliest(pass_.due_kind)
-        if earliest == UNKNOWN_DEADLINE:  # the pass has failed, so its work may be overdue
-            return min(interval_left_ms, int(_RETRY_MS - since_last_s * 1000))
-        # Run at the work's deadline, but leave `_MIN_GAP_S` after the last run. If the interval
-        # ends before that, run then.
-        gap_left_ms = int((_MIN_GAP_S - since_last_s) * 1000)
-        return min(
-            interval_left_ms,
-            max(earliest + (_DEFERRED_MS if defers else 0) - self._clock.now(), gap_left_ms),
-        )
+        due_in_ms = self._ms_until_work_is_due(pass_.due_kind, since_last_run_s, has_low_priority)
+        return min(interval_left_ms, due_in_ms)
 
-    def _run(
+    def _interval_ms(self, pass_: MaintenancePass, has_low_priority: bool) -> int:
+        """Returns how often the pass runs when no work is known to be due."""
+        if not self.runs_at_intervals:
+            return NEVER
+        if has_low_priority and pass_.interval_ms > _URGENT_INTERVAL_MS:
+            return pass_.interval_ms * _LOW_PRIORITY_INTERVAL_FACTOR
+        return pass_.interval_ms
+
+    def _ms_until_work_is_due(
+        self, kind: str, since_last_run_s: float, has_low_priority: bool
+    ) -> int:
+        """Returns the milliseconds until the timed pass for this kind of work should run."""
+        due_at = self._due_times.earliest(kind)
+        if due_at == UNKNOWN_DEADLINE:  # the pass has failed, so its work may be overdue
+            return int(_RETRY_MS - since_last_run_s * 1000)
+        if has_low_priority:
+            due_at += _LOW_PRIORITY_DELAY_MS
+        gap_left_ms = int((_MIN_GAP_S - since_last_run_s) * 1000)
+        return max(due_at - self._clock.now(), gap_left_ms)
+
+    def _run_pass(
         self,
         pass_: MaintenancePass,
         urgent: Sequence[MaintenancePass] = (),
-        run: OperationRunner | None = None,
+        runner: OperationRunner | None = None,
     ) -> None:
         """Runs one pass. Once it has taken `_LONG_PASS_S`, any `urgent` pass that becomes due runs
-        between its operations. `run` replaces the store's function for running an operation."""
-        self._requested.discard(pass_.name)
-        others = [other for other in urgent if other is not pass_]
-        long_after = monotonic() + _LONG_PASS_S
+        between its operations. `runner` replaces the store's default runner."""
+        self._requested_passes.discard(pass_.name)
+        other_urgent = [other for other in urgent if other is not pass_]
+        becomes_long_at = monotonic() + _LONG_PASS_S
 
-        def run_operation(operation: Operation[Any]) -> Any:
-            if monotonic() >= long_after:
-                for other in others:
+        def run_after_urgent_passes(operation: Operation[Any]) -> Any:
+            if monotonic() >= becomes_long_at:
+                for other in other_urgent:
                     if self._ms_until_next_run(other) <= 0 and not self._stop.requested:
-                        self._run(other, others)
-            return (run or self._run_operation)(operation)
+                        self._run_pass(other, other_urgent)
+            return (runner or self._default_runner)(operation)
 
-        # A pass with deadlines also reports its next one, which `refreshing` records.
-        refreshing = (
-            nullcontext() if pass_.due_kind is None else self._deadlines.refreshing(pass_.due_kind)
+        # A timed pass also finds out when its work is next due.
+        refreshing_due_time = (
+            nullcontext() if pass_.due_kind is None else self._due_times.refreshing(pass_.due_kind)
         )
         # The meter times the pass. It also logs and suppresses the pass's error.
-        with self._run_lock, self._meter.measure_pass(pass_.name) as measured:
+        with self._run_lock, self._meter.measure_pass(pass_.name) as measurement:
             try:
-                with refreshing:
+                with refreshing_due_time:
                     run_plan(
                         pass_.start(),
-                        measured.with_error_recording(run_operation),
+                        measurement.with_error_recording(run_after_urgent_passes),
                         self._clock,
                         self._stop,
                     )

@@ -1,4 +1,5 @@
-"""The cache of queues and topics by name."""
+"""Caches queues and topics by name and id, so that an operation need not query the database for
+them."""
 
 from __future__ import annotations
 
@@ -9,7 +10,7 @@ from mqlite.engine.catalog import Queue, Topic
 
 
 class Names(Protocol):
-    """A cache of queues and topics, which saves an operation from querying the database."""
+    """The interface of the caches."""
 
     def get_by_name(self, name: str, /) -> Queue | Topic | None:
         """Returns the queue or topic with this name, or None if it is not cached."""
@@ -53,7 +54,7 @@ class CatalogCache:
         self._by_name: dict[str, Queue | Topic] = {}
         self._by_id: dict[int, Queue] = {}
         self.get_by_name: Callable[[str], Queue | Topic | None] = self._by_name.get
-        """Implements `Names.get_by_name`. It is the dictionary's own method, because that is faster."""
+        """This is the dictionary's own `get`, which is faster than a method that calls it."""
 
     def get_queue_by_id(self, id_: int) -> Queue | None:
         return self._by_id.get(id_)

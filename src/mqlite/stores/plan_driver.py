@@ -1,7 +1,7 @@
-"""Executes a *plan*: a generator for long-running work, which can be stopped between its steps.
+"""Executes a plan: a generator for long-running work, which can be stopped between its steps.
 
-A plan yields three kinds of step: an `Operation` (one transaction), a `Pause`, or `BlockingCall` (a
-blocking function). It is sent the result of each.
+A plan yields three kinds of step: an `Operation` (one transaction), a `Pause`, or a `BlockingCall`.
+It is sent the result of each.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ async def run_plan_async(
     clock: Clock,
     stop: StopRequest[asyncio.Event],
 ) -> T:
-    """Like `run_plan`, for a task."""
+    """Like `run_plan`, for an asyncio task."""
     plan_run = _PlanRun(plan)
     while (step := plan_run.next(stop)) is not None:
         if isinstance(step, Pause):

@@ -1,18 +1,16 @@
-"""The base class of the stores on a database server, and their retry loop.
+"""The base class of the stores on a database server: PostgreSQL and libSQL.
 
-Each operation is wrapped in a *ticket* (a future). The thread pool's `enqueue` queues a ticket, and
-its `withdraw` withdraws one.
+A caller wraps its operation in a ticket, which is a kind of future, and waits for a thread pool to
+run it. Background threads run the maintenance.
 
-A pre-forking web server such as uWSGI can open the store in its *master* process, which must not
-run background threads. The threads are then deferred, and callers run the maintenance themselves.
+A pre-forking web server such as uWSGI can open the store in its master process, which must not run
+background threads. Their start is then deferred, and callers run the maintenance themselves.
 """
 
 from __future__ import annotations
 
 import logging
-import random
 import threading
-import time
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -22,23 +20,22 @@ from typing import Any, TypeVar
 
 from mqlite.clock import Clock
 from mqlite.engine.steps import Effect, MaintenancePass, Operation
-from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable
+from mqlite.errors import Closed
 from mqlite.observation.storage import MeasuredBlock, MeasuredWaiter
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import run_uninterrupted
 from mqlite.runtime.locks import new_lock
-from mqlite.stores.futures import (
-    AsyncTicket,
-    DeadlineWatchersByLoop,
-    ResultSink,
-    SyncTicket,
-    Ticket,
-    timeout_error,
-)
 from mqlite.stores.name_cache import Names
+from mqlite.stores.retries import (
+    CommitUnacknowledged as CommitUnacknowledged,  # MOVED
+    NeedsExclusiveLock as NeedsExclusiveLock,  # MOVED
+    call_with_retries as call_with_retries,  # MOVED
+)
 from mqlite.stores.signal_shield import ShieldedTransaction
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S, HealthProbe, Location, LockContended, Store
 from mqlite.stores.thread_pool import OperationPool
+from mqlite.stores.ticket_deadlines import DeadlineWatchersByLoop, timeout_error
+from mqlite.stores.tickets import AsyncTicket, ResultSink, SyncTicket, Ticket
 from mqlite.stores.transactions.lifecycle import (
     BackendTransaction,
     HeldAsyncTransaction,
@@ -48,24 +45,10 @@ from mqlite.stores.transactions.lifecycle import (
 T = TypeVar("T")
 
 
-class NeedsExclusiveLock(Exception):
-    """The operation changes queues or topics that concurrent operations rely on, so it must run
-    while no other transaction writes.
-
-    It must restart, and take the exclusive lock before it reads anything. If two such operations
-    upgraded their shared locks instead, they would deadlock.
-    """
-
-
-class CommitUnacknowledged(OutcomeUnknown):
-    """The response to a commit was lost, and the operation is safe to retry."""
-
-
 class RemoteStore(Store):
     """A store on a database server: a few threads run the operations, and callers wait for them."""
 
     merges_operations = True
-    """This store batches similar operations: see `Operation.merge_spec`."""
     _thread_pool: OperationPool
 
     def __init__(
@@ -82,12 +65,14 @@ class RemoteStore(Store):
         self._threads_deferred = False
         """Whether the background threads have yet to start, because the store was opened in a
         master process."""
-        self._tasks = DeadlineWatchersByLoop(
+        self._deadline_watchers = DeadlineWatchersByLoop(
             lambda ticket: self._pool_for(ticket).withdraw(ticket), timeout_error
         )
+        """Times out the asyncio tasks whose operations do not start in time."""
         self._maintenance = self._create_maintenance(())
 
     def _pool_for(self, ticket: Ticket) -> OperationPool:
+        """Returns the pool that runs this ticket. A subclass with several pools overrides this."""
         return self._thread_pool
 
     def check_usable(self) -> None:
@@ -110,17 +95,17 @@ class RemoteStore(Store):
         self,
         operation: Operation[T],
         timeout: float = DEFAULT_LOCK_TIMEOUT_S,
-        abandoned: Callable[[T], object] | None = None,
+        on_abandoned: Callable[[T], object] | None = None,
     ) -> T:
         with MeasuredBlock(self._meter, operation):
-            return self._dispatch(operation, monotonic() + timeout, abandoned)
+            return self._dispatch(operation, monotonic() + timeout, on_abandoned)
 
     def _dispatch(
-        self, operation: Operation[T], deadline: float, abandoned: Callable[[T], object] | None
+        self, operation: Operation[T], deadline: float, on_abandoned: Callable[[T], object] | None
     ) -> T:
         """Runs the operation in the thread pool. If the wait is interrupted but the operation
-        commits anyway, `abandoned` is called with the result."""
-        ticket = SyncTicket(operation, deadline, abandoned)
+        commits anyway, `on_abandoned` is called with the result."""
+        ticket = SyncTicket(operation, deadline, on_abandoned)
         pool = self._pool_for(ticket)
         result: T = ticket.wait(pool.enqueue, pool.withdraw, timeout_error)
         return result
@@ -135,8 +120,8 @@ class RemoteStore(Store):
         with MeasuredBlock(self._meter, operation):
             ticket = AsyncTicket(operation, monotonic() + timeout, on_abandoned)
             self._pool_for(ticket).enqueue(ticket)
-            result: T | LockContended = await self._tasks.wait(ticket)
-        # The pool returns Contended (a needed lock is held) instead of raising it.
+            result: T | LockContended = await self._deadline_watchers.wait(ticket)
+        # For an operation that combines several requests, the pool returns this error as a result.
         if isinstance(result, LockContended):
             raise result
         return result
@@ -144,15 +129,18 @@ class RemoteStore(Store):
     def submit(
         self, operation: Operation[Any], waiter: ResultSink, *, is_only_request: bool = False
     ) -> None:
-        """Like `run_async`, but passes the outcome to `waiter`."""
+        """Like `run_async`, but passes the outcome to `waiter`. Ignores `is_only_request`, because
+        the operation always goes through the thread pool."""
         self.check_usable()
-        measured = MeasuredWaiter(self._meter, operation, waiter)
-        ticket = AsyncTicket(operation, monotonic() + DEFAULT_LOCK_TIMEOUT_S, waiter=measured)
+        measured_waiter = MeasuredWaiter(self._meter, operation, waiter)
+        ticket = AsyncTicket(
+            operation, monotonic() + DEFAULT_LOCK_TIMEOUT_S, waiter=measured_waiter
+        )
         self._pool_for(ticket).enqueue(ticket)
-        self._tasks.for_loop(ticket.loop).watch(ticket)
+        self._deadline_watchers.for_loop(ticket.loop).watch(ticket)
 
     def submit_cleanup(self, operation: Operation[Any]) -> None:
-        """Queues an operation without waiting for it, even while the store is closing."""
+        """Hands an operation to the pool without waiting for it, even while closing."""
         ticket = Ticket(operation, monotonic() + DEFAULT_LOCK_TIMEOUT_S)
         with suppress(Closed):
             self._pool_for(ticket).enqueue_follow_up(ticket)
@@ -160,7 +148,7 @@ class RemoteStore(Store):
     def begin(self) -> HeldTransaction:
         self.check_usable()
         if threading.current_thread() is threading.main_thread():
-            # A signal handler could interrupt the driver here, so run the work on another thread.
+            # A signal handler could interrupt the database library here, so use another thread.
             shielded = ShieldedTransaction(self)
             shielded.begin(self._begin)
             return shielded
@@ -171,9 +159,9 @@ class RemoteStore(Store):
     async def begin_async(self) -> HeldAsyncTransaction:
         self.check_usable()
         executor = ThreadPoolExecutor(1, thread_name_prefix="mqlite-transaction")
-        transaction = await HeldAsyncTransaction.begin(executor, self._begin)
-        transaction.transaction.attach_to_context()
-        return transaction
+        async_wrapper = await HeldAsyncTransaction.begin(executor, self._begin)
+        async_wrapper.transaction.attach_to_context()
+        return async_wrapper
 
     def publish_effects(self, effects: Sequence[Effect]) -> None:
         """Publishes committed effects, such as wake-ups, in this process."""
@@ -202,13 +190,15 @@ class RemoteStore(Store):
     def _start_deferred_threads(self) -> None:
         with self._starting:
             if self._threads_deferred and not self.closing:
-                self._threads_deferred, self.waiters.poll_other_processes = False, None
+                self._threads_deferred = False
+                self.waiters.poll_other_processes = None
                 self._start_threads()
 
     def _start_threads(self) -> None:
         self._maintenance.start()
 
     def start(self, *, prefer_for_maintenance: bool = False) -> None:
+        """Ignores `prefer_for_maintenance`, which only the SQLite store supports."""
         self.run_overdue_maintenance()
 
     def run_overdue_maintenance(self) -> None:
@@ -220,42 +210,9 @@ class RemoteStore(Store):
             self._maintenance.run_due()
 
     def _status_fields(self, probe: HealthProbe) -> dict[str, Any]:
+        """Returns the status fields of a server, none of which depends on `probe`."""
         return {"remote": True, "warnings": self._warnings()}
 
     @abstractmethod
     def _warnings(self) -> list[str]:
         """Returns problems that an operator should know about."""
-
-
-def call_with_retries(
-    work: Callable[[], T],
-    deadline: float,
-    on_retry: Callable[[], None],
-    pause_after: Callable[[Exception], float | None],
-) -> T:
-    """Calls `work`, and retries it until the deadline (monotonic seconds).
-
-    `pause_after` returns the seconds to wait after an error, or None if the error is permanent.
-    `on_retry` is called before each retry.
-
-    If one attempt might have committed and the later ones fail, this raises Unacknowledged, because
-    their error would wrongly imply that nothing was written. Only a refusal by the operation
-    itself, such as NotFound, is raised unchanged.
-    """
-    unacknowledged: CommitUnacknowledged | None = None
-    while True:
-        try:
-            return work()
-        except Exception as error:
-            if isinstance(error, CommitUnacknowledged):
-                unacknowledged = error
-            pause = pause_after(error)
-            if pause is None or monotonic() + pause >= deadline:
-                is_definite_refusal = isinstance(error, MqliteError) and not isinstance(
-                    error, Unavailable
-                )
-                if unacknowledged is None or is_definite_refusal:
-                    raise
-                raise unacknowledged from error
-        on_retry()
-        time.sleep(random.uniform(pause / 2, pause * 1.5))

@@ -1,7 +1,8 @@
 """Runs the main thread's server transactions in another thread, out of reach of signal handlers.
 
-Drivers and pools are written in Python. If interrupted, they can lose a connection, or the token
-that is needed to release the server's locks. So the main thread only waits, and another thread does
+A signal handler can raise an exception, such as KeyboardInterrupt, anywhere in the main thread.
+Inside a database library or connection pool, that can lose the connection or libSQL's session
+token, and so leave the server's locks held. So the main thread only waits, and another thread does
 the work.
 """
 
@@ -40,7 +41,7 @@ class ShieldedTransaction(HeldTransaction):
     """An application's transaction, whose calls run in order on a thread of its own. A signal
     handler can interrupt only the wait for a call.
 
-    `release_resources` releases the transaction: its thread rolls back whatever is uncommitted, and ends.
+    After `release_resources`, that thread rolls back whatever is uncommitted, and ends.
     """
 
     _transaction: BackendTransaction
@@ -49,25 +50,29 @@ class ShieldedTransaction(HeldTransaction):
         self.store = store
         self._calls: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         """The calls for the transaction's thread. None ends that thread."""
-        # `_begun`: the server's transaction was opened, so `_transaction` is set.
-        # `_released`: `release_resources` was called.
-        # `_interrupted`: a signal handler has raised during the wait for a call.
-        self._begun = self._released = self._interrupted = False
+        self._has_begun = False
+        """Whether the server's transaction was opened, so that `_transaction` is set."""
+        self._is_released = False
+        self._was_interrupted = False
+        """Whether a signal handler has raised during the wait for a call."""
         self._thread_ended = InterruptibleEvent()
-        ender = self._end_when_closed()
-        next(ender)  # runs it up to its `yield`, so that `close` will run its `finally` block
-        self.release_resources = ender.close
+        release_generator = self._release_when_closed()
+        next(
+            release_generator
+        )  # runs it up to its `yield`, so that `close` will run its `finally` block
+        self.release_resources = release_generator.close
 
-    def begin(self, begin: Callable[[], BackendTransaction]) -> None:
-        """Starts the transaction's thread, and calls the function `begin` there to open the
-        server's transaction. Raises the errors of that function."""
+    def begin(self, open_backend_transaction: Callable[[], BackendTransaction]) -> None:
+        """Starts the transaction's thread, and calls `open_backend_transaction` there. Raises the
+        errors of that function."""
 
         def open_transaction() -> None:
-            self._transaction, self._begun = begin(), True
+            self._transaction = open_backend_transaction()
+            self._has_begun = True
 
-        serve_call = ThreadCall(self._serve)
+        thread_main = ThreadCall(self._run_calls_until_released)
         try:
-            serve_call.start()
+            thread_main.start()
             self._call(open_transaction)
             self.attach_to_context()
         except BaseException:
@@ -76,7 +81,7 @@ class ShieldedTransaction(HeldTransaction):
 
     @property
     def is_open(self) -> bool:
-        return self._begun and not self._released and self._transaction.is_open
+        return self._has_begun and not self._is_released and self._transaction.is_open
 
     def run(self, operation: Operation[T]) -> T:
         return self._call(partial(self._transaction.run, operation))
@@ -98,48 +103,52 @@ class ShieldedTransaction(HeldTransaction):
         if was_open and not sys.is_finalizing():  # other threads do not run during finalization
             # Wait for the rollback, but only briefly if that delays an interrupt such as Ctrl-C.
             self._thread_ended.wait(
-                CLEANUP_TIMEOUT_S if self._interrupted else DEFAULT_LOCK_TIMEOUT_S
+                CLEANUP_TIMEOUT_S if self._was_interrupted else DEFAULT_LOCK_TIMEOUT_S
             )
 
     def _call(self, work: Callable[[], T]) -> T:
         """Runs `work` on the transaction's thread, and returns its result."""
         call = ThreadCall(work)
-        if self._released:
+        if self._is_released:
             raise TransactionClosed(TRANSACTION_ENDED_MESSAGE)
         try:
             self._calls.put(call)
             return call.result()
         except BaseException:
             # If the call itself has not failed, the exception came from a signal handler.
-            self._interrupted |= not call.failed
+            self._was_interrupted |= not call.failed
             raise
 
-    def _end_when_closed(self) -> Generator[None]:
+    def _release_when_closed(self) -> Generator[None]:
         """A generator that pauses at its `yield`, and tells the thread to end when it is closed.
 
-        Its `close` method serves as `release_resources`. That method is a single C call, so an interrupt
-        cannot skip it.
+        Its `close` method serves as `release_resources`. That method is a single C call, so an
+        interrupt cannot skip it.
         """
         try:
             yield
         finally:
-            self._released = True
+            self._is_released = True
             self._calls.put(None)
-            if self._interrupted and self._begun:
-                _thread.start_new_thread(run_in_new_thread, (self._cancel_until_ended,))
+            if self._was_interrupted and self._has_begun:
+                # `Thread.start` is Python code, which a second interrupt could stop. So one C call
+                # starts a raw thread, in which `run_in_new_thread` starts the `Thread`.
+                _thread.start_new_thread(
+                    run_in_new_thread, (self._cancel_statement_until_thread_ends,)
+                )
 
-    def _serve(self) -> None:
-        """The transaction's thread: runs the calls until `release_resources`, and then rolls back whatever
-        is uncommitted."""
+    def _run_calls_until_released(self) -> None:
+        """The body of the transaction's thread. At its end, it rolls back whatever is
+        uncommitted."""
         try:
             for call in iter(self._calls.get, None):
                 call()
-            if self._begun:
+            if self._has_begun:
                 self._transaction.rollback()
         finally:
             self._thread_ended.set()
 
-    def _cancel_until_ended(self) -> None:
+    def _cancel_statement_until_thread_ends(self) -> None:
         """Cancels the interrupted statement, so that it does not delay the rollback."""
         while not self._thread_ended.wait(_CANCEL_AFTER_S):
             self._transaction.cancel()

@@ -1,8 +1,7 @@
-"""The base class of the stores: their interface, and the lifecycle that they share.
+"""The base class of the SQLite, PostgreSQL and libSQL stores: their interface and shared lifecycle.
 
-A store runs *operations* on one database. An operation is one transaction of the engine, written as
-a generator. A store also runs *maintenance passes*: recurring background work, such as ending the
-leases (receivers' temporary holds on messages) that have expired.
+A store runs the engine's operations on one database, each as one transaction. It also runs the
+maintenance passes: recurring background work, such as ending the expired leases on messages.
 """
 
 from __future__ import annotations
@@ -24,9 +23,9 @@ from mqlite.runtime.interrupts import InterruptSafeLogger
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.deadlines import MaintenanceDueTimes
 from mqlite.stores.effects import EffectPublisher
-from mqlite.stores.futures import ResultSink
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.name_cache import Names
+from mqlite.stores.tickets import ResultSink
 from mqlite.stores.transactions.lifecycle import (
     HeldAsyncTransaction,
     HeldTransaction,
@@ -38,7 +37,7 @@ from mqlite.types.queues import StoreStatus
 
 T = TypeVar("T")
 
-_SYNCHRONOUS: Final = ("OFF", "NORMAL", "FULL", "EXTRA")
+_SYNCHRONOUS_VALUES: Final = ("OFF", "NORMAL", "FULL", "EXTRA")
 DEFAULT_LOCK_TIMEOUT_S: Final = 5.0
 """The default timeout for locks and connections."""
 CLOSE_TIMEOUT_S: Final = 30.0
@@ -49,8 +48,10 @@ def parse_synchronous(text: str) -> str:
     """Returns a value of the `synchronous` durability setting in its canonical spelling. Raises
     InvalidArgument."""
     value = text.strip().upper()
-    if value not in _SYNCHRONOUS:
-        raise InvalidArgument(f"synchronous is {text!r}: use one of {', '.join(_SYNCHRONOUS)}")
+    if value not in _SYNCHRONOUS_VALUES:
+        raise InvalidArgument(
+            f"synchronous is {text!r}: use one of {', '.join(_SYNCHRONOUS_VALUES)}"
+        )
     return value
 
 
@@ -76,14 +77,13 @@ class Store(ABC):
 
     schema_version: Final = SCHEMA_VERSION
     supports_visit: ClassVar[bool] = False
-    """Whether the store can be opened with `visit`, as a CLI command does. The process then runs no
-    maintenance, so it writes nothing unless its own requests do."""
+    """Whether a short-lived process, such as a CLI command, can open the store with the `visit`
+    option. That process runs no maintenance, so it writes nothing unless its own requests do."""
     keeps_leases_on_close = False
     """Whether `close` must let this process's leases expire normally, instead of ending them."""
     merges_operations: ClassVar[bool] = False
     """Whether the store combines concurrent operations into one: see `Operation.merge_spec`."""
     name_cache: Names
-    """The cache that looks up queues and topics by name or id."""
     applied_migrations: Sequence[Migration]
     """The migrations that were applied when the store was opened."""
     _maintenance: Maintenance
@@ -106,18 +106,16 @@ class Store(ABC):
         self.deadlines = MaintenanceDueTimes()
         """When each kind of maintenance is next due."""
         self._logger = InterruptSafeLogger(logger or logging.getLogger("mqlite"))
-        self.meters = StoreMeters(self.clock.now, self._name_of, self._logger)
-        """Collects the metrics."""
+        self.meters = StoreMeters(self.clock.now, self._cached_queue_name, self._logger)
         self._meter = self.meters.storage
         self._publisher = EffectPublisher(
             self.waiters, self.deadlines, self.meters.message_events, self._logger
         )
-        """Wakes receivers, updates `deadlines` and calls listeners after each commit."""
+        """Wakes receivers, records due times and calls listeners after each commit."""
         self.event_listeners = self._publisher.listeners
         """Listeners for committed message events. They run on any thread, must be quick, and must
         run no operation."""
         self._auto_maintenance = clock is None
-        """Whether maintenance runs automatically."""
         self._pid = forks.reset_if_forked_and_get_pid()
         """The process that opened the store. Other processes must not use it."""
         self._starting = new_lock()
@@ -125,7 +123,7 @@ class Store(ABC):
         self._close_lock = new_lock()
         self._closed = False
 
-    def _name_of(self, queue_id: int) -> str | None:
+    def _cached_queue_name(self, queue_id: int) -> str | None:
         queue = self.name_cache.get_queue_by_id(queue_id)
         return None if queue is None else queue.name
 
@@ -174,8 +172,8 @@ class Store(ABC):
         on_abandoned: Callable[[T], object] | None = None,
     ) -> T:
         """Like `run`, without blocking the event loop. If the task is canceled before the operation
-        starts, nothing is written. If it is canceled later, `on_abandoned` gets the committed result,
-        on any thread."""
+        starts, nothing is written. If it is canceled later, `on_abandoned` gets the committed
+        result, on any thread."""
 
     @abstractmethod
     def submit(
@@ -183,9 +181,9 @@ class Store(ABC):
     ) -> None:
         """Like `run_async`, without a task: `waiter` gets the outcome on the running event loop.
 
-        Contended is delivered as a result, not as an exception. `is_only_request` means that the caller
-        expects no other request in this iteration of the loop, so that there is nothing to batch
-        with. The store can then deliver the outcome before this method returns.
+        LockContended is delivered as a result, not as an exception. `is_only_request` means that
+        the caller expects no other request in this iteration of the loop, so that there is nothing
+        to batch with. The store can then deliver the outcome before this method returns.
         """
 
     async def run_small_read_async(self, operation: Operation[T]) -> T:
@@ -195,27 +193,27 @@ class Store(ABC):
 
     @abstractmethod
     def submit_cleanup(self, operation: Operation[Any]) -> None:
-        """Runs a follow-up operation, which completes earlier work, for example by undoing a claim.
-        The operation runs even while the store is closing, and its result is discarded. Does
-        nothing once the store is closed."""
+        """Runs an operation that cleans up after earlier work, for example by undoing a claim, and
+        discards its result. This works while the store is closing, but does nothing once it is
+        closed."""
 
     @abstractmethod
     def begin(self) -> HeldTransaction:
-        """Open a transaction that belongs to the calling context."""
+        """Opens a transaction that belongs to the calling context."""
 
     @abstractmethod
     async def begin_async(self) -> HeldAsyncTransaction:
-        """Like `begin`, for a task."""
+        """Like `begin`, for an asyncio task."""
 
     @abstractmethod
     def join_transaction(self, connection: Any) -> JoinedTransaction | AsyncJoinedTransaction:
-        """Join the application's open transaction on the same database. Raises InvalidArgument if
+        """Joins the application's open transaction on the same database. Raises InvalidArgument if
         there is none, or its library is not supported."""
 
     @abstractmethod
     def install_maintenance_passes(self, passes: Sequence[MaintenancePass]) -> None:
         """Installs the engine's maintenance passes; called once. Unless a clock was injected, the
-        passes run in the background, from the call of `start` at the latest."""
+        passes then run in the background. A backend may wait for `start` to begin that."""
 
     def _create_maintenance(self, passes: Sequence[MaintenancePass]) -> Maintenance:
         """Creates the scheduler for these passes. A subclass may add passes or change their
@@ -226,13 +224,13 @@ class Store(ABC):
 
     @abstractmethod
     def _run_unchecked(self, operation: Operation[T]) -> T:
-        """Runs a maintenance operation without the checks of `check_usable`, so even while closing."""
+        """Runs a maintenance operation without calling `check_usable`, so even while closing."""
 
     @abstractmethod
     def start(self, *, prefer_for_maintenance: bool = False) -> None:
         """Starts the threads that a process needs to receive, wait or serve, and runs overdue
-        maintenance. `prefer_for_maintenance` says that this process is a broker, which is preferred to other
-        processes for running the maintenance."""
+        maintenance. A broker sets `prefer_for_maintenance`, so that other processes leave the
+        maintenance to it."""
 
     def delegate_maintenance(self) -> None:  # noqa: B027
         """Leaves periodic maintenance to another process, which is known to run it."""
@@ -243,20 +241,20 @@ class Store(ABC):
         background thread runs the maintenance."""
 
     def maintain(self) -> None:
-        """Run every maintenance pass once, in order."""
+        """Runs every maintenance pass once, in order."""
         self.check_usable()
         self._maintenance.run_all()
 
     @abstractmethod
     def vacuum(self, *, full: bool = False) -> None:
-        """Return free space to the disk. `full` rewrites everything and blocks all writers."""
+        """Returns free space to the disk. `full` rewrites everything and blocks all writers."""
 
     def find_problems(self) -> list[str]:
-        """Read the whole database and return its problems, one line each."""
+        """Reads the whole database and returns its problems, one line each."""
         return self.run(doctor.examine())
 
     def repair(self) -> None:
-        """Fix the problems that `examine` finds, where that loses no message."""
+        """Fixes the problems that `find_problems` reports, where that loses no message."""
         self.run(doctor.repair())
 
     def status(self, queues: int = 0, subscriptions: int = 0) -> StoreStatus:
@@ -277,15 +275,15 @@ class Store(ABC):
 
     @abstractmethod
     def _status_fields(self, probe: HealthProbe) -> dict[str, Any]:
-        """Return the fields of `StoreStatus` that depend on the backend."""
+        """Returns the fields of `StoreStatus` that depend on the backend."""
 
     @abstractmethod
     def probe(self) -> HealthProbe:
-        """Check that the database responds, and read its size."""
+        """Checks that the database responds, and reads its size."""
 
     @abstractmethod
     def pool_stats(self) -> Pool:
-        """Return the connection counts, and statistics on waits for a writing connection."""
+        """Returns the connection counts, and statistics on waits for a writing connection."""
 
     def close(self, timeout: float = CLOSE_TIMEOUT_S) -> None:
         """Refuses new work, wakes waiting calls, finishes accepted work and releases the database.
@@ -309,11 +307,11 @@ class Store(ABC):
 
     @abstractmethod
     def _drain(self, timeout: float) -> None:
-        """Wait for the work that was already accepted."""
+        """Waits for the work that was already accepted."""
 
     @abstractmethod
     def _release(self) -> None:
-        """Close connections and files; called once."""
+        """Closes connections and files; called once."""
 
 
 class Location(Protocol):
@@ -332,8 +330,8 @@ class HealthProbe(NamedTuple):
     free_pages: int | None
     file_bytes: int | None
     log_bytes: int | None
+    """The size of the write-ahead log."""
     is_at_original_location: bool
-    """Whether the database is where it was opened."""
     sends_refused: bool
     """Whether sends are refused, because the remaining disk space is reserved for consumers."""
 
@@ -342,7 +340,7 @@ class JoinedTransaction(Protocol):
     """A transaction on the caller's own connection, which the caller commits or rolls back."""
 
     def run(self, operation: Operation[T]) -> T:
-        """Run the operation, which takes effect only if the caller commits.
+        """Runs the operation, which takes effect only if the caller commits.
 
         Raises the operation's errors, InvalidArgument if there is no transaction to join,
         TransactionClosed, TransactionNotWritable, TransactionConflict and Unavailable.

@@ -1,14 +1,12 @@
-"""The thread pool that runs operations on a database server.
+"""The thread pool that runs database operations on a PostgreSQL or libSQL server.
 
-A caller hands in a *ticket*: its operation, and the future on which it waits. The ticket waits in a
-*lane*, until a pool thread takes it as part of a *batch*, the tickets that run in one transaction.
+A caller enqueues a ticket, which is its operation and a future for the result. A pool thread takes
+a batch of waiting tickets and runs them in one transaction. Concurrent operations of one kind are
+merged into such a batch, so that they share round trips and a commit; any other operation is a
+batch by itself.
 
-A batch often has only one ticket. But concurrent operations of one kind are merged
-(`Operation.merge_spec`), so that they share round trips and a commit. If a merged operation fails or
-would wait for a lock, its tickets are retried separately.
-
-Operations never run on a caller's thread. An exception that a signal handler raises in that thread
-therefore cannot damage the work of other callers.
+The pool never runs an operation on a caller's thread, where an exception from a signal handler
+could damage the work of other callers.
 """
 
 from __future__ import annotations
@@ -25,8 +23,9 @@ from mqlite.engine.steps import Operation
 from mqlite.errors import Closed, OutcomeUnknown, Unavailable
 from mqlite.runtime.locks import new_lock
 from mqlite.runtime.threads import new_daemon_thread
-from mqlite.stores.futures import BacklogLimits, Ticket, deliver_outcomes
+from mqlite.stores.backlog import BacklogLimits
 from mqlite.stores.store import LockContended
+from mqlite.stores.tickets import Ticket, deliver_outcomes
 
 MAX_MERGED_OPERATIONS: Final = 128
 """The maximum number of operations that are merged into one."""
@@ -38,86 +37,86 @@ more, each batch would be smaller."""
 
 RunOperation = Callable[[Operation[Any], float, bool], Any]
 """A function `run(operation, deadline, waits_for_locks)` that returns the operation's result. The
-deadline is in monotonic seconds. Unless `waits_for_locks` is true, the function raises Contended
-instead of waiting long for a lock."""
+deadline is in monotonic seconds. Unless `waits_for_locks` is true, the function raises
+LockContended instead of waiting long for a lock."""
 
 
 class _Lane:
-    """The waiting tickets of one kind, in FIFO order, with their own concurrency limit.
-
-    - `free_batches`: how many more of the lane's batches can start now.
-    - `key`: the `Operation.merge_spec` key that its operations share, or None if they are not merged.
-    - `batch_size`: the maximum number of tickets in a batch.
-    - `waits_for_locks`: whether the operations wait for database locks until their deadline.
-    """
+    """A FIFO queue of tickets of one kind, with its own limit on concurrent batches."""
 
     def __init__(
         self,
-        free_batches: int,
+        priority: _Priority,
+        max_batches: int,
         *,
-        key: Hashable = None,
-        batch_size: int = 1,
+        merge_key: Hashable = None,
+        max_batch_size: int = 1,
         waits_for_locks: bool = False,
     ) -> None:
-        self.free_batches = free_batches
-        self.key = key
-        self.batch_size = batch_size
+        self.priority = priority
+        self.free_batch_slots = max_batches
+        """How many more of the lane's batches can start now."""
+        self.merge_key = merge_key
+        """The `MergeSpec.key` that the operations share, or None if they are not merged."""
+        self.max_batch_size = max_batch_size
         self.waits_for_locks = waits_for_locks
+        """Whether the operations wait for database locks until their deadline."""
         self.waiting: OrderedDict[Ticket, None] = OrderedDict()
         """The tickets that have not started, as an ordered set."""
         self.previous_batch_size = 0
-        """The number of tickets in the lane's previous batch."""
         self.is_ready = False
-        """Whether the lane is in the pool's `_ready_lanes`."""
+        """Whether the lane is in `priority.ready_lanes`."""
+
+
+class _Priority:
+    """The lanes and running batches of one of the pool's two priorities."""
+
+    def __init__(self, max_threads: int, max_lock_waits: int) -> None:
+        self.unmerged_lane = _Lane(self, max_threads)
+        """The lane for operations that run one to a batch."""
+        self.lock_wait_lane = _Lane(self, max_lock_waits, waits_for_locks=True)
+        """The lane for operations that met a held lock, and now run again to wait for it."""
+        self.ready_lanes: deque[_Lane] = deque()
+        """The lanes that can start a batch, in the order in which they became ready."""
+        self.running_batch_count = 0
 
 
 class OperationPool:
-    """Runs the operations of tickets on up to `connections` threads.
+    """Runs the operations of tickets on up to `max_connections` threads.
 
-    A *settlement* is an operation that ends the delivery of a message. Settlements go first, and
-    get `settling` additional threads, so that finished work does not wait behind sends. Each
-    dictionary with boolean keys holds the entry for settlements under True, and the entry for other
-    operations under False (`Ticket.may_use_reserve`).
+    Settlements, the operations that end a message's delivery, have priority, so that finished work
+    does not wait behind sends. They start first, and get `extra_settlement_threads` more threads.
 
-    `pause` returns how many seconds a small batch should wait for more operations.
+    `get_batch_wait_s` returns how long a small batch should wait for more operations.
     """
 
     def __init__(
         self,
         run: RunOperation,
-        connections: int,
-        settling: int,
-        pause: Callable[[], float] = lambda: 0,
+        max_connections: int,
+        extra_settlement_threads: int,
+        get_batch_wait_s: Callable[[], float] = lambda: 0,
     ) -> None:
         self._run = run
-        self._pause = pause
-        self._connections = connections
-        self._max_threads = connections + settling
-        self._admission = BacklogLimits()
-        """Refuses new tickets when too many are waiting."""
+        self._get_batch_wait_s = get_batch_wait_s
+        self._max_connections = max_connections
+        self._max_threads = max_connections + extra_settlement_threads
+        self._limits = BacklogLimits()
         self._lock = new_lock()
         self._queued: dict[Ticket, _Lane] = {}
         """Every ticket that has not started, with its lane."""
-        self._bytes = 0
-        """The total size of the tickets in `_queued`."""
-        self._unmerged_lanes = {settles: _Lane(self._max_threads) for settles in (False, True)}
-        """The lanes for operations that run one to a batch."""
-        # An operation occupies a connection while it waits for a lock, so each of these lanes is
-        # limited to half of the connections.
-        max_lock_waits = max(connections // 2, 1)
-        self._lock_wait_lanes = {
-            settles: _Lane(max_lock_waits, waits_for_locks=True) for settles in (False, True)
-        }
-        """The lanes for operations that met a held lock, and run again with a longer timeout."""
+        self._queued_bytes = 0
+        # An operation occupies a connection while it waits for a lock, so each priority can use
+        # only half of the connections for that.
+        max_lock_waits = max(max_connections // 2, 1)
+        self._high_priority = _Priority(self._max_threads, max_lock_waits)
+        """For settlements, which are the tickets with `may_use_reserve` set."""
+        self._normal_priority = _Priority(self._max_threads, max_lock_waits)
         self._merge_lanes: dict[Hashable, _Lane] = {}
         """The lanes for operations that can be merged, by merge key."""
-        self._ready_lanes: dict[bool, deque[_Lane]] = {False: deque(), True: deque()}
-        """The lanes that can start a batch, in the order in which they became ready."""
-        self._running_batches = {False: 0, True: 0}
         self._wakeup: queue.SimpleQueue[None] = queue.SimpleQueue()
         """Each item that is put here wakes one idle thread."""
-        self._idle = 0
-        """The number of threads that wait on `_wakeup`."""
+        self._idle_thread_count = 0
         self._closed = False
         self._threads: list[threading.Thread] = []
         self._start_worker()
@@ -130,7 +129,7 @@ class OperationPool:
         with self._lock:
             if self._closed:
                 raise Closed
-            self._admission.check(ticket, len(self._queued), self._bytes)
+            self._limits.check(ticket, len(self._queued), self._queued_bytes)
             self._append(ticket, self._lane_of(ticket))
 
     def enqueue_follow_up(self, ticket: Ticket) -> None:
@@ -140,7 +139,8 @@ class OperationPool:
         with self._lock:
             if self._closed and not self.is_busy:
                 raise Closed
-            self._append(ticket, self._unmerged_lanes[ticket.may_use_reserve])
+            priority = self._high_priority if ticket.may_use_reserve else self._normal_priority
+            self._append(ticket, priority.unmerged_lane)
 
     def withdraw(self, ticket: Ticket) -> bool:
         """Removes the ticket. Returns False if it has already started."""
@@ -149,7 +149,7 @@ class OperationPool:
             if lane is None:
                 return False
             del lane.waiting[ticket]
-            self._bytes -= ticket.size_bytes
+            self._queued_bytes -= ticket.size_bytes
             return True
 
     def close_and_wait(self, timeout: float) -> bool:
@@ -166,7 +166,11 @@ class OperationPool:
     @property
     def is_busy(self) -> bool:
         """Whether any operation is running or waiting."""
-        return bool(self._queued) or any(self._running_batches.values())
+        return bool(
+            self._queued
+            or self._high_priority.running_batch_count
+            or self._normal_priority.running_batch_count
+        )
 
     def _wake_if_drained(self) -> None:
         """Wakes all threads once no work is left, so that they exit."""
@@ -175,33 +179,40 @@ class OperationPool:
                 self._wakeup.put(None)
 
     def _lane_of(self, ticket: Ticket) -> _Lane:
-        merge = ticket.operation.merge_spec if ticket.operation else None
-        if merge is None:
-            return self._unmerged_lanes[ticket.may_use_reserve]
-        lane = self._merge_lanes.get(merge.key)
+        priority = self._high_priority if ticket.may_use_reserve else self._normal_priority
+        merge_spec = ticket.operation.merge_spec if ticket.operation else None
+        if merge_spec is None:
+            return priority.unmerged_lane
+        lane = self._merge_lanes.get(merge_spec.key)
         if lane is None:
-            lane = _Lane(_BATCHES_IN_FLIGHT, key=merge.key, batch_size=MAX_MERGED_OPERATIONS)
-            self._merge_lanes[merge.key] = lane
+            # Operations with the same merge key are of one kind, so they have the same priority.
+            lane = _Lane(
+                priority,
+                _BATCHES_IN_FLIGHT,
+                merge_key=merge_spec.key,
+                max_batch_size=MAX_MERGED_OPERATIONS,
+            )
+            self._merge_lanes[merge_spec.key] = lane
         return lane
 
     def _append(self, ticket: Ticket, lane: _Lane) -> None:
         """Adds the ticket to the lane.
 
         If a signal handler raises in the middle of this method, no harm is done: the caller then
-        drops the ticket, and at worst a thread is woken needlessly.
+        withdraws the ticket, and at worst a thread is woken needlessly.
         """
         self._queued[ticket] = lane
-        self._bytes += ticket.size_bytes
+        self._queued_bytes += ticket.size_bytes
         lane.waiting[ticket] = None
-        self._mark_ready(lane, ticket.may_use_reserve)
+        self._mark_ready(lane)
 
-    def _mark_ready(self, lane: _Lane, settles: bool) -> None:
+    def _mark_ready(self, lane: _Lane) -> None:
         """Marks the lane as ready if it can start a batch, and wakes an idle thread."""
-        if lane.free_batches and not lane.is_ready:
-            self._ready_lanes[settles].append(lane)
-            if self._idle:
+        if lane.free_batch_slots and not lane.is_ready:
+            lane.priority.ready_lanes.append(lane)
+            if self._idle_thread_count:
                 self._wakeup.put(None)
-                self._idle -= 1
+                self._idle_thread_count -= 1
             lane.is_ready = True
 
     def _start_worker(self) -> None:
@@ -214,79 +225,89 @@ class OperationPool:
         """Runs one batch after another, until the pool is closed and has no work left."""
         while True:
             with self._lock:
-                batch = self._next_batch()
-                if batch is None:
+                lane_and_batch = self._take_next_batch()
+                if lane_and_batch is None:
                     if self._closed and not self.is_busy:
                         return
-                    self._idle += 1
-            if batch is None:
+                    self._idle_thread_count += 1
+            if lane_and_batch is None:
                 self._wakeup.get()
                 continue
-            lane, tickets = batch
-            self._wait_for_more(lane, tickets)
-            settles = tickets[0].may_use_reserve
+            lane, batch = lane_and_batch
+            self._wait_for_more_tickets(lane, batch)
             retries: list[tuple[Ticket, _Lane]] = []
             try:
-                retries = self._run_batch(lane, tickets)
+                retries = self._run_batch(lane, batch)
             finally:
-                with self._lock:
-                    for ticket, retry_lane in retries:
-                        ticket.started = False
-                        self._append(ticket, retry_lane)
-                    self._running_batches[settles] -= 1
-                    lane.free_batches += 1
-                    if lane.waiting:
-                        self._mark_ready(lane, settles)
-                    else:
-                        self._drop_if_unused(lane)
-                    if self._closed:
-                        self._wake_if_drained()
+                self._finish_batch(lane, retries)
 
-    def _next_batch(self) -> tuple[_Lane, list[Ticket]] | None:
-        """Returns the next batch and its lane, if any can start. Settlements go first."""
-        for settles in (True, False):
-            ready = self._ready_lanes[settles]
-            while ready and (settles or self._running_batches[False] < self._connections):
-                lane = ready.popleft()
+    def _take_next_batch(self) -> tuple[_Lane, list[Ticket]] | None:
+        """Returns a lane and its next batch, which now counts as running, or None if no batch can
+        start. The caller holds the lock."""
+        for priority in (self._high_priority, self._normal_priority):
+            may_use_all_threads = priority is self._high_priority
+            while priority.ready_lanes and (
+                may_use_all_threads or priority.running_batch_count < self._max_connections
+            ):
+                lane = priority.ready_lanes.popleft()
                 lane.is_ready = False
-                tickets = self._fill_batch(lane, [])
-                if tickets:
-                    lane.free_batches -= 1
-                    self._running_batches[settles] += 1
+                batch = self._fill_batch(lane, [])
+                if batch:
+                    lane.free_batch_slots -= 1
+                    priority.running_batch_count += 1
                     if lane.waiting:
-                        self._mark_ready(lane, settles)
+                        self._mark_ready(lane)
                     # Start a thread now, so that one is idle when the next batch is ready.
-                    if not self._idle and len(self._threads) < self._max_threads:
+                    if not self._idle_thread_count and len(self._threads) < self._max_threads:
                         self._start_worker()
-                    return lane, tickets
-                self._drop_if_unused(lane)
+                    return lane, batch
+                self._discard_lane_if_unused(lane)
         return None
 
-    def _drop_if_unused(self, lane: _Lane) -> None:
-        """Drops the lane of a merge key once it has no batch running. The lane must be empty."""
-        if lane.key is not None and lane.free_batches == _BATCHES_IN_FLIGHT:
-            self._merge_lanes.pop(lane.key, None)
+    def _finish_batch(self, lane: _Lane, retries: list[tuple[Ticket, _Lane]]) -> None:
+        """Queues the tickets that must run again, and lets the lane start another batch."""
+        with self._lock:
+            for ticket, retry_lane in retries:
+                ticket.started = False
+                self._append(ticket, retry_lane)
+            lane.priority.running_batch_count -= 1
+            lane.free_batch_slots += 1
+            if lane.waiting:
+                self._mark_ready(lane)
+            else:
+                self._discard_lane_if_unused(lane)
+            if self._closed:
+                self._wake_if_drained()
 
-    def _wait_for_more(self, lane: _Lane, tickets: list[Ticket]) -> None:
-        """Waits briefly for more tickets if this batch is smaller than the previous one, and adds
-        them to `tickets`. Callers that got their results together tend to send their next requests
-        at almost the same time, so the missing ones are probably about to arrive."""
-        if len(tickets) < lane.previous_batch_size and (pause := self._pause()) > 0:
-            time.sleep(pause)
-            with self._lock:
-                self._fill_batch(lane, tickets)
-        lane.previous_batch_size = len(tickets)
+    def _discard_lane_if_unused(self, lane: _Lane) -> None:
+        """Forgets the lane of a merge key once it has no batch running. The lane must be empty."""
+        if lane.merge_key is not None and lane.free_batch_slots == _BATCHES_IN_FLIGHT:
+            self._merge_lanes.pop(lane.merge_key, None)
+
+    def _wait_for_more_tickets(self, lane: _Lane, batch: list[Ticket]) -> None:
+        """Waits briefly for more tickets if the batch is smaller than the previous one.
+
+        Callers that got their results together tend to send their next requests at almost the same
+        time, so the missing tickets are probably about to arrive.
+        """
+        if len(batch) < lane.previous_batch_size:
+            wait_s = self._get_batch_wait_s()
+            if wait_s > 0:
+                time.sleep(wait_s)
+                with self._lock:
+                    self._fill_batch(lane, batch)
+        lane.previous_batch_size = len(batch)
 
     def _fill_batch(self, lane: _Lane, batch: list[Ticket]) -> list[Ticket]:
         """Moves the lane's waiting tickets into `batch` until that is full, and returns it."""
-        capacity = MAX_MERGED_BYTES - sum(ticket.size_bytes for ticket in batch)
-        while lane.waiting and len(batch) < lane.batch_size:
+        free_bytes = MAX_MERGED_BYTES - sum(ticket.size_bytes for ticket in batch)
+        while lane.waiting and len(batch) < lane.max_batch_size:
             ticket = next(iter(lane.waiting))
-            if batch and ticket.size_bytes > capacity:
+            if batch and ticket.size_bytes > free_bytes:
                 break
             del lane.waiting[ticket], self._queued[ticket]
-            self._bytes -= ticket.size_bytes
-            capacity -= ticket.size_bytes
+            self._queued_bytes -= ticket.size_bytes
+            free_bytes -= ticket.size_bytes
             ticket.started = True
             batch.append(ticket)
         return batch
@@ -300,24 +321,24 @@ class OperationPool:
             try:
                 self._run_single(ticket, waits_for_locks=lane.waits_for_locks)
             except LockContended:
-                return [(ticket, self._lock_wait_lanes[ticket.may_use_reserve])]
-        elif not self._run_merged(tickets):
+                return [(ticket, lane.priority.lock_wait_lane)]
+        elif not self._try_run_merged(tickets):
             # Retry only the tickets whose callers still wait for them.
             to_retry = [ticket for ticket in tickets if ticket.is_wanted]
             tickets = [ticket for ticket in tickets if ticket not in to_retry]
         deliver_outcomes(tickets)
-        return [(ticket, self._unmerged_lanes[ticket.may_use_reserve]) for ticket in to_retry]
+        return [(ticket, lane.priority.unmerged_lane) for ticket in to_retry]
 
     def _run_single(self, ticket: Ticket, *, waits_for_locks: bool) -> None:
-        """Runs one ticket, and stores its result or error. Raises Contended if it must run again in
-        a lane that waits for locks."""
+        """Runs one ticket, and stores its result or error. Raises LockContended if it must run
+        again in a lane that waits for locks."""
         operation = ticket.operation
         assert operation is not None
         try:
             ticket.result = self._run(operation, ticket.deadline, waits_for_locks)
         except LockContended as error:
             if operation.combines_requests:
-                # The submitter has combined several requests in this operation. It gets Contended
+                # The caller has combined several requests in this operation. It gets the error
                 # as a result, and then retries the requests separately.
                 ticket.result = error
             elif ticket.is_wanted:  # its caller still waits for it
@@ -327,25 +348,26 @@ class OperationPool:
         except BaseException as error:
             ticket.error = error
 
-    def _run_merged(self, tickets: Sequence[Ticket]) -> bool:
-        """Runs the tickets as one operation. Returns False if they must be retried separately."""
-        merges = [ticket.operation.merge_spec for ticket in tickets if ticket.operation]
-        merge = merges[0]
-        assert merge is not None
-        operation = merge.build_operation([each.item for each in merges if each])
+    def _try_run_merged(self, tickets: Sequence[Ticket]) -> bool:
+        """Runs the tickets as one operation. Returns True if each ticket now has its result or
+        error, and False if the tickets must be retried separately."""
+        specs = [ticket.operation.merge_spec for ticket in tickets if ticket.operation]
+        first_spec = specs[0]
+        assert first_spec is not None
+        operation = first_spec.build_operation([spec.item for spec in specs if spec])
+        waits_for_locks = False  # a wait for one ticket's lock would delay all the others
         try:
-            # False: a merged operation never waits for a lock, which would delay all its tickets.
-            results = self._run(operation, max(ticket.deadline for ticket in tickets), False)
-        except BaseException as error:
-            # An outage or an unknown outcome concerns all tickets, so they all fail. A held lock or
-            # any other error might concern only one of them, so they are retried separately.
-            if isinstance(error, LockContended) or not isinstance(
-                error, Unavailable | OutcomeUnknown
-            ):
-                return False
+            deadline = max(ticket.deadline for ticket in tickets)
+            results = self._run(operation, deadline, waits_for_locks)
+        except LockContended:
+            return False  # perhaps only one of the tickets needs that lock
+        except (Unavailable, OutcomeUnknown) as error:
+            # An outage or an unknown outcome concerns all tickets, so they all fail.
             for ticket in tickets:
                 ticket.error = error
             return True
+        except BaseException:
+            return False  # perhaps only one of the tickets has caused the error
         for ticket, result in zip(tickets, results, strict=True):
             if isinstance(result, BaseException):
                 ticket.error = result

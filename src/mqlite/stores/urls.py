@@ -1,21 +1,29 @@
-"""Distinguishes the URL of a database server from a file name, and normalizes it."""
+"""Distinguishes the URL of a database server from a file name, and normalizes it.
+
+Applications often pass the URL that they use with SQLAlchemy, so this module also converts that
+form to the one that libpq, PostgreSQL's client library, accepts.
+"""
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
 from typing import Any, Final, Protocol, TypeGuard
 from urllib.parse import unquote
 
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.text_input import strip_quotes_and_whitespace
+from mqlite.stores.relative_paths import (
+    base_directory as base_directory,  # MOVED
+    current_directory as current_directory,  # MOVED
+    using_base_directory as using_base_directory,  # MOVED
+)
 
-_SERVER_URL: Final = re.compile(r"(postgres(?:ql)?)(\+\w+)?://|(libsql|https?)://", re.IGNORECASE)
-"""Group 1 is a PostgreSQL scheme, and group 2 its SQLAlchemy driver, such as `+psycopg`. Group 3 is
-a libSQL scheme."""
+_SERVER_URL: Final = re.compile(
+    r"(?P<postgres>postgres(?:ql)?)(?P<driver>\+\w+)?://|(?P<libsql>libsql|https?)://",
+    re.IGNORECASE,
+)
+"""Matches the scheme of a server's URL. `driver` is SQLAlchemy's suffix, such as `+psycopg`."""
 _UNEXPANDED_VARIABLE: Final = r"\$\{[^}]*\}|[:/=]\$[A-Z_][A-Z0-9_]*(?:[:@&]|$)"
 """Matches a shell variable, `${NAME}` or `$NAME`, that was left in a URL."""
 _DRIVER_OPTIONS: Final = frozenset(
@@ -30,9 +38,6 @@ connections, so they are removed from the URL."""
 _ADDRESS_AND_QUERY: Final = re.compile(r"((?:[^/@]*@)?[^?]*)\??(.*)", re.DOTALL)
 """Splits a URL, without its scheme, into the address and the query. The credentials are matched
 first, because a question mark in a password does not start the query."""
-
-base_directory: Final = ContextVar("mqlite_directory", default="")
-"""The directory for relative database names. Empty means the current directory."""
 
 
 class _SqlalchemyUrl(Protocol):
@@ -60,7 +65,7 @@ def url_object_to_text(location: Any) -> Any:
     if not hasattr(type(location), "render_as_string"):
         return location
     text = location.render_as_string(hide_password=False)
-    # Add a driver's name, because only then does `normalize_server_url` decode the URL by SQLAlchemy's rules.
+    # `normalize_server_url` decodes a URL by SQLAlchemy's rules only if it names a driver.
     return re.sub(r"^postgresql://", "postgresql+psycopg://", text)
 
 
@@ -72,7 +77,7 @@ def is_server_url(database: str | os.PathLike[str]) -> TypeGuard[str]:
 def is_libsql_url(database: str | os.PathLike[str]) -> TypeGuard[str]:
     """Whether `database` is a libSQL URL."""
     scheme = _match_scheme(database)
-    return scheme is not None and bool(scheme[3])
+    return scheme is not None and bool(scheme["libsql"])
 
 
 def _match_scheme(database: str | os.PathLike[str]) -> re.Match[str] | None:
@@ -90,28 +95,34 @@ def normalize_server_url(database: str) -> str:
     scheme = _match_scheme(database)
     if scheme is None:
         return database
-    rest = scheme.string[scheme.end() :]
+    url_after_scheme = scheme.string[scheme.end() :]
     # The added slash lets the pattern match a `$NAME` at the very start.
-    if re.search(_UNEXPANDED_VARIABLE, f"/{rest}"):
+    if re.search(_UNEXPANDED_VARIABLE, f"/{url_after_scheme}"):
         raise InvalidArgument(
             "the database URL has a variable that was not expanded; a literal $ is written %24"
         )
-    if scheme[1]:  # PostgreSQL
-        rest = _for_libpq(rest, (scheme[2] or "").lower())
-    return f"{(scheme[1] or scheme[3]).lower()}://{rest}"
+    if scheme["postgres"]:
+        url_after_scheme = _convert_to_libpq_form(
+            url_after_scheme, (scheme["driver"] or "").lower()
+        )
+    scheme_name = scheme["postgres"] or scheme["libsql"]
+    return f"{scheme_name.lower()}://{url_after_scheme}"
 
 
-def _for_libpq(rest: str, driver: str) -> str:
+def _convert_to_libpq_form(url_after_scheme: str, driver: str) -> str:
     """Converts the part of a PostgreSQL URL after the scheme from SQLAlchemy's form to libpq's.
 
     `driver` is the scheme's suffix, such as `+psycopg`, or empty. A URL that has one was written
     for SQLAlchemy, so its spaces and plus signs are read by SQLAlchemy's rules.
     """
-    parts = _ADDRESS_AND_QUERY.fullmatch(rest)
+    parts = _ADDRESS_AND_QUERY.fullmatch(url_after_scheme)
     assert parts is not None
-    address = parts[1].replace(" ", "%20") if driver else parts[1]
-    parameters, hosts = [], []
-    for pair in filter(None, parts[2].split("&")):
+    address, query = parts.groups()
+    if driver:
+        address = address.replace(" ", "%20")
+    parameters = []
+    hosts = []
+    for pair in filter(None, query.split("&")):
         name, _, value = pair.partition("=")
         # asyncpg's `ssl` is libpq's `sslmode`. libpq itself understands only `ssl=true`.
         if name == "ssl" and value != "true":
@@ -127,21 +138,3 @@ def _for_libpq(rest: str, driver: str) -> str:
         names, ports = zip(*hosts, strict=True)
         parameters += [f"host={','.join(names)}", f"port={','.join(ports)}"]
     return f"{address}?{'&'.join(parameters)}" if parameters else address
-
-
-def current_directory() -> str:
-    """Returns the current directory for `using_base_directory`, or "" if it has been deleted."""
-    try:
-        return os.getcwd()
-    except OSError:
-        return ""
-
-
-@contextmanager
-def using_base_directory(directory: str) -> Iterator[None]:
-    """In the block, a relative database name refers to this directory, and not to the current one."""
-    token = base_directory.set(directory)
-    try:
-        yield
-    finally:
-        base_directory.reset(token)

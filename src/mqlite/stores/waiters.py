@@ -1,15 +1,11 @@
-"""Keeps the receivers that wait for messages, in FIFO order for each queue.
+"""Tracks and wakes the threads and tasks that wait for something to happen in a store.
 
-A receiver registers (gets a `ThreadWaiter` or `TaskWaiter`) before it tries to claim a message, so
-a message that arrives between an empty claim and the wait still wakes it. A woken receiver that
-finds nothing keeps its position. A receiver that leaves with an unused wake-up passes it on to the
-next. If this process has no receiver left to wake, other processes are notified.
+Each waits on a channel: a queue's id, or a number that stands for another event, such as a job's
+end. There are two kinds of waiter:
 
-Waiting is not limited to queues. A waiter waits on a *channel*, which is either a queue's id or the
-number of another event (a `WakeWaiters`), such as a job's end. Parameters named `queue_id` accept both.
-
-There are two kinds of waiter. A *receiver* claims messages, so each message wakes only one
-receiver. A *watcher* claims nothing, so every event on its channels wakes it.
+- A receiver waits to claim a message from one queue. Each new message wakes one receiver, in FIFO
+  order.
+- A watcher claims nothing, so every event on its channels wakes it.
 """
 
 from __future__ import annotations
@@ -29,10 +25,15 @@ from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
 
 _POLL_MS: Final = 50
+"""How often a waiting thread calls `Waiters.poll_other_processes`, if that is set."""
 
 
 class Waiters:
-    """The waiting receivers of each queue. Safe to share between threads and event loops."""
+    """The receivers and watchers of one store. Safe to share between threads and event loops.
+
+    A receiver registers before it tries to claim a message. A message that arrives between an empty
+    claim and the wait therefore still wakes it.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self.closed = False
@@ -41,62 +42,61 @@ class Waiters:
         self.on_wait: Callable[[int], None] | None = None
         """Called with a channel each time a receiver or watcher begins to wait on it."""
         self.poll_other_processes: Callable[[], None] | None = None
-        """A function that checks for other processes' work. It is set if no background thread can
-        do that; a waiting thread then calls it every `_POLL_MS`."""
+        """Checks for other processes' work. It is set only if no background thread can do that."""
         self._clock = clock
         self._lock = new_lock()
         self._positions = count()
         """Numbers the receivers in the order in which they register."""
-        self._sleeping: dict[int, list[_Registration]] = {}
+        self._sleeping: dict[int, list[_BaseWaiter]] = {}
         """The receivers that have not been woken, by queue, sorted by position."""
-        self._watchers: dict[int, set[_Registration]] = {}
+        self._watchers: dict[int, set[_BaseWaiter]] = {}
         """The watchers, by channel."""
 
     def register_thread(self, queue_id: int) -> ThreadWaiter:
-        """Registers a thread as the queue's last waiter. Raises Closed."""
+        """Creates and adds a receiver for the calling thread. Raises Closed."""
         waiter = ThreadWaiter(self, self._clock, queue_id)
         self.add_receiver(waiter)
         return waiter
 
     def register_task(self, queue_id: int) -> TaskWaiter:
-        """Registers a task of the running event loop as the queue's last waiter. Raises Closed."""
+        """Creates and adds a receiver for a task of the running event loop. Raises Closed."""
         waiter = TaskWaiter(self, self._clock, queue_id)
         self.add_receiver(waiter)
         return waiter
 
-    def count_waiters(self, queue_id: int) -> int:
-        """Returns the number of the queue's sleeping receivers plus the number of its watchers."""
-        return len(self._sleeping.get(queue_id, ())) + len(self._watchers.get(queue_id, ()))
+    def count_waiters(self, channel: int) -> int:
+        """Returns the number of the channel's sleeping receivers and watchers."""
+        return len(self._sleeping.get(channel, ())) + len(self._watchers.get(channel, ()))
 
     def active_channels(self) -> list[int]:
         """Returns the channels that have waiters."""
         return [*{*self._sleeping.copy(), *self._watchers.copy()}]
 
-    def wake_for_new_messages(self, queue_id: int, messages: int) -> None:
-        """Wakes one receiver for each of this many new messages, the longest-waiting first.
-        Notifies other processes if there are too few receivers."""
-        woken = 0
+    def wake_for_new_messages(self, queue_id: int, message_count: int) -> None:
+        """Wakes one receiver for each new message, the longest-waiting first. Notifies other
+        processes if there are too few receivers."""
+        woken_count = 0
         if queue_id in self._sleeping or queue_id in self._watchers:
             with self._lock:
-                woken = self._wake(queue_id, messages)
-        if woken < messages and self.notify_other_processes is not None:
+                woken_count = self._wake_locked(queue_id, message_count)
+        if woken_count < message_count and self.notify_other_processes is not None:
             self.notify_other_processes(queue_id)
 
     def wake_one_receiver(self, queue_id: int) -> None:
         """Wakes one receiver, because another process may have added a message."""
         with self._lock:
-            self._wake(queue_id, 1)
+            self._wake_locked(queue_id, max_receivers=1)
 
-    def wake_channel(self, queue_id: int) -> None:
-        """Wakes all waiters of a deleted or paused queue, or of the channel of a `WakeWaiters`."""
+    def wake_channel(self, channel: int) -> None:
+        """Wakes all waiters on the channel, for example because its queue was deleted."""
         with self._lock:
-            self._wake(queue_id, None)
+            self._wake_locked(channel, max_receivers=None)
 
     def wake_all_channels(self) -> None:
         """Wakes all waiters, so that they check again."""
         with self._lock:
-            for queue_id in self.active_channels():
-                self._wake(queue_id, None)
+            for channel in self.active_channels():
+                self._wake_locked(channel, max_receivers=None)
 
     def close(self) -> None:
         """Wakes all waiters, and refuses new ones."""
@@ -104,15 +104,15 @@ class Waiters:
             self.closed = True
         self.wake_all_channels()
 
-    def add_receiver(self, waiter: _Registration) -> None:
-        """Adds a new waiter behind the others of its queue. Raises Closed."""
+    def add_receiver(self, waiter: _BaseWaiter) -> None:
+        """Adds a receiver behind the others of its queue. Raises Closed."""
         with self._lock:
             if self.closed:
                 raise Closed
             waiter.position = next(self._positions)
-            self._insert(waiter)
+            self._insert_sleeping(waiter)
 
-    def add_watcher(self, waiter: _Registration, channels: Collection[int]) -> None:
+    def add_watcher(self, waiter: _BaseWaiter, channels: Collection[int]) -> None:
         """Adds a watcher, which is woken by every event on these channels. Raises Closed."""
         with self._lock:
             if self.closed:
@@ -123,19 +123,20 @@ class Waiters:
                 if self.on_wait is not None:
                     self.on_wait(channel)
 
-    def rearm(self, waiter: _Registration) -> None:
-        """Returns a woken waiter to its original position."""
+    def rearm(self, waiter: _BaseWaiter) -> None:
+        """Lets a woken waiter be woken again. A receiver keeps its place in the FIFO order."""
         with self._lock:
             if waiter.channels:
                 # A watcher stays registered, so only its flag is reset. After `close` the flag
                 # stays set, so that the watcher does not sleep again.
                 waiter.woken = self.closed
             elif waiter.woken and not self.closed:
-                self._remove(waiter)
-                self._insert(waiter)
-                waiter.woken, waiter.used_wakeup = False, True
+                self._remove_sleeping(waiter)
+                self._insert_sleeping(waiter)
+                waiter.woken = False
+                waiter.used_wakeup = True
 
-    def unregister(self, waiter: _Registration, *, failed: bool = False) -> None:
+    def unregister(self, waiter: _BaseWaiter, *, failed: bool = False) -> None:
         """Removes the waiter, and passes a wake-up that it did not use to the next receiver.
         Idempotent.
 
@@ -148,62 +149,62 @@ class Waiters:
                 watchers.discard(waiter)
                 if not watchers:
                     self._watchers.pop(channel, None)
-            if waiter.channels:
+            if waiter.channels:  # a watcher has no wake-up to pass on
                 return
-            self._remove(waiter)
+            self._remove_sleeping(waiter)
             has_unused_wakeup = waiter.woken or (failed and waiter.used_wakeup)
             waiter.woken = waiter.used_wakeup = False
         if has_unused_wakeup:
-            self.wake_for_new_messages(waiter.queue_id, 1)
+            self.wake_for_new_messages(waiter.queue_id, message_count=1)
 
-    def _insert(self, waiter: _Registration) -> None:
-        waiting = self._sleeping.get(waiter.queue_id)
-        if waiting is None:
+    def _insert_sleeping(self, waiter: _BaseWaiter) -> None:
+        receivers = self._sleeping.get(waiter.queue_id)
+        if receivers is None:
             self._sleeping[waiter.queue_id] = [waiter]
         else:
-            insort(waiting, waiter, key=_position_of)
+            insort(receivers, waiter, key=_position_of)
         if self.on_wait is not None:
             self.on_wait(waiter.queue_id)
 
-    def _remove(self, waiter: _Registration) -> None:
-        """Removes the waiter from `_sleeping`, if it is there. Even a woken waiter can be there, if
-        an exception such as KeyboardInterrupt has ended `_wake` early."""
-        waiting = self._sleeping.get(waiter.queue_id, [])
-        index = bisect_left(waiting, waiter.position, key=_position_of)
-        if waiting[index : index + 1] == [waiter]:
-            del waiting[index]
-            if not waiting:
+    def _remove_sleeping(self, waiter: _BaseWaiter) -> None:
+        """Removes the receiver from `_sleeping`, if it is there. Even a woken receiver can be
+        there, if an exception such as KeyboardInterrupt has ended `_wake_locked` early."""
+        receivers = self._sleeping.get(waiter.queue_id, [])
+        index = bisect_left(receivers, waiter.position, key=_position_of)
+        if receivers[index : index + 1] == [waiter]:  # a slice, as `index` can be past the end
+            del receivers[index]
+            if not receivers:
                 del self._sleeping[waiter.queue_id]
 
-    def _wake(self, queue_id: int, number: int | None) -> int:
-        """Wakes the first `number` receivers of the queue, or all of them for None, and also its
-        watchers. Returns how many receivers it woke."""
-        waiting = self._sleeping.get(queue_id, [])
-        loops: dict[asyncio.AbstractEventLoop, list[_Registration]] = {}
-        for waiter in (*waiting[:number], *self._watchers.get(queue_id, ())):
+    def _wake_locked(self, channel: int, max_receivers: int | None) -> int:
+        """Wakes the channel's watchers and its first `max_receivers` receivers, or all for None.
+        Returns how many receivers it woke. The caller holds the lock."""
+        receivers = self._sleeping.get(channel, [])
+        tasks_by_loop: dict[asyncio.AbstractEventLoop, list[_BaseWaiter]] = {}
+        for waiter in (*receivers[:max_receivers], *self._watchers.get(channel, ())):
             waiter.woken = True
             if waiter.loop is None:
                 waiter.event.set()
             else:
-                loops.setdefault(waiter.loop, []).append(waiter)
-        for loop, sleepers in loops.items():
+                tasks_by_loop.setdefault(waiter.loop, []).append(waiter)
+        for loop, tasks in tasks_by_loop.items():
             with suppress(RuntimeError):  # a closed loop has no tasks left to wake
-                loop.call_soon_threadsafe(_set_all, sleepers)
+                loop.call_soon_threadsafe(_set_events, tasks)
         # Remove the receivers only now. If KeyboardInterrupt is raised before this point, they are
         # still listed, so the next call wakes them.
-        count_before = len(waiting)
-        if waiting:
-            del waiting[:number]
-            if not waiting:
-                del self._sleeping[queue_id]
-        return count_before - len(waiting)
+        count_before = len(receivers)
+        if receivers:
+            del receivers[:max_receivers]
+            if not receivers:
+                del self._sleeping[channel]
+        return count_before - len(receivers)
 
 
-class _Registration:
-    """One waiter's registration. The waiter sleeps on `event`. Only `woken` says whether it has a
-    pending wake-up, because `event` may also be set for other reasons."""
+class _BaseWaiter:
+    """A receiver or a watcher. As a context manager, it unregisters itself on exit."""
 
     event: threading.Event | asyncio.Event
+    """What the waiter sleeps on. Other code can set it too, so it does not imply `woken`."""
     loop: asyncio.AbstractEventLoop | None
     """The event loop of a waiting task, or None for a thread."""
     channels: Collection[int] = ()
@@ -211,10 +212,13 @@ class _Registration:
 
     def __init__(self, waiters: Waiters, clock: Clock, queue_id: int) -> None:
         self.queue_id = queue_id
+        """The queue of a receiver. A watcher does not use it."""
         self.position = 0
         """The waiter's rank in the FIFO order, which `Waiters.add_receiver` assigns."""
-        self.woken = self.used_wakeup = False
-        """`used_wakeup` is set when a woken receiver resumes, just before it tries to claim."""
+        self.woken = False
+        """Whether the waiter has a wake-up that it has not yet acted on."""
+        self.used_wakeup = False
+        """Set when a woken receiver resumes, just before it tries to claim."""
         self._waiters = waiters
         self._clock = clock
 
@@ -223,11 +227,11 @@ class _Registration:
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        error_type: type[BaseException] | None,
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self._waiters.unregister(self, failed=kind is not None)
+        self._waiters.unregister(self, failed=error_type is not None)
 
     def _resume(self) -> None:
         """Re-registers the waiter before its next claim, so that a message that arrives during that
@@ -238,8 +242,8 @@ class _Registration:
             raise Closed
 
 
-class ThreadWaiter(_Registration):
-    """A thread's registration. Use it as a context manager, which removes it."""
+class ThreadWaiter(_BaseWaiter):
+    """A waiting thread."""
 
     event: threading.Event
     loop = None
@@ -249,9 +253,9 @@ class ThreadWaiter(_Registration):
         super().__init__(waiters, clock, queue_id)
 
     def wait(self, until: int) -> None:
-        """Return when there may be something to claim or at `until` (epoch ms). Raises
-        Closed."""
-        if (poll := self._waiters.poll_other_processes) is not None:
+        """Sleeps until woken, or at most until `until` (epoch milliseconds). Raises Closed."""
+        poll = self._waiters.poll_other_processes
+        if poll is not None:
             poll()
             until = min(until, self._clock.now() + _POLL_MS)
         if not self.woken:
@@ -259,8 +263,8 @@ class ThreadWaiter(_Registration):
         self._resume()
 
 
-class TaskWaiter(_Registration):
-    """A task's registration. Use it as a context manager, which removes it."""
+class TaskWaiter(_BaseWaiter):
+    """A waiting asyncio task."""
 
     event: asyncio.Event
 
@@ -270,17 +274,16 @@ class TaskWaiter(_Registration):
         super().__init__(waiters, clock, queue_id)
 
     async def wait(self, until: int) -> None:
-        """Return when there may be something to claim or at `until` (epoch ms). Raises
-        Closed."""
+        """Sleeps until woken, or at most until `until` (epoch milliseconds). Raises Closed."""
         if not self.woken:
             await self._clock.wait_async(until, self.event)
         self._resume()
 
 
-def _position_of(waiter: _Registration) -> int:
+def _position_of(waiter: _BaseWaiter) -> int:
     return waiter.position
 
 
-def _set_all(waiters: list[_Registration]) -> None:
+def _set_events(waiters: list[_BaseWaiter]) -> None:
     for waiter in waiters:
         waiter.event.set()

@@ -1,7 +1,9 @@
-"""The lifecycle of a transaction that a caller holds open (`mq.transaction()`), for every backend.
+"""The lifecycle of a transaction that an application holds open with `mq.transaction()`.
 
-Such a transaction belongs to the caller's `contextvars` context, not to its thread. Its *effects*,
-such as wake-ups for receivers, are published only after the commit.
+`HeldTransaction` is the interface, `BackendTransaction` is the code that all backends share, and
+`HeldAsyncTransaction` adapts a transaction to asyncio. A transaction belongs to the caller's
+`contextvars` context, not to its thread. Its effects, such as wake-ups for receivers, are published
+only after the commit.
 """
 
 from __future__ import annotations
@@ -51,8 +53,8 @@ def check_same_process(owner_pid: int) -> None:
 
 
 class HeldTransaction(ABC):
-    """An open transaction. Once it has ended, all methods except `rollback` and `release_resources` raise
-    TransactionClosed."""
+    """An open transaction. Once it has ended, all methods except `rollback` and `release_resources`
+    raise TransactionClosed."""
 
     store: object
     release_resources: Callable[[], None]
@@ -77,25 +79,25 @@ class HeldTransaction(ABC):
 
     @abstractmethod
     def run(self, operation: Operation[T]) -> T:
-        """Run an operation in a savepoint, so that its failure undoes nothing else. Raises the
+        """Runs an operation in a savepoint, so that its failure undoes nothing else. Raises the
         operation's errors, and Unavailable."""
 
     @abstractmethod
     def execute(self, sql: str, parameters: Parameters = ()) -> Any:
-        """Run the caller's SQL; the cursor lives until the transaction ends. Raises the driver's
+        """Runs the caller's SQL; the cursor lives until the transaction ends. Raises the driver's
         errors, and InvalidArgument for a statement that would end the transaction."""
 
     @abstractmethod
     def executemany(self, sql: str, rows: Iterable[Parameters]) -> Any:
-        """Run the caller's SQL for each row of parameters."""
+        """Runs the caller's SQL for each row of parameters."""
 
     @abstractmethod
     def commit(self) -> None:
-        """Commit, then publish the effects. On failure, rolls back and raises Unavailable."""
+        """Commits, then publishes the effects. On failure, rolls back and raises Unavailable."""
 
     @abstractmethod
     def rollback(self) -> None:
-        """Roll back, unless it has ended."""
+        """Rolls back, unless the transaction has ended."""
 
 
 class BackendTransaction(HeldTransaction):
@@ -146,7 +148,9 @@ class BackendTransaction(HeldTransaction):
                 self._rollback()
             finally:
                 self.release_resources()
-            self._meter.record_failure("transaction", "transaction", self._began, cause)
+            self._meter.record_failure(
+                operation="transaction", step="transaction", started=self._began, error=cause
+            )
 
     def _check_open(self) -> None:
         """Raises TransactionClosed if the transaction has ended, here or in the database."""
@@ -157,7 +161,7 @@ class BackendTransaction(HeldTransaction):
             raise TransactionClosed(f"{cause} ended this transaction")
 
     def cancel(self) -> None:
-        """Ask the database to stop the running statement, if it can. Any thread may call this."""
+        """Asks the database to stop the running statement, if it can. Any thread may call this."""
 
     def _external_end_cause(self) -> str | None:
         """Returns a description of what has ended the transaction in the database, such as "an SQL
@@ -170,7 +174,7 @@ class BackendTransaction(HeldTransaction):
         self._abort(error)
 
     def _publish(self, effects: Sequence[Effect]) -> None:
-        """Publish the effects that `_commit` returned."""
+        """Publishes the effects that `_commit` returned."""
 
     @abstractmethod
     def _run(self, operation: Operation[T]) -> T: ...
@@ -180,10 +184,10 @@ class BackendTransaction(HeldTransaction):
 
     @abstractmethod
     def _commit(self, last: Operation[None] | None) -> Sequence[Effect]:
-        """Runs the operation `last`, if there is one, and commits. Returns the effects that are
-        still to be published.
+        """Commits, and returns the effects that are still to be published.
 
-        `last` reads back the effects that `_savepoints` has stored in the database.
+        If the operation `last` is given, it runs just before the commit. It reads back the effects
+        that `_savepoints` has stored in the database.
         """
 
     @abstractmethod
@@ -191,8 +195,8 @@ class BackendTransaction(HeldTransaction):
 
 
 class HeldAsyncTransaction:
-    """A transaction for a task: all calls to the database run in order on the one thread of
-    `executor`."""
+    """Wraps a `HeldTransaction` for an asyncio task. All calls to the database run in order on the
+    one thread of `executor`."""
 
     def __init__(self, transaction: HeldTransaction, executor: Executor) -> None:
         self.transaction = transaction
@@ -200,10 +204,12 @@ class HeldAsyncTransaction:
         self._pid = forks.last_seen_pid
 
     @classmethod
-    async def begin(cls, executor: Executor, begin: Callable[[], HeldTransaction]) -> Self:
-        """Calls `begin` on the executor's thread. If the task is canceled, the transaction is
-        rolled back as soon as it has opened."""
-        opening = executor.submit(begin)
+    async def begin(
+        cls, executor: Executor, open_transaction: Callable[[], HeldTransaction]
+    ) -> Self:
+        """Calls `open_transaction` on the executor's thread. If the task is canceled, the
+        transaction is rolled back as soon as it has opened."""
+        opening = executor.submit(open_transaction)
         try:
             return cls(await asyncio.shield(asyncio.wrap_future(opening)), executor)
         except asyncio.CancelledError:
@@ -211,8 +217,8 @@ class HeldAsyncTransaction:
             raise
 
     async def call(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Call a function on the transaction's thread. It runs even if the task is canceled: a
-        skipped commit or rollback would block all writers for ever."""
+        """Calls a function on the transaction's thread. It runs even if the task is canceled: a
+        skipped commit or rollback would block all writers forever."""
         check_same_process(self._pid)
         running = self._executor.submit(function, *arguments)
         return await asyncio.shield(asyncio.wrap_future(running))

@@ -18,18 +18,15 @@ _AUTOCOMMIT_ADVICE: Final = {
 
 
 class UnwrappedConnection(NamedTuple):
-    """An application's connection, taken apart.
-
-    - `driver_connection`: the connection of the database driver, such as `sqlite3` or psycopg.
-    - `orm_name`: "SQLAlchemy", "Django", or empty if there is no ORM.
-    - `orm_connection`: the ORM's own connection object.
-    - `transaction`: SQLAlchemy's transaction on that connection.
-    """
+    """The layers of an application's connection."""
 
     driver_connection: Any
+    """The connection of the database driver, such as `sqlite3` or psycopg."""
     orm_name: str = ""
+    """Either "SQLAlchemy" or "Django", or empty if there is no ORM."""
     orm_connection: Any = None
     transaction: Any = None
+    """SQLAlchemy's transaction on `orm_connection`."""
 
     def check_transaction_open(self) -> None:
         """Raises TransactionClosed once SQLAlchemy's transaction has ended. The driver's connection
@@ -39,24 +36,29 @@ class UnwrappedConnection(NamedTuple):
 
 
 def unwrap_connection(
-    connection: Any, wait: Callable[[Any], Any] = lambda result: result
+    connection: Any, await_result: Callable[[Any], Any] = lambda result: result
 ) -> UnwrappedConnection:
-    """Unwraps a SQLAlchemy `Connection` or `CommandContext`, or a Django connection. Anything else is
+    """Unwraps a SQLAlchemy `Connection` or `Session`, or a Django connection. Anything else is
     assumed to be a driver's connection.
 
-    The methods of async SQLAlchemy return awaitables. `wait` must turn those into their results.
+    The methods of async SQLAlchemy return awaitables. `await_result` must turn those into their
+    results.
     """
     connection = strip_tracing_proxies(connection)
     packages = class_packages_of(connection)
     if "sqlalchemy" in packages:
         if hasattr(connection, "get_bind"):  # a Session
-            connection = wait(connection.connection())
+            connection = await_result(connection.connection())
         if hasattr(connection, "exec_driver_sql"):  # a Connection
             if not connection.in_transaction():
-                wait(connection.begin())  # otherwise SQLAlchemy would not commit our statements
-            sync = getattr(connection, "sync_connection", connection)
+                # Without a transaction of its own, SQLAlchemy would not commit our statements.
+                await_result(connection.begin())
+            sync_connection = getattr(connection, "sync_connection", connection)
             return UnwrappedConnection(
-                driver_connection_of(sync), "SQLAlchemy", connection, sync.get_transaction()
+                driver_connection_of(sync_connection),
+                "SQLAlchemy",
+                connection,
+                sync_connection.get_transaction(),
             )
     elif "django" in packages and hasattr(connection, "ensure_connection"):
         connection.ensure_connection()
@@ -89,18 +91,17 @@ def strip_tracing_proxies(connection: Any) -> Any:
 def class_packages_of(connection: object) -> set[str]:
     """Returns the top-level packages of the connection's class and its base classes."""
     return {
-        kind.__module__.partition(".")[0]
-        for kind in type(strip_tracing_proxies(connection)).__mro__
+        cls.__module__.partition(".")[0] for cls in type(strip_tracing_proxies(connection)).__mro__
     }
 
 
 def is_async(connection: object) -> bool:
     """Whether the connection's methods are awaited."""
-    kind = type(strip_tracing_proxies(connection))
+    cls = type(strip_tracing_proxies(connection))
     return (
-        hasattr(kind, "__aenter__")
+        hasattr(cls, "__aenter__")
         # `async_scoped_session` has no `__aenter__`
-        or kind.__module__.startswith("sqlalchemy.ext.asyncio")
+        or cls.__module__.startswith("sqlalchemy.ext.asyncio")
         or "asyncpg" in class_packages_of(connection)
     )
 
@@ -117,7 +118,7 @@ def is_postgres_connection(connection: Any) -> bool:
 
 
 def no_transaction_error(library: str) -> InvalidArgument:
-    """The error for a connection of this library that is in autocommit mode."""
+    """Returns the error for a connection of this library that is in autocommit mode."""
     return InvalidArgument(
         "the connection is in autocommit mode and has no transaction to join; "
         + _AUTOCOMMIT_ADVICE[library]
@@ -125,6 +126,6 @@ def no_transaction_error(library: str) -> InvalidArgument:
 
 
 def unsupported_connection_error(connection: object, advice: str) -> InvalidArgument:
-    """The error for a connection that cannot be joined."""
-    kind = type(connection)
-    return InvalidArgument(f"connection is of type {kind.__module__}.{kind.__qualname__}; {advice}")
+    """Returns the error for a connection whose transaction mqlite cannot join."""
+    cls = type(connection)
+    return InvalidArgument(f"connection is of type {cls.__module__}.{cls.__qualname__}; {advice}")

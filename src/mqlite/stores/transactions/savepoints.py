@@ -1,9 +1,9 @@
 """Checks the application's own SQL in an open transaction, and handles its savepoints.
 
-An operation has *effects*: wake-ups and events that are published after the commit. They are
+An mqlite operation has effects: wake-ups and events that are published after the commit. They are
 normally kept in memory until then. But if the application rolls back to a savepoint, the effects of
-the undone operations must be discarded too, so from the first savepoint on they are kept in a
-table.
+the undone operations must be discarded too. So from the first savepoint on, they are kept in a
+table, where the rollback removes them.
 """
 
 from __future__ import annotations
@@ -43,15 +43,16 @@ _StoredEffect = (
     | CountMessageEvent
     | FilterFailed
 )
+"""Every effect except `CatalogChanged`, which the store must see immediately to update its cache of
+queues and topics."""
 
 
 class SavepointTracker:
-    """Stores effects in the database once the caller uses savepoints, so that a rollback to a
-    savepoint discards them too."""
+    """Stores a transaction's effects in the database once the application uses savepoints."""
 
     def __init__(self) -> None:
         self.has_seen_savepoint = False
-        """Whether the caller's SQL has mentioned a savepoint."""
+        """Whether the application's SQL has mentioned a savepoint."""
         self._row_ids: set[int] = set()
         """The rows of `mqlite_effects` that this transaction has inserted."""
 
@@ -70,7 +71,7 @@ class SavepointTracker:
         self.has_seen_savepoint = self.has_seen_savepoint or "savepoint" in sql.lower()
 
     def wrap_to_store_effects(self, operation: Operation[T]) -> Operation[T]:
-        """Returns the operation, wrapped to store its effects if the caller has used a
+        """Returns the operation, wrapped to store its effects if the application has used a
         savepoint."""
         if not self.has_seen_savepoint:
             return operation
@@ -91,15 +92,17 @@ class SavepointTracker:
                 step_result = None
                 if isinstance(step, _StoredEffect):
                     pending.append(step)
+                elif isinstance(step, FinalStatement):
+                    # Unwrap the statement. It is no longer final, because the INSERT below follows.
+                    step_result = yield step.step
                 else:
-                    # `FinalStatement` marks an operation's final statement. Remove that mark, because the
-                    # INSERT of the effects now comes after it.
-                    step_result = yield (step.step if isinstance(step, FinalStatement) else step)
+                    step_result = yield step
         except StopIteration as stop:
             result: T = stop.value
         if pending:
             rows = yield Statement(_INSERT_EFFECTS, (effects.encode(pending),))
-            self._row_ids.add(rows[0][0])
+            (row_id,) = rows[0]
+            self._row_ids.add(row_id)
         return result
 
     def collect_effects(self) -> Operation[None]:
@@ -109,11 +112,11 @@ class SavepointTracker:
         The id of a row that was rolled back may have been reused for a later row. That is harmless:
         `_row_ids` is a set, so the later row is read once, as it should be.
         """
-        return Operation("tell", self._read_back_effects)
+        return Operation("tell", self._read_back_effects)  # the name is only a label
 
     def _read_back_effects(self) -> OperationSteps[None]:
-        for id_ in sorted(self._row_ids):
-            rows = yield Statement(_SELECT_EFFECTS, (id_,))
+        for row_id in sorted(self._row_ids):
+            rows = yield Statement(_SELECT_EFFECTS, (row_id,))
             for (text,) in rows:
                 yield from effects.decode(text)
-                yield Statement(_DELETE_EFFECTS, (id_,))
+                yield Statement(_DELETE_EFFECTS, (row_id,))

@@ -1,0 +1,99 @@
+"""Describes the tables that `copying.py` copies from one mqlite database to another.
+
+The tables and columns are not listed by hand. This module applies the migrations to an in-memory
+SQLite database, and reads them from there.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Sequence
+from contextlib import closing
+from functools import cache
+from typing import Final, NamedTuple
+
+from mqlite.engine.migrations import load_migrations
+from mqlite.engine.steps import Row
+
+_TRANSIENT_TABLES: Final = ("mqlite_effects", "mqlite_locks")
+"""Not copied: pending wake-ups and lock rows have no meaning in a newly opened database."""
+BOOKKEEPING_TABLES: Final = (
+    *_TRANSIENT_TABLES,
+    "mqlite_ledger",
+    "mqlite_meta",
+    "mqlite_catalogue",
+)
+"""All mqlite tables that are not copied, because the target has its own."""
+
+# Selects each table's name, and whether it has AUTOINCREMENT, in creation order.
+_SELECT_TABLES: Final = r"""
+    SELECT name, sql LIKE '%AUTOINCREMENT%' FROM sqlite_master
+     WHERE type = 'table' AND name LIKE 'mqlite\_%' ESCAPE '\' ORDER BY rowid
+"""
+
+
+class CopiedTable(NamedTuple):
+    """The structure of a table, with the SQL to read its rows in the order of its primary key."""
+
+    name: str
+    columns: dict[str, str]
+    """The SQLite type of each column, by name."""
+    key_indexes: tuple[int, ...]
+    """The positions of the primary key's columns in a row."""
+    has_autoincrement: bool
+    """If true, the table must never reuse an id, even that of a deleted row."""
+
+    def key_of(self, row: Row) -> Row:
+        """Returns the row's primary key."""
+        return tuple(row[index] for index in self.key_indexes)
+
+    def describe_row(self, row: Row) -> str:
+        """Describes a row for an error message, by the parts of its key that are not binary."""
+        key = zip(self.key_names, self.key_of(row), strict=True)
+        key_parts = (f"{name} {value!r}" for name, value in key if not isinstance(value, bytes))
+        return ", ".join([self.name, *key_parts])
+
+    @property
+    def key_names(self) -> list[str]:
+        names = [*self.columns]
+        return [names[index] for index in self.key_indexes]
+
+    @property
+    def key_columns_sql(self) -> str:
+        """The columns of the primary key, as an SQL list."""
+        return ", ".join(self.key_names)
+
+    def where_after(self, key: Row) -> str:
+        """Returns a WHERE clause for the rows after this key, or nothing for an empty key."""
+        return f"WHERE ({self.key_columns_sql}) > ({', '.join('?' * len(key))})" if key else ""
+
+    def select_after_sql(self, after: Row) -> str:
+        """Returns the query for the rows after this key, in key order."""
+        columns = ", ".join(self.columns)
+        where = self.where_after(after)
+        return f"SELECT {columns} FROM {self.name} {where} ORDER BY {self.key_columns_sql}"
+
+
+@cache
+def tables_to_copy() -> Sequence[CopiedTable]:
+    """Returns the tables to copy, in creation order."""
+    with closing(sqlite3.connect(":memory:")) as connection:
+        for migration in load_migrations():
+            connection.executescript(migration.script)
+        return [
+            _read_table_schema(connection, name, bool(has_autoincrement))
+            for name, has_autoincrement in connection.execute(_SELECT_TABLES).fetchall()
+            if name not in _TRANSIENT_TABLES
+        ]
+
+
+def _read_table_schema(
+    connection: sqlite3.Connection, name: str, has_autoincrement: bool
+) -> CopiedTable:
+    """Reads the columns and the primary key of a table."""
+    columns = connection.execute(f"PRAGMA table_info({name})").fetchall()
+    # Each row starts with a column's index, name and type. It ends with the column's position in
+    # the primary key, which is 0 if it is not part of the key.
+    key = sorted((key_position, index) for index, *_, key_position in columns if key_position)
+    types = {column: type_ for _, column, type_, *_ in columns}
+    return CopiedTable(name, types, tuple(index for _, index in key), has_autoincrement)

@@ -1,0 +1,71 @@
+"""Handles that record whether a caller holds a lock, so that the lock is released exactly once.
+
+A signal handler can raise an exception, such as KeyboardInterrupt, almost anywhere in Python code.
+These classes make sure that such an interrupt cannot leak the lock.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Generator
+
+
+class LockHandle:
+    """Records whether one caller holds a lock. Another thread can acquire it for that caller.
+
+    No interrupt may come between acquiring the lock and setting `held`. CPython checks for
+    interrupts after a direct call of `acquire`, so the methods call it by unpacking a `map`, which
+    has no such check.
+    """
+
+    __slots__ = ("held", "lock")
+
+    def __init__(self, lock: threading.Lock) -> None:
+        self.held = False
+        self.lock = lock
+
+    def try_acquire(self) -> bool:
+        """Acquires the lock if it is free. Returns whether it did."""
+        (self.held,) = map(self.lock.acquire, (False,))
+        return self.held
+
+    def acquire_within(self, seconds: float) -> bool:
+        """Waits up to `seconds` for the lock. Returns whether it was acquired."""
+        (self.held,) = map(self.lock.acquire, (True,), (seconds,))
+        return self.held
+
+    def release_if_held(self) -> None:
+        """Releases the lock if this handle holds it."""
+        if self.held:
+            self.held = False
+            self.lock.release()
+
+
+class TransactionLockHandle(LockHandle):
+    """A transaction's handle on a lock.
+
+    If the handle holds the lock, `undo_and_release()` calls `undo` and releases the lock. It is not
+    a Python method, because an interrupt could stop that before its first line. It is the `close`
+    method of a generator, which is a C function.
+    """
+
+    __slots__ = ("undo_and_release",)
+
+    def __init__(self, lock: threading.Lock, undo: Callable[[], None] | None = None) -> None:
+        super().__init__(lock)
+        releaser = self._release_when_closed(undo)
+        next(releaser)
+        self.undo_and_release = releaser.close
+
+    def _release_when_closed(self, undo: Callable[[], None] | None) -> Generator[None]:
+        """A generator that pauses at its `yield`, and does the cleanup when it is closed."""
+        try:
+            yield
+        finally:
+            if self.held:
+                try:
+                    if undo is not None:
+                        undo()
+                finally:
+                    self.held = False
+                    self.lock.release()
