@@ -439,7 +439,7 @@ HOT: Final[dict[str, list[str]]] = {
     "janitor.SELECT_LAST_ID_IN_CHUNK[mqlite_runs]": ["rowid (rowid>?)"],
     **{
         f"janitor.{statement}[mqlite_{table}]": ["rowid (rowid>? AND rowid<?)", *references]
-        for statement in ("ANY_ORPHAN", "DELETE_ORPHANS")
+        for statement in ("SELECT_ANY_ORPHAN", "DELETE_ORPHANS")
         for table, references in {
             "failures": [ROWID],
             "runs": [ROWID],
