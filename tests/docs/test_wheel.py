@@ -16,7 +16,5 @@ def test_the_programs_run_where_only_the_wheel_is_installed(tmp_path: Path) -> N
         [python, "-I", "-c", program], cwd=tmp_path, check=True, capture_output=True, text=True
     )
     assert ran.stdout == "hello\n"
-    console = (
-        "from mqlite.broker.console import pages; assert '/ui/' in pages() and len(pages()) > 9"
-    )
+    console = "from mqlite.broker.console import responses_by_path as pages; assert '/ui/' in pages() and len(pages()) > 9"
     subprocess.run([python, "-I", "-c", console], check=True)

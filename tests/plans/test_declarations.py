@@ -29,9 +29,11 @@ from .statements import declared, sources
 PLAIN = "DELETE FROM t"
 UNDECLARED = {
     "Statement(PLAIN)": Statement(PLAIN),
-    "Many(PLAIN, [()])": ExecuteMany(PLAIN, [()]),
-    "Counted(PLAIN, ())": ExecuteAndCount(PLAIN, ()),
-    "Recorded(Sql.write(PLAIN), PLAIN, ())": DeleteWithReceipts(Sql.write(PLAIN), PLAIN, ()),
+    "ExecuteMany(PLAIN, [()])": ExecuteMany(PLAIN, [()]),
+    "ExecuteAndCount(PLAIN, ())": ExecuteAndCount(PLAIN, ()),
+    "DeleteWithReceipts(Sql.write(PLAIN), PLAIN, ())": DeleteWithReceipts(
+        Sql.write(PLAIN), PLAIN, ()
+    ),
     "Insert(PLAIN, '', [()])": Insert(PLAIN, "", [()]),
 }
 
@@ -55,7 +57,8 @@ def test_mypy_refuses_a_plain_string(tmp_path: Path) -> None:
     refused = [*UNDECLARED, "Statement(f'{Sql.write(PLAIN).text} RETURNING 1')", "Sql(PLAIN)"]
     lines = [
         f"from {Sql.__module__} import Sql",
-        f"from {Statement.__module__} import Counted, Insert, Many, Recorded, Statement",
+        f"from {Statement.__module__} import DeleteWithReceipts, ExecuteAndCount, ExecuteMany",
+        f"from {Statement.__module__} import Insert, Statement",
         f"PLAIN = {PLAIN!r}",
         *refused,
     ]

@@ -152,7 +152,8 @@ def test_waiting_callers_are_woken_by_other_processes(started, path: Path):
 
     def noticed() -> bool:
         return (
-            one.core.store.name_cache.latest.catalog == other.core.store.name_cache.latest.catalog
+            one.core.store.name_cache.latest.catalog_version
+            == other.core.store.name_cache.latest.catalog_version
         )
 
     with started(path) as server, mqlite.open(server.url) as other:
