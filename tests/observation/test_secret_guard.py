@@ -51,7 +51,7 @@ LEAKS = {
         "what a command says",
         f"cli.main(['key', 'create', '--output', {KEY!r}])",
     ),
-    "announced twice": ("what a command says", "announce(); streams.note(2 * ANNOUNCED)"),
+    "announced twice": ("what a command says", "announce(); streams.print_note(2 * ANNOUNCED)"),
     # URLs
     "base URL": ("the URL of a broker", f"mqlite.Client('http://h/{TOKEN}')"),
     "URL of a client": (
@@ -330,7 +330,7 @@ def showing(kind):
         yield
 
 def announce():
-    streams.note('\\nIn another terminal:\\n\\n' + ANNOUNCED)
+    streams.print_note('\\nIn another terminal:\\n\\n' + ANNOUNCED)
 
 def python(program, **options):
     return subprocess.Popen([sys.executable, '-c', PROGRAM + program],

@@ -65,7 +65,7 @@ def test_mypy_refuses_a_plain_string(tmp_path: Path) -> None:
     (tmp_path / "plain.py").write_text("\n".join(lines))
     command = [sys.executable, "-m", "mypy", "plain.py"]
     output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True).stdout
-    assert [each for at, each in enumerate(refused, 4) if f"py:{at}: error" not in output] == []
+    assert [each for at, each in enumerate(refused, 5) if f"py:{at}: error" not in output] == []
 
 
 def test_the_engine_declares_statements_only_as_constants() -> None:
